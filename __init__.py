@@ -8,10 +8,29 @@ from typing import TYPE_CHECKING, Any
 
 __version__ = "0.1.0"
 
-__all__ = ["NotSupervised", "Round", "RoundInterrupted", "__version__", "determinism_probe", "require", "resilient"]
+__all__ = [
+    "NotSupervised",
+    "Round",
+    "RoundInterrupted",
+    "SeenSamples",
+    "__version__",
+    "determinism_probe",
+    "require",
+    "resilient",
+    "update_rms",
+]
 
 if TYPE_CHECKING:
-    from perdure.worker_runtime import NotSupervised, Round, RoundInterrupted, determinism_probe, require, resilient
+    from perdure.worker_runtime import (
+        NotSupervised,
+        Round,
+        RoundInterrupted,
+        SeenSamples,
+        determinism_probe,
+        require,
+        resilient,
+        update_rms,
+    )
 
 
 def __dir__() -> list[str]:

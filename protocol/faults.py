@@ -12,7 +12,7 @@ from .names import Slot
 
 DETAIL_LIMIT = 16_384
 """Characters kept of a traceback or of the last stderr lines; what is longer is cut in the middle, with a mark."""
-NO_RESTORE = frozenset({"StateMismatch", "Untrusted"})
+NO_RESTORE = frozenset({"StateMismatch", "Untrusted", "RepeatedSample"})
 """Exceptions of a restore: the trainer and the checkpoint do not go together. No round changes that, nor does an older
 checkpoint."""
 

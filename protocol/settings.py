@@ -348,6 +348,7 @@ REFUSED: dict[str, str] = {
     "cuda_health_check_timeout": "a health check that hangs is ended by barrier_timeout",
     "check_for_nan_in_loss": CHECKED,
     "check_for_spiky_loss": CHECKED,
+    "spiky_loss_factor": CHECKED,
     "load": "a job resumes from where it saves; `perdure checkpoints copy` brings a checkpoint there",
     "save_retain_interval": "checkpoints are kept by number, with most_recent_k",
     "non_persistent_ckpt_type": "it is local as soon as non_persistent_local_ckpt_dir is set, and there is no other",

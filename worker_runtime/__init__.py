@@ -1,20 +1,31 @@
 """What a trainer imports: `resilient` for its training function, and the `Round` that the function gets.
 
-torch is never imported from here, only used if the trainer has imported it; `determinism_probe` alone needs it.
+torch is never imported from here, only used if the trainer has imported it; what comes from `results/` needs it.
 `agent/` is a process of its own, which shares with the ranks what is in `shared/`.
 """
 
 from typing import TYPE_CHECKING, Any
 
-__all__ = ["NotSupervised", "Round", "RoundInterrupted", "determinism_probe", "require", "resilient"]
+__all__ = [
+    "NotSupervised",
+    "Round",
+    "RoundInterrupted",
+    "SeenSamples",
+    "determinism_probe",
+    "require",
+    "resilient",
+    "update_rms",
+]
 
 _HOMES = {
     "NotSupervised": "rank.supervision",
     "Round": "rank.round",
     "RoundInterrupted": "rank.interrupt",
+    "SeenSamples": "results.samples",
     "determinism_probe": "results.probe",
     "require": "rank.supervision",
     "resilient": "rank.entry",
+    "update_rms": "results.update",
 }
 
 if TYPE_CHECKING:
@@ -23,6 +34,8 @@ if TYPE_CHECKING:
     from .rank.round import Round
     from .rank.supervision import NotSupervised, require
     from .results.probe import determinism_probe
+    from .results.samples import SeenSamples
+    from .results.update import update_rms
 
 
 def __getattr__(name: str) -> Any:

@@ -1,6 +1,7 @@
 """Results that are wrong: once, on one device, or everywhere. Each case gets its verdict in the job."""
 
 from collections.abc import Callable
+from pathlib import Path
 
 from .harness import Job
 
@@ -52,3 +53,31 @@ def test_a_flipped_bit_of_a_gradient_is_found_by_replay(launch: Callable[..., Jo
     told = [(line["step"], line["verdict"], line["slot"]) for line in job.log("result")]
     assert told == [(4, "transient", "n1/0"), (8, "needs another device", "n1/0"), (8, "persistent", "n2/0")]
     assert "not the same twice (gradient of module.0.weight)" in job.log("result")[0]["text"]
+
+
+def test_another_learning_rate_and_data_that_begin_anew(launch: Callable[..., Job], tmp_path: Path) -> None:
+    source = """
+    import torch, torch.distributed as dist
+
+    @perdure.resilient
+    def train(round):
+        dist.init_process_group("gloo")
+        state = {"seen": perdure.SeenSamples()}
+        start = round.checkpointer.restore(state) or 0
+        data = iter(range(round.rank, 100, 2))
+        for step in range(start + 1, 9):
+            for batches in round.replayable(step, data, torch.nn.Module()):
+                state["seen"].add([next(batches)])
+                round.validate("lr", 0.2 if (round.rank, step) == (1, 4) else 0.1, same=True)
+            if step == 3:
+                round.checkpointer.save(step, state)
+                wait_said("published")
+
+    train()
+    """
+    job = launch(source, nproc=2, save=str(tmp_path / "save"))
+    job.wait_log("checkpoint")
+    job.say("published")
+    assert job.wait_end() == 97
+    assert job.wait_log("fault", "step 4 has lr 0.2 here, but lr 0.1 on 1 rank")["rank"] == 1
+    assert "comes again after the restore" in job.reason()

@@ -93,21 +93,21 @@ class Results:
 
         check_modules("round.replayable(step, data, model)", modules)
         runs = iter((data,)) if self._mode == "disabled" else self.steps().replay(step, data, modules)
-        return runs if self._every is None else self._compare(self._every, step, modules, runs)
+        return self.compared(step, modules, runs)
 
-    def _compare(
-        self, every: int, step: int, modules: "tuple[nn.Module, ...]", runs: Iterator[Iterator[T]]
-    ) -> Iterator[Iterator[T]]:
-        """Tell the hash of the parameters with which `step` begins, if it is due, once the step has run."""
-        from ..results.parameters import ParameterHashes
-
+    def compared(self, step: int, modules: "tuple[nn.Module, ...]", runs: Iterator[T]) -> Iterator[T]:
+        """Give `runs`; then tell the hash of the parameters with which `step` begins, if it is due."""
         yield from runs
+        if self._every is None or not modules:
+            return
         if self._hashes is None:
-            self._hashes = ParameterHashes(self._round, every)
+            from ..results.parameters import ParameterHashes
+
+            self._hashes = ParameterHashes(self._round, self._every)
         if step < self._hashes.last:
             self._every = None
             text = f"round.replayable got step {step} after step {self._hashes.last}, so parameters are not compared"
-            self._note("info", f"{text} for the rest of the round: count steps through all epochs")
+            self._note("warning", f"{text} for the rest of the round: count steps through all epochs")
         elif self._hashes.is_due(step):
             try:
                 told = self._hashes.read(step, modules)
@@ -123,7 +123,14 @@ class Results:
         return HashedParameters(question.round, question.step, "") if hashes is None else hashes.answer(question)
 
     def validate(
-        self, check: str, value: "Tensor | float", *, spikes: bool, rejects: Callable[[float], bool] | None, fatal: bool
+        self,
+        check: str,
+        value: "Tensor | float",
+        *,
+        spikes: bool,
+        rejects: Callable[[float], bool] | None,
+        fatal: bool,
+        same: bool = False,
     ) -> None:
         if rejects is None and not fatal:
             raise ValueError(f"round.validate({check!r}, fatal=False) is about what `rejects` finds: give that, too")
@@ -132,7 +139,7 @@ class Results:
 
             steps = self.steps()
             harmless, let_pass = not fatal and not self._may_ask, not fatal and steps.in_doubt
-            rule = Rule(spikes=spikes, rejects=rejects, harmless=harmless, let_pass=let_pass)
+            rule = Rule(spikes=spikes, rejects=rejects, harmless=harmless, let_pass=let_pass, same=same)
             steps.validate(check, value, rule)
 
     def steps(self, *, twice: bool | None = None) -> "CheckedSteps":

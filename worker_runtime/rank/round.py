@@ -283,6 +283,7 @@ class Round:
         spikes: bool = False,
         rejects: Callable[[float], bool] | None = None,
         fatal: bool = True,
+        same: bool = False,
     ) -> None:
         """Have a result of the step checked when it is over: one number, which must be finite.
 
@@ -290,10 +291,11 @@ class Round:
         rejects: gets the value, and returns whether it is wrong.
         fatal: if it is False, training goes on with a value that `rejects` finds wrong once another device has had the
             chance to compute it.
+        same: all ranks check it and have the same value, such as a learning rate; a rank with another one fails.
         """
         if self.over:
             raise refusal(self.index, "validate")
-        self._results.validate(check, value, spikes=spikes, rejects=rejects, fatal=fatal)
+        self._results.validate(check, value, spikes=spikes, rejects=rejects, fatal=fatal, same=same)
 
     def should_stop(self, step: SupportsIndex) -> bool:
         """Whether to leave the function after `step`. It is True for the same step on all ranks.

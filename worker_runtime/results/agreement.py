@@ -1,10 +1,17 @@
 """What the ranks of a round agree on after a run of a step, by one all_reduce."""
 
+from collections import Counter
 from dataclasses import dataclass
 from typing import cast
 
 import torch
 import torch.distributed as dist
+from xxhash import xxh3_64_intdigest
+
+from ...protocol.host.text import counted
+
+TOLD_BYTES = 200
+"""Of the values of a rank, in an error about them."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -24,6 +31,14 @@ class StepsDiffer(RuntimeError):
     """Ranks of one round run different steps at the same time."""
 
 
+class ValuesDiffer(RuntimeError):
+    """What has to be the same on all ranks is something else on this one than on most."""
+
+
+class PeerResultRejected(RuntimeError):
+    """Another rank cannot go on with a result, so this one cannot either."""
+
+
 def greatest(number: int, device: torch.device) -> Greatest:
     """device: one that the process group works with"""
     rank, world_size = place()
@@ -32,18 +47,33 @@ def greatest(number: int, device: torch.device) -> Greatest:
     return Greatest(last // world_size, world_size - 1 - first % world_size, last % world_size)
 
 
-def any_rank(here: bool, device: torch.device) -> bool:
-    """Whether it is so on any rank."""
-    return _reduce([int(here)], device) == [1]
+def any_rank_in(step: int, here: bool, device: torch.device, same: str = "") -> bool:
+    """Whether something is so on any rank, once all have run `step`. Raises StepsDiffer if some have run another one.
 
-
-def any_rank_in(step: int, here: bool, device: torch.device) -> bool:
-    """The same, once all have run `step`. Raises StepsDiffer if some have run another one."""
-    found, last, first = _reduce([int(here), step, -step], device)
+    same: values in words, which all ranks must have alike unless the answer is True. Else those that differ from most
+        raise ValuesDiffer, and the others PeerResultRejected.
+    """
+    digest = xxh3_64_intdigest(same.encode()) >> 1
+    found, last, first, highest, lowest = _reduce([int(here), step, -step, digest, -digest], device)
     if last != -first:
         text = f"ranks run different steps at the same time, from {-first} to {last}; this one is in step {step}"
         raise StepsDiffer(f"{text}: all must begin after the same one, such as round.resume.step")
+    if not found and highest != -lowest:
+        raise _difference(step, same, digest, device)
     return bool(found)
+
+
+def _difference(step: int, same: str, digest: int, device: torch.device) -> ValuesDiffer | PeerResultRejected:
+    """Ask all ranks what they have. Where none are the most, the values of the lowest rank count."""
+    rank, world_size = place()
+    digests = _reduce([digest if each == rank else 0 for each in range(world_size)], device)
+    ((usual, count),) = Counter(digests).most_common(1)
+    told = same.encode()[:TOLD_BYTES] if digest == usual else b""
+    theirs = bytes(_reduce(list(told.ljust(TOLD_BYTES, b"\0")), device)).rstrip(b"\0").decode(errors="ignore")
+    if digest == usual:
+        return PeerResultRejected(f"another rank has other values in step {step}")
+    text = f"step {step} has {same or 'nothing'} here, but {theirs or 'nothing'} on {counted(count, 'rank')}"
+    return ValuesDiffer(f"{text}: what is checked with same=True must be the same on all")
 
 
 def _reduce(numbers: list[int], device: torch.device) -> list[int]:

@@ -8,7 +8,9 @@ from collections import Counter
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from math import isfinite
+from typing import Any, cast
 
+import torch
 from torch import Tensor
 
 from .baseline import Baseline
@@ -23,6 +25,7 @@ class Result:
     why: it is rejected; empty if it is not.
     harmless: training may go on with it, if it comes again.
     let_pass: the same, since an earlier round has ended for it.
+    same: all ranks must have it alike.
     """
 
     name: str
@@ -30,6 +33,7 @@ class Result:
     why: str
     harmless: bool
     let_pass: bool = False
+    same: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,6 +45,7 @@ class Rule:
     harmless: training goes on with these, if they come again.
     let_pass: the same, since an earlier round has ended for them.
     spikes: those far above the usual ones; they are harmless.
+    same: those that other ranks do not have; no second run mends them.
     """
 
     finite: bool = True
@@ -48,6 +53,7 @@ class Rule:
     harmless: bool = False
     let_pass: bool = False
     spikes: bool = False
+    same: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,7 +75,7 @@ class Checks:
             if value.numel() != 1:
                 shape = tuple(value.shape)
                 raise ValueError(f"round.validate({name!r}) takes one number, not a tensor of {shape}: give its norm()")
-            value = value.detach().reshape(()).clone()
+            value = _kept(value.detach())
         else:
             try:
                 value = float(value)
@@ -94,16 +100,24 @@ class Checks:
         return found
 
     def _read(self) -> list[float]:
-        values = iter(read([named.value.double() for named in self._named if isinstance(named.value, Tensor)]))
+        values = iter(read([named.value for named in self._named if isinstance(named.value, Tensor)]))
         return [next(values) if isinstance(named.value, Tensor) else named.value for named in self._named]
+
+
+def _kept(number: Tensor) -> Tensor | float:
+    """A copy on its device; what a processor has can be read without a wait."""
+    if hasattr(number, "full_tensor"):  # the norm of sharded gradients is a distributed tensor
+        number = cast(Any, number).full_tensor()
+    return float(number) if number.is_cpu else number.reshape(()).to(torch.double, copy=True)
 
 
 def _judge(named: _Named, value: float, usual: Baseline) -> Result:
     rule = named.rule
+    why, harmless, let_pass = "", False, False
     if rule.finite and not isfinite(value):
-        return Result(named.name, value, f"{value}", harmless=False)
-    if rule.rejects is not None and rule.rejects(value):
-        return Result(named.name, value, f"{value:.6g}, by the trainer's check", rule.harmless, rule.let_pass)
-    if rule.spikes and abs(value) > usual.limit:
-        return Result(named.name, value, f"{value:.6g}, a spike above {usual.limit:.3g}", harmless=True)
-    return Result(named.name, value, "", harmless=False)
+        why = f"{value}"
+    elif rule.rejects is not None and rule.rejects(value):
+        why, harmless, let_pass = f"{value:.6g}, by the trainer's check", rule.harmless, rule.let_pass
+    elif rule.spikes and abs(value) > usual.limit:
+        why, harmless = f"{value:.6g}, a spike above {usual.limit:.3g}", True
+    return Result(named.name, value, why, harmless, let_pass, rule.same)

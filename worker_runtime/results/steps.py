@@ -22,7 +22,7 @@ from torch import Tensor, nn
 
 from ...protocol.checked_step import OUTCOME, CheckedStep, Rejection
 from . import early_optimizer
-from .agreement import any_rank, any_rank_in
+from .agreement import PeerResultRejected, any_rank_in
 from .baseline import Baseline
 from .checks import Checks, Result, Rule
 from .determinism import Determinism
@@ -60,10 +60,6 @@ class Restorable(Protocol):
 
 class ResultRejected(RuntimeError):
     """A result of this rank was rejected, and again when its step ran again."""
-
-
-class PeerResultRejected(RuntimeError):
-    """A result of another rank was: this one cannot go on either."""
 
 
 class CheckedSteps:
@@ -141,7 +137,8 @@ class CheckedSteps:
         first = yield from once()
         for each in inputs:
             each.check()
-        was_rejected = any_rank_in(step, any(result.why for result in first.results.values()), device)
+        rejects = any(result.why for result in first.results.values())
+        was_rejected = any_rank_in(step, rejects, device, _same(first.results))
         is_sampled = self._determinism is not None and step % self._sampled_every == 0
         if not was_rejected and not is_sampled and recorder is None:
             self._accept(step, first.results, device)
@@ -163,7 +160,7 @@ class CheckedSteps:
         if rejected:
             self._tell(self._checked(step, results, device, rejected))
         final = [each for each in rejected if each.ends_round]
-        if any_rank(bool(final), device):
+        if any_rank_in(step, bool(final), device, _same(results)):
             if not final:
                 raise PeerResultRejected(f"another rank has rejected a result of step {step} twice")
             said = ", ".join(f"{each.check} is {each.why}" for each in final)
@@ -219,6 +216,11 @@ def _are_finite(modules: Iterable[nn.Module]) -> bool:
     """What this rank holds of the parameters that are trained."""
     trained = (each for module in modules for each in module.parameters() if each.requires_grad)
     return all(bool(local_part(each).isfinite().all()) for each in trained)
+
+
+def _same(results: Mapping[str, Result]) -> str:
+    """Those that all ranks must have alike, in words that have every bit."""
+    return ", ".join(sorted(f"{check} {result.value!r}" for check, result in results.items() if result.same))
 
 
 def _values(results: Mapping[str, Result]) -> dict[str, float]:

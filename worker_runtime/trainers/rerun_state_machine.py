@@ -12,17 +12,17 @@ from collections.abc import Callable, Iterator, Sequence
 from enum import Enum
 from math import isfinite
 from statistics import median
-from typing import Any, NoReturn
+from typing import Any, Literal, NoReturn
 
 import torch
 
 from ...protocol.checked_step import CheckedStep
 from ...protocol.exit_codes import ExitCode
 from ..rank.results import Results
-from ..results.agreement import place
+from ..results.agreement import PeerResultRejected, place
 from ..results.checks import Rule
-from ..results.replay import Batches, Conditions
-from ..results.steps import CPU, CheckedSteps, PeerResultRejected, ResultRejected
+from ..results.replay import Batches, Conditions, check_modules
+from ..results.steps import CPU, CheckedSteps, ResultRejected
 from ..shared.stderr import say
 
 _logger = logging.getLogger("RerunStateMachine")
@@ -126,7 +126,13 @@ DataIterators = RerunDataIterator | Sequence[RerunDataIterator | None] | None
 
 
 class RerunStateMachine:
-    """The arguments are those of Megatron's."""
+    """The arguments are those of Megatron's, and one more.
+
+    spike_baseline: what `is_unexpectedly_large` compares with: the `last` steps, or the `first` values as Megatron does
+    """
+
+    spiky_loss_factor = 10.0
+    """Megatron Bridge keeps its setting here, and its loss function gives it to `is_unexpectedly_large`."""
 
     def __init__(
         self,
@@ -135,7 +141,10 @@ class RerunStateMachine:
         mode: RerunMode = RerunMode.DISABLED,
         error_injector: RerunErrorInjector | None = None,
         result_rejected_tracker_filename: str | None = None,
+        spike_baseline: Literal["last", "first"] = "last",
     ) -> None:
+        if spike_baseline not in ("last", "first"):
+            raise ValueError(f"spike_baseline={spike_baseline!r}: it is 'last' or 'first'")
         if result_rejected_tracker_filename is not None:
             self.get_skipped_iterations_from_tracker_file(result_rejected_tracker_filename)
         self.mode = RerunMode(mode)
@@ -146,6 +155,8 @@ class RerunStateMachine:
         self.current_iteration = -1
         """Set by the trainer to the steps that are done; while one runs, its number."""
         self._save, self._restore = state_save_func, state_restore_func
+        self._spike_baseline = spike_baseline
+        self._modules: tuple[torch.nn.Module, ...] = ()
         self._outside = Results(_say_passing, lambda level, text: say(text))
         self._run: Iterator[None] | None = None
         self._iterators: list[RerunDataIterator] = []
@@ -154,6 +165,15 @@ class RerunStateMachine:
         """Of the step that is under way."""
         self._is_hit = False
         """Its next result is rejected on purpose."""
+
+    def watch(self, *modules: torch.nn.Module) -> None:
+        """Name the model, or its chunks, on all ranks. Megatron's machine has no such call.
+
+        From then on its buffers are set back when a step runs again, its replicas are compared, and `replay_every`
+        counts, as in `round.replayable`.
+        """
+        check_modules("watch(*model)", modules)
+        self._modules = modules
 
     def set_mode(self, mode: RerunMode) -> None:
         self.mode = RerunMode(mode)
@@ -167,9 +187,13 @@ class RerunStateMachine:
         raise ValueError(f"{text}; the job's log has a line `result` for each result that was rejected")
 
     @property
-    def _steps(self) -> CheckedSteps:
+    def _results(self) -> Results:
         """Of the round that this process is in."""
-        return (Results.present or self._outside).steps(twice=_RUNS_TWICE[self.mode])
+        return Results.present or self._outside
+
+    @property
+    def _steps(self) -> CheckedSteps:
+        return self._results.steps(twice=_RUNS_TWICE[self.mode])
 
     # ---- steps ------------------------------------------------------------------------------------------------
 
@@ -177,7 +201,7 @@ class RerunStateMachine:
         """Whether the forward and backward pass is to run, or to run again: for a `while` loop around it."""
         if self._run is None:
             self.current_iteration += 1
-            self._run = self._begin(data_iterator)
+            self._run = self._results.compared(self.current_iteration, self._modules, self._begin(data_iterator))
         goes_on = False
         try:
             goes_on = next(self._run, False) is None
@@ -200,8 +224,8 @@ class RerunStateMachine:
         for each in self._iterators:
             each.advance()
         device = torch.device("cuda", torch.cuda.current_device()) if torch.cuda.is_initialized() else CPU
-        conditions = _TrainerConditions(self._save, self._restore)
-        return self._steps.run(self.current_iteration, self._iterators, conditions, device)
+        conditions = _TrainerConditions(self._modules, self._save, self._restore)
+        return self._steps.run(self.current_iteration, self._iterators, conditions, device, self._modules)
 
     def _injects(self) -> bool:
         return self._injector.hits(self._steps.round, self.current_iteration, self._runs, *place())
@@ -248,8 +272,8 @@ class RerunStateMachine:
     ) -> bool:
         """Whether `result` is more than `threshold` times what is usual.
 
-        That is the median of the greatest values of the last `num_samples` steps. With Megatron it is the greatest of
-        the first values: later in a training nothing is as great as these.
+        That is the median of the greatest values of the last `num_samples` steps. With `spike_baseline="first"` it is
+        the greatest of the first values, as with Megatron: later in a training hardly anything is as great as these.
         """
         value = abs(float(result))
         if resample or context not in _greatest:
@@ -257,6 +281,11 @@ class RerunStateMachine:
         if not isfinite(value):
             return False
         greatest = _greatest[context]
+        if self._spike_baseline == "first":
+            if len(greatest) >= num_samples:
+                return value >= threshold * max(greatest.values())
+            greatest[len(greatest)] = value
+            return False
         is_large = len(greatest) >= num_samples and value > threshold * median(greatest.values())
         greatest[self.current_iteration] = max(value, greatest.get(self.current_iteration, 0.0))
         if len(greatest) > num_samples:
@@ -289,10 +318,12 @@ def _listed(data_iterator: DataIterators) -> list[RerunDataIterator]:
 
 
 class _TrainerConditions:
-    """Random numbers, and what the trainer keeps by functions of its own. It clears its gradients in each run."""
+    """Random numbers, buffers, and what the trainer keeps by functions of its own."""
 
-    def __init__(self, save: Callable[[], Any] | None, restore: Callable[[Any], None] | None) -> None:
-        self._common = Conditions(())
+    def __init__(
+        self, modules: Sequence[torch.nn.Module], save: Callable[[], Any] | None, restore: Callable[[Any], None] | None
+    ) -> None:
+        self._common = Conditions(modules)
         self._kept = save() if save is not None else None
         self._restore = restore
 
@@ -311,7 +342,7 @@ def _say_passing(checked: CheckedStep) -> None:
 
 
 _greatest: dict[str, dict[int, float]] = {}
-"""By context and step. They last for all rounds."""
+"""By context, and by step or by the number of the value. They last for all rounds."""
 _machine: RerunStateMachine | None = None
 
 

@@ -1,5 +1,6 @@
 """FSDP puts other parameters into a model for a forward pass, and leaves them there after an evaluation."""
 
+from collections import defaultdict
 from collections.abc import Iterator
 
 import pytest
@@ -8,10 +9,13 @@ import torch.distributed as dist
 from torch import Tensor, nn
 from torch.distributed.tensor import DTensor
 
+from perdure import update_rms
 from perdure.protocol.checked_step import CheckedStep
 from perdure.protocol.messages.agent_rank import Enter
 from perdure.protocol.model_hash import ModelHash
 from perdure.worker_runtime.rank.results import Results
+from perdure.worker_runtime.results.baseline import Baseline
+from perdure.worker_runtime.results.checks import Checks, Rule
 
 
 @pytest.fixture
@@ -57,3 +61,20 @@ def test_a_step_after_an_evaluation_is_like_any_other() -> None:
     assert all(torch.equal(*each) for each in zip(clean[0], spoilt[0], strict=True)), "gradients count once"
     first, second = clean[1]
     assert first.value == second.value, "shards are compared with shards"
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("_first_of_two")
+def test_the_norm_and_the_update_of_sharded_gradients_can_be_checked() -> None:
+    from torch.distributed.fsdp import fully_shard
+
+    model, checks = nn.Linear(2, 2), Checks()
+    fully_shard(model)
+    for each in model.parameters():
+        each.grad = torch.ones_like(each)
+    norm = nn.utils.clip_grad_norm_(model.parameters(), 100.0)
+    assert isinstance(norm, DTensor)
+    checks.add("norm", norm, Rule())
+    checks.add("update", update_rms(torch.optim.AdamW(model.parameters())), Rule())
+    found = [each.value for each in checks.judge(defaultdict(Baseline)).values()]
+    assert found == pytest.approx([norm.full_tensor().item(), 1.0])

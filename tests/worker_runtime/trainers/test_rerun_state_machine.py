@@ -10,6 +10,10 @@ from math import inf, nan
 import pytest
 import torch
 
+from perdure.protocol.messages.agent_rank import Enter
+from perdure.protocol.model_hash import ModelHash
+from perdure.protocol.settings import Settings
+from perdure.worker_runtime.rank.results import Results
 from perdure.worker_runtime.results.replay import CannotReplay
 from perdure.worker_runtime.trainers import rerun_state_machine as rerun
 from perdure.worker_runtime.trainers.rerun_state_machine import (
@@ -231,3 +235,33 @@ def test_megatron_s_own_checkpoints_can_be_read(monkeypatch: pytest.MonkeyPatch)
     file.seek(0)
     with torch.serialization.safe_globals([RerunMode, rerun.RerunState, RerunDiagnostic]):
         assert torch.load(file, weights_only=True) == state
+
+
+def test_spikes_can_be_measured_by_the_first_values_as_megatron_does() -> None:
+    machine = Loop(spike_baseline="first").machine
+    large = partial(machine.is_unexpectedly_large, threshold=machine.spiky_loss_factor, context="first", num_samples=3)
+    assert not any(large(torch.tensor(value)) for value in (1.0, 11.0, 2.0, *[0.1] * 9, 109.0))
+    assert large(torch.tensor(110.0))
+    with pytest.raises(ValueError, match="'last' or 'first'"):
+        Loop(spike_baseline="max")
+
+
+def test_a_model_that_is_watched_is_replayed_and_compared_with_its_replicas() -> None:
+    hashes: list[ModelHash] = []
+    results = Results(lambda checked: pytest.fail(str(checked)), lambda level, text: pytest.fail(text))
+    results.begin(Enter(0, 0, 2, 0, 2, "", 0, "job", settings=Settings(replay_every=3)), hashes.append)
+    loop, model = Loop(), torch.nn.BatchNorm1d(2)
+    loop.machine.watch(model)
+
+    def forward_backward(run: int) -> None:
+        model.zero_grad()
+        model(torch.randn(4, 2)).square().sum().backward()
+
+    try:
+        for _ in range(3):
+            loop.step(forward_backward)
+    finally:
+        results.end_round()
+    assert loop.seen == [[0, 0], [1], [2, 2]]
+    assert model.num_batches_tracked == 3
+    assert [each.step for each in hashes] == [1, 2]

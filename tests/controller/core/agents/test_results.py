@@ -6,7 +6,7 @@ import msgspec
 import pytest
 
 from perdure.controller.core.state.commands import Log
-from perdure.controller.core.state.events import OperatorAsked
+from perdure.controller.core.state.events import Attached, OperatorAsked
 from perdure.controller.core.state.phase import JobPhase
 from perdure.controller.core.state.retries import Past
 from perdure.protocol.checked_step import OUTCOME, CheckedStep, Rejection
@@ -265,3 +265,14 @@ def test_of_many_ranks_that_reject_the_same_one_is_told() -> None:
         check(core, slot, NAN)
     levels = [said.level for said in core.commands if isinstance(said, Log) and said.event == "result"]
     assert levels == ["warning", *["debug"] * 7]
+
+
+def test_steps_that_were_checked_while_the_controller_was_away_get_their_verdicts() -> None:
+    core, once = job(), (msgspec.structs.replace(NAN, again=""),)
+    state = core.states["n1/0"]
+    pending = tuple(
+        msgspec.structs.replace(state, change=state.change + step, checked=CheckedStep(0, step, "gpu", once))
+        for step in (1, 2)
+    )
+    core.do(Attached(core.hello("n1", pending=pending, slots=pending[-1:])))
+    assert verdicts(core) == ["transient", "transient"]

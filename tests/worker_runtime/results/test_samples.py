@@ -1,0 +1,51 @@
+"""A loader that was not restored is found out. In a job: tests/faults/test_results.py."""
+
+from typing import Any
+
+import pytest
+import torch
+
+from perdure import SeenSamples
+from perdure.worker_runtime.results.samples import KEPT, RepeatedSample
+
+MANY = 10 * KEPT
+
+
+def restored(saved: SeenSamples) -> SeenSamples:
+    seen = SeenSamples()
+    seen.load_state_dict(saved.state_dict())
+    return seen
+
+
+@pytest.fixture
+def seen() -> SeenSamples:
+    saved = SeenSamples()
+    for batch in torch.arange(MANY).split(100):
+        saved.add(batch, epoch=2)
+    return restored(saved)
+
+
+@pytest.mark.parametrize("first", [0, MANY - 1, MANY // 2])
+def test_a_loader_that_goes_on_too_early_is_found_out_before_it_has_caught_up(seen: SeenSamples, first: int) -> None:
+    with pytest.raises(RepeatedSample, match=r"sample \d+ of epoch 2 comes again .* state of the data loader"):
+        restored(seen).add(range(first, MANY), epoch=2)
+
+
+def test_a_loader_that_begins_anew_is_found_out_at_once(seen: SeenSamples) -> None:
+    with pytest.raises(RepeatedSample, match="sample 0 "):
+        seen.add([0], epoch=2)
+    with pytest.raises(RepeatedSample, match="the data are in epoch 0, the checkpoint in epoch 2"):
+        seen.add([MANY])
+
+
+def test_a_step_may_run_twice_and_the_next_epoch_has_all_again(seen: SeenSamples) -> None:
+    for _ in range(2):
+        seen.add([MANY], epoch=2)
+    seen.add(range(MANY), epoch=3)
+    assert sum(len(seen.state_dict()[end]) for end in ("first", "last")) == 2 * 8 * KEPT
+
+
+@pytest.mark.parametrize("ids", [3, ["a"], [1 << 64], torch.ones(2), torch.ones(2, 2, dtype=torch.long)])
+def test_what_is_no_row_of_ids_is_refused(ids: Any) -> None:
+    with pytest.raises(TypeError, match="a row of whole numbers"):
+        SeenSamples().add(ids)

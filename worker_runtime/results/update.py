@@ -1,0 +1,57 @@
+"""How large the next update of the parameters will be, known before the optimizer makes it.
+
+Adam divides each gradient by the usual size of its own element. So wrong gradients in a layer whose gradients are small
+move its parameters far, and hardly change the norm of all gradients.
+"""
+
+from typing import Any
+
+import torch
+from torch import Tensor
+from torch.optim import Adam, Optimizer
+
+from .signature import local_part
+
+
+@torch.no_grad()  # pyright: ignore[reportUntypedFunctionDecorator]
+def update_rms(optimizer: Optimizer) -> Tensor:
+    """The root mean square of what `optimizer.step()` would add to the parameters that this rank holds.
+
+    It is in units of the learning rate and leaves out weight decay, so a schedule does not move it: 1 in the first
+    step, later mostly 0.1 to 0.4. Nothing is changed, and neither the device nor another rank is waited for.
+
+    optimizer: torch's Adam or AdamW, after the backward pass, with gradients that are not scaled
+    Returns a float32 tensor without dimensions; 0 if this rank has no gradients.
+    Raises TypeError for another optimizer.
+    """
+    if not isinstance(optimizer, Adam):
+        kind = type(optimizer).__name__
+        raise TypeError(f"update_rms knows torch's Adam and AdamW, not {kind}: check the norm of the gradients instead")
+    squares, elements = torch.zeros((), dtype=torch.float32), 0
+    for group in optimizer.param_groups:
+        for parameter in group["params"]:
+            if parameter.grad is not None:
+                update = _update(_real(parameter.grad), optimizer.state.get(parameter, {}), group)
+                squares = squares + update.square_().sum()
+                elements += update.numel()
+    return (squares / max(elements, 1)).sqrt()
+
+
+def _update(gradient: Tensor, state: dict[str, Tensor], group: dict[str, Any]) -> Tensor:
+    """Algorithm 1 of Kingma and Ba (2015), for one parameter. state: empty before its first step"""
+    (beta1, beta2), step = group["betas"], state.get("step", 0) + 1
+    mean: Tensor = gradient * (beta1 - 1 if group["maximize"] else 1 - beta1)
+    variance: Tensor = gradient.square() * (1 - beta2)
+    if state:
+        mean += beta1 * _real(state["exp_avg"])
+        variance += beta2 * _real(state["exp_avg_sq"])
+        if group["amsgrad"]:
+            variance = variance.maximum(_real(state["max_exp_avg_sq"]))
+    mean /= 1 - beta1**step
+    variance /= 1 - beta2**step
+    return mean.div_(variance.sqrt_().add_(group["eps"]))
+
+
+def _real(tensor: Tensor) -> Tensor:
+    local = local_part(tensor)
+    return (torch.view_as_real(local) if local.is_complex() else local).float()
