@@ -75,6 +75,8 @@ class Screen:
         """All of the file has been shown, so the spiller is to remove it."""
         self._rest = memoryview(b"")
         """What the writer is writing."""
+        self._reading = False
+        """The writer is taking its next piece from the file."""
         self._open_by = ""
         """The owner of a line without an end; empty if the last line has one."""
         self._gap = 0
@@ -158,11 +160,12 @@ class Screen:
     def _write_all(self) -> None:
         # A terminal may stop background processes that write to it (`stty tostop`); this one must go on.
         signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTTOU})
-        while (data := self._next()) is not None:
-            if not self._show(data):
+        while self._take_next():
+            if not self._show():
                 return
 
-    def _next(self) -> bytes | None:
+    def _take_next(self) -> bool:
+        """Wait for output, and move it into `_rest`. False if no more will come."""
         with self._changed:
             caught_up = self._behind and not self._file.size and not self._spilling
             if caught_up:
@@ -174,19 +177,23 @@ class Screen:
         with self._changed:
             while not self._file.size:
                 if self._gone or (self._closed and not self._spilling and not self._memory):
-                    return None
+                    return False
                 if self._memory and not self._spilling:
-                    data = self._memory.popleft()
-                    self._waiting -= len(data)
-                    return data
+                    self._rest = memoryview(self._memory.popleft())
+                    self._waiting -= len(self._rest)
+                    return True
                 self._changed.wait()
             if self._gone:
-                return None
-        return self._file.read(LARGE_CHUNK)
+                return False
+            self._reading = True
+        data = self._file.read(LARGE_CHUNK)
+        with self._changed:
+            self._rest, self._reading = memoryview(data), False
+            self._changed.notify_all()
+        return True
 
-    def _show(self, data: bytes) -> bool:
-        """Write `data` to the stream. False if its reader is gone."""
-        self._rest = memoryview(data)
+    def _show(self) -> bool:
+        """Write `_rest` to the stream. False if its reader is gone."""
         while self._rest:
             try:
                 self._rest = self._rest[os.write(self._fd, self._piece()) :]
@@ -265,8 +272,8 @@ class Screen:
     def _leave_rest(self) -> None:
         """Put everything that was not shown into the file `unshown`."""
         with self._changed:
-            # What the spiller has taken is in neither place until it is written.
-            if not self._changed.wait_for(lambda: not self._spilling, LEAVE_S):
+            # What is on its way into the file, or out of it, is in no place where it would be found.
+            if not self._changed.wait_for(lambda: not self._spilling and not self._reading, LEAVE_S):
                 self.lost += self._moving
             self._gone = True
             memory = list(self._memory)

@@ -3,6 +3,7 @@
 import contextlib
 import fcntl
 import os
+import select
 import threading
 import time
 from collections.abc import Callable, Iterator
@@ -335,3 +336,35 @@ def test_lines_of_ranks_do_not_run_into_each_other(run: Run, shown: Shown) -> No
             stream.close()
 
     run(main)
+
+
+def test_what_is_being_read_from_the_file_at_the_end_is_not_lost(shown: Shown, monkeypatch: pytest.MonkeyPatch) -> None:
+    screen: Any = shown.screen
+    read, wait_for, taken, ending = screen._file.read, screen._changed.wait_for, threading.Event(), threading.Event()
+
+    def slow(size: int) -> bytes:
+        data = read(size)
+        taken.set()
+        assert ending.wait(60)
+        return data
+
+    def end(is_settled: Callable[[], bool], limit_s: float) -> bool:
+        if not is_settled():
+            ending.set()
+        return wait_for(is_settled, limit_s)
+
+    monkeypatch.setattr(screen._file, "read", slow)
+    monkeypatch.setattr(screen._changed, "wait_for", end)
+    printed, seen = lines_of(0, 4 * MEMORY), bytearray()
+    shown.put(printed)
+
+    def look() -> bool:
+        if select.select([shown.read], [], [], 0)[0]:
+            seen.extend(os.read(shown.read, 1 << 16))
+        return taken.is_set()
+
+    shown.until(look)
+    screen.close()
+    ending.set()
+    look()
+    assert screen.unshown.read_bytes().endswith(printed[len(seen) :])
