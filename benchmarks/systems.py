@@ -21,6 +21,7 @@ END_S = 60.0
 class Recovery(NamedTuple):
     enter_ms: float
     collective_ms: float
+    fault_at: float
 
 
 class Scenario(NamedTuple):
@@ -79,14 +80,16 @@ def recoveries(job: Job, scenario: Scenario) -> list[Recovery]:
         rounds = next_round(job, fault)
         assert rounds is not None
         enter, collective = (max(event["t"] for event in events) - fault["t"] for events in rounds)
-        found.append(Recovery(enter * 1e3, collective * 1e3))
+        found.append(Recovery(enter * 1e3, collective * 1e3, fault["t"]))
     return found
 
 
 # ---- perdure --------------------------------------------------------------------------------------------------
 
 
-def perdure(scenario: Scenario, respawn: bool = True, worker: str = "perdure_worker.py") -> list[Recovery]:
+def perdure(
+    scenario: Scenario, respawn: bool = True, worker: str = "perdure_worker.py", **environment: str
+) -> list[Recovery]:
     """worker: `elastic_worker.py`, which is written for torchrun, runs as it is."""
     with Job() as job:
         options = [
@@ -99,7 +102,7 @@ def perdure(scenario: Scenario, respawn: bool = True, worker: str = "perdure_wor
         if scenario.profile == "fast" and scenario.fault == "hang":
             options += ["--soft-timeout=1", "--hard-timeout=3"]  # a hang cannot be known sooner than the limit says
         command = [sys.executable, str(PEERS / worker), *scenario.workload_arguments(job)]
-        job.essential.append(job.start([*PERDURE, "run", *options, "--", *command]))
+        job.essential.append(job.start([*PERDURE, "run", *options, "--", *command], **environment))
         found = recoveries(job, scenario)
         job.wait_for_end(END_S)
         return found
@@ -184,7 +187,7 @@ def torchft(scenario: Scenario, python: str = sys.executable) -> list[Recovery]:
         fault = job.events("fault")[0]
         job.wait_for("commit of all survivors", lambda: len(commits(fault)) == scenario.ranks - 1, scenario.patience_s)
         recovery_ms = (max(commits(fault).values()) - fault["t"]) * 1e3
-        return [Recovery(recovery_ms, recovery_ms)]
+        return [Recovery(recovery_ms, recovery_ms, fault["t"])]
 
 
 def peer_name(peer: str) -> str:

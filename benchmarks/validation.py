@@ -30,7 +30,7 @@ def costs(blocks: int, calls: int, megatron: str) -> dict[str, list[tuple[float,
     with Job() as job:
         out = job.folder / "figures.json"
         worker = [str(PEERS / "validation_worker.py"), f"--out={out}", f"--blocks={blocks}", f"--calls={calls}"]
-        options = ["--nproc=2", f"--run-dir={job.folder / 'run'}"]
+        options = ["--nproc=2", "--no-respawn", f"--run-dir={job.folder / 'run'}"]
         command = [*PERDURE, "run", *options, "--", sys.executable, *worker, f"--megatron={megatron}"]
         job.essential.append(job.start(command))
         job.wait_for_end(300.0)

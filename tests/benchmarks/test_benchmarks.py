@@ -7,6 +7,7 @@ import sys
 from pathlib import Path
 from types import ModuleType
 from typing import Any
+from xml.etree import ElementTree
 
 import pytest
 
@@ -69,16 +70,13 @@ def test_a_job_leaves_neither_processes_nor_files() -> None:
     assert not folder.exists()
 
 
-@pytest.mark.parametrize("reserves", [0, 1])
-def test_a_recovery_is_measured(reserves: int) -> None:
+def test_a_recovery_is_measured_hop_by_hop(tmp_path: Path) -> None:
     """One job on our side, without a peer: the workers' events add up to a recovery."""
-    code = (
-        "import json, systems\n"
-        f"found = systems.perdure(systems.Scenario(2, 'sigkill', 1, {reserves}, 'fast'))\n"
-        "print(json.dumps(found))"
-    )
-    command = [sys.executable, "-c", code]
-    done = subprocess.run(command, cwd=BENCHMARKS, capture_output=True, text=True, timeout=300, check=False)
+    done = run("trace.py", "--quick", "--json", "--reserves=0", f"--svg={tmp_path / 'trace.svg'}")
     assert done.returncode == 0, done.stderr
-    ((enter_ms, collective_ms),) = json.loads(done.stdout.splitlines()[-1])
-    assert 0 < enter_ms <= collective_ms
+    (row,) = check_result(done.stdout, "trace")
+    assert 0 < row["ours"] <= row["peer"]
+    hops = [(hop["who"], hop["what"]) for hop in json.loads(done.stdout)["hops"]]
+    way = [("controller", "syncs the journal"), ("slot 0", "cleans up"), ("slot 1", "prepares the round")]
+    assert sorted(way, key=hops.index) == way
+    assert "agent: starts a process" in ElementTree.parse(tmp_path / "trace.svg").getroot().itertext()
