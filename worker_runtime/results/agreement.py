@@ -1,4 +1,4 @@
-"""What the ranks of a round agree on after a run of a step, by one all_reduce."""
+"""What the ranks of a round agree on after a run of a step, by one small collective."""
 
 from collections import Counter
 from dataclasses import dataclass
@@ -65,9 +65,7 @@ def any_rank_in(step: int, here: bool, device: torch.device, same: str = "") -> 
 
 def _difference(step: int, same: str, digest: int, device: torch.device) -> ValuesDiffer | PeerResultRejected:
     """Ask all ranks what they have. Where none are the most, the values of the lowest rank count."""
-    rank, world_size = place()
-    digests = _reduce([digest if each == rank else 0 for each in range(world_size)], device)
-    ((usual, count),) = Counter(digests).most_common(1)
+    ((usual, count),) = Counter(each for (each,) in _gather([digest], device)).most_common(1)
     told = same.encode()[:TOLD_BYTES] if digest == usual else b""
     theirs = bytes(_reduce(list(told.ljust(TOLD_BYTES, b"\0")), device)).rstrip(b"\0").decode(errors="ignore")
     if digest == usual:
@@ -80,9 +78,18 @@ def _reduce(numbers: list[int], device: torch.device) -> list[int]:
     """The greatest of all ranks, for each."""
     if place()[1] == 1:
         return numbers
+    if device.type == "cpu":  # gloo goes round the ranks once to gather, and twice to reduce
+        return [max(column) for column in zip(*_gather(numbers, device), strict=True)]
     tensor = torch.tensor(numbers, device=device)
     dist.all_reduce(tensor, op=dist.ReduceOp.MAX)  # pyright: ignore[reportUnknownMemberType]
     return cast(list[int], tensor.tolist())  # pyright: ignore[reportUnknownMemberType]
+
+
+def _gather(numbers: list[int], device: torch.device) -> list[list[int]]:
+    """Those of each rank."""
+    rows = torch.empty(place()[1], len(numbers), dtype=torch.long, device=device)
+    dist.all_gather(list(rows.unbind()), torch.tensor(numbers, device=device))  # pyright: ignore[reportUnknownMemberType]
+    return cast(list[list[int]], rows.tolist())  # pyright: ignore[reportUnknownMemberType]
 
 
 def place() -> tuple[int, int]:

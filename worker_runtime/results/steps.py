@@ -1,7 +1,7 @@
 """Steps that can run again in place, and who decides that one does.
 
 All ranks of a round go through the same steps, and a step is full of collectives. So after each run of a step they
-agree by one all_reduce whether any of them has rejected a result, before an optimizer uses it. If so, all run the step
+agree by one collective whether any of them has rejected a result, before an optimizer uses it. If so, all run the step
 again from the same batches, random numbers and buffers, and everything is checked again, also where it was accepted.
 What is rejected both times ends the round; the controller decides what follows (`controller/core/rounds/
 second_opinion.py`).
