@@ -95,6 +95,8 @@ def _run(argv: Sequence[str] | None) -> int:
         parser.error(f"{words[0]} stands before the command: write `perdure run {words[0]} ...`")
     if words and not words[0].startswith("-") and chosen is None:
         parser.error(f"there is no command {words[0]}{_instead_of(words[0])}")
+    if argv is None:
+        gc.freeze()  # what was imported stays: no collection need look at it, in a round or at the exit
     args, unknown = parser.parse_known_args(words)
     if unknown:
         (parsers[chosen] if chosen else parser).refuse(unknown, words)

@@ -154,6 +154,7 @@ def _shut_down(fd: int, inode: int, peer_port: int | None) -> bool:
         return False
     try:
         if os.fstat(copy).st_ino != inode:
+            os.close(copy)
             return False
         connection = socket.socket(fileno=copy)
     except OSError:

@@ -12,6 +12,7 @@ Each is replaced when the trainer has imported its module, and restored afterwar
 replaced them meanwhile they stay, and only pass calls on. torch is never imported from here.
 """
 
+import codecs
 import functools
 import importlib.machinery
 import math
@@ -51,6 +52,9 @@ ATTEMPT_S = 1.0
 FIRST_RETRY_S = 0.001
 LAST_RETRY_S = 0.2
 """First and longest pause between two looks whether the store is served."""
+
+# Python imports this codec for its first connection. That takes 3 ms, for which all ranks would wait for a reserve.
+codecs.lookup("idna")
 
 
 class TorchHooks:
@@ -182,8 +186,11 @@ class TorchHooks:
         def create(
             hostname: str, port: int, rank: int, world_size: int, timeout: timedelta, *args: Any, **kwargs: Any
         ) -> Any:
-            if port != self.store_port or rank == 0:
+            if port != self.store_port:
                 return original(hostname, port, rank, world_size, timeout, *args, **kwargs)
+            if rank == 0:
+                # As under torchrun, rank 0 does not wait here for the others: torch would look for them every 10 ms.
+                return original(hostname, port, rank, 1, timeout, *args, **kwargs)
             deadline = time.monotonic() + timeout.total_seconds()
             while True:
                 _wait_until_served(hostname, port, deadline)

@@ -13,6 +13,7 @@ import pytest
 from perdure.protocol.settings_rules import ConfigurationError
 from perdure.worker_runtime.collectives.gloo import GlooConnections
 from perdure.worker_runtime.collectives.hooks import HELPER, STORE, TorchHooks, check_nccl_group
+from perdure.worker_runtime.collectives.store import Port, host_store
 
 with warnings.catch_warnings():
     warnings.simplefilter("ignore")  # torch tells of other packages when it is imported
@@ -128,3 +129,16 @@ def test_the_compiler_leaves_our_functions_alone() -> None:
     rules = importlib.import_module("torch._dynamo.trace_rules")
     hooks.remove()
     assert rules.check(hooks.install)
+
+
+def test_rank_0_has_its_store_before_the_others_come() -> None:
+    hooks, port = TorchHooks(), Port()
+    hosted = host_store(port, "127.0.0.1", port.number)
+    hooks.store_port = port.number
+    hooks.install()
+    try:
+        create = getattr(sys.modules[STORE[0]], STORE[1])
+        create("127.0.0.1", port.number, 0, 8, timedelta(seconds=20)).set("key", "value")
+    finally:
+        hooks.remove()
+    assert hosted.get("key") == b"value"

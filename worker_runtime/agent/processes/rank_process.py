@@ -29,7 +29,7 @@ from .fork_child import target_of
 from .fork_server import ForkRefused, ForkServer
 from .oom import OomWatch
 from .output import Outlets, RankStream, StderrTail, open_channel
-from .reaper import claim_child, release_child
+from .reaper import claim_child, orphans, release_child
 from .tree import ProcessEntry, command_of, family, is_exiting, is_living, kill_all, open_process, rank_marks, send
 
 DRAIN_S = 0.25
@@ -137,6 +137,9 @@ class RankProcess:
 
     def family(self) -> list[ProcessEntry]:
         """The living processes of its tree, with itself."""
+        # What a dead process leaves comes to this one. A look at all processes of the host holds up the next round.
+        if self.code is not None and not orphans():
+            return []
         return family(self.key, self.marks)
 
 

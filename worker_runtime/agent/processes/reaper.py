@@ -16,7 +16,7 @@ from ....protocol.host.children import exit_code, kill
 PR_SET_CHILD_SUBREAPER = 36
 """Linux include/uapi/linux/prctl.h."""
 
-BURY_S = 2.0
+REAP_S = 2.0
 """How long `reap` waits for a process to die of SIGKILL."""
 
 _claimed: set[int] = set()
@@ -35,7 +35,7 @@ def release_child(pid: int) -> None:
 async def reap(pid: int, pidfd: int) -> None:
     """Kill a claimed child with SIGKILL, collect it, close `pidfd`. A cancellation does not stop this."""
     kill(pidfd)
-    with trio.move_on_after(BURY_S, shield=True):
+    with trio.move_on_after(REAP_S, shield=True):
         await trio.lowlevel.wait_readable(pidfd)
     with suppress(ChildProcessError):
         exit_code(pidfd)
@@ -61,12 +61,15 @@ def children() -> list[int]:
     return found
 
 
+def orphans() -> list[int]:
+    """The children that are not claimed, zombies included."""
+    return [pid for pid in children() if pid not in _claimed]
+
+
 def reap_orphans() -> int:
     """Collect every dead child that is not claimed. Returns how many there were."""
     count = 0
-    for pid in children():
-        if pid in _claimed:
-            continue
+    for pid in orphans():
         with suppress(ChildProcessError):
             count += os.waitid(os.P_PID, pid, os.WEXITED | os.WNOHANG) is not None
     return count

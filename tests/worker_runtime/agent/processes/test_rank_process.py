@@ -284,3 +284,16 @@ def test_unkillable_is_said(run: Run, env: dict[str, str], monkeypatch: pytest.M
         await finish(process, 0)
 
     run(main)
+
+
+def test_the_host_is_not_searched_for_a_process_that_has_left_nobody(
+    run: Run, env: dict[str, str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(processes, "family", lambda *_: pytest.fail("all processes were looked at"))
+
+    async def main() -> None:
+        process = await spawn(["/bin/true"], SLOT, 1, env)
+        await wait_exit(process)
+        assert await finish(process, 0.1) == TERMINATED
+
+    run(main)
