@@ -8,8 +8,12 @@ import sys
 import tomllib
 from collections.abc import Iterator
 from pathlib import Path
+from types import UnionType
+from typing import get_args
 
 import pytest
+
+from perdure.protocol.messages import agent_depot, agent_rank, controller_agent
 
 ROOT = Path(__file__).resolve().parent.parent
 PACKAGE_FOLDERS = ("bin", "checkpoint_io", "controller", "launchers", "protocol", "worker_runtime")
@@ -211,6 +215,47 @@ def test_every_member_of_an_enum_is_used() -> None:
                 names = [each.targets[0] for each in node.body if isinstance(each, ast.Assign)]
                 members.update({ast.unparse(name): f"{name_of(path)} {node.name}" for name in names})
     assert {name: home for name, home in members.items() if name not in attributes} == {}
+
+
+def names_in(node: ast.AST) -> set[str]:
+    return {each.id for each in ast.walk(node) if isinstance(each, ast.Name)}
+
+
+@of_one_reading
+@pytest.mark.parametrize(
+    ("messages", "reader"),
+    [
+        (controller_agent.FromAgent, "controller"),
+        (controller_agent.FromController, "worker_runtime/agent"),
+        (agent_rank.FromRank, "worker_runtime/agent"),
+        (agent_rank.ToRank, "worker_runtime/rank"),
+        (agent_depot.ToDepot | agent_depot.AnOrder, "checkpoint_io/depot"),
+        (agent_depot.FromDepot, "worker_runtime/agent"),
+    ],
+)
+def test_every_message_has_a_reader(messages: UnionType, reader: str) -> None:
+    """Who gets it tells it from the others, or has a function for it."""
+    known = {"Acknowledge"}  # its envelope says it all
+    for node in (node for path in files_of(reader) for node in nodes_of(path)):
+        match node:
+            case ast.MatchClass(cls=kind) | ast.Call(func=ast.Name("isinstance"), args=[_, kind]):
+                known |= names_in(kind)
+            case ast.Dict(keys=keys):
+                known |= {key.id for key in keys if isinstance(key, ast.Name)}
+            case ast.arg(annotation=ast.Name(name)):
+                known.add(name)
+    assert {each.__name__ for each in get_args(messages)} - known == set()
+
+
+@of_one_reading
+def test_every_word_of_the_beat_page_is_read() -> None:
+    """Somewhere its number is used for something else than a store."""
+    nodes = [node for path in files_of("worker_runtime") for node in nodes_of(path)]
+    stores = [node for node in nodes if isinstance(node, ast.Subscript) and isinstance(node.ctx, ast.Store)]
+    in_stores = {each for node in stores for each in ast.walk(node.slice)}
+    words = [node for node in nodes if isinstance(node, ast.Name) and node.id.startswith("W_")]
+    read = {node.id for node in words if isinstance(node.ctx, ast.Load) and node not in in_stores}
+    assert {node.id for node in words} == read
 
 
 def functions_of(path: Path) -> Iterator[ast.FunctionDef | ast.AsyncFunctionDef]:
