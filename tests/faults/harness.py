@@ -34,6 +34,8 @@ T = TypeVar("T")
 
 DEADLINE_S = 120.0
 LOOK_S = 0.005
+LOOK_SHARE = 0.02
+"""Of a processor, at most, for a test that waits: each look reads all events, or the whole log."""
 PERDURE = Path(sys.executable).with_name("perdure")
 HEAD = """
 import os, signal, sys, time
@@ -331,6 +333,7 @@ class Job:
         """Wait until `condition` returns something true, and return it. The end of the job ends the wait, too."""
         end = time.monotonic() + deadline_s
         while True:
+            spent = time.thread_time()
             over = bool(self.processes()) and all(process.poll() is not None for process in self.processes())
             if found := condition():
                 return found
@@ -338,7 +341,7 @@ class Job:
                 raise AssertionError(self._explain(f"the job ended while the test waited for {what}"))
             if time.monotonic() > end:
                 raise AssertionError(self._explain(f"{deadline_s:g} s passed without {what}"))
-            time.sleep(LOOK_S)
+            time.sleep(min(max(LOOK_S, (time.thread_time() - spent) / LOOK_SHARE), 0.1))
 
     def assert_nothing_left(self, deadline_s: float = 5.0) -> None:
         """Demand that of the job nothing is left: process, zombie, socket, shared memory, temporary file."""

@@ -18,9 +18,9 @@ def lives(key: Key) -> bool:
 
 
 def is_zombie(key: Key) -> bool:
-    """Whether somebody has left this process unburied.
+    """Whether somebody has left this process unreaped.
 
-    What init has adopted it buries when it likes; and the tests' own process adopts, once it was made a subreaper.
+    What init has adopted it reaps when it likes; and the tests' own process adopts, once it was made a subreaper.
     """
     entry = read_entry(key[0])
     return entry is not None and entry.start == key[1] and entry.dead and entry.parent not in (1, os.getpid())

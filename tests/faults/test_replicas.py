@@ -7,9 +7,9 @@ from perdure.checkpoint_io.folder.catalog import scan_durable
 
 from .harness import Job
 
-KNOBS = {"save_interval": 3, "on_busy": "wait", "replica_check_interval": 3}
+KNOBS = {"save_interval": 3, "on_busy": "wait", "replica_check_interval": 3, "respawn": False}
 
-HEAD = "from replicas_kit import train\n"
+HEAD = "import trainer_kit\nfrom replicas_kit import train\n"
 
 
 def test_a_flipped_bit_costs_some_steps_and_no_weight(launch: Callable[..., Job], tmp_path: Path) -> None:

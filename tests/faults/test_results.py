@@ -19,11 +19,11 @@ def is_wrong(round, step, runs):
 train(is_wrong, flip=True)
 """
 
-HEAD = "from results_kit import SLOT, train\n"
+HEAD = "import trainer_kit\nfrom results_kit import SLOT, train\n"
 
 
 def test_each_wrong_result_gets_its_verdict(launch: Callable[..., Job]) -> None:
-    job = launch(TRAINER, head=HEAD, nproc=1, nodes=("n0", "n1", "n2", "n3"), active_world_size=2)
+    job = launch(TRAINER, head=HEAD, nproc=1, nodes=("n0", "n1", "n2", "n3"), active_world_size=2, respawn=False)
     assert job.wait_end() == 17
     assert "step 7" in job.reason()
     clean, mended = ({each.rank: each.more["weights"] for each in job.events("trained", round=r)} for r in (0, 2))
@@ -45,7 +45,9 @@ def test_each_wrong_result_gets_its_verdict(launch: Callable[..., Job]) -> None:
 
 def test_a_flipped_bit_of_a_gradient_is_found_by_replay(launch: Callable[..., Job]) -> None:
     """DDP has added it to the gradients of all ranks, and yet the one is named that has computed it."""
-    job = launch(FLIPS, head=HEAD, nproc=1, nodes=("n0", "n1", "n2"), active_world_size=2, replay_every=4)
+    job = launch(
+        FLIPS, head=HEAD, nproc=1, nodes=("n0", "n1", "n2"), active_world_size=2, respawn=False, replay_every=4
+    )
     assert job.wait_end() == 0
     clean, mended = ({each.rank: each.more["weights"] for each in job.events("trained", round=r)} for r in (0, 2))
     assert clean.keys() == {0, 1}
@@ -75,7 +77,7 @@ def test_another_learning_rate_and_data_that_begin_anew(launch: Callable[..., Jo
 
     train()
     """
-    job = launch(source, nproc=2, save=str(tmp_path / "save"))
+    job = launch(source, nproc=2, respawn=False, save=str(tmp_path / "save"))
     job.wait_log("checkpoint")
     job.say("published")
     assert job.wait_end() == 97

@@ -24,6 +24,7 @@ def test_a_slow_rank_is_named_with_its_section_until_it_is_as_fast_as_the_others
         """,
         rank_section_timeouts="forward=60,backward=60",
         heartbeat_interval=0.5,
+        respawn=False,
     )
     line = job.wait_log("straggler", "works")
     assert line["ranks"] == [1]

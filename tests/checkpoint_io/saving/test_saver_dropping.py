@@ -191,15 +191,15 @@ def test_a_saving_ends_as_failed_and_its_buffer_serves_the_next(tmp_path: Path, 
     assert saved is not None
     assert saved.wait(DEADLINE_S)
     with stopped(rank.writer_pid()):
-        kept, vain = (rank.saver.save(step, state_of(step, 500)) for step in (2, 3))
+        kept, cancelled = (rank.saver.save(step, state_of(step, 500)) for step in (2, 3))
         assert kept is not None
-        assert vain is not None
+        assert cancelled is not None
         rank.saver.drop([SaveId(3, 7, 0)])
         await_passed_on(writer_of(rank.saver))
-        assert not vain.done
+        assert not cancelled.done
     assert kept.wait(DEADLINE_S)
-    assert vain.wait(DEADLINE_S)
-    assert vain.failures == {Tier.LOCAL: GIVEN_UP, Tier.DURABLE: GIVEN_UP}
+    assert cancelled.wait(DEADLINE_S)
+    assert cancelled.failures == {Tier.LOCAL: GIVEN_UP, Tier.DURABLE: GIVEN_UP}
     assert told(rank, 3) == BOTH_GIVEN_UP
     assert kept.failures == {}
     for step in (4, 5):
@@ -221,14 +221,14 @@ def test_one_that_is_vain_before_it_begins_is_not_copied(tmp_path: Path, ranks: 
     assert rank.saver.save(1, state) is None
     assert len(rank.reports) == 2
     saving = rank.saver.save(2, state)
-    assert saving is not None, "it is the same step of another round that is vain"
+    assert saving is not None, "it is the same step of another round that is cancelled"
     assert saving.wait(DEADLINE_S)
     assert saving.failures == {}
     assert [each.name for each in (tmp_path / "l").iterdir()] == [local_name(SaveId(2, 7, 0))]
 
 
-def test_one_that_becomes_vain_while_it_is_copied(tmp_path: Path, ranks: Callable[..., Rank]) -> None:
-    """`drop` comes after the look at what is vain and before the writer has it."""
+def test_one_that_is_cancelled_while_it_is_copied(tmp_path: Path, ranks: Callable[..., Rank]) -> None:
+    """`drop` comes after the look at what is cancelled and before the writer has it."""
     rank = ranks(tmp_path / "d", local=str(tmp_path / "l"))
     model = state_of(1, 2000)["model"]  # takes long enough for the process to read a few packets meanwhile
     known: set[SaveId] = set()

@@ -118,9 +118,12 @@ def test_transient_errors_are_those_that_pass() -> None:
     assert {errno.ENOSPC, errno.EIO, errno.ESTALE, errno.EROFS} < TRANSIENT
 
 
-def test_a_process_that_does_not_answer_is_replaced_after_the_deadline(trainer: Trainer, tmp_path: Path) -> None:
+def test_a_process_that_does_not_answer_is_replaced_after_the_deadline(
+    trainer: Trainer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     first = trainer.pid()
     os.kill(first, signal.SIGSTOP)
+    monkeypatch.setattr(writer_client, "GRACE_S", 2.0)
     trainer.write(1, tmp_path / "l", tmp_path / "d", deadline_s=0.2)
     trainer.write(2, tmp_path / "l", image=1)
     trainer.until(lambda: trainer.is_free(1) and trainer.is_free(2))

@@ -18,7 +18,7 @@ from perdure.worker_runtime.agent.processes.tree import descendants, kill_all, r
 
 @pytest.fixture(scope="module", autouse=True)
 def subreaper() -> Iterator[None]:
-    """For these tests only: whoever runs the others buries no orphans."""
+    """For these tests only: whoever runs the others reaps no orphans."""
     become_subreaper()
     yield
     ctypes.CDLL(None).prctl(PR_SET_CHILD_SUBREAPER, ctypes.c_ulong(0), 0, 0, 0)

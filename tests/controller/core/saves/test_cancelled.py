@@ -38,7 +38,7 @@ def failed(
     return save
 
 
-def vain(core: SavingHarness, agent: str = "n0") -> list[int]:
+def cancelled(core: SavingHarness, agent: str = "n0") -> list[int]:
     """Steps that the agent's ranks are to give up."""
     return [save.step for save in core.order(agent).cancelled]
 
@@ -70,12 +70,12 @@ def test_what_can_still_be_complete_somewhere_is_not_vain() -> None:
     failed(core, 200, tiers=(DURABLE,), why="ENOSPC")
     core.written(300, LOCAL)
     failed(core, 300, tiers=(DURABLE,))
-    assert vain(core) == []
+    assert cancelled(core) == []
     failed(core, 100, 0, tiers=(DURABLE,))
-    assert vain(core) == [100], "each tier lacks another rank's shard"
+    assert cancelled(core) == [100], "each tier lacks another rank's shard"
     core.published(400)
     failed(core, 400, tiers=(LOCAL,), why="ENOSPC")
-    assert vain(core) == [100]
+    assert cancelled(core) == [100]
 
 
 @pytest.mark.parametrize(
@@ -95,14 +95,14 @@ def test_only_the_tiers_that_a_save_goes_to_count(
     for tier in tiers:
         assert core.state.round.cancelled == ()
         failed(core, 100, tiers=(tier,), alone=alone)
-    assert vain(core) == [100]
+    assert cancelled(core) == [100]
 
 
 def test_nobody_is_told_when_all_have_failed_already() -> None:
     core = SavingHarness((1,), msgspec.structs.replace(RANK, save="/save")).open()
     before = directed(core)
     failed(core, 100, 0, (DURABLE,))
-    assert vain(core) == []
+    assert cancelled(core) == []
     assert core.pruned("n0", DURABLE) == [100]
     assert directed(core) == before + 1, "to delete it"
 
@@ -111,21 +111,21 @@ def test_a_copy_that_fails_makes_no_save_vain() -> None:
     core = SavingHarness((1, 1), msgspec.structs.replace(BOTH, save=None, replication=1)).open()
     save = core.written(100, LOCAL, ranks=(0,))
     core.say("n1", core.save_report(save, SaveEvent.FAILED, LOCAL, 0, "host1", world_size=0, why="refused"))
-    assert vain(core) == []
+    assert cancelled(core) == []
 
 
 def test_the_list_is_in_order_short_and_without_what_is_settled() -> None:
     core = SavingHarness((2, 2)).open()
     for step in (300, 100):
         failed(core, step)
-    assert vain(core) == [100, 300]
+    assert cancelled(core) == [100, 300]
     for rank in (0, 1, 2):
         failed(core, 100, rank, why=GIVEN_UP)
     failed(core, 200)
-    assert vain(core) == [200, 300]
+    assert cancelled(core) == [200, 300]
     for step in range(1000, 1000 + 2 * LISTED):
         failed(core, step)
-    assert vain(core) == list(range(1000 + LISTED, 1000 + 2 * LISTED))
+    assert cancelled(core) == list(range(1000 + LISTED, 1000 + 2 * LISTED))
 
 
 def test_it_is_of_the_present_round_and_of_no_other_phase() -> None:
@@ -133,20 +133,20 @@ def test_it_is_of_the_present_round_and_of_no_other_phase() -> None:
     failed(core, 100)
     core.fault("n1/0")
     assert core.phase is JobPhase.ABORTING
-    assert vain(core) == []
+    assert cancelled(core) == []
     core.settle()
     assert core.order("n0").phase is Phase.RUN
-    assert vain(core) == []
+    assert cancelled(core) == []
     failed(core, 200, round=0)
-    assert vain(core) == [], "a report that comes after its round"
+    assert cancelled(core) == [], "a report that comes after its round"
     failed(core, 100, round=1)
     assert [save.round for save in core.order("n0").cancelled] == [1]
     core.returns("n0/0")
     assert core.phase is JobPhase.COMPLETING
-    assert vain(core) == [100], "the others wait for what they have saved"
+    assert cancelled(core) == [100], "the others wait for what they have saved"
     complete(core)
     assert core.order("n0").phase is Phase.RELEASE
-    assert vain(core) == []
+    assert cancelled(core) == []
 
 
 def test_a_new_controller_says_the_same() -> None:

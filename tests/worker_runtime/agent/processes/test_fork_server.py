@@ -224,7 +224,8 @@ def test_a_dead_or_hung_server_costs_only_its_speed(
             first = server.pid
             os.kill(first, how)
             process = await spawn(command, SLOT, 1, env, fork_server=server)
-            assert not process.forked
+            assert not process.forked or server.pid != first  # a death that is seen in time brings the next server
+            monkeypatch.undo()
             assert await wait_exit(process) == 4
             await finish(process, 0)
             await until(lambda: server.pid not in (0, first) and server.ready.is_set())
