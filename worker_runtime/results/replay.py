@@ -3,6 +3,7 @@
 import pickle
 import random
 import sys
+from collections import UserDict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from copy import copy
 from ctypes import string_at
@@ -60,8 +61,8 @@ class Batches(Generic[T]):
             batch, _, drawn = self._kept[self._at]
             drawn.restore()
         self._at += 1
-        # The trainer may take things out of a dictionary or list.
-        return copy(batch) if type(batch) in (dict, list) else batch
+        # The trainer may take things out of a dictionary or list. Hugging Face's batches are a UserDict.
+        return copy(batch) if type(batch) in (dict, list) or issubclass(type(batch), UserDict) else batch
 
     def check(self) -> None:
         """Raise CannotReplay if a batch is no longer what it was."""

@@ -1,7 +1,7 @@
 """One rank: when a step runs again, from what, and what is told of it. Ranks together: tests/faults/test_results.py."""
 
 import random
-from collections import defaultdict
+from collections import UserDict, defaultdict
 from collections.abc import Callable, Iterator
 from typing import cast
 
@@ -14,7 +14,7 @@ from perdure.protocol.checked_step import CheckedStep, Rejection
 from perdure.worker_runtime.results.baseline import LEAST, Baseline
 from perdure.worker_runtime.results.checks import Rule
 from perdure.worker_runtime.results.determinism import Determinism
-from perdure.worker_runtime.results.replay import CannotReplay
+from perdure.worker_runtime.results.replay import Batches, CannotReplay
 from perdure.worker_runtime.results.steps import CheckedSteps, ResultRejected
 
 NAN = float("nan")
@@ -243,3 +243,10 @@ def test_random_numbers_of_megatron_come_again() -> None:
         tracker.set_states({**states, "kept": dice.get_state()})
     tracker.reset()
     assert drawn[0] == drawn[1]
+
+
+def test_labels_may_be_taken_out_of_a_batch_like_those_of_hugging_face() -> None:
+    batches = Batches(iter([UserDict(labels=1)]))
+    for _ in range(2):
+        assert next(batches).pop("labels") == 1
+        batches.rewind()
