@@ -3,7 +3,7 @@ and any other difference nearly always. Floats that differ in their bits differ 
 """
 
 from ctypes import c_char
-from typing import Any, cast
+from typing import Any
 
 import torch
 import xxhash
@@ -17,8 +17,11 @@ INTEGERS = {1: torch.uint8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
 
 def local_part(tensor: Tensor) -> Tensor:
     """What this rank holds of a distributed tensor, and all of another one, in the same memory."""
-    tensor = tensor.detach()
-    return cast(Any, tensor).to_local() if hasattr(tensor, "to_local") else tensor
+    local: Any = tensor.detach()
+    if hasattr(local, "to_local"):
+        local = local.to_local()
+    # What a functional collective returns only stands for its result.
+    return local.trigger_wait() if hasattr(local, "trigger_wait") else local
 
 
 def signature(tensor: Tensor) -> Tensor:
@@ -29,7 +32,7 @@ def signature(tensor: Tensor) -> Tensor:
     if tensor.is_complex():
         tensor = torch.view_as_real(tensor.resolve_conj())
     flat = tensor.resolve_neg().reshape(-1)
-    if tensor.device.type != "cpu":
+    if tensor.device.type != "cpu" or type(flat) is not Tensor:  # a subclass may have no memory of its own
         return weighted_sum(flat.view(INTEGERS[flat.element_size()]))
     flat = flat.contiguous()  # an expanded gradient has one number in memory for many
     # Not by numpy(): what that has seen can never be resized again, as FSDP does. And a sum takes a processor some 50

@@ -48,3 +48,12 @@ def test_it_is_of_the_values_and_leaves_the_tensor_as_it_was() -> None:
     values = torch.ones(5)
     signature(values)
     values.untyped_storage().resize_(0)
+
+
+def test_a_tensor_without_memory_of_its_own_is_not_read_at_address_zero() -> None:
+    from torch.distributed._functional_collectives import AsyncCollectiveTensor
+    from torch.testing._internal.logging_tensor import LoggingTensor
+
+    values = torch.ones(3)
+    assert signature(AsyncCollectiveTensor(values)) == signature(values)
+    assert int(signature(LoggingTensor(values))) != int(signature(LoggingTensor(-values)))
