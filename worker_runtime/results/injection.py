@@ -3,15 +3,17 @@
 What it changes in a parameter it puts back when the run is over: a fault that lasts longer is one that strikes again.
 """
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from functools import partial
-from typing import Any, cast
+from typing import Any
 
 import torch
 from torch import Tensor, nn
+from torch.utils.hooks import RemovableHandle
 
 from ...protocol.chaos import Change, ChaosKind, PlannedFault, Recurrence
 from .device import name_of
+from .fsdp import managed_by_fsdp
 from .signature import local_part
 from .step_faults import StepFaults
 
@@ -39,7 +41,7 @@ def changed(value: Tensor, fault: PlannedFault) -> Tensor:
 class Injection:
     """A context manager around one run of a step. Most have nothing to do."""
 
-    def __init__(self, faults: StepFaults, step: int, modules: Iterable[nn.Module], device: torch.device) -> None:
+    def __init__(self, faults: StepFaults, step: int, modules: Sequence[nn.Module], device: torch.device) -> None:
         self._known = faults
         self._faults = faults.of(step)
         self._undo: list[Callable[[], Any]] = []
@@ -47,6 +49,7 @@ class Injection:
             parameters = [each for module in modules for each in module.parameters()]
             # To change an element of a distributed tensor is a collective, which the other ranks would not join.
             self._parameters = [each for each in parameters if each.requires_grad and local_part(each).numel()]
+            self._sharded = managed_by_fsdp(modules)
             self._device = name_of(device)
             self._faults = [each for each in self._faults if self._concerns(each)]
 
@@ -56,9 +59,7 @@ class Injection:
                 self._strike(fault)
                 self._change_one(local_part(self._parameters[fault.draw % len(self._parameters)].data), fault)
             elif fault.kind is ChaosKind.WRONG_GRADIENTS:
-                for each in self._parameters:
-                    hook: Any = cast(Any, each).register_hook(partial(self._gradient, fault))
-                    self._undo.append(hook.remove)
+                self._undo += [self._hook(each, fault).remove for each in self._parameters]
 
     def __exit__(self, *_: object) -> None:
         for undo in self._undo:
@@ -67,10 +68,9 @@ class Injection:
     def finish(self, checks: Iterable[str]) -> None:
         """The run is over, and had these checks: what could not strike by now never can."""
         for fault in [fault for fault in self._faults if fault.kind is ChaosKind.WRONG_GRADIENTS]:
-            # FSDP hands its parameters their gradients past all hooks.
-            for gradient in [local_part(each.grad) for each in self._parameters if each.grad is not None]:
-                self._strike(fault)
-                gradient.copy_(changed(gradient, fault))
+            # Some trainers hand their parameters the gradients past all hooks.
+            for each in self._parameters:
+                self._change_summed(fault, each)
         for fault in self._faults:
             why = "has no gradients: give the model to round.replayable"
             if fault.check:
@@ -96,8 +96,30 @@ class Injection:
         at = tuple(fault.draw % size for size in parameter.shape)
         sound = parameter[at].clone()
         parameter[at] = changed(sound, fault)
-        self._undo.append(partial(parameter.__setitem__, at, sound))
+        self._undo.append(partial(_put_back, parameter, at, sound))
 
-    def _gradient(self, fault: PlannedFault, gradient: Tensor) -> Tensor:
+    def _hook(self, parameter: Any, fault: PlannedFault) -> RemovableHandle:
+        """Have the gradient changed in the backward pass, so that the trainer's checks see it."""
+        if parameter in self._sharded:  # FSDP calls no other hook of a shard
+            return parameter.register_post_accumulate_grad_hook(partial(self._change_summed, fault))
+        return parameter.register_hook(partial(self._gradient, fault))
+
+    def _gradient(self, fault: PlannedFault, gradient: Any) -> Tensor:
         self._strike(fault)
-        return changed(gradient, fault)
+        wrong = changed(local_part(gradient), fault)
+        if not hasattr(gradient, "from_local"):
+            return wrong
+        # Any operation on the distributed tensor, even clone(), may be a collective that no other rank joins.
+        mesh, placements = gradient.device_mesh, gradient.placements
+        return gradient.from_local(wrong, mesh, placements, shape=gradient.shape, stride=gradient.stride())
+
+    def _change_summed(self, fault: PlannedFault, parameter: Tensor) -> None:
+        if parameter.grad is not None:
+            self._strike(fault)
+            gradient = local_part(parameter.grad)
+            gradient.copy_(changed(gradient, fault))
+
+
+def _put_back(parameter: Tensor, at: tuple[int, ...], sound: Tensor) -> None:
+    if parameter.untyped_storage().nbytes():  # FSDP frees a whole parameter after the backward pass
+        parameter[at] = sound

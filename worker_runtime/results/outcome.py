@@ -14,6 +14,7 @@ from torch import Tensor, nn
 from torch.autograd.graph import get_gradient_edge
 
 from .checks import Result
+from .fsdp import managed_by_fsdp
 from .reading import read
 from .replay import SUMMED, RandomNumbers
 from .signature import signature
@@ -46,8 +47,10 @@ class Recorder:
 
     def __enter__(self) -> "Recorder":
         self._own.clear()
+        # Hooks would be called for the whole parameters that an evaluation has left: in the first run, and in no other.
+        sharded = managed_by_fsdp(self._modules.values())
         for name, parameter in self._named(nn.Module.named_parameters):
-            if parameter.requires_grad:
+            if parameter.requires_grad and parameter not in sharded:
                 # A hook of the parameter itself would have torch.compile compile anew.
                 node = get_gradient_edge(parameter).node
                 self._hooks.append((node, node.register_prehook(partial(self._note, f"{OWN}{name}"))))

@@ -18,7 +18,8 @@ def update_rms(optimizer: Optimizer) -> Tensor:
     """The root mean square of what `optimizer.step()` would add to the parameters that this rank holds.
 
     It is in units of the learning rate and leaves out weight decay, so a schedule does not move it: 1 in the first
-    step, later mostly 0.1 to 0.4. Nothing is changed, and neither the device nor another rank is waited for.
+    step, later mostly 0.1 to 0.4. Nothing is changed, and the device is not waited for. Gradients that are not yet
+    summed over their ranks, as with SequenceParallel, take a collective: call it on all ranks then.
 
     optimizer: torch's Adam or AdamW, after the backward pass, with gradients that are not scaled
     Returns a float32 tensor without dimensions; 0 if this rank has no gradients.
@@ -31,10 +32,18 @@ def update_rms(optimizer: Optimizer) -> Tensor:
     for group in optimizer.param_groups:
         for parameter in group["params"]:
             if parameter.grad is not None:
-                update = _update(_real(parameter.grad), optimizer.state.get(parameter, {}), group)
+                update = _update(_real(_gradient(parameter)), optimizer.state.get(parameter, {}), group)
                 squares = squares + update.square_().sum()
                 elements += update.numel()
     return (squares / max(elements, 1)).sqrt()
+
+
+def _gradient(parameter: Any) -> Tensor:
+    """Spread over the ranks as the parameter and the optimizer's state are."""
+    gradient = parameter.grad
+    if hasattr(gradient, "placements") and gradient.placements != parameter.placements:
+        return gradient.redistribute(placements=parameter.placements)
+    return gradient
 
 
 def _update(gradient: Tensor, state: dict[str, Tensor], group: dict[str, Any]) -> Tensor:

@@ -7,15 +7,20 @@ import pytest
 import torch
 import torch.distributed as dist
 from torch import Tensor, nn
-from torch.distributed.tensor import DTensor
+from torch.distributed.device_mesh import DeviceMesh
+from torch.distributed.tensor import DTensor, Partial, Shard
 
 from perdure import update_rms
+from perdure.protocol.chaos import ChaosKind, PlannedFault
 from perdure.protocol.checked_step import CheckedStep
 from perdure.protocol.messages.agent_rank import Enter
 from perdure.protocol.model_hash import ModelHash
 from perdure.worker_runtime.rank.results import Results
 from perdure.worker_runtime.results.baseline import Baseline
 from perdure.worker_runtime.results.checks import Checks, Rule
+from perdure.worker_runtime.results.injection import Injection
+from perdure.worker_runtime.results.step_faults import StepFaults
+from perdure.worker_runtime.results.steps import CPU, CheckedSteps
 
 
 @pytest.fixture
@@ -78,3 +83,64 @@ def test_the_norm_and_the_update_of_sharded_gradients_can_be_checked() -> None:
     checks.add("update", update_rms(torch.optim.AdamW(model.parameters())), Rule())
     found = [each.value for each in checks.judge(defaultdict(Baseline)).values()]
     assert found == pytest.approx([norm.full_tensor().item(), 1.0])
+
+
+def sharded(*, evaluated: bool) -> nn.Module:
+    from torch.distributed.fsdp import fully_shard
+
+    model = nn.Linear(2, 2)
+    fully_shard(model)
+    if evaluated:
+        with torch.no_grad():
+            model(torch.ones(1, 2))
+    return model
+
+
+def injected(kind: ChaosKind, model: nn.Module) -> Injection:
+    faults = StepFaults()
+    faults.add(PlannedFault(1, kind, step=1))
+    return Injection(faults, 1, (model,), CPU)
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("_first_of_two")
+def test_a_step_after_an_evaluation_gives_the_same_twice() -> None:
+    model, runs = sharded(evaluated=True), 0
+    steps = CheckedSteps(0, (), defaultdict(Baseline), print, replay_every=1, note=print)
+    for _ in steps.replay(1, iter(()), (model,)):
+        model(torch.ones(1, 2)).sum().backward()
+        runs += 1
+    assert runs == 2, "a third one follows a difference"
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("_first_of_two")
+@pytest.mark.parametrize("evaluated", [False, True])
+@pytest.mark.parametrize("kind", [ChaosKind.WRONG_GRADIENTS, ChaosKind.WRONG_PARAMETER])
+def test_a_fault_on_purpose_is_there_for_the_checks_and_gone_afterwards(kind: ChaosKind, *, evaluated: bool) -> None:
+    model = sharded(evaluated=evaluated)
+
+    def norm() -> Tensor:
+        model.zero_grad()
+        model(torch.ones(1, 2)).square().sum().backward()
+        return nn.utils.clip_grad_norm_(model.parameters(), 1.0)
+
+    with injected(kind, model):
+        assert norm().isnan()
+    assert norm().isfinite()
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("_first_of_two")
+def test_a_gradient_that_is_not_summed_yet_stays_so_when_it_is_measured_or_made_wrong() -> None:
+    mesh = DeviceMesh("cpu", [0, 1])
+    weight = nn.Parameter(DTensor.from_local(torch.ones(2), mesh, [Shard(0)]))
+    optimizer = torch.optim.AdamW([weight])
+    weight.grad = gradient = DTensor.from_local(torch.ones(4), mesh, [Partial()])
+    optimizer.step()
+    assert update_rms(optimizer).item() == pytest.approx(1.0, rel=1e-4)
+    with injected(ChaosKind.WRONG_GRADIENTS, nn.ParameterList([weight])):
+        (wrong,) = torch.autograd.grad(weight, weight, gradient)
+    assert isinstance(wrong, DTensor)
+    assert wrong.placements == (Partial(),), "or this rank leaves out a collective for which the others wait"
+    assert wrong.to_local().isnan().all()
