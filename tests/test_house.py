@@ -217,10 +217,6 @@ def test_every_member_of_an_enum_is_used() -> None:
     assert {name: home for name, home in members.items() if name not in attributes} == {}
 
 
-def names_in(node: ast.AST) -> set[str]:
-    return {each.id for each in ast.walk(node) if isinstance(each, ast.Name)}
-
-
 @of_one_reading
 @pytest.mark.parametrize(
     ("messages", "reader"),
@@ -239,9 +235,7 @@ def test_every_message_has_a_reader(messages: UnionType, reader: str) -> None:
     for node in (node for path in files_of(reader) for node in nodes_of(path)):
         match node:
             case ast.MatchClass(cls=kind) | ast.Call(func=ast.Name("isinstance"), args=[_, kind]):
-                known |= names_in(kind)
-            case ast.Dict(keys=keys):
-                known |= {key.id for key in keys if isinstance(key, ast.Name)}
+                known.update(re.findall(r"\w+", ast.unparse(kind)))
             case ast.arg(annotation=ast.Name(name)):
                 known.add(name)
     assert {each.__name__ for each in get_args(messages)} - known == set()
