@@ -64,6 +64,23 @@ def test_ddp_over_gloo_finds_its_group_in_each_restart_which_has_torch_already(l
     assert job.wait_log("recovered")["rank"] == 0
 
 
+def test_a_script_keeps_its_one_thread_when_it_gets_a_resilient_function(launch: Callable[..., Job]) -> None:
+    names = ("OMP_NUM_THREADS", "TORCH_NCCL_ASYNC_ERROR_HANDLING")
+    job = launch(
+        f"""
+        @perdure.resilient
+        def train(round):
+            tell("has", round, values=[os.environ.get(name) for name in {names}])
+
+        train()
+        """,
+        nproc=2,
+        prefix=["env", *(f"--unset={name}" for name in names)],
+    )
+    assert job.wait_event("has", 60, rank=0).more["values"] == ["1", None]
+    assert job.finish() == 0
+
+
 def has_fork_server(job: Job) -> bool:
     """Whether it is there: a new process then waits until it has imported everything."""
     return any("fork_child" in command_of(pid) for pid, _ in processes_with(job.mark))

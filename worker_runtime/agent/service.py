@@ -125,7 +125,7 @@ class Agent:
         # None of the job's settings is here, since a controller that comes back may have others: ranks get them with
         # their seat.
         ours = {"PERDURE_TOKEN": self._token, "PERDURE_JOB": options.job, "PERDURE_NODE": options.node}
-        self._environ = {**options.environ, **ours, **(self._thrift(options) if options.plain else {})}
+        self._environ = {**options.environ, **ours, **self._thrift(options)}
         # The keys are not there in plain text; the endpoint beside them says so.
         terms = JobTerms(options.job, options.settings, options.node, str(options.run_dir / "keys.json"))
         order = options.order if options.deputy else None
@@ -183,7 +183,9 @@ class Agent:
     @staticmethod
     def _thrift(options: AgentOptions) -> dict[str, str]:
         """What torchrun sets for all processes if nobody has: several on a machine would each take all of its cores."""
-        usual = {"TORCH_NCCL_ASYNC_ERROR_HANDLING": "1", **({"OMP_NUM_THREADS": "1"} if options.slots > 1 else {})}
+        usual = {"OMP_NUM_THREADS": "1"} if options.slots > 1 else {}
+        if options.plain:  # a resilient function must outlive an error of NCCL
+            usual["TORCH_NCCL_ASYNC_ERROR_HANDLING"] = "1"
         return {name: value for name, value in usual.items() if name not in options.environ}
 
     async def run(self) -> int:
