@@ -53,7 +53,7 @@ class Configuration(msgspec.Struct, frozen=True):
 
     settings: Settings
     sources: dict[str, str]
-    """Where each value is from; without the knobs that have their defaults."""
+    """Where each value is from; without the knobs that nobody has set."""
 
     @property
     def lines(self) -> list[str]:
@@ -66,6 +66,12 @@ class Configuration(msgspec.Struct, frozen=True):
     def chosen(self) -> dict[str, str]:
         """The values of the knobs in `sources`, as texts."""
         return {name: show(getattr(self.settings, name)) for name in KNOBS if name in self.sources}
+
+    @property
+    def changed(self) -> dict[str, str]:
+        """Those of `chosen` that differ from their defaults: a launcher sets all knobs that it knows."""
+        defaults = Settings()
+        return {name: value for name, value in self.chosen.items() if value != show(getattr(defaults, name))}
 
     @property
     def given(self) -> tuple[Given, ...]:

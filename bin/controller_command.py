@@ -206,8 +206,8 @@ def _lead(
 def _tell_settings(chosen: configuration.Configuration, logbook: Logbook) -> None:
     for line in chosen.lines:
         logbook.line("setting", line, level="debug")
-    if chosen.sources:
-        said = ", ".join(f"{name}={value} ({chosen.sources[name]})" for name, value in chosen.chosen.items())
+    if chosen.changed:
+        said = ", ".join(f"{name}={value} ({chosen.sources[name]})" for name, value in chosen.changed.items())
         for part in textwrap.wrap(f"settings that differ from the defaults: {said}", _SETTINGS_COLUMNS):
             logbook.line("settings", part)
 

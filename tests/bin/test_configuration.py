@@ -289,3 +289,8 @@ def test_every_variable_of_ours_in_the_source_is_known() -> None:
     used = {name for path in sources for name in re.findall(r"\bPERDURE_[A-Z0-9_]*[A-Z0-9]\b", path.read_text())}
     known = {knob.variable for knob in KNOBS.values()} | RESERVED
     assert used - known == set()
+
+
+def test_a_knob_that_is_set_to_its_default_is_not_told_as_changed() -> None:
+    sources = {"soft_timeout": "perdure.toml", "hard_timeout": "perdure.toml"}
+    assert Configuration(Settings(soft_timeout=30.0), sources).changed == {"soft_timeout": "30 s"}

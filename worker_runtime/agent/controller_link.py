@@ -313,7 +313,7 @@ class ControllerLink:
         """
         whose = f"{self._run_dir} belongs to job {endpoint.job!r}, this agent to {self._job!r}"
         if not unfinished:
-            self._complain(f"{whose}: waiting for a controller of ours")
+            self._complain(f"{whose}: that job is over, and our controller puts its files aside when it starts")
         elif self._foreign == endpoint:
             self._refuse(f"{whose}; give every job its own run directory (--run-dir)")
         self._foreign = endpoint if unfinished else None
