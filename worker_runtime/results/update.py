@@ -1,7 +1,8 @@
 """How large the next update of the parameters will be, known before the optimizer makes it.
 
 Adam divides each gradient by the usual size of its own element. So wrong gradients in a layer whose gradients are small
-move its parameters far, and hardly change the norm of all gradients.
+move its parameters far, and hardly change the norm of all gradients. How far is limited by the betas: with a beta2 of
+0.95 even a huge gradient only doubles the usual update, which may be no spike.
 """
 
 from typing import Any
