@@ -188,7 +188,7 @@ def _told(each: Outcome) -> str:
     if each.missed:
         return f"did not strike: {each.missed}"
     if not each.found:
-        return "not found: nobody has noticed anything"
+        return "not found: no fault and no verdict came of it"
     parts = [f"found after {each.found_ms} ms" + (f" by {each.found_by}" if each.found_by else "") + f": {each.found}"]
     if each.rightly is not None:
         parts.append("rightly blamed" if each.rightly else f"WRONGLY blamed: {each.blamed}")

@@ -543,7 +543,7 @@ class Agent:
         former, settings = self._machine.settings, welcome.settings
         if not self._machine.begun and "OMP_NUM_THREADS" in self._environ.keys() - self._options.environ.keys():
             text = "each rank has one thread for its work on the CPU (OMP_NUM_THREADS=1); set it to have more"
-            self._write(LogLine("threads", text))
+            self._write(LogLine("threads", text, once=True))
         self._do(self._machine.welcomed(welcome.incarnation, settings, self._objection(settings)))
         self._output.copy_to(settings.monitor_process_logdir)
         if settings.heartbeat_interval != former.heartbeat_interval or not self._machine.begun:

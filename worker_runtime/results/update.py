@@ -1,8 +1,10 @@
 """How large the next update of the parameters will be, known before the optimizer makes it.
 
 Adam divides each gradient by the usual size of its own element. So wrong gradients in a layer whose gradients are small
-move its parameters far, and hardly change the norm of all gradients. How far is limited by the betas: with a beta2 of
-0.95 even a huge gradient only doubles the usual update, which may be no spike.
+move its parameters far, and hardly change the norm of all gradients.
+
+Momentum is left out, as in the update's RMS of Adafactor and StableAdamW: it spreads a wrong gradient over many steps,
+so that none of them stands out.
 """
 
 from typing import Any
@@ -18,9 +20,9 @@ from .signature import local_part
 def update_rms(optimizer: Optimizer) -> Tensor:
     """The root mean square of what `optimizer.step()` would add to the parameters that this rank holds.
 
-    It is in units of the learning rate and leaves out weight decay, so a schedule does not move it: 1 in the first
-    step, later mostly 0.1 to 0.4. Nothing is changed, and the device is not waited for. Gradients that are not yet
-    summed over their ranks, as with SequenceParallel, take a collective: call it on all ranks then.
+    It is in units of the learning rate, without momentum and weight decay: about 1 in a sound training, and at most
+    1 / sqrt(1 - beta2). Nothing is changed, and the device is not waited for. Gradients that are not yet summed over
+    their ranks, as with SequenceParallel, take a collective: call it on all ranks then.
 
     optimizer: torch's Adam or AdamW, after the backward pass, with gradients that are not scaled
     Returns a float32 tensor without dimensions; 0 if this rank has no gradients.
@@ -48,18 +50,15 @@ def _gradient(parameter: Any) -> Tensor:
 
 
 def _update(gradient: Tensor, state: dict[str, Tensor], group: dict[str, Any]) -> Tensor:
-    """Algorithm 1 of Kingma and Ba (2015), for one parameter. state: empty before its first step"""
-    (beta1, beta2), step = group["betas"], state.get("step", 0) + 1
-    mean: Tensor = gradient * (beta1 - 1 if group["maximize"] else 1 - beta1)
+    """Adam's with a beta1 of 0, for one parameter. state: empty before its first step"""
+    beta2, step = group["betas"][1], state.get("step", 0) + 1
     variance: Tensor = gradient.square() * (1 - beta2)
     if state:
-        mean += beta1 * _real(state["exp_avg"])
         variance += beta2 * _real(state["exp_avg_sq"])
         if group["amsgrad"]:
             variance = variance.maximum(_real(state["max_exp_avg_sq"]))
-    mean /= 1 - beta1**step
     variance /= 1 - beta2**step
-    return mean.div_(variance.sqrt_().add_(group["eps"]))
+    return gradient / variance.sqrt_().add_(group["eps"])
 
 
 def _real(tensor: Tensor) -> Tensor:
