@@ -4,6 +4,8 @@ import os
 
 import pytest
 
+from perdure.worker_runtime.agent.machine import gathering
+
 from .chaos import run_in_vain, run_seed
 
 FIRST = int(os.environ.get("PERDURE_SIMULATION_SEED", "0"))
@@ -41,6 +43,12 @@ def test_programs_without_a_resilient_function_end_well_too() -> None:
     assert {0, 75, 90, 143} <= {world.controller.job.state.code for world in worlds}
     assert sum(world.last_round >= 2 for world in worlds) > 10
     assert sum(world.controller.job.state.incarnation > 1 for world in worlds) > 20
+
+
+def test_jobs_end_well_if_agents_gather_reports_as_in_a_large_job(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(gathering, "GATHER_FROM", 0)
+    for seed in range(FIRST, FIRST + SEEDS):
+        run_seed(seed)
 
 
 def test_a_seed_is_a_script() -> None:

@@ -38,6 +38,7 @@ from ....protocol.settings import Settings
 from . import plain
 from .actions import Action, HoldPort, KillProcess, Leave, OrderDepot, Spawn, TakeOver
 from .converging import JobTerms, converge
+from .gathering import GATHER_S, may_wait
 from .hang import NEARLY, Limits, RankProgress, judge
 from .lingering import deadline, follow, hear_lingering, judge_lingering
 from .listening import FromLiving, hear
@@ -85,6 +86,8 @@ class AgentMachine:
         self.plain = plain
         self._indices = range(first_index, first_index + slots)
         self._actions: list[Action] = []
+        self._gathers_until: float | None = None
+        """When the reports that wait in `_actions` are sent at the latest; see `gathering.py`."""
         self.begun = False
         """The first processes have been started."""
         self._objection = ""
@@ -164,6 +167,8 @@ class AgentMachine:
         judge_at = now + self._limits.shortest_s
         self._actions += hear(local, message, step, judge_at)
         self._converge(local, now)
+        if may_wait(message, local, self.slots.values(), self.directive):
+            return self._done_but_for_reports(now)
         return self._done()
 
     def dying(self, slot: Slot, generation: int, step: int) -> list[Action]:
@@ -403,7 +408,8 @@ class AgentMachine:
             wanted += [self._startup_deadline(s) for s in starting]
         if self._alone_since is not None and not self._over:
             wanted.append(self._alone_since + self.settings.controller_timeout)
-        wanted += [at for at in (self._takeover.at, self._stop_deadline, self._kill_at) if at is not None]
+        timers = (self._takeover.at, self._stop_deadline, self._kill_at, self._gathers_until)
+        wanted += [at for at in timers if at is not None]
         late = (deadline(local, self.settings.exit_timeout) for local in self.slots.values() if local.alive)
         wanted += [at for at in late if at is not None]
         return min(wanted, default=None)
@@ -604,9 +610,17 @@ class AgentMachine:
     def _tell(self, local: LocalSlot) -> None:
         self._actions.append(Report((local.state,)))
 
+    def _done_but_for_reports(self, now: float) -> list[Action]:
+        """Return the collected actions; the reports among them stay for the next `_done`."""
+        if self._gathers_until is None:
+            self._gathers_until = now + GATHER_S
+        actions = self._actions
+        self._actions = [action for action in actions if isinstance(action, Report)]
+        return [action for action in actions if not isinstance(action, Report)]
+
     def _done(self) -> list[Action]:
         """Return the collected actions, with all reports merged into one."""
-        actions, self._actions = self._actions, []
+        actions, self._actions, self._gathers_until = self._actions, [], None
         told = [action for action in actions if isinstance(action, Report)]
         if len(told) <= 1:
             return actions
