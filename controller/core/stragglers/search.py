@@ -32,6 +32,9 @@ FIRST_LOOKS = 3
 """So many looks tell what is usual for a rank."""
 MEMORY = 50
 """What is usual for it is then, in effect, an average over so many."""
+REST_PER_RANK_S = 0.0005
+"""Two looks are at least so far apart, for each rank: so the search costs about 1 % of a core, however many ranks there
+are and however often they beat. Times are totals, so nothing is lost with those that are passed over meanwhile."""
 
 
 @dataclass(slots=True, eq=False)
@@ -96,7 +99,7 @@ class StragglerSearch:
         """Who has told something since the last look."""
         self._told: set[int] = set()
         """The stragglers at the last look."""
-        self._looked_at = self._reported_at = now
+        self._looked_at = self._reported_at = self._rests_until = now
         self._lost = 0.0
         """Since the last report, in microseconds."""
         self._start_s = 0.0
@@ -111,14 +114,18 @@ class StragglerSearch:
             return None
         if round.index != self._round:
             self._begin(round.index, now)
-        ranks = {record.state.index: record.rank for record in agent.slots.values()}
+        if now < self._rests_until:
+            return None
+        ranks = {record.index: record.rank for record in agent.slots.values()}
         for each in times:
             rank = ranks.get(each.index)
             if rank is not None and each.round == round.index:
                 self._start_s = self._start_s or now - round.times.planned
                 self._take(rank, each)
-        if len(self._heard) < round.size and now - self._looked_at < 2 * job.settings.heartbeat_interval:
+        if len(self._heard) < round.size and now - self._rests_until < 2 * job.settings.heartbeat_interval:
             return None
+        rest_s = round.size * REST_PER_RANK_S - job.settings.heartbeat_interval  # to hear all takes one interval
+        self._rests_until = now + max(rest_s, 0.0)
         return self._look(job.settings, now)
 
     def _take(self, rank: int, times: StepTimes) -> None:

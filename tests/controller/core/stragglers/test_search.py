@@ -2,6 +2,8 @@
 
 import pytest
 
+from perdure.controller.core.stragglers import search
+
 from .ranks import INTERVAL_S, STEPS, TrainingRanks
 
 
@@ -151,3 +153,11 @@ def test_a_rank_that_is_not_heard_of_holds_nobody_up() -> None:
     job.layout = (4,)
     job.train(12, {1: 1.5})
     assert job.stragglers() == [1]
+
+
+def test_many_ranks_are_looked_at_less_often_and_a_straggler_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(search, "REST_PER_RANK_S", 3.5 * INTERVAL_S / 16)
+    job = TrainingRanks(8, 8)
+    job.train(15, {3: 1.5})
+    assert job.stragglers() == [3]
+    assert len(job.train(12, {3: 1.5})) == 4
