@@ -145,18 +145,17 @@ class Job:
         moved = True
         while moved:  # what holds in every phase is asked only when there is something to decide
             moved = (
-                (bool(job.deaths) and deaths.decide(job))
-                or (bool(job.links) and links.shorten_grace(job))
-                or (bool(job.round.awaited or Timer.SAVES in job.timers) and passing.expire(job))
-                or (job.stop.holds and stopping.agree(job))
-                or any(
-                    rule(job)
-                    for timer, rule in RULES[job.phase]
-                    if timer is None or (job.timers.get(timer, inf) <= now and job.is_due(timer))
-                )
-                or (bool(job.chaos.waiting or job.chaos.last) and chaos.strike(job))
+                (job.deaths and deaths.decide(job))
+                or (job.links and links.shorten_grace(job))
+                or ((job.round.awaited or Timer.SAVES in job.timers) and passing.expire(job))
+                or ((job.stop.request or job.stop.planned) and stopping.agree(job))
             )
-        job.commands += directives.answer(job)
+            for timer, rule in RULES[job.phase]:
+                if not moved and (timer is None or (job.timers.get(timer, inf) <= now and job.is_due(timer))):
+                    moved = rule(job)
+            moved = moved or ((job.chaos.waiting or job.chaos.last) and chaos.strike(job))
+        if job.touched:
+            job.commands += directives.answer(job)
         return job.commands
 
     def deadline(self) -> float | None:

@@ -7,13 +7,14 @@ that the shell encodes it once for all of them.
 import msgspec
 
 from ....protocol.checkpoints import NO_FAULTS, NO_ORDERS, Certify, DepotOrders, Prune, Replicate, Sweep, Tier
-from ....protocol.messages.controller_agent import Directive, Kill, Phase, Stage
+from ....protocol.messages.controller_agent import Directive, Kill, Phase, Seat, Stage
 from ....protocol.names import NO_ROUND
 from ..saves.orders import first_rank
 from ..state.commands import Direct
 from ..state.job_state import JobState
-from ..state.phase import JobPhase
+from ..state.phase import ENDING, JobPhase
 from ..state.roster import AgentRecord
+from ..state.round import RoundState
 
 _PHASES: dict[JobPhase, Phase] = {
     JobPhase.FORMING: Phase.HOLD,
@@ -29,14 +30,21 @@ _PHASES: dict[JobPhase, Phase] = {
 
 def answer(job: JobState) -> list[Direct]:
     """Directives to send now: of each agent that was touched, if it was last told something else."""
-    if not job.touched:
-        return []
-    shared = _shared(job)
+    shared, saves = _shared(job), job.saves
+    seats_of = job.round.seats_of if shared.phase is Phase.RUN else {}
+    orders = (saves.publications, saves.durable_prunes, saves.certifications, saves.local_prunes, saves.replicas)
+    depots_work = any(orders) or shared.phase is Phase.END
     out: list[Direct] = []
     for name, agent in job.touched.items():
         if not agent.attached or job.roster.agents[name] is not agent:
             continue
-        directive = _for_agent(job, agent, shared)
+        directive = shared
+        if seats := seats_of.get(name):
+            directive = _with_seats(directive, job.round, agent, seats)
+        if agent.singled_out or job.round.shown:
+            directive = _with_slot_orders(directive, job.round, agent)
+        if depots_work and (depot := _for_depot(job, agent)) != NO_ORDERS:
+            directive = msgspec.structs.replace(directive, depot=depot)
         if job.sent.get(name) != directive:
             job.sent[name] = directive
             out.append(Direct(name, directive))
@@ -55,6 +63,7 @@ def _shared(job: JobState) -> Directive:
         if phase is Phase.ABORT
         else job.reason
     )
+    ends = job.stop.request is not None
     return msgspec.structs.replace(
         common,
         round=round.index,
@@ -63,8 +72,8 @@ def _shared(job: JobState) -> Directive:
         master_addr=round.seats[0].agent.address,
         master_port=round.master_port,
         cause=cause,
-        hold=job.stop.holds and phase is not Phase.END,
-        ends=job.stop.request is not None and phase is not Phase.END,
+        hold=(ends or bool(job.stop.planned)) and phase is not Phase.END,
+        ends=ends and phase is not Phase.END,
         stop_step=job.stop.step,
         locate=phase is Phase.RUN and round.to_locate is not None,
         cancelled=round.cancelled if phase is Phase.RUN else (),
@@ -76,45 +85,33 @@ def _shared(job: JobState) -> Directive:
     )
 
 
-def _for_agent(job: JobState, agent: AgentRecord, shared: Directive) -> Directive:
-    round, runs = job.round, shared.phase is Phase.RUN
-    seats = round.seats_of.get(agent.name, ()) if runs else ()
+def _with_seats(directive: Directive, round: RoundState, agent: AgentRecord, seats: tuple[Seat, ...]) -> Directive:
+    node, plan = agent.node, round.resumes_from
+    resume = None if plan is None else plan.for_node(node, tuple(seat.rank for seat in seats))
+    return msgspec.structs.replace(
+        directive, seats=seats, local_world_size=round.ranks_on[node], group_rank=round.groups[node], resume=resume
+    )
+
+
+def _with_slot_orders(directive: Directive, round: RoundState, agent: AgentRecord) -> Directive:
+    """With the processes that `agent` is to kill, to start and to show; the same object if there are none."""
+    slots = agent.slots.values()
     kill = tuple(
         Kill(r.slot, r.state.generation, r.condemned, planned=r.makes_room)
-        for r in agent.slots.values()
+        for r in slots
         if r.condemned and r.state.stage is not Stage.GONE
     )
-    generations = {r.slot: r.wanted for r in agent.slots.values() if r.wanted > r.state.generation}
-    depot = _for_depot(job, agent)
-    if shared.phase is Phase.END and (sweep := _sweeps(job, agent)):
-        depot = msgspec.structs.replace(depot, sweep=sweep)
-    show = tuple(slot for slot in job.round.shown if slot in agent.slots)
-    drained = agent.drained
-    if not seats and not kill and not generations and not show and not drained and depot is NO_ORDERS:
-        return shared
-    resume = None
-    if seats and round.resumes_from is not None:
-        resume = round.resumes_from.for_node(agent.node, tuple(seat.rank for seat in seats))
-    on_node = round.ranks_on.get(agent.node, 0) if runs else 0
-    return msgspec.structs.replace(
-        shared,
-        seats=seats,
-        local_world_size=on_node,
-        group_rank=round.groups[agent.node] if seats else 0,
-        kill=kill,
-        generations=generations,
-        drained=drained,
-        resume=resume,
-        depot=depot,
-        show=show,
-    )
+    generations = {r.slot: r.wanted for r in slots if r.wanted > r.state.generation}
+    show = tuple(slot for slot in round.shown if slot in agent.slots)
+    drained = any(r.dismissed for r in slots) and agent.drained
+    if not (kill or generations or show or drained):
+        return directive
+    return msgspec.structs.replace(directive, kill=kill, generations=generations, show=show, drained=drained)
 
 
 def _for_depot(job: JobState, agent: AgentRecord) -> DepotOrders:
-    """All that the depot of `agent` is to do while the job runs."""
+    """All that the depot of `agent` is to do."""
     saves, name, node = job.saves, agent.name, agent.node
-    if not any((saves.publications, saves.durable_prunes, saves.certifications, saves.local_prunes, saves.replicas)):
-        return NO_ORDERS
     publish = tuple(each.order for each in saves.publications.values() if each.agent == name)
     prune = [Prune(save, Tier.DURABLE) for save, whose in saves.durable_prunes.items() if whose == name]
     certify = tuple(Certify(save) for save, whose in saves.certifications.items() if whose == name)
@@ -122,8 +119,8 @@ def _for_depot(job: JobState, agent: AgentRecord) -> DepotOrders:
     if (node in saves.local_prunes or node in saves.replicas) and job.depots.speaker(node) is agent:
         prune += [Prune(save, Tier.LOCAL) for save in saves.local_prunes.get(node, ())]
         replicate = tuple(saves.replicas.get(node, {}).values())
-    orders = DepotOrders(publish, tuple(prune), certify, replicate)
-    return NO_ORDERS if orders == NO_ORDERS else orders
+    sweep = _sweeps(job, agent) if job.phase in ENDING else ()
+    return DepotOrders(publish, tuple(prune), certify, replicate, sweep=sweep)
 
 
 def _sweeps(job: JobState, agent: AgentRecord) -> tuple[Sweep, ...]:

@@ -27,6 +27,9 @@ from . import results
 NEVER_BEGAN = frozenset({2, 126, 127})
 """Exit codes of a plain program with wrong arguments, and of a command that cannot be run."""
 
+# For what is done for every rank in every round: Python 3.11 is slow to find a member in its enum.
+_GATE, _RUNNING, _RETURNED, _GONE = Stage.GATE, Stage.RUNNING, Stage.RETURNED, Stage.GONE
+
 
 def reported(job: JobState, event: Reported) -> None:
     agent = job.roster.agents.get(event.agent)
@@ -34,40 +37,46 @@ def reported(job: JobState, event: Reported) -> None:
         take(job, agent, event.slots)
 
 
-def take(job: JobState, agent: AgentRecord, slots: Iterable[SlotState]) -> None:
-    """Note how slots of `agent` stand."""
+def take(job: JobState, agent: AgentRecord, slots: Iterable[SlotState]) -> None:  # noqa: C901
+    """Note how slots of `agent` stand, how far each process has come, and who need not be waited for any more.
+
+    This runs twice for every rank in every round: so what is usual stands here, and only what is rare costs a call.
+    """
+    round, budget, is_released = job.round, job.budget, job.phase is JobPhase.RELEASED
     for state in slots:
-        record = job.roster.update(agent, state)
+        record = agent.slots.get(state.slot)
         if record is None:
+            record = job.roster.add(agent, state)
+        elif not record.take(state):
             continue
-        _take_progress(job, record)
-        _take_position(job, record)
+        rank, stage = record.rank, state.stage
+        if state.step > budget.furthest_step and state.round >= budget.first_rounds[-1]:
+            budget.furthest_step, budget.sound = state.step, True
+        if record.ready_since is None and stage is _GATE:
+            record.ready_since = job.now
+        if is_released and record.waits_for(job.completed):
+            job.gathered.add(record)
+        if agent.singled_out and record.standing in (Standing.CONDEMNED, Standing.AWAITED):
+            job.touch(agent)
+
+        if rank is None:  # it has no seat, or another process had it
+            round.to_settle.discard(round.rank_of.get(record, -1))
+        elif record.left_round >= round.index:
+            round.to_settle.discard(rank)
+        if (stage is _RUNNING or stage is _RETURNED) and rank is not None and state.round == round.index:
+            round.to_enter.discard(rank)
+            if stage is _RETURNED:
+                round.to_return.discard(rank)
+
+        if state.position is not None or round.to_locate:
+            _take_position(job, record)
         if state.checked is not None:
             results.take(job, record, state.checked)
         if state.fault is not None:
             _take_fault(job, record, state.fault)
-        if state.stage is Stage.GONE:
+        if stage is _GONE:
             assert state.exit is not None, "a slot that is GONE has an exit record"
             _take_exit(job, record, state.exit)
-
-
-def _take_progress(job: JobState, record: SlotRecord) -> None:
-    """How far the process has come, and who need not be waited for any more."""
-    round, budget, state = job.round, job.budget, record.state
-    if state.step > budget.furthest_step and state.round >= budget.first_round:
-        budget.furthest_step, budget.sound = state.step, True
-    if state.stage is Stage.GATE and record.ready_since is None:
-        record.ready_since = job.now
-    if job.phase is JobPhase.RELEASED and record.waits_for(job.completed):
-        job.gathered.add(record)
-    if record.standing in (Standing.CONDEMNED, Standing.AWAITED):
-        job.touch(record.agent)
-    if record.rank is None or record.left_round >= round.index:  # another process is there, or it is out
-        round.to_settle.discard(round.rank_of.get(record, -1))
-    if record.rank is not None and state.round == round.index and state.stage in (Stage.RUNNING, Stage.RETURNED):
-        round.to_enter.discard(record.rank)
-        if state.stage is Stage.RETURNED:
-            round.to_return.discard(record.rank)
 
 
 def _take_position(job: JobState, record: SlotRecord) -> None:

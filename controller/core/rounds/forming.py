@@ -18,7 +18,7 @@ STOCK_TIMEOUT_S = 30.0
 
 def _is_complete(job: JobState) -> bool:
     """Whether all agents are there, and every process has reached the gate or ended."""
-    if job.roster.has_any(_is_on_its_way):
+    if len(job.roster.agents) < job.expected or job.roster.has_any(_is_on_its_way):
         return False
     there = sum(not agent.lost for agent in job.roster.agents.values())
     return there > 0 and there >= job.expected

@@ -10,21 +10,19 @@ Rules, in order:
 
 from collections import defaultdict
 from collections.abc import Hashable, Mapping, Sequence
-from typing import Generic, TypeVar
-
-import msgspec
-
-SlotT = TypeVar("SlotT", bound=Hashable)
+from typing import Generic, Protocol, TypeVar
 
 
-class Candidate(msgspec.Struct, Generic[SlotT], frozen=True, gc=False):
-    """A process that can run. By `order`, and by `index` within an agent, the first ranks are given out."""
+class Candidate(Hashable, Protocol):
+    """A slot whose process can run. By `order`, and by `index` within an agent, the first ranks are given out."""
 
-    slot: SlotT
     node: str
     group: str
     index: int
     order: tuple[int, str]
+
+
+SlotT = TypeVar("SlotT", bound=Candidate)
 
 
 class CannotPlace(Exception):
@@ -48,34 +46,32 @@ def world_size(available: int, target: int | None, minimum: int, multiple: int) 
     return size
 
 
-def place(
-    candidates: Sequence[Candidate[SlotT]],
-    previous: Mapping[int, Candidate[SlotT]],
-    size: int,
-) -> dict[int, SlotT]:
+def place(candidates: Sequence[SlotT], previous: Mapping[int, SlotT], size: int) -> dict[int, SlotT]:
     """Seat `size` of the candidates. `previous` is the last round's seating, dead slots included.
 
-    Returns rank -> slot for ranks 0..size-1.
+    Returns rank -> slot for ranks 0..size-1, in this order.
     """
-    alive = {candidate.slot: candidate for candidate in candidates}
-    survivors = {rank: last.slot for rank, last in sorted(previous.items()) if last.slot in alive}
-    seats = {rank: slot for rank, slot in survivors.items() if rank < size}
+    alive = set(candidates)
+    if len(previous) == size and alive.issuperset(previous.values()):
+        return dict(previous)
+    seats = {rank: slot for rank, slot in previous.items() if rank < size and slot in alive}
     holes = [rank for rank in range(size) if rank not in seats]
-    movers = [alive[slot] for rank, slot in survivors.items() if rank >= size][::-1][: len(holes)]
-    was_active = {last.slot for last in previous.values()}
-    reserves = sorted((c for c in candidates if c.slot not in was_active), key=lambda c: (c.order, c.index))
+    beyond = (previous[rank] for rank in reversed(range(size, len(previous))))
+    movers = [slot for slot in beyond if slot in alive][: len(holes)]
+    idle = alive.difference(previous.values())
+    reserves = sorted([slot for slot in candidates if slot in idle], key=lambda slot: (slot.order, slot.index))
     if not previous:
-        return {rank: reserve.slot for rank, reserve in zip(holes, reserves, strict=False)}
+        return dict(zip(holes, reserves, strict=False))
     pool = _Pool(movers, reserves, len(holes) - len(movers))
     keys = {rank: _nearness(previous.get(rank)) for rank in holes}
     for near in range(len(_nearness(None))):
         for rank in holes:
             if rank not in seats and (slot := pool.take(keys[rank][near])) is not None:
                 seats[rank] = slot
-    return seats
+    return {rank: seats[rank] for rank in range(size)}
 
 
-def _nearness(place: Candidate[SlotT] | None) -> tuple[Hashable, ...]:
+def _nearness(place: Candidate | None) -> tuple[Hashable, ...]:
     """What a place has in common with others, the nearest first: the place itself, its node, its group, nothing."""
     if place is None:
         return (None, None, None, "anywhere")
@@ -89,16 +85,14 @@ class _Pool(Generic[SlotT]):
     At most `reserve_limit` reserves are given out, so that no mover goes short.
     """
 
-    def __init__(
-        self, movers: Sequence[Candidate[SlotT]], reserves: Sequence[Candidate[SlotT]], reserve_limit: int
-    ) -> None:
+    def __init__(self, movers: Sequence[SlotT], reserves: Sequence[SlotT], reserve_limit: int) -> None:
         self._by_key: dict[Hashable, list[SlotT]] = defaultdict(list)
-        self._reserves = {candidate.slot for candidate in reserves}
+        self._reserves = set(reserves)
         self._left = reserve_limit
         self._taken: set[SlotT] = set()
         for candidate in reversed([*movers, *reserves]):
             for key in _nearness(candidate):
-                self._by_key[key].append(candidate.slot)
+                self._by_key[key].append(candidate)
 
     def take(self, key: Hashable) -> SlotT | None:
         """The first one that has `key` in common and is still to be had."""

@@ -37,7 +37,7 @@ def ask(
         return refusal
     for record in out:
         if dismisses:
-            record.dismissed = why
+            record.dismiss(why)
             job.touch(record.agent)
         else:
             record.left_out.add(LeftOut.SLOW)

@@ -11,23 +11,25 @@ from ..state.resume_plan import ResumePlan
 from ..state.roster import ALIVE, SlotRecord, Standing, is_away, is_to_come
 from ..state.round import RoundState, Times
 from . import learned_limits, replacing
-from .placement import Candidate, CannotPlace, place, world_size
+from .placement import CannotPlace, place, world_size
 from .story import NO_CHECKPOINT
-
-_INTACT = ALIVE - {Standing.STARTING}
-"""How every slot of a node stands whose ranks may be seated with `granularity=node`."""
 
 
 def begin_the_next_round(job: JobState) -> bool:
     """As soon as there are as many ranks as there can be, and it is not held back."""
     is_held_back = Timer.BACKOFF in job.timers and not job.is_due(Timer.BACKOFF)
-    slots = sum(len(agent.slots) for agent in job.roster.agents.values())
-    target = job.settings.active_world_size or slots
-    waits = Timer.RESPAWN in job.timers and not job.is_due(Timer.RESPAWN) and _more_to_come(job)
-    if Timer.ATTACH in job.timers or (waits and _too_few_have_come(job, slots - target + 1)):
+    roster, function, respawn = job.roster, job.completed, job.settings.respawn
+    target = job.settings.active_world_size or roster.size
+    may_wait = Timer.RESPAWN in job.timers and not job.is_due(Timer.RESPAWN)
+    if Timer.ATTACH in job.timers:
         return False
-    ready = candidates(job)
-    if waits and len(ready) < target:
+    # Thousands of reports may come while the job waits: as long as too many are known to be away, nobody is counted.
+    are_too_many_away = roster.still_has(roster.size - target + 1, is_away, function)
+    if may_wait and are_too_many_away and roster.has_any(is_to_come, function, respawn):
+        return False
+    ready = roster.candidates(function, job.settings.granularity)
+    if may_wait and len(ready) < target and roster.has_any(is_to_come, function, respawn):
+        roster.search(is_away, function)
         return False
     if job.closed is not None and job.closed.times.manned is None:
         job.closed.times.manned = job.now
@@ -37,10 +39,9 @@ def begin_the_next_round(job: JobState) -> bool:
     index = job.round.index + 1
     if refusal := _refusal(job, index):
         return job.end(ExitCode.BUDGET_SPENT, refusal)
-    before = dict(zip(job.round.seats, map(_as_candidate, job.round.seats.values()), strict=True))
     minimum, multiple = job.settings.min_world_size, job.settings.world_size_multiple_of
     try:
-        seats = place(ready, before, world_size(len(ready), target, minimum, multiple))
+        seats = place(ready, job.round.seats, world_size(len(ready), target, minimum, multiple))
         plan = choose(job, first=index == 0) if job.keeps_saves else None
     except CannotPlace as error:
         return _are_too_few(job, ready, error)
@@ -53,9 +54,10 @@ def begin_the_next_round(job: JobState) -> bool:
     return True
 
 
-def _are_too_few(job: JobState, ready: list[Candidate[SlotRecord]], error: CannotPlace) -> bool:
+def _are_too_few(job: JobState, ready: list[SlotRecord], error: CannotPlace) -> bool:
     """Wait for more, take those who were left out without need, or end the job."""
-    if _more_to_come(job):  # `startup_timeout` ends whoever does not come at all
+    # `startup_timeout` ends whoever does not come at all.
+    if job.roster.has_any(is_to_come, job.completed, job.settings.respawn):
         job.arm(Timer.RESPAWN, job.settings.barrier_timeout)
         return False
     if _seat_after_all(job, max(job.settings.min_world_size, job.settings.world_size_multiple_of) - len(ready)):
@@ -65,7 +67,7 @@ def _are_too_few(job: JobState, ready: list[Candidate[SlotRecord]], error: Canno
 
 def _seat_after_all(job: JobState, missing: int) -> bool:
     """Have those who are slow or were to be drained help out, if they are enough."""
-    broken = _broken_nodes(job) if job.settings.granularity == "node" else set[str]()
+    broken = job.roster.broken_nodes() if job.settings.granularity == "node" else set[str]()
     out = [r for r in job.roster.waiting(job.completed) if r.would_do and r.agent.node not in broken]
     if len(out) < missing:
         return False
@@ -103,16 +105,6 @@ def _refusal(job: JobState, index: int) -> str:
     return ""
 
 
-def _more_to_come(job: JobState) -> bool:
-    """Whether processes are on their way to the gate."""
-    return job.roster.has_any(is_to_come, job.completed, job.settings.respawn)
-
-
-def _too_few_have_come(job: JobState, least: int) -> bool:
-    """Whether that is clear without a look at everybody: `least` slots are not at the gate."""
-    return job.roster.has_any(is_away, job.completed, least=least)
-
-
 def await_ranks(job: JobState) -> None:
     """Processes have time to come. Rounds that get nowhere do not follow each other at once; see `budget.py`."""
     seconds = job.budget.backoff_s(job.settings, job.closed.ran_s) if job.closed is not None else 0.0
@@ -120,24 +112,6 @@ def await_ranks(job: JobState) -> None:
     if seconds > 0.0:
         # Agents may come back meanwhile: it need not begin after that.
         job.timers[Timer.BACKOFF] = job.now + seconds
-
-
-def candidates(job: JobState) -> list[Candidate[SlotRecord]]:
-    """Who may run: at the gate, not under suspicion, and under granularity `node` on a node without a dead rank."""
-    broken = _broken_nodes(job) if job.settings.granularity == "node" else set[str]()
-    return [_as_candidate(r) for r in job.roster.fit(job.completed) if r.agent.node not in broken]
-
-
-def _broken_nodes(job: JobState) -> set[str]:
-    """Nodes that have lost a rank, or were never whole. A dead reserve costs those beside it nothing."""
-    proven = {record.agent.node for record in job.roster.slots() if record.served}
-    dead = (record for record in job.roster.slots() if record.standing not in _INTACT)
-    return {record.agent.node for record in dead if record.served or record.agent.node not in proven}
-
-
-def _as_candidate(record: SlotRecord) -> Candidate[SlotRecord]:
-    agent = record.agent
-    return Candidate(record, agent.node, agent.group, record.state.index, agent.order)
 
 
 def _open_round(job: JobState, index: int, seats: dict[int, SlotRecord], plan: ResumePlan | None) -> None:
@@ -164,6 +138,7 @@ def _open_round(job: JobState, index: int, seats: dict[int, SlotRecord], plan: R
         chaos=job.chaos.of_steps(),
         idle_since=idle_since,
         former_replicas=replicas if is_alike else (),
+        before=job.round,
     )
     job.stop = StopState()  # a planned round has come
     replacing.dismiss(job)
@@ -184,10 +159,10 @@ def _lastly(job: JobState) -> str:
     return f"; last: {wording.describe(cause.fault, cause.rank)}"
 
 
-def _why_so_few(job: JobState, ready: list[Candidate[SlotRecord]]) -> str:
+def _why_so_few(job: JobState, ready: list[SlotRecord]) -> str:
     slots = list(job.roster.slots())
     gone = [record for record in slots if record.standing not in ALIVE]
-    chosen = {candidate.slot for candidate in ready}
+    chosen = set(ready)
     healthy = [record for record in slots if record.standing is Standing.READY and not record.suspect]
     out = [record for record in healthy if record not in chosen]
     text = f"dead: {wording.listing(map(_how_gone, gone)) if gone else 'none'}"

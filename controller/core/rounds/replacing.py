@@ -22,7 +22,8 @@ def renew(job: JobState) -> bool:
 
 def dismiss(job: JobState) -> None:
     """The next round runs without those that are to leave the job."""
-    for record in job.roster.slots():
+    concerned = [agent for agent in job.roster.agents.values() if agent.singled_out]
+    for record in (record for agent in concerned for record in agent.slots.values()):
         if record.dismissed and not record.condemned and record.standing in ALIVE:
             record.condemn(record.dismissed, makes_room=True)
             job.touch(record.agent)

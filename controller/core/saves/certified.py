@@ -28,10 +28,11 @@ def certify(job: JobState) -> None:
 
 def go_back(job: JobState) -> None:
     """The present round is over, or about to be: delete what must not be resumed from."""
-    round, reachable = job.round, job.depots.reachable()
+    round = job.round
     dispute, is_compared = round.dispute, round.saved_step <= round.agreed_step + 2 * _interval(job)
     if (dispute is None and not (job.saves.doubted and is_compared)) or round.agreed_step < 0:
         return
+    reachable = job.depots.reachable()
     certified = [record for record in _trail(job) if record.certified]
     ages = [record.age for record in certified if record.durable_is_good or record.local_is_good(reachable)]
     if ages:

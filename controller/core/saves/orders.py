@@ -149,9 +149,9 @@ def agent_came(job: JobState, agent: AgentRecord, *, anew: bool) -> None:
     if anew:
         for record in job.saves.records.values():
             record.leave_node(agent.node)
-        job.saves.local_prunes.pop(agent.node, None)
-        job.saves.replicas.pop(agent.node, None)
-        _touch_node(job, agent.node)
+        withdrawn = (job.saves.local_prunes.pop(agent.node, None), job.saves.replicas.pop(agent.node, None))
+        if any(withdrawn):  # to find who acts for the node costs a look at all agents, now that one has come
+            _touch_node(job, agent.node)
     _reassign(job)
 
 

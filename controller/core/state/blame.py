@@ -74,7 +74,7 @@ def judge(findings: Sequence[Finding]) -> Blame:
     cause = ordered[0]
     strongest = cause.strength
     companions = tuple(f for f in ordered[1:] if f.strength is strongest and strongest is Strength.CULPRIT)
-    victims = tuple(f for f in ordered[1:] if f not in companions)
+    victims = tuple(ordered[1 + len(companions) :])
     return Blame(cause, companions, victims)
 
 

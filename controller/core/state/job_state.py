@@ -176,7 +176,7 @@ class JobState:
     @property
     def reserves(self) -> list[SlotRecord]:
         """Who waits at the gate without a seat in the present round."""
-        return [r for r in self.roster.slots() if r.standing is Standing.READY and r.rank is None]
+        return [r for r in self.roster.slots() if r.rank is None and r.standing is Standing.READY]
 
     @property
     def keeps_saves(self) -> bool:

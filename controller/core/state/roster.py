@@ -7,6 +7,7 @@ dead for good and new ones are made, so that nothing said of an old process can 
 import sys
 from collections.abc import Callable, Iterator
 from enum import Enum
+from itertools import chain
 
 from ....protocol.faults import FaultKind
 from ....protocol.host.process_id import ProcessId
@@ -48,7 +49,10 @@ _STANDING = {
 }
 """How a slot stands of which there is nothing to know but the stage of its process."""
 
-_ENDS = (Stage.DYING, Stage.GONE)
+_ENDS = frozenset({Stage.DYING, Stage.GONE})
+
+# For what is done for every rank in every round: Python 3.11 is slow to find a member in its enum.
+_GATE, _OUTSIDE, _GONE, _READY = Stage.GATE, Stage.OUTSIDE, Stage.GONE, Standing.READY
 
 EVERY_ROUND = sys.maxsize
 
@@ -78,6 +82,8 @@ LEAVING = frozenset({Standing.DYING, Standing.UNFIT})
 """Its process is as good as dead, and how it ends is not known yet."""
 COMING = frozenset({Standing.STARTING, Standing.AWAITED})
 """A process is on its way to the gate for the first time, or about to be started."""
+_INTACT = ALIVE - {Standing.STARTING}
+"""How every slot of a node stands whose ranks may be seated with `granularity=node`."""
 
 
 class LeftOut(str, Enum):
@@ -115,6 +121,8 @@ class AgentRecord:
         self.bad_folder = ""
         """Why its node cannot write its folder of the local tier; empty if it can."""
         self.slots: dict[Slot, SlotRecord] = {}
+        self.singled_out = False
+        """One of its slots was condemned, awaited or dismissed at some time. If not, nobody need look for such."""
 
     @property
     def busy(self) -> bool:
@@ -133,6 +141,8 @@ class SlotRecord:
     def __init__(self, agent: AgentRecord, state: SlotState) -> None:
         self.agent = agent
         self.slot: Slot = state.slot
+        self.node, self.group, self.index = agent.node, agent.group, state.index
+        self.order: tuple[int, str] = agent.order
         self.state = state
         """What the agent said of it last."""
         self.wanted = state.generation
@@ -163,22 +173,46 @@ class SlotRecord:
     def __repr__(self) -> str:
         return f"<{self.state.slot} generation {self.state.generation} {self.standing.value}>"
 
+    def take(self, state: SlotState) -> bool:
+        """Note what its agent says of it; False if that is old news.
+
+        Within one generation death is final, and of two states the one with more changes behind it is the newer: a
+        Hello says the newest state of a slot, and what was reported before it was answered may arrive after it.
+        """
+        known = self.state
+        if state.generation == known.generation:
+            if known.stage is _GONE or state.change < known.change:
+                return False
+        elif state.generation < known.generation:
+            return False
+        else:
+            self.condemned = ""
+            self.rank = self.ready_since = None
+            self.wanted = max(self.wanted, state.generation)
+        self.state = state
+        self.update_standing()
+        return True
+
     def update_standing(self) -> None:
         """To be called after each change of what a standing depends on."""
-        state = self.state
-        if state.stage not in _ENDS:
-            self.outside = state.stage is Stage.OUTSIDE
-        self.standing = standing_of(
-            state.stage,
-            lost=self.agent.lost,
-            awaited=self.wanted > state.generation,
-            condemned=bool(self.condemned),
-            unfit=state.fault is not None and state.fault.kind is FaultKind.HEALTH_CHECK,
-        )
+        state, agent = self.state, self.agent
+        stage = state.stage
+        if stage not in _ENDS:
+            self.outside = stage is _OUTSIDE
+        if state.fault is None and not agent.lost and not agent.singled_out:
+            self.standing = _STANDING[stage]
+        else:
+            self.standing = standing_of(
+                stage,
+                lost=agent.lost,
+                awaited=self.wanted > state.generation,
+                condemned=bool(self.condemned),
+                unfit=state.fault is not None and state.fault.kind is FaultKind.HEALTH_CHECK,
+            )
         if self.outside or self.standing not in ALIVE:
             self.left_round = EVERY_ROUND
         else:
-            self.left_round = state.round if state.stage is Stage.GATE else NO_ROUND
+            self.left_round = state.round if stage is _GATE else NO_ROUND
 
     @property
     def suspect(self) -> bool:
@@ -193,16 +227,23 @@ class SlotRecord:
     def condemn(self, why: str, *, makes_room: bool = False) -> None:
         """Give its process up."""
         self.condemned, self.makes_room = why, makes_room
+        self.agent.singled_out = True
         self.update_standing()
 
     def await_generation(self, generation: int) -> None:
         """This process, or a later one, is to be there."""
         self.wanted = max(self.wanted, generation)
+        self.agent.singled_out = True
         self.update_standing()
+
+    def dismiss(self, why: str) -> None:
+        """It is to leave the job."""
+        self.dismissed = why
+        self.agent.singled_out = True
 
     def waits_for(self, function: int) -> bool:
         """At the gate of the job's present function (0, 1, ...), and not of one that the job has completed."""
-        return self.standing is Standing.READY and self.state.functions >= function
+        return self.standing is _READY and self.state.functions >= function
 
     def lags(self, function: int) -> bool:
         """On its way to the present function's gate: out of an older round, or through functions that are completed."""
@@ -218,12 +259,14 @@ def has_process(record: SlotRecord) -> bool:
 
 def is_to_come(record: SlotRecord, function: int, respawn: bool) -> bool:
     """Whether a process is on its way to the gate of the present function, or will be once the dead are replaced."""
+    if record.standing is _READY:  # as nearly all are
+        return record.state.functions < function
     return record.standing in (COMING | LEAVING if respawn else COMING) or record.lags(function)
 
 
 def is_away(record: SlotRecord, function: int) -> bool:
     """Whether its process is not at that gate, or there is none."""
-    return record.standing is not Standing.LOST and not record.waits_for(function)
+    return not record.waits_for(function) and record.standing is not Standing.LOST
 
 
 class Roster:
@@ -231,40 +274,54 @@ class Roster:
 
     def __init__(self) -> None:
         self.agents: dict[AgentName, AgentRecord] = {}
+        self.size = 0
+        """How many slots they have."""
         self.version = 0
         """Grows whenever an agent comes, goes, or tells where its checkpoints are."""
         self._witnesses: dict[Callable[..., bool], list[SlotRecord]] = {}
 
     def slots(self) -> Iterator[SlotRecord]:
-        for agent in self.agents.values():
-            yield from agent.slots.values()
+        return chain.from_iterable([agent.slots.values() for agent in self.agents.values()])
 
     def waiting(self, function: int) -> list[SlotRecord]:
         """Who waits at the gate of the job's present function (0, 1, ...)."""
         return [record for record in self.slots() if record.waits_for(function)]
 
-    def fit(self, function: int) -> list[SlotRecord]:
-        """Those of them that may be seated."""
-        return [record for record in self.waiting(function) if not record.suspect]
+    def candidates(self, function: int, granularity: str) -> list[SlotRecord]:
+        """Those of them that may be seated: no suspects, and under granularity `node` none of a broken node."""
+        waiting = self.waiting(function)
+        broken = self.broken_nodes() if granularity == "node" and len(waiting) < self.size else ()
+        return [record for record in waiting if not (record.left_out or record.dismissed or record.node in broken)]
 
-    def has_any(self, is_of_kind: Callable[..., bool], *details: object, least: int = 1) -> bool:
+    def broken_nodes(self) -> set[str]:
+        """Nodes that have lost a rank, or were never whole. A dead reserve costs those beside it nothing."""
+        dead = [record for record in self.slots() if record.standing not in _INTACT]
+        broken = {record.node for record in dead if record.served}
+        if doubtful := {record.node for record in dead} - broken:
+            broken |= doubtful - {record.node for record in self.slots() if record.served}
+        return broken
+
+    def has_any(self, is_of_kind: Callable[..., bool], *details: object) -> bool:
         """Whether `is_of_kind(record, *details)` holds for any slot, without a look at all of them after every event.
 
         The slots of which it held are remembered; the whole roster is searched only when it holds for none of those.
         `is_of_kind` must be the same function object each time, and false for slots of lost agents.
-
-        least: for how many slots it is to hold.
         """
+        return self.still_has(1, is_of_kind, *details) or self.search(is_of_kind, *details)
+
+    def search(self, is_of_kind: Callable[..., bool], *details: object) -> bool:
+        """Look at all slots, and remember those of this kind. Returns whether there are any."""
+        found = self._witnesses[is_of_kind] = [record for record in self.slots() if is_of_kind(record, *details)]
+        return bool(found)
+
+    def still_has(self, least: int, is_of_kind: Callable[..., bool], *details: object) -> bool:
+        """Whether `least` of the slots that the last `search` has found are of this kind still."""
         known, sure = self._witnesses.get(is_of_kind, []), list[SlotRecord]()
         while known and len(sure) < least:
             if is_of_kind(record := known.pop(), *details):
                 sure.append(record)
         known += sure
-        if len(sure) >= least:
-            return True
-        found = [record for record in self.slots() if is_of_kind(record, *details)]
-        self._witnesses[is_of_kind] = found
-        return len(found) >= least
+        return len(sure) >= least
 
     # ---- agents -----------------------------------------------------------------------------------------------
 
@@ -276,6 +333,7 @@ class Roster:
             if known is not None:
                 self.set_lost(known, lost=True)
                 replaced = list(known.slots.values())
+                self.size -= len(replaced)
             known = self.agents[hello.agent] = AgentRecord(hello)
         known.attached = True
         known.address = hello.address
@@ -308,27 +366,8 @@ class Roster:
 
     # ---- slots ------------------------------------------------------------------------------------------------
 
-    def update(self, agent: AgentRecord, state: SlotState) -> SlotRecord | None:
-        """Note what an agent says of a slot. Returns its record; None if it is old news."""
-        record = agent.slots.get(state.slot)
-        if record is None:
-            record = agent.slots[state.slot] = SlotRecord(agent, state)
-            return record
-        before = record.state
-        if state.generation < before.generation or (state.generation == before.generation and _is_older(state, before)):
-            return None
-        if state.generation > before.generation:
-            record.condemned = ""
-            record.rank = record.ready_since = None
-            record.wanted = max(record.wanted, state.generation)
-        record.state = state
-        record.update_standing()
+    def add(self, agent: AgentRecord, state: SlotState) -> SlotRecord:
+        """An agent tells of a slot for the first time."""
+        record = agent.slots[state.slot] = SlotRecord(agent, state)
+        self.size += 1
         return record
-
-
-def _is_older(state: SlotState, known: SlotState) -> bool:
-    """Within one generation: death is final, and of two states the one with more changes behind it is the newer.
-
-    A Hello says the newest state of a slot; what was reported before it was answered may arrive after it.
-    """
-    return known.stage is Stage.GONE or state.change < known.change

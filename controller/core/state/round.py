@@ -4,7 +4,8 @@ Everything that belongs to a round hangs off its `RoundState`, which is dropped 
 nothing can leak across.
 """
 
-from dataclasses import dataclass, field
+from collections import defaultdict
+from dataclasses import InitVar, dataclass, field
 
 from ....protocol.chaos import PlannedFault
 from ....protocol.checked_step import CheckedStep
@@ -43,7 +44,7 @@ class RoundState:
     index: int
     """0, 1, ...; NO_ROUND before the first."""
     seats: dict[int, SlotRecord]
-    """The slot of each rank."""
+    """The slot of each rank, in the order of ranks."""
     generations: dict[int, int]
     """Which process of that slot it is."""
     times: Times
@@ -69,9 +70,9 @@ class RoundState:
     """The furthest step of which each rank has written its shard: it was there, whatever it told of itself last."""
     rank_of: dict[SlotRecord, int] = field(init=False)
     """The rank of each slot, whichever process is there now; `SlotRecord.rank` is that of the present one."""
-    seats_of: dict[AgentName, tuple[Seat, ...]] = field(default_factory=dict[AgentName, tuple[Seat, ...]])
+    seats_of: dict[AgentName, tuple[Seat, ...]] = field(init=False)
     """As each agent is told them."""
-    ranks_on: dict[str, int] = field(default_factory=dict[str, int])
+    ranks_on: dict[str, int] = field(init=False)
     """How many ranks each node has."""
     groups: dict[str, int] = field(init=False)
     """The number of each node, in the order of its first rank."""
@@ -139,19 +140,26 @@ class RoundState:
     """How long it took from the plan to the first steps, once there are stragglers."""
     staying: set[int] = field(default_factory=set[int])
     """Stragglers that keep their seats, which was told."""
+    before: InitVar["RoundState | None"] = None
+    """The round before. If the same processes had the same seats in it, what follows from the seats is shared."""
 
-    def __post_init__(self) -> None:
+    def __post_init__(self, before: "RoundState | None") -> None:
         self.size = len(self.seats)
         self.doubted_steps = tuple(sorted({step for step, _ in self.doubted}))
-        self.rank_of = {record: rank for rank, record in self.seats.items()}
-        nodes = dict.fromkeys(self.seats[rank].agent.node for rank in range(self.size))
-        self.groups = {node: number for number, node in enumerate(nodes)}
         self.to_enter, self.to_return = set(self.seats), set(self.seats)
+        if before is not None and before.seats == self.seats and before.generations == self.generations:
+            self.rank_of, self.seats_of = before.rank_of, before.seats_of
+            self.ranks_on, self.groups = before.ranks_on, before.groups
+            return
+        self.rank_of = {record: rank for rank, record in self.seats.items()}
+        by_agent: dict[AgentRecord, list[Seat]] = defaultdict(list)
         for rank, record in self.seats.items():
-            agent = record.agent
-            seat = Seat(record.slot, self.generations[rank], rank)
-            self.seats_of[agent.name] = (*self.seats_of.get(agent.name, ()), seat)
-            self.ranks_on[agent.node] = self.ranks_on.get(agent.node, 0) + 1
+            by_agent[record.agent].append(Seat(record.slot, self.generations[rank], rank))
+        self.seats_of, self.ranks_on = {}, {}
+        for agent, seats in by_agent.items():
+            self.seats_of[agent.name] = tuple(seats)
+            self.ranks_on[agent.node] = self.ranks_on.get(agent.node, 0) + len(seats)
+        self.groups = {node: number for number, node in enumerate(self.ranks_on)}
 
     def add(self, fault: Fault, rank: int, at: float, *, answered: bool = False) -> bool:
         """Note evidence that came at `at`; True if it is news.

@@ -159,7 +159,7 @@ def _tell_runs(every: Iterable[Move], tell: Callable[[list[Move]], str]) -> str:
 
 
 def _moved(old: RoundState, new: RoundState) -> Iterator[Move]:
-    for rank, record in sorted(new.seats.items()):
+    for rank, record in new.seats.items():
         was = old.rank_of.get(record)
         # A plain program has another process in every round.
         replaced = was is not None and old.generations[was] != new.generations[rank]

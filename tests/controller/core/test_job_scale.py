@@ -13,6 +13,7 @@ from perdure.controller.core.state.events import OperatorAsked, Reported, SavesR
 from perdure.controller.core.state.phase import JobPhase
 from perdure.controller.core.state.stragglers import Straggler
 from perdure.protocol.checkpoints import GIVEN_UP, SaveEvent, SaveId, SaveReport, Tier
+from perdure.protocol.faults import Fault, FaultKind
 from perdure.protocol.messages.controller_agent import ExitRecord, Stage
 from perdure.protocol.operator_request import Action, OperatorRequest
 from perdure.protocol.settings import Settings
@@ -50,6 +51,22 @@ def test_a_lost_node_of_10240_ranks_shrinks_the_world() -> None:
     crowd.take(crowd.lose_node())
     crowd.take(crowd.settle())
     assert crowd.decided(1)
+
+
+def test_10240_ranks_that_all_raise_are_not_compared_with_each_other() -> None:
+    crowd = crowd_module().Crowd(1_280, 8)
+    crowd.form()
+    for name, states in crowd.states.items():
+        crowd.states[name] = [
+            msgspec.structs.replace(
+                state, step=5, fault=Fault(state.slot, 1, 0, FaultKind.EXCEPTION, "the loss is NaN")
+            )
+            for state in states
+        ]
+    began = time.process_time()
+    crowd.take(crowd.settle())
+    assert crowd.decided(1)
+    assert time.process_time() - began < 2 * GENEROUS_S
 
 
 def test_forming_and_leaving_one_by_one_cost_no_look_at_everybody() -> None:

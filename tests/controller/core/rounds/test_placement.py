@@ -1,16 +1,32 @@
 """Placement for every dead set of a small job, and for thousands of random larger ones."""
 
 import itertools
+from dataclasses import dataclass
 from random import Random
 
 import pytest
 
-from perdure.controller.core.rounds.placement import Candidate, CannotPlace, place, world_size
+from perdure.controller.core.rounds import placement
+from perdure.controller.core.rounds.placement import CannotPlace, world_size
 
 SEED = 20_261_130
 
 
-def job(nodes: int, per_node: int, groups: int = 0) -> list[Candidate[str]]:
+@dataclass(eq=False)
+class Candidate:
+    slot: str
+    node: str
+    group: str
+    index: int
+    order: tuple[int, str]
+
+
+def place(candidates: list[Candidate], previous: dict[int, Candidate], size: int) -> dict[int, str]:
+    """The names of those that are seated."""
+    return {rank: seated.slot for rank, seated in placement.place(candidates, previous, size).items()}
+
+
+def job(nodes: int, per_node: int, groups: int = 0) -> list[Candidate]:
     """Candidates in their initial order; `groups`: nodes of one group."""
     return [
         Candidate(f"n{node}/{index}", f"n{node}", f"g{node // groups}" if groups else "", index, (node, ""))
@@ -19,12 +35,12 @@ def job(nodes: int, per_node: int, groups: int = 0) -> list[Candidate[str]]:
     ]
 
 
-def first_seats(slots: list[Candidate[str]], size: int) -> dict[int, Candidate[str]]:
+def first_seats(slots: list[Candidate], size: int) -> dict[int, Candidate]:
     by_name = {candidate.slot: candidate for candidate in slots}
     return {rank: by_name[slot] for rank, slot in place(slots, {}, size).items()}
 
 
-def check(slots: list[Candidate[str]], dead: set[str], before: dict[int, Candidate[str]], size: int) -> None:
+def check(slots: list[Candidate], dead: set[str], before: dict[int, Candidate], size: int) -> None:
     """Every property that a plan must have."""
     alive = [candidate for candidate in slots if candidate.slot not in dead]
     by_name = {candidate.slot: candidate for candidate in slots}
@@ -43,11 +59,11 @@ def check(slots: list[Candidate[str]], dead: set[str], before: dict[int, Candida
 
 
 def check_nearness(
-    by_name: dict[str, Candidate[str]],
-    before: dict[int, Candidate[str]],
+    by_name: dict[str, Candidate],
+    before: dict[int, Candidate],
     seats: dict[int, str],
     holes: list[int],
-    alive: list[Candidate[str]],
+    alive: list[Candidate],
 ) -> None:
     """A hole filled from afar while somebody nearer is left over, or fills another node's hole, is a mistake."""
     seated = set(seats.values())
