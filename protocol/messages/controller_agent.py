@@ -35,7 +35,7 @@ from ..settings import Settings
 from ..step_times import StepTimes
 from .log_line import LogLine
 
-PROTOCOL_VERSION = 5
+PROTOCOL_VERSION = 6
 
 
 SAVES_REMEMBERED = 8
@@ -76,7 +76,7 @@ class ExitRecord(msgspec.Struct, frozen=True, omit_defaults=True):
     stderr: str = ""
 
 
-class SlotState(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
+class SlotState(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True, gc=False):
     """All that is known of one slot.
 
     generation: which process (1, 2, ...).
