@@ -2,6 +2,7 @@
 
 import argparse
 import functools
+import gc
 import os
 import signal
 import socket
@@ -195,6 +196,10 @@ def _lead(
             limits=file.read() if file is not None and not memory.recovered else (),
             node=find_node(os.environ),
         )
+        # A round of a large job makes some ten thousand objects that live for moments and form no cycles. By default
+        # they would bring about a walk through the whole heap, in the midst of a recovery.
+        gc.freeze()
+        gc.set_threshold(50_000)
         try:
             return trio.run(Controller(options, directory, keys, memory, logbook).run)
         finally:

@@ -17,6 +17,9 @@ BEAT_SLACK = 1.2
 """A heartbeat is missed after so many intervals."""
 ACKNOWLEDGE_WITHIN_S = 0.1
 """The next order to an agent acknowledges its reports. After so long without one, the acknowledgement goes alone."""
+ACKNOWLEDGE_MANY_WITHIN_S = 0.5
+MANY = 256
+"""The same where so many agents wait: their next order takes longer, and acknowledgements would hold it up further."""
 
 
 @dataclass(slots=True, eq=False)
@@ -158,8 +161,11 @@ class Peers:
 
     def deadline(self) -> float | None:
         """When `owed` or `overdue` has something to return."""
-        acknowledge = self._owing_since + ACKNOWLEDGE_WITHIN_S if self._owing else None
+        acknowledge = self._acknowledge_at() if self._owing else None
         return min((at for at in (acknowledge, self._look_at) if at is not None), default=None)
+
+    def _acknowledge_at(self) -> float:
+        return self._owing_since + (ACKNOWLEDGE_WITHIN_S if len(self._owing) < MANY else ACKNOWLEDGE_MANY_WITHIN_S)
 
     def owe(self, peer: Peer, now: float) -> None:
         """`peer` has sent a report, which must be acknowledged."""
@@ -170,7 +176,7 @@ class Peers:
 
     def owed(self, now: float) -> list[Peer]:
         """Peers whose reports must be acknowledged now."""
-        if not self._owing or now < self._owing_since + ACKNOWLEDGE_WITHIN_S:
+        if not self._owing or now < self._acknowledge_at():
             return []
         owing, self._owing = self._owing, {}
         return [peer for peer in owing.values() if peer.owes_ack and self.of(peer.routing_id, peer.session) is peer]

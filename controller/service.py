@@ -50,6 +50,7 @@ from ..protocol.operator_request import OperatorRequest
 from ..protocol.section_limits import LearnedLimits
 from ..protocol.settings import Settings
 from ..protocol.signal_task import hear_signals
+from ..protocol.transport.monitored_socket import BATCH
 from ..protocol.transport.router import AuthenticatedRouter
 from ..protocol.transport.trio_socket import UnknownPeer
 from ..protocol.transport.wire import Disconnected, Received
@@ -86,6 +87,11 @@ FAREWELL_S = 2.0
 
 IDLE_S = 60.0
 """The loop's longest sleep."""
+
+PACE_PER_AGENT_S = 8e-6
+PACE_S = (0.001, 0.01)
+"""The socket is read once in so long for each agent, since to wake up costs ten times as much as to read a message.
+Shorter pauses than the first are not made, so a small job has none; none is longer than the second."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -219,8 +225,13 @@ class Controller:
     # ---- tasks that fill the inbox ----------------------------------------------------------------------------
 
     async def _receive(self) -> None:
+        shortest, longest = PACE_S
         while True:
-            self._inbox.put(*await self._wire.events())
+            batch = await self._wire.events()
+            self._inbox.put(*batch)
+            pause = min(len(self._peers) * PACE_PER_AGENT_S, longest)
+            if pause >= shortest and len(batch) < BATCH:
+                await trio.sleep(pause)
 
     def _signalled(self, number: int) -> None:
         name = signal.Signals(number).name
@@ -373,12 +384,12 @@ class Controller:
 
     def _understand(self, item: Item) -> list[Event]:
         """The events for the core that an item of the inbox stands for."""
-        if isinstance(item, StopAsked | Orphaned | Missed):
-            return [item]
         if isinstance(item, Disconnected):
             dead = self._peers.is_dead(item.peer)
             agent = self._peers.drop(item.peer)
             return [LinkLost(agent, dead)] if agent is not None else []
+        if not isinstance(item, Received):
+            return [item]
         try:
             envelope = unpack(item.frame)
             if envelope.job != self._options.job:
@@ -397,7 +408,7 @@ class Controller:
         now = self._clock.now()
         if isinstance(message, Hello):
             return self._greeted(routing_id, envelope.session, message)
-        if isinstance(message, ChaosPlan | OperatorRequest):
+        if isinstance(message, (ChaosPlan, OperatorRequest)):
             return self._owner_asked(routing_id, envelope.session, message)
         peer = self._peers.of(routing_id, envelope.session)
         if peer is None:
@@ -413,24 +424,26 @@ class Controller:
             self._peers.owe(peer, now)
             if not peer.reports.accept(envelope.seq):
                 return []
-        if isinstance(message, LogLine):
-            self._log_line(peer.agent, message)
-        events = [self._look_into(peer.agent, message, now)]
-        # Thousands of heartbeats come all the time, and every event of the core goes into the journal.
-        if not isinstance(message, Heartbeat) or self._memory.job.wants_beats:
-            events.append(event_of(peer.agent, message))
-        return [event for event in events if event is not None]
+        return self._events_of(peer.agent, message, now)
 
-    def _look_into(self, agent: AgentName, message: FromAgent, now: float) -> Event | None:
-        """What has been found in messages that themselves are no events."""
-        state = self._memory.job.state
-        if isinstance(message, Heartbeat):
-            return self._stragglers.hear(state, agent, message.times, now)
-        if isinstance(message, ModelHash | HashedParameters):
-            found = self._replicas.hear(state, agent, message)
-            self._ask_ranks()
-            return found
-        return None
+    def _events_of(self, agent: AgentName, message: FromAgent, now: float) -> list[Event]:
+        """What the core is told of a message. Every event goes into the journal: so of heartbeats and hashes, which
+        come by the thousand all the time, mostly nothing but what was found in them."""
+        job = self._memory.job
+        match message:
+            case Heartbeat():
+                sought = self._stragglers.hear(job.state, agent, message.times, now)
+                beaten = event_of(agent, message) if job.wants_beats else None
+                return [event for event in (sought, beaten) if event is not None]
+            case ModelHash() | HashedParameters():
+                event = self._replicas.hear(job.state, agent, message)
+                self._ask_ranks()
+            case LogLine():
+                self._log_line(agent, message)
+                return []
+            case _:
+                event = event_of(agent, message)
+        return [] if event is None else [event]
 
     def _greeted(self, routing_id: bytes, session: int, hello: Hello) -> list[Event]:
         now = self._clock.now()

@@ -28,6 +28,10 @@ BATCH = 512
 
 _GONE = (zmq.ENOTSOCK, zmq.ETERM)
 
+# Plain numbers: to combine pyzmq's flags, as its functions for several frames do, costs more than to send a frame.
+_IN, _OUT = int(zmq.POLLIN), int(zmq.POLLOUT)
+_NOW, _NOW_AND_MORE = int(zmq.DONTWAIT), int(zmq.DONTWAIT | zmq.SNDMORE)
+
 
 class UnknownPeer(LookupError):
     """A ROUTER has no connection to this peer."""
@@ -62,7 +66,7 @@ class Socket:
 
     async def recv_many(self, limit: int = BATCH) -> list[list[bytes]]:
         """The messages that are there, at least one and at most `limit`."""
-        return await self._when(zmq.POLLIN, lambda: self._take(limit))
+        return await self._when(_IN, lambda: self._take(limit))
 
     def recv_nowait(self, limit: int = BATCH) -> list[list[bytes]]:
         """The messages that are there, perhaps none. If there are fewer than `limit`, the socket is empty."""
@@ -70,12 +74,12 @@ class Socket:
 
     def recv_frames_nowait(self, limit: int = BATCH) -> list[list[zmq.Frame]]:
         """Like `recv_nowait`, but as `zmq.Frame`, which also has the connection's descriptor."""
-        return self._drain(lambda: self.raw.recv_multipart(zmq.DONTWAIT, copy=False), limit)
+        return self._drain(self._take_frames, limit)
 
     async def readable(self) -> None:
         """Wait until a receive would find something, or until `wake`."""
         await checkpoint_if_cancelled()
-        if not await self._wait(zmq.POLLIN):
+        if not await self._wait(_IN):
             await cancel_shielded_checkpoint()
 
     def wake(self) -> None:
@@ -89,7 +93,7 @@ class Socket:
         """Send when there is room. Not for a ROUTER, which is writable when *some* peer is: waiting would spin."""
         if self._is_router:
             raise TypeError("a ROUTER cannot wait for one peer: use send_nowait")
-        await self._when(zmq.POLLOUT, lambda: self.raw.send_multipart(frames, zmq.DONTWAIT))
+        await self._when(_OUT, lambda: self.raw.send_multipart(frames, zmq.DONTWAIT))
 
     def send_nowait(self, frames: Sequence[bytes]) -> bool:
         """True if libzmq has taken the frames; False if its queue is full.
@@ -101,13 +105,15 @@ class Socket:
                 return True
             # While sending, libzmq updates its state only now and then, so the queue may have room. Reading EVENTS
             # updates it.
-            return bool(self._events() & zmq.POLLOUT) and self._try_send(frames)
+            return bool(self._events() & _OUT) and self._try_send(frames)
         finally:
             self._notify()
 
     def _try_send(self, frames: Sequence[bytes]) -> bool:
         try:
-            self.raw.send_multipart(frames, zmq.DONTWAIT)
+            for frame in frames[:-1]:
+                self.raw.send(frame, _NOW_AND_MORE)
+            self.raw.send(frames[-1], _NOW)
         except zmq.Again:
             return False
         except zmq.ZMQError as error:
@@ -174,7 +180,7 @@ class Socket:
             self._followers.unpark_all()
 
     def _count(self, flag: int, change: int) -> None:
-        if flag == zmq.POLLIN:
+        if flag == _IN:
             self._readers += change
         else:
             self._writers += change
@@ -187,11 +193,12 @@ class Socket:
 
     def _notify(self) -> None:
         """To be called after every operation: after it the descriptor may not wake a waiting task any more."""
-        if (self._readers or self._writers) and not self.raw.closed:
+        sleeps = bool(self._followers) or (self._leader is not None and not self._leader.cancel_called)
+        if sleeps and not self.raw.closed:  # a task that was woken reads EVENTS itself before it waits again
             self._wake_concerned(self._events())
 
     def _wake_concerned(self, events: int) -> None:
-        if (events & zmq.POLLIN and self._readers) or (events & zmq.POLLOUT and self._writers):
+        if (events & _IN and self._readers) or (events & _OUT and self._writers):
             self._wake_all()
 
     def _wake_all(self) -> None:
@@ -211,6 +218,12 @@ class Socket:
         except zmq.Again:
             pass
         return messages
+
+    def _take_frames(self) -> list[zmq.Frame]:
+        frames = [self.raw.recv(_NOW, copy=False)]
+        while frames[-1].more:
+            frames.append(self.raw.recv(_NOW, copy=False))
+        return frames
 
     def _drain(self, receive: Callable[[], T], limit: int) -> list[T]:
         messages: list[T] = []

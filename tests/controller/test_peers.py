@@ -3,7 +3,7 @@
 import os
 import subprocess
 
-from perdure.controller.peers import Peer, Peers
+from perdure.controller.peers import ACKNOWLEDGE_MANY_WITHIN_S, ACKNOWLEDGE_WITHIN_S, MANY, Peer, Peers
 from perdure.protocol.host.process_id import ProcessId, boot_id, start_time, this_process
 from perdure.protocol.names import AgentName
 
@@ -128,3 +128,12 @@ def test_one_that_was_killed_and_started_again_before_its_connection_closed() ->
     finally:
         child.kill()
         child.wait()
+
+
+def test_many_agents_wait_longer_for_an_order_that_acknowledges_their_reports() -> None:
+    peers = heard(**{f"n{number}": 0.0 for number in range(MANY)})
+    for peer in peers.all():
+        assert peers.deadline() in (None, ACKNOWLEDGE_WITHIN_S)
+        peers.owe(peer, 0.0)
+    assert not peers.owed(ACKNOWLEDGE_WITHIN_S)
+    assert peers.owed(ACKNOWLEDGE_MANY_WITHIN_S) == peers.all()
