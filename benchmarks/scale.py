@@ -2,8 +2,13 @@
 
 The controller is the real one, with encryption; the agents are real on the wire and have no ranks behind them. They
 share this machine's cores, so a controller on a machine of its own is faster.
+
+Larger jobs are simulated (`peers/scale_simulated.py`): the same controller without its socket. What socket and
+encryption cost for a message is the difference between the two at `--ranks`, and is added. The time until the plan is
+then that of a controller with one core, whose agents, network and disk take no time.
 """
 
+import json
 import os
 import statistics
 import subprocess
@@ -12,15 +17,19 @@ import time
 from pathlib import Path
 from typing import NamedTuple
 
-from harness import PEERS, PERDURE, Job, Row, argument_parser, digits, report, say
+import numpy as np
+from harness import PEERS, PERDURE, BenchmarkFailed, Job, Row, argument_parser, digits, report, say
 
 AGENTS_PER_PROCESS = 320
 BEAT_INTERVAL_S = 1.0
-STEADY_S = 5.0
+STEADY_S = 10.0
 JOIN_S = 180.0
 ROUND_S = 60.0
 SMALL = 1_024
 """Ranks of the size that growth is measured from."""
+AIM_MS = 150.0
+"""From a fault until all have the plan."""
+SIMULATION_S = 600.0
 
 
 class Usage(NamedTuple):
@@ -51,23 +60,26 @@ class Cluster:
 
     crowd_program = "scale_agents.py"
 
-    def __init__(self, job: Job, ranks: int, ranks_per_agent: int) -> None:
-        self.job = job
+    def __init__(self, job: Job, ranks: int, ranks_per_agent: int, apart: bool = False) -> None:
+        self.job, self.apart = job, apart
         self.agents = ranks // ranks_per_agent
         self.run_dir = job.folder / "run"
         where = [f"--run-dir={self.run_dir}", f"--agents={self.agents}", "--host=127.0.0.1"]
-        self.controller = job.start([*PERDURE, "controller", *where])
+        self.controller = job.start([*PERDURE, "controller", *where, f"--heartbeat-interval={BEAT_INTERVAL_S}"])
         job.essential = job.processes  # all of them, as they come
         job.wait_for("controller", (self.run_dir / "endpoint.json").exists, 30.0)
-        self.started = time.monotonic()
         self.crowds = [self.start_crowd(first, ranks_per_agent) for first in range(0, self.agents, AGENTS_PER_PROCESS)]
+        job.wait_for("agents", lambda: len(job.events("ready")) == len(self.crowds), JOIN_S)
+        self.started = time.monotonic()
+        for crowd in self.crowds:
+            self.command(crowd, "join")
 
     def start_crowd(self, first: int, ranks_per_agent: int) -> subprocess.Popen[bytes]:
         count = min(AGENTS_PER_PROCESS, self.agents - first)
         command = [sys.executable, str(PEERS / self.crowd_program), f"--events={self.job.events_file}"]
         command += [f"--run-dir={self.run_dir}", f"--first={first}", f"--agents={count}", f"--expected={self.agents}"]
         command += [f"--ranks-per-agent={ranks_per_agent}", f"--beat-interval={BEAT_INTERVAL_S}"]
-        return self.job.start(command, commands=True)
+        return self.job.start([*command, "--apart"] if self.apart else command, commands=True)
 
     def told(self, phase: str, round: int) -> float | None:
         """When the last agent got this order; None if some have not."""
@@ -96,9 +108,9 @@ class Cluster:
         return (aborted - fault) * 1e3, (planned - fault) * 1e3
 
 
-def measure(ranks: int, ranks_per_agent: int, rounds: int) -> Figures:
+def measure(ranks: int, ranks_per_agent: int, rounds: int, apart: bool) -> Figures:
     with Job() as job:
-        cluster = Cluster(job, ranks, ranks_per_agent)
+        cluster = Cluster(job, ranks, ranks_per_agent, apart)
         joined = cluster.wait_told("run", 0, JOIN_S) - cluster.started
         say(f"ranks={ranks}: {cluster.agents} agents joined in {joined:.1f} s")
         time.sleep(2.0)  # the first round's answers are still being taken in
@@ -116,6 +128,8 @@ def measure(ranks: int, ranks_per_agent: int, rounds: int) -> Figures:
             say(f"ranks={ranks}: abort {found[-1][0]:.0f} ms, new plan {found[-1][1]:.0f} ms")
             time.sleep(1.0)
         after = usage(cluster.controller.pid)
+        if "refused a message" in (cluster.run_dir / "perdure.log").read_text():
+            raise BenchmarkFailed(f"the controller has refused what the agents send\n{job.tail()}")
         return Figures(
             recovery_ms=[planned for _, planned in found],
             abort_ms=[aborted for aborted, _ in found],
@@ -124,6 +138,30 @@ def measure(ranks: int, ranks_per_agent: int, rounds: int) -> Figures:
             resident_mib=after.resident_mib,
             join_s=joined,
         )
+
+
+def simulate(ranks: int, ranks_per_agent: int, rounds: int, apart: bool) -> dict[str, float]:
+    say(f"ranks={ranks}: simulated")
+    command = [sys.executable, str(PEERS / "scale_simulated.py"), f"--agents={ranks // ranks_per_agent}"]
+    command += [f"--ranks-per-agent={ranks_per_agent}", f"--rounds={rounds}", *(["--apart"] if apart else [])]
+    return json.loads(subprocess.check_output(command, timeout=SIMULATION_S))
+
+
+def projection(simulated: dict[int, dict[str, float]], ranks: int, real: Figures) -> dict[str, object]:
+    """The costs of a round by size, with those of the socket as they were in the real job of `ranks`."""
+    socket_ms = max(real.cpu_per_round_ms - simulated[ranks]["cpu_ms"], 0.0) / simulated[ranks]["messages"]
+    table = {
+        f"simulated_round_of_{size}_ranks": {
+            "messages": int(costs["messages"]),
+            "bytes": int(costs["bytes"]),
+            "cpu_without_socket_ms": digits(costs["cpu_ms"]),
+            "cpu_ms": digits(costs["cpu_ms"] + socket_ms * costs["messages"]),
+            "to_plan_ms": digits(costs["cpu_ms_to_plan"] + socket_ms * costs["messages_to_plan"]),
+        }
+        for size, costs in simulated.items()
+    }
+    most = np.interp(AIM_MS, [0.0, *(row["to_plan_ms"] for row in table.values())], [0, *simulated])
+    return {"socket_us_per_message": digits(1e3 * socket_ms), **table, f"most_ranks_within_{AIM_MS:g}_ms": int(most)}
 
 
 def rows_of(ranks: int, large: Figures, small: Figures) -> list[Row]:
@@ -145,13 +183,18 @@ def main() -> int:
     parser.add_argument("--ranks", type=int, default=10_240)
     parser.add_argument("--ranks-per-agent", type=int, default=8)
     parser.add_argument("--rounds", type=int, default=10, help="faults, one after the other")
+    parser.add_argument("--simulate", type=int, nargs="*", default=[20_480, 102_400], metavar="RANKS")
+    parser.add_argument("--apart", action="store_true", help="ranks obey far apart in time: a report for each")
     options = parser.parse_args()
     rounds = 3 if options.quick else options.rounds
-    small = measure(SMALL, options.ranks_per_agent, rounds)
-    large = measure(options.ranks, options.ranks_per_agent, rounds)
+    small = measure(SMALL, options.ranks_per_agent, rounds, options.apart)
+    large = measure(options.ranks, options.ranks_per_agent, rounds, options.apart)
     growth = digits(statistics.median(large.recovery_ms) / statistics.median(small.recovery_ms))
     rows = rows_of(options.ranks, large, small)
-    report("scale", rows, options.json, growth_of_ranks=options.ranks / SMALL, growth_of_recovery=growth)
+    sizes = sorted({SMALL, options.ranks, *options.simulate})
+    simulated = {size: simulate(size, options.ranks_per_agent, rounds, options.apart) for size in sizes}
+    costs = projection(simulated, options.ranks, large)
+    report("scale", rows, options.json, growth_of_ranks=options.ranks / SMALL, growth_of_recovery=growth, **costs)
     return 0
 
 

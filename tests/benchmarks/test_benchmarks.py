@@ -41,6 +41,14 @@ def check_result(output: str, benchmark: str) -> list[dict[str, Any]]:
     return result["rows"]
 
 
+def test_a_round_costs_five_messages_for_each_agent() -> None:
+    """Abort, left, plan, entered and its acknowledgement; and the fault."""
+    done = run("peers/scale_simulated.py", "--agents=300", "--ranks-per-agent=8", "--rounds=2")
+    assert done.returncode == 0, done.stderr
+    costs = json.loads(done.stdout)
+    assert (costs["messages"], costs["messages_to_plan"]) == (5 * 300 + 1, 3 * 300 + 1)
+
+
 @pytest.mark.parametrize("script", SCRIPTS)
 def test_every_benchmark_explains_itself(script: str) -> None:
     shown = run(script, "--help")

@@ -1,0 +1,153 @@
+"""What a round costs the controller where its agents do not fit on this machine: for `scale.py`, as one line of JSON.
+
+The controller is the real one, with its codec, sessions, journal and log; the agents are those of `scale_agents.py`.
+Simulated are the socket, which is two queues, and the clock, which stands while anybody works. Agents and controller
+take turns, so the CPU time of the controller is known.
+"""
+
+import argparse
+import gc
+import json
+import statistics
+import tempfile
+import time
+from collections import Counter
+from functools import partial
+from pathlib import Path
+from unittest import mock
+
+import trio
+import trio.testing
+from scale_agents import Agent
+
+from perdure.controller import service
+from perdure.controller.clock import Clock
+from perdure.controller.journal.replay import ReplayedJob
+from perdure.controller.journal.run_directory import RunDirectory
+from perdure.controller.log.logbook import Logbook
+from perdure.controller.peers import ACKNOWLEDGE_MANY_WITHIN_S
+from perdure.protocol.messages.controller_agent import Phase
+from perdure.protocol.settings import Settings
+from perdure.protocol.transport.monitored_socket import BATCH
+from perdure.protocol.transport.wire import Received
+
+JOB = "simulated"
+TURN_S = 120.0
+
+
+class SetClock(Clock):
+    at = 0.0
+
+    def now(self) -> float:
+        return self.at
+
+
+class Network:
+    """To the controller it is its `AuthenticatedRouter`."""
+
+    address = "tcp://127.0.0.1:1"
+
+    def __init__(self, agents: int, ranks_per_agent: int, apart: bool) -> None:
+        self.refusals: Counter[str] = Counter()
+        self.costs: Counter[str] = Counter()
+        self.agents: dict[bytes, Agent] = {}
+        for number in range(agents):
+            peer = b"%016x" % number
+            self.agents[peer] = Agent(number, ranks_per_agent, JOB, partial(self._say, peer), apart)
+        self._said: list[Received] = []
+        self._sent: list[tuple[bytes, bytes]] = []
+        self._has_sent = trio.Event()
+        self._batches, self._unread = trio.open_memory_channel[list[Received]](0)
+
+    async def bind(self) -> None:
+        pass
+
+    async def run(self, task_status: trio.TaskStatus[None]) -> None:
+        task_status.started()
+
+    async def events(self) -> list[Received]:
+        return await self._unread.receive()
+
+    def send(self, peer: bytes, frame: bytes) -> None:
+        self._sent.append((peer, frame))
+        self._has_sent.set()
+
+    def _say(self, peer: bytes, frame: bytes) -> None:
+        self._said.append(Received(peer, frame))
+
+    async def turn(self, *, answered: bool = True) -> None:
+        """The controller reads what agents have said; then they read and obey what it has sent."""
+        said, self._said, self._has_sent = self._said, [], trio.Event()
+        began = time.process_time()
+        with trio.fail_after(TURN_S):
+            for first in range(0, len(said) or 1, BATCH):  # an empty batch wakes it
+                await self._batches.send(said[first : first + BATCH])
+            await (self._has_sent.wait() if answered else trio.testing.wait_all_tasks_blocked())
+        self.costs["cpu_ms"] += 1e3 * (time.process_time() - began)
+        sent, self._sent = self._sent, []
+        self.costs["messages"] += len(said) + len(sent)
+        self.costs["bytes"] += sum(len(frame) for _, frame in (*said, *sent))
+        for peer, frame in sent:
+            if self.agents[peer].take(frame):
+                self.agents[peer].answer()
+
+    def runs(self, round: int) -> bool:
+        return all((each.directive.phase, each.directive.round) == (Phase.RUN, round) for each in self.agents.values())
+
+
+async def play(network: Network, clock: SetClock, rounds: int) -> list[dict[str, float]]:
+    """The costs of each round: in all, and from the fault until the plan has left."""
+
+    async def enter() -> None:
+        await network.turn(answered=False)
+        clock.at += ACKNOWLEDGE_MANY_WITHIN_S
+        await network.turn()
+
+    agents = list(network.agents.values())
+    for agent in agents:
+        agent.greet(len(agents))
+    while not network.runs(0):
+        await network.turn()
+    await enter()
+    found: list[dict[str, float]] = []
+    for round in range(1, rounds + 1):
+        network.costs.clear()
+        agents[0].fail()
+        while not network.runs(round):
+            await network.turn()
+        until_plan = {f"{name}_to_plan": cost for name, cost in network.costs.items()}
+        await enter()
+        found.append({**network.costs, **until_plan})
+    return found
+
+
+async def simulate(options: argparse.Namespace, folder: Path) -> dict[str, float]:
+    network, clock = Network(options.agents, options.ranks_per_agent, options.apart), SetClock()
+    directory, logbook = RunDirectory.open(folder), Logbook(folder, JOB, "here")
+    memory = ReplayedJob(directory, JOB, 1, logbook)
+    terms = service.ControllerOptions(JOB, 1, Settings(), options.agents)
+    with mock.patch.multiple(service, AuthenticatedRouter=lambda *_, **__: network, Clock=lambda: clock):
+        controller = service.Controller(terms, directory, None, memory, logbook)
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(controller.run)
+        found = await play(network, clock, options.rounds)
+        nursery.cancel_scope.cancel()
+    memory.journal.close()
+    logbook.close()
+    return {name: statistics.median(each[name] for each in found) for name in found[0]}
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--agents", type=int, required=True)
+    parser.add_argument("--ranks-per-agent", type=int, required=True)
+    parser.add_argument("--rounds", type=int, required=True)
+    parser.add_argument("--apart", action="store_true", help="a report for each rank")
+    options = parser.parse_args()
+    gc.disable()  # it would walk through the agents at the controller's expense
+    with tempfile.TemporaryDirectory(prefix="perdure-scale-") as folder:
+        print(json.dumps(trio.run(simulate, options, Path(folder))))
+
+
+if __name__ == "__main__":
+    main()
