@@ -9,6 +9,9 @@ with the limits measured before each pair. Files go below TMPDIR; what was writt
 - restore: the state back in tensors that exist, every element compared: a tensor is torn if it has what the loop wrote
   after the call. A method that tears says so in its name, and is not among the best.
 - commit: what a save of 10,240 simulated ranks costs the controller; the other side is the same with fewer ranks.
+
+`torch_checkpointing` is among the peers where it can be imported. So that pip leaves torch alone, install it with
+`pip install --no-deps --target DIR torch_checkpointing==0.1.1 safetensors`, and name DIR in PYTHONPATH.
 """
 
 import argparse
@@ -17,6 +20,7 @@ import sys
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from functools import partial
+from importlib.util import find_spec
 from typing import Any, NamedTuple
 
 from checkpoint_commit import commit_rows
@@ -224,12 +228,13 @@ def details_of(comparison: Comparison) -> list[dict[str, Any]]:
 
 
 def main() -> int:
+    installed = [method for method in METHODS if method != "torch_checkpointing" or find_spec(method)]
     parser = argument_parser(__doc__.partition("\n")[0])
     parser.add_argument("--ranks", type=int, nargs="+", default=[1, 2])
     parser.add_argument("--size-mb", type=int, nargs="+", default=[256, 1024], help="MiB of state over all ranks")
     parser.add_argument("--saves", type=int, default=5, help="of each side and peer, after the first")
     parser.add_argument("--tier", choices=("durable", "local"), default="durable", help="which of ours is compared")
-    parser.add_argument("--methods", nargs="+", choices=METHODS, default=list(METHODS), metavar="METHOD")
+    parser.add_argument("--methods", nargs="+", choices=METHODS, default=installed, metavar="METHOD")
     parser.add_argument("--parts", nargs="+", choices=[*PARTS, COMMIT], default=[*PARTS, COMMIT])
     options = parser.parse_args()
     if options.quick:

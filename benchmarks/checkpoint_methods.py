@@ -27,8 +27,9 @@ METHODS = (
     "nvrx_fs_temporal",
     "nvrx_fs_persistent",
     "nvrx_local",
+    "torch_checkpointing",
 )
-"""The peers. What each is, `peers/checkpoint_torch.py` and `peers/checkpoint_nvrx.py` say."""
+"""The peers. What each is, `peers/checkpoint_torch.py`, `checkpoint_nvrx.py` and `checkpoint_meta.py` say."""
 
 START_S = 120.0
 TURN_S = 60.0

@@ -79,7 +79,7 @@ def spread(values: Sequence[float]) -> list[float]:
 def machine() -> dict[str, Any]:
     """What the figures were measured on."""
     packages: dict[str, str] = {}
-    for name in ("perdure", "torch", "pyzmq", "trio", "nvidia-resiliency-ext"):
+    for name in ("perdure", "torch", "pyzmq", "trio", "nvidia-resiliency-ext", "torch_checkpointing"):
         try:
             packages[name] = version(name)
         except PackageNotFoundError:

@@ -34,7 +34,8 @@ BASE_STEPS = 20
 """Timed before a save, and again after it."""
 
 MODULES = {"limits": "checkpoint_limits", "ours": "checkpoint_ours", "torch": "checkpoint_torch"}
-MODULES |= {"dcp": "checkpoint_torch", "nvrx": "checkpoint_nvrx"}
+MODULES |= {"dcp": "checkpoint_torch", "nvrx": "checkpoint_nvrx", "torch_checkpointing": "checkpoint_meta"}
+"""By a method's name, or its first word."""
 
 if not torch.cuda.is_available():
     # nvidia-resiliency-ext calls these whatever the tensors are. Here, and not in `main`: its spawned writers import
@@ -163,7 +164,7 @@ class Worker:
 
 
 def make_method(name: str, place: Place) -> Method:
-    module = importlib.import_module(MODULES[name.partition("_")[0]])
+    module = importlib.import_module(MODULES.get(name) or MODULES[name.partition("_")[0]])
     return module.METHODS[name](place)
 
 
