@@ -41,7 +41,7 @@ class PublishedSource:
         try:
             self.manifest = read_manifest(folder)
             self.save = self.manifest.save
-            sidecars = read_all(folder, self.save, self.manifest.world_size)
+            sidecars = list(read_all(folder, self.save, self.manifest.world_size))
         except (BadFormat, OSError) as error:
             raise CopyError(f"{folder} is not a good checkpoint: {error}") from error
         self.sidecars = [each.sidecar for each in sidecars]

@@ -400,24 +400,11 @@ def _unpublished(folder: Path, save: SaveId) -> list[SaveReport]:
     """A save that has not its final name: each of its shards if all are written, so that it is published, else that it
     is unfinished. Nothing if that cannot be told: what is called unfinished is deleted."""
     try:
-        founds = read_unpublished(folder, save)
+        return read_unpublished(folder, save)
     except (OSError, BadFormat) as error:
         if is_unsure(error) or not os.path.exists(folder):  # it may have been published meanwhile
             return []
         return [SaveReport(save, SaveEvent.UNPUBLISHED, Tier.DURABLE, why=f"unfinished: {error}")]
-    return [
-        SaveReport(
-            save,
-            SaveEvent.WRITTEN,
-            Tier.DURABLE,
-            sidecar.rank,
-            world_size=sidecar.world_size,
-            nbytes=sidecar.nbytes,
-            digest=digest,
-            function=sidecar.function,
-        )
-        for sidecar, _, digest in founds
-    ]
 
 
 def _passed_over(save: str, founds: list[FoundSave]) -> str:

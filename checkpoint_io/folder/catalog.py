@@ -14,8 +14,9 @@ import errno
 import os
 import re
 import time
-from collections.abc import Callable, Iterable
-from concurrent.futures import ThreadPoolExecutor
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator
+from concurrent.futures import Future, ThreadPoolExecutor
 from enum import Enum
 from pathlib import Path
 from typing import NamedTuple
@@ -36,13 +37,15 @@ from ..format.names import (
     saving_save,
     sidecar_name,
 )
-from ..format.sidecar import BadFormat, Manifest, Sidecar, decode_manifest, decode_sidecar, digest_of, digest_of_save
+from ..format.sidecar import BadFormat, Manifest, Sidecar, decode_manifest, decode_with_digest, digest_of_save
 
 BAD = "BAD"
 CERTIFIED = "CERTIFIED"
 """A file in a published save that is certified."""
 THREADS = 8
 """Reading many small files is waiting, on a shared file system."""
+_AHEAD = 2 * THREADS
+"""Sidecars that are being read, or wait to be taken."""
 
 _SIDECAR = re.compile(r"__(\d{1,9})\.shard")
 
@@ -117,10 +120,10 @@ class ReadSidecar(NamedTuple):
 def read_sidecar(folder: Path, rank: int) -> ReadSidecar:
     """Raises OSError, BadFormat."""
     data = (folder / sidecar_name(rank)).read_bytes()
-    sidecar = decode_sidecar(data)
+    sidecar, digest = decode_with_digest(data)
     if sidecar.rank != rank:
         raise BadFormat(f"{sidecar_name(rank)} is the sidecar of rank {sidecar.rank}")
-    return ReadSidecar(sidecar, data, digest_of(data))
+    return ReadSidecar(sidecar, data, digest)
 
 
 def check_sizes(folder: Path, sidecar: Sidecar) -> str:
@@ -136,8 +139,11 @@ def check_sizes(folder: Path, sidecar: Sidecar) -> str:
     return ""
 
 
-def read_all(folder: Path, save: SaveId, world_size: int) -> list[ReadSidecar]:
-    """The sidecars of all ranks. Raises OSError or BadFormat, for the first shard that is not right."""
+def read_all(folder: Path, save: SaveId, world_size: int) -> Iterator[ReadSidecar]:
+    """The sidecars of all ranks, in order and one by one: those of ten thousand ranks would take gigabytes.
+
+    Raises OSError or BadFormat when it comes to the first shard that is not right.
+    """
 
     def read(rank: int) -> ReadSidecar:
         try:
@@ -155,13 +161,20 @@ def read_all(folder: Path, save: SaveId, world_size: int) -> list[ReadSidecar]:
         return found
 
     if world_size <= THREADS:
-        return [read(rank) for rank in range(world_size)]
+        yield from map(read, range(world_size))
+        return
     with ThreadPoolExecutor(THREADS) as threads:
-        return list(threads.map(read, range(world_size)))
+        waiting: deque[Future[ReadSidecar]] = deque()
+        for rank in range(world_size):
+            waiting.append(threads.submit(read, rank))
+            if len(waiting) == _AHEAD:
+                yield waiting.popleft().result()
+        while waiting:
+            yield waiting.popleft().result()
 
 
-def read_unpublished(folder: Path, save: SaveId) -> list[ReadSidecar]:
-    """The sidecars of a save whose shards are all written, and which only lacks its final name.
+def read_unpublished(folder: Path, save: SaveId) -> list[SaveReport]:
+    """A report of each shard of a save whose shards are all written, and which only lacks its final name.
 
     Raises OSError or BadFormat if there is more that it lacks.
     """
@@ -171,7 +184,19 @@ def read_unpublished(folder: Path, save: SaveId) -> list[ReadSidecar]:
     world_size = read_sidecar(folder, ranks[0]).sidecar.world_size
     if len(ranks) < world_size:  # known without reading those that are there
         raise BadFormat(f"{len(ranks)} of {world_size} shards in it are finished")
-    return read_all(folder, save, world_size)
+    return [
+        SaveReport(
+            save,
+            SaveEvent.WRITTEN,
+            Tier.DURABLE,
+            sidecar.rank,
+            world_size=sidecar.world_size,
+            nbytes=sidecar.nbytes,
+            digest=digest,
+            function=sidecar.function,
+        )
+        for sidecar, _, digest in read_all(folder, save, world_size)
+    ]
 
 
 # ---- marks ----------------------------------------------------------------------------------------------------
@@ -274,11 +299,11 @@ def _checked(found: FoundSave) -> FoundSave:
     if manifest.step != found.step:
         return msgspec.structs.replace(found, why=f"its {MANIFEST} is of step {manifest.step}")
     try:
-        sidecars = read_all(folder, save, manifest.world_size)
+        digests = [each.digest for each in read_all(folder, save, manifest.world_size)]
         (folder / DCP_METADATA).stat()
     except (OSError, BadFormat) as error:
         return msgspec.structs.replace(found, why=str(error), unsure=is_unsure(error))
-    if digest_of_save(each.digest for each in sidecars) != digest:
+    if digest_of_save(digests) != digest:
         return msgspec.structs.replace(found, why=f"its sidecars are not those that {MANIFEST} names")
     return msgspec.structs.replace(found, complete=True)
 

@@ -26,25 +26,30 @@ class Differing(NamedTuple):
     lost: tuple[str, ...] = ()
 
 
-def find_differing(sidecars: Sequence[Sidecar]) -> Differing:
-    """Of all ranks of one save."""
-    if len(sidecars) < 2:
-        return Differing()
-    own: dict[str, set[bytes]] = {}
-    checks: dict[str, set[bytes]] = {}
-    shared: set[str] = set()
-    for sidecar in sidecars:
-        written = {item.fqn for item in sidecar.items}
+class RankComparison:
+    """Takes the sidecars of all ranks of one save, and compares each name with the first that came of it."""
+
+    def __init__(self) -> None:
+        self._digests: dict[str, bytes] = {}
+        self._checks: dict[str, bytes] = {}
+        self._other_digest: set[str] = set()
+        self._other_check: set[str] = set()
+        self._shared: set[str] = set()
+        """Names that a rank has checked, and left to others to write."""
+
+    def add(self, sidecar: Sidecar) -> None:
         for item in sidecar.items:
-            if item.digest:
-                own.setdefault(item.fqn, set()).add(item.digest)
+            if item.digest and self._digests.setdefault(item.fqn, item.digest) != item.digest:
+                self._other_digest.add(item.fqn)
         for fqn, check in sidecar.checks.items():
-            checks.setdefault(fqn, set()).add(check)
-            if fqn not in written:
-                shared.add(fqn)
-    kept = {fqn for fqn, found in own.items() if len(found) > 1}
-    lost = {fqn for fqn, found in checks.items() if len(found) > 1}
-    return Differing(tuple(sorted(kept | (lost - shared))), tuple(sorted(lost & shared)))
+            if self._checks.setdefault(fqn, check) != check:
+                self._other_check.add(fqn)
+        if sidecar.checks:
+            self._shared |= sidecar.checks.keys() - {item.fqn for item in sidecar.items}
+
+    def differing(self) -> Differing:
+        kept = self._other_digest | (self._other_check - self._shared)
+        return Differing(tuple(sorted(kept)), tuple(sorted(self._other_check & self._shared)))
 
 
 def note_differing(save_dir: Path, names: Iterable[str]) -> None:

@@ -19,11 +19,21 @@ from typing import NamedTuple
 from msgspec import UNSET
 
 from ...protocol.checkpoints import Publish, SaveId
-from ...protocol.host.files import NEW, delete_tree, remove_file, sync_folder, write_atomic
-from ..format.bundle import bundle_sidecars
-from ..format.dcp_metadata import BadSave, encode
-from ..format.names import DCP_METADATA, MANIFEST, MCORE_METADATA, TRACKER, bad_name, published_name, saving_name
-from ..format.sidecar import VERSION, BadFormat, Manifest, digest_of, digest_of_save, seal_manifest
+from ...protocol.host.files import NEW, delete_tree, new_file, remove_file, sync_folder, write_atomic
+from ..format.bundle import BundleWriter
+from ..format.dcp_metadata import write_metadata
+from ..format.names import (
+    BUNDLE,
+    DCP_METADATA,
+    MANIFEST,
+    MCORE_METADATA,
+    TRACKER,
+    bad_name,
+    published_name,
+    saving_name,
+)
+from ..format.save_index import BadSave, SaveIndex
+from ..format.sidecar import VERSION, BadFormat, Manifest, digest_of_save, seal_manifest
 from .catalog import (
     FoundKind,
     FoundSave,
@@ -34,7 +44,7 @@ from .catalog import (
     read_manifest,
     whose,
 )
-from .differing import Differing, find_differing, note_differing
+from .differing import Differing, RankComparison, note_differing
 
 MCORE = (
     b'{"sharded_backend": "torch_dist", "sharded_backend_version": 1, '
@@ -157,17 +167,29 @@ def _check_replaceable(there: FoundSave, save: SaveId) -> None:
 
 
 def _complete(publishing: _Publishing) -> Manifest:
-    """Write what a published folder has beside its shards. Each sidecar is read once, and proven by that."""
+    """Write what a published folder has beside its shards. Each sidecar is read once, proven by that, and let go."""
     order, ours = publishing.order, publishing.ours
-    found = read_all(ours, order.save, order.world_size)
-    sidecars, digests = [each.sidecar for each in found], [each.digest for each in found]
-    digest = digest_of_save(digests)
-    if digest != order.digest:
-        raise BadSave(
-            f"the sidecars in {ours.name} have the digest {digest.hex()}, the ranks reported {order.digest.hex()}"
-        )
-    metadata = encode(sidecars)
-    differing = find_differing(sidecars)
+    index, comparison = SaveIndex(), RankComparison()
+    digests: list[bytes] = []
+    nbytes = function = 0
+    with new_file(ours / BUNDLE) as file:
+        bundle = BundleWriter(file, order.world_size)
+        for sidecar, data, digest in read_all(ours, order.save, order.world_size):
+            nbytes += sidecar.nbytes
+            function = sidecar.function
+            digests.append(digest)
+            index.add(sidecar)
+            comparison.add(sidecar)
+            bundle.add(data, digest)
+        bundle.finish()
+        digest = digest_of_save(digests)
+        if digest != order.digest:
+            raise BadSave(
+                f"the sidecars in {ours.name} have the digest {digest.hex()}, the ranks reported {order.digest.hex()}"
+            )
+    with new_file(ours / DCP_METADATA) as file:
+        metadata = write_metadata(file, order.save, index)
+    differing = comparison.differing()
     if differing.lost:
         note_differing(publishing.home, differing.lost)
     if any(differing):
@@ -179,15 +201,13 @@ def _complete(publishing: _Publishing) -> Manifest:
             epoch=order.save.epoch,
             round=order.save.round,
             world_size=order.world_size,
-            nbytes=sum(sidecar.nbytes for sidecar in sidecars),
+            nbytes=nbytes,
             digest=digest.hex(),
-            metadata=digest_of(metadata).hex(),
+            metadata=metadata.hex(),
             created=publishing.created,
-            function=sidecars[0].function or UNSET,
+            function=function or UNSET,
         )
     )
-    bundle_sidecars(ours, [each.data for each in found], digests)
-    write_atomic(ours / DCP_METADATA, metadata)
     write_atomic(ours / MCORE_METADATA, MCORE)
     write_atomic(ours / MANIFEST, manifest_file)
     for name in os.listdir(ours):

@@ -12,6 +12,7 @@ import os
 import struct
 from collections.abc import Sequence
 from pathlib import Path
+from typing import BinaryIO
 
 from ...protocol.host.files import new_file
 from .names import BUNDLE, sidecar_name
@@ -27,28 +28,36 @@ class NoBundle(Exception):
     """There is none, or it is not what was committed. Says why."""
 
 
-def bundle_sidecars(folder: Path, sidecars: Sequence[bytes], digests: Sequence[bytes]) -> None:
-    """Write the bundle of `folder`. Its name is durable once the folder is synced. Raises OSError.
+class BundleWriter:
+    """Writes a bundle into a new file, sidecar by sidecar. Raises OSError."""
 
-    sidecars: the bytes of each rank's.
-    digests: of these.
-    """
-    with new_file(folder / BUNDLE) as file:
-        file.write(_HEAD.pack(_MAGIC, len(digests)))
-        for data, digest in zip(sidecars, digests, strict=True):
-            file.write(_ENTRY.pack(len(data), digest))
-        file.writelines(sidecars)
+    def __init__(self, file: BinaryIO, world_size: int) -> None:
+        self._file = file
+        self._index = [_HEAD.pack(_MAGIC, world_size)]
+        file.seek(_HEAD.size + world_size * _ENTRY.size)
+
+    def add(self, data: bytes, digest: bytes) -> None:
+        """The next rank's sidecar."""
+        self._file.write(data)
+        self._index.append(_ENTRY.pack(len(data), digest))
+
+    def finish(self) -> None:
+        """Write the index, after the last rank."""
+        self._file.seek(0)
+        self._file.writelines(self._index)
 
 
 def write_bundle(folder: Path, digests: Sequence[bytes]) -> None:
-    """The same from the sidecars that lie in `folder`. Raises OSError, and NoBundle if one has another digest."""
-    sidecars: list[bytes] = []
-    for rank, digest in enumerate(digests):
-        path = folder / sidecar_name(rank)
-        sidecars.append(path.read_bytes())
-        if digest_of(sidecars[-1]) != digest:
-            raise NoBundle(f"{path} changed while it was copied")
-    bundle_sidecars(folder, sidecars, digests)
+    """Bundle the sidecars that lie in `folder`. Raises OSError, and NoBundle if one has another digest."""
+    with new_file(folder / BUNDLE) as file:
+        bundle = BundleWriter(file, len(digests))
+        for rank, digest in enumerate(digests):
+            path = folder / sidecar_name(rank)
+            data = path.read_bytes()
+            if digest_of(data) != digest:
+                raise NoBundle(f"{path} changed while it was copied")
+            bundle.add(data, digest)
+        bundle.finish()
 
 
 class Bundle:

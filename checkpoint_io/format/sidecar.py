@@ -6,6 +6,7 @@ decoding one finds any bit of it that flipped: a sidecar as its last bytes, a ma
 """
 
 import hashlib
+from functools import partial
 
 import msgspec
 
@@ -124,9 +125,13 @@ class BadFormat(ValueError):
     """A sidecar or manifest that cannot be what it should be."""
 
 
+new_digest = partial(hashlib.blake2b, digest_size=DIGEST)
+"""`digest_of` bytes that come piece by piece."""
+
+
 def digest_of(data: bytes | memoryview) -> bytes:
     """The digest of everything but tensors' data."""
-    return hashlib.blake2b(data, digest_size=DIGEST).digest()
+    return new_digest(data).digest()
 
 
 _encoder = msgspec.msgpack.Encoder()
@@ -141,8 +146,14 @@ def encode_sidecar(sidecar: Sidecar) -> bytes:
 
 def decode_sidecar(data: bytes) -> Sidecar:
     """Raises BadFormat."""
-    body = memoryview(data)[:-DIGEST]
-    if digest_of(body) != data[-DIGEST:]:
+    return decode_with_digest(data)[0]
+
+
+def decode_with_digest(data: bytes) -> tuple[Sidecar, bytes]:
+    """The sidecar and `digest_of` its file, which is hashed once for both. Raises BadFormat."""
+    body, end = memoryview(data)[:-DIGEST], data[-DIGEST:]
+    digest = new_digest(body)
+    if digest.digest() != end:
         raise BadFormat("not a sidecar of perdure, or damaged: its last bytes are not the digest of the others")
     try:
         sidecar = _sidecars.decode(body)
@@ -150,7 +161,8 @@ def decode_sidecar(data: bytes) -> Sidecar:
         raise BadFormat(f"not a sidecar of perdure: {error}") from error
     if sidecar.version != VERSION:
         raise BadFormat(f"written by version {sidecar.version} of the format, this perdure reads {VERSION}")
-    return sidecar
+    digest.update(end)
+    return sidecar, digest.digest()
 
 
 def seal_manifest(manifest: Manifest) -> tuple[Manifest, bytes]:

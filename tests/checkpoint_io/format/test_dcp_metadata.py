@@ -15,8 +15,9 @@ from typing import Any
 import pytest
 
 from perdure.checkpoint_io.folder.publish import publish
-from perdure.checkpoint_io.format.dcp_metadata import BadSave, encode
+from perdure.checkpoint_io.format.dcp_metadata import encode
 from perdure.checkpoint_io.format.names import saving_name, sidecar_name
+from perdure.checkpoint_io.format.save_index import BadSave
 from perdure.checkpoint_io.format.sidecar import Item, decode_sidecar, digest_of_save
 from perdure.protocol.checkpoints import Publish, SaveId
 

@@ -14,8 +14,8 @@ from hypothesis import strategies as st
 from perdure.checkpoint_io.folder.catalog import read_manifest
 from perdure.checkpoint_io.folder.differing import (
     Differing,
+    RankComparison,
     differing_lines,
-    find_differing,
     note_differing,
     read_differing,
 )
@@ -89,7 +89,10 @@ def test_each_rank_gets_its_own_back(tmp_path: Path, pair: tuple[Any, list[Rank]
         assert torch.equal(state["weights"], torch.full(BIG, 3.0))
         assert (done.notes, done.lost) == ((), ())
     sidecars = [decode_sidecar((tmp_path / published_name(4) / sidecar_name(n)).read_bytes()) for n in range(2)]
-    assert find_differing(sidecars) == Differing(("loader.offset", "loader.order", "rng"), ())
+    comparison = RankComparison()
+    for sidecar in sidecars:
+        comparison.add(sidecar)
+    assert comparison.differing() == Differing(("loader.offset", "loader.order", "rng"), ())
     assert sum("weights" in {item.fqn for item in sidecar.items} for sidecar in sidecars) == 1, "shared out"
     plain = {"rng": torch.zeros(5056, dtype=torch.uint8), "loader": {"offset": 0}}
     dcp.load(plain, checkpoint_id=tmp_path / published_name(4), no_dist=True)

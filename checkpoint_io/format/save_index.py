@@ -1,0 +1,217 @@
+"""What the sidecars of a save say together: for each name, its chunks and where they are stored.
+
+It is checked that they make a whole: every tensor covered exactly once, nothing left to others that nobody wrote.
+
+Ten thousand ranks have millions of chunks. So sidecars are taken one by one, and four numbers are kept of a chunk.
+And a model has few shapes: tensors that are cut in the same way share one `Tiling`, which is checked once.
+"""
+
+import math
+import struct
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import NamedTuple
+
+from msgspec.structs import replace
+
+from .sidecar import Item, Sidecar
+
+Tile = tuple[tuple[int, ...], tuple[int, ...]]
+"""Offsets and sizes of a chunk in its tensor. Both are empty for a scalar, and for a value that is no tensor."""
+
+_COLUMNS = 4
+_ROW = struct.Struct(f"{_COLUMNS}q")
+"""Of one chunk: the numbers of its tile and of its file, its place in that file, and its length."""
+
+
+class BadSave(ValueError):
+    """The shards of a save do not make a whole."""
+
+
+@dataclass(frozen=True, eq=False)
+class Tiling:
+    """One way to cut a tensor.
+
+    tiles: in order of rank; each element of the tensor is in exactly one.
+    counts: for each chunk that was written, whether it is among `tiles`; not if a lower rank has written the same.
+    """
+
+    tiles: list[Tile]
+    counts: list[bool]
+
+
+class IndexEntry(NamedTuple):
+    """All about one name.
+
+    item: the lowest rank's, for name, path, shape and dtype.
+    tiling: its chunks; a value has one.
+    files, places, lengths: of each chunk that was written: the number of its file, and where it is in that.
+    """
+
+    item: Item
+    tiling: Tiling
+    files: Sequence[int]
+    places: Sequence[int]
+    lengths: Sequence[int]
+
+
+class SaveIndex:
+    """Takes the sidecars of one save, in order of rank."""
+
+    def __init__(self) -> None:
+        self.files: list[tuple[int, int]] = []
+        """All data files, by their number in the save: the rank, and the number in its shard."""
+        self._names: dict[str, tuple[int, Item, bytearray]] = {}
+        """By name: the lowest rank that has it, its item, and the rows of all ranks."""
+        self._tiles: dict[Tile, int] = {}
+        """Numbered in the order in which they came."""
+        self._empty: set[str] = set()
+        """Names of which a rank has an empty shard."""
+        self._held: dict[str, int] = {}
+        """By name: the lowest rank that has left it to others."""
+
+    def add(self, sidecar: Sidecar) -> None:
+        """Raises BadSave."""
+        rank, names, tiles = sidecar.rank, self._names, self._tiles
+        files = {number: len(self.files) + number for number in range(len(sidecar.files))}
+        self.files += [(rank, number) for number in files]
+        self._held.update(dict.fromkeys(set(sidecar.held).difference(self._held), rank))
+        for item in sidecar.items:
+            if 0 in item.sizes and 0 not in item.shape:
+                self._empty.add(item.fqn)  # of a tensor that does not divide evenly: nothing to find there
+                continue
+            lowest, first, rows = names.get(item.fqn) or names.setdefault(item.fqn, (rank, item, bytearray()))
+            if item.index is not None and rows and _is_plain(item) and _is_plain(first):
+                continue  # each rank has one of its own
+            if item.shape != first.shape or item.dtype != first.dtype:
+                raise BadSave(_disagree((lowest, first), (rank, item)))
+            tile = tiles.setdefault((item.offsets or (), item.sizes), len(tiles))
+            try:
+                rows += _ROW.pack(tile, files[item.file], item.at, item.length)
+            except (KeyError, struct.error):
+                raise BadSave(f"rank {rank} has {item.fqn!r} in none of its files: {item}") from None
+
+    def entries(self) -> list[IndexEntry]:
+        """Every name, once all sidecars are added. Raises BadSave."""
+        if unwritten := self._empty.difference(self._names):
+            raise BadSave(f"of {min(unwritten)!r} there are only empty shards")
+        if unwritten := self._held.keys() - self._names.keys():
+            fqn = min(unwritten)
+            raise BadSave(f"rank {self._held[fqn]} left {fqn!r} to other ranks to write, and none of them has it")
+        tiles = list(self._tiles)
+        tilings: dict[tuple[tuple[int, ...], bytes], Tiling] = {}
+        entries: list[IndexEntry] = []
+        for _, item, packed in self._names.values():
+            rows = memoryview(packed).cast("q")
+            numbers, files, places, lengths = (rows[column::_COLUMNS] for column in range(_COLUMNS))
+            cut = item.shape, numbers.tobytes()
+            if cut not in tilings:
+                written = zip(numbers, files, strict=True)
+                tilings[cut] = _tiling(item, [_Part(self.files[file][0], *tiles[tile]) for tile, file in written])
+            entries.append(IndexEntry(item, tilings[cut], files, places, lengths))
+        return entries
+
+
+def _is_plain(item: Item) -> bool:
+    """Whether it is all of a tensor, and no part of a DTensor."""
+    whole = item.offsets is not None and item.sizes == item.shape and not any(item.offsets)
+    return whole and item.index is not None
+
+
+def _disagree(one: tuple[int, Item], other: tuple[int, Item]) -> str:
+    def told(rank: int, item: Item) -> str:
+        if item.offsets is None:
+            return f"rank {rank} has a value that is no tensor"
+        return f"rank {rank} has {item.dtype} {list(item.shape)}, of it {list(item.sizes)} at {list(item.offsets)}"
+
+    return (
+        f"{one[1].fqn!r} is not the same on all ranks: {told(*one)}, {told(*other)}; "
+        "what differs between ranks needs a name of its own on each"
+    )
+
+
+# ---- do the chunks make the tensor? ---------------------------------------------------------------------------
+
+
+class _Part(NamedTuple):
+    """A tile, and the rank that wrote it."""
+
+    rank: int
+    offsets: tuple[int, ...]
+    sizes: tuple[int, ...]
+
+
+def _tiling(item: Item, written: list[_Part]) -> Tiling:
+    """How these parts cut the tensor that `item` is of. Raises BadSave."""
+    parts: dict[tuple[int, ...], _Part] = {}
+    counts: list[bool] = []
+    for part in written:
+        twin = parts.setdefault(part.offsets, part)
+        if twin.sizes != part.sizes:
+            both = [(rank, replace(item, offsets=offsets, sizes=sizes)) for rank, offsets, sizes in (twin, part)]
+            raise BadSave(_disagree(*both))
+        counts.append(twin is part)
+    _check_covered(item.fqn, item.shape, list(parts.values()))
+    return Tiling([(part.offsets, part.sizes) for part in parts.values()], counts)
+
+
+def _check_covered(fqn: str, shape: tuple[int, ...], parts: list[_Part]) -> None:
+    """Raises BadSave unless every element of the tensor is in exactly one part."""
+    for rank, offsets, sizes in parts:
+        if not lies_in(offsets, sizes, shape):
+            raise BadSave(
+                f"rank {rank} wrote a chunk of {fqn!r} that is outside of it: "
+                f"{list(sizes)} at {offsets}, the tensor is {list(shape)}"
+            )
+    there = sum(math.prod(part.sizes) for part in parts)
+    whole = math.prod(shape)
+    if there < whole:
+        raise BadSave(
+            f"the {len(parts)} chunks of {fqn!r} have {there} of its {whole} elements: a part was not written"
+        )
+    if whole and (pair := _overlap(parts)) is not None:
+        told = ", ".join(f"{list(sizes)} at {offsets} of rank {rank}" for rank, offsets, sizes in pair)
+        raise BadSave(f"chunks of {fqn!r} overlap: {told}")
+
+
+def lies_in(offsets: tuple[int, ...], sizes: tuple[int, ...], shape: tuple[int, ...]) -> bool:
+    """Whether a tensor of `shape` has all elements of this tile."""
+    if not len(offsets) == len(sizes) == len(shape):
+        return False
+    for begin, length, whole in zip(offsets, sizes, shape, strict=True):
+        if not 0 <= begin <= begin + length <= whole:
+            return False
+    return True
+
+
+def _overlap(parts: list[_Part]) -> tuple[_Part, _Part] | None:
+    """Two parts that share an element. Parts that a straight cut separates need no comparison: for the grids that
+    meshes make, this takes time in proportion to their number."""
+    if len(parts) < 2:
+        return None
+    for dim in range(len(parts[0].sizes)):
+        groups = _cut(parts, dim)
+        if len(groups) > 1:
+            return next((pair for group in groups if (pair := _overlap(group)) is not None), None)
+    for number, one in enumerate(parts):
+        for other in parts[:number]:
+            if _meet(one, other):
+                return other, one
+    return None
+
+
+def _cut(parts: list[_Part], dim: int) -> list[list[_Part]]:
+    groups: list[list[_Part]] = []
+    reached = -1
+    for part in sorted(parts, key=lambda each: each.offsets[dim]):
+        start = part.offsets[dim]
+        if not groups or start >= reached:
+            groups.append([])
+        groups[-1].append(part)
+        reached = max(reached, start + part.sizes[dim])
+    return groups
+
+
+def _meet(one: _Part, other: _Part) -> bool:
+    sides = zip(one.offsets, one.sizes, other.offsets, other.sizes, strict=True)
+    return all(a < b + of_b and b < a + of_a for a, of_a, b, of_b in sides)
