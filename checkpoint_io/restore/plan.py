@@ -36,17 +36,19 @@ class Need:
     left: boxes of it that no shard was chosen for yet.
     seen: a sidecar has the name.
     direct: bytes may be read straight into the target's memory.
+    contiguous: of the target.
     """
 
-    __slots__ = ("box", "direct", "dtype", "fqn", "left", "seen", "shape", "target")
+    __slots__ = ("box", "contiguous", "direct", "dtype", "fqn", "left", "seen", "shape", "target")
 
     def __init__(self, fqn: str, target: torch.Tensor, shape: tuple[int, ...], box: Box) -> None:
         self.fqn = fqn
         self.shape = shape
         self.dtype = target.dtype
         self.box = box
-        self.left = [box] if target.numel() else []
+        self.left = [] if 0 in box.sizes else [box]
         self.seen = False
+        self.contiguous = target.is_contiguous()
         self.direct = type(target) in _PLAIN and target.is_cpu and not target.is_conj() and not target.is_neg()
         self.target = target.detach() if target.requires_grad else target
 
@@ -240,10 +242,10 @@ class Plan:
     def _choose_chunk(self, rank: int, item: Item, need: Need) -> None:
         if not need.left or item.offsets is None:
             return
-        chunk = Box(item.offsets, item.sizes)
-        if need.left == [chunk]:
+        if need.left == [(item.offsets, item.sizes)]:
             parts, need.left = need.left, []
         else:
+            chunk = Box(item.offsets, item.sizes)
             parts = [part for left in need.left if (part := intersection(left, chunk)) is not None]
             need.left = subtract(need.left, chunk)
         if parts:
@@ -299,10 +301,9 @@ class Plan:
 def _wanted_bytes(item: Item, need: Need | None) -> int:
     if need is None or item.offsets is None:
         return item.length
-    chunk = Box(item.offsets, item.sizes)
-    if chunk == need.box or need.box.sizes == item.shape:
+    if need.box.sizes == item.shape or need.box == (item.offsets, item.sizes):
         return item.nbytes
-    common = intersection(need.box, chunk)
+    common = intersection(need.box, Box(item.offsets, item.sizes))
     return common.volume * dtype_of(item.dtype).itemsize if common is not None else 0
 
 
@@ -316,7 +317,7 @@ def _needs_of(save: SaveId, tensors: Mapping[str, torch.Tensor]) -> dict[str, Ne
     known: dict[Any, Chunk | None] = {}
     for fqn, tensor in tensors.items():
         shape = tuple(tensor.shape)
-        target, offsets = tensor, (0,) * len(shape)
+        target, box = tensor, Box((0,) * len(shape), shape)
         if type(tensor) not in _PLAIN and is_dtensor(tensor):
             try:
                 part = _part_of(fqn, tensor, known)
@@ -326,12 +327,13 @@ def _needs_of(save: SaveId, tensors: Mapping[str, torch.Tensor]) -> dict[str, Ne
             if part is None:
                 continue
             target, offsets = part
-        if overlaps_itself(target):
+            box = Box(offsets, tuple(target.shape))
+        need = needs[fqn] = Need(fqn, target, shape, box)
+        if not need.contiguous and overlaps_itself(target):
             problems.append(
                 f"{fqn!r} of shape {list(target.shape)} and strides {list(target.stride())} in the state has elements"
                 " that share memory (it is expanded, or overlaps itself); give a tensor of its own: clone()"
             )
-        needs[fqn] = Need(fqn, target, shape, Box(offsets, tuple(target.shape)))
     if problems:
         raise StateMismatch(save, problems)
     _share_no_memory(needs.values())
@@ -397,7 +399,7 @@ def _share_no_memory(needs: Iterable[Need]) -> None:
         target = need.target
         if target.is_cpu and need.left:
             begin, nbytes = target.data_ptr(), target.nbytes
-            if not target.is_contiguous():
+            if not need.contiguous:
                 steps = zip(target.shape, target.stride(), strict=True)
                 nbytes = (sum((size - 1) * step for size, step in steps) + 1) * target.itemsize
             extents.append((begin, begin + nbytes, need))

@@ -91,7 +91,7 @@ def fill(
 ) -> Restored:
     """`restore` of a state that is flattened already."""
     restored, values = read(flat.tensors, flat.values, resume, where, trust=trust, lists=flat.lists, partial=partial)
-    empty = list(_empty_in(state, ""))
+    empty = list(_empty_in(state, "")) if restored.unwanted else []
     for fqn, value in values.items():
         _put(state, flat.paths[fqn], value)
     return replace(restored, left_out=tuple(_left_out(empty, restored.unwanted)))

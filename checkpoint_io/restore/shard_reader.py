@@ -14,6 +14,7 @@ than these were slower: threads that take turns at the GIL more often wait for e
 import ctypes
 import os
 import threading
+from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from functools import partial
@@ -36,6 +37,7 @@ _PIECE = 1 << 20
 """Bytes of one system call."""
 _WRITABLE = 0x200
 """PyBUF_WRITE of CPython's C interface."""
+_NO_BUFFER = memoryview(b"")
 
 _memory_at = ctypes.pythonapi.PyMemoryView_FromMemory
 _memory_at.argtypes = (ctypes.c_void_p, ctypes.c_ssize_t, ctypes.c_int)
@@ -68,14 +70,14 @@ class Range:
         self.nbytes = nbytes
         self.finish = finish
         self.pinned = pinned
-        self.buffer: memoryview | None = None
+        self.buffer = _NO_BUFFER
         self._into = into
         self._own: torch.Tensor | None = None
         self._chunks_left = (at + nbytes - 1) // CHUNK - at // CHUNK + 1
 
     def allocate(self) -> None:
         """Make the buffer, when the first byte is to be read. Under the reader's lock."""
-        if self.buffer is None:
+        if self.buffer is _NO_BUFFER:
             data = self._into
             if data is None:
                 data = self._own = torch.empty(self.nbytes, dtype=torch.uint8, pin_memory=self.pinned)
@@ -86,7 +88,7 @@ class Range:
         self._chunks_left -= 1
         if self._chunks_left:
             return None
-        complete, self._own, self.buffer = self._own, None, None
+        complete, self._own, self.buffer = self._own, None, _NO_BUFFER
         return complete
 
 
@@ -128,7 +130,7 @@ class ShardReader:
         self._read(shard, (each for chunk in in_order for each in _ranges_of_chunk(chunk)))
 
     def _read(self, shard: FoundShard, ranges: Iterable[Range]) -> None:
-        """Read all ranges, which come in the order of the shard's files; a chunk is begun once all of it has come.
+        """Read all ranges, which come in the order of the shard's files.
 
         Raises BadShard; what is in the buffers is worth nothing then.
         """
@@ -136,7 +138,7 @@ class ShardReader:
         try:
             for number, wanted in groupby(ranges, lambda each: each.file):
                 file = _File(shard.folder / data_name(shard.rank, number), shard.files[number])
-                for chunk, part in _by_chunk(wanted, file.path):
+                for chunk, part in _by_chunk(wanted, file.path).items():
                     jobs.append(self._pool.submit(self._chunk, file, chunk, part))
             for job in jobs:
                 job.result()
@@ -170,7 +172,7 @@ class ShardReader:
 
     def _scratch(self) -> memoryview:
         if not hasattr(self._own, "scratch"):
-            self._own.scratch = memoryview(bytearray(CHUNK))
+            self._own.scratch = memoryview(bytearray(_PIECE))
         return self._own.scratch
 
 
@@ -217,57 +219,44 @@ def _end(jobs: list[Future[None]]) -> None:
             job.exception()
 
 
-def _by_chunk(ranges: Iterable[Range], path: Path) -> Iterator[tuple[int, list[Range]]]:
+def _by_chunk(ranges: Iterable[Range], path: Path) -> dict[int, list[Range]]:
     """Each chunk, with the ranges that have a part of it, in order."""
-    open_chunks: dict[int, list[Range]] = {}
+    chunks: defaultdict[int, list[Range]] = defaultdict(list)
     end = 0
     for each in ranges:
         if each.at < end:
             raise BadShard(f"{path}: two items of its sidecar share bytes at {each.at}")
         end = each.at + each.nbytes
-        first, last = each.at // CHUNK, (end - 1) // CHUNK
-        for chunk in [chunk for chunk in open_chunks if chunk < first]:
-            yield chunk, open_chunks.pop(chunk)
-        for chunk in range(first, last + 1):
-            open_chunks.setdefault(chunk, []).append(each)
-    yield from open_chunks.items()
+        for chunk in range(each.at // CHUNK, (end - 1) // CHUNK + 1):
+            chunks[chunk].append(each)
+    return chunks
 
 
 def _batches(
     begin: int, end: int, ranges: Sequence[Range], scratch: memoryview
 ) -> Iterator[tuple[int, list[memoryview]]]:
-    """From `begin` to `end`: the buffers that one system call fills, and where it begins in the file."""
-    buffers: list[memoryview] = []
-    start = at = begin
-    used = 0
-    for buffer, first, length in _pieces(begin, end, ranges):
-        if buffer is None:
-            buffer, first = scratch, used
-            used += length
-        while length:
-            take = min(length, _PIECE - (at - start))
-            buffers.append(buffer[first : first + take])
-            first += take
-            length -= take
-            at += take
-            if at - start == _PIECE or len(buffers) == _BUFFERS_AT_ONCE:
-                yield start, buffers
-                start, buffers = at, []
-    if buffers:
-        yield start, buffers
+    """From `begin` to `end`: the buffers that one system call fills, and where it begins in the file.
 
-
-def _pieces(begin: int, end: int, ranges: Sequence[Range]) -> Iterator[tuple[memoryview | None, int, int]]:
-    """Buffer, place in it and length of each stretch from `begin` to `end`; no buffer for what no range covers."""
+    scratch: _PIECE bytes, for what no range covers. Each batch uses them anew.
+    """
+    following = iter(ranges)
+    each = next(following, None)
     at = begin
-    for each in ranges:
-        first, last = max(each.at, begin), min(each.at + each.nbytes, end)
-        if first > at:
-            yield None, 0, first - at
-        yield each.buffer, first - each.at, last - first
-        at = last
-    if at < end:
-        yield None, 0, end - at
+    while at < end:
+        start, stop, used = at, min(at + _PIECE, end), 0
+        buffers: list[memoryview] = []
+        while at < stop and len(buffers) < _BUFFERS_AT_ONCE:
+            if each is None or at < each.at:
+                until = stop if each is None or stop < each.at else each.at
+                buffer = scratch[used : used + until - at]
+                used += until - at
+            else:
+                buffer = each.buffer[at - each.at : stop - each.at]
+                if each.at + each.nbytes <= stop:
+                    each = next(following, None)
+            buffers.append(buffer)
+            at += len(buffer)
+        yield start, buffers
 
 
 # ---- where the bytes go ---------------------------------------------------------------------------------------
@@ -284,11 +273,12 @@ def _ranges_of_chunk(read: ChunkRead) -> Iterator[Range]:
     """From the first to the last element that is wanted of a saved chunk."""
     need, item, parts = read
     dtype = dtype_of(item.dtype)
-    chunk = Box(item.offsets or (), item.sizes)
-    if parts == [chunk] and chunk == need.box and need.direct and need.dtype == dtype and need.target.is_contiguous():
+    same = (item.offsets, item.sizes) == need.box and parts == [need.box] and need.dtype == dtype
+    if same and need.direct and need.contiguous:
         # Saved with the same layout: the common case, and not to cost more than it must.
         yield Range(item.file, item.data_at, item.nbytes, into=need.target)
         return
+    chunk = Box(item.offsets or (), item.sizes)
     spans = [span(part, chunk) for part in parts]
     first, end = spans[0] if len(spans) == 1 else (min(spans)[0], max(last for _, last in spans))
     at, nbytes = item.data_at + first * dtype.itemsize, (end - first) * dtype.itemsize
