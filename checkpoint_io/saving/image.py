@@ -11,7 +11,10 @@ import ctypes
 import errno
 import mmap
 import os
-from collections.abc import Callable, Sequence
+import threading
+from collections import deque
+from collections.abc import Callable, Generator, Sequence
+from contextlib import contextmanager, suppress
 from typing import Any, cast
 
 import torch
@@ -171,14 +174,15 @@ class Image:
         if [source.shape for source in sources] != self._shapes or [each.dtype for each in sources] != self._dtypes:
             raise StagingError("the tensors to copy are not those of the image's layout: lay it out again")
         by_device: dict[torch.device, tuple[list[Tensor], list[Tensor]]] = {}
+        plain: list[tuple[int, int, int]] = []
         for view, (to, nbytes), source in zip(self._views, self._places, sources, strict=True):
             if _SMALL <= nbytes < _LARGE and source.is_cpu and _lies_plainly(source):
-                _libc.memcpy(to, source.data_ptr(), nbytes)
+                plain.append((to, source.data_ptr(), nbytes))
                 continue
             views, origins = by_device.setdefault(source.device, ([], []))
             views.append(view)
             origins.append(source)
-        with torch.no_grad():
+        with _copying(plain), torch.no_grad():
             self._fill_from(by_device)
 
     def _fill_from(self, by_device: dict[torch.device, tuple[list[Tensor], list[Tensor]]]) -> None:
@@ -204,6 +208,33 @@ class Image:
             self._unmap()
             os.close(self.fd)
             self.fd = -1
+
+
+@contextmanager
+def _copying(copies: list[tuple[int, int, int]]) -> Generator[None]:
+    """Have memcpy called with each of these arguments by the end of the block.
+
+    One core does not use up the memory's bandwidth, so a second thread helps. It has no share of its own: both take the
+    next copy that is left, and where no core is spare the caller makes most of them, and waits for one at most.
+    """
+    left = deque(copies)
+
+    def copy() -> None:
+        with suppress(IndexError):  # none is left
+            while True:
+                _libc.memcpy(*left.popleft())
+
+    second = threading.Thread(target=copy, name="perdure-copy", daemon=True)
+    try:
+        if sum(nbytes for _, _, nbytes in copies) >= _LARGE and len(os.sched_getaffinity(0)) > 1:
+            with suppress(RuntimeError):  # no thread can be had: the caller copies all
+                second.start()
+        yield
+        copy()
+    finally:
+        left.clear()
+        if second.is_alive():
+            second.join()  # no deadline: it is in its last memcpy, and neither memory may be let go before that ends
 
 
 def _lies_plainly(source: Tensor) -> bool:

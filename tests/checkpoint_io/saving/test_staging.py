@@ -115,6 +115,19 @@ def test_what_changes_after_fill_is_not_saved(staged: list[Staging]) -> None:
     check(image, before)
 
 
+def test_what_two_threads_copy_is_all_there_on_return(staged: list[Staging]) -> None:
+    state = {str(number): torch.rand(1 << 17) for number in range(40)}
+    flat, layout = laid_out(state)
+    staged.append(staging := Staging(layout))
+    image = taken(staging)
+    before = flatten({name: tensor.clone() for name, tensor in state.items()})
+    image.fill(layout.sources(flat))
+    assert "perdure-copy" not in [thread.name for thread in threading.enumerate()]
+    for tensor in reversed(state.values()):
+        tensor.zero_()
+    check(image, before)
+
+
 def test_images_go_round_and_none_is_given_twice(staged: list[Staging]) -> None:
     flat, layout = laid_out(some_state())
     staged.append(staging := Staging(layout))
