@@ -130,10 +130,11 @@ class Buffers:
         TypeError, ValueError: the state cannot be saved.
         """
         making = self.prepare(flat, context)
-        self._asking.until = monotonic() + self._patience_s
-        with context.pause(limit_s):
-            making.done.wait(limit_s)
-        self._asking.until = inf
+        if not making.done.is_set():
+            self._asking.until = monotonic() + self._patience_s
+            with context.pause(limit_s):
+                making.done.wait(limit_s)
+            self._asking.until = inf
         if not making.done.is_set():
             raise Unavailable(f"its buffers were not ready within {limit_s:g} s (save_timeout)")
         if making.prepared is not None:

@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from operator import index
 from time import monotonic
-from typing import Any, SupportsIndex
+from typing import Any, NamedTuple, SupportsIndex
 
 import msgspec
 
@@ -59,6 +59,21 @@ class _SaveAsked:
     began: float
     folders: dict[Tier, str]
     home: str | None
+
+
+class _Copied(NamedTuple):
+    """All that a save takes of a state.
+
+    image: has the tensors.
+    values: pickled, by name.
+    foreign: by name of a value: the classes in it that are more than data.
+    checks: see `checks_of`.
+    """
+
+    image: Image
+    values: Mapping[str, bytes]
+    foreign: Mapping[str, frozenset[str]]
+    checks: tuple[bytes, ...]
 
 
 class Saver:
@@ -145,7 +160,6 @@ class Saver:
         number = _number(step)
         if not 0 <= number < _STEPS:
             raise ValueError(f"save(step={number}): a step is from 0 to {_STEPS - 1}")
-        context.called(number)
         only_local = settings.local is not None and into is None and self._due(number) == [Tier.LOCAL]
         only_local = only_local and not context.is_last(number)  # the node may be gone when it is read
         given = ((Tier.LOCAL, settings.local), (Tier.DURABLE, None if only_local else into or settings.save))
@@ -160,6 +174,7 @@ class Saver:
 
     def _save(self, asked: _SaveAsked, state: Mapping[str, Any]) -> Saving | None:
         context, step = asked.context, asked.save.step
+        context.called(step)
         if step in self._steps:
             self._note("warning", f"step {step} is saved already in this round; it is not saved again")
             return None
@@ -171,7 +186,7 @@ class Saver:
                 self._tell_not_saved(asked, GIVEN_UP)
                 return None
             sources = prepared.layout.sources(flat)
-            with context.pause(limit_s):
+            with context.pause(limit_s):  # also if nothing is waited for: the limits for a hang count from its end
                 waits = self._settings.on_busy == "wait" or context.is_last(step)
                 image = prepared.staging.acquire(limit_s if waits else 0.0)
         except (Unavailable, StagingError) as error:
@@ -187,7 +202,9 @@ class Saver:
                     self._writer.use_image(image.index, image.fd, image.size)
                     image.known_size = image.size
                 image.fill(sources)
-                order = self._order(asked, flat, prepared, image)
+                values, foreign = dump_each(flat.values, prepared.layout.values)
+                checks = checks_of(flat.tensors, prepared.layout.checked, step)
+                order = self._order(asked, flat, prepared, _Copied(image, values, foreign, checks))
             except BaseException:
                 prepared.staging.release(image.index)
                 raise
@@ -226,11 +243,10 @@ class Saver:
             saving.settle(tier, why)
         self._settled(saving)
 
-    def _order(self, asked: _SaveAsked, flat: Flat, prepared: Prepared, image: Image) -> WriteSave:
+    def _order(self, asked: _SaveAsked, flat: Flat, prepared: Prepared, copied: _Copied) -> WriteSave:
         """What is to be written, with all that is not in the image."""
         layout = prepared.layout
-        values, foreign = dump_each(flat.values, layout.values)
-        checks = checks_of(flat.tensors, layout.checked, asked.save.step)
+        image, values, foreign, checks = copied
         if foreign:
             self._tell_foreign(foreign)
         return WriteSave(
