@@ -1,10 +1,11 @@
-"""Meta's `torch_checkpointing`, as its defaults are on a CPU: a copy into shared memory, and a process that writes."""
+"""Meta's `torch_checkpointing` on a CPU: a copy into shared memory, and a process that writes."""
 
 from concurrent.futures import Future
 from typing import Any
 
 from checkpoint_method import Method, State
 from torch_checkpointing import CheckpointManager
+from torch_checkpointing.storage.filesystem import LocalFileSystemStorageConfig
 
 
 class TorchCheckpointing(Method):
@@ -12,7 +13,9 @@ class TorchCheckpointing(Method):
 
     def prepare(self, state: State) -> None:
         super().prepare(state)
-        self.manager = CheckpointManager()
+        # With O_DIRECT, its default, version 0.1.1 ends with EINVAL where a file system wants aligned writes.
+        storage = LocalFileSystemStorageConfig(use_direct_io=False)
+        self.manager = CheckpointManager.Config(storage_config=storage).build()
         self.manager.prewarm_staging({"model": state})
         self.written: Future[Any] | None = None
 
