@@ -31,9 +31,10 @@ from torch.distributed.checkpoint.metadata import Metadata
 
 from ...protocol.checkpoints import Publish, SaveId
 from ...protocol.host.files import delete_tree, rename_durably
-from ..folder.differing import Differing, differing_lines
+from ..folder.differing import differing_lines
 from ..folder.publish import publish
 from ..format.names import DCP_METADATA, MANIFEST, published_name
+from ..format.save_index import Differing
 from ..format.sidecar import Manifest
 from ..saving.saver import Saver
 from ..settings import CheckpointSettings

@@ -53,10 +53,11 @@ from ..folder.catalog import (
     scan_durable,
     scan_local,
 )
-from ..folder.differing import Differing, differing_lines
+from ..folder.differing import differing_lines
 from ..folder.prune import prune, sweep
 from ..folder.publish import PublishFailed, publish
 from ..format.names import local_name, local_save, saving_save
+from ..format.save_index import Differing
 from ..format.sidecar import BadFormat
 
 REPLICAS_AT_ONCE = 2

@@ -376,6 +376,8 @@ def newest_usable(save_dir: Path, *, good: SaveId | None = None, named: int | No
     """
     steps = published_steps(_names(save_dir))
     if good is not None:
+        if good.step == max(steps, default=None) and named in (None, good.step):
+            return good.step  # there is no other to compare it with
         steps = [step for step in steps if step >= good.step or step == named]
     folders = {step: save_dir / published_name(step) for step in steps}
     saves = {step: good if good and step == good.step else whose(folder) for step, folder in folders.items()}

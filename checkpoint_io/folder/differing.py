@@ -1,4 +1,4 @@
-"""Names that ranks of one world have with different contents: found by comparing the sidecars of a save.
+"""Names that ranks of one world have with different contents: `save_index` finds them in the sidecars.
 
 - What every rank wrote for itself is *kept*: in a world of the same size each rank gets its own back.
 - What ranks have shared out, each trusting that all have the same, is *lost* but for what its writer had. Whoever
@@ -9,47 +9,14 @@
 import json
 from collections.abc import Iterable, Sequence
 from pathlib import Path
-from typing import NamedTuple
 
 import msgspec
 
 from ...protocol.host.files import sync_folder, write_atomic
 from ..format.names import DIFFERING
-from ..format.sidecar import Sidecar
 
 _NAMES_TOLD = 5
 _LIMIT = 10_000
-
-
-class Differing(NamedTuple):
-    kept: tuple[str, ...] = ()
-    lost: tuple[str, ...] = ()
-
-
-class RankComparison:
-    """Takes the sidecars of all ranks of one save, and compares each name with the first that came of it."""
-
-    def __init__(self) -> None:
-        self._digests: dict[str, bytes] = {}
-        self._checks: dict[str, bytes] = {}
-        self._other_digest: set[str] = set()
-        self._other_check: set[str] = set()
-        self._shared: set[str] = set()
-        """Names that a rank has checked, and left to others to write."""
-
-    def add(self, sidecar: Sidecar) -> None:
-        for item in sidecar.items:
-            if item.digest and self._digests.setdefault(item.fqn, item.digest) != item.digest:
-                self._other_digest.add(item.fqn)
-        for fqn, check in sidecar.checks.items():
-            if self._checks.setdefault(fqn, check) != check:
-                self._other_check.add(fqn)
-        if sidecar.checks:
-            self._shared |= sidecar.checks.keys() - {item.fqn for item in sidecar.items}
-
-    def differing(self) -> Differing:
-        kept = self._other_digest | (self._other_check - self._shared)
-        return Differing(tuple(sorted(kept)), tuple(sorted(self._other_check & self._shared)))
 
 
 def note_differing(save_dir: Path, names: Iterable[str]) -> None:

@@ -32,7 +32,7 @@ from ..format.names import (
     published_name,
     saving_name,
 )
-from ..format.save_index import BadSave, SaveIndex
+from ..format.save_index import BadSave, Differing, SaveIndex
 from ..format.sidecar import VERSION, BadFormat, Manifest, digest_of_save, seal_manifest
 from .catalog import (
     FoundKind,
@@ -44,7 +44,7 @@ from .catalog import (
     read_manifest,
     whose,
 )
-from .differing import Differing, RankComparison, note_differing
+from .differing import note_differing
 
 MCORE = (
     b'{"sharded_backend": "torch_dist", "sharded_backend_version": 1, '
@@ -126,7 +126,7 @@ def _publish(publishing: _Publishing) -> Manifest | None:
     """None: somebody else was there first, look again."""
     order, ours, final = publishing.order, publishing.ours, publishing.final
     written = ours.exists()  # looked at before the other: a rename in between is seen at its end
-    there = look_published(final)
+    there = look_published(final) if final.exists() else None
     if there is not None:
         _check_replaceable(there, order.save)
         if there.usable and there.save != order.over:
@@ -169,17 +169,15 @@ def _check_replaceable(there: FoundSave, save: SaveId) -> None:
 def _complete(publishing: _Publishing) -> Manifest:
     """Write what a published folder has beside its shards. Each sidecar is read once, proven by that, and let go."""
     order, ours = publishing.order, publishing.ours
-    index, comparison = SaveIndex(), RankComparison()
+    index = SaveIndex()
     digests: list[bytes] = []
-    nbytes = function = 0
+    function = 0
     with new_file(ours / BUNDLE) as file:
         bundle = BundleWriter(file, order.world_size)
         for sidecar, data, digest in read_all(ours, order.save, order.world_size):
-            nbytes += sidecar.nbytes
             function = sidecar.function
             digests.append(digest)
             index.add(sidecar)
-            comparison.add(sidecar)
             bundle.add(data, digest)
         bundle.finish()
         digest = digest_of_save(digests)
@@ -187,9 +185,9 @@ def _complete(publishing: _Publishing) -> Manifest:
             raise BadSave(
                 f"the sidecars in {ours.name} have the digest {digest.hex()}, the ranks reported {order.digest.hex()}"
             )
+        entries, differing, names = index.entries(), index.differing(), index.file_names()
     with new_file(ours / DCP_METADATA) as file:
-        metadata = write_metadata(file, order.save, index)
-    differing = comparison.differing()
+        metadata = write_metadata(file, order.save, entries, names)
     if differing.lost:
         note_differing(publishing.home, differing.lost)
     if any(differing):
@@ -201,7 +199,7 @@ def _complete(publishing: _Publishing) -> Manifest:
             epoch=order.save.epoch,
             round=order.save.round,
             world_size=order.world_size,
-            nbytes=nbytes,
+            nbytes=index.nbytes,
             digest=digest.hex(),
             metadata=metadata.hex(),
             created=publishing.created,

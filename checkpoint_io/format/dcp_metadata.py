@@ -14,7 +14,6 @@ from itertools import compress
 from typing import BinaryIO
 
 from ...protocol.checkpoints import SaveId
-from .names import data_name
 from .save_index import BadSave, IndexEntry, SaveIndex, Tiling
 from .sidecar import Item, Sidecar, new_digest
 
@@ -32,9 +31,11 @@ _END = _SET_ITEMS + _BUILD
 """Of what `_Pickle._object` begins."""
 
 
-def write_metadata(file: BinaryIO, save: SaveId, index: SaveIndex) -> bytes:
-    """Write the `.metadata` of a save, and return `digest_of` it. Raises BadSave, OSError."""
-    entries, names = index.entries(), [data_name(*each) for each in index.files]
+def write_metadata(file: BinaryIO, save: SaveId, entries: list[IndexEntry], names: list[str]) -> bytes:
+    """Write the `.metadata` of a save, and return `digest_of` it. Raises BadSave, OSError.
+
+    entries, names: of its `SaveIndex`.
+    """
     return _Pickle(file, names).metadata(entries, f"{save.step}-{save.epoch:x}-{save.round}")
 
 
@@ -43,7 +44,7 @@ def encode(sidecars: Sequence[Sidecar]) -> bytes:
     index, file = SaveIndex(), io.BytesIO()
     for sidecar in sorted(sidecars, key=lambda each: each.rank):
         index.add(sidecar)
-    write_metadata(file, sidecars[0].save, index)
+    write_metadata(file, sidecars[0].save, index.entries(), index.file_names())
     return file.getvalue()
 
 

@@ -14,6 +14,7 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
+from .names import data_name
 from .sidecar import Item, Sidecar
 
 Tile = tuple[tuple[int, ...], tuple[int, ...]]
@@ -55,12 +56,48 @@ class IndexEntry(NamedTuple):
     lengths: Sequence[int]
 
 
+class Differing(NamedTuple):
+    """Names that ranks have with different contents; see `folder/differing.py`."""
+
+    kept: tuple[str, ...] = ()
+    lost: tuple[str, ...] = ()
+
+
+class _Comparison:
+    """Takes the sidecars of all ranks of one save, and compares each name with the first that came of it."""
+
+    def __init__(self) -> None:
+        self._digests: dict[str, bytes] = {}
+        self._checks: dict[str, bytes] = {}
+        self._other_digest: set[str] = set()
+        self._other_check: set[str] = set()
+        self._shared: set[str] = set()
+        """Names that a rank has checked, and left to others to write."""
+
+    def add(self, sidecar: Sidecar) -> None:
+        for item in sidecar.items:
+            if item.digest and self._digests.setdefault(item.fqn, item.digest) != item.digest:
+                self._other_digest.add(item.fqn)
+        for fqn, check in sidecar.checks.items():
+            if self._checks.setdefault(fqn, check) != check:
+                self._other_check.add(fqn)
+        if sidecar.checks:
+            self._shared |= sidecar.checks.keys() - {item.fqn for item in sidecar.items}
+
+    def differing(self) -> Differing:
+        kept = self._other_digest | (self._other_check - self._shared)
+        return Differing(tuple(sorted(kept)), tuple(sorted(self._other_check & self._shared)))
+
+
 class SaveIndex:
     """Takes the sidecars of one save, in order of rank."""
 
     def __init__(self) -> None:
-        self.files: list[tuple[int, int]] = []
+        self._files: list[tuple[int, int]] = []
         """All data files, by their number in the save: the rank, and the number in its shard."""
+        self.nbytes = 0
+        """Of all data files."""
+        self._comparison = _Comparison()
         self._names: dict[str, tuple[int, Item, bytearray]] = {}
         """By name: the lowest rank that has it, its item, and the rows of all ranks."""
         self._tiles: dict[Tile, int] = {}
@@ -73,8 +110,10 @@ class SaveIndex:
     def add(self, sidecar: Sidecar) -> None:
         """Raises BadSave."""
         rank, names, tiles = sidecar.rank, self._names, self._tiles
-        files = {number: len(self.files) + number for number in range(len(sidecar.files))}
-        self.files += [(rank, number) for number in files]
+        files = {number: len(self._files) + number for number in range(len(sidecar.files))}
+        self._files += [(rank, number) for number in files]
+        self.nbytes += sum(file.size for file in sidecar.files)
+        self._comparison.add(sidecar)
         self._held.update(dict.fromkeys(set(sidecar.held).difference(self._held), rank))
         for item in sidecar.items:
             if 0 in item.sizes and 0 not in item.shape:
@@ -90,6 +129,13 @@ class SaveIndex:
                 rows += _ROW.pack(tile, files[item.file], item.at, item.length)
             except (KeyError, struct.error):
                 raise BadSave(f"rank {rank} has {item.fqn!r} in none of its files: {item}") from None
+
+    def file_names(self) -> list[str]:
+        """Of all data files, by their number in the save."""
+        return [data_name(*each) for each in self._files]
+
+    def differing(self) -> Differing:
+        return self._comparison.differing()
 
     def entries(self) -> list[IndexEntry]:
         """Every name, once all sidecars are added. Raises BadSave."""
@@ -107,7 +153,7 @@ class SaveIndex:
             cut = item.shape, numbers.tobytes()
             if cut not in tilings:
                 written = zip(numbers, files, strict=True)
-                tilings[cut] = _tiling(item, [_Part(self.files[file][0], *tiles[tile]) for tile, file in written])
+                tilings[cut] = _tiling(item, [_Part(self._files[file][0], *tiles[tile]) for tile, file in written])
             entries.append(IndexEntry(item, tilings[cut], files, places, lengths))
         return entries
 
@@ -158,7 +204,7 @@ def _tiling(item: Item, written: list[_Part]) -> Tiling:
 def _check_covered(fqn: str, shape: tuple[int, ...], parts: list[_Part]) -> None:
     """Raises BadSave unless every element of the tensor is in exactly one part."""
     for rank, offsets, sizes in parts:
-        if not lies_in(offsets, sizes, shape):
+        if not _lies_in(offsets, sizes, shape):
             raise BadSave(
                 f"rank {rank} wrote a chunk of {fqn!r} that is outside of it: "
                 f"{list(sizes)} at {offsets}, the tensor is {list(shape)}"
@@ -174,7 +220,7 @@ def _check_covered(fqn: str, shape: tuple[int, ...], parts: list[_Part]) -> None
         raise BadSave(f"chunks of {fqn!r} overlap: {told}")
 
 
-def lies_in(offsets: tuple[int, ...], sizes: tuple[int, ...], shape: tuple[int, ...]) -> bool:
+def _lies_in(offsets: tuple[int, ...], sizes: tuple[int, ...], shape: tuple[int, ...]) -> bool:
     """Whether a tensor of `shape` has all elements of this tile."""
     if not len(offsets) == len(sizes) == len(shape):
         return False

@@ -17,8 +17,8 @@ CASE = "ranks=1 8 MiB"
 pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("benchmark")]  # one run for all of them
 
 
-def run(tmp_path: Path, *arguments: str) -> subprocess.CompletedProcess[str]:
-    command = [sys.executable, str(BENCHMARKS / "checkpoint.py"), *arguments]
+def run(tmp_path: Path, *arguments: str, program: str = "checkpoint.py") -> subprocess.CompletedProcess[str]:
+    command = [sys.executable, str(BENCHMARKS / program), *arguments]
     environment = {**os.environ, "TMPDIR": str(tmp_path)}
     return subprocess.run(command, capture_output=True, text=True, timeout=800, check=False, env=environment)
 
@@ -38,6 +38,13 @@ def test_it_explains_itself(tmp_path: Path) -> None:
     assert shown.returncode == 0
     for option in ("--json", "--quick", "--ranks", "--size-mb", "--saves", "--methods", "--parts", "--tier"):
         assert option in shown.stdout
+
+
+def test_publishing_is_measured(tmp_path: Path) -> None:
+    done = run(tmp_path, "--json", "--ranks", "12", "--runs", "2", program="checkpoint_publish.py")
+    assert done.returncode == 0, done.stderr
+    assert list(tmp_path.iterdir()) == [], "the benchmark left files"
+    assert [(row["unit"], row["runs"]) for row in json.loads(done.stdout)["rows"]] == [("s", 2), ("s", 2), ("MiB", 2)]
 
 
 def test_nothing_fails_and_all_rows_have_the_agreed_form(result: dict[str, Any]) -> None:

@@ -5,6 +5,7 @@ import os
 import signal
 import subprocess
 import sys
+import tracemalloc
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -18,9 +19,9 @@ from perdure.checkpoint_io.folder.publish import PublishFailed, point_tracker, p
 from perdure.checkpoint_io.folder.verify import verify_save
 from perdure.checkpoint_io.format.names import bad_name, published_name, saving_name
 from perdure.checkpoint_io.format.sidecar import BadFormat, decode_manifest, encode_manifest
-from perdure.protocol.checkpoints import Publish, SaveId
+from perdure.protocol.checkpoints import Publish, SaveId, digest_of_save
 
-from ..made_saves import small_shard, written_save
+from ..made_saves import chunk, small_shard, write_shard, written_save
 
 A = SaveId(100, 5, 1)
 B = SaveId(100, 6, 0)
@@ -67,6 +68,22 @@ def test_publishing_again_changes_nothing(tmp_path: Path) -> None:
 def test_many_shards(tmp_path: Path) -> None:
     assert publish(tmp_path, written_save(tmp_path, A, world_size=40), created=1.0).world_size == 40
     assert problems(tmp_path / "iter_0000100") == []
+
+
+def test_little_is_kept_of_a_chunk(tmp_path: Path) -> None:
+    """Ten thousand ranks have millions of them."""
+    ranks, tensors = 128, 100
+    digests: list[bytes] = []
+    for rank in range(ranks):
+        items = [chunk(f"layer.{number}", (ranks, 8), (rank, 0), (1, 8)) for number in range(tensors)]
+        digests.append(write_shard(tmp_path / saving_name(A), A, rank, ranks, items, b""))
+    tracemalloc.start()
+    try:
+        publish(tmp_path, Publish(A, ranks, digest_of_save(digests)), created=1.0)
+        peak = tracemalloc.get_traced_memory()[1]
+    finally:
+        tracemalloc.stop()
+    assert peak / (ranks * tensors) < 400
 
 
 def test_each_shard_is_proven_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 
 from perdure.checkpoint_io.folder.publish import publish
 from perdure.checkpoint_io.format.dcp_metadata import encode
@@ -248,11 +249,28 @@ def test_chunks_that_cover_the_tensor_are_accepted() -> None:
         ([chunk("w", (4,), (0,), (4,)), value("w")], "rank 1 has a value that is no tensor"),
         ([chunk("w", (4,), (0,), (0,))], "of 'w' there are only empty shards"),
         ([chunk("w", (4,), (0,), (4,), "os\nsystem")], "no name of a torch.dtype"),
+        ([replace(value("v"), file=2)], "rank 0 has 'v' in none of its files"),
+        # A good tensor does not speak for one with the same chunks, nor for one with the same shape.
+        ([chunk("v", (4,), (0,), (4,)), chunk("w", (5,), (0,), (4,))], "of 'w' have 4 of its 5 elements"),
+        ([chunk("v", (4,), (0,), (4,)), chunk("w", (4,), (0,), (3,))], "of 'w' have 3 of its 4 elements"),
+        ([chunk("w", (4,), (0,), (4,)), chunk("w", (4,), (0,), (3,))], r"rank 1 has float32 \[4\], of it \[3\]"),
     ],
 )
 def test_chunks_that_do_not_make_the_tensor_are_refused(items: list[Item], says: str) -> None:
     with pytest.raises(BadSave, match=says):
         encoded(*items)
+
+
+def test_tensors_that_are_cut_alike_have_their_own_chunks_and_places() -> None:
+    """Each row is written by two ranks, and there are more objects than one byte can number in pickle's memo."""
+    rows = [(fqn, row) for fqn in "vw" for row in range(200) for _ in range(2)]
+    items = [replace(chunk(fqn, (200,), (row,), (1,)), at=rank) for rank, (fqn, row) in enumerate(rows)]
+    written = pickle.loads(encoded(*items))
+    found = [(key.fqn, *key.offset, info.relative_path, info.offset) for key, info in written.storage_data.items()]
+    assert found == [(*rows[rank], f"__{rank}_0.distcp", rank) for rank in range(0, len(rows), 2)]
+    one, other = (written.state_dict_metadata[fqn].chunks for fqn in "vw")
+    assert one == other
+    assert one[0] is not other[0]
 
 
 def test_what_nobody_wrote_is_named_with_who_relied_on_it() -> None:

@@ -13,14 +13,13 @@ from hypothesis import strategies as st
 
 from perdure.checkpoint_io.folder.catalog import read_manifest
 from perdure.checkpoint_io.folder.differing import (
-    Differing,
-    RankComparison,
     differing_lines,
     note_differing,
     read_differing,
 )
 from perdure.checkpoint_io.folder.publish import publish
 from perdure.checkpoint_io.format.names import DIFFERING, published_name, sidecar_name
+from perdure.checkpoint_io.format.save_index import Differing, SaveIndex
 from perdure.checkpoint_io.format.sidecar import decode_sidecar
 from perdure.checkpoint_io.restore.restore import Restored, Where, restore
 from perdure.checkpoint_io.saving.checks import checks_of
@@ -89,10 +88,10 @@ def test_each_rank_gets_its_own_back(tmp_path: Path, pair: tuple[Any, list[Rank]
         assert torch.equal(state["weights"], torch.full(BIG, 3.0))
         assert (done.notes, done.lost) == ((), ())
     sidecars = [decode_sidecar((tmp_path / published_name(4) / sidecar_name(n)).read_bytes()) for n in range(2)]
-    comparison = RankComparison()
+    index = SaveIndex()
     for sidecar in sidecars:
-        comparison.add(sidecar)
-    assert comparison.differing() == Differing(("loader.offset", "loader.order", "rng"), ())
+        index.add(sidecar)
+    assert index.differing() == Differing(("loader.offset", "loader.order", "rng"), ())
     assert sum("weights" in {item.fqn for item in sidecar.items} for sidecar in sidecars) == 1, "shared out"
     plain = {"rng": torch.zeros(5056, dtype=torch.uint8), "loader": {"offset": 0}}
     dcp.load(plain, checkpoint_id=tmp_path / published_name(4), no_dist=True)
