@@ -14,12 +14,12 @@ import errno
 import os
 import re
 import time
-from collections import deque
 from collections.abc import Callable, Iterable, Iterator
-from concurrent.futures import Future, ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor
 from enum import Enum
+from functools import partial
 from pathlib import Path
-from typing import NamedTuple
+from typing import NamedTuple, TypeVar
 
 import msgspec
 
@@ -44,9 +44,11 @@ CERTIFIED = "CERTIFIED"
 """A file in a published save that is certified."""
 THREADS = 8
 """Reading many small files is waiting, on a shared file system."""
-_AHEAD = 2 * THREADS
-"""Sidecars that are being read, or wait to be taken."""
+_BATCH = 128
+"""Sidecars that are read before the first of them is decoded."""
 
+_T = TypeVar("_T")
+_R = TypeVar("_R")
 _SIDECAR = re.compile(r"__(\d{1,9})\.shard")
 
 
@@ -119,7 +121,10 @@ class ReadSidecar(NamedTuple):
 
 def read_sidecar(folder: Path, rank: int) -> ReadSidecar:
     """Raises OSError, BadFormat."""
-    data = (folder / sidecar_name(rank)).read_bytes()
+    return _proven((folder / sidecar_name(rank)).read_bytes(), rank)
+
+
+def _proven(data: bytes, rank: int) -> ReadSidecar:
     sidecar, digest = decode_with_digest(data)
     if sidecar.rank != rank:
         raise BadFormat(f"{sidecar_name(rank)} is the sidecar of rank {sidecar.rank}")
@@ -142,35 +147,41 @@ def check_sizes(folder: Path, sidecar: Sidecar) -> str:
 def read_all(folder: Path, save: SaveId, world_size: int) -> Iterator[ReadSidecar]:
     """The sidecars of all ranks, in order and one by one: those of ten thousand ranks would take gigabytes.
 
-    Raises OSError or BadFormat when it comes to the first shard that is not right.
+    Raises OSError or BadFormat for a shard that is not right, maybe after its sidecar was given: go on to the end.
     """
-
-    def read(rank: int) -> ReadSidecar:
-        try:
-            found = read_sidecar(folder, rank)
-        except BadFormat as error:
-            raise BadFormat(f"rank {rank}: {error}") from error
-        sidecar = found.sidecar
-        if sidecar.save != save or sidecar.world_size != world_size:
-            raise BadFormat(
-                f"rank {rank}: its shard is of {sidecar.save}, world size {sidecar.world_size}, "
-                f"not of {save}, world size {world_size}"
-            )
-        if why := check_sizes(folder, sidecar):
-            raise BadFormat(f"rank {rank}: {why}")
-        return found
-
-    if world_size <= THREADS:
-        yield from map(read, range(world_size))
-        return
+    # The threads only wait for the file system, and never while sidecars are decoded or used: taking turns at the GIL
+    # was a third of the time of publishing.
     with ThreadPoolExecutor(THREADS) as threads:
-        waiting: deque[Future[ReadSidecar]] = deque()
-        for rank in range(world_size):
-            waiting.append(threads.submit(read, rank))
-            if len(waiting) == _AHEAD:
-                yield waiting.popleft().result()
-        while waiting:
-            yield waiting.popleft().result()
+
+        def for_each(ask: Callable[[_T], _R], about: list[_T]) -> list[_R]:
+            return list(threads.map(ask, about) if world_size > THREADS else map(ask, about))
+
+        for first in range(0, world_size, _BATCH):
+            ranks = range(first, min(first + _BATCH, world_size))
+            files = for_each(Path.read_bytes, [folder / sidecar_name(rank) for rank in ranks])
+            shards: list[Sidecar] = []
+            for rank, data in zip(ranks, files, strict=True):
+                found = _of_save(data, rank, save, world_size)
+                shards.append(msgspec.structs.replace(found.sidecar, items=(), held=(), checks={}))
+                yield found
+            for rank, why in zip(ranks, for_each(partial(check_sizes, folder), shards), strict=True):
+                if why:
+                    raise BadFormat(f"rank {rank}: {why}")
+
+
+def _of_save(data: bytes, rank: int, save: SaveId, world_size: int) -> ReadSidecar:
+    """Raises BadFormat unless `data` is that rank's sidecar of that save."""
+    try:
+        found = _proven(data, rank)
+    except BadFormat as error:
+        raise BadFormat(f"rank {rank}: {error}") from error
+    sidecar = found.sidecar
+    if sidecar.save != save or sidecar.world_size != world_size:
+        raise BadFormat(
+            f"rank {rank}: its shard is of {sidecar.save}, world size {sidecar.world_size}, "
+            f"not of {save}, world size {world_size}"
+        )
+    return found
 
 
 def read_unpublished(folder: Path, save: SaveId) -> list[SaveReport]:

@@ -72,7 +72,7 @@ def test_many_shards(tmp_path: Path) -> None:
 
 def test_little_is_kept_of_a_chunk(tmp_path: Path) -> None:
     """Ten thousand ranks have millions of them."""
-    ranks, tensors = 128, 100
+    ranks, tensors = 130, 100
     digests: list[bytes] = []
     for rank in range(ranks):
         items = [chunk(f"layer.{number}", (ranks, 8), (rank, 0), (1, 8)) for number in range(tensors)]
@@ -90,8 +90,8 @@ def test_each_shard_is_proven_once(tmp_path: Path, monkeypatch: pytest.MonkeyPat
     """Of ten thousand ranks these are ten thousand files of a file system that all nodes share."""
     publish(tmp_path, written_save(tmp_path, msgspec.structs.replace(A, step=50)), created=1.0)
     proven: list[int] = []
-    read = catalog.read_sidecar
-    monkeypatch.setattr(catalog, "read_sidecar", lambda folder, rank: (proven.append(rank), read(folder, rank))[1])
+    read = catalog._proven
+    monkeypatch.setattr(catalog, "_proven", lambda data, rank: (proven.append(rank), read(data, rank))[1])
     publish(tmp_path, written_save(tmp_path, A), created=1.0)
     assert sorted(proven) == [0, 1]
     assert read_tracker(tmp_path) == A.step
