@@ -28,7 +28,7 @@ class Greatest:
 
 
 class StepsDiffer(RuntimeError):
-    """Ranks of one round run different steps at the same time."""
+    """This rank runs another step than most ranks of its round."""
 
 
 class ValuesDiffer(RuntimeError):
@@ -48,30 +48,36 @@ def greatest(number: int, device: torch.device) -> Greatest:
 
 
 def any_rank_in(step: int, here: bool, device: torch.device, same: str = "") -> bool:
-    """Whether something is so on any rank, once all have run `step`. Raises StepsDiffer if some have run another one.
+    """Whether something is so on any rank, once all have run `step`.
 
-    same: values in words, which all ranks must have alike unless the answer is True. Else those that differ from most
-        raise ValuesDiffer, and the others PeerResultRejected.
+    same: values in words, which all ranks must have alike unless the answer is True
+    Ranks that differ from most raise StepsDiffer or ValuesDiffer, and the others then PeerResultRejected.
     """
     digest = xxh3_64_intdigest(same.encode()) >> 1
     found, last, first, highest, lowest = _reduce([int(here), step, -step, digest, -digest], device)
     if last != -first:
         text = f"ranks run different steps at the same time, from {-first} to {last}; this one is in step {step}"
-        raise StepsDiffer(f"{text}: all must begin after the same one, such as round.resume.step")
+        error = PeerResultRejected if step == _most_common(step, device)[0] else StepsDiffer
+        raise error(f"{text}: all must begin after the same one, such as round.resume.step")
     if not found and highest != -lowest:
         raise _difference(step, same, digest, device)
     return bool(found)
 
 
 def _difference(step: int, same: str, digest: int, device: torch.device) -> ValuesDiffer | PeerResultRejected:
-    """Ask all ranks what they have. Where none are the most, the values of the lowest rank count."""
-    ((usual, count),) = Counter(each for (each,) in _gather([digest], device)).most_common(1)
+    """Ask all ranks what they have."""
+    usual, count = _most_common(digest, device)
     told = same.encode()[:TOLD_BYTES] if digest == usual else b""
     theirs = bytes(_reduce(list(told.ljust(TOLD_BYTES, b"\0")), device)).rstrip(b"\0").decode(errors="ignore")
     if digest == usual:
         return PeerResultRejected(f"another rank has other values in step {step}")
     text = f"step {step} has {same or 'nothing'} here, but {theirs or 'nothing'} on {counted(count, 'rank')}"
     return ValuesDiffer(f"{text}: what is checked with same=True must be the same on all")
+
+
+def _most_common(number: int, device: torch.device) -> tuple[int, int]:
+    """The number that most ranks have, and how many have it. In a tie that of the lowest rank counts."""
+    return Counter(each for (each,) in _gather([number], device)).most_common(1)[0]
 
 
 def _reduce(numbers: list[int], device: torch.device) -> list[int]:

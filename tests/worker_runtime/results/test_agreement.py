@@ -33,3 +33,4 @@ def test_ranks_agree() -> None:
     assert values[0].startswith("ValuesDiffer: step 11 has lr 0.25 here, but lr 0.1 on 2 ranks")
     assert missing[2].startswith("ValuesDiffer: step 12 has lr 1 here, but nothing on 2 ranks")
     assert all(text.startswith("PeerResultRejected") for text in (*values[1:], *missing[:2]))
+    assert [text.partition(":")[0] for text in steps] == ["PeerResultRejected", "StepsDiffer", "PeerResultRejected"]
