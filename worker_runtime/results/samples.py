@@ -2,6 +2,9 @@
 
 Such a loader begins its epoch anew, or goes on from a place shortly before the right one. So the first and the last
 samples of the epoch are enough to know it, however many there are between them.
+
+A sound sampler repeats samples, too: it fills up the last batches of an epoch with the first samples. So the first
+batch of the epoch counts only as the very beginning of what comes after a restore.
 """
 
 from array import array
@@ -39,7 +42,9 @@ class SeenSamples:
         self._epoch = epoch
         self._first = array("q")
         self._last: deque[int] = deque(maxlen=KEPT)
+        self._first_batch_size = 0
         self._restored: frozenset[int] = frozenset()
+        self._just_restored = False
 
     def add(self, ids: Iterable[SupportsIndex], *, epoch: int = 0) -> None:
         """Note the samples of a batch.
@@ -57,16 +62,24 @@ class SeenSamples:
             raise RepeatedSample(f"the data are in epoch {epoch}, the checkpoint in epoch {self._epoch}: {MEND}")
         if epoch != self._epoch:
             self._begin(index(epoch))
-        if repeated := self._restored.intersection(numbers):
+        repeated = self._restored.intersection(numbers)
+        if repeated and not (self._just_restored and numbers[0] in repeated):
+            repeated = repeated.difference(self._first[: self._first_batch_size])
+        if repeated:
             raise RepeatedSample(f"sample {min(repeated)} of epoch {epoch} comes again after the restore: {MEND}")
+        self._just_restored = False
+        self._first_batch_size = self._first_batch_size or len(numbers)
         self._first.extend(numbers[: KEPT - len(self._first)])
         self._last.extend(numbers)
 
     def state_dict(self) -> dict[str, Any]:
-        return {"epoch": self._epoch, "first": self._first.tobytes(), "last": array("q", self._last).tobytes()}
+        first, last = self._first.tobytes(), array("q", self._last).tobytes()
+        return {"epoch": self._epoch, "first": first, "last": last, "first_batch_size": self._first_batch_size}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         self._begin(state["epoch"])
         self._first.frombytes(state["first"])
         self._last.extend(array("q", state["last"]))
+        self._first_batch_size = state["first_batch_size"]
         self._restored = frozenset((*self._first, *self._last))
+        self._just_restored = True

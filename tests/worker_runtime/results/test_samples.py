@@ -4,6 +4,7 @@ from typing import Any
 
 import pytest
 import torch
+from torch.utils.data import DistributedSampler
 
 from perdure import SeenSamples
 from perdure.worker_runtime.results.samples import KEPT, RepeatedSample
@@ -49,3 +50,17 @@ def test_a_step_may_run_twice_and_the_next_epoch_has_all_again(seen: SeenSamples
 def test_what_is_no_row_of_ids_is_refused(ids: Any) -> None:
     with pytest.raises(TypeError, match="a row of whole numbers"):
         SeenSamples().add(ids)
+
+
+@pytest.mark.parametrize("done", [24, 96])
+def test_a_sampler_may_fill_up_its_last_batch_with_the_first_samples(done: int) -> None:
+    """Rank 2 of 4 has the state of rank 0 of 2, whose first sample it gets at the end."""
+    data: Any = range(102)
+    before, after = (torch.tensor(list(DistributedSampler(data, *place))) for place in ((2, 0), (4, 2)))
+    assert after[-1] == before[0]
+    saved = SeenSamples()
+    for batch in before[: done // 2].split(2):
+        saved.add(batch)
+    seen = restored(saved)
+    for batch in after[done // 4 :].split(2):
+        seen.add(batch)
