@@ -85,6 +85,8 @@ class TorchHooks:
         self._hard_s = math.inf
         self.store_port = 0
         """The port of the round's store."""
+        self.hosts_store = False
+        """Whether this process serves that store until the round is over, whatever the trainer does with its own."""
         self._makers = {HELPER: self._around_helper, STORE: self._around_store, **(makers or {})}
         self._wrapped: dict[tuple[str, str], tuple[Callable[..., Any], Callable[..., Any]]] = {}
         """The original and ours."""
@@ -190,7 +192,8 @@ class TorchHooks:
                 return original(hostname, port, rank, world_size, timeout, *args, **kwargs)
             if rank == 0:
                 # As under torchrun, rank 0 does not wait here for the others: torch would look for them every 10 ms.
-                return original(hostname, port, rank, 1, timeout, *args, **kwargs)
+                # But a store that only the trainer holds might be gone before the last rank comes.
+                return original(hostname, port, rank, 1 if self.hosts_store else world_size, timeout, *args, **kwargs)
             deadline = time.monotonic() + timeout.total_seconds()
             while True:
                 _wait_until_served(hostname, port, deadline)

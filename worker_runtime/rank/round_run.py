@@ -181,6 +181,7 @@ class RoundRun:
             self._store = host_store(port, enter.master_addr, enter.master_port)
         elif port is not None:
             port.close()
+        around.torch.hosts_store = self._store is not None
 
     def _round(self) -> Round:
         enter = self.enter

@@ -134,7 +134,7 @@ def test_the_compiler_leaves_our_functions_alone() -> None:
 def test_rank_0_has_its_store_before_the_others_come() -> None:
     hooks, port = TorchHooks(), Port()
     hosted = host_store(port, "127.0.0.1", port.number)
-    hooks.store_port = port.number
+    hooks.store_port, hooks.hosts_store = port.number, True
     hooks.install()
     try:
         create = getattr(sys.modules[STORE[0]], STORE[1])
@@ -142,3 +142,16 @@ def test_rank_0_has_its_store_before_the_others_come() -> None:
     finally:
         hooks.remove()
     assert hosted.get("key") == b"value"
+
+
+def test_rank_0_waits_for_the_others_where_the_store_would_end_with_its_group() -> None:
+    hooks, port = TorchHooks(), Port()
+    port.close()
+    hooks.store_port = port.number
+    hooks.install()
+    try:
+        create = getattr(sys.modules[STORE[0]], STORE[1])
+        with pytest.raises(RuntimeError, match="1/2 clients joined"):
+            create("127.0.0.1", port.number, 0, 2, timedelta(seconds=1))
+    finally:
+        hooks.remove()
