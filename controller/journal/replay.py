@@ -38,7 +38,8 @@ def replay(path: Path, job: Job) -> int:
             entry = decode_entry(payload)
         except msgspec.MsgspecError as error:
             text = f"{path}: the record at offset {offset} is no event of this version: {error}"
-            raise JournalError(text) from None
+            mend = "go on with the perdure that wrote it, or move it away to start the job without its past"
+            raise JournalError(f"{text}; {mend}") from None
         job.on(entry.event, entry.now)
         count += 1
     return count

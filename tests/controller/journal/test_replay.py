@@ -4,10 +4,14 @@ import io
 from collections.abc import Callable
 from pathlib import Path
 
+import msgspec
+import pytest
 import trio
 
+from perdure.controller.core.job import Job
 from perdure.controller.core.state.events import Opened, StopAsked
-from perdure.controller.journal.replay import ReplayedJob
+from perdure.controller.journal.journal import Journal, JournalError
+from perdure.controller.journal.replay import ReplayedJob, replay
 from perdure.controller.journal.run_directory import RunDirectory
 from perdure.controller.log.logbook import Logbook
 from perdure.protocol.settings import Settings
@@ -33,3 +37,11 @@ def test_it_is_known_whether_the_journal_is_on_the_disk(
     assert memory.is_safe
     memory.journal.close()
     logbook.close()
+
+
+def test_a_journal_of_another_version_is_refused_with_the_way_out(tmp_path: Path) -> None:
+    journal = Journal.open(tmp_path / "journal", "llama", 1)
+    journal.append(msgspec.msgpack.encode([0.0, {"slot": "n0/0"}]))
+    journal.close()
+    with pytest.raises(JournalError, match=r"no event of this version.*the perdure that wrote it, or move it away"):
+        replay(journal.path, Job())
