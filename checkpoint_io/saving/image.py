@@ -217,14 +217,18 @@ def _copying(copies: list[tuple[int, int, int]]) -> Generator[None]:
     One core does not use up the memory's bandwidth, so a second thread helps. It has no share of its own: both take the
     next copy that is left, and where no core is spare the caller makes most of them, and waits for one at most.
     """
-    left = deque(copies)
+    left, helping = deque(copies), threading.Lock()
 
     def copy() -> None:
         with suppress(IndexError):  # none is left
             while True:
                 _libc.memcpy(*left.popleft())
 
-    second = threading.Thread(target=copy, name="perdure-copy", daemon=True)
+    def help_out() -> None:
+        with helping:
+            copy()
+
+    second = threading.Thread(target=help_out, name="perdure-copy", daemon=True)
     try:
         if sum(nbytes for _, _, nbytes in copies) >= _LARGE and len(os.sched_getaffinity(0)) > 1:
             with suppress(RuntimeError):  # no thread can be had: the caller copies all
@@ -232,9 +236,14 @@ def _copying(copies: list[tuple[int, int, int]]) -> Generator[None]:
         yield
         copy()
     finally:
-        left.clear()
-        if second.is_alive():
-            second.join()  # no deadline: it is in its last memcpy, and neither memory may be let go before that ends
+        # No deadline: the thread is in its last memcpy, and neither memory may be let go before that ends.
+        try:
+            left.clear()
+            if second.is_alive():
+                second.join()
+        finally:
+            with helping:  # a signal's handler may raise in `join`, after which Python 3.11 takes the thread for ended
+                pass
 
 
 def _lies_plainly(source: Tensor) -> bool:

@@ -128,6 +128,33 @@ def test_what_two_threads_copy_is_all_there_on_return(staged: list[Staging]) -> 
     check(image, before)
 
 
+@pytest.mark.skipif(len(os.sched_getaffinity(0)) < 2, reason="a second thread needs a second core")
+def test_ctrl_c_does_not_leave_the_second_thread_copying(monkeypatch: pytest.MonkeyPatch) -> None:
+    began, waits, left, copied = (threading.Event() for _ in range(4))
+
+    def long_copy(*_: int) -> None:
+        began.set()
+        waits.wait(30)
+        signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGUSR1)
+        left.wait(0.5)  # in vain, if all is well
+        copied.set()
+
+    def fill() -> None:
+        with image_module._copying([(0, 0, 1 << 30)]):
+            assert began.wait(30)
+            waits.set()
+
+    monkeypatch.setattr(image_module._libc, "memcpy", long_copy)
+    before = signal.signal(signal.SIGUSR1, signal.default_int_handler)
+    try:
+        with pytest.raises(KeyboardInterrupt):
+            fill()
+        assert copied.is_set()
+    finally:
+        left.set()
+        signal.signal(signal.SIGUSR1, before)
+
+
 def test_images_go_round_and_none_is_given_twice(staged: list[Staging]) -> None:
     flat, layout = laid_out(some_state())
     staged.append(staging := Staging(layout))
