@@ -204,7 +204,7 @@ def _tiling(item: Item, written: list[_Part]) -> Tiling:
 def _check_covered(fqn: str, shape: tuple[int, ...], parts: list[_Part]) -> None:
     """Raises BadSave unless every element of the tensor is in exactly one part."""
     for rank, offsets, sizes in parts:
-        if not _lies_in(offsets, sizes, shape):
+        if not lies_in(offsets, sizes, shape):
             raise BadSave(
                 f"rank {rank} wrote a chunk of {fqn!r} that is outside of it: "
                 f"{list(sizes)} at {offsets}, the tensor is {list(shape)}"
@@ -220,7 +220,7 @@ def _check_covered(fqn: str, shape: tuple[int, ...], parts: list[_Part]) -> None
         raise BadSave(f"chunks of {fqn!r} overlap: {told}")
 
 
-def _lies_in(offsets: tuple[int, ...], sizes: tuple[int, ...], shape: tuple[int, ...]) -> bool:
+def lies_in(offsets: tuple[int, ...], sizes: tuple[int, ...], shape: tuple[int, ...]) -> bool:
     """Whether a tensor of `shape` has all elements of this tile."""
     if not len(offsets) == len(sizes) == len(shape):
         return False

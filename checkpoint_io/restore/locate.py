@@ -29,6 +29,7 @@ from ..folder.catalog import mark_bad, read_manifest
 from ..format.bundle import Bundle, NoBundle
 from ..format.folder_key import NoKey, contents_of, is_seal, read_keys
 from ..format.names import local_name, published_name, sidecar_name
+from ..format.save_index import lies_in
 from ..format.sidecar import BadFormat, DataFile, Item, Sidecar, decode_sidecar, digest_of, digest_of_save
 
 THREADS = 8
@@ -424,18 +425,9 @@ def _check(item: Item, files: Sequence[DataFile]) -> None:
     good = item.at >= 0 and 0 < item.length <= size - item.at
     if good and item.offsets is not None:
         good = (
-            _lies_in(item.offsets, item.sizes, item.shape)
+            lies_in(item.offsets, item.sizes, item.shape)
             and item.nbytes == prod(item.sizes) * dtype_of(item.dtype).itemsize
             and item.at <= item.data_at <= item.at + item.length - item.nbytes
         )
     if not good:
         raise BadShard(f"its sidecar says of {item.fqn} what cannot be: {item}")
-
-
-def _lies_in(offsets: tuple[int, ...], sizes: tuple[int, ...], shape: tuple[int, ...]) -> bool:
-    if not len(offsets) == len(sizes) == len(shape):
-        return False
-    for begin, length, whole in zip(offsets, sizes, shape, strict=True):
-        if not 0 <= begin <= begin + length <= whole:
-            return False
-    return True
