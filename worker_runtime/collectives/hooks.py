@@ -1,10 +1,11 @@
-"""Replaces functions of torch while a resilient function runs: two of torch.distributed, and those of `waits.py`.
+"""Replaces functions of torch while a resilient function runs: these three, and those of `waits.py`.
 
 - `_new_process_group_helper`: the sockets that it opens are those that an abort shuts down (see `gloo`). And gloo's
   timeout, half an hour by default, is shortened to a value between the limits after which a rank is interrupted and
   killed: only that ends a wait that gloo has forgotten (see `gloo_waits`).
 - `_create_c10d_store`: torch's client tries to connect in C++ for 5 to 30 minutes, where no signal is handled. It gets
   short attempts instead, one after the other, so that an interrupt can come between them.
+- `DistributedDataParallel.__init__`: the model lets go of its process group last, or the function may never return.
 
 `torch.compile` is told to leave our code alone: it would compile whatever runs below a function of the trainer's.
 
@@ -40,6 +41,7 @@ PIPELINE = re.compile(r"pipeline|(^|_)pp($|_)", re.IGNORECASE)
 
 HELPER = ("torch.distributed.distributed_c10d", "_new_process_group_helper")
 STORE = ("torch.distributed.rendezvous", "_create_c10d_store")
+DDP = ("torch.nn.parallel.distributed", "DistributedDataParallel.__init__")
 
 COMPILER_RULES = "torch._dynamo.trace_rules"
 """The module that says which files `torch.compile` leaves alone."""
@@ -87,7 +89,7 @@ class TorchHooks:
         """The port of the round's store."""
         self.hosts_store = False
         """Whether this process serves that store until the round is over, whatever the trainer does with its own."""
-        self._makers = {HELPER: self._around_helper, STORE: self._around_store, **(makers or {})}
+        self._makers = {HELPER: self._around_helper, STORE: self._around_store, DDP: _around_ddp, **(makers or {})}
         self._wrapped: dict[tuple[str, str], tuple[Callable[..., Any], Callable[..., Any]]] = {}
         """The original and ours."""
         self._watchers = {COMPILER_RULES: _leave_us_alone, **(watchers or {})}
@@ -209,6 +211,20 @@ class TorchHooks:
                 return store
 
         return create
+
+
+def _around_ddp(original: Callable[..., Any]) -> Callable[..., Any]:
+    @functools.wraps(original)
+    def initialize(self: object, *args: Any, **kwargs: Any) -> None:
+        original(self, *args, **kwargs)
+        # After `destroy_process_group` the model has the last references to its group, and Python drops attributes in
+        # order. If the reducer's is the last, it waits for gloo's threads with the GIL held, and they need that to free
+        # the tensors of the last collective. The group's own Python object gives up the GIL for that wait.
+        attributes = vars(self)
+        if "process_group" in attributes:
+            attributes["process_group"] = attributes.pop("process_group")
+
+    return initialize
 
 
 def _leave_us_alone(rules: Any) -> None:

@@ -5,6 +5,7 @@ import math
 import sys
 import warnings
 from datetime import timedelta
+from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
@@ -14,6 +15,8 @@ from perdure.protocol.settings_rules import ConfigurationError
 from perdure.worker_runtime.collectives.gloo import GlooConnections
 from perdure.worker_runtime.collectives.hooks import HELPER, STORE, TorchHooks, check_nccl_group
 from perdure.worker_runtime.collectives.store import Port, host_store
+
+from ...checkpoint_io.ranks import run_ranks
 
 with warnings.catch_warnings():
     warnings.simplefilter("ignore")  # torch tells of other packages when it is imported
@@ -155,3 +158,28 @@ def test_rank_0_waits_for_the_others_where_the_store_would_end_with_its_group() 
             create("127.0.0.1", port.number, 0, 2, timedelta(seconds=1))
     finally:
         hooks.remove()
+
+
+@pytest.mark.slow
+def test_a_function_returns_whose_ddp_has_outlived_its_group(tmp_path: Path) -> None:
+    """With torch 2.13 alone, and one core for a rank, one of the first few calls never returns."""
+    source = """
+    import faulthandler, os, sys, torch, torch.distributed as dist
+    from perdure.worker_runtime.collectives.hooks import TorchHooks
+    rank, cores = int(os.environ["RANK"]), sorted(os.sched_getaffinity(0))
+    os.sched_setaffinity(0, {cores[rank % len(cores)]})
+    torch.set_num_threads(1)
+    TorchHooks().install()
+
+    def train(number):
+        dist.init_process_group("gloo", init_method=f"file://{sys.argv[1]}/{number}", rank=rank, world_size=2)
+        model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(2, 2))
+        model(torch.ones(2)).sum().backward()
+        dist.destroy_process_group()
+
+    for number in range(30):
+        faulthandler.dump_traceback_later(60, exit=True)
+        train(number)
+    """
+    ranks = run_ranks(2, source, str(tmp_path), imports=["torch._dynamo"])
+    assert [rank.code for rank in ranks] == [0, 0], ranks
