@@ -9,6 +9,8 @@ from pathlib import Path
 
 import pytest
 
+from perdure.controller.journal.journal import read_records
+
 PERDURE = Path(sys.executable).with_name("perdure")
 
 TRAINER = """
@@ -98,7 +100,8 @@ def test_a_running_job_is_told_of_and_left_alone(running: Path) -> None:
 
 def test_damage_is_told_after_what_is_readable(run_dir: Path, tmp_path: Path) -> None:
     content = bytearray((run_dir / "journal").read_bytes())
-    content[len(content) // 2] ^= 0xFF
+    before_last, _ = list(read_records(run_dir / "journal"))[-2]  # damage in the last record is a torn tail
+    content[before_last] ^= 0xFF
     (tmp_path / "journal").write_bytes(content)
     done = inspect(tmp_path)
     assert done.returncode == 1

@@ -65,6 +65,9 @@ for number in map(int, sys.argv[3:]):
     if rank == 0:
         watcher.join()
     seen.append(call)
+if rank == 0:
+    store.set("done", "")
+store.wait(["done"], timedelta(seconds=60))  # rank 0 may still be connecting to the last group
 dist.destroy_process_group()
 """
 
