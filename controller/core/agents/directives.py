@@ -63,6 +63,7 @@ def _shared(job: JobState) -> Directive:
         if phase is Phase.ABORT
         else job.reason
     )
+    ends = job.stop.request is not None
     return msgspec.structs.replace(
         common,
         round=round.index,
@@ -71,8 +72,8 @@ def _shared(job: JobState) -> Directive:
         master_addr=round.seats[0].agent.address,
         master_port=round.master_port,
         cause=cause,
-        hold=job.stop.holds and phase is not Phase.END,
-        ends=job.stop.request is not None and phase is not Phase.END,
+        hold=(ends or bool(job.stop.planned)) and phase is not Phase.END,
+        ends=ends and phase is not Phase.END,
         stop_step=job.stop.step,
         locate=phase is Phase.RUN and round.to_locate is not None,
         cancelled=round.cancelled if phase is Phase.RUN else (),
