@@ -178,7 +178,8 @@ def test_jobs_are_preempted_and_go_on_later(submit: Callable[..., SlurmJob]) -> 
     at_once.wait_round(0, size=3, attempt=2)
     assert at_once.finish() == ("COMPLETED", "0:0")
     until(lambda: with_grace.slurm_state()["Restarts"] == "1", with_grace.story)
-    until(lambda: with_grace.log("running"), with_grace.story)
+    # Until the next controller starts, the log is still that of the first attempt.
+    until(lambda: any("resumes from" in line["text"] for line in with_grace.log("running")), with_grace.story)
     told = (with_grace.run_dir / "attempt-1" / "perdure.log").read_text()
     [step] = re.findall(r"all ranks leave after step (\d+)", told)
     assert f"resumes from step {step} " in with_grace.log("running")[0]["text"]
