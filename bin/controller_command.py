@@ -198,7 +198,6 @@ def _lead(
         )
         # A round of a large job makes some ten thousand objects that live for moments and form no cycles. By default
         # they would bring about a walk through the whole heap, in the midst of a recovery.
-        gc.freeze()
         gc.set_threshold(50_000)
         try:
             return trio.run(Controller(options, directory, keys, memory, logbook).run)

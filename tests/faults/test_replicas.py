@@ -10,6 +10,7 @@ from .harness import Job
 KNOBS = {"save_interval": 3, "on_busy": "wait", "replica_check_interval": 3, "respawn": False}
 
 HEAD = "import trainer_kit\nfrom replicas_kit import train\n"
+"""trainer_kit comes before torch, whose import it makes cheaper."""
 
 
 def test_a_flipped_bit_costs_some_steps_and_no_weight(launch: Callable[..., Job], tmp_path: Path) -> None:

@@ -20,6 +20,7 @@ train(is_wrong, flip=True)
 """
 
 HEAD = "import trainer_kit\nfrom results_kit import SLOT, train\n"
+"""trainer_kit comes before torch, whose import it makes cheaper."""
 
 
 def test_each_wrong_result_gets_its_verdict(launch: Callable[..., Job]) -> None:
