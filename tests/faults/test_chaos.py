@@ -99,27 +99,30 @@ def test_disks_fail_on_purpose_and_a_flipped_bit_is_found_when_it_is_read(
         """
         from saving_kit import stand, train_and_save
         def fault(round, step):
-            if round.index == 0 and is_said("stand"):
-                stand(round, step)
+            if (round.index, step) == (0, 21) and stand(round, step):
+                raise RuntimeError("now")
         train_and_save(fault)
         """,
         nproc=2,
         save=tmp_path / "save",
+        respawn=False,
     )
-    job.wait_log("checkpoint")
-    full = '[[fault]]\nkind = "disk_full"\nafter = "10ms"\nlasts = "1s"\n'
-    code, (first,), said = break_by_plan(job, full)
+    job.wait_log("checkpoint", "step 20 ")  # the last one of its round: no later save can take its place
+    code, _, said = break_by_plan(job, '[[fault]]\nkind = "bit_flip"\nafter = "10ms"')
     assert code == 0, said
-    assert "File too large" in first["found"]
-    job.say("stand")
-    flip = '[[fault]]\nkind = "bit_flip"\nafter = "500ms"\n'
-    code, _, said = break_by_plan(job, flip + '[[fault]]\nkind = "sigkill"\nafter = "501ms"\n')
+    job.wait_log("chaos", "is flipped")
+    job.say("go-0")
+    assert {(each.more["step"], each.more["wrong"]) for each in job.wait_round(2, "resumed").values()} == {(10, "")}
+    _, (flipped,), _ = break_by_plan(job)
+    assert "is bad" in flipped["found"]
+
+    with ThreadPoolExecutor() as thread:
+        breaking = thread.submit(break_by_plan, job, '[[fault]]\nkind = "disk_full"\nafter = "10ms"\nlasts = "200s"')
+        job.wait_for(lambda: any("File too large" in line["text"] for line in job.log()), "a save to fail")
+        assert job.finish() == 0
+    code, (full,), said = breaking.result()
     assert code == 0, said
-    assert {each.more["wrong"] for each in job.wait_round(2, "resumed").values()} == {""}
-    _, found, _ = break_by_plan(job)
-    assert "is bad" in found[0]["found"]
-    assert found[1]["found_by"] == "its death"
-    assert job.finish() == 0
+    assert "File too large" in full["found"]
 
 
 def test_the_example_finds_out_what_each_wrong_result_comes_from(launch: Callable[..., Job], tmp_path: Path) -> None:
