@@ -24,6 +24,8 @@ def pytest_collection_finish() -> None:
 
 def pytest_configure(config: pytest.Config) -> None:
     """What the tests start has a temporary folder of its own, since processes that are killed leave things there."""
+    if config.getoption("--cold"):
+        os.environ["TESTS_START_COLD"] = "1"
     if not hasattr(config, "workerinput"):  # workers inherit it
         tempfile.gettempdir()  # this process keeps to the usual one: people look into tmp_path
         os.environ["TMPDIR"] = folder = tempfile.mkdtemp(prefix="perdure-")
@@ -37,6 +39,7 @@ settings.load_profile("perdure")
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--rewrite-docs", action="store_true", help="write what docs/ has of the code's declarations anew")
+    parser.addoption("--cold", action="store_true", help="every trainer imports torch itself: see tests/warm.py")
 
 
 def take_signals_as_a_terminal_would() -> None:

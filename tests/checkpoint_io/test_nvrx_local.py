@@ -24,6 +24,8 @@ from torch.distributed.device_mesh import DeviceMesh
 from torch.distributed.tensor import DTensor, Replicate
 from torch.testing._internal.distributed.fake_pg import FakeStore
 
+from ..warm import run_warm
+
 try:
     from nvidia_resiliency_ext.checkpointing.local.basic_state_dict import BasicTensorAwareStateDict
     from nvidia_resiliency_ext.checkpointing.local.ckpt_managers.base_manager import CheckpointingException
@@ -318,8 +320,7 @@ def test_replication_and_the_folder_are_the_jobs(node: Callable[..., Node]) -> N
 
 def test_without_their_package_the_error_names_the_extra() -> None:
     script = "import sys; sys.modules['nvidia_resiliency_ext'] = None; import perdure.checkpoint_io.nvrx_local"
-    command = [sys.executable, "-P", "-W", "ignore", "-c", script]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=DEADLINE_S, check=False)
+    done = run_warm([sys.executable, "-W", "ignore", "-c", script])
     last = done.stderr.splitlines()[-1]
     assert last.startswith("ImportError: perdure.checkpoint_io.nvrx_local needs nvidia-resiliency-ext")
     assert last.endswith("pip install perdure[nvidia]")
@@ -391,8 +392,7 @@ def test_in_a_job_with_their_queue(tmp_path: Path) -> None:
     kept = {name: value for name, value in os.environ.items() if not name.startswith(("PERDURE_", "SLURM"))}
     env = {**kept, "RES_OPTIONS": "use-vc", "GLOO_SOCKET_IFNAME": "lo", "OMP_NUM_THREADS": "1", "TMPDIR": str(tmp_path)}
     command += [f"--run-dir={tmp_path / 'run'}", "--", *program]
-    streams: dict[str, Any] = {"stdout": subprocess.PIPE, "stderr": subprocess.STDOUT, "text": True}
-    done = subprocess.run(command, cwd=tmp_path, env=env, timeout=300, check=False, **streams)
+    done = run_warm(command, cwd=tmp_path, env=env, stderr=subprocess.STDOUT)
     assert done.returncode == 0, done.stdout
     assert [(tmp_path / f"from-0-{rank}").read_text() for rank in (0, 1)] == ["-1", "-1"]
     resumed = {int((tmp_path / f"from-1-{rank}").read_text()) for rank in (0, 1)}

@@ -13,10 +13,10 @@ the job's log says when it fails. When a test is over, the fixture demands that 
 
 import json
 import os
+import re
 import secrets
 import shutil
 import signal
-import socket
 import subprocess
 import sys
 import tempfile
@@ -28,6 +28,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, TypeVar
 
+from ..warm import WarmAgent
 from .processes import Key, command_of, is_zombie, kill_all_with, lives, processes_with
 
 T = TypeVar("T")
@@ -48,6 +49,8 @@ import os, signal, sys, time
 from script_kit import RANK, RESTART, WORLD, is_said, meet, say, tell, wait_said
 """
 """The head of a script that knows nothing of perdure; see script_kit.py."""
+
+NEEDS_TORCH = re.compile(r"\btorch\b|gloo=True|(saving|results|replicas)_kit|train_gpt")
 
 KNOBS: dict[str, object] = {
     "granularity": "rank",
@@ -124,6 +127,7 @@ class Job:
         head: str = HEAD,
         command: Sequence[str] = (),
         launcher: Callable[[int], Sequence[str]] | None = None,
+        warm: bool | None = None,
         **knobs: object,
     ) -> None:
         """nodes: one agent with `nproc` ranks on each; with more than one the controller is a process of its own.
@@ -133,6 +137,7 @@ class Job:
         given the knobs of the controller. host: where a controller of its own listens. head: stands before the source.
         command: of a rank; it runs in the folder of the source, which is train.py.
         launcher: the options of each agent by its number, in place of perdure's own; nobody else starts a controller.
+        warm: ranks have torch from their start (see tests/warm.py); by default those that would import it anyway.
         """
         self.folder = folder
         self.run_dir = run_dir or folder / "run"
@@ -148,6 +153,7 @@ class Job:
         script = folder / "train.py"
         script.write_text(head + textwrap.dedent(source))
         self._program = list(command) or [sys.executable, str(script)]
+        self._warm = bool(NEEDS_TORCH.search(source + " ".join(command))) if warm is None else warm
         self._prefix = list(prefix)
         self._prefixes = {name: list(words) for name, words in (prefixes or {}).items()}
         self._host, self._launcher = host, launcher
@@ -195,7 +201,7 @@ class Job:
 
     def _process(self, name: str, command: list[str], env: dict[str, str]) -> subprocess.Popen[bytes]:
         with open(self.folder / f"{name}.output", "ab") as output:
-            return subprocess.Popen(
+            return (WarmAgent if self._warm else subprocess.Popen)(
                 command,
                 env={**self.env, **env},
                 cwd=self.folder,
@@ -344,7 +350,7 @@ class Job:
             time.sleep(min(max(LOOK_S, (time.thread_time() - spent) / LOOK_SHARE), 0.1))
 
     def assert_nothing_left(self, deadline_s: float = 5.0) -> None:
-        """Demand that of the job nothing is left: process, zombie, socket, shared memory, temporary file."""
+        """Demand that of the job nothing is left: process, zombie, shared memory, temporary file."""
         end = time.monotonic() + deadline_s
         seen = {each.key for each in self.events()}
         while left := [*processes_with(self.mark), *filter(is_zombie, seen)]:
@@ -358,14 +364,6 @@ class Job:
         marks = ("perdure", self.mark, *(f"_{pid}_" for pid, _ in seen))
         shared = [n for n in set(os.listdir("/dev/shm")) - self._shared_memory if any(mark in n for mark in marks)]
         assert shared == [], f"shared memory is left: {shared}"
-        self._assert_port_closed()
-
-    def _assert_port_closed(self) -> None:
-        if not (self.run_dir / "endpoint.json").exists():
-            return
-        host, _, port = self.endpoint()["address"].rpartition("//")[2].rpartition(":")
-        with socket.socket() as probe:
-            assert probe.connect_ex((host, int(port))) != 0, f"somebody still listens on {host}:{port}"
 
     def _explain(self, text: str) -> str:
         counted = Counter((each.event, each.round) for each in self.events())

@@ -16,6 +16,7 @@ import pytest
 from perdure.checkpoint_io.format.names import saving_name
 from perdure.protocol.checkpoints import SaveId
 
+from ..warm import run_warm
 from .harness import PERDURE, Job
 from .processes import kill_all_with, processes_with
 from .test_checkpoint_trouble import finished, published, unfinished, wait_next, went_on
@@ -143,7 +144,7 @@ def test_what_is_no_checkpoint_is_not_resumed_from(launch: Callable[..., Job], s
     of(saves, 9999).mkdir()
     of(saves, 50, "manifest.json").unlink()
     os.truncate(of(saves, 40, "__1_0.distcp"), 1000)
-    subprocess.run([sys.executable, "-W", "ignore", "-c", FOREIGN, of(saves, 8888)], check=True, timeout=300)
+    run_warm([sys.executable, "-W", "ignore", "-c", FOREIGN, of(saves, 8888)]).check_returncode()
     job = train(launch, saves)
     job.wait_event("resumed", LONG_S, round=0)
     assert resumed_steps(job) == [30]

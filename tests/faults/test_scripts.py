@@ -50,10 +50,12 @@ def test_ddp_over_gloo_finds_its_group_in_each_restart_which_has_torch_already(l
         while not done:
             done = torch.tensor(float(is_said("release")))
             dist.all_reduce(done)
+            time.sleep(0.02)
         dist.destroy_process_group()
         """,
         head=SCRIPT,
         nproc=2,
+        warm=False,
     )
     job.kill(job.wait_round(0)[0])
     job.wait_round(1)

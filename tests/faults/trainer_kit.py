@@ -134,6 +134,7 @@ def _gloo_step(round: perdure.Round) -> Callable[[], bool]:
     tell("connected", round)
 
     def step() -> bool:
+        time.sleep(STEP_S)
         flag = torch.tensor([1.0 if is_said("release") else 0.0, 1.0])
         dist.all_reduce(flag)
         if flag[1] != round.world_size:

@@ -29,6 +29,8 @@ from perdure.protocol.messages.log_line import LogLine
 from perdure.protocol.settings import OFF, Settings
 from perdure.worker_runtime.shared.beat_page import BeatPage
 
+from ..warm import WarmPopen
+
 M = TypeVar("M")
 DEADLINE_S = 120.0
 NO_LIMITS = Settings(soft_timeout=OFF, hard_timeout=OFF)
@@ -69,11 +71,10 @@ class Rank:
             "PERDURE_GENERATION": "1",
             "PERDURE_JOB": "test",
             "OMP_NUM_THREADS": "1",
-            "TORCH_CPP_LOG_LEVEL": "fatal",
             "GLOO_SOCKET_IFNAME": "lo",
             **(env or {}),
         }
-        self.process = subprocess.Popen(
+        self.process = (WarmPopen if torch else subprocess.Popen)(
             [sys.executable, "-c", head + textwrap.dedent(source)],
             env=environ,
             pass_fds=(theirs.fileno(), self.page.fd),

@@ -9,13 +9,6 @@ from ..ranks import run_ranks
 
 pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("dcp_situations"), pytest.mark.timeout(600)]
 SCRIPT = Path(__file__).parent.with_name("dcp_situations.py")
-IMPORTS = [
-    "torch.distributed.checkpoint.state_dict",
-    "torch.distributed.fsdp",
-    "torch.distributed.tensor.parallel",
-    "torch._dynamo",
-]
-"""What the script and its optimizers need."""
 NAMES = [
     "nested_dicts_lists_and_tuples",
     "values_of_other_kinds",
@@ -39,7 +32,7 @@ def found(tmp_path_factory: pytest.TempPathFactory) -> list[dict[str, str]]:
     """Of each rank: what went wrong in each situation."""
     folder = tmp_path_factory.mktemp("situations")
     source = f"import runpy\nrunpy.run_path({str(SCRIPT)!r}, run_name='__main__')"
-    ranks = run_ranks(4, source, str(folder), imports=IMPORTS, limit_s=500)
+    ranks = run_ranks(4, source, str(folder))
     assert [rank.code for rank in ranks] == [0] * 4, ranks
     return [json.loads(rank.stdout.splitlines()[-1]) for rank in ranks]
 

@@ -22,6 +22,7 @@ from perdure.checkpoint_io.api.load import load, read_back
 from perdure.checkpoint_io.format.names import DCP_METADATA, published_name
 from perdure.checkpoint_io.restore.restore import StateMismatch, Where, restore
 
+from ...warm import WarmPopen
 from ..restore.test_restore import Hostile, Mine
 from ..shards import SAVE, part, resume_of, split, whole, write_shard
 
@@ -194,7 +195,7 @@ def test_two_ranks_read_what_two_ranks_sharded_otherwise(tmp_path: Path) -> None
     environment = {**os.environ, "GLOO_SOCKET_IFNAME": "lo", "RES_OPTIONS": "use-vc", "OMP_NUM_THREADS": "1"}
     command = [sys.executable, "-c", textwrap.dedent(RANK)]
     ranks = [
-        subprocess.Popen([*command, str(rank), str(tmp_path)], env=environment, stderr=subprocess.PIPE, text=True)
+        WarmPopen([*command, str(rank), str(tmp_path)], env=environment, stderr=subprocess.PIPE, text=True)
         for rank in range(2)
     ]
     try:

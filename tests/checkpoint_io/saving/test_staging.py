@@ -24,6 +24,8 @@ from perdure.checkpoint_io.state.flatten import Flat, flatten
 from perdure.checkpoint_io.state.layout import Layout, build_layout
 from perdure.protocol.host.memory import Room
 
+from ...warm import WarmPopen
+
 
 def laid_out(state: dict[str, Any]) -> tuple[Flat, Layout]:
     flat = flatten(state)
@@ -348,7 +350,7 @@ sys.stdin.read()
 @pytest.mark.slow
 def test_3000_tensors_take_no_fds_and_a_kill_leaves_nothing() -> None:
     shared_before = set(os.listdir("/dev/shm"))
-    process = subprocess.Popen([sys.executable, "-c", MANY], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
+    process = WarmPopen([sys.executable, "-c", MANY], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
     try:
         assert process.stdout is not None
         fds, pid, fd = map(int, process.stdout.readline().split())

@@ -18,6 +18,8 @@ from torch.distributed import HashStore, PrefixStore, TCPStore
 from perdure.checkpoint_io.state.agreement import OVER, Agreement, Asking, agree, digests_of_plain
 from perdure.checkpoint_io.state.flatten import Flat, flatten
 
+from ...warm import WarmPopen
+
 SAME = flatten({"a": torch.ones(3), "b": 1})
 OTHER = flatten({"a": torch.ones(4), "b": 1})
 
@@ -141,7 +143,7 @@ sys.stdin.read()
 @pytest.mark.parametrize("how", [signal.SIGSTOP, signal.SIGKILL])
 def test_a_store_that_stops_or_dies_is_a_no_in_time(how: signal.Signals) -> None:
     environment = dict(os.environ, RES_OPTIONS="use-vc")
-    process = subprocess.Popen(
+    process = WarmPopen(
         [sys.executable, "-c", SERVE], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True, env=environment
     )
     try:

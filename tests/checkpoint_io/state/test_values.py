@@ -14,7 +14,6 @@ import pickle
 import random
 import signal
 import struct
-import subprocess
 import sys
 import tracemalloc
 import types
@@ -30,6 +29,8 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from perdure.checkpoint_io.state.values import NotData, NoValue, as_data, as_object, dump
+
+from ...warm import run_warm
 
 
 class Colour(enum.Enum):
@@ -258,9 +259,9 @@ elif as_data(sys.stdin.buffer.read()) is Mode.ON:
 def test_an_enum_of_the_script_is_known_to_the_next_run_of_the_script(tmp_path: Path) -> None:
     script = tmp_path / "script.py"
     script.write_text(MAIN)
-    data = subprocess.run([sys.executable, script, "write"], capture_output=True, check=True).stdout
-    done = subprocess.run([sys.executable, script, "read"], input=data, capture_output=True, check=True)
-    assert done.stdout == b"the same\n"
+    data = run_warm([sys.executable, script, "write"], text=False).stdout
+    done = run_warm([sys.executable, script, "read"], input=data, text=False)
+    assert done.stdout == b"the same\n", done.stderr
     with pytest.raises(NotData, match=r"__main__\.Mode"):
         as_data(data)
 

@@ -169,6 +169,8 @@ def test_long_texts_are_cut_with_a_mark_and_the_rest_is_kept() -> None:
 
 def test_what_cannot_be_cut_to_fit_says_so() -> None:
     with pytest.raises(BadMessage, match="send it in parts"):
-        codec.encode_body(Report(tuple(a_state(index=i) for i in range(40_000))))
+        codec.encode_body(
+            Report(tuple(msgspec.structs.replace(a_state(index=i), slot="n" * 500) for i in range(2_500)))
+        )
     with pytest.raises(BadMessage, match="job id"):
         codec.pack("j" * codec.MESSAGE_LIMIT, 1, 1, 1, 1, b"\xc0")

@@ -7,6 +7,8 @@ from pathlib import Path
 
 import pytest
 
+from ...warm import WarmPopen
+
 pytestmark = pytest.mark.slow
 
 STORE = """
@@ -52,13 +54,13 @@ def test_a_wait_that_nothing_else_ends(what: str, tmp_path: Path) -> None:
     trainer.write_text(RANK)
     python = [sys.executable, "-W", "ignore"]
     environment = {**os.environ, "GLOO_SOCKET_IFNAME": "lo", "OMP_NUM_THREADS": "1"}
-    with subprocess.Popen(
+    with WarmPopen(
         [*python, "-c", STORE], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True, env=environment
     ) as store:
         assert store.stdout is not None
         port = store.stdout.readline().strip()
         ranks = [
-            subprocess.Popen([*python, str(trainer), str(rank), what, port], stdout=subprocess.PIPE, env=environment)
+            WarmPopen([*python, str(trainer), str(rank), what, port], stdout=subprocess.PIPE, env=environment)
             for rank in range(2)
         ]
         try:

@@ -181,5 +181,5 @@ def test_a_function_returns_whose_ddp_has_outlived_its_group(tmp_path: Path) -> 
         faulthandler.dump_traceback_later(60, exit=True)
         train(number)
     """
-    ranks = run_ranks(2, source, str(tmp_path), imports=["torch._dynamo"])
+    ranks = run_ranks(2, source, str(tmp_path))
     assert [rank.code for rank in ranks] == [0, 0], ranks

@@ -6,7 +6,6 @@ import json
 import os
 import pickle
 import random
-import subprocess
 import sys
 import warnings
 from pathlib import Path
@@ -19,6 +18,7 @@ from perdure.protocol.messages.agent_rank import Entered, Finish, Raised, Ready,
 from perdure.worker_runtime.collectives.memories import CODE, ENTRIES, MEMORIES, Memories, Remembered
 from perdure.worker_runtime.shared.environment_rules import numbers
 
+from ...warm import run_warm
 from ..harness import Rank, trainer, trainers
 
 with warnings.catch_warnings():
@@ -47,14 +47,7 @@ def _rounds(seed: int) -> list[list[int | None]]:
 def test_processes_with_other_ranks_compute_what_fresh_ones_do(tmp_path: Path, seed: int) -> None:
     plan = _rounds(seed)
     environ = {**os.environ, "OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": "lo"}
-    done = subprocess.run(
-        [sys.executable, str(OPERATIONS), str(tmp_path), json.dumps(plan)],
-        env=environ,
-        stdin=subprocess.DEVNULL,
-        capture_output=True,
-        text=True,
-        timeout=600,
-    )
+    done = run_warm([sys.executable, str(OPERATIONS), str(tmp_path), json.dumps(plan)], env=environ)
     assert done.returncode == 0, f"{plan}\n{done.stderr[-8000:]}"
     assert not (tmp_path / "notes").exists(), (tmp_path / "notes").read_text()
     fresh = {(line["world"], line["rank"]): line["results"] for line in _lines(tmp_path / "reference")}

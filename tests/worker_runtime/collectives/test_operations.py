@@ -13,6 +13,8 @@ import pytest
 
 from perdure.worker_runtime.collectives.operations import operations
 
+from ...warm import WarmPopen
+
 pytestmark = pytest.mark.slow
 
 SOURCE = """
@@ -77,9 +79,7 @@ def told(tmp_path: Path, *calls: int, **env: str) -> list[Any]:
     command = [sys.executable, "-c", textwrap.dedent(SOURCE)]
     around = {**os.environ, "GLOO_SOCKET_IFNAME": "lo", "OMP_NUM_THREADS": "1", **env}
     ranks = [
-        subprocess.Popen(
-            [*command, str(rank), str(tmp_path / "store"), *map(str, calls)], env=around, stdout=subprocess.PIPE
-        )
+        WarmPopen([*command, str(rank), str(tmp_path / "store"), *map(str, calls)], env=around, stdout=subprocess.PIPE)
         for rank in (0, 1)
     ]
     try:
