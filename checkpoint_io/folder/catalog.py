@@ -154,7 +154,11 @@ def read_all(folder: Path, save: SaveId, world_size: int) -> Iterator[ReadSideca
     with ThreadPoolExecutor(THREADS) as threads:
 
         def for_each(ask: Callable[[_T], _R], about: list[_T]) -> list[_R]:
-            return list(threads.map(ask, about) if world_size > THREADS else map(ask, about))
+            if world_size <= THREADS:
+                return [*map(ask, about)]
+            share = -(-len(about) // THREADS)  # to hand a thread a task costs more than a file from the cache
+            tasks = [threads.submit(list[_R], map(ask, about[at : at + share])) for at in range(0, len(about), share)]
+            return [answer for task in tasks for answer in task.result()]
 
         for first in range(0, world_size, _BATCH):
             ranks = range(first, min(first + _BATCH, world_size))

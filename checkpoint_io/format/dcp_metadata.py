@@ -171,13 +171,16 @@ class _Pickle:
         name = self._key + self._text(entry.item.fqn) + self._text("index")
         if entry.item.offsets is None:
             keys = [_NONE + _END]
+        columns = entry.files, entry.places, entry.lengths
+        files, places, lengths = (list(compress(column, entry.tiling.counts)) for column in columns)
         # Most ranks have their chunk at the same place of their file.
-        places = {at: self._text("offset") + _integer(at) for at in set(entry.places)}
-        lengths = {length: self._text("length") + _integer(length) + _END for length in set(entry.lengths)}
-        stored = compress(zip(entry.files, entry.places, entry.lengths, strict=True), entry.tiling.counts)
-        code: list[bytes] = []
-        for key, (file, at, length) in zip(keys, stored, strict=True):
-            code += (name, key, self._infos[file], places[at], lengths[length])
+        place_code = {at: self._text("offset") + _integer(at) for at in set(places)}
+        length_code = {length: self._text("length") + _integer(length) + _END for length in set(lengths)}
+        code = [name] * (5 * len(keys))  # column by column, since there are millions of rows
+        code[1::5] = keys
+        code[2::5] = [self._infos[file] for file in files]
+        code[3::5] = [place_code[at] for at in places]
+        code[4::5] = [length_code[length] for length in lengths]
         return b"".join(code)
 
     def _storage_meta(self, save_id: str) -> bytes:
