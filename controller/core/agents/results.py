@@ -45,7 +45,7 @@ def acquit(job: JobState) -> None:
     stay = {case.slot for case in cases if case.is_open or case.verdict is Verdict.PERSISTENT}
     for record in job.verdicts.left_out:
         if record.slot not in stay:
-            record.left_out.discard(LeftOut.DOUBTED)
+            record.left_out -= {LeftOut.DOUBTED}
     job.verdicts.left_out = [record for record in job.verdicts.left_out if record.slot in stay]
 
 

@@ -60,7 +60,7 @@ def _settle(job: JobState, round: RoundState, step: int, dispute: Dispute) -> No
     verdict = _judge(job, job.verdicts.cases.get(key), device, dispute, has_reserve=has_reserve)
     job.verdicts.cases[key] = Case(verdict, record.slot, device, "", "")
     if verdict is Verdict.PERSISTENT and has_reserve:
-        record.left_out.add(LeftOut.DOUBTED)
+        record.left_out |= {LeftOut.DOUBTED}
         job.verdicts.left_out.append(record)
     _tell(job, step, dispute, record, device, verdict)
     if verdict is Verdict.CORRECT:

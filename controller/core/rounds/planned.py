@@ -40,7 +40,7 @@ def ask(
             record.dismiss(why)
             job.touch(record.agent)
         else:
-            record.left_out.add(LeftOut.SLOW)
+            record.left_out |= {LeftOut.SLOW}
     stop = job.stop
     stop.renews = stop.renews or renews
     if job.phase is JobPhase.FORMING:

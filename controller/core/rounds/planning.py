@@ -72,7 +72,7 @@ def _seat_after_all(job: JobState, missing: int) -> bool:
     if len(out) < missing:
         return False
     for record in out:
-        record.left_out.clear()
+        record.left_out = frozenset()
         record.dismissed = ""
     text = f"without {wording.listing(record.slot for record in out)} too few ranks are left: they are seated after all"
     job.tell("suspect", text, level="warning")

@@ -105,7 +105,7 @@ def _seat_elsewhere(job: JobState, suspects: list[SlotRecord], step: int, *, com
     if sum(not reserve.suspect for reserve in reserves) < len(suspects):
         return False
     for record in suspects:
-        record.left_out.add(LeftOut.DOUBTED)
+        record.left_out |= {LeftOut.DOUBTED}
         job.verdicts.left_out.append(record)
     slots = wording.listing(record.slot for record in suspects)
     job.tell("suspect", f"step {step} runs on another device: a reserve takes the place of {slots}")

@@ -46,7 +46,7 @@ def leave_out(job: JobState) -> None:
             record = job.round.seats[straggler.rank]
             job.swapped[straggler.rank] = record.slot
             for each in job.taken_out_with(record):
-                each.left_out.add(LeftOut.SLOW)
+                each.left_out |= {LeftOut.SLOW}
 
 
 def _to_leave(job: JobState, least_s: float = 0.0) -> Iterator[Straggler]:

@@ -23,7 +23,7 @@ class Refuse(msgspec.Struct, frozen=True, tag="refuse"):
     reason: str
 
 
-class Direct(msgspec.Struct, frozen=True, tag="direct"):
+class Direct(msgspec.Struct, frozen=True, tag="direct", gc=False):
     """Send an agent its directive; it replaces any that was not delivered yet."""
 
     agent: AgentName

@@ -253,7 +253,7 @@ class JobState:
         """Seat nobody there any more."""
         suspects = list(suspects)
         for suspect in suspects:
-            suspect.left_out.add(LeftOut.FAILS)
+            suspect.left_out |= {LeftOut.FAILS}
         self.tell("suspect", f"{why}: leaving out {wording.listing(s.slot for s in suspects)}", level="error")
 
     def tell(self, event: str, text: str, *, level: str = "info", rank: int | None = None, **fields: object) -> None:

@@ -52,7 +52,7 @@ _STANDING = {
 _ENDS = frozenset({Stage.DYING, Stage.GONE})
 
 # For what is done for every rank in every round: Python 3.11 is slow to find a member in its enum.
-_GATE, _OUTSIDE, _GONE, _READY = Stage.GATE, Stage.OUTSIDE, Stage.GONE, Standing.READY
+_GATE, _RUNNING, _GONE, _READY, _INSIDE = Stage.GATE, Stage.RUNNING, Stage.GONE, Standing.READY, Standing.INSIDE
 
 EVERY_ROUND = sys.maxsize
 
@@ -93,6 +93,10 @@ class LeftOut(str, Enum):
     DOUBTED = "doubted"
     """A result of its process was rejected, and nobody knows yet why."""
     SLOW = "slow"
+
+
+_NO_REASON = frozenset[LeftOut]()
+"""One for all: an empty set of its own would take more memory than the rest of a slot's record."""
 
 
 class AgentRecord:
@@ -157,7 +161,7 @@ class SlotRecord:
         """When its process was first at the gate."""
         self.failed_starts = 0
         """Processes in a row that died before they were of use."""
-        self.left_out: set[LeftOut] = set()
+        self.left_out: frozenset[LeftOut] = _NO_REASON
         """Why it is left out of all further rounds, but for `dismissed`; empty if it is not."""
         self.dismissed = ""
         """Why its process is ended as soon as another round runs, and not replaced; empty if it stays."""
@@ -189,8 +193,15 @@ class SlotRecord:
             self.condemned = ""
             self.rank = self.ready_since = None
             self.wanted = max(self.wanted, state.generation)
-        self.state = state
-        self.update_standing()
+        self.state, stage, agent = state, state.stage, self.agent
+        if state.fault is not None or agent.singled_out or agent.lost:
+            self.update_standing()
+        elif stage is _GATE:  # what `update_standing` would find, for the two changes of every rank in every round
+            self.standing, self.left_round, self.outside = _READY, state.round, False
+        elif stage is _RUNNING:
+            self.standing, self.left_round, self.outside = _INSIDE, NO_ROUND, False
+        else:
+            self.update_standing()
         return True
 
     def update_standing(self) -> None:
@@ -198,17 +209,14 @@ class SlotRecord:
         state, agent = self.state, self.agent
         stage = state.stage
         if stage not in _ENDS:
-            self.outside = stage is _OUTSIDE
-        if state.fault is None and not agent.lost and not agent.singled_out:
-            self.standing = _STANDING[stage]
-        else:
-            self.standing = standing_of(
-                stage,
-                lost=agent.lost,
-                awaited=self.wanted > state.generation,
-                condemned=bool(self.condemned),
-                unfit=state.fault is not None and state.fault.kind is FaultKind.HEALTH_CHECK,
-            )
+            self.outside = stage is Stage.OUTSIDE
+        self.standing = standing_of(
+            stage,
+            lost=agent.lost,
+            awaited=self.wanted > state.generation,
+            condemned=bool(self.condemned),
+            unfit=state.fault is not None and state.fault.kind is FaultKind.HEALTH_CHECK,
+        )
         if self.outside or self.standing not in ALIVE:
             self.left_round = EVERY_ROUND
         else:
@@ -281,11 +289,11 @@ class Roster:
         self._witnesses: dict[Callable[..., bool], list[SlotRecord]] = {}
 
     def slots(self) -> Iterator[SlotRecord]:
-        return chain.from_iterable([agent.slots.values() for agent in self.agents.values()])
+        return chain.from_iterable(agent.slots.values() for agent in list(self.agents.values()))
 
     def waiting(self, function: int) -> list[SlotRecord]:
         """Who waits at the gate of the job's present function (0, 1, ...)."""
-        return [record for record in self.slots() if record.waits_for(function)]
+        return [record for record in self.slots() if record.standing is _READY and record.state.functions >= function]
 
     def candidates(self, function: int, granularity: str) -> list[SlotRecord]:
         """Those of them that may be seated: no suspects, and under granularity `node` none of a broken node."""
