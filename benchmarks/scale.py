@@ -22,6 +22,8 @@ from harness import PEERS, PERDURE, BenchmarkFailed, Job, Row, argument_parser, 
 
 AGENTS_PER_PROCESS = 320
 BEAT_INTERVAL_S = 1.0
+SETTLED_S = 5.0
+"""After the first plan: all have answered it, and have found their relays."""
 STEADY_S = 10.0
 JOIN_S = 180.0
 ROUND_S = 60.0
@@ -60,11 +62,12 @@ class Cluster:
 
     crowd_program = "scale_agents.py"
 
-    def __init__(self, job: Job, ranks: int, ranks_per_agent: int, apart: bool = False) -> None:
+    def __init__(self, job: Job, ranks: int, ranks_per_agent: int, apart: bool = False, relays: bool = True) -> None:
         self.job, self.apart = job, apart
         self.agents = ranks // ranks_per_agent
         self.run_dir = job.folder / "run"
         where = [f"--run-dir={self.run_dir}", f"--agents={self.agents}", "--host=127.0.0.1"]
+        where += [] if relays else ["--relay-min-agents=off"]
         self.controller = job.start([*PERDURE, "controller", *where, f"--heartbeat-interval={BEAT_INTERVAL_S}"])
         job.essential = job.processes  # all of them, as they come
         job.wait_for("controller", (self.run_dir / "endpoint.json").exists, 30.0)
@@ -108,12 +111,12 @@ class Cluster:
         return (aborted - fault) * 1e3, (planned - fault) * 1e3
 
 
-def measure(ranks: int, ranks_per_agent: int, rounds: int, apart: bool) -> Figures:
+def measure(ranks: int, ranks_per_agent: int, rounds: int, apart: bool, relays: bool = True) -> Figures:
     with Job() as job:
-        cluster = Cluster(job, ranks, ranks_per_agent, apart)
+        cluster = Cluster(job, ranks, ranks_per_agent, apart, relays)
         joined = cluster.wait_told("run", 0, JOIN_S) - cluster.started
         say(f"ranks={ranks}: {cluster.agents} agents joined in {joined:.1f} s")
-        time.sleep(2.0)  # the first round's answers are still being taken in
+        time.sleep(SETTLED_S)
         before = usage(cluster.controller.pid)
         time.sleep(STEADY_S)
         steady = (usage(cluster.controller.pid).cpu_s - before.cpu_s) / STEADY_S
@@ -140,10 +143,11 @@ def measure(ranks: int, ranks_per_agent: int, rounds: int, apart: bool) -> Figur
         )
 
 
-def simulate(ranks: int, ranks_per_agent: int, rounds: int, apart: bool) -> dict[str, float]:
+def simulate(ranks: int, ranks_per_agent: int, rounds: int, apart: bool, relays: bool = True) -> dict[str, float]:
     say(f"ranks={ranks}: simulated")
     command = [sys.executable, str(PEERS / "scale_simulated.py"), f"--agents={ranks // ranks_per_agent}"]
     command += [f"--ranks-per-agent={ranks_per_agent}", f"--rounds={rounds}", *(["--apart"] if apart else [])]
+    command += [] if relays else ["--no-relays"]
     return json.loads(subprocess.check_output(command, timeout=SIMULATION_S))
 
 

@@ -8,6 +8,7 @@ from collections import deque
 from dataclasses import dataclass, field
 
 from ..protocol.host.process_id import ProcessId, is_alive
+from ..protocol.messages.controller_agent import Directive
 from ..protocol.names import AgentName
 from ..protocol.transport.delivery import LatestQueue, ReceiveWindow
 
@@ -32,10 +33,12 @@ class Peer:
     agent: AgentName
     heard_at: float
     """When the last message came, on the controller's clock."""
-    orders: LatestQueue = field(default_factory=lambda: LatestQueue(RESEND_AFTER_S))
+    orders: LatestQueue[Directive] = field(default_factory=lambda: LatestQueue[Directive](RESEND_AFTER_S))
     reports: ReceiveWindow = field(default_factory=lambda: ReceiveWindow(ordered=True))
     owes_ack: bool = False
     """A report came since the last message to it."""
+    relay: "Peer | None" = None
+    """Through which its last report or acknowledgement came, so that answers take that way; None: directly."""
     who: ProcessId | None = None
     """The agent's process."""
     process: ProcessId | None = None
@@ -63,6 +66,8 @@ class Peers:
         """Peers that have an order to acknowledge."""
         self._look_at: float | None = None
         """When the first of them is late."""
+        self.version = 0
+        """Grows whenever a peer is accepted or dropped."""
 
     def __len__(self) -> int:
         return len(self._by_agent)
@@ -128,6 +133,7 @@ class Peers:
         if former is not None and former is not peer and self._by_id.get(former.routing_id) is former:
             del self._by_id[former.routing_id]
         self._by_agent[peer.agent] = peer
+        self.version += 1
 
     def take_silent(self, now: float, interval_s: float, timeout_s: float) -> list[Peer]:
         """Drop the peers that were not heard for `timeout_s`, and return them, the longest silence first.
@@ -154,6 +160,7 @@ class Peers:
         if peer is None or self._by_agent.get(peer.agent) is not peer:
             return None
         del self._by_agent[peer.agent]
+        self.version += 1
         return peer.agent
 
     # ---- what is due ------------------------------------------------------------------------------------------
@@ -183,10 +190,9 @@ class Peers:
 
     def expect(self, peer: Peer) -> None:
         """An order was sent to `peer`, which has to acknowledge it."""
-        at = peer.orders.deadline()
-        if at is not None:
-            self._expecting[peer.routing_id] = peer
-            self._look_at = at if self._look_at is None else min(self._look_at, at)
+        self._expecting[peer.routing_id] = peer
+        if self._look_at is None or peer.orders.deadline < self._look_at:
+            self._look_at = peer.orders.deadline
 
     def overdue(self, now: float) -> list[Peer]:
         """Peers that have not acknowledged their order in time: it is to be sent again."""
@@ -196,10 +202,9 @@ class Peers:
         waiting, self._expecting = list(self._expecting.values()), {}
         late: list[Peer] = []
         for peer in waiting:
-            at = peer.orders.deadline()
-            if at is None or self.of(peer.routing_id, peer.session) is not peer:
+            if peer.orders.order is None or self.of(peer.routing_id, peer.session) is not peer:
                 continue
-            if at <= now:
+            if peer.orders.deadline <= now:
                 late.append(peer)
             else:
                 self.expect(peer)

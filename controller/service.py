@@ -30,17 +30,22 @@ from ..protocol.endpoint import Endpoint, EndpointError
 from ..protocol.exit_codes import code_of_signal
 from ..protocol.host.process_id import this_process
 from ..protocol.host.signals import WARNINGS, ending_signals
+from ..protocol.host.text import counted
 from ..protocol.keys import JobKeys
 from ..protocol.messages.codec import BadMessage, Envelope, OtherVersion, decode_from_agent, encode_body, pack, unpack
 from ..protocol.messages.controller_agent import (
     Acknowledge,
+    BeRelay,
     Directive,
     FromAgent,
     Harm,
     Heartbeat,
     Hello,
     Refused,
+    Relayed,
+    RelayOpen,
     Unknown,
+    UseRelay,
     Welcome,
 )
 from ..protocol.messages.log_line import LogLine
@@ -80,6 +85,7 @@ from .journal.run_directory import RunDirectory, RunDirectoryError
 from .log.logbook import Logbook
 from .peers import Peer, Peers
 from .refusals import REASONS_LIMIT, Refusals
+from .relays import Relays
 from .time_limits import leave_in_time
 
 FAREWELL_S = 2.0
@@ -166,6 +172,7 @@ class Controller:
         self._woke_at = self._clock.now()
         self._inbox = _Inbox()
         self._peers = Peers()
+        self._relays = Relays(self._peers, options.settings.relay_min_agents)
         self._finished: Finished | None = None
         self._learned: tuple[LearnedLimits, ...] = ()
         """Limits for the next run."""
@@ -315,7 +322,7 @@ class Controller:
         # The process may also have stood still during the loop's work, while the journal was synced, say.
         frozen = self._leave_out_freeze(self._woke_at)
         now = self._clock.now()
-        deadlines = (self._memory.job.deadline(), self._peers.deadline())
+        deadlines = (self._memory.job.deadline(), self._peers.deadline(), self._relays.deadline)
         until = min(now + IDLE_S, self._next_look, *(at for at in deadlines if at is not None))
         with trio.move_on_after(max(until - now, 0.0)):
             await self._inbox.bell.wait()
@@ -346,6 +353,7 @@ class Controller:
             await self._memory.make_safe()
         for command in commands:
             self._carry_out(command)
+        self._forward()
 
     def _carry_out(self, command: Command) -> None:
         match command:
@@ -418,18 +426,32 @@ class Controller:
             return []
         if not self._peers.is_accepted(peer):
             return []  # it has been refused, or has no answer yet
-        peer.heard_at = now
-        peer.orders.acknowledge(envelope.ack)
-        if envelope.seq:
-            self._peers.owe(peer, now)
-            if not peer.reports.accept(envelope.seq):
-                return []
-        return self._events_of(peer.agent, message, now)
+        if envelope.seq or isinstance(message, Acknowledge):
+            peer.relay = None
+        return self._take(peer, envelope.seq, envelope.ack, message, now)
 
-    def _events_of(self, agent: AgentName, message: FromAgent, now: float) -> list[Event]:
+    def _take(self, peer: Peer, seq: int, ack: int, message: FromAgent, now: float) -> list[Event]:
+        peer.heard_at = now
+        peer.orders.acknowledge(ack)
+        if seq:
+            self._peers.owe(peer, now)
+            if not peer.reports.accept(seq):
+                return []
+        return self._events_of(peer, message, now)
+
+    def _take_relayed(self, relay: Peer, relayed: Relayed, now: float) -> list[Event]:
+        members, events = self._relays.members_of(relay), list[Event]()
+        for each in relayed.members:
+            member = members.get(each.session)
+            if member is not None and self._peers.is_accepted(member):
+                member.relay = relay
+                events += self._take(member, each.seq, each.ack, each.message, now)
+        return events
+
+    def _events_of(self, peer: Peer, message: FromAgent, now: float) -> list[Event]:
         """What the core is told of a message. Every event goes into the journal: so of heartbeats and hashes, which
         come by the thousand all the time, mostly nothing but what was found in them."""
-        job = self._memory.job
+        job, agent = self._memory.job, peer.agent
         match message:
             case Heartbeat():
                 sought = self._stragglers.hear(job.state, agent, message.times, now)
@@ -438,6 +460,12 @@ class Controller:
             case ModelHash() | HashedParameters():
                 event = self._replicas.hear(job.state, agent, message)
                 self._ask_ranks()
+            case Relayed():
+                return self._take_relayed(peer, message, now)
+            case RelayOpen():
+                for member in self._relays.members_of(peer).values():
+                    self._send(member, 0, encode_body(UseRelay(message.address)))
+                return []
             case LogLine():
                 self._log_line(agent, message)
                 return []
@@ -510,12 +538,42 @@ class Controller:
         peer = self._peers.agent(agent)
         if peer is None:
             return  # when it comes back it gets the newest directive
+        seq = peer.orders.sent(directive, self._clock.now())
+        self._peers.expect(peer)
+        if peer.relay is None:
+            self._send_order(peer)
+        else:
+            self._relays.add(peer.relay, peer, seq, directive)
+
+    def _send_order(self, peer: Peer) -> None:
+        """Send the directive that `peer` has not acknowledged, if there is one, on its own connection."""
+        if (directive := peer.orders.order) is None:
+            return
         known, body = self._encoded
         if known is not directive:
             body = encode_body(directive)
             self._encoded = (directive, body)
-        peer.orders.push(body, self._clock.now())
-        self._send_orders(peer)
+        self._send(peer, peer.orders.seq, body)
+
+    def _forward(self) -> None:
+        """Send what waits for relays."""
+        for relay, forward in self._relays.take():
+            try:
+                self._send(relay, 0, encode_body(forward))
+            except BadMessage:  # too long, since the members have little in common
+                for member in self._relays.members_of(relay).values():
+                    self._send_order(member)
+
+    def _regroup(self, now: float) -> None:
+        for member in self._relays.dissolve(now):
+            self._send(member, 0, encode_body(UseRelay()))
+            self._send_order(member)
+        if relays := self._relays.appoint(now):
+            sizes = [len(self._relays.members_of(relay)) for relay in relays]
+            for relay, size in zip(relays, sizes, strict=True):
+                self._send(relay, 0, encode_body(BeRelay(size, self._options.settings.heartbeat_interval)))
+            names = wording.listing(relay.agent for relay in relays)
+            self._log.line("relays", f"the messages of {counted(sum(sizes), 'agent')} are to go through {names}")
 
     def _strike(self, order: Strike) -> None:
         if not self._memory.is_safe:  # the next controller would not know of it, and strike again
@@ -533,11 +591,6 @@ class Controller:
             if (peer := self._peers.agent(agent)) is not None:
                 self._send(peer, 0, encode_body(question))
         self._replicas.questions.clear()
-
-    def _send_orders(self, peer: Peer) -> None:
-        for seq, body in peer.orders.due(self._clock.now()):
-            self._send(peer, seq, body)
-        self._peers.expect(peer)
 
     def _welcome(self, agent: AgentName) -> None:
         peer = self._peers.newcomer(agent)
@@ -571,11 +624,17 @@ class Controller:
     def _send_due(self) -> None:
         """Send acknowledgements that no order has carried meanwhile, and repeat orders that were not acknowledged."""
         now = self._clock.now()
-        body = encode_body(Acknowledge())
+        self._regroup(now)
         for peer in self._peers.owed(now):
-            self._send(peer, 0, body)
+            if peer.relay is None:
+                self._send(peer, 0, encode_body(Acknowledge()))
+            else:
+                self._relays.add(peer.relay, peer)
         for peer in self._peers.overdue(now):
-            self._send_orders(peer)
+            peer.orders.sent_again(now)
+            self._peers.expect(peer)
+            self._send_order(peer)
+        self._forward()
 
     async def _keep_limits(self) -> None:
         """Write down what the job has learned for the next one."""
@@ -586,7 +645,7 @@ class Controller:
     async def _say_goodbye(self) -> None:
         """Wait until every agent knows that the job is over, for at most FAREWELL_S."""
         with trio.move_on_after(FAREWELL_S):
-            while any(len(peer.orders) for peer in self._peers.all()):
+            while any(peer.orders.order is not None for peer in self._peers.all()):
                 await self._wait()
                 for item in self._inbox.take():
                     self._understand(item)

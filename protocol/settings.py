@@ -41,6 +41,9 @@ class Settings(msgspec.Struct, frozen=True):
     active_world_size: Annotated[int | None, Knob("ranks that run; the others are warm reserves", off="all")] = None
     min_world_size: Annotated[int, Knob("with fewer ranks than that the job ends")] = 1
     world_size_multiple_of: Annotated[int, Knob("the number of running ranks is a multiple of it")] = 1
+    relay_min_agents: Annotated[
+        int | None, Knob("from so many agents on, one in 64 relays the messages of the others", off="never")
+    ] = 256
 
     num_in_job_restarts: Annotated[
         int | None,

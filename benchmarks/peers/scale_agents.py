@@ -18,6 +18,7 @@ from collections import Counter
 from collections.abc import Callable
 from itertools import cycle
 from pathlib import Path
+from typing import Protocol
 
 import zmq
 from events import Events
@@ -32,19 +33,25 @@ from perdure.protocol.messages.controller_agent import (
     PROTOCOL_VERSION,
     SAVES_REMEMBERED,
     Acknowledge,
+    BeRelay,
     Directive,
+    Forward,
     FromAgent,
     Heartbeat,
     Hello,
     Phase,
     RankBeat,
+    RelayOpen,
     Report,
     SlotState,
     Stage,
+    UseRelay,
 )
 from perdure.protocol.names import AgentName, slot_name
 from perdure.protocol.step_times import StepTimes
 from perdure.protocol.transport.delivery import ReceiveWindow, ReliableQueue
+from perdure.protocol.transport.listener import ensure_descriptors
+from perdure.protocol.transport.relay import BeatRoute, Relay
 from perdure.protocol.transport.wire import new_context, set_common_options
 
 PORT = 29_500
@@ -54,19 +61,33 @@ RESEND_AFTER_S = 1.0
 CALM_S = 30.0
 HEARTBEAT_TIMEOUT_S = 60.0
 STEP_US = 1_000_000
-READABLE = int(zmq.POLLIN)
+READABLE, MORE = int(zmq.POLLIN), int(zmq.SNDMORE)
+
+
+Send = Callable[[bytes], object]
+
+
+class Wires(Protocol):
+    """Connects agents. What comes by a connection goes to `Agent.take`, or in a relay to `Relay.gather`."""
+
+    def to_controller(self, agent: "Agent") -> Send: ...
+    def to_relay(self, agent: "Agent", address: str) -> Send: ...
+    def listen(self, relay: "Agent") -> str: ...
+    def to_member(self, relay: "Agent", routing_id: bytes, frame: bytes) -> None: ...
 
 
 class Agent:
     """One agent as the controller sees it."""
 
-    def __init__(self, number: int, ranks: int, job: str, wire: Callable[[bytes], object], apart: bool = False) -> None:
-        """
-        wire: sends a frame
-        apart: its ranks obey at such different times that each is told of in a report of its own
-        """
+    def __init__(self, number: int, ranks: int, job: str, wires: Wires, apart: bool = False) -> None:
+        """apart: its ranks obey at such different times that each is told of in a report of its own"""
         self.name = AgentName(f"node{number:05d}")
-        self.number, self.job, self.wire, self.apart = number, job, wire, apart
+        self.number, self.job, self.wires, self.apart = number, job, wires, apart
+        self.direct = self.routed = wires.to_controller(self)
+        self.relay: Relay | None = None
+        self.beat_route = BeatRoute(1.0, HEARTBEAT_TIMEOUT_S)
+        # As in a job that has run for a while: the direct heartbeats do not all come at once.
+        self.beat_route.may_be_relayed(Heartbeat(), time.monotonic() - number % (HEARTBEAT_TIMEOUT_S / 2))
         self.session = secrets.randbits(63)
         self.incarnation = 0
         self.reports = ReliableQueue(RESEND_AFTER_S)
@@ -89,9 +110,26 @@ class Agent:
         self.incarnation = envelope.incarnation
         self.reports.acknowledge(envelope.ack)
         message = decode_from_controller(envelope.body)
-        if not isinstance(message, Directive) or not self.orders.accept(envelope.seq):
+        match message:
+            case Directive() if self.orders.accept(envelope.seq):
+                self.directive = message
+                return True
+            case BeRelay():
+                self.relay = Relay(self.job, self.incarnation, message.heartbeat_interval)
+                self.send(0, RelayOpen(self.wires.listen(self)))
+            case UseRelay():
+                self.routed = self.wires.to_relay(self, message.address)
+                self.send(0, Acknowledge())
+            case Forward() if self.relay is not None:
+                for routing_id, each in self.relay.deal_out(message):
+                    self.wires.to_member(self, routing_id, each)
+        return False
+
+    def pass_on(self, now: float) -> bool:
+        """As a relay, send what is due; whether anything was."""
+        if self.relay is None or now < self.relay.deadline:
             return False
-        self.directive = message
+        self.send(0, self.relay.take(time.monotonic()))
         return True
 
     def answer(self) -> None:
@@ -135,7 +173,7 @@ class Agent:
         """Send what is due; whether anything was."""
         due = self.reports.due(time.monotonic())
         for seq, body in due:
-            self.send_body(seq, body)
+            self.routed(self.frame(seq, body))
         return bool(due)
 
     def beat(self) -> None:
@@ -146,13 +184,15 @@ class Agent:
         inside = [slot for slot in self.slots if slot.stage is Stage.RUNNING]
         ranks = tuple(RankBeat(slot.index, slot.round, step, saves) for slot in inside)
         times = tuple(StepTimes(slot.index, slot.round, step, at, at // 10, at // 100, at // 1000) for slot in inside)
-        self.send(0, Heartbeat(ranks, 0.0, times))
+        beat = Heartbeat(ranks, 0.0, times)
+        send = self.routed if self.beat_route.may_be_relayed(beat, time.monotonic()) else self.direct
+        send(self.frame(0, encode_body(beat)))
 
     def send(self, seq: int, message: FromAgent) -> None:
-        self.send_body(seq, encode_body(message))
+        self.routed(self.frame(seq, encode_body(message)))
 
-    def send_body(self, seq: int, body: bytes) -> None:
-        self.wire(pack(self.job, self.incarnation, self.session, seq, self.orders.acked, body))
+    def frame(self, seq: int, body: bytes) -> bytes:
+        return pack(self.job, self.incarnation, self.session, seq, self.orders.acked, body)
 
 
 def new_socket(context: zmq.Context, keys: JobKeys) -> zmq.Socket:
@@ -178,30 +218,58 @@ class Crowd:
         endpoint = Endpoint.read(options.run_dir / "endpoint.json")
         assert endpoint is not None, "the controller listens before the agents start"
         self.address = endpoint.address
-        context, keys = new_context(), load_keys(options.run_dir / "keys.json")
-        self.sockets: dict[Agent, zmq.Socket] = {}
-        for number in range(options.first, options.first + options.agents):
-            socket = new_socket(context, keys)
-            agent = self.agent_type(number, options.ranks_per_agent, endpoint.job, socket.send, options.apart)
-            self.sockets[agent] = socket
-        self.agents = list(self.sockets)
+        self.context, self.keys = new_context(), load_keys(options.run_dir / "keys.json")
+        self.poller = select.epoll()
+        self.by_descriptor: dict[int, Agent] = {}
+        self.sockets: dict[Agent, list[zmq.Socket]] = {}
+        self.routers: dict[Agent, zmq.Socket] = {}
+        self.agents = [
+            self.agent_type(number, options.ranks_per_agent, endpoint.job, self, options.apart)
+            for number in range(options.first, options.first + options.agents)
+        ]
+
+    def watch(self, agent: Agent, socket: zmq.Socket) -> zmq.Socket:
+        self.by_descriptor[socket.fileno()] = agent
+        self.poller.register(socket.fileno(), select.EPOLLIN)
+        return socket
+
+    def to_controller(self, agent: Agent) -> Send:
+        self.sockets[agent] = [self.watch(agent, new_socket(self.context, self.keys))]
+        return self.sockets[agent][0].send
+
+    def to_relay(self, agent: Agent, address: str) -> Send:
+        socket = self.watch(agent, new_socket(self.context, self.keys))
+        socket.connect(address)
+        self.sockets[agent].append(socket)
+        return socket.send
+
+    def listen(self, relay: Agent) -> str:
+        router = self.routers[relay] = self.watch(relay, self.context.socket(zmq.ROUTER))
+        set_common_options(router, HEARTBEAT_TIMEOUT_S)
+        router.curve_server, router.curve_secretkey = True, self.keys.server_secret.encode()
+        router.bind("tcp://127.0.0.1:*")
+        return router.get_string(zmq.LAST_ENDPOINT)
+
+    def to_member(self, relay: Agent, routing_id: bytes, frame: bytes) -> None:
+        self.routers[relay].send(routing_id, MORE)
+        self.routers[relay].send(frame)
 
     def run(self) -> None:
-        by_descriptor = {socket.fileno(): agent for agent, socket in self.sockets.items()}
-        poller, commands = select.epoll(), sys.stdin.fileno()
-        for descriptor in (commands, *by_descriptor):
-            poller.register(descriptor, select.EPOLLIN)
+        commands = sys.stdin.fileno()
+        self.poller.register(commands, select.EPOLLIN)
         self.events.emit("ready")
         beating, beat_at = cycle(self.agents), time.monotonic()
         while True:
-            ready = dict(poller.poll(max(beat_at - time.monotonic(), 0.0)))
+            until = min([beat_at, *(agent.relay.deadline for agent in self.routers if agent.relay)])
+            ready = dict(self.poller.poll(max(until - time.monotonic(), 0.0)))
             if ready.pop(commands, None):
                 if not (words := os.read(commands, 4096).decode().split()):
                     return
                 for word in words:
                     self.obey(word)
-                self.serve(self.agents)
-            self.serve([by_descriptor[descriptor] for descriptor in ready])
+                self.serve(self.agents[:1] if words == ["fault"] else self.agents)
+            self.serve([self.by_descriptor[descriptor] for descriptor in ready])
+            self.serve([agent for agent in self.routers if agent.pass_on(time.monotonic())])
             if time.monotonic() >= beat_at:  # heartbeats are evenly spread
                 beat_at += self.beat_interval_s / len(self.agents)
                 if (agent := next(beating)).incarnation:
@@ -217,11 +285,14 @@ class Crowd:
 
     def read(self, agent: Agent) -> bool:
         """Whether there is a new directive."""
-        socket, fresh = self.sockets[agent], False
-        while socket.get(zmq.EVENTS) & READABLE:
-            if agent.take(socket.recv()):
-                self.count(agent.directive)
-                fresh = True
+        fresh = False
+        for socket in self.sockets[agent]:
+            while socket.get(zmq.EVENTS) & READABLE:
+                if agent.take(socket.recv()):
+                    self.count(agent.directive)
+                    fresh = True
+        while agent.relay is not None and (router := self.routers[agent]).get(zmq.EVENTS) & READABLE:
+            agent.relay.gather(router.recv(), router.recv(), time.monotonic())
         return fresh
 
     def count(self, directive: Directive) -> None:
@@ -233,7 +304,7 @@ class Crowd:
 
     def obey(self, command: str) -> None:
         if command == "join":
-            for agent, socket in self.sockets.items():
+            for agent, (socket,) in self.sockets.items():
                 socket.connect(self.address)
                 agent.greet(self.options.expected)
         elif command == "calm":
@@ -254,6 +325,7 @@ def main(crowd: type[Crowd] = Crowd) -> None:
     parser.add_argument("--beat-interval", type=float, required=True)
     parser.add_argument("--apart", action="store_true", help="a report for each rank")
     options = parser.parse_args()
+    ensure_descriptors(8 * options.agents)
     gc.disable()  # a collection would stop hundreds of agents at once
     crowd(options, Events(options.events)).run()
 

@@ -12,13 +12,12 @@ import statistics
 import tempfile
 import time
 from collections import Counter
-from functools import partial
 from pathlib import Path
 from unittest import mock
 
 import trio
 import trio.testing
-from scale_agents import Agent
+from scale_agents import Agent, Send
 
 from perdure.controller import service
 from perdure.controller.clock import Clock
@@ -26,9 +25,11 @@ from perdure.controller.journal.replay import ReplayedJob
 from perdure.controller.journal.run_directory import RunDirectory
 from perdure.controller.log.logbook import Logbook
 from perdure.controller.peers import ACKNOWLEDGE_MANY_WITHIN_S
+from perdure.controller.relays import SETTLE_S
 from perdure.protocol.messages.controller_agent import Phase
 from perdure.protocol.settings import Settings
 from perdure.protocol.transport.monitored_socket import BATCH
+from perdure.protocol.transport.relay import PAUSE_S
 from perdure.protocol.transport.wire import Received
 
 JOB = "simulated"
@@ -50,10 +51,8 @@ class Network:
     def __init__(self, agents: int, ranks_per_agent: int, apart: bool) -> None:
         self.refusals: Counter[str] = Counter()
         self.costs: Counter[str] = Counter()
-        self.agents: dict[bytes, Agent] = {}
-        for number in range(agents):
-            peer = b"%016x" % number
-            self.agents[peer] = Agent(number, ranks_per_agent, JOB, partial(self._say, peer), apart)
+        everybody = (Agent(number, ranks_per_agent, JOB, self, apart) for number in range(agents))
+        self.agents = {agent.name.encode(): agent for agent in everybody}
         self._said: list[Received] = []
         self._sent: list[tuple[bytes, bytes]] = []
         self._has_sent = trio.Event()
@@ -72,11 +71,28 @@ class Network:
         self._sent.append((peer, frame))
         self._has_sent.set()
 
-    def _say(self, peer: bytes, frame: bytes) -> None:
-        self._said.append(Received(peer, frame))
+    def to_controller(self, agent: Agent) -> Send:
+        return lambda frame: self._said.append(Received(agent.name.encode(), frame))
+
+    def to_relay(self, agent: Agent, address: str) -> Send:
+        relay = self.agents[address.encode()].relay
+        assert relay is not None
+        return lambda frame: relay.gather(agent.name.encode(), frame, time.monotonic())
+
+    def listen(self, relay: Agent) -> str:
+        return relay.name
+
+    def to_member(self, relay: Agent, routing_id: bytes, frame: bytes) -> None:
+        self._deliver(routing_id, frame)
+
+    def _deliver(self, peer: bytes, frame: bytes) -> None:
+        if self.agents[peer].take(frame):
+            self.agents[peer].answer()
 
     async def turn(self, *, answered: bool = True) -> None:
         """The controller reads what agents have said; then they read and obey what it has sent."""
+        for agent in self.agents.values():
+            agent.pass_on(time.monotonic() + PAUSE_S)
         said, self._said, self._has_sent = self._said, [], trio.Event()
         began = time.process_time()
         with trio.fail_after(TURN_S):
@@ -88,8 +104,7 @@ class Network:
         self.costs["messages"] += len(said) + len(sent)
         self.costs["bytes"] += sum(len(frame) for _, frame in (*said, *sent))
         for peer, frame in sent:
-            if self.agents[peer].take(frame):
-                self.agents[peer].answer()
+            self._deliver(peer, frame)
 
     def runs(self, round: int) -> bool:
         return all((each.directive.phase, each.directive.round) == (Phase.RUN, round) for each in self.agents.values())
@@ -109,6 +124,9 @@ async def play(network: Network, clock: SetClock, rounds: int) -> list[dict[str,
     while not network.runs(0):
         await network.turn()
     await enter()
+    for _ in range(4):  # relays are appointed, open, and are used
+        clock.at += SETTLE_S / 2
+        await network.turn(answered=False)
     found: list[dict[str, float]] = []
     for round in range(1, rounds + 1):
         network.costs.clear()
@@ -125,7 +143,9 @@ async def simulate(options: argparse.Namespace, folder: Path) -> dict[str, float
     network, clock = Network(options.agents, options.ranks_per_agent, options.apart), SetClock()
     directory, logbook = RunDirectory.open(folder), Logbook(folder, JOB, "here")
     memory = ReplayedJob(directory, JOB, 1, logbook)
-    terms = service.ControllerOptions(JOB, 1, Settings(), options.agents)
+    terms = service.ControllerOptions(
+        JOB, 1, Settings(relay_min_agents=None) if options.no_relays else Settings(), options.agents
+    )
     with mock.patch.multiple(service, AuthenticatedRouter=lambda *_, **__: network, Clock=lambda: clock):
         controller = service.Controller(terms, directory, None, memory, logbook)
     async with trio.open_nursery() as nursery:
@@ -143,6 +163,7 @@ def main() -> None:
     parser.add_argument("--ranks-per-agent", type=int, required=True)
     parser.add_argument("--rounds", type=int, required=True)
     parser.add_argument("--apart", action="store_true", help="a report for each rank")
+    parser.add_argument("--no-relays", action="store_true")
     options = parser.parse_args()
     gc.disable()  # it would walk through the agents at the controller's expense
     with tempfile.TemporaryDirectory(prefix="perdure-scale-") as folder:

@@ -3,8 +3,8 @@
 Both directions speak in *states*, not in deltas: a `SlotState` says all that is known of a slot, a `Directive` says all
 that an agent should be doing. So a message that comes twice changes nothing, and after any loss the newest one mends
 everything.
-Reliability (sequence, acknowledgement, resend) is in `link.py`; fencing is here: `job` and `incarnation` are on the
-envelope, `round` and `generation` on every state.
+Reliability (sequence, acknowledgement, resend) is in `transport/delivery.py`; fencing is here: `job` and `incarnation`
+are on the envelope, `round` and `generation` on every state.
 """
 
 from enum import Enum
@@ -281,7 +281,7 @@ class Kill(msgspec.Struct, frozen=True, array_like=True):
     planned: bool = False
 
 
-class Directive(msgspec.Struct, frozen=True, tag="directive", omit_defaults=True):
+class Directive(msgspec.Struct, frozen=True, tag="directive", omit_defaults=True, gc=False):
     """All that one agent should be doing; it replaces every earlier one.
 
     seats: this agent's seats of `round`.
@@ -369,24 +369,73 @@ class Unknown(msgspec.Struct, frozen=True, tag="unknown"):
     """
 
 
+# ---- relays: see `controller/relays.py` -----------------------------------------------------------------------
+
+Delivered = Report | SaveReports | Stock | Unwritable | SectionTimes | StopRequest | Unharmed | StepStruck
+"""What an agent repeats until it is acknowledged."""
+Relayable = Delivered | Heartbeat | Acknowledge
+
+
+class BeRelay(msgspec.Struct, frozen=True, tag="be_relay"):
+    """Listen for so many other agents, and say where."""
+
+    members: int
+    heartbeat_interval: float
+
+
+class RelayOpen(msgspec.Struct, frozen=True, tag="relay_open"):
+    """The answer to that: `tcp://host:port`, with a numeric host."""
+
+    address: str
+
+
+class UseRelay(msgspec.Struct, frozen=True, tag="use_relay"):
+    """Send through the relay at this address; if it is empty, through none."""
+
+    address: str = ""
+
+
+class FromMember(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """A message, with the numbers of its envelope."""
+
+    session: int
+    seq: int
+    ack: int
+    message: Relayable
+
+
+class Relayed(msgspec.Struct, frozen=True, tag="relayed"):
+    """What a relay has gathered, in the order in which it came."""
+
+    members: tuple[FromMember, ...]
+
+
+class ToMember(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True, gc=False):
+    """The numbers of an envelope; if `seq` is 0, it has an Acknowledge in it.
+
+    directive: which one of `Forward.directives` it has in it else, with these `seats` and this `group_rank`.
+    """
+
+    session: int
+    seq: int
+    ack: int
+    directive: int = 0
+    seats: tuple[Seat, ...] = ()
+    group_rank: int = 0
+
+
+class Forward(msgspec.Struct, frozen=True, tag="forward"):
+    """What a relay is to deal out. What members have in common is there once: it may name thousands of nodes."""
+
+    directives: tuple[Directive, ...]
+    members: tuple[ToMember, ...]
+
+
 FromAgent = (
-    Hello
-    | Report
-    | Heartbeat
-    | StopRequest
-    | SaveReports
-    | Stock
-    | Unwritable
-    | SectionTimes
-    | LogLine
-    | Acknowledge
-    | Unharmed
-    | ModelHash
-    | HashedParameters
-    | StepStruck
-    | ChaosPlan
-    | OperatorRequest
+    Hello | Relayable | LogLine | ModelHash | HashedParameters | RelayOpen | Relayed | ChaosPlan | OperatorRequest
 )
 """A ChaosPlan comes from `perdure chaos`, and an OperatorRequest from `perdure drain` and the like: they have the job's
 keys and say no Hello."""
-FromController = Welcome | Directive | Harm | TellParameters | Refused | Unknown | Acknowledge
+FromController = (
+    Welcome | Directive | Harm | TellParameters | Refused | Unknown | Acknowledge | BeRelay | UseRelay | Forward
+)

@@ -9,6 +9,10 @@ Numbers belong to a session, which is one connection of an agent. `reset` ends i
 """
 
 from collections import deque
+from math import inf
+from typing import Generic, TypeVar
+
+T = TypeVar("T")
 
 LIMIT = 10_000
 """Unacknowledged messages that a queue holds."""
@@ -97,6 +101,14 @@ class ReliableQueue:
                 self._timer.start(now)
         return batch
 
+    def unacknowledged(self) -> list[tuple[int, bytes]]:
+        """Numbers and bodies that were sent and may be lost, in order."""
+        return list(self._sent)
+
+    def is_overdue(self, now: float) -> bool:
+        """Whether `due` would repeat them."""
+        return self._timer.expired(now)
+
     def deadline(self) -> float | None:
         """When `due` has something to return, if nothing is acknowledged before; None if never."""
         return self._pushed_at if self._new else self._timer.at
@@ -111,54 +123,33 @@ class ReliableQueue:
         return bodies
 
 
-class LatestQueue:
-    """Delivers the newest body, which replaces earlier ones, to an unordered `ReceiveWindow`.
+class LatestQueue(Generic[T]):
+    """Delivers the newest order, which replaces earlier ones, to an unordered `ReceiveWindow`."""
 
-    Its methods are those of `ReliableQueue`.
-    """
+    __slots__ = ("_first_s", "_wait_s", "deadline", "order", "seq")
 
     def __init__(self, resend_after_s: float) -> None:
-        self._timer = _Timer(resend_after_s)
-        self._last_seq = 0
-        self._body: bytes | None = None
-        self._unsent_since: float | None = None
+        self._first_s = self._wait_s = resend_after_s
+        self.order: T | None = None
+        """The newest one, until it is acknowledged."""
+        self.seq = 0
+        """Its number."""
+        self.deadline = inf
+        """When it is to be sent again."""
 
-    def __len__(self) -> int:
-        return self._body is not None
+    def sent(self, order: T, now: float) -> int:
+        """A new order is being sent. Returns its number."""
+        self.order, self._wait_s, self.deadline = order, self._first_s, now + self._first_s
+        self.seq += 1
+        return self.seq
 
-    def push(self, body: bytes, now: float) -> int:
-        self._last_seq += 1
-        self._body = body
-        self._unsent_since = now
-        self._timer.stop()
-        return self._last_seq
+    def sent_again(self, now: float) -> None:
+        self._wait_s = min(self._wait_s * 2, self._first_s * BACKOFF)
+        self.deadline = now + self._wait_s
 
     def acknowledge(self, seq: int) -> None:
-        if self._body is not None and self._unsent_since is None and seq == self._last_seq:
-            self._body = None
-            self._timer.stop()
-
-    def due(self, now: float) -> list[tuple[int, bytes]]:
-        if self._body is None:
-            return []
-        if self._unsent_since is None:
-            if not self._timer.expired(now):
-                return []
-            self._timer.back_off()
-        self._unsent_since = None
-        self._timer.start(now)
-        return [(self._last_seq, self._body)]
-
-    def deadline(self) -> float | None:
-        return self._timer.at if self._unsent_since is None else self._unsent_since
-
-    def reset(self) -> list[bytes]:
-        bodies = [] if self._body is None else [self._body]
-        self._body = None
-        self._unsent_since = None
-        self._last_seq = 0
-        self._timer.stop()
-        return bodies
+        if seq == self.seq:
+            self.order, self.deadline = None, inf
 
 
 class ReceiveWindow:

@@ -83,6 +83,8 @@ class AuthenticatedRouter(MonitoredSocket[ControllerEvent]):
         self._listener: Listener | None = None
         self._exhausted = trio.Event()
         raw = self._socket.raw
+        # Seldom, since there are thousands, and this only clears dead connections away: silence is judged elsewhere.
+        raw.setsockopt(zmq.HEARTBEAT_IVL, max(1, round(heartbeat_timeout_s / 4 * 1000)))
         raw.setsockopt(zmq.ROUTER_MANDATORY, 1)
         raw.setsockopt(zmq.ROUTER_HANDOVER, 1)
         if keys is not None:

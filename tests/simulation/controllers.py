@@ -112,8 +112,8 @@ class SimController:
             return
         deadline = self.job.deadline()
         self._tick_alarm.set(None if deadline is None else deadline - self._offset)
-        orders = [peer.orders.deadline() for peer in self._peers.all()]
-        self._resend_alarm.set(min((at for at in orders if at is not None), default=None))
+        orders = [peer.orders for peer in self._peers.all()]
+        self._resend_alarm.set(min((each.deadline for each in orders if each.order is not None), default=None))
 
     def _tick(self) -> None:
         if self.up:
@@ -125,8 +125,8 @@ class SimController:
             case Direct():
                 peer = self._peers.agent(command.agent)
                 if peer is not None:
-                    peer.orders.push(encode_body(command.directive), self.clock.now)
-                    self._send_orders(peer)
+                    seq = peer.orders.sent(command.directive, self.clock.now)
+                    self._send(peer, seq, encode_body(command.directive))
             case Accept():
                 peer = self._peers.newcomer(command.agent)
                 if peer is not None:
@@ -181,8 +181,9 @@ class SimController:
         self.decide(*([event] if event is not None else []))
 
     def _send_orders(self, peer: Peer) -> None:
-        for seq, body in peer.orders.due(self.clock.now):
-            self._send(peer, seq, body)
+        if peer.orders.order is not None and peer.orders.deadline <= self.clock.now:
+            peer.orders.sent_again(self.clock.now)
+            self._send(peer, peer.orders.seq, encode_body(peer.orders.order))
 
     def _send(self, peer: Peer, seq: int, body: bytes) -> None:
         peer.owes_ack = False

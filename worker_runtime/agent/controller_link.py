@@ -4,6 +4,8 @@ The endpoint file in the run directory names the present controller. A new contr
 read again, with growing pauses, while there is no connection. Each connection is a new session. It begins with a Hello
 that carries all reports without an acknowledgement, and is repeated until it is answered.
 
+In a large job reports go through a relay (`relaying.py`) when they are first sent, and directly when they are repeated.
+
 An agent belongs to one attempt of the job. It ignores the endpoint of an earlier attempt, which is a leftover; that of
 a later attempt shows that its own is over.
 """
@@ -16,7 +18,6 @@ from pathlib import Path
 
 import trio
 
-from ...protocol.chaos import StepStruck
 from ...protocol.checkpoints import SaveReport, SaveReports
 from ...protocol.endpoint import Endpoint, EndpointError
 from ...protocol.keys import ENVIRONMENT, JobKeys, KeysError, keys_from_environment, load_keys
@@ -32,26 +33,28 @@ from ...protocol.messages.codec import (
 )
 from ...protocol.messages.controller_agent import (
     Acknowledge,
+    BeRelay,
+    Delivered,
     Directive,
+    Forward,
     FromController,
     Harm,
     Heartbeat,
     Hello,
     Refused,
+    Relayed,
+    RelayOpen,
     Report,
-    SectionTimes,
     SlotState,
-    Stock,
-    StopRequest,
-    Unharmed,
     Unknown,
-    Unwritable,
+    UseRelay,
     Welcome,
 )
 from ...protocol.messages.log_line import LogLine
 from ...protocol.model_hash import HashedParameters, ModelHash, TellParameters
 from ...protocol.transport.dealer import AgentEvent, AgentSocket
 from ...protocol.transport.delivery import LIMIT, LinkFull, ReceiveWindow, ReliableQueue
+from ...protocol.transport.relay import BODY_LIMIT, BeatRoute
 from ...protocol.transport.wire import (
     Connected,
     Disconnected,
@@ -62,6 +65,7 @@ from ...protocol.transport.wire import (
 )
 from ...protocol.verdict import JobEnd
 from .job_end import JobEndWatch
+from .relaying import Relaying
 
 RESEND_AFTER_S = 1.0
 HELLO_AGAIN_S = 1.0
@@ -137,6 +141,8 @@ class ControllerLink:
         self._queue = ReliableQueue(RESEND_AFTER_S)
         self._orders = ReceiveWindow(ordered=False)
         self._wire: AgentSocket | None = None
+        self._relaying: Relaying | None = None
+        self._beat_route = BeatRoute(0.0, 0.0)
         self._connection = trio.CancelScope()
         self._cut_until = 0.0
         self._session = 0
@@ -168,9 +174,7 @@ class ControllerLink:
         """All messages are delivered."""
         return len(self._queue) == 0 and not self._pending and not self._saves and not self._other
 
-    def deliver(
-        self, message: Report | SaveReports | Stock | Unwritable | SectionTimes | StopRequest | Unharmed | StepStruck
-    ) -> None:
+    def deliver(self, message: Delivered) -> None:
         """Deliver `message` once, in order, to this controller or the next one."""
         self._push(encode_body(message))
 
@@ -183,10 +187,16 @@ class ControllerLink:
         """Send a line for the log; False if there is no connection."""
         return self.up and self._send(0, encode_body(line))
 
-    def tell(self, message: Heartbeat | ModelHash | HashedParameters) -> None:
-        """Send what may be lost, since the next one says as much."""
+    def tell(self, message: Heartbeat | ModelHash | HashedParameters | Relayed | RelayOpen | LogLine) -> None:
+        """Send what may be lost."""
         if self.up:
             self._send(0, encode_body(message))
+
+    def beat(self, message: Heartbeat) -> None:
+        """Send the heartbeat of one interval."""
+        self.acknowledge(by_relay=True)  # not with the heartbeat, which a relay holds back
+        if self.up:
+            self._send(0, encode_body(message), by_relay=self._beat_route.may_be_relayed(message, time.monotonic()))
 
     def deadline(self) -> float | None:
         """When `poke` is to be called."""
@@ -195,21 +205,22 @@ class ControllerLink:
         wanted = [at for at in (self._queue.deadline(), self._acknowledge_at) if at is not None]
         return min(wanted, default=None) if self.up else None
 
-    def acknowledge(self) -> None:
+    def acknowledge(self, *, by_relay: bool = False) -> None:
         """Send the acknowledgement for which the controller waits, if it does."""
         if self._acknowledge_at is not None and self.up:
-            self._send(0, encode_body(Acknowledge()))
+            self._send(0, encode_body(Acknowledge()), by_relay=by_relay)
 
     def poke(self) -> None:
         """Send what is due."""
         now = time.monotonic()
         if self._acknowledge_at is not None and now >= self._acknowledge_at:
-            self.acknowledge()
+            self.acknowledge(by_relay=True)
         if self._hello_at is not None and now >= self._hello_at:
             self._say_hello()
         if self.up:
+            by_relay = not self._queue.is_overdue(now)
             for seq, body in self._queue.due(now):
-                self._send(seq, body)
+                self._send(seq, body, by_relay=by_relay)
 
     # ---- finding a controller ---------------------------------------------------------------------------------
 
@@ -220,11 +231,17 @@ class ControllerLink:
             try:
                 address = await resolve_address(endpoint.address)
                 self.address = local_address(endpoint.address, address)
-                with trio.CancelScope() as self._connection:
-                    await self._stay(endpoint, keys, address)
             except WireError as error:
                 self._complain(str(error))
                 await trio.sleep(LOOK_AGAIN_S[1])
+                continue
+            async with trio.open_nursery() as nursery:
+                self._connection = nursery.cancel_scope
+                self._relaying = Relaying(
+                    nursery, endpoint, keys, tell=self.tell, received=self._received, rerouted=self._rerouted
+                )
+                await self._stay(endpoint, keys, address)
+                self._connection.cancel()
             self._gone()
             await trio.sleep_until(max(self._cut_until, trio.current_time()))
 
@@ -411,6 +428,8 @@ class ControllerLink:
 
     def _gone(self) -> None:
         self._hello_at = None
+        if self._relaying is not None:
+            self._relaying.leave()
         if self.up:
             self.up = False
             self._on.lost()
@@ -450,9 +469,13 @@ class ControllerLink:
             self._on.harm(message)
         elif isinstance(message, TellParameters):
             self._on.ask(message)
+        elif isinstance(message, BeRelay | UseRelay | Forward) and self._relaying is not None:
+            self._relaying.obey(message, self.address)
         if envelope.seq:
             self._acknowledge_at = self._acknowledge_at or time.monotonic() + ACKNOWLEDGE_WITHIN_S
-            if self._orders.accept(envelope.seq) and isinstance(message, Directive):
+            if not self._orders.accept(envelope.seq):
+                self.acknowledge()  # it is repeated: a relay may have lost the first acknowledgement
+            elif isinstance(message, Directive):
                 self._on.directed(envelope.incarnation, message)
 
     def _welcome(self, message: Welcome) -> None:
@@ -463,6 +486,7 @@ class ControllerLink:
         self._joined = True
         self._attempt = max(self._attempt, self._endpoint.attempt if self._endpoint else 0)
         self._incarnation = message.incarnation
+        self._beat_route = BeatRoute(message.settings.heartbeat_interval, message.settings.heartbeat_timeout)
         self._pending = ()
         self._saves.clear()
         # The queue holds what was pushed since the session began. Nothing of that has been sent, and it comes last.
@@ -481,12 +505,20 @@ class ControllerLink:
         self.poke()
         self.bell.set()
 
-    def _send(self, seq: int, body: bytes) -> bool:
+    def _rerouted(self) -> None:
+        """A relay has come or gone. What is under way may be lost or overtaken, and the controller learns the way."""
+        for seq, body in self._queue.unacknowledged() or [(0, encode_body(Acknowledge()))]:
+            self._send(seq, body, by_relay=True)
+
+    def _send(self, seq: int, body: bytes, *, by_relay: bool = False) -> bool:
+        """by_relay: if there is one"""
         if self._wire is None or not self._session:
             return False
         self._acknowledge_at = None
+        frame = pack(self._job, self._incarnation, self._session, seq, self._orders.acked, body)
+        relaying = self._relaying if by_relay and len(body) <= BODY_LIMIT else None
         try:
-            return self._wire.send(pack(self._job, self._incarnation, self._session, seq, self._orders.acked, body))
+            return (relaying is not None and relaying.send(frame)) or self._wire.send(frame)
         except trio.ClosedResourceError:
             return False  # this connection is being closed; the next one begins with a Hello that says it all
 

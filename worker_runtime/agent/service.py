@@ -692,7 +692,7 @@ class Agent:
                 continue
             for process in self._processes.values():
                 process.oom.look()
-            self._link.tell(Heartbeat(tuple(self._rank_beats()), self._quiet_s(), tuple(self._step_times())))
+            self._link.beat(Heartbeat(tuple(self._rank_beats()), self._quiet_s(), tuple(self._step_times())))
 
     def _quiet_s(self) -> float:
         """For how long no rank has printed anything; 0 if that is not known, or does not matter."""

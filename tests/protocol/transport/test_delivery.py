@@ -1,5 +1,6 @@
 """Delivery under loss, duplication and reordering, in simulated time."""
 
+import math
 import random
 
 import pytest
@@ -31,7 +32,7 @@ class Network:
         return arrived
 
 
-def deliver(queue: ReliableQueue | LatestQueue, window: ReceiveWindow, network: Network, now: float) -> list[bytes]:
+def deliver(queue: ReliableQueue, window: ReceiveWindow, network: Network, now: float) -> list[bytes]:
     """One exchange: what is due goes out, what is new is taken, the acknowledgement travels back."""
     taken = [body for seq, body in network.carry(queue.due(now)) if window.accept(seq)]
     for seq, _ in network.carry([(window.acked, b"")]):
@@ -66,20 +67,27 @@ def test_every_body_arrives_once_and_in_order(seed: int, loss: float, pushes: li
 
 @given(seed=st.integers(0, 2**32), loss=st.sampled_from((0.2, 0.6, 0.95)), pushes=st.lists(st.booleans(), max_size=40))
 def test_the_newest_body_arrives_and_none_goes_back(seed: int, loss: float, pushes: list[bool]) -> None:
-    queue, window, network = LatestQueue(resend_after_s=1.0), ReceiveWindow(ordered=False), Network(seed, loss)
+    queue, window, network = LatestQueue[bytes](resend_after_s=1.0), ReceiveWindow(ordered=False), Network(seed, loss)
     pushed = 0
     taken: list[bytes] = []
-    now = 0.0
-    for push in pushes:
+
+    def exchange() -> None:
+        assert queue.order is not None
+        taken.extend(body for seq, body in network.carry([(queue.seq, queue.order)]) if window.accept(seq))
+        for seq, _ in network.carry([(window.acked, b"")]):
+            queue.acknowledge(seq)
+
+    for turn, push in enumerate(pushes):
         if push:
             pushed += 1
-            queue.push(b"%d" % pushed, now)
-        taken += deliver(queue, window, network, now)
-        now += 0.4
+            queue.sent(b"%d" % pushed, 0.4 * turn)
+            exchange()
+        elif queue.deadline <= 0.4 * turn:
+            queue.sent_again(0.4 * turn)
+            exchange()
     network.calm = True
-    while (deadline := queue.deadline()) is not None:
-        now = max(now, deadline)
-        taken += deliver(queue, window, network, now)
+    while queue.deadline < math.inf:
+        exchange()
     numbers = [int(body) for body in taken]
     assert numbers == sorted(set(numbers))
     assert pushed == (numbers[-1] if numbers else 0)
@@ -130,23 +138,18 @@ def test_a_new_session_hands_back_what_is_unacknowledged() -> None:
     assert (len(queue), queue.deadline(), queue.reset()) == (0, None, [])
     assert queue.push(b"e", 1.0) == 1
 
-    latest = LatestQueue(resend_after_s=1.0)
-    latest.push(b"old", 0.0)
-    latest.push(b"new", 0.0)
-    assert latest.reset() == [b"new"]
-    assert (latest.deadline(), latest.reset(), latest.push(b"x", 0.0)) == (None, [], 1)
-
 
 def test_an_acknowledgement_of_an_older_state_does_not_settle_the_newest() -> None:
-    queue = LatestQueue(resend_after_s=1.0)
-    queue.push(b"old", 0.0)
-    queue.due(0.0)
-    queue.push(b"new", 0.1)
+    queue = LatestQueue[str](resend_after_s=1.0)
+    queue.sent("old", 0.0)
+    queue.sent_again(1.0)
+    assert queue.deadline == 3.0
+    assert queue.sent("new", 1.5) == 2
     queue.acknowledge(1)
-    queue.acknowledge(2)  # not sent yet: a lie
-    assert queue.due(0.2) == [(2, b"new")]
+    queue.acknowledge(3)  # never sent: a lie
+    assert (queue.order, queue.deadline) == ("new", 2.5)
     queue.acknowledge(2)
-    assert queue.deadline() is None
+    assert (queue.order, queue.deadline) == (None, math.inf)
 
 
 def test_the_limit_is_an_error_and_keeps_what_is_there() -> None:

@@ -1,0 +1,67 @@
+"""Agents speak to the controller through one of them, and nothing that happens to that one harms the others."""
+
+import os
+import signal
+from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
+
+from .cluster import freeze, kill_controller, lose_node, replace_controller, reserves, stamp, wait_new
+from .harness import Job
+
+FAILS_WHEN_TOLD = """
+def fault(round, step):
+    if round.rank == 0 and is_said(f"fail-{round.index}"):
+        raise RuntimeError("now")
+run(fault)
+"""
+ESTABLISHED, LISTEN = "01", "0A"
+
+
+def unread(job: Job, relay: str) -> list[int]:
+    """For each connection that the agent `relay` has accepted, the bytes that wait in the kernel."""
+    inodes: set[str] = set()
+    for descriptor in Path(f"/proc/{job.agents[relay].pid}/fd").iterdir():
+        with suppress(OSError):
+            inodes.add(str(descriptor.stat().st_ino))
+    sockets = [row for row in map(str.split, Path("/proc/net/tcp").read_text().splitlines()) if row[9] in inodes]
+    listening = {row[1] for row in sockets if row[3] == LISTEN}
+    return [int(row[4].partition(":")[2], 16) for row in sockets if row[3] == ESTABLISHED and row[1] in listening]
+
+
+def wait_group(job: Job, relay: str, members: int) -> None:
+    job.wait_for(lambda: len(unread(job, relay)) == members, f"{members} agents to connect to {relay}")
+
+
+def test_rounds_go_through_a_relay_and_on_without_it(launch: Callable[..., Job]) -> None:
+    job = launch(FAILS_WHEN_TOLD, nproc=1, nodes=("n0", "n1", "n2"), relay_min_agents=3, respawn=False)
+    first = job.wait_round(0)
+    wait_group(job, "n2", 2)
+    job.say("fail-0")
+    job.survivors(first, job.wait_round(1))
+
+    since = stamp(job)
+    kill_controller(job)
+    replace_controller(job)
+    wait_new(job, since, "relays", "2 agents are to go through n2")
+    wait_group(job, "n2", 2)
+    lose_node(job, "n2")
+    job.survivors(first, job.wait_round(2), dead={2})
+    assert job.finish() == 0
+    job.assert_rounds(3)
+
+
+def test_a_relay_that_stands_still_holds_nobody_up(launch: Callable[..., Job]) -> None:
+    knobs = {"relay_min_agents": 3, "active_world_size": 2, "heartbeat_timeout": 80, "controller_timeout": 200}
+    job = launch(FAILS_WHEN_TOLD, nproc=1, nodes=("n0", "n1", "n2"), respawn=False, **knobs)
+    first = job.wait_round(0)
+    job.wait_for(lambda: reserves(job) == {"n2/0"}, "the relay's rank to be the reserve")
+    wait_group(job, "n2", 2)
+    freeze(job.agents["n2"].pid)
+    job.say("fail-0")
+    job.survivors(first, job.wait_round(1))
+    os.kill(job.agents["n2"].pid, signal.SIGCONT)
+    job.say("fail-1")
+    job.survivors(first, job.wait_round(2))
+    assert job.finish() == 0
+    assert job.log("node_lost") == []
