@@ -50,6 +50,8 @@ BLOCKED_LOOKS = 3
 BLOCKED_AT_A_LOCK_S = 1.0
 """The same where the call may be the one that takes a lock. It may have taken it a moment ago, and look the same until
 the main thread has the interpreter back. A lock that is free now and then is mostly had before this time is over."""
+LONGEST_LOOK_S = 0.2
+"""Of the time between two looks no more counts as waiting: a process that was held up could not try for its lock."""
 FIRST_LOOK_S = 0.001
 """The first pause between two signals while the interrupt waits for a safe place."""
 ATOMIC_POLL_S = 0.02
@@ -128,7 +130,8 @@ class FunctionCall:
         self._held_since = 0.0
         self._import_told = False
         self._spot: tuple[int, int] = (0, 0)
-        self._still_since = 0.0
+        self._looked_at = 0.0
+        self._still_s = 0.0
         self._still_looks = 0
         self._cleaning_since = 0.0
         self._cleaning_step = 0
@@ -200,14 +203,14 @@ class FunctionCall:
         self._looking = True
         try:
             again = self._look_for_a_place(_past_ours(frame))
+            if again is not None:
+                return again
+            self._raised_at = monotonic()
+            self._held_since = self._cleaning_since = self.waits_since = 0.0
+            self._stack = spots(frame)
+            raise RoundInterrupted(self.wanted)
         finally:
-            self._looking = False
-        if again is not None:
-            return again
-        self._raised_at = monotonic()
-        self._held_since = self._cleaning_since = self.waits_since = 0.0
-        self._stack = spots(frame)
-        raise RoundInterrupted(self.wanted)
+            self._looking = False  # only now: a signal before the `raise` would take the interrupt for swallowed
 
     def may_break(self, frame: FrameType | None) -> bool:
         """Whether an error on purpose may come at `frame`: not where no error of the trainer's could come, as between
@@ -288,14 +291,16 @@ class FunctionCall:
         now = monotonic()
         spot = (id(frame), frame.f_lasti) if frame is not None else (0, 0)
         if spot != self._spot:
-            self._spot, self._still_since, self._still_looks = spot, now, 0
+            self._spot, self._looked_at, self._still_s, self._still_looks = spot, now, 0.0, 0
         elif kicked:
             self._still_looks += 1
+            self._still_s += min(now - self._looked_at, LONGEST_LOOK_S)
+            self._looked_at = now
         if not self._held_since:
             self._held_since = now
         blocked_s = BLOCKED_AT_A_LOCK_S if found is HoldReason.TAKES_LOCK else BLOCKED_S
         # Without a new signal the handler was called by the interpreter, after the call: nothing waits there.
-        if kicked and self._still_looks >= BLOCKED_LOOKS and now - self._still_since >= blocked_s:
+        if kicked and self._still_looks >= BLOCKED_LOOKS and self._still_s >= blocked_s:
             return True
         if now - self._held_since < HOLD_LIMIT_S:
             return False
@@ -347,6 +352,8 @@ def _past_ours(frame: FrameType | None) -> FrameType | None:
 
 
 _SET_INTERRUPT = ctypes.cast(ctypes.pythonapi.PyErr_SetInterruptEx, ctypes.c_void_p)
+_ADD_PENDING_CALL = ctypes.pythonapi.Py_AddPendingCall
+"""Not looked up in the handler: that runs Python code of ctypes, which a second signal would take for a safe place."""
 
 
 def signal_again(number: int) -> None:
@@ -355,7 +362,7 @@ def signal_again(number: int) -> None:
     The interpreter makes pending calls after it has looked for signals. So the signal that this call triggers is found
     by the interrupted code, and not in the handler.
     """
-    ctypes.pythonapi.Py_AddPendingCall(_SET_INTERRUPT, ctypes.c_void_p(number))
+    _ADD_PENDING_CALL(_SET_INTERRUPT, ctypes.c_void_p(number))
 
 
 class Interrupter:
