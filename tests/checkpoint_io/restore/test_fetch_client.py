@@ -223,6 +223,7 @@ def test_a_silent_depot_is_given_up_in_time(silent: Site, monkeypatch: pytest.Mo
         with pytest.raises(OSError, match="not here within the time given"):
             made.fetch(SAVE, silent.places[0])
         first = helpers()
+        made._limit_s = 20.0
         silent.depot.go_on()
         made.fetch(SAVE, silent.places[0])
         assert helpers() == first
@@ -268,8 +269,9 @@ def test_a_rank_that_is_killed_takes_it_along(silent: Site) -> None:
 
 def test_a_process_that_hangs_costs_one_shard(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(fetching, "GRACE_S", 60.0)  # for the process to start, on a busy machine
-    with site.fetching(limit_s=0.8) as made:
+    with site.fetching() as made:
         made.fetch(SAVE, site.places[0])
+        made._limit_s = 0.8
         monkeypatch.setattr(fetching, "GRACE_S", 0.2)
         (first,) = helpers()
         os.kill(first, signal.SIGSTOP)

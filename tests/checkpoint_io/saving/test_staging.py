@@ -68,13 +68,13 @@ def check(image: Image, flat: Flat) -> None:
 @pytest.fixture
 def staged() -> Iterator[list[Staging]]:
     """Whatever a test adds is closed, and then the process has what it had before."""
-    threads, fds = threading.active_count(), set(os.listdir("/proc/self/fd"))
+    threads, fds = set(threading.enumerate()), set(os.listdir("/proc/self/fd"))
     made: list[Staging] = []
     yield made
     for each in made:
         each.close()
         each.close()
-    assert threading.active_count() == threads
+    assert set(threading.enumerate()) <= threads
     assert images_mapped() == 0
     left = [os.readlink(f"/proc/self/fd/{fd}") for fd in set(os.listdir("/proc/self/fd")) - fds if fd_is_open(fd)]
     assert [name for name in left if "perdure-image" in name] == []

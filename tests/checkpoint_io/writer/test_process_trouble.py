@@ -273,6 +273,7 @@ def test_a_hundred_saves_cost_nothing_that_stays(trainer: Trainer, memory: Path)
 
 
 def test_writers_that_come_and_go_leave_no_descriptors() -> None:
+    gc.collect()  # or it may close what earlier tests left, between the two counts
     before = sorted(os.listdir("/proc/self/fd"))
     for _ in range(3):
         with training():

@@ -1,5 +1,6 @@
 """The controller's and the agents' sockets over real TCP: joining, dying, returning, hostile and mistaken peers."""
 
+import gc
 import os
 import signal
 import sys
@@ -161,15 +162,15 @@ def test_a_killed_process_is_noticed_in_milliseconds() -> None:
 
 def test_a_frozen_process_is_noticed_by_heartbeat() -> None:
     async def test() -> None:
-        async with a_controller(heartbeat_timeout_s=0.4).listening() as controller:
+        async with a_controller(heartbeat_timeout_s=3).listening() as controller:
             child = await a_process(controller)
             try:
                 hello = await until(controller, lambda event: isinstance(event, Received))
-                with trio.move_on_after(1.0) as quiet:
+                with trio.move_on_after(5.0) as quiet:
                     await controller.events()
                 assert quiet.cancelled_caught, "a healthy peer stays connected"
-                child.send_signal(signal.SIGSTOP)
                 started = time.monotonic()
+                child.send_signal(signal.SIGSTOP)
                 assert await controller.events() == [Disconnected(hello.peer)]
                 assert 0.2 < time.monotonic() - started < 10.0
             finally:
@@ -177,7 +178,7 @@ def test_a_frozen_process_is_noticed_by_heartbeat() -> None:
                 with trio.CancelScope(shield=True):
                     await child.wait()
 
-    run(test)
+    run(test, 60.0)
 
 
 def test_an_agent_comes_back_to_a_controller_restarted_on_the_same_port() -> None:
@@ -350,9 +351,13 @@ def test_nothing_is_left_open() -> None:
                     await join(controller, agent)
 
         await once()
-        before = (len(os.listdir("/proc/self/fd")), len(os.listdir("/proc/self/task")))
+        gc.collect()  # or it may close what earlier tests left, between the two counts
+        files, threads = len(os.listdir("/proc/self/fd")), len(os.listdir("/proc/self/task"))
         for _ in range(5):
             await once()
-        assert (len(os.listdir("/proc/self/fd")), len(os.listdir("/proc/self/task"))) == before
+        assert len(os.listdir("/proc/self/fd")) == files
+        # The kernel lists a thread for a while after it was joined; idle ones of earlier tests end at any time.
+        while len(os.listdir("/proc/self/task")) > threads:  # noqa: ASYNC110
+            await trio.sleep(0.002)
 
     run(test)

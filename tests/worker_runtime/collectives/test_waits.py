@@ -1,9 +1,11 @@
 """For how long a process waits: for another rank that comes late, for its data loader, and for nobody."""
 
 import gc
+import sys
+import threading
 import time
 import warnings
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
 
@@ -42,6 +44,25 @@ def page() -> Iterator[BeatPage]:
     page.close()
 
 
+@pytest.fixture
+def be_late(monkeypatch: pytest.MonkeyPatch) -> Callable[[], None]:
+    """Returns LATE_S after the main thread has begun its next wait, however late that is itself."""
+    begun = threading.Semaphore(0)
+
+    def clock() -> int:
+        now = time.monotonic_ns()
+        if sys._getframe(1).f_code.co_name in ("wait", "note"):
+            begun.release()
+        return now
+
+    def be_late() -> None:
+        assert begun.acquire(timeout=30)
+        time.sleep(LATE_S)
+
+    monkeypatch.setattr(sys.modules[Waits.__module__], "monotonic_ns", clock)
+    return be_late
+
+
 def seconds(page: BeatPage, word: int) -> float:
     return page.words[word] / 1e9
 
@@ -50,13 +71,13 @@ def group(store: dist.Store, rank: int) -> dist.ProcessGroupGloo:
     return dist.ProcessGroupGloo(store, rank, 2, timedelta(seconds=30))
 
 
-def test_who_comes_late_does_not_wait(page: BeatPage) -> None:
+def test_who_comes_late_does_not_wait(page: BeatPage, be_late: Callable[[], None]) -> None:
     """The late rank is another thread, whose waiting is not the main thread's."""
     store = dist.HashStore()
 
     def come_late() -> None:
         late = group(store, 1)
-        time.sleep(LATE_S)
+        be_late()
         late.allreduce([torch.ones(1)]).wait()
         time.sleep(LATE_S)
         late.allreduce([torch.ones(1)]).wait()
@@ -69,20 +90,22 @@ def test_who_comes_late_does_not_wait(page: BeatPage) -> None:
         waited = seconds(page, W_WAITED)
         assert waited > 0
         time.sleep(3 * LATE_S)
+        began = time.monotonic()
         own.allreduce([torch.ones(1)]).wait()
+        took = time.monotonic() - began
         other.result(30)
-    assert LATE_S / 2 < seconds(page, W_WAITED) < waited + LATE_S / 2
+    assert LATE_S / 2 < seconds(page, W_WAITED) <= waited + took
 
 
-def test_waits_within_torch_count_as_well(page: BeatPage) -> None:
+def test_waits_within_torch_count_as_well(page: BeatPage, be_late: Callable[[], None]) -> None:
     """Those of DistributedDataParallel for a model's buffers, and of DTensors at their first use."""
     store = dist.HashStore()
 
     def come_late() -> None:
         late = _whole_group(store, 1)
-        time.sleep(LATE_S)
+        be_late()
         dist._broadcast_coalesced(late, [torch.ones(1)], 1, 0)
-        time.sleep(LATE_S)
+        be_late()
         late.allreduce([torch.ones(1)]).wait()
 
     with ThreadPoolExecutor() as pool:
@@ -118,20 +141,22 @@ def test_what_autograd_waits_for_at_its_end_is_no_work(page: BeatPage) -> None:
     weight.register_hook(work)
     dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
     try:
+        began = time.monotonic()
         (weight * 2).sum().backward()
+        took = time.monotonic() - began
     finally:
         dist.destroy_process_group()
-    assert 3 * LATE_S <= seconds(page, W_WAITED) < 4 * LATE_S
+    assert 3 * LATE_S <= seconds(page, W_WAITED) <= took - LATE_S
     assert weight.grad == 2
 
 
-def test_a_collective_at_the_end_of_autograd_is_waited_for_once(page: BeatPage) -> None:
+def test_a_collective_at_the_end_of_autograd_is_waited_for_once(page: BeatPage, be_late: Callable[[], None]) -> None:
     """As FSDP does for its last gradients."""
     store = dist.HashStore()
 
     def come_late() -> None:
         late = group(store, 1)
-        time.sleep(2 * LATE_S)
+        be_late()
         late.allreduce([torch.ones(1)]).wait()
 
     def reduce(gradient: torch.Tensor) -> None:

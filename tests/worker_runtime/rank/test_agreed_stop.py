@@ -147,8 +147,8 @@ def test_ctrl_c_while_held_is_heard() -> None:
         @perdure.resilient
         def train(round):
             for step in range(10**9):
-                round.ping(step)
                 try:
+                    round.ping(step)
                     round.should_stop(step)
                 except KeyboardInterrupt:
                     raise ValueError("heard") from None

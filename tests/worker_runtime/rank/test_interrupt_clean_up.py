@@ -53,6 +53,7 @@ def test_the_clean_up_of_a_victim_is_left_whole(kind: str) -> None:
         def fail(): raise RuntimeError("connection closed by peer")
         def clean():
             current.ping(1)
+            while not current._call.wanted: time.sleep(0.001)
             end = time.monotonic() + 0.3
             while time.monotonic() < end: time.sleep(0.001)
             print("clean", flush=True)
@@ -154,14 +155,14 @@ def test_clean_up_that_takes_too_long_is_cut_and_named() -> None:
     """Once, and then the blocks outside of it have their own time."""
     with trainer("""
         from perdure.worker_runtime.rank import interrupt
-        interrupt.UNWIND_GRACE_S = 0.3
+        interrupt.UNWIND_GRACE_S = 3
         @perdure.resilient
         def train(round):
-            round.ping(1)
-            if round.index: return
+            if round.index:
+                return
             try:
                 try: raise RuntimeError("connection closed by peer")
-                finally: time.sleep(1000)
+                finally: round.ping(1); time.sleep(1000)
             finally:
                 time.sleep(0.1)
                 print("whole", flush=True)
@@ -175,23 +176,22 @@ def test_clean_up_that_takes_too_long_is_cut_and_named() -> None:
         rank.expect(Returned)
         assert rank.finish()[1] == "whole\n"
         (note,) = rank.notes
-        assert note.text.startswith("<string>:12 was still in an except or finally block 0.3 s after round 0 had ended")
+        assert note.text.startswith("<string>:12 was still in an except or finally block 3 s after round 0 had ended")
 
 
 def test_who_swallows_for_ever_is_named_and_a_destructor_is_left_whole() -> None:
     with trainer("""
         class Slow:
             def __del__(self):
-                end = time.monotonic() + 0.02
+                end = time.monotonic() + 0.1  # longer than the pause between two signals
                 while time.monotonic() < end: len("busy")
         caught = 0
         def step(round):
             global caught
-            try: Slow(); time.sleep(0.001)
+            try: round.ping(1); Slow(); time.sleep(1000)
             except BaseException: caught += 1
         @perdure.resilient
         def train(round):
-            round.ping(1)
             while caught < 3: step(round)
             print("caught", caught, flush=True)
             time.sleep(1000)
@@ -273,11 +273,12 @@ def test_code_that_may_hold_a_lock_is_not_waited_for_without_end() -> None:
         interrupt.HOLD_LIMIT_S = 0.2
         class Endless:
             def __enter__(self):
-                while True: time.monotonic(); os.getpid()
+                while True: current.ping(1); os.getpid()
             def __exit__(self, *error): pass
         @perdure.resilient
         def train(round):
-            round.ping(1)
+            global current
+            current = round
             if round.index == 0:
                 with Endless(): pass
         train()

@@ -5,6 +5,7 @@ import os
 import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 
 import pytest
 
@@ -116,9 +117,10 @@ def test_deep_sections_are_counted(page: BeatPage, round: Round) -> None:
 
 def test_a_pause_is_bounded_and_nests(page: BeatPage, round: Round) -> None:
     round.ping(1)
+    began = time.monotonic_ns()
     with round.pause(max=10):
         outer = page.read().pause_until_ns
-        assert 9e9 < outer - time.monotonic_ns() < 10e9
+        assert began <= outer - 10 * 10**9 <= time.monotonic_ns()
         with round.pause(max=1):
             assert page.read().pause_until_ns < outer
         assert page.read().pause_until_ns == outer
@@ -190,34 +192,39 @@ def test_hot_calls_are_cheap(round: Round) -> None:
     assert cost_ns(sections) < 5000
 
 
-def test_the_automatic_stamp_tells_stuck_from_busy() -> None:
-    with trainer(
-        """
-        import ctypes
+def test_the_automatic_stamp_tells_stuck_from_busy(tmp_path: Path) -> None:
+    """The trainer stays in a loop of Python, then in a call into C, until the test has seen what the stamp does."""
+    os.mkfifo(fifo := tmp_path / "fifo")
+    (flag := tmp_path / "flag").write_bytes(b"\0")
+    source = f"""
+        import ctypes, mmap
+        fifo = os.open({str(fifo)!r}, os.O_RDWR)
+        flag = mmap.mmap(os.open({str(flag)!r}, os.O_RDWR), 1)
         @perdure.resilient
         def train(round):
-            round.ping(1)
-            end = time.monotonic() + 0.5
-            while time.monotonic() < end: pass
-            round.ping(2)
-            ctypes.CDLL(None).usleep(700_000)
-            round.ping(3)
-            end = time.monotonic() + 0.2
-            while time.monotonic() < end: pass
-            ctypes.PyDLL(None).usleep(700_000)
-            round.ping(4)
-            return None
+            for step, library in ((1, ctypes.CDLL(None)), (3, ctypes.PyDLL(None))):
+                round.ping(step)
+                while flag[0] < step: pass
+                round.ping(step + 1)
+                library.read(fifo, ctypes.create_string_buffer(1), 1)
         train()
-        """,
-        settings=Settings(soft_timeout=1.0),
-    ) as rank:
+        """
+    with (
+        open(fifo, "r+b", buffering=0) as ends_call,
+        open(flag, "r+b", buffering=0) as ends_loop,
+        trainer(source, settings=Settings(soft_timeout=1.0)) as rank,
+    ):
         rank.start()
-        worst = {1: 0.0, 2: 0.0, 3: 0.0}
-        end = time.monotonic() + 20
-        while (beat := rank.page.read()).step < 4 and time.monotonic() < end:
-            if beat.step in worst:
-                worst[beat.step] = max(worst[beat.step], (time.monotonic_ns() - beat.auto_ns) / 1e9)
-            time.sleep(0.005)
-        # On a busy machine any of these takes longer; that the stamp moves in a loop of Python is what counts.
-        assert worst[1] < min(worst[2], worst[3])
-        assert min(worst[2], worst[3]) > 0.5
+        for step in (1, 3):
+            rank.wait_page(step)
+            end, stamps = time.monotonic() + 20, set[int]()
+            while len(stamps) < 4:
+                assert time.monotonic() < end, "the stamp stands still in a loop of Python"
+                stamps.add(rank.page.read().auto_ns)
+                time.sleep(0.005)
+            os.pwrite(ends_loop.fileno(), bytes([step]), 0)
+            rank.wait_page(step + 1)
+            while time.monotonic_ns() - rank.page.read().auto_ns < 0.5e9:
+                assert time.monotonic() < end, "the stamp moves in a call into C"
+                time.sleep(0.005)
+            ends_call.write(b"x")

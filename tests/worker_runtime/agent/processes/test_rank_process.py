@@ -1,5 +1,6 @@
 """Real processes: starting them, learning of their end, ending them."""
 
+import gc
 import os
 import resource
 import signal
@@ -241,6 +242,7 @@ def test_a_cancelled_wait_loses_nothing(run: Run, env: dict[str, str], python: P
 
 def test_thirty_lives_leave_nothing(run: Run, env: dict[str, str]) -> None:
     async def main() -> None:
+        gc.collect()  # or it may close what earlier tests left, between the two counts
         before = len(os.listdir("/proc/self/fd"))
         for generation in range(30):
             process = await spawn(["/bin/sh", "-c", "sleep 60 & sleep 60"], SLOT, generation, env)
