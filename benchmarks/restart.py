@@ -79,7 +79,7 @@ def compare_nvrx(options: argparse.Namespace) -> list[Row]:
     for profile in options.profiles:
         for fault in options.faults:
             for ranks in options.ranks:
-                scenario = scenario_of("nvrx", ranks, fault, profile)
+                scenario = scenario_of("nvrx", ranks, fault, profile)._replace(age_s=options.age)
                 jobs = options.jobs if scenario.faults == 1 and fault != "hang" else 1
                 ours, theirs = measure(systems.perdure, systems.nvrx, scenario, jobs)
                 name = f"{systems.peer_name('nvrx')} {profile}"
@@ -130,6 +130,12 @@ def main() -> int:
     parser.add_argument("--faults", nargs="+", choices=list(FAULTS_IN_ONE_JOB), default=list(FAULTS_IN_ONE_JOB))
     parser.add_argument("--profiles", nargs="+", choices=["fast", "default"], default=["fast", "default"])
     parser.add_argument("--jobs", type=int, default=3, help="jobs of each side, where a job has one fault")
+    parser.add_argument(
+        "--age",
+        type=float,
+        default=QUIET_WITHOUT_RESERVE_S,
+        help="against nvrx: seconds that both sides train before a fault; with 0 our fork server still imports torch",
+    )
     parser.add_argument("--torchft-python", default=sys.executable, help="interpreter that has torchft")
     options = parser.parse_args()
     if options.quick:

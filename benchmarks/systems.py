@@ -28,6 +28,7 @@ class Scenario(NamedTuple):
     """What happens to a job.
 
     reserves: warm processes that may take a dead rank's place. quiet_s: before a fault, and up to twice that.
+    age_s: before the first fault, besides.
     """
 
     ranks: int
@@ -36,6 +37,7 @@ class Scenario(NamedTuple):
     reserves: int
     profile: str
     quiet_s: float = 0.6
+    age_s: float = 0.0
 
     @property
     def fault_rank(self) -> int:
@@ -53,6 +55,7 @@ class Scenario(NamedTuple):
             f"--fault-rank={self.fault_rank}",
             f"--faults={self.faults}",
             f"--quiet={self.quiet_s}",
+            f"--age={self.age_s}",
         ]
 
 

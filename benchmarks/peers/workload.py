@@ -32,6 +32,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--fault-rank", type=int, required=True)
     parser.add_argument("--faults", type=int, required=True, help="rounds that end with a fault; the next one returns")
     parser.add_argument("--quiet", type=float, required=True, help="seconds before a fault, and up to twice that")
+    parser.add_argument("--age", type=float, required=True, help="further seconds before the first fault")
 
 
 def work(place: Place, options: argparse.Namespace, events: Events, ping: Ping, store: dist.Store | None) -> None:
@@ -53,6 +54,7 @@ def work(place: Place, options: argparse.Namespace, events: Events, ping: Ping, 
 
     # Every rank must be past the collective before one fails; the random part meets a poll at any phase.
     quiet_until = time.monotonic() + options.quiet * (1.0 + random.Random(place.round).random())
+    quiet_until += options.age if place.round == 0 else 0.0
     failing = place.rank == options.fault_rank
     while not (failing and time.monotonic() > quiet_until):
         ping()
