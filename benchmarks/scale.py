@@ -1,7 +1,8 @@
 """One controller and the agents of thousands of ranks, on loopback: from a fault until the last agent has the new plan.
 
 The controller is the real one, with encryption; the agents are real on the wire and have no ranks behind them. They
-share this machine's cores, so a controller on a machine of its own is faster.
+share this machine's cores, so a controller on a machine of its own is faster. The size of `--ranks` runs without and
+with relays; these take work from the controller, but here not from its cores.
 
 Larger jobs are simulated (`peers/scale_simulated.py`): the same controller without its socket. What socket and
 encryption cost for a message is the difference between the two at `--ranks`, and is added. The time until the plan is
@@ -10,7 +11,6 @@ then that of a controller with one core, whose agents, network and disk take no 
 
 import json
 import os
-import statistics
 import subprocess
 import sys
 import time
@@ -62,12 +62,12 @@ class Cluster:
 
     crowd_program = "scale_agents.py"
 
-    def __init__(self, job: Job, ranks: int, ranks_per_agent: int, apart: bool = False, relays: bool = True) -> None:
+    def __init__(self, job: Job, ranks: int, ranks_per_agent: int, apart: bool = False, relays: bool = False) -> None:
         self.job, self.apart = job, apart
         self.agents = ranks // ranks_per_agent
         self.run_dir = job.folder / "run"
         where = [f"--run-dir={self.run_dir}", f"--agents={self.agents}", "--host=127.0.0.1"]
-        where += [] if relays else ["--relay-min-agents=off"]
+        where += [f"--relay-min-agents={2 if relays else 'off'}"]
         self.controller = job.start([*PERDURE, "controller", *where, f"--heartbeat-interval={BEAT_INTERVAL_S}"])
         job.essential = job.processes  # all of them, as they come
         job.wait_for("controller", (self.run_dir / "endpoint.json").exists, 30.0)
@@ -111,7 +111,7 @@ class Cluster:
         return (aborted - fault) * 1e3, (planned - fault) * 1e3
 
 
-def measure(ranks: int, ranks_per_agent: int, rounds: int, apart: bool, relays: bool = True) -> Figures:
+def measure(ranks: int, ranks_per_agent: int, rounds: int, apart: bool, relays: bool = False) -> Figures:
     with Job() as job:
         cluster = Cluster(job, ranks, ranks_per_agent, apart, relays)
         joined = cluster.wait_told("run", 0, JOIN_S) - cluster.started
@@ -143,15 +143,15 @@ def measure(ranks: int, ranks_per_agent: int, rounds: int, apart: bool, relays: 
         )
 
 
-def simulate(ranks: int, ranks_per_agent: int, rounds: int, apart: bool, relays: bool = True) -> dict[str, float]:
+def simulate(ranks: int, ranks_per_agent: int, rounds: int, apart: bool, relays: bool = False) -> dict[str, float]:
     say(f"ranks={ranks}: simulated")
     command = [sys.executable, str(PEERS / "scale_simulated.py"), f"--agents={ranks // ranks_per_agent}"]
     command += [f"--ranks-per-agent={ranks_per_agent}", f"--rounds={rounds}", *(["--apart"] if apart else [])]
-    command += [] if relays else ["--no-relays"]
+    command += ["--relays"] if relays else []
     return json.loads(subprocess.check_output(command, timeout=SIMULATION_S))
 
 
-def projection(simulated: dict[int, dict[str, float]], ranks: int, real: Figures) -> dict[str, object]:
+def projection(simulated: dict[int, dict[str, float]], ranks: int, real: Figures, how: str) -> dict[str, object]:
     """The costs of a round by size, with those of the socket as they were in the real job of `ranks`."""
     socket_ms = max(real.cpu_per_round_ms - simulated[ranks]["cpu_ms"], 0.0) / simulated[ranks]["messages"]
     table = {
@@ -165,11 +165,12 @@ def projection(simulated: dict[int, dict[str, float]], ranks: int, real: Figures
         for size, costs in simulated.items()
     }
     most = np.interp(AIM_MS, [0.0, *(row["to_plan_ms"] for row in table.values())], [0, *simulated])
-    return {"socket_us_per_message": digits(1e3 * socket_ms), **table, f"most_ranks_within_{AIM_MS:g}_ms": int(most)}
+    found = {"socket_us_per_message": digits(1e3 * socket_ms), **table, f"most_ranks_within_{AIM_MS:g}_ms": int(most)}
+    return {f"{how}_{name}": value for name, value in found.items()}
 
 
-def rows_of(ranks: int, large: Figures, small: Figures) -> list[Row]:
-    case, name = f"ranks={ranks}", f"{SMALL} ranks"
+def rows_of(case: str, large: Figures, small: Figures) -> list[Row]:
+    name = f"{SMALL} ranks"
     return [
         Row(case, "fault to last agent told the plan", "ms", large.recovery_ms, small.recovery_ms, name),
         Row(case, "fault to last agent told to abort", "ms", large.abort_ms, small.abort_ms, name),
@@ -192,13 +193,15 @@ def main() -> int:
     options = parser.parse_args()
     rounds = 3 if options.quick else options.rounds
     small = measure(SMALL, options.ranks_per_agent, rounds, options.apart)
-    large = measure(options.ranks, options.ranks_per_agent, rounds, options.apart)
-    growth = digits(statistics.median(large.recovery_ms) / statistics.median(small.recovery_ms))
-    rows = rows_of(options.ranks, large, small)
-    sizes = sorted({SMALL, options.ranks, *options.simulate})
-    simulated = {size: simulate(size, options.ranks_per_agent, rounds, options.apart) for size in sizes}
-    costs = projection(simulated, options.ranks, large)
-    report("scale", rows, options.json, growth_of_ranks=options.ranks / SMALL, growth_of_recovery=growth, **costs)
+    rows: list[Row] = []
+    costs: dict[str, object] = {}
+    for how, relays in (("direct", False), ("relayed", True)):
+        terms = (options.ranks_per_agent, rounds, options.apart, relays)
+        large = measure(options.ranks, *terms)
+        rows += rows_of(f"ranks={options.ranks} {how}", large, small)
+        simulated = {size: simulate(size, *terms) for size in sorted({SMALL, options.ranks, *options.simulate})}
+        costs |= projection(simulated, options.ranks, large, how)
+    report("scale", rows, options.json, **costs)
     return 0
 
 

@@ -236,7 +236,7 @@ class Controller:
         while True:
             batch = await self._wire.events()
             self._inbox.put(*batch)
-            pause = min(len(self._peers) * PACE_PER_AGENT_S, longest)
+            pause = min(max(len(self._peers), self._options.expected) * PACE_PER_AGENT_S, longest)
             if pause >= shortest and len(batch) < BATCH:
                 await trio.sleep(pause)
 

@@ -46,6 +46,7 @@ from perdure.protocol.messages.controller_agent import (
     SlotState,
     Stage,
     UseRelay,
+    abridged,
 )
 from perdure.protocol.names import AgentName, slot_name
 from perdure.protocol.step_times import StepTimes
@@ -182,7 +183,7 @@ class Agent:
         step, at = self.step, self.step * STEP_US
         saves = tuple((100 * number, 100 * number) for number in range(SAVES_REMEMBERED))
         inside = [slot for slot in self.slots if slot.stage is Stage.RUNNING]
-        ranks = tuple(RankBeat(slot.index, slot.round, step, saves) for slot in inside)
+        ranks = abridged(RankBeat(slot.index, slot.round, step, saves) for slot in inside)
         times = tuple(StepTimes(slot.index, slot.round, step, at, at // 10, at // 100, at // 1000) for slot in inside)
         beat = Heartbeat(ranks, 0.0, times)
         send = self.routed if self.beat_route.may_be_relayed(beat, time.monotonic()) else self.direct

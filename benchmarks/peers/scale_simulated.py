@@ -2,7 +2,7 @@
 
 The controller is the real one, with its codec, sessions, journal and log; the agents are those of `scale_agents.py`.
 Simulated are the socket, which is two queues, and the clock, which stands while anybody works. Agents and controller
-take turns, so the CPU time of the controller is known.
+take turns, so the CPU time of the controller is known. A relay has all reports of its group at the same moment.
 """
 
 import argparse
@@ -143,9 +143,7 @@ async def simulate(options: argparse.Namespace, folder: Path) -> dict[str, float
     network, clock = Network(options.agents, options.ranks_per_agent, options.apart), SetClock()
     directory, logbook = RunDirectory.open(folder), Logbook(folder, JOB, "here")
     memory = ReplayedJob(directory, JOB, 1, logbook)
-    terms = service.ControllerOptions(
-        JOB, 1, Settings(relay_min_agents=None) if options.no_relays else Settings(), options.agents
-    )
+    terms = service.ControllerOptions(JOB, 1, Settings(relay_min_agents=2 if options.relays else None), options.agents)
     with mock.patch.multiple(service, AuthenticatedRouter=lambda *_, **__: network, Clock=lambda: clock):
         controller = service.Controller(terms, directory, None, memory, logbook)
     async with trio.open_nursery() as nursery:
@@ -163,7 +161,7 @@ def main() -> None:
     parser.add_argument("--ranks-per-agent", type=int, required=True)
     parser.add_argument("--rounds", type=int, required=True)
     parser.add_argument("--apart", action="store_true", help="a report for each rank")
-    parser.add_argument("--no-relays", action="store_true")
+    parser.add_argument("--relays", action="store_true")
     options = parser.parse_args()
     gc.disable()  # it would walk through the agents at the controller's expense
     with tempfile.TemporaryDirectory(prefix="perdure-scale-") as folder:

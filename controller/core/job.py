@@ -165,5 +165,5 @@ class Job:
     @property
     def wants_beats(self) -> bool:
         """Whether it matters just now how far ranks have come."""
-        wanted = (passing.wants_beats(self.state), silence.wants_beats(self.state), self.state.chaos.watched_step >= 0)
-        return any(wanted)
+        job = self.state
+        return passing.wants_beats(job) or silence.wants_beats(job) or job.chaos.watched_step >= 0

@@ -7,7 +7,9 @@ Reliability (sequence, acknowledgement, resend) is in `transport/delivery.py`; f
 are on the envelope, `round` and `generation` on every state.
 """
 
+from collections.abc import Iterable
 from enum import Enum
+from itertools import pairwise
 
 import msgspec
 
@@ -171,13 +173,21 @@ class RankBeat(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     step: the last that it pinged, -1 if none.
     saves: its last calls of `save`, oldest first, SAVES_REMEMBERED at most: the step that was saved, and the last one
-        that had been pinged then.
+        that had been pinged then. None: as the rank before it in the heartbeat; see `abridged`.
     """
 
     index: int
     round: int
     step: int
-    saves: tuple[tuple[int, int], ...] = ()
+    saves: tuple[tuple[int, int], ...] | None = ()
+
+
+def abridged(beats: Iterable[RankBeat]) -> tuple[RankBeat, ...]:
+    """For a heartbeat. Ranks have the same saves as a rule, and to read those of each was half of its cost."""
+    return tuple(
+        msgspec.structs.replace(beat, saves=None) if beat.saves and beat.saves == before.saves else beat
+        for before, beat in pairwise((RankBeat(-1, NO_ROUND, -1), *beats))
+    )
 
 
 class Heartbeat(msgspec.Struct, frozen=True, tag="beat", omit_defaults=True):

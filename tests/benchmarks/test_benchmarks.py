@@ -41,12 +41,13 @@ def check_result(output: str, benchmark: str) -> list[dict[str, Any]]:
     return result["rows"]
 
 
-def test_a_round_costs_five_messages_for_each_agent() -> None:
-    """Abort, left, plan, entered and its acknowledgement; and the fault."""
-    done = run("peers/scale_simulated.py", "--agents=300", "--ranks-per-agent=8", "--rounds=2")
+@pytest.mark.parametrize(("options", "speakers"), [((), 300), (("--relays",), 2 * 5)])
+def test_a_round_costs_five_messages_for_each_agent(options: tuple[str, ...], speakers: int) -> None:
+    """Abort, left, plan, entered and its acknowledgement; and the fault. A relay counts for itself and its group."""
+    done = run("peers/scale_simulated.py", "--agents=300", "--ranks-per-agent=8", "--rounds=2", *options)
     assert done.returncode == 0, done.stderr
     costs = json.loads(done.stdout)
-    assert (costs["messages"], costs["messages_to_plan"]) == (5 * 300 + 1, 3 * 300 + 1)
+    assert (costs["messages"], costs["messages_to_plan"]) == (5 * speakers + 1, 3 * speakers + 1)
 
 
 @pytest.mark.parametrize("script", SCRIPTS)

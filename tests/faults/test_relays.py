@@ -18,19 +18,19 @@ run(fault)
 ESTABLISHED, LISTEN = "01", "0A"
 
 
-def unread(job: Job, relay: str) -> list[int]:
-    """For each connection that the agent `relay` has accepted, the bytes that wait in the kernel."""
+def accepted(job: Job, relay: str) -> int:
+    """How many connections the agent `relay` has accepted."""
     inodes: set[str] = set()
     for descriptor in Path(f"/proc/{job.agents[relay].pid}/fd").iterdir():
         with suppress(OSError):
             inodes.add(str(descriptor.stat().st_ino))
     sockets = [row for row in map(str.split, Path("/proc/net/tcp").read_text().splitlines()) if row[9] in inodes]
     listening = {row[1] for row in sockets if row[3] == LISTEN}
-    return [int(row[4].partition(":")[2], 16) for row in sockets if row[3] == ESTABLISHED and row[1] in listening]
+    return len({row[9] for row in sockets if row[3] == ESTABLISHED and row[1] in listening})
 
 
 def wait_group(job: Job, relay: str, members: int) -> None:
-    job.wait_for(lambda: len(unread(job, relay)) == members, f"{members} agents to connect to {relay}")
+    job.wait_for(lambda: accepted(job, relay) == members, f"{members} agents to connect to {relay}")
 
 
 def test_rounds_go_through_a_relay_and_on_without_it(launch: Callable[..., Job]) -> None:

@@ -52,6 +52,7 @@ from ...protocol.messages.controller_agent import (
     Stage,
     Unharmed,
     Welcome,
+    abridged,
 )
 from ...protocol.messages.log_line import LogLine
 from ...protocol.model_hash import HashedParameters, ModelHash, TellParameters
@@ -583,7 +584,7 @@ class Agent:
         again, which only a chaos plan asks for."""
         while self._watched == (round, step) and self._machine.directive.round == round:
             if self._link.up and any(beat.round == round and beat.step >= step for beat in self._rank_beats()):
-                self._link.tell(Heartbeat(tuple(self._rank_beats())))
+                self._link.tell(Heartbeat(abridged(self._rank_beats())))
                 return
             await trio.sleep(WATCH_S)
 
@@ -692,7 +693,7 @@ class Agent:
                 continue
             for process in self._processes.values():
                 process.oom.look()
-            self._link.beat(Heartbeat(tuple(self._rank_beats()), self._quiet_s(), tuple(self._step_times())))
+            self._link.beat(Heartbeat(abridged(self._rank_beats()), self._quiet_s(), tuple(self._step_times())))
 
     def _quiet_s(self) -> float:
         """For how long no rank has printed anything; 0 if that is not known, or does not matter."""

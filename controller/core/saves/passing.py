@@ -13,7 +13,7 @@ Besides, a rank of which there is no word when `save_timeout` has passed since t
 by that knob's own rule, and one that is gone when the function is complete has had its time.
 """
 
-from ....protocol.messages.controller_agent import SAVES_REMEMBERED
+from ....protocol.messages.controller_agent import SAVES_REMEMBERED, RankBeat
 from ..state import wording
 from ..state.events import Beaten
 from ..state.job_state import JobState
@@ -32,12 +32,14 @@ def beaten(job: JobState, event: Beaten) -> None:
         return
     seats = {record.state.index: record.rank for record in agent.slots.values()}
     heard: list[int] = []
+    saves: tuple[tuple[int, int], ...] = ()
     for beat in event.ranks:
+        saves = saves if beat.saves is None else beat.saves
         rank = seats.get(beat.index)
         if rank is not None and beat.round == round.index:
-            round.beats[rank] = beat
+            round.beats[rank] = RankBeat(beat.index, beat.round, beat.step, saves)
             heard.append(rank)
-            for step, pinged in beat.saves:
+            for step, pinged in saves:
                 round.pinged[step] = max(pinged, round.pinged.get(step, -1))
     for record in _waiting(job):
         if any(not record.has_heard(rank) and _has_passed(round, rank, record) for rank in heard):
@@ -108,7 +110,7 @@ def _has_passed(round: RoundState, rank: int, record: SaveRecord) -> bool:
     beat, step = round.beats.get(rank), record.step
     if beat is None:
         return False
-    called = [saved for saved, _ in beat.saves]
+    called = [saved for saved, _ in beat.saves or ()]
     if step in called or (len(called) == SAVES_REMEMBERED and step < min(called)):
         return False  # it has saved it, or may have, so long ago that the page does not tell
     if any(saved > step for saved in called):

@@ -5,7 +5,7 @@ import pytest
 
 from perdure.controller.core.state.events import Beaten
 from perdure.protocol.checkpoints import SaveEvent
-from perdure.protocol.messages.controller_agent import RankBeat
+from perdure.protocol.messages.controller_agent import RankBeat, abridged
 from perdure.protocol.names import AgentName
 from perdure.protocol.settings import Settings
 
@@ -172,3 +172,12 @@ def test_what_was_skipped_by_all_counts_as_missing() -> None:
     leave(core)
     assert core.finished is not None
     assert (core.finished.saves, core.finished.level) == ("0 of 1 saves published", "warning")
+
+
+def test_an_abridged_heartbeat_says_the_same_of_each_rank() -> None:
+    core = SavingHarness((5,), DURABLE_ONLY).open()
+    once, twice = ((10, 10),), ((10, 10), (20, 20))
+    beats = [RankBeat(index, core.index, 25, saves) for index, saves in enumerate((twice, twice, (), once, once))]
+    assert [each.saves for each in abridged(beats)] == [twice, None, (), once, None]
+    core.do(Beaten(AgentName("n0"), abridged(beats)))
+    assert list(core.job.state.round.beats.values()) == beats

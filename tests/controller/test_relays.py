@@ -1,0 +1,62 @@
+"""Who relays for whom, and that a member gets through its relay what it would have got directly."""
+
+from msgspec.structs import replace
+
+from perdure.controller.peers import Peer, Peers
+from perdure.controller.relays import SETTLE_S, Relays
+from perdure.protocol.messages.codec import encode_body, pack
+from perdure.protocol.messages.controller_agent import Acknowledge, Directive, Phase, Seat
+from perdure.protocol.names import AgentName, slot_name
+from perdure.protocol.transport.relay import Relay
+
+
+def joined(count: int, min_agents: int | None) -> tuple[Peers, Relays]:
+    peers = Peers()
+    relays = Relays(peers, min_agents)
+    for number in range(count):
+        peers.accept(peers.greeted(b"%d" % number, number, AgentName(f"n{number:03}"), 0.0))
+    assert relays.dissolve(0.0) == []
+    return peers, relays
+
+
+def sizes(relays: Relays, appointed: list[Peer]) -> dict[str, int]:
+    return {relay.agent: len(relays.members_of(relay)) for relay in appointed}
+
+
+def test_a_small_job_has_none() -> None:
+    for min_agents in (101, None):
+        assert joined(100, min_agents)[1].appoint(1000.0) == []
+
+
+def test_the_members_of_a_lost_relay_get_another_and_other_groups_stay() -> None:
+    peers, relays = joined(129, 100)
+    assert relays.appoint(SETTLE_S / 2) == []
+    appointed = relays.appoint(SETTLE_S)
+    assert sizes(relays, appointed) == {"n063": 63, "n127": 63}
+    lost, member = appointed[0], peers.all()[5]
+    member.relay = lost
+    peers.drop(lost.routing_id)
+    peers.drop(b"0")
+    assert len(relays.dissolve(10.0)) == 62
+    assert member.relay is None
+    assert sizes(relays, relays.appoint(10.0 + SETTLE_S)) == {"n128": 62}
+    assert relays.deadline is None
+
+
+def test_what_members_share_is_sent_once_and_each_gets_its_own_frame() -> None:
+    peers, relays = joined(6, 2)
+    (chosen,) = relays.appoint(SETTLE_S)
+    relay, wanted = Relay("job", 4, 30.0), list[tuple[bytes, bytes]]()
+    for number, member in enumerate(peers.all()[:5]):
+        relay.gather(member.routing_id, pack("job", 4, member.session, 0, 0, encode_body(Acknowledge())), 0.0)
+        member.reports.acked = 20 + number
+        slot = slot_name(member.agent, 0)
+        plan = Directive(3, Phase.RUN, (Seat(slot, 1, number),), world_size=5, group_rank=number)
+        told = {0: None, 4: replace(plan, generations={slot: 2})}.get(number, plan)
+        relays.add(chosen, member, number, told)
+        body = encode_body(told or Acknowledge())
+        wanted.append((member.routing_id, pack("job", 4, member.session, number, 20 + number, body)))
+    [(to, forward)] = relays.take()
+    assert (to, len(forward.directives)) == (chosen, 2)
+    assert list(relay.deal_out(forward)) == wanted
+    assert relays.take() == []

@@ -1,0 +1,64 @@
+"""When a relay sends what it has gathered, and which heartbeats it is trusted with."""
+
+from itertools import pairwise
+from math import inf
+
+import pytest
+
+from perdure.protocol.messages.codec import BadMessage, encode_body, pack
+from perdure.protocol.messages.controller_agent import FromAgent, FromMember, Heartbeat, Relayed, Report, StopRequest
+from perdure.protocol.transport.relay import BODY_LIMIT, PAUSE_S, BeatRoute, Relay
+
+
+def frame(message: FromAgent, session: int = 7, job: str = "job") -> bytes:
+    return pack(job, 1, session, 3, 2, encode_body(message))
+
+
+def test_the_first_report_does_not_wait_and_those_after_it_go_together() -> None:
+    relay = Relay("job", 1, 30.0)
+    relay.gather(b"a", frame(Report(())), 5.0)
+    assert relay.deadline <= 5.0
+    assert relay.take(5.0) == Relayed((FromMember(7, 3, 2, Report(())),))
+    assert relay.deadline == inf
+    for session in (9, 8):
+        relay.gather(b"b", frame(Report(()), session), 5.001)
+    assert relay.deadline == 5.0 + PAUSE_S
+    assert [each.session for each in relay.take(relay.deadline).members] == [9, 8]
+
+
+@pytest.mark.parametrize(("interval_s", "wait_s"), [(30.0, 1.0), (0.25, 0.25)])
+def test_heartbeats_wait_for_each_other_and_no_report_for_them(interval_s: float, wait_s: float) -> None:
+    relay = Relay("job", 1, interval_s)
+    for now in (5.0, 5.1):
+        relay.gather(b"a", frame(Heartbeat()), now)
+    assert relay.deadline == 5.0 + wait_s
+    relay.gather(b"a", frame(Report(())), 5.2)
+    assert relay.deadline <= 5.2
+
+
+def test_no_more_is_gathered_than_fits_a_message() -> None:
+    relay = Relay("job", 1, 30.0)
+    relay.take(5.0)
+    for deadline in (5.0 + PAUSE_S, 5.0):
+        relay.gather(b"a", frame(StopRequest(1, "x" * (BODY_LIMIT // 2))), 5.0)
+        assert relay.deadline == deadline
+
+
+def test_one_member_cannot_spoil_the_message_of_all() -> None:
+    relay = Relay("job", 1, 30.0)
+    for bad in (b"junk", frame(Relayed(())), frame(Report(()), job="other"), frame(StopRequest(1, "x" * BODY_LIMIT))):
+        with pytest.raises(BadMessage):
+            relay.gather(b"a", bad, 5.0)
+    assert relay.take(5.0) == Relayed(())
+
+
+@pytest.mark.parametrize(("interval_s", "apart_s"), [(1, 29), (7, 28), (30, 30), (45, 45)])
+def test_direct_heartbeats_alone_keep_an_agent_alive(interval_s: int, apart_s: int) -> None:
+    route = BeatRoute(interval_s, 60.0)
+    direct = [now for now in range(0, 600, interval_s) if not route.may_be_relayed(Heartbeat(), now)]
+    assert {later - earlier for earlier, later in pairwise(direct)} == {apart_s}
+
+
+def test_a_job_that_is_judged_by_its_output_beats_directly() -> None:
+    route = BeatRoute(1.0, 60.0)
+    assert not any(route.may_be_relayed(Heartbeat(quiet_s=0.5), now) for now in range(5))
