@@ -48,6 +48,8 @@ DEADLINE_S = 300.0
 SET_SUBREAPER, GET_SUBREAPER = 36, 37
 Popen = subprocess.Popen
 
+_first_environ = dict(os.environ)
+"""Before any test has changed it."""
 _asking = threading.Lock()
 _ending = ExitStack()
 
@@ -63,7 +65,12 @@ class WarmPopen(Popen):
     def _execute_child(self, command: Sequence[Any], *more: Any) -> None:
         _, before_exec, _, kept, cwd, given, _, _, _, *pipes, _, _, _, _, _, own_session, _ = more
         command, env = [*map(str, command)], dict(os.environ if given is None else given)
-        if COLD in os.environ or before_exec or _at_import(env) != _at_import(os.environ) or not self.suits(command):
+        if (
+            COLD in os.environ
+            or before_exec
+            or _at_import(env) != _at_import(_first_environ)
+            or not self.suits(command)
+        ):
             return super()._execute_child(command, *more)
         streams = enumerate((pipes[0], pipes[3], pipes[5]))
         descriptors = {number: number if fd == -1 else fd for number, fd in streams} | {fd: fd for fd in kept}
@@ -117,7 +124,7 @@ def _start_template() -> socket.socket:
     ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     with theirs:
         command = [sys.executable, "-P", __file__, "template", str(theirs.fileno()), " " * ROOM]
-        env = {**os.environ, "OMP_NUM_THREADS": "1", "ROOM": " " * ROOM}
+        env = {**_first_environ, "OMP_NUM_THREADS": "1", "ROOM": " " * ROOM}
         process = Popen(command, env=env, pass_fds=[theirs.fileno()], stdin=subprocess.DEVNULL)
     _ending.callback(_start_template.cache_clear)
     _ending.callback(process.wait, DEADLINE_S)
@@ -133,6 +140,9 @@ def _ask(template: socket.socket, request: dict[str, Any], descriptors: list[int
         template.settimeout(DEADLINE_S)
         socket.send_fds(template, [json.dumps(request).encode()], descriptors)
         return int(template.recv(32))
+    except BaseException:
+        end_template()  # else the next request might get the answer to this one
+        raise
     finally:
         prctl(SET_SUBREAPER, was.value, 0, 0, 0)
 

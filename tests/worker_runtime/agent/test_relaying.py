@@ -48,7 +48,8 @@ def test_frames_go_both_ways_as_long_as_the_relay_is_there() -> None:
         async with trio.open_nursery() as nursery:
             keys = new_keys()
             relay = Part(nursery, keys, BeRelay(1, 30.0))
-            assert isinstance(opened := await relay.next(), RelayOpen)
+            opened = await relay.next()
+            assert isinstance(opened, RelayOpen)
             member = Part(nursery, keys, UseRelay(opened.address))
             assert not member.relaying.send(REPORT)
             assert await member.next() == "rerouted"
@@ -73,7 +74,8 @@ def test_the_log_says_why_there_is_no_relay(
     async def test() -> None:
         async with trio.open_nursery() as nursery:
             part = Part(nursery, new_keys(), order, "192.0.2.77")
-            assert isinstance(line := await part.next(), LogLine)
+            line = await part.next()
+            assert isinstance(line, LogLine)
             assert said in line.text
             part.relaying.leave()
 
