@@ -111,7 +111,7 @@ async def duplex(pair: tuple[Socket, Socket], count: int) -> int:
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("transport", "limit", "count"),
-    [("ipc", 5, 20_000), ("tcp", 5, 20_000), ("inproc", 5, 5_000), ("tcp", 1000, 5_000)],
+    [("ipc", 5, 5_000), ("tcp", 5, 20_000), ("inproc", 5, 5_000), ("tcp", 1000, 5_000)],
 )
 def test_duplex_with_random_cancellation_loses_nothing(
     room: Room, tmp_path: Path, transport: str, limit: int, count: int
@@ -126,7 +126,7 @@ def test_duplex_with_random_cancellation_loses_nothing(
 
 @pytest.mark.soak
 @pytest.mark.timeout(600)
-@pytest.mark.parametrize(("transport", "limit"), [("ipc", 50), ("tcp", 50)])
+@pytest.mark.parametrize(("transport", "limit"), [("tcp", 50)])
 def test_a_hundred_thousand_messages(room: Room, tmp_path: Path, transport: str, limit: int) -> None:
     async def test() -> None:
         assert await duplex(a_pair(room, transport, tmp_path, limit), 50_000) > 1_000

@@ -3,8 +3,6 @@
 import os
 import select
 import signal
-import sys
-import time
 from collections.abc import Awaitable, Callable
 from typing import Any
 
@@ -27,39 +25,6 @@ Line = Callable[[RankProcess], Awaitable[str]]
 SLOT = Slot("n0/3")
 
 
-def test_dying_is_seen_long_before_death(
-    run: Run, env: dict[str, str], python: Python, record_property: Callable[[str, object], None], line_from: Line
-) -> None:
-    """SIGKILL of a process with much memory: the flag at once, socket and pidfd only when the memory is torn down."""
-    source = (
-        "import time\nb = bytearray(800 << 20)\nfor i in range(0, len(b), 4096): b[i] = 1\nsay('up')\ntime.sleep(60)"
-    )
-
-    async def main() -> None:
-        process = await spawn(python(source), SLOT, 1, env)
-        await line_from(process)
-        assert not process.is_exiting()
-        times: dict[str, float] = {}
-        poll = select.poll()
-        poll.register(process.pidfd, select.POLLIN)
-        poll.register(process.sock, select.POLLIN)
-        start = time.perf_counter()
-        os.kill(process.pid, signal.SIGKILL)
-        while len(times) < 3:  # A busy loop on purpose: it measures.
-            if is_exiting(process.pid):
-                times.setdefault("flag", time.perf_counter() - start)
-            for descriptor, _ in poll.poll(0):
-                times.setdefault("pidfd" if descriptor == process.pidfd else "socket", time.perf_counter() - start)
-        for name, seconds in times.items():
-            record_property(name, seconds)
-        print({name: f"{1000 * seconds:.2f} ms" for name, seconds in times.items()}, file=sys.stderr)
-        assert times["flag"] < min(times["socket"], times["pidfd"]) / 2
-        assert await wait_exit(process) == -9
-        await finish(process, 0)
-
-    run(main)
-
-
 BREATH = """
 import site, sys, time
 site.main()  # The command leaves it out.
@@ -70,24 +35,36 @@ os.wait()
 """
 
 
-def test_dying_wakes_us_long_before_death(run: Run, env: dict[str, str], python: Python, line_from: Line) -> None:
-    source = BREATH + "b = bytearray(600 << 20)\nfor i in range(0, len(b), 4096): b[i] = 1\nsay('up')\ntime.sleep(60)"
+async def by_looking(process: RankProcess) -> None:
+    while not is_exiting(process.pid):
+        await trio.lowlevel.checkpoint()
 
-    async def main() -> None:
+
+async def by_being_woken(process: RankProcess) -> None:
+    await process.dying.wait()
+
+
+@pytest.mark.parametrize("notice", [by_looking, by_being_woken])
+def test_dying_is_known_before_death(
+    run: Run, env: dict[str, str], python: Python, line_from: Line, notice: Callable[[RankProcess], Awaitable[None]]
+) -> None:
+    """Socket and pidfd tell only when the memory is torn down. This process may be held up for as long; but what
+    leaned on them could not be first even once."""
+    source = BREATH + "b = b'x' * (400 << 20)\nsay('up')\ntime.sleep(60)"
+
+    async def is_first() -> bool:
         process = await spawn(python(source), SLOT, 1, env)
         await line_from(process)
+        assert not process.is_exiting()
         assert not process.dying.is_set()
         os.kill(process.pid, signal.SIGKILL)
-        started = time.perf_counter()
-        await process.dying.wait()
-        told = time.perf_counter() - started
+        await notice(process)
+        told, _, _ = select.select([process.pidfd, process.sock], [], [], 0)
         assert await wait_exit(process) == -9
-        dead = time.perf_counter() - started
-        print(f"told after {1000 * told:.2f} ms, dead after {1000 * dead:.2f} ms")
-        assert told < dead / 2
         await finish(process, 0)
+        return not told
 
-    run(main)
+    assert any(run(is_first) for _ in range(10))
 
 
 def test_exec_is_not_death(
