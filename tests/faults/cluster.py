@@ -33,6 +33,17 @@ def core_of(job: Job) -> Core | None:
     return core
 
 
+def run_times_s(job: Job) -> dict[int, float]:
+    """round -> how long it ran before its fault, as the controller saw it. Of a job that has ended."""
+    core, found = Core(), dict[int, float]()
+    for _, payload in read_records(job.run_dir / "journal"):
+        entry = decode_entry(payload)
+        core.on(entry.event, entry.now)
+        if (closed := core.state.closed) is not None:
+            found[closed.index] = closed.ran_s
+    return found
+
+
 def phase_of(job: Job) -> str:
     core = core_of(job)
     return core.state.phase.value if core is not None else ""

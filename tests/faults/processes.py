@@ -44,11 +44,16 @@ def processes_with(mark: str) -> list[Key]:
     return [entry.key for entry in marked((f"FAULTS_MARK={mark}".encode(),))]
 
 
+def signal_all_with(mark: str, number: int) -> None:
+    """Those that end meanwhile, perhaps since the first ones have heard of it, are left out."""
+    for key in processes_with(mark):
+        send(key, number)
+
+
 def kill_all_with(mark: str) -> None:
     """At one moment, as when the power fails: nobody sees another one's end, and begins to write of it."""
     for number in (signal.SIGSTOP, signal.SIGKILL):
-        for key in processes_with(mark):
-            send(key, number)
+        signal_all_with(mark, number)
 
 
 class Usage:

@@ -5,6 +5,7 @@ from pathlib import Path
 
 import pytest
 
+from .cluster import run_times_s
 from .harness import Job
 
 ALWAYS = """
@@ -94,10 +95,12 @@ def test_different_failures_in_turns_without_progress_end_the_job(launch: Callab
     why = "5 restarts without a step beyond 5 or a new save (num_in_job_restarts=5)"
     assert job.reason().startswith(f"{why}: 3x ValueError: odd"), job.reason()
     assert "2x RuntimeError: even" in job.reason()
-    phases = [line["phases"] for line in job.log("recovered")]
-    assert [phase["backoff_ms"] > 0 for phase in phases] == [False, False, True, True, True]
-    assert phases[4]["backoff_ms"] > 600 > phases[2]["backoff_ms"]
-    assert f"backoff {phases[4]['backoff_ms']}" in job.log("recovered")[4]["text"]
+    ran_s = run_times_s(job)
+    for index, (line, apart_ms) in enumerate(zip(job.log("recovered"), (0, 0, 250, 500, 1000), strict=True)):
+        due_ms = apart_ms - 1000 * ran_s[index] - line["phases"]["respawn_ms"]  # a slow round has waited already
+        waited_ms = line["phases"]["backoff_ms"]
+        assert waited_ms > due_ms - 1 if apart_ms else waited_ms == 0, line
+        assert (f"backoff {waited_ms}" in line["text"]) == (waited_ms > 0)
     assert sum(file.stat().st_size for file in job.run_dir.rglob("*") if file.is_file()) < 200_000
 
 

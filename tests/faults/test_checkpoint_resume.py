@@ -34,6 +34,8 @@ from .test_checkpoints import (
 )
 
 STEPS = [10, 20, 30, 40, 50]
+PATIENT = "train_and_save(patience_s=15)"
+"""For tests that count on each save being published before the next one begins, however slowly a writer starts."""
 
 of_one_job = pytest.mark.xdist_group("original")
 """Tests that begin with the checkpoints of the same job: they run where that has run."""
@@ -256,7 +258,7 @@ def test_a_rank_that_freezes_while_the_last_shard_is_finished(launch: Callable[.
     kill = {**freeze, "name": "freeze", "after": "", "endpoint": "", "saves": str(folder)}
     (tmp_path / "kills.json").write_text(json.dumps([kill]))
     env = {"PYTHONPATH": f"{here}{os.pathsep}{here / 'injected'}", "FAULTS_KILLS": str(tmp_path / "kills.json")}
-    job = train(launch, folder, env=env, respawn=True, soft_timeout=3, hard_timeout=4)
+    job = train(launch, folder, PATIENT, env=env, respawn=True, soft_timeout=3, hard_timeout=4)
     job.wait_event("resumed", LONG_S, round=1)
     assert resumed_steps(job) == [0, 20]
     assert job.finish(LONG_S) == 0
@@ -275,7 +277,7 @@ def test_everything_is_killed_in_mid_save(launch: Callable[..., Job], tmp_path: 
     shared = set(os.listdir("/dev/shm"))
     killed = 0
     for _ in range(3):
-        job = train(launch, folder, "train_and_save()", most_recent_k=3)
+        job = train(launch, folder, PATIENT, most_recent_k=3)
         job.wait_round(0, "resumed", LONG_S)
         assert_good(job)
         assert resumed_steps(job)[0] >= killed, (resumed_steps(job), killed)

@@ -14,7 +14,7 @@ import pytest
 from .cluster import freeze, stamp, wait_new
 from .harness import Job
 from .processes import Usage, command_of, descendants_of, processes_with, state_of
-from .test_checkpoints import INTERVAL, LONG_S, newest_saved, resumes, train, verified, wait_published
+from .test_checkpoints import INTERVAL, LONG_S, newest_saved, resumes, train, verified, wait_published, wait_reached
 
 AT = 2 * INTERVAL + 5
 STANDS = f"""
@@ -129,7 +129,7 @@ def wait_full(job: Job, disk: Path) -> str:
 def test_a_full_disk_and_one_that_is_read_only(disk: Path, launch: Callable[..., Job]) -> None:
     """Training goes on, the log names paths and sizes, and once it is over saves are published again."""
     job = train(launch, disk, "train_and_save(patience_s=0.2)", most_recent_k=2, save_timeout=20)
-    wait_published(job, disk, 2 * INTERVAL)
+    wait_reached(job, disk, 2 * INTERVAL)
     before = stamp(job)
     said = wait_full(job, disk)
     assert f"{disk}/iter_" in said, said
@@ -313,7 +313,7 @@ def test_a_hundred_saves_in_a_row(launch: Callable[..., Job], tmp_path: Path) ->
     """What every process of the job holds does not grow with the number of saves."""
     folder = tmp_path / "saves"
     job = train(launch, folder, "train_and_save(step_s=0)", most_recent_k=2)
-    wait_published(job, folder, 10 * INTERVAL)
+    wait_reached(job, folder, 10 * INTERVAL)
     mine = {pid: command_of(pid) for pid, _ in processes_with(job.mark)}
     before = {pid: Usage(pid) for pid in mine}
     assert len(before) >= 6, mine
@@ -334,7 +334,7 @@ def test_three_thousand_tensors_and_few_descriptors(launch: Callable[..., Job], 
     few = ("bash", "-c", 'ulimit -n 1024; exec "$@"', "few")
     source = "train_and_save(step_s=0)"
     job = train(launch, folder, source, prefix=few, env={"FAULTS_STATE": "3000x16"}, most_recent_k=2, respawn=True)
-    wait_published(job, folder, 3 * INTERVAL)
+    wait_reached(job, folder, 3 * INTERVAL)
     ranks = job.rounds()[0]
     assert all(Usage(each.pid).descriptors < 200 for each in ranks.values())
     job.kill(ranks[1])

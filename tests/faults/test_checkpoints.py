@@ -58,6 +58,15 @@ def wait_published(job: Job, folder: Path, step: int, deadline_s: float = LONG_S
     job.wait_for(lambda: (folder / f"iter_{step:07d}").exists(), f"step {step} to be published", deadline_s)
 
 
+def wait_reached(job: Job, folder: Path, step: int) -> None:
+    """Where old saves are deleted, a step may come and go between two looks."""
+
+    def reached() -> bool:
+        return any(int(each.name[5:]) >= step for each in folder.glob("iter_???????"))
+
+    job.wait_for(reached, f"step {step} or a later one to be published", LONG_S)
+
+
 Kill = tuple[str, str, tuple[str, ...], bool, str]
 """The program, its file operation, parts of the path (of what is renamed, or what to), and who is killed."""
 
@@ -122,7 +131,7 @@ def test_killed_while_shards_are_written(launch: Callable[..., Job], tmp_path: P
     for name in WRITER:
         wait_kill(job, name)
     since = newest_saved(job, 1 << 30)
-    wait_published(job, tmp_path / "saves", since + 2 * INTERVAL)
+    wait_reached(job, tmp_path / "saves", since + 2 * INTERVAL)
     assert job.finish(LONG_S) == 0
     assert_good(job)
     assert len(job.rounds()) >= 1 + sum(each[-1] != "itself" for each in WRITER.values())
@@ -133,7 +142,7 @@ def test_killed_while_shards_are_written(launch: Callable[..., Job], tmp_path: P
 def test_killed_while_a_save_is_published(launch: Callable[..., Job], tmp_path: Path) -> None:
     """The depot or the controller, at eleven points from the last shard to the deletion of an old save."""
     env = injected(tmp_path, DEPOT)
-    job = train(launch, tmp_path / "saves", env=env, most_recent_k=2, nodes=("n0", "n1"), nproc=1, heartbeat_timeout=3)
+    job = train(launch, tmp_path / "saves", env=env, most_recent_k=2, nodes=("n0", "n1"), nproc=1)
     for name, each in DEPOT.items():
         wait_kill(job, name)
         if each[-1] == "controller":
@@ -141,7 +150,7 @@ def test_killed_while_a_save_is_published(launch: Callable[..., Job], tmp_path: 
             job.controller.wait(LONG_S)
             job.start_controller()
     since = newest_saved(job, 1 << 30)
-    wait_published(job, tmp_path / "saves", since + 2 * INTERVAL)
+    wait_reached(job, tmp_path / "saves", since + 2 * INTERVAL)
     assert list(job.rounds()) == [0], "training has not noticed"
     assert job.finish(LONG_S) == 0
     verified(tmp_path / "saves")

@@ -2,13 +2,15 @@
 
 import os
 import signal
-import socket
 import subprocess
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import closing
 from pathlib import Path
 
 import pytest
+
+from perdure.worker_runtime.agent.processes.held_port import HeldPort
 
 from .cluster import (
     STARTED,
@@ -148,7 +150,7 @@ def test_while_stopping(launch: Callable[..., Job]) -> None:
                     wait_said("unwind", round)
         run(fault)
         """,
-        termination_grace_time=3,
+        termination_grace_time=30,
         **TWO,
     )
     job.wait_round(0)
@@ -275,9 +277,9 @@ def test_without_a_controller_the_agents_end_the_job_in_time(launch: Callable[..
     job = launch(controller_timeout=3, heartbeat_timeout=2, **TWO)
     job.wait_round(0)
     wait_phase(job, "running")
+    began = time.monotonic()
     kill_controller(job)
     job.controller = None
-    began = time.monotonic()
     assert job.wait_end() == 94
     assert 2.5 < time.monotonic() - began < 12
     for node in job.nodes:
@@ -285,10 +287,15 @@ def test_without_a_controller_the_agents_end_the_job_in_time(launch: Callable[..
         assert "Traceback" not in job.output(node)
 
 
-def test_an_agent_starts_a_deputy_and_a_late_controller_stands_by(launch: Callable[..., Job]) -> None:
+@pytest.fixture
+def port() -> Iterator[int]:
+    """One that no other test gets while no controller listens on it."""
+    with closing(HeldPort()) as held:
+        yield held.number
+
+
+def test_an_agent_starts_a_deputy_and_a_late_controller_stands_by(launch: Callable[..., Job], port: int) -> None:
     """The deputy keeps settings and port, which the agents were not given; when it dies the late one leads."""
-    with socket.create_server(("127.0.0.1", 0)) as probe:
-        port = probe.getsockname()[1]
     job = launch(nodes=("n0", "n1"), nproc=1, takeover_timeout=1, port=port, agent_options=())
     before = job.wait_round(0)
     wait_phase(job, "running")
@@ -324,7 +331,7 @@ def test_a_controller_that_comes_back_from_a_lost_machine_stands_by(launch: Call
 
 
 def test_without_any_controller_from_the_start(launch: Callable[..., Job]) -> None:
-    job = launch(controller_timeout=2, heartbeat_timeout=1.5, **TWO)
+    job = launch(controller_timeout=2, heartbeat_timeout=1.5, prefixes={"controller": ["true"]}, **TWO)
     kill_controller(job)
     job.controller = None
     assert job.wait_end() == 94

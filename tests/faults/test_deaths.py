@@ -10,7 +10,7 @@ import pytest
 
 from perdure.worker_runtime.agent.processes.oom import count_file
 
-from .cluster import reserves
+from .cluster import freeze, reserves
 from .harness import Event, Job, Seats
 from .processes import lives
 
@@ -115,6 +115,7 @@ def test_when_the_reserves_are_used_up_the_world_shrinks_and_then_the_job_ends(l
 def test_two_ranks_killed_at_once_make_one_round(launch: Callable[..., Job]) -> None:
     job = launch(nproc=4)
     before = job.wait_round(0)
+    freeze(before[3].pid)  # or it may be in the next round before its turn comes
     for rank in (1, 3):
         job.kill(before[rank])
     after = job.wait_round(1)
@@ -127,6 +128,8 @@ def test_two_ranks_killed_at_once_make_one_round(launch: Callable[..., Job]) -> 
 def test_when_all_ranks_are_killed_new_ones_go_on(launch: Callable[..., Job]) -> None:
     job = launch(nproc=3)
     before = job.wait_round(0)
+    for each in before.values():
+        freeze(each.pid)  # or the last may be in the next round before its turn comes
     for each in before.values():
         os.kill(each.pid, signal.SIGKILL)
     after = job.wait_round(1)

@@ -84,6 +84,7 @@ def test_a_pause_suspends_judgement_and_ends(launch: Callable[..., Job]) -> None
                     with round.pause(max=20):
                         time.sleep(2.5)
                     tell("back", round)
+                    wait_said("seen", round)
                 if step == 6:
                     with round.pause(max=0.5):
                         time.sleep(1000)
@@ -95,6 +96,7 @@ def test_a_pause_suspends_judgement_and_ends(launch: Callable[..., Job]) -> None
     before = job.wait_round(0)
     job.wait_event("back", round=0)
     assert job.log("fault") == []
+    job.say("seen")
     after = job.wait_round(1)
     assert job.survivors(before, after) == 3
     assert job.finish() == 0
@@ -265,10 +267,10 @@ def test_a_rank_that_does_not_come_back_is_killed_at_the_barrier(launch: Callabl
                 raise ValueError("boom")
         run(fault)
         """,
-        soft_timeout=1,
-        hard_timeout=2,
-        heartbeat_timeout=2.5,
-        barrier_timeout=3,
+        soft_timeout=3,
+        hard_timeout=4,
+        heartbeat_timeout=5,
+        barrier_timeout=6,
     )
     before, after = job.wait_round(0), job.wait_round(1)
     assert job.survivors(before, after, dead={2}) == 2

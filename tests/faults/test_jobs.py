@@ -57,7 +57,7 @@ def assert_flat(before: dict[str, Usage], after: dict[str, Usage], grown_mb: flo
 def test_fifty_rounds_leave_nothing_in_ranks_agent_and_controller(launch: Callable[..., Job]) -> None:
     lost = 'ballast = bytearray(b"x") * (8 << 20); raise ValueError("boom")'  # frames must not keep what they held
     source = MANY.replace("FAULT", lost) + "run(fault, gloo=True)\n"
-    job = launch(source.replace("ROUNDS", "50"), nproc=2, respawn=False, env=GIVEN_BACK)
+    job = launch(source.replace("ROUNDS", "50"), nproc=2, respawn=False, env=GIVEN_BACK, warm=False)
     before = job.wait_round(0)
     early, late = measure(job, 5, 4), measure(job, 50, 4)
     assert job.survivors(before, job.wait_round(50)) == 2
@@ -90,6 +90,7 @@ def test_two_resilient_functions_in_one_script(launch: Callable[..., Job]) -> No
         @perdure.resilient
         def train(round, name, fault):
             tell("entered", round)
+            meet(round)
             for step in range(1, 100_000):
                 round.ping(round.index * 100_000 + step)
                 fault(round, step)

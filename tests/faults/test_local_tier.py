@@ -46,7 +46,6 @@ def train(launch: Callable[..., Job], folder: Path, source: str = STANDS, **opti
         "non_persistent_local_ckpt_dir": str(folder / "local"),
         "non_persistent_save_interval": LOCAL_EVERY,
         "on_busy": "wait",
-        "heartbeat_timeout": 3,
         "respawn": False,
     }
     return launch(source, env=env, **{**knobs, **options})
@@ -337,8 +336,11 @@ def test_a_tier_that_yields_what_cannot_be_trained_from(
 MANY_STEPS = 60
 MANY = f"""
 from saving_kit import stand, train_and_save
+from trainer_kit import step_together
 
 def fault(round, step):
+    if round.index == 0:
+        step_together(round, step)  # who runs ahead piles up saves that cannot be complete yet
     if round.index == 0 and step == {MANY_STEPS} + 1 and stand(round, step):
         raise ValueError("told to fail")
 

@@ -138,7 +138,7 @@ def test_a_rank_that_had_returned_is_killed_while_it_waits_for_the_others(launch
 
 
 def test_a_rank_that_never_returns_is_left_in_place_after_completion_timeout(launch: Callable[..., Job]) -> None:
-    job = launch(FINISH, nproc=3, completion_timeout=0.7, respawn=False)
+    job = launch(FINISH, nproc=3, completion_timeout=3, respawn=False)
     before = job.wait_round(0)
     job.say("release")
     after = job.wait_round(1)
@@ -177,7 +177,9 @@ def test_rank_0_raises_before_it_connects(launch: Callable[..., Job]) -> None:
     job = launch(
         """
         def enter(round):
+            say(f"entered-{round.rank}")
             if round.index == 0 and round.rank == 0:
+                wait_said("entered-1")
                 raise OSError("no device")
         run(enter=enter, gloo=True)
         """,

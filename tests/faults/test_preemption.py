@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from .harness import Job
-from .processes import processes_with
+from .processes import signal_all_with
 
 LOADING = """
 import torch
@@ -73,8 +73,7 @@ def test_every_process_gets_sigterm_and_none_dies_of_it(launch: Callable[..., Jo
     """Agents, controller, ranks, the workers of their DataLoaders and whatever else there is, twice within moments."""
     job = training(launch, tmp_path, nodes=("n0", "n1"), nproc=1)
     for _ in range(2):
-        for pid, _ in processes_with(job.mark):
-            os.kill(pid, signal.SIGTERM)
+        signal_all_with(job.mark, signal.SIGTERM)
     assert_saved(job, tmp_path, 143)
 
 
@@ -86,7 +85,8 @@ def test_one_process_hears_of_it(
     launch: Callable[..., Job], tmp_path: Path, whom: str, number: signal.Signals, code: int
 ) -> None:
     job = training(launch, tmp_path)
-    found = {"rank": [job.events("entered", rank=1)[0].pid], "agent": [job.agents["n0"].pid]}
-    for pid in found.get(whom) or [pid for pid, _ in processes_with(job.mark)]:
-        os.kill(pid, number)
+    if whom == "all":
+        signal_all_with(job.mark, number)
+    else:
+        os.kill(job.events("entered", rank=1)[0].pid if whom == "rank" else job.agents["n0"].pid, number)
     assert_saved(job, tmp_path, code)

@@ -17,7 +17,7 @@ def test_who_takes_longer_in_a_section_or_between_two_is_left_alone(launch: Call
         def spin(seconds):
             end = time.monotonic() + seconds
             while time.monotonic() < end:
-                pass
+                time.sleep(0.01)
         def fault(round, step):
             if step != 3:
                 return

@@ -1,6 +1,5 @@
 """A job that is asked to stop lets all ranks leave after the same step, whatever they are doing at that moment."""
 
-import os
 import random
 import re
 import signal
@@ -11,7 +10,7 @@ import pytest
 
 from .cluster import kill_controller, replace_controller
 from .harness import Job
-from .processes import lives, processes_with
+from .processes import lives, signal_all_with
 from .test_signals import insist
 
 EXAMPLE = Path(__file__).resolve().parents[2] / "examples" / "train_gpt.py"
@@ -92,8 +91,7 @@ def test_every_agent_is_told(launch: Callable[..., Job]) -> None:
 def test_every_process_is_told(launch: Callable[..., Job]) -> None:
     """As `scancel` does: ranks that ignore it leave as all others."""
     job = stepping(launch, nodes=("n0", "n1"), nproc=2, head="signal.signal(signal.SIGTERM, signal.SIG_IGN)")
-    for pid, _ in processes_with(job.mark):
-        os.kill(pid, signal.SIGTERM)
+    signal_all_with(job.mark, signal.SIGTERM)
     assert_left_together(job, 4, 143)
 
 
@@ -102,6 +100,7 @@ def test_a_slow_rank_is_waited_for(launch: Callable[..., Job]) -> None:
     slow = "if round.rank == 2 and step == 20: tell('slow', round); wait_said('faster', round)"
     job = stepping(launch, slow, preempt_time=80)
     job.wait_event("slow")
+    job.wait_for(lambda: (job.folder / "steps-0").read_bytes().count(21) == 2, "the others to be in step 21")
     job.agents["n0"].send_signal(signal.SIGTERM)
     job.wait_log("stop_step")
     assert job.events("returned") == []

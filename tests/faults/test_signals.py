@@ -15,7 +15,7 @@ from perdure.protocol.host.signals import ECHO_S
 
 from .cluster import STARTED, started, wait_phase
 from .harness import Job
-from .processes import is_zombie, lives, processes_with, state_of
+from .processes import is_zombie, lives, signal_all_with, state_of
 
 CODES = {signal.SIGINT: 130, signal.SIGTERM: 143, signal.SIGHUP: 129}
 OF_PYTHON = ("KeyboardInterrupt", "Failed to import the site module", "PyCapsule_Import could not import module")
@@ -121,8 +121,7 @@ def test_to_everybody_at_once(launch: Callable[..., Job]) -> None:
     """As `scancel` does it: agents, controller, ranks and whatever they started."""
     job = launch(nodes=("n0", "n1"), nproc=2)
     job.wait_round(0)
-    for pid, _ in processes_with(job.mark):
-        os.kill(pid, signal.SIGTERM)
+    signal_all_with(job.mark, signal.SIGTERM)
     assert end_of(job) == {143}
 
 

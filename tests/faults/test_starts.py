@@ -12,9 +12,9 @@ import pytest
 from perdure.protocol.exit_codes import ExitCode
 from perdure.worker_runtime.agent import requirements
 
-from .harness import HANGS, PERDURE, Job
+from .harness import PERDURE, Job
 
-QUICK_BARRIER: dict[str, object] = {**HANGS, "heartbeat_timeout": 5, "barrier_timeout": 6}
+QUICK_BARRIER: dict[str, object] = {"soft_timeout": 3, "hard_timeout": 4, "heartbeat_timeout": 5, "barrier_timeout": 6}
 
 
 def test_a_process_that_hangs_before_the_gate_is_killed_and_started_again(launch: Callable[..., Job]) -> None:

@@ -30,8 +30,7 @@ def until(condition: Callable[[], Any], what: str | Callable[[], str], within_s:
     """The first true value of `condition`; an error that says `what` if there is none in time."""
     end = time.monotonic() + within_s
     while not (value := condition()):
-        text = what() if callable(what) else what
-        assert time.monotonic() < end, f"not within {within_s:g} s: {text}"
+        assert time.monotonic() < end, f"not within {within_s:g} s: {what() if callable(what) else what}"
         time.sleep(0.05)
     return value
 
@@ -89,7 +88,7 @@ class SlurmJob:
     def seats(self, round: int, attempt: int = 1) -> dict[int, dict[str, Any]]:
         """What the ranks of a round said when they entered it, by rank."""
         path = self.folder / "events"
-        lines = path.read_text().splitlines() if path.exists() else []
+        lines = path.read_text().split("\n")[:-1] if path.exists() else []  # whole ones
         told = [json.loads(line) for line in lines]
         return {
             seat["rank"]: seat
@@ -122,7 +121,7 @@ class SlurmJob:
     def log(self, event: str) -> list[dict[str, Any]]:
         """The job's log lines of one kind."""
         path = self.run_dir / "perdure.jsonl"
-        lines = path.read_text().splitlines() if path.exists() else []
+        lines = path.read_text().split("\n")[:-1] if path.exists() else []  # whole ones
         return [line for line in map(json.loads, lines) if line["event"] == event]
 
     # ---- what can be done ---------------------------------------------------------------------------------------
