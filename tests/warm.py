@@ -125,7 +125,7 @@ def _start_template() -> socket.socket:
     with theirs:
         command = [sys.executable, "-P", __file__, "template", str(theirs.fileno()), " " * ROOM]
         env = {**_first_environ, "OMP_NUM_THREADS": "1", "ROOM": " " * ROOM}
-        process = Popen(command, env=env, pass_fds=[theirs.fileno()], stdin=subprocess.DEVNULL)
+        process = Popen(command, env=env, pass_fds=[theirs.fileno()], stdin=subprocess.DEVNULL, start_new_session=True)
     _ending.callback(_start_template.cache_clear)
     _ending.callback(process.wait, DEADLINE_S)
     return _ending.enter_context(ours)  # it ends when this is closed
@@ -223,6 +223,7 @@ def _run(command: list[str]) -> None:
     sys.stderr = sys.__stderr__ = open(2, "w", buffering=1, errors="backslashreplace", closefd=False)  # noqa: SIM115
     sys.path[:0] = filter(None, os.environ.get("PYTHONPATH", "").split(os.pathsep))
     sys.orig_argv, tempfile.tempdir = command, None
+    warnings._processoptions(filter(None, os.environ.get("PYTHONWARNINGS", "").split(",")))
     if command[1:3] == QUIET:
         warnings.simplefilter("ignore")
         command = [command[0], *command[3:]]

@@ -153,7 +153,7 @@ class Job:
         script = folder / "train.py"
         script.write_text(head + textwrap.dedent(source))
         self._program = list(command) or [sys.executable, str(script)]
-        self._warm = bool(NEEDS_TORCH.search(source + " ".join(command))) if warm is None else warm
+        self._warm = bool(NEEDS_TORCH.search(head + source + " ".join(command))) if warm is None else warm
         self._prefix = list(prefix)
         self._prefixes = {name: list(words) for name, words in (prefixes or {}).items()}
         self._host, self._launcher = host, launcher

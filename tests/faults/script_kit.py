@@ -21,7 +21,7 @@ def wait_said(name: str) -> None:
     while not is_said(name):
         if time.monotonic() > end:
             raise TimeoutError(f"nobody said {name!r} within {LIMIT_S} s")
-        time.sleep(0.002)
+        time.sleep(0.005)
 
 
 def meet() -> None:

@@ -15,7 +15,7 @@ INTERVAL = 10
 SOURCE = "from saving_kit import train_and_save\n"
 KIT: dict[str, object] = {"nproc": 2, "save_interval": INTERVAL, "on_busy": "wait", "respawn": False}
 """In most of these jobs no rank dies, so no process that imports torch is kept ready to take its place."""
-QUIET = {"PYTHONWARNINGS": "ignore", "RES_OPTIONS": "use-vc", "TORCH_CPP_LOG_LEVEL": "error"}
+QUIET = {"PYTHONWARNINGS": "ignore", "RES_OPTIONS": "use-vc"}
 LONG_S = 180.0
 
 

@@ -16,7 +16,7 @@ import pytest
 from .cluster import core_of, lose_node, of_node, ranks_of, reserves, wait_gone
 from .harness import Event, Job, Seats
 
-QUIET = {"PYTHONWARNINGS": "ignore", "RES_OPTIONS": "use-vc", "TORCH_CPP_LOG_LEVEL": "error"}
+QUIET = {"PYTHONWARNINGS": "ignore", "RES_OPTIONS": "use-vc"}
 QUIET_S = 0.05
 LOCAL_EVERY, DURABLE_EVERY = 5, 20
 FIRST = 25

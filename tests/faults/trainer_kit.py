@@ -47,7 +47,7 @@ def wait_said(name: str, round: perdure.Round | None = None) -> None:
             raise TimeoutError(f"nobody said {name!r} within {LIMIT_S} s")
         if round is not None:
             round.ping(_step)
-        time.sleep(0.002)
+        time.sleep(STEP_S)
 
 
 def run(

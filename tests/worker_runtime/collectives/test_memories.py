@@ -226,6 +226,13 @@ def test_what_a_version_does_not_have_is_told_once_and_the_rest_is_forgotten(mon
     assert cdb.cdb is None  # pyright: ignore[reportAttributeAccessIssue]
 
 
+def test_symmetric_memory_begins_anew() -> None:
+    symmetric = pytest.importorskip("torch.distributed._symmetric_memory")
+    symmetric._group_name_to_workspace_tensor["0"] = torch.zeros(1)
+    Memories(_fail).forget()
+    assert not symmetric._group_name_to_workspace_tensor
+
+
 def test_accelerate_begins_anew() -> None:
     """With the real package, where it is installed: nothing of perdure needs it."""
     state = pytest.importorskip("accelerate.state")

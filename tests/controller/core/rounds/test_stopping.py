@@ -331,3 +331,11 @@ def test_a_save_that_is_not_done_in_time_does_not_hold_up_the_end() -> None:
         core.report(slot, step=27)
         core.gone(slot, 75)
     assert core.told("stopped") == ["step 10 is published: a later attempt resumes from it; ranks had reached step 27"]
+
+
+def test_who_has_not_looked_at_the_checkpoints_does_not_say_that_there_are_none() -> None:
+    core = SavingHarness((1, 1), msgspec.structs.replace(SETTINGS, save="/save"))
+    core.stop(75, "SIGUSR1")
+    while core.finished is None:
+        core.wait()
+    assert core.told("stopped") == ["stopped before any rank had run: the checkpoints are as they were"]
