@@ -39,6 +39,8 @@ class Peer:
     """A report came since the last message to it."""
     relay: "Peer | None" = None
     """Through which its last report or acknowledgement came, so that answers take that way; None: directly."""
+    is_member: bool = False
+    """It was given a relay: only one heartbeat in each half of the timeout is sure to come."""
     who: ProcessId | None = None
     """The agent's process."""
     process: ProcessId | None = None
@@ -144,7 +146,8 @@ class Peers:
         latest = max((peer.heard_at for peer in self._by_agent.values()), default=now)
         overdue = [peer for peer in self._by_agent.values() if now - peer.heard_at >= timeout_s]
         if len(overdue) < len(self._by_agent):
-            overdue = [peer for peer in overdue if peer.heard_at + interval_s * BEAT_SLACK < latest]
+            apart_s = {False: interval_s, True: max(interval_s, timeout_s / 2)}
+            overdue = [peer for peer in overdue if peer.heard_at + apart_s[peer.is_member] * BEAT_SLACK < latest]
         for peer in overdue:
             self.drop(peer.routing_id)
         return sorted(overdue, key=lambda peer: peer.heard_at)

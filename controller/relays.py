@@ -16,6 +16,8 @@ from .peers import Peer, Peers
 
 GROUP = 64
 """Agents of one group, its relay included."""
+FEWEST = 16
+"""Agents that come later, or come back, speak for themselves until they are so many."""
 SETTLE_S = 2.0
 """Groups are formed so long after an agent has come or gone: first the round that follows from that is to begin."""
 
@@ -69,9 +71,12 @@ class Relays:
         # Machines with similar names mostly stand near each other.
         free = sorted((peer for peer in self._peers.all() if peer not in grouped), key=lambda peer: peer.agent)
         appointed: list[Peer] = []
-        for first in range(0, len(free) - 1, GROUP):
+        fewest = FEWEST if self._groups else 2
+        for first in range(0, len(free) - fewest + 1, GROUP):
             *members, relay = free[first : first + GROUP]  # not the very first: that one has the controller beside it
             self._groups[relay] = {member.session: member for member in members}
+            for member in members:
+                member.is_member = True
             appointed.append(relay)
         return appointed
 

@@ -10,14 +10,30 @@ from math import inf
 from msgspec.structs import replace
 
 from ..messages.codec import MESSAGE_LIMIT, BadMessage, decode_from_agent, encode_body, pack, unpack
-from ..messages.controller_agent import Acknowledge, Forward, FromMember, Heartbeat, Relayable, Relayed
+from ..messages.controller_agent import (
+    Acknowledge,
+    Forward,
+    FromMember,
+    Heartbeat,
+    Relayable,
+    Relayed,
+    Report,
+    StopRequest,
+)
 
 PAUSE_S = 0.01
-"""Between two messages to the controller. So the first report, which is of the fault, does not wait at all."""
+"""Between two messages to the controller. So a report that comes alone does not wait at all."""
 BEATS_WAIT_S = 1.0
 """How long heartbeats wait for each other, unless the next ones would come sooner."""
 BODY_LIMIT = MESSAGE_LIMIT // 4
 """Bytes. A member sends a longer message directly, and a relay gathers no further when it has so much."""
+
+
+def is_urgent(message: Relayable) -> bool:
+    """Whether no relay must hold it up: of equal faults the first that comes is taken for the cause."""
+    if isinstance(message, Report):
+        return any(slot.exit is not None or (slot.fault and not slot.fault.peer_error) for slot in message.slots)
+    return isinstance(message, StopRequest)
 
 
 class BeatRoute:

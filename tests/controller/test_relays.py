@@ -60,3 +60,12 @@ def test_what_members_share_is_sent_once_and_each_gets_its_own_frame() -> None:
     assert (to, len(forward.directives)) == (chosen, 2)
     assert list(relay.deal_out(forward)) == wanted
     assert relays.take() == []
+
+
+def test_members_are_not_silent_for_beats_that_a_stuck_relay_had_when_the_controller_was_cut_off() -> None:
+    peers, relays = joined(3, 2)
+    (relay,) = relays.appoint(SETTLE_S)
+    relay.heard_at = 3.9
+    assert peers.take_silent(10.0, interval_s=1.0, timeout_s=10.0) == []
+    relay.heard_at = 9.0
+    assert len(peers.take_silent(10.0, interval_s=1.0, timeout_s=10.0)) == 2

@@ -4,7 +4,7 @@ The endpoint file in the run directory names the present controller. A new contr
 read again, with growing pauses, while there is no connection. Each connection is a new session. It begins with a Hello
 that carries all reports without an acknowledgement, and is repeated until it is answered.
 
-In a large job reports go through a relay (`relaying.py`) when they are first sent, and directly when they are repeated.
+In a large job most reports go through a relay (`relaying.py`). Urgent ones go directly, as does all that is repeated.
 
 An agent belongs to one attempt of the job. It ignores the endpoint of an earlier attempt, which is a leftover; that of
 a later attempt shows that its own is over.
@@ -54,7 +54,7 @@ from ...protocol.messages.log_line import LogLine
 from ...protocol.model_hash import HashedParameters, ModelHash, TellParameters
 from ...protocol.transport.dealer import AgentEvent, AgentSocket
 from ...protocol.transport.delivery import LIMIT, LinkFull, ReceiveWindow, ReliableQueue
-from ...protocol.transport.relay import BODY_LIMIT, BeatRoute
+from ...protocol.transport.relay import BODY_LIMIT, BeatRoute, is_urgent
 from ...protocol.transport.wire import (
     Connected,
     Disconnected,
@@ -176,7 +176,12 @@ class ControllerLink:
 
     def deliver(self, message: Delivered) -> None:
         """Deliver `message` once, in order, to this controller or the next one."""
-        self._push(encode_body(message))
+        body = encode_body(message)
+        by_relay = len(body) <= BODY_LIMIT and not is_urgent(message)
+        if not by_relay and self._relaying is not None and self._relaying.has_relay:
+            for seq, earlier in self._queue.unacknowledged():  # it would overtake them, and be dropped for that
+                self._send(seq, earlier)
+        self._push(body, by_relay=by_relay)
 
     def cut(self, seconds: float) -> None:
         """Close the connection, and have none for so long: on purpose."""
@@ -210,15 +215,15 @@ class ControllerLink:
         if self._acknowledge_at is not None and self.up:
             self._send(0, encode_body(Acknowledge()), by_relay=by_relay)
 
-    def poke(self) -> None:
-        """Send what is due."""
+    def poke(self, *, by_relay: bool = False) -> None:
+        """Send what is due. by_relay: reports that are sent for the first time"""
         now = time.monotonic()
         if self._acknowledge_at is not None and now >= self._acknowledge_at:
             self.acknowledge(by_relay=True)
         if self._hello_at is not None and now >= self._hello_at:
             self._say_hello()
         if self.up:
-            by_relay = not self._queue.is_overdue(now)
+            by_relay = by_relay and not self._queue.is_overdue(now)
             for seq, body in self._queue.due(now):
                 self._send(seq, body, by_relay=by_relay)
 
@@ -497,12 +502,12 @@ class ControllerLink:
 
     # ---- sending ----------------------------------------------------------------------------------------------
 
-    def _push(self, body: bytes) -> None:
+    def _push(self, body: bytes, *, by_relay: bool = False) -> None:
         try:
             self._queue.push(body, time.monotonic())
         except LinkFull as error:
             self._complain(f"a report is lost: {error}")
-        self.poke()
+        self.poke(by_relay=by_relay)
         self.bell.set()
 
     def _rerouted(self) -> None:

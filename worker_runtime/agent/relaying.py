@@ -4,11 +4,13 @@ The controller gives out the parts, for one session. `protocol/transport/relay.p
 """
 
 import time
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from functools import partial
 from math import inf
 
 import trio
+import zmq
 
 from ...protocol.endpoint import Endpoint
 from ...protocol.keys import JobKeys
@@ -60,38 +62,37 @@ class Relaying:
         self.leave()
         self._rerouted()
         if isinstance(order, BeRelay):
-            self._nursery.start_soon(self._serve, self._scope, order, host)
+            self._nursery.start_soon(self._play, self._scope, partial(self._serve, order, host))
         elif order.address:
-            self._nursery.start_soon(self._use, self._scope, order.address)
+            self._nursery.start_soon(self._play, self._scope, partial(self._use, order.address))
 
     def leave(self) -> None:
         """Have no part in a group any more."""
         self._scope.cancel()
         self._scope, self._serving, self._to_relay = trio.CancelScope(), None, None
 
+    async def _play(self, scope: trio.CancelScope, part: Callable[[], Awaitable[None]]) -> None:
+        with scope:
+            try:
+                await part()
+            except (WireError, zmq.ZMQError, OSError) as error:
+                self._warn(f"agents speak to the controller directly, for want of a relay: {error}")
+
     def _warn(self, text: str) -> None:
-        """Nothing in the text names this agent, since thousands may have the same to say."""
+        """Once in a job, since thousands may have the same to say."""
         self._tell(LogLine("relays", text, "warning", once=True))
 
     # ---- as the relay -----------------------------------------------------------------------------------------
 
-    async def _serve(self, scope: trio.CancelScope, order: BeRelay, host: str) -> None:
+    async def _serve(self, order: BeRelay, host: str) -> None:
         relay = Relay(self._endpoint.job, self._endpoint.incarnation, order.heartbeat_interval)
-        with scope:
-            try:
-                wire = AuthenticatedRouter(
-                    self._keys,
-                    host=host,
-                    heartbeat_timeout_s=self._endpoint.heartbeat_timeout,
-                    expected_agents=order.members,
-                )
-                async with wire.listening():
-                    await trio.lowlevel.checkpoint_if_cancelled()
-                    self._serving = relay, wire
-                    self._tell(RelayOpen(wire.address))
-                    await self._gather(relay, wire)
-            except WireError as error:
-                self._warn(f"a relay cannot serve, and its group speaks to the controller directly: {error}")
+        timeout_s = self._endpoint.heartbeat_timeout
+        wire = AuthenticatedRouter(self._keys, host=host, heartbeat_timeout_s=timeout_s, expected_agents=order.members)
+        async with wire.listening():
+            await trio.lowlevel.checkpoint_if_cancelled()  # it may have another part by now
+            self._serving = relay, wire
+            self._tell(RelayOpen(wire.address))
+            await self._gather(relay, wire)
 
     async def _gather(self, relay: Relay, wire: AuthenticatedRouter) -> None:
         def tell_due() -> None:
@@ -119,28 +120,30 @@ class Relaying:
 
     # ---- as a member ------------------------------------------------------------------------------------------
 
+    @property
+    def has_relay(self) -> bool:
+        return self._to_relay is not None
+
     def send(self, frame: bytes) -> bool:
         """Send a frame through the relay; False if there is none just now."""
         return self._to_relay is not None and self._to_relay.send(frame)
 
-    async def _use(self, scope: trio.CancelScope, address: str) -> None:
-        wire = AgentSocket(self._keys, heartbeat_timeout_s=SILENCE_S)
-        with scope:
-            async with wire.running():
-                await wire.connect(address)
-                patient_until = trio.current_time() + PATIENCE_S
-                while True:
-                    batch: list[AgentEvent] = []
-                    with trio.move_on_at(patient_until):
-                        batch = await wire.events()
-                    await trio.lowlevel.checkpoint_if_cancelled()
-                    if not batch:
-                        fix = "let agents reach each other's TCP ports, or set relay_min_agents=off"
-                        self._warn(f"a relay is not reached, which makes restarts slower: {fix}")
-                    for event in batch:
-                        self._hear(wire, event)
-                    if not batch or self._to_relay is not None:
-                        patient_until = inf
+    async def _use(self, address: str) -> None:
+        async with AgentSocket(self._keys, heartbeat_timeout_s=SILENCE_S).running() as wire:
+            await wire.connect(address)
+            patient_until = trio.current_time() + PATIENCE_S
+            while True:
+                batch: list[AgentEvent] = []
+                with trio.move_on_at(patient_until):
+                    batch = await wire.events()
+                await trio.lowlevel.checkpoint_if_cancelled()  # it may have another part by now
+                if not batch:
+                    fix = "let agents reach each other's TCP ports, or set relay_min_agents=off"
+                    self._warn(f"a relay is not reached, which makes restarts slower: {fix}")
+                for event in batch:
+                    self._hear(wire, event)
+                if not batch or self.has_relay:
+                    patient_until = inf
 
     def _hear(self, wire: AgentSocket, event: AgentEvent) -> None:
         if isinstance(event, Received):

@@ -5,9 +5,20 @@ from math import inf
 
 import pytest
 
+from perdure.protocol.faults import Fault, FaultKind
 from perdure.protocol.messages.codec import BadMessage, encode_body, pack
-from perdure.protocol.messages.controller_agent import FromAgent, FromMember, Heartbeat, Relayed, Report, StopRequest
-from perdure.protocol.transport.relay import BODY_LIMIT, PAUSE_S, BeatRoute, Relay
+from perdure.protocol.messages.controller_agent import (
+    FromAgent,
+    FromMember,
+    Heartbeat,
+    Relayed,
+    Report,
+    SlotState,
+    Stage,
+    StopRequest,
+)
+from perdure.protocol.names import Slot
+from perdure.protocol.transport.relay import BODY_LIMIT, PAUSE_S, BeatRoute, Relay, is_urgent
 
 
 def frame(message: FromAgent, session: int = 7, job: str = "job") -> bytes:
@@ -62,3 +73,11 @@ def test_direct_heartbeats_alone_keep_an_agent_alive(interval_s: int, apart_s: i
 def test_a_job_that_is_judged_by_its_output_beats_directly() -> None:
     route = BeatRoute(1.0, 60.0)
     assert not any(route.may_be_relayed(Heartbeat(quiet_s=0.5), now) for now in range(5))
+
+
+@pytest.mark.parametrize("is_victim", [False, True])
+def test_a_fault_that_may_be_the_cause_waits_for_no_relay(is_victim: bool) -> None:
+    slot = Slot("n0/0")
+    fault = Fault(slot, 1, 0, FaultKind.EXCEPTION, "boom", peer_error=is_victim)
+    slots = SlotState(Slot("n0/1"), 1, 1, Stage.GATE), SlotState(slot, 0, 1, Stage.RUNNING, fault=fault)
+    assert is_urgent(Report(slots)) is not is_victim
