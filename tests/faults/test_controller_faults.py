@@ -150,7 +150,7 @@ def test_while_stopping(launch: Callable[..., Job]) -> None:
                     wait_said("unwind", round)
         run(fault)
         """,
-        termination_grace_time=30,
+        termination_grace_time=15,
         **TWO,
     )
     job.wait_round(0)

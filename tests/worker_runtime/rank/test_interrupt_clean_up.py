@@ -1,8 +1,14 @@
 """What an interrupt leaves whole: clean-up that is at work when it comes, imports, locks, and the next round."""
 
+import sys
+
 import pytest
 
 from perdure.protocol.messages.agent_rank import Entered, Raised, Returned
+from perdure.worker_runtime.collectives.abort import RoundAbort
+from perdure.worker_runtime.collectives.gloo import GlooConnections
+from perdure.worker_runtime.rank import interrupt
+from perdure.worker_runtime.rank.safe_points import HoldReason
 
 from ..harness import Rank, trainer
 
@@ -240,6 +246,18 @@ LOGS = """
             global lines
             while True: log.info("metrics"); lines += 1
 """
+
+
+def test_a_process_that_was_held_up_at_a_lock_has_not_waited_for_it(monkeypatch: pytest.MonkeyPatch) -> None:
+    call = interrupt.FunctionCall(0, RoundAbort((), GlooConnections(0, 1), print), lambda: None)
+    frame = (lambda: sys._getframe())()  # it stays at one instruction
+
+    def is_taken_for_blocked(now: float) -> bool:
+        monkeypatch.setattr(interrupt, "monotonic", lambda: now)
+        return call._may_go(frame, True, HoldReason.TAKES_LOCK)
+
+    assert not any(map(is_taken_for_blocked, (1.0, 1.001, 1.002, 1.003, 3.0)))
+    assert any(is_taken_for_blocked(3.0 + 0.05 * look) for look in range(20))
 
 
 def test_a_lock_of_the_standard_library_is_never_left_taken() -> None:
