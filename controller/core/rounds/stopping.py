@@ -99,9 +99,11 @@ def agree(job: JobState) -> bool:
     if stop.request is None:
         return False
     if job.is_due(Timer.GRACE):
+        stop.last_saves = passing.steps_under_way(job)
         if job.now < stop.until and _is_saving(job):
             job.arm(Timer.GRACE, stop.until - job.now)
             stop.saves_last = True
+            job.tell("stop_waits", f"a save is under way: the job ends after it, within {_limit(job)}")
             return False
         _tell_missing(job)
         return end(job)
@@ -138,7 +140,7 @@ def unheard(job: JobState) -> list[int]:
 
 def _is_saving(job: JobState) -> bool:
     """Whether a save is under way that may still become the last one."""
-    return passing.wants_beats(job) or orders.is_publishing(job)
+    return bool(job.stop.last_saves & passing.steps_under_way(job)) or orders.is_publishing(job)
 
 
 def _tell_missing(job: JobState) -> None:

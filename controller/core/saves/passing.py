@@ -86,6 +86,11 @@ def wants_beats(job: JobState) -> bool:
     return bool(job.round.awaited) and bool(_waiting(job))
 
 
+def steps_under_way(job: JobState) -> set[int]:
+    """Of saves that some ranks have written, while others have said nothing."""
+    return {record.step for record in _waiting(job)}
+
+
 def _waiting(job: JobState) -> list[SaveRecord]:
     """Saves of which some ranks have said nothing."""
     awaited = job.round.awaited

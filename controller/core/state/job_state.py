@@ -84,6 +84,8 @@ class StopState:
     """When whoever is not done is out of time."""
     saves_last: bool = False
     """No rank will leave by itself: the job ends as soon as the saves that are under way are done."""
+    last_saves: set[int] = field(default_factory=set[int])
+    """Their steps. Ranks train on meanwhile, and what they save later is not waited for."""
 
     @property
     def holds(self) -> bool:

@@ -320,6 +320,17 @@ def test_where_nobody_asks_the_save_that_is_under_way_is_the_last_one() -> None:
     assert core.finished.safe_step == 20
 
 
+def test_a_save_that_is_begun_meanwhile_is_not_waited_for() -> None:
+    core = saving()
+    core.written(20, Tier.DURABLE, ranks=[0])
+    core.wait()
+    assert len(core.told("stop_waits")) == 1
+    core.written(30, Tier.DURABLE, ranks=[0])
+    core.written(20, Tier.DURABLE, ranks=[1])
+    core.say("n0", core.save_report(core.save(20), SaveEvent.PUBLISHED, Tier.DURABLE))
+    assert core.ending == (75, "SIGUSR1")
+
+
 def test_a_save_that_is_not_done_in_time_does_not_hold_up_the_end() -> None:
     core = saving()
     began = core.now
