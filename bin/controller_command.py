@@ -212,7 +212,8 @@ def _tell_settings(chosen: configuration.Configuration, logbook: Logbook) -> Non
         logbook.line("setting", line, level="debug")
     if chosen.changed:
         said = ", ".join(f"{name}={value} ({chosen.sources[name]})" for name, value in chosen.changed.items())
-        for part in textwrap.wrap(f"settings that differ from the defaults: {said}", _SETTINGS_COLUMNS):
+        text = f"settings that differ from the defaults: {said}"
+        for part in textwrap.wrap(text, _SETTINGS_COLUMNS, break_on_hyphens=False):
             logbook.line("settings", part)
 
 

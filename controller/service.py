@@ -77,6 +77,7 @@ from .core.state.events import (
     Tick,
     event_of,
 )
+from .core.state.phase import ENDING
 from .core.state.retries import Past
 from .core.stragglers.search import StragglerSearch
 from .journal.limits_file import LimitsFile
@@ -565,7 +566,10 @@ class Controller:
                     self._send_order(member)
 
     def _regroup(self, now: float) -> None:
-        for member in self._relays.dissolve(now):
+        alone = self._relays.dissolve(now)
+        if alone and self._memory.job.state.phase not in ENDING:
+            self._log.line("relays", f"a relay is gone: the messages of {counted(len(alone), 'agent')} come directly")
+        for member in alone:
             self._send(member, 0, encode_body(UseRelay()))
             self._send_order(member)
         if relays := self._relays.appoint(now):

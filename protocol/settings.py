@@ -42,7 +42,7 @@ class Settings(msgspec.Struct, frozen=True):
     min_world_size: Annotated[int, Knob("with fewer ranks than that the job ends")] = 1
     world_size_multiple_of: Annotated[int, Knob("the number of running ranks is a multiple of it")] = 1
     relay_min_agents: Annotated[
-        int | None, Knob("from so many agents on, one in 64 relays the messages of the others", off="never")
+        int | None, Knob("from so many agents on, one in 64 relays the messages of the others", off="no relays")
     ] = 2048
 
     num_in_job_restarts: Annotated[

@@ -81,7 +81,9 @@ def readable(line: LogRecord, own_host: str, more: str = "") -> bytes:
 def _wrapped(text: str, width: int) -> list[str]:
     if columns_of(text) <= width:
         return [text]
-    return textwrap.wrap(text, max(width, 40), max_lines=WRAP_LINES, placeholder=f" {ELLIPSIS}") or [text]
+    wrapper = textwrap.TextWrapper(max(width, 40), max_lines=WRAP_LINES, placeholder=f" {ELLIPSIS}")
+    wrapper.break_on_hyphens = False  # people copy options from there
+    return wrapper.wrap(text) or [text]
 
 
 def _without(who: str, text: str) -> str:

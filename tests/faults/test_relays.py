@@ -47,6 +47,7 @@ def test_rounds_go_through_a_relay_and_on_without_it(launch: Callable[..., Job])
     wait_group(job, "n2", 2)
     lose_node(job, "n2")
     job.survivors(first, job.wait_round(2), dead={2})
+    job.wait_log("relays", "a relay is gone")
     assert job.finish() == 0
     job.assert_rounds(3)
 
