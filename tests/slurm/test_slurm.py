@@ -333,9 +333,12 @@ def test_a_real_training_loses_rank_0(submit: Callable[..., SlurmJob]) -> None:
     output = job.output.read_text()
     assert len(job.log("recovered")) == 1
     steps = [(int(step), int(round)) for step, round in re.findall(r"step=(\d+) loss=\S+ round=(\d+)", output)]
-    # The save of step 10 may not have been complete yet.
-    again = [(10, 1)] if (10, 1) in steps else []
-    assert steps == [(5, 0), (10, 0), *again, (15, 1), (20, 1), (25, 1), (30, 1), (35, 1), (40, 1)]
+    # Saves may still be on their way when the rank is killed, and the job may be some steps further.
+    resumed = job.log("recovered")[0].get("resume_step") or 0
+    assert steps[:2] == [(5, 0), (10, 0)]
+    assert [step for step, round in steps if round == 1] == list(range(resumed + 5, 41, 5))
+    safe = [line["step"] for line in job.log("checkpoint") if line["round"] == 0]
+    assert resumed >= max(safe, default=0)
     published = [line["text"] for line in job.log("checkpoint")]
     assert published[-1].startswith("step 40 (round 1) is published: 3 ranks")
     assert "final step=40" in output
