@@ -25,6 +25,7 @@ from types import ModuleType
 from typing import Any, ClassVar, cast
 
 from ...protocol.host.versions import numbers
+from .teardown import release
 
 Note = Callable[[str, str], None]
 
@@ -158,6 +159,12 @@ MEMORIES = (
         "plans of redistribute",
         "torch.distributed.tensor._redistribute",
         _called("_gen_transform_infos.cache_clear"),
+    ),
+    Remembered(
+        "planners of redistribute",
+        "torch.distributed.tensor._redistribute",
+        _called("clear_redistribute_planner_cache"),
+        since=(2, 13),
     ),
     Remembered(
         "bandwidths of meshes",
@@ -384,6 +391,14 @@ class _Meshes:
         """The round is over. Its meshes expire when the next one begins: finalize hooks may still use them."""
         self._retired.update(self._made)
         self._made.clear()
+        # Whoever keeps a mesh must not keep the threads and sockets of its groups, round after round.
+        groups: list[object] = []
+        for reference in list(self._retired.values()):
+            registry: dict[str, object] = getattr(reference(), "_pg_registry", {})
+            groups += registry.values()
+            registry.clear()
+        if groups:
+            release(groups)
 
     def expire(self, seat: RankHere, note: Note) -> None:
         """The next round begins at `seat`: from now on retired meshes equal no other, and a use of them is reported."""

@@ -54,7 +54,7 @@ def destroy_groups() -> None:
         # use another name than the others, and they would wait for each other under different keys of the store.
         c10d._world.group_count = 0
         # If it was interrupted before the new group became the default one, the group is still registered.
-        _release([*c10d._world.pg_map.items()])
+        release([*c10d._world.pg_map.items()])
         for table in GROUP_TABLES:
             getattr(c10d._world, table, {}).clear()
         # Functional collectives find groups by name in C++.
@@ -69,13 +69,14 @@ def destroy_groups() -> None:
     except Exception as error:
         raise Unfit(f"process groups cannot be destroyed: {type(error).__name__}: {error}") from error
     finally:
-        _release(last)
+        release(last)
 
 
 _releasing: list[threading.Thread] = []
 
 
-def _release(last: list[object]) -> None:
+def release(last: list[object]) -> None:
+    """Drop what may be the last references to process groups, in another thread."""
     _releasing[:] = [thread for thread in _releasing if thread.is_alive()]
     thread = threading.Thread(target=last.clear, name="perdure-release", daemon=True)
     thread.start()

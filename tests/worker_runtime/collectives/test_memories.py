@@ -226,6 +226,33 @@ def test_what_a_version_does_not_have_is_told_once_and_the_rest_is_forgotten(mon
     assert cdb.cdb is None  # pyright: ignore[reportAttributeAccessIssue]
 
 
+REDISTRIBUTES = """
+import torch._dynamo  # if it is imported in a round, default arguments in torch keep the group of that one
+from torch.distributed.device_mesh import init_device_mesh
+from torch.distributed.tensor import DTensor, Shard
+kept, first = [], []
+@perdure.resilient
+def train(round):
+    end = time.monotonic() + 60
+    first.append(len(os.listdir("/proc/self/task")))
+    while (threads := len(os.listdir("/proc/self/task"))) > first[0] and time.monotonic() < end:
+        time.sleep(0.01)
+    dist.init_process_group("gloo")
+    kept.append(init_device_mesh("cpu", (1,)))
+    DTensor.from_local(torch.ones(4), kept[-1], [Shard(0)]).full_tensor()
+    raise ValueError(f"{max(threads - first[0], 0)} threads more")
+train()
+"""
+
+
+@pytest.mark.slow
+def test_no_mesh_keeps_the_threads_of_its_round() -> None:
+    with trainers(Rank(REDISTRIBUTES, torch=True)) as (rank,):
+        for index in range(3):
+            rank.start(index)
+            assert rank.expect(Raised).fault.message == "ValueError: 0 threads more"
+
+
 def test_symmetric_memory_begins_anew() -> None:
     symmetric = pytest.importorskip("torch.distributed._symmetric_memory")
     symmetric._group_name_to_workspace_tensor["0"] = torch.zeros(1)
