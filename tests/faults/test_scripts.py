@@ -4,6 +4,8 @@ import os
 import signal
 import sys
 from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
 
 import pytest
 
@@ -84,8 +86,13 @@ def test_a_script_keeps_its_one_thread_when_it_gets_a_resilient_function(launch:
 
 
 def has_fork_server(job: Job) -> bool:
-    """Whether it is there: a new process then waits until it has imported everything."""
-    return any("fork_child" in command_of(pid) for pid, _ in processes_with(job.mark))
+    """Whether one has imported everything, and waits for requests."""
+    recvmsg = "47" if os.uname().machine == "x86_64" else "212"
+    for pid, _ in processes_with(job.mark):
+        with suppress(OSError):
+            if "fork_child" in command_of(pid) and Path(f"/proc/{pid}/syscall").read_text().split()[0] == recvmsg:
+                return True
+    return False
 
 
 def test_a_script_with_nvidia_s_client_is_judged_by_its_sections(launch: Callable[..., Job]) -> None:

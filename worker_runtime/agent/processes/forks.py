@@ -26,8 +26,8 @@ class Forks:
         self._wanted: str | None = None
         self._nursery: trio.Nursery | None = None
         self._server: ForkServer | None = None
-        self._former: ForkServer | None = None
-        """Stands in for one that still imports."""
+        self._servers: list[ForkServer] = []
+        """Those that run, the oldest first: earlier ones stand in for one that still imports."""
         self._preload: Preload | None = None
         """What the server was told to import."""
         self._scope = trio.CancelScope()
@@ -69,7 +69,7 @@ class Forks:
                 if known is None or len(imported.steps) >= len(known.steps):  # else it was ended while it imported
                     self._told[slot] = imported
             if most_alike([*self._told.values()], self._wanted) != self._preload:
-                former, self._former = self._scope, self._former or self._server
+                former = self._scope
                 self._begin()
                 assert self._nursery is not None
                 self._nursery.start_soon(self._relieve, former, self._server)
@@ -99,20 +99,18 @@ class Forks:
         while successor is not None and not successor.ready.is_set():
             await successor.ready.wait()
         former.cancel()
-        if successor is self._server:
-            self._former = None
 
     async def _serve(self, server: ForkServer, scope: trio.CancelScope) -> None:
+        self._servers.append(server)
         with scope:
             await server.serve()
+        self._servers.remove(server)
 
     def server_for(self, slot: Slot) -> ForkServer | None:
         """The server that may fork a new process of `slot`; None if it has to be started by exec."""
-        server = self._server
+        server = next((each for each in reversed(self._servers) if each.ready.is_set()), self._server)
         if server is None:
             return None
-        if self._former is not None and self._former.ready.is_set() and not server.ready.is_set():
-            server = self._former
         # A plain program may come into a slot that had none before: it is the same program.
         told = self._told.get(slot) or next((each for _, each in self._importing.values()), None)
         why = disagreement(server.preload, told)
