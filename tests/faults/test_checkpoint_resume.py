@@ -255,10 +255,12 @@ def test_a_rank_that_freezes_while_the_last_shard_is_finished(launch: Callable[.
     """Its writer tells of the shard by itself, so the save is complete, and the next round resumes from it."""
     folder, here = tmp_path / "saves", Path(__file__).parent
     freeze = {**STOP, "parts": ["iter_0000020.saving", "__1.shard"], "victim": "parent", "signal": signal.SIGSTOP}
-    kill = {**freeze, "name": "freeze", "after": "", "endpoint": "", "saves": str(folder)}
+    # Not before the rank is back from `save`: in there the long limit of the section `checkpointing` counts.
+    kill = {**freeze, "name": "freeze", "after": "", "endpoint": "", "saves": str(folder), "said": "at-1-21"}
+    source = 'train_and_save(lambda round, step: say(f"at-{round.rank}-{step}"), patience_s=15)'
     (tmp_path / "kills.json").write_text(json.dumps([kill]))
     env = {"PYTHONPATH": f"{here}{os.pathsep}{here / 'injected'}", "FAULTS_KILLS": str(tmp_path / "kills.json")}
-    job = train(launch, folder, PATIENT, env=env, respawn=True, soft_timeout=3, hard_timeout=4)
+    job = train(launch, folder, source, env=env, respawn=True, soft_timeout=3, hard_timeout=4)
     job.wait_event("resumed", LONG_S, round=1)
     assert resumed_steps(job) == [0, 20]
     assert job.finish(LONG_S) == 0

@@ -2,7 +2,8 @@
 folder is in PYTHONPATH, and acts only if FAULTS_KILLS names a file of kills, or FAULTS_SLOW says which disks are slow.
 
 Kills happen one after the other, each once: just before the first file operation of the named program that fits, after
-the one before it has happened and a save has been published since. `signal`: another one than SIGKILL.
+the one before it has happened and a save has been published since. `signal`: another one than SIGKILL. `said`: the
+operation and the kill wait until a trainer has said this.
 
 How slow a disk is, is told in steps of the trainer, not in seconds: FAULTS_SLOW is a list, by rank, of how many steps
 the first shard takes to be written, and how many each further one, one after the other. The trainer says
@@ -92,6 +93,7 @@ def install(kills: list[dict[str, Any]], folder: str) -> None:
             return
         for kill in mine:
             if fits(kill, event, arguments) and is_due(kill, folder) and claim(folder, kill["name"]):
+                wait_until_said(kill.get("said"))
                 for pid in victims_of(kill):
                     with contextlib.suppress(ProcessLookupError):
                         os.kill(pid, kill.get("signal", signal.SIGKILL))
@@ -101,6 +103,12 @@ def install(kills: list[dict[str, Any]], folder: str) -> None:
     events = {kill["event"] for kill in mine}
     if mine:
         sys.addaudithook(hook)
+
+
+def wait_until_said(name: str | None) -> None:
+    end = time.monotonic() + 60
+    while name and not os.path.exists(f"{os.environ['FAULTS_FOLDER']}/said-{name}") and time.monotonic() < end:
+        time.sleep(0.005)
 
 
 def claim(folder: str, name: str) -> bool:
