@@ -77,6 +77,8 @@ ONE_AT_A_TIME = ("netns", "slurm")
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+    # These bear no other children, so they come before the templates of tests/warm.py are started.
+    items.sort(key=lambda item: not item.nodeid.startswith("tests/worker_runtime/agent/"))
     for item in items:
         if marker := OF_FOLDER.get(item.path.parent.name):
             item.add_marker(marker)

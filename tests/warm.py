@@ -1,10 +1,11 @@
-"""Starts Python programs that have torch imported already: to import it took half of the time of all tests.
+"""Starts Python programs that have their modules imported already: to import them took most of the time of all tests.
 
 `WarmPopen` is a `subprocess.Popen` whose process is not made by exec, but forked from a *template* process, as perdure
 itself does with every rank that replaces another. It is a true child, with its own environment, arguments, descriptors
-and exit. `WarmAgent` starts a real agent by exec, whose ranks and fork server are made in that way.
+and exit. An agent that is made in this way makes its ranks, controller, depot and fork server in this way, too.
+`LightPopen` does the same with a template that has no torch.
 
-That is for tests of what a trainer does, not of how it is started or what it imports when. With `--cold` all is
+That is for tests of what a program does, not of how it is started or what it imports when. With `--cold` all is
 started by exec.
 """
 
@@ -14,8 +15,10 @@ import fcntl
 import functools
 import gc
 import importlib
+import itertools
 import json
 import os
+import runpy
 import socket
 import subprocess
 import sys
@@ -29,18 +32,27 @@ from typing import Any
 
 from perdure.worker_runtime.agent.processes import fork_child
 
-IMPORTS = (
+LIGHT = (
+    "perdure.bin.main",
+    "perdure.bin.controller_command",
+    "perdure.bin.run_command",
+    "perdure.checkpoint_io.depot.process",
+    "perdure.checkpoint_io.fetch.process",
+    "perdure.controller.service",
+    "perdure.worker_runtime.rank.entry",
+)
+WITH_TORCH = (
+    *LIGHT,
     "torch.distributed.checkpoint",
     "torch.distributed.fsdp",
     "torch.distributed.tensor.parallel",
     "torch._dynamo",
     "perdure.checkpoint_io.api.checkpointer",
-    "perdure.worker_runtime.rank.entry",
 )
 READ_AT_IMPORT = ("TORCH_", "PYTORCH_")
 """A program whose variables of these kinds differ from the template's is started by exec."""
-QUIET = ["-W", "ignore"]
-"""The only option of the interpreter that is understood."""
+OPTIONS = ("-P", "-W", "ignore")
+"""What is understood of the interpreter's options."""
 COLD = "TESTS_START_COLD"
 ROOM = 100_000
 """Bytes of the template's arguments and of its environment, where /proc is to show those of a program."""
@@ -58,50 +70,42 @@ _ending = ExitStack()
 
 
 class WarmPopen(Popen):
-    """For `python SCRIPT ...` and `python -c SOURCE ...`; whatever else it is given is started as usual."""
+    """For `perdure ...`, and `python` with a script, -c or -m; whatever else it is given is started as usual."""
 
-    is_agent = False
+    imports: tuple[str, ...] = WITH_TORCH
 
     def _execute_child(self, command: Sequence[Any], *more: Any) -> None:
         _, before_exec, _, kept, cwd, given, _, _, _, *pipes, _, _, _, _, _, own_session, _ = more
         command, env = [*map(str, command)], dict(os.environ if given is None else given)
-        if (
-            COLD in os.environ
-            or before_exec
-            or _at_import(env) != _at_import(_first_environ)
-            or not self.suits(command)
-        ):
+        is_agent = os.path.basename(command[0]) == "perdure" and command[1] == "run"
+        if os.path.basename(command[0]) == "perdure":
+            command.insert(0, sys.executable)
+        differs = self.imports is WITH_TORCH and _at_import(env) != _at_import(_first_environ)
+        if COLD in os.environ or before_exec or differs or not _is_understood(command):
             return super()._execute_child(command, *more)
         streams = enumerate((pipes[0], pipes[3], pipes[5]))
         descriptors = {number: number if fd == -1 else fd for number, fd in streams} | {fd: fd for fd in kept}
         request = {"command": command, "env": env, "cwd": str(cwd or os.getcwd()), "own_session": own_session}
-        request |= {"numbers": [*descriptors], "is_agent": self.is_agent}
+        request |= {"numbers": [*descriptors], "is_agent": is_agent}
         with _asking:
             self.pid = _ask(self.template(), request, [*descriptors.values()])
         self._child_created = True
         return self._close_pipe_fds(*pipes)
 
-    def suits(self, command: list[str]) -> bool:
-        program = command[3 if command[1:3] == QUIET else 1] if command[0] == sys.executable else ""
-        return program == "-c" or program.endswith(".py")
-
     def template(self) -> socket.socket:
-        return _start_template()
+        return _start_template(self.imports)
 
 
-class WarmAgent(WarmPopen):
-    """For `perdure run ...`."""
-
-    is_agent = True
-
-    def suits(self, command: list[str]) -> bool:
-        return os.path.basename(command[0]) == "perdure" and command[1] == "run"
+class LightPopen(WarmPopen):
+    imports = LIGHT
 
 
-def run_warm(command: Sequence[Any], *, input: bytes | None = None, **options: Any) -> subprocess.CompletedProcess[Any]:
+def run_warm(
+    command: Sequence[Any], *, input: bytes | None = None, torch: bool = True, **options: Any
+) -> subprocess.CompletedProcess[Any]:
     """As `subprocess.run`; by default the output is captured as text."""
     usual = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "stderr": subprocess.PIPE, "text": True}
-    with (WarmAgent if command[1] == "run" else WarmPopen)(command, **usual | options) as process:
+    with (WarmPopen if torch else LightPopen)(command, **usual | options) as process:
         try:
             said = process.communicate(input, DEADLINE_S)
         finally:
@@ -110,8 +114,8 @@ def run_warm(command: Sequence[Any], *, input: bytes | None = None, **options: A
 
 
 @atexit.register
-def end_template() -> None:
-    """For tests whose process must have no other children. It is started again when it is needed."""
+def end_templates() -> None:
+    """For tests whose process must have no other children. They are started again when they are needed."""
     _ending.close()
 
 
@@ -119,11 +123,22 @@ def _at_import(env: Mapping[str, str]) -> dict[str, str]:
     return {name: value for name, value in env.items() if name.startswith(READ_AT_IMPORT)}
 
 
+def _program_of(command: list[str]) -> list[str]:
+    return [*itertools.dropwhile(OPTIONS.__contains__, command[1:])]
+
+
+def _is_understood(command: list[str]) -> bool:
+    if command[0] != sys.executable:
+        return False
+    first = _program_of(command)[0]
+    return first in ("-c", "-m") or os.path.isfile(first)
+
+
 @functools.cache
-def _start_template() -> socket.socket:
+def _start_template(imports: tuple[str, ...]) -> socket.socket:
     ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     with theirs:
-        command = [sys.executable, "-P", __file__, "template", str(theirs.fileno()), " " * ROOM]
+        command = [sys.executable, "-P", __file__, str(theirs.fileno()), *imports, " " * ROOM]
         env = {**_first_environ, "OMP_NUM_THREADS": "1", "ROOM": " " * ROOM}
         process = Popen(command, env=env, pass_fds=[theirs.fileno()], stdin=subprocess.DEVNULL, start_new_session=True)
     _ending.callback(_start_template.cache_clear)
@@ -141,7 +156,7 @@ def _ask(template: socket.socket, request: dict[str, Any], descriptors: list[int
         socket.send_fds(template, [json.dumps(request).encode()], descriptors)
         return int(template.recv(32))
     except BaseException:
-        end_template()  # else the next request might get the answer to this one
+        end_templates()  # else the next request might get the answer to this one
         raise
     finally:
         prctl(SET_SUBREAPER, was.value, 0, 0, 0)
@@ -183,8 +198,15 @@ def _become(request: dict[str, Any], descriptors: list[int], said: int) -> list[
             for descriptor in (ours.detach(), said, *descriptors):
                 os.close(descriptor)
             return _serve(theirs)
-        ours.set_inheritable(True)
-        command = [sys.executable, "-P", __file__, "agent", str(ours.fileno()), *command]
+        theirs.close()
+
+        class OfAgent(WarmPopen):
+            imports = WITH_TORCH if "torch" in sys.modules else LIGHT
+
+            def template(self) -> socket.socket:
+                return ours
+
+        subprocess.Popen = OfAgent
     if request["own_session"]:
         os.setsid()
     os.chdir(request["cwd"])
@@ -196,8 +218,6 @@ def _become(request: dict[str, Any], descriptors: list[int], said: int) -> list[
     os.write(said, str(os.getpid()).encode())
     os.close(said)
     _renumber(descriptors, request["numbers"])
-    if request["is_agent"]:
-        os.execv(sys.executable, command)
     return command
 
 
@@ -224,44 +244,41 @@ def _run(command: list[str]) -> None:
     sys.path[:0] = filter(None, os.environ.get("PYTHONPATH", "").split(os.pathsep))
     sys.orig_argv, tempfile.tempdir = command, None
     warnings._processoptions(filter(None, os.environ.get("PYTHONWARNINGS", "").split(",")))
-    if command[1:3] == QUIET:
+    first, *rest = _program_of(command)
+    options = command[1 : -1 - len(rest)]
+    if "ignore" in options:
         warnings.simplefilter("ignore")
-        command = [command[0], *command[3:]]
     fork_child._seed()
     sys.modules.pop("sitecustomize", None)
     with suppress(ModuleNotFoundError):
         importlib.import_module("sitecustomize")
-    if command[1] != "-c":
-        fork_child._execute(fork_child.PythonTarget(command[1], False, False, tuple(command[2:])))
+    if first not in ("-c", "-m"):
+        fork_child._execute(fork_child.PythonTarget(first, False, False, tuple(rest)))
         return
     main = sys.modules["__main__"] = types.ModuleType("__main__")
-    sys.argv = ["-c", *command[3:]]
-    sys.path.insert(0, "")
-    exec(compile(command[2], "<string>", "exec"), main.__dict__)
+    sys.argv = [first, *rest[1:]]
+    if "-P" not in options:
+        sys.path.insert(0, "" if first == "-c" else os.getcwd())
+    if first == "-c":
+        exec(compile(rest[0], "<string>", "exec"), main.__dict__)
+    else:
+        sys.modules.pop(rest[0], None)
+        runpy._run_module_as_main(rest[0])
 
 
-def _be_template(asked: socket.socket) -> None:
-    gc.disable()  # torch is a million objects, none of them garbage
-    for name in IMPORTS:
-        importlib.import_module(name)
-    gc.freeze()
-    gc.enable()
-    _run(_serve(asked))
-
-
-def _be_agent(template: socket.socket) -> None:
-    class OfAgent(WarmPopen):
-        def suits(self, command: list[str]) -> bool:
-            return super().suits(command) and (command[1] != "-c" or command[2] == fork_child.BOOT)
-
-        def template(self) -> socket.socket:
-            return template
-
-    template.set_inheritable(False)
-    subprocess.Popen = OfAgent
-    del sys.argv[:3]
-    sys.exit(importlib.import_module("perdure.bin.main").main())
+def _keep_at_exit() -> None:
+    """The interpreter finalizes as ever, but what was imported is not taken apart: with torch that costs 0.3 s."""
+    kept = [dict(vars(module)) for module in [*sys.modules.values()] if type(module) is types.ModuleType]
+    ctypes.pythonapi.Py_IncRef(ctypes.py_object(kept))
+    libc = ctypes.CDLL(None)
+    libc.on_exit(libc._exit, None)  # comes before the destructors of the libraries that are loaded now
 
 
 if __name__ == "__main__":
-    {"template": _be_template, "agent": _be_agent}[sys.argv[1]](socket.socket(fileno=int(sys.argv[2])))
+    gc.disable()  # torch is a million objects, none of them garbage
+    for name in sys.argv[2:-1]:
+        importlib.import_module(name)
+    _keep_at_exit()
+    gc.freeze()
+    gc.enable()
+    _run(_serve(socket.socket(fileno=int(sys.argv[1]))))

@@ -25,6 +25,8 @@ from perdure.protocol.messages.agent_depot import (
 )
 from perdure.protocol.messages.log_line import LogLine
 
+from ..warm import LightPopen
+
 LENGTH = struct.Struct("!I")
 END_S = 10.0
 M = TypeVar("M", FoundSaves, SaveReports, LogLine)
@@ -46,7 +48,7 @@ class DepotProcess:
         ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_STREAM)
         self.sock = ours
         with theirs:
-            self.process = subprocess.Popen(
+            self.process = LightPopen(
                 [sys.executable, "-P", "-m", "perdure.checkpoint_io.depot.process", str(theirs.fileno())],
                 stdin=subprocess.DEVNULL,
                 pass_fds=(theirs.fileno(),),

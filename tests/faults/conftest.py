@@ -28,6 +28,7 @@ def launch(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Callable[
     jobs: list[Job] = []
 
     def start(source: str = "run()", **options: Any) -> Job:
+        options.setdefault("cold", request.node.get_closest_marker("cold") is not None)
         job = Job(tmp_path / f"job{len(jobs)}", source, **options)
         jobs.append(job)
         return job.start()

@@ -28,7 +28,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, TypeVar
 
-from ..warm import WarmAgent
+from ..warm import LightPopen, WarmPopen
 from .processes import Key, command_of, is_zombie, kill_all_with, lives, processes_with
 
 T = TypeVar("T")
@@ -127,7 +127,8 @@ class Job:
         head: str = HEAD,
         command: Sequence[str] = (),
         launcher: Callable[[int], Sequence[str]] | None = None,
-        warm: bool | None = None,
+        cold: bool = False,
+        torch: bool = False,
         **knobs: object,
     ) -> None:
         """nodes: one agent with `nproc` ranks on each; with more than one the controller is a process of its own.
@@ -137,7 +138,7 @@ class Job:
         given the knobs of the controller. host: where a controller of its own listens. head: stands before the source.
         command: of a rank; it runs in the folder of the source, which is train.py.
         launcher: the options of each agent by its number, in place of perdure's own; nobody else starts a controller.
-        warm: ranks have torch from their start (see tests/warm.py); by default those that would import it anyway.
+        cold: all is started by exec; see tests/warm.py. torch: ranks need it, though the source does not show that.
         """
         self.folder = folder
         self.run_dir = run_dir or folder / "run"
@@ -153,7 +154,8 @@ class Job:
         script = folder / "train.py"
         script.write_text(head + textwrap.dedent(source))
         self._program = list(command) or [sys.executable, str(script)]
-        self._warm = bool(NEEDS_TORCH.search(head + source + " ".join(command))) if warm is None else warm
+        self._cold = cold
+        self._torch = torch or bool(NEEDS_TORCH.search(head + source + " ".join(command)))
         self._prefix = list(prefix)
         self._prefixes = {name: list(words) for name, words in (prefixes or {}).items()}
         self._host, self._launcher = host, launcher
@@ -200,8 +202,9 @@ class Job:
         return self.controller
 
     def _process(self, name: str, command: list[str], env: dict[str, str]) -> subprocess.Popen[bytes]:
+        warm = WarmPopen if self._torch and name != "controller" else LightPopen
         with open(self.folder / f"{name}.output", "ab") as output:
-            return (WarmAgent if self._warm else subprocess.Popen)(
+            return (subprocess.Popen if self._cold else warm)(
                 command,
                 env={**self.env, **env},
                 cwd=self.folder,

@@ -18,6 +18,7 @@ import zmq
 from perdure.controller.journal.journal import read_records
 from perdure.protocol.exit_codes import ExitCode
 
+from ..warm import run_warm
 from .cluster import kill_controller, same_processes, stamp, wait_new, wait_phase
 from .harness import DEADLINE_S, PERDURE, Job
 
@@ -34,10 +35,7 @@ def run(folder: Path, *words: str, env: dict[str, str] | None = None, command: s
     clean = {name: value for name, value in os.environ.items() if not name.startswith(("PERDURE_", "SLURM"))}
     end = ["--", "true"] if command == "run" else []
     line = [str(PERDURE), command, *words, *end]
-    done = subprocess.run(
-        line, cwd=folder, env={**clean, **(env or {})}, capture_output=True, text=True, timeout=300, check=False
-    )
-    return Answer(done)
+    return Answer(run_warm(line, torch=False, cwd=folder, env={**clean, **(env or {})}))
 
 
 def assert_refused(answer: Answer, *words: str) -> None:

@@ -45,7 +45,7 @@ def release(job: Job, way: str, who: Event) -> None:
 def test_the_rank_and_its_line_are_named_in_each_hang(launch: Callable[..., Job]) -> None:
     job = launch(
         f"import runpy; runpy.run_path({str(TRAINER)!r}, run_name='__main__')",
-        warm=True,
+        torch=True,
         soft_timeout=1,
         hard_timeout=60,
         barrier_timeout=90,

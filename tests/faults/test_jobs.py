@@ -3,8 +3,12 @@
 import time
 from collections.abc import Callable
 
+import pytest
+
 from .harness import Job
 from .processes import Usage, descendants_of
+
+pytestmark = pytest.mark.cold
 
 MANY = """
 import gc
@@ -57,7 +61,7 @@ def assert_flat(before: dict[str, Usage], after: dict[str, Usage], grown_mb: flo
 def test_fifty_rounds_leave_nothing_in_ranks_agent_and_controller(launch: Callable[..., Job]) -> None:
     lost = 'ballast = bytearray(b"x") * (8 << 20); raise ValueError("boom")'  # frames must not keep what they held
     source = MANY.replace("FAULT", lost) + "run(fault, gloo=True)\n"
-    job = launch(source.replace("ROUNDS", "50"), nproc=2, respawn=False, env=GIVEN_BACK, warm=False)
+    job = launch(source.replace("ROUNDS", "50"), nproc=2, respawn=False, env=GIVEN_BACK)
     before = job.wait_round(0)
     early, late = measure(job, 5, 4), measure(job, 50, 4)
     assert job.survivors(before, job.wait_round(50)) == 2

@@ -12,6 +12,8 @@ import pytest
 from .harness import SCRIPT, Job
 from .processes import command_of, processes_with
 
+pytestmark = pytest.mark.cold
+
 TRAIN = """
 tell("entered")
 meet()
@@ -57,7 +59,6 @@ def test_ddp_over_gloo_finds_its_group_in_each_restart_which_has_torch_already(l
         """,
         head=SCRIPT,
         nproc=2,
-        warm=False,
     )
     job.kill(job.wait_round(0)[0])
     job.wait_round(1)

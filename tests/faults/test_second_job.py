@@ -73,8 +73,8 @@ train()
 """
 
 
-def train(launch: Callable[..., Job], folder: Path, *, warm: bool = True, **env: str) -> Job:
-    return launch(TRAINER, nproc=2, respawn=False, warm=warm, save=str(folder), env={**env, "SAVES": str(folder)})
+def train(launch: Callable[..., Job], folder: Path, *, cold: bool = False, **env: str) -> Job:
+    return launch(TRAINER, nproc=2, respawn=False, cold=cold, save=str(folder), env={**env, "SAVES": str(folder)})
 
 
 def test_the_next_job_has_back_what_each_rank_saved(launch: Callable[..., Job], tmp_path: Path) -> None:
@@ -90,7 +90,7 @@ def test_the_next_job_has_back_what_each_rank_saved(launch: Callable[..., Job], 
     assert "__main__.Meter" in told
     assert "trust=True" in told
 
-    second = train(launch, folder, warm=False)
+    second = train(launch, folder, cold=True)
     assert second.wait_end(LONG_S) == 0
     back = {event.rank: event.more for event in second.events("resumed")}
     for rank in range(2):

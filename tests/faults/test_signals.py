@@ -17,6 +17,8 @@ from .cluster import STARTED, started, wait_phase
 from .harness import Job
 from .processes import is_zombie, lives, signal_all_with, state_of
 
+pytestmark = pytest.mark.cold
+
 CODES = {signal.SIGINT: 130, signal.SIGTERM: 143, signal.SIGHUP: 129}
 OF_PYTHON = ("KeyboardInterrupt", "Failed to import the site module", "PyCapsule_Import could not import module")
 """In the last line of a Python that SIGINT ended in its imports. The last is what C modules make of the interrupt."""

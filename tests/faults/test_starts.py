@@ -14,6 +14,8 @@ from perdure.worker_runtime.agent import requirements
 
 from .harness import PERDURE, Job
 
+pytestmark = pytest.mark.cold
+
 QUICK_BARRIER: dict[str, object] = {"soft_timeout": 3, "hard_timeout": 4, "heartbeat_timeout": 5, "barrier_timeout": 6}
 
 

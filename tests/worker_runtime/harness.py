@@ -29,7 +29,7 @@ from perdure.protocol.messages.log_line import LogLine
 from perdure.protocol.settings import OFF, Settings
 from perdure.worker_runtime.shared.beat_page import BeatPage
 
-from ..warm import WarmPopen
+from ..warm import LightPopen, WarmPopen
 
 M = TypeVar("M")
 DEADLINE_S = 120.0
@@ -74,7 +74,7 @@ class Rank:
             "GLOO_SOCKET_IFNAME": "lo",
             **(env or {}),
         }
-        self.process = (WarmPopen if torch else subprocess.Popen)(
+        self.process = (WarmPopen if torch else LightPopen)(
             [sys.executable, "-c", head + textwrap.dedent(source)],
             env=environ,
             pass_fds=(theirs.fileno(), self.page.fd),

@@ -28,6 +28,7 @@ from perdure.protocol.host.files import write_all
 from perdure.protocol.keys import JobKeys, new_keys
 from perdure.protocol.messages.agent_depot import READ_LIMIT, WINDOW, No, Piece, Read, decode_reply, encode
 
+from ...warm import LightPopen
 from ..depots import DepotProcess
 from ..made_saves import flip_bit, local_save_of, write_shard
 
@@ -157,7 +158,7 @@ class Rank:
         self.socket, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         self.socket.settimeout(20)
         with theirs:
-            self.process = subprocess.Popen(FETCH, stdin=theirs, stdout=subprocess.PIPE, stderr=subprocess.PIPE)
+            self.process = LightPopen(FETCH, stdin=theirs, stdout=subprocess.PIPE, stderr=subprocess.PIPE)
 
     def ask(self, rank: int, digest: bytes = b"") -> None:
         task = FetchTask(self.address, SAVE, rank, str(self.into), 20.0, str(self.keys), digest)

@@ -15,13 +15,13 @@ from perdure.worker_runtime.agent.processes.rank_process import RankProcess
 from perdure.worker_runtime.agent.processes.reaper import PR_SET_CHILD_SUBREAPER, become_subreaper, children, reaper
 from perdure.worker_runtime.agent.processes.tree import descendants, kill_all, read_entry, snapshot
 
-from ...warm import end_template
+from ...warm import end_templates
 
 
 @pytest.fixture(scope="module", autouse=True)
 def subreaper() -> Iterator[None]:
     """For these tests only: whoever runs the others reaps no orphans."""
-    end_template()
+    end_templates()
     become_subreaper()
     yield
     ctypes.CDLL(None).prctl(PR_SET_CHILD_SUBREAPER, ctypes.c_ulong(0), 0, 0, 0)
