@@ -12,6 +12,8 @@ from typing import Any
 from crowd import Crowd
 from harness import Row, argument_parser, report, say
 
+from perdure.bin.controller_command import COLLECT_AFTER
+
 LIMIT_MS = 50.0
 
 
@@ -34,12 +36,15 @@ def measure(ranks: int, per_agent: int, runs: int) -> list[Row]:
     costs: dict[str, list[float]] = {"exception": [], "node lost": []}
     crowd.form()
     gc.collect()
+    gc.set_threshold(COLLECT_AFTER)  # as in a controller
     for number in range(runs):
         costs["exception"].append(1e3 * spent(crowd, crowd.fault(number)) + 1e3 * spent(crowd, crowd.settle()))
         assert crowd.decided(number + 1), "the round was not decided"
         crowd.take(crowd.enter())
-    costs["node lost"].append(1e3 * spent(crowd, crowd.lose_node()) + 1e3 * spent(crowd, crowd.settle()))
-    assert crowd.decided(runs + 1), "the round was not decided"
+    for number in range(runs, 2 * runs):
+        costs["node lost"].append(1e3 * spent(crowd, crowd.lose_node()) + 1e3 * spent(crowd, crowd.settle()))
+        assert crowd.decided(number + 1), "the round was not decided"
+        crowd.take(crowd.enter(step=number))  # a job without progress would end
     name = f"limit {LIMIT_MS:g} ms"
     return [
         Row(f"{case} ranks={ranks}", "CPU of one round", "ms", found, [LIMIT_MS], name) for case, found in costs.items()

@@ -79,7 +79,7 @@ class Crowd:
 
     def lose_node(self) -> list[Event]:
         """The node of rank 0 is gone."""
-        name = self.agents[0]
+        name = self.job.state.round.seats[0].agent.name
         self.lost.add(name)
         self.take([LinkLost(name)])
         deadline = self.job.deadline()
@@ -92,8 +92,8 @@ class Crowd:
         """Everybody has left the function."""
         return self._all(stage=Stage.GATE, round=self.job.state.round.index, port=9000)
 
-    def enter(self) -> list[Event]:
-        return self._all(stage=Stage.RUNNING, round=self.job.state.round.index, port=0, fault=None)
+    def enter(self, **changes: object) -> list[Event]:
+        return self._all(stage=Stage.RUNNING, round=self.job.state.round.index, port=0, fault=None, **changes)
 
     def decided(self, index: int) -> bool:
         """Whether round `index` runs and every agent that is there was told its seats."""

@@ -49,6 +49,10 @@ REFUSALS = (
 )
 """Errors that a user can correct; any other one is a defect of perdure and gets a traceback."""
 
+COLLECT_AFTER = 50_000
+"""New objects. A round of a large job makes some ten thousand that live for moments and form no cycles. By default they
+would bring about a walk through the whole heap, in the midst of a recovery."""
+
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--job", metavar="ID", help="the job's id (default: PERDURE_JOB, Slurm's, or a random one)")
@@ -196,9 +200,7 @@ def _lead(
             limits=file.read() if file is not None and not memory.recovered else (),
             node=find_node(os.environ),
         )
-        # A round of a large job makes some ten thousand objects that live for moments and form no cycles. By default
-        # they would bring about a walk through the whole heap, in the midst of a recovery.
-        gc.set_threshold(50_000)
+        gc.set_threshold(COLLECT_AFTER)
         try:
             return trio.run(Controller(options, directory, keys, memory, logbook).run)
         finally:

@@ -130,6 +130,8 @@ RULES: dict[JobPhase, tuple[tuple[Timer | None, Rule], ...]] = {
 }
 """The rules of each phase, in order. With a timer: only when that has fired."""
 
+_SAVES = Timer.SAVES  # Python 3.11 is slow to find a member in its enum
+
 
 class Job:
     """The state machine of one job."""
@@ -147,7 +149,7 @@ class Job:
             moved = (
                 (job.deaths and deaths.decide(job))
                 or (job.links and links.shorten_grace(job))
-                or ((job.round.awaited or Timer.SAVES in job.timers) and passing.expire(job))
+                or ((job.round.awaited or _SAVES in job.timers) and passing.expire(job))
                 or ((job.stop.request or job.stop.planned) and stopping.agree(job))
             )
             for timer, rule in RULES[job.phase]:

@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING
 
 from perdure.controller.core.state.phase import JobPhase
 from perdure.controller.core.state.roster import ALIVE
+from perdure.controller.core.state.round import RoundState
 from perdure.protocol.messages.controller_agent import Phase
 
 if TYPE_CHECKING:
@@ -42,6 +43,12 @@ def check_plan(world: World) -> None:
     assert len(
         {(record.agent.process, record.slot, round.generations[rank]) for rank, record in round.seats.items()}
     ) == (round.size), "one process in two seats"
+    anew = RoundState(round.index, round.seats, round.generations, round.times)
+    for name in ("rank_of", "seats_of", "ranks_on", "groups"):
+        assert getattr(round, name) == getattr(anew, name), f"{name} has kept something of the round before"
+    ranks = {record: record.rank for record in world.controller.job.state.roster.slots() if record.rank is not None}
+    assert ranks == round.rank_of
+    assert round.generations == {rank: record.state.generation for rank, record in round.seats.items()}
     assert world.controller.job.state.stop.request is None, f"round {round.index} of a job that is to stop"
     assert not world.controller.job.state.stop.planned, f"round {round.index} is held before it begins"
     assert round.index == world.last_round + 1, f"round {round.index} after round {world.last_round}"

@@ -4,6 +4,7 @@ import os
 
 import pytest
 
+from perdure.controller.core.agents import intake
 from perdure.worker_runtime.agent.machine import gathering
 
 from .chaos import run_in_vain, run_seed
@@ -49,6 +50,13 @@ def test_jobs_end_well_if_agents_gather_reports_as_in_a_large_job(monkeypatch: p
     monkeypatch.setattr(gathering, "GATHER_FROM", 0)
     for seed in range(FIRST, FIRST + SEEDS):
         run_seed(seed)
+
+
+def test_the_short_way_of_usual_reports_changes_no_story(monkeypatch: pytest.MonkeyPatch) -> None:
+    seeds = range(FIRST, FIRST + 30)
+    stories = [run_seed(seed, tracing=True).script() for seed in seeds]
+    monkeypatch.setattr(intake, "_take_quickly", intake.take)
+    assert [run_seed(seed, tracing=True).script() for seed in seeds] == stories
 
 
 def test_a_seed_is_a_script() -> None:

@@ -28,55 +28,87 @@ NEVER_BEGAN = frozenset({2, 126, 127})
 """Exit codes of a plain program with wrong arguments, and of a command that cannot be run."""
 
 # For what is done for every rank in every round: Python 3.11 is slow to find a member in its enum.
-_GATE, _RUNNING, _RETURNED, _GONE = Stage.GATE, Stage.RUNNING, Stage.RETURNED, Stage.GONE
+_GATE, _RUNNING, _READY, _INSIDE = Stage.GATE, Stage.RUNNING, Standing.READY, Standing.INSIDE
+_RESTARTING = frozenset({JobPhase.ABORTING, JobPhase.RUNNING})
 
 
 def reported(job: JobState, event: Reported) -> None:
     agent = job.roster.agents.get(event.agent)
-    if agent is not None and not agent.lost:
+    if agent is None or agent.lost:
+        return
+    if job.phase in _RESTARTING and not job.round.to_locate:
+        _take_quickly(job, agent, event.slots)
+    else:
         take(job, agent, event.slots)
 
 
-def take(job: JobState, agent: AgentRecord, slots: Iterable[SlotState]) -> None:  # noqa: C901
-    """Note how slots of `agent` stand, how far each process has come, and who need not be waited for any more.
-
-    This runs twice for every rank in every round: so what is usual stands here, and only what is rare costs a call.
-    """
-    round, budget, is_released = job.round, job.budget, job.phase is JobPhase.RELEASED
+def _take_quickly(job: JobState, agent: AgentRecord, slots: Iterable[SlotState]) -> None:
+    """The same as `take`, with a short way for what every rank does in every round: it enters, and it leaves."""
+    round, budget, records = job.round, job.budget, agent.slots
     for state in slots:
-        record = agent.slots.get(state.slot)
-        if record is None:
-            record = job.roster.add(agent, state)
-        elif not record.take(state):
-            continue
-        rank, stage = record.rank, state.stage
-        if state.step > budget.furthest_step and state.round >= budget.first_rounds[-1]:
-            budget.furthest_step, budget.sound = state.step, True
-        if record.ready_since is None and stage is _GATE:
-            record.ready_since = job.now
-        if is_released and record.waits_for(job.completed):
-            job.gathered.add(record)
-        if agent.singled_out and record.standing in (Standing.CONDEMNED, Standing.AWAITED):
-            job.touch(agent)
-
-        if rank is None:  # it has no seat, or another process had it
-            round.to_settle.discard(round.rank_of.get(record, -1))
-        elif record.left_round >= round.index:
+        record = records.get(state.slot)
+        if (
+            record is None
+            or (rank := record.rank) is None
+            or state.round != round.index
+            or state.generation != record.state.generation
+            or state.change < record.state.change
+            or state.step > budget.furthest_step
+            or not (state.fault is None and state.position is None and state.checked is None)
+        ):
+            _take_slot(job, agent, state)
+        elif state.stage is _GATE and record.standing is _INSIDE:
+            record.state, record.standing, record.left_round = state, _READY, state.round
             round.to_settle.discard(rank)
-        if (stage is _RUNNING or stage is _RETURNED) and rank is not None and state.round == round.index:
+        elif state.stage is _RUNNING and record.standing is _READY:
+            record.state, record.standing, record.left_round = state, _INSIDE, NO_ROUND
             round.to_enter.discard(rank)
-            if stage is _RETURNED:
-                round.to_return.discard(rank)
+        else:
+            _take_slot(job, agent, state)
 
-        if state.position is not None or round.to_locate:
-            _take_position(job, record)
-        if state.checked is not None:
-            results.take(job, record, state.checked)
-        if state.fault is not None:
-            _take_fault(job, record, state.fault)
-        if stage is _GONE:
-            assert state.exit is not None, "a slot that is GONE has an exit record"
-            _take_exit(job, record, state.exit)
+
+def take(job: JobState, agent: AgentRecord, slots: Iterable[SlotState]) -> None:
+    """Note how slots of `agent` stand, how far each process has come, and who need not be waited for any more."""
+    for state in slots:
+        _take_slot(job, agent, state)
+
+
+def _take_slot(job: JobState, agent: AgentRecord, state: SlotState) -> None:
+    record, budget = agent.slots.get(state.slot), job.budget
+    if record is None:
+        record = job.roster.add(agent, state)
+    elif not record.take(state):
+        return
+    if state.step > budget.furthest_step and state.round >= budget.first_rounds[-1]:
+        budget.furthest_step, budget.sound = state.step, True
+    if record.ready_since is None and state.stage is _GATE:
+        record.ready_since = job.now
+    if job.phase is JobPhase.RELEASED and record.waits_for(job.completed):
+        job.gathered.add(record)
+    if agent.singled_out and record.standing in (Standing.CONDEMNED, Standing.AWAITED):
+        job.touch(agent)
+    _pass_barriers(job.round, record)
+    _take_position(job, record)
+    if state.checked is not None:
+        results.take(job, record, state.checked)
+    if state.fault is not None:
+        _take_fault(job, record, state.fault)
+    if state.stage is Stage.GONE:
+        assert state.exit is not None, "a slot that is GONE has an exit record"
+        _take_exit(job, record, state.exit)
+
+
+def _pass_barriers(round: RoundState, record: SlotRecord) -> None:
+    rank, state = record.rank, record.state
+    if rank is None:  # it has no seat, or another process had it
+        round.to_settle.discard(round.rank_of.get(record, -1))
+        return
+    if record.left_round >= round.index:
+        round.to_settle.discard(rank)
+    if state.round == round.index and state.stage in (Stage.RUNNING, Stage.RETURNED):
+        round.to_enter.discard(rank)
+        if state.stage is Stage.RETURNED:
+            round.to_return.discard(rank)
 
 
 def _take_position(job: JobState, record: SlotRecord) -> None:

@@ -53,7 +53,7 @@ def _tell_stopped(job: JobState, safe_step: int) -> None:
     text = (
         f"step {safe_step} is published: a later attempt resumes from it" if safe_step >= 0 else "nothing is published"
     )
-    if safe_step < 0 and not job.round.seats and not any(agent.has_looked for agent in job.roster.agents.values()):
+    if safe_step < 0 and not job.round.seats and not job.roster.has_looked:
         text = "stopped before any rank had run: the checkpoints are as they were"
     if 0 < step != safe_step:
         text = f"all ranks were to leave after step {step}; {text}"

@@ -113,7 +113,7 @@ def _end_without_function(job: JobState, slots: list[SlotRecord]) -> bool:
 
 def _is_blind(job: JobState) -> bool:
     """Whether nobody has told yet what is on the durable tier."""
-    return job.settings.save is not None and not any(agent.has_looked for agent in job.roster.agents.values())
+    return job.settings.save is not None and not job.roster.has_looked
 
 
 def _end_blind(job: JobState) -> bool:

@@ -47,28 +47,31 @@ def world_size(available: int, target: int | None, minimum: int, multiple: int) 
 
 
 def place(candidates: Sequence[SlotT], previous: Mapping[int, SlotT], size: int) -> dict[int, SlotT]:
-    """Seat `size` of the candidates. `previous` is the last round's seating, dead slots included.
+    """Seat `size` of the candidates. `previous` is the last round's seating in order, dead slots included.
 
     Returns rank -> slot for ranks 0..size-1, in this order.
     """
     alive = set(candidates)
-    if len(previous) == size and alive.issuperset(previous.values()):
-        return dict(previous)
-    seats = {rank: slot for rank, slot in previous.items() if rank < size and slot in alive}
-    holes = [rank for rank in range(size) if rank not in seats]
-    beyond = (previous[rank] for rank in reversed(range(size, len(previous))))
+    holes = [rank for rank, slot in previous.items() if slot not in alive and rank < size]
+    holes += range(len(previous), size)
+    seats = dict(previous)
+    beyond = [seats.pop(rank) for rank in reversed(range(size, len(previous)))]
+    if not holes:
+        return seats
     movers = [slot for slot in beyond if slot in alive][: len(holes)]
-    idle = alive.difference(previous.values())
-    reserves = sorted([slot for slot in candidates if slot in idle], key=lambda slot: (slot.order, slot.index))
+    idle = alive.difference(previous.values()) if len(movers) < len(holes) else ()
+    reserves = sorted(idle, key=lambda slot: (slot.order, slot.index))
     if not previous:
         return dict(zip(holes, reserves, strict=False))
     pool = _Pool(movers, reserves, len(holes) - len(movers))
     keys = {rank: _nearness(previous.get(rank)) for rank in holes}
+    filled: dict[int, SlotT] = {}
     for near in range(len(_nearness(None))):
         for rank in holes:
-            if rank not in seats and (slot := pool.take(keys[rank][near])) is not None:
-                seats[rank] = slot
-    return {rank: seats[rank] for rank in range(size)}
+            if rank not in filled and (slot := pool.take(keys[rank][near])) is not None:
+                filled[rank] = slot
+    seats.update((rank, filled[rank]) for rank in holes)
+    return seats
 
 
 def _nearness(place: Candidate | None) -> tuple[Hashable, ...]:

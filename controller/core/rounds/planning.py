@@ -117,10 +117,7 @@ def await_ranks(job: JobState) -> None:
 def _open_round(job: JobState, index: int, seats: dict[int, SlotRecord], plan: ResumePlan | None) -> None:
     if index == 0:  # a clock that was set back must not make this job look older than those whose saves are there
         job.epoch = max(job.epoch, *(record.save.epoch + 1 for record in job.saves.records.values()), 0)
-    for record in job.round.seats.values():
-        record.rank = None
-    for rank, record in seats.items():
-        record.rank, record.served = rank, True
+    moved, generations = _give_ranks(job.round, seats)
     replicas = job.round.replicas or job.round.former_replicas
     is_alike = len(replicas) == len(seats) and index > job.budget.first_round
     before, idle_since = job.round.limits, job.round.times.quiesced
@@ -129,7 +126,7 @@ def _open_round(job: JobState, index: int, seats: dict[int, SlotRecord], plan: R
     job.round = RoundState(
         index=index,
         seats=seats,
-        generations={rank: record.state.generation for rank, record in seats.items()},
+        generations=generations,
         times=Times(planned=job.now),
         master_port=seats[0].state.port,
         resumes_from=plan,
@@ -139,6 +136,7 @@ def _open_round(job: JobState, index: int, seats: dict[int, SlotRecord], plan: R
         idle_since=idle_since,
         former_replicas=replicas if is_alike else (),
         before=job.round,
+        moved=moved,
     )
     job.stop = StopState()  # a planned round has come
     replacing.dismiss(job)
@@ -149,6 +147,20 @@ def _open_round(job: JobState, index: int, seats: dict[int, SlotRecord], plan: R
     job.budget.resumes_from(plan.resume.step if plan else -1)
     job.arm(Timer.ENTRY, job.settings.barrier_timeout)
     job.move(JobPhase.RUNNING)
+
+
+def _give_ranks(before: RoundState, seats: dict[int, SlotRecord]) -> tuple[list[int], dict[int, int]]:
+    """Returns the ranks that get another process, and the generations of all."""
+    moved = [rank for rank, record in seats.items() if record.rank != rank]
+    generations = before.generations.copy()
+    for record in before.unseated(moved, len(seats)):
+        record.rank = None
+    for rank in range(len(seats), before.size):
+        del generations[rank]
+    for rank in moved:
+        record = seats[rank]
+        record.rank, record.served, generations[rank] = rank, True, record.state.generation
+    return moved, generations
 
 
 def _lastly(job: JobState) -> str:

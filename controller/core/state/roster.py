@@ -7,7 +7,7 @@ dead for good and new ones are made, so that nothing said of an old process can 
 import sys
 from collections.abc import Callable, Iterator
 from enum import Enum
-from itertools import chain
+from functools import cached_property
 
 from ....protocol.faults import FaultKind
 from ....protocol.host.process_id import ProcessId
@@ -52,7 +52,7 @@ _STANDING = {
 _ENDS = frozenset({Stage.DYING, Stage.GONE})
 
 # For what is done for every rank in every round: Python 3.11 is slow to find a member in its enum.
-_GATE, _RUNNING, _GONE, _READY, _INSIDE = Stage.GATE, Stage.RUNNING, Stage.GONE, Standing.READY, Standing.INSIDE
+_GATE, _GONE, _READY = Stage.GATE, Stage.GONE, Standing.READY
 
 EVERY_ROUND = sys.maxsize
 
@@ -193,15 +193,8 @@ class SlotRecord:
             self.condemned = ""
             self.rank = self.ready_since = None
             self.wanted = max(self.wanted, state.generation)
-        self.state, stage, agent = state, state.stage, self.agent
-        if state.fault is not None or agent.singled_out or agent.lost:
-            self.update_standing()
-        elif stage is _GATE:  # what `update_standing` would find, for the two changes of every rank in every round
-            self.standing, self.left_round, self.outside = _READY, state.round, False
-        elif stage is _RUNNING:
-            self.standing, self.left_round, self.outside = _INSIDE, NO_ROUND, False
-        else:
-            self.update_standing()
+        self.state = state
+        self.update_standing()
         return True
 
     def update_standing(self) -> None:
@@ -289,17 +282,44 @@ class Roster:
         self._witnesses: dict[Callable[..., bool], list[SlotRecord]] = {}
 
     def slots(self) -> Iterator[SlotRecord]:
-        return chain.from_iterable(agent.slots.values() for agent in list(self.agents.values()))
+        return iter(self._slots)
+
+    @cached_property
+    def _slots(self) -> list[SlotRecord]:
+        return [record for agent in self.agents.values() for record in agent.slots.values()]
+
+    def _resize(self, change: int) -> None:
+        self.size += change
+        vars(self).pop("_slots", None)
+
+    @property
+    def has_looked(self) -> bool:
+        """Whether an agent has told what is on the durable tier."""
+        return any(agent.has_looked for agent in self.agents.values())
 
     def waiting(self, function: int) -> list[SlotRecord]:
         """Who waits at the gate of the job's present function (0, 1, ...)."""
-        return [record for record in self.slots() if record.standing is _READY and record.state.functions >= function]
+        return [record for record in self.slots() if record.waits_for(function)]
 
     def candidates(self, function: int, granularity: str) -> list[SlotRecord]:
         """Those of them that may be seated: no suspects, and under granularity `node` none of a broken node."""
-        waiting = self.waiting(function)
-        broken = self.broken_nodes() if granularity == "node" and len(waiting) < self.size else ()
-        return [record for record in waiting if not (record.left_out or record.dismissed or record.node in broken)]
+        fit = [
+            record
+            for record in self.slots()
+            if record.standing is _READY
+            and record.state.functions >= function
+            and not (record.left_out or record.dismissed)
+        ]
+        if granularity != "node" or len(fit) == self.size or self._only_whole_nodes_are_lost(len(fit)):
+            return fit
+        broken = self.broken_nodes()
+        return [record for record in fit if record.node not in broken]
+
+    def _only_whole_nodes_are_lost(self, fit: int) -> bool:
+        """Whether that is why only so many slots are fit. So it mostly is, and this costs no look at every slot."""
+        lost = {agent.node for agent in self.agents.values() if agent.lost}
+        there = [agent for agent in self.agents.values() if agent.node in lost]
+        return all(agent.lost for agent in there) and fit + sum(len(agent.slots) for agent in there) == self.size
 
     def broken_nodes(self) -> set[str]:
         """Nodes that have lost a rank, or were never whole. A dead reserve costs those beside it nothing."""
@@ -341,7 +361,7 @@ class Roster:
             if known is not None:
                 self.set_lost(known, lost=True)
                 replaced = list(known.slots.values())
-                self.size -= len(replaced)
+                self._resize(-len(replaced))
             known = self.agents[hello.agent] = AgentRecord(hello)
         known.attached = True
         known.address = hello.address
@@ -377,5 +397,5 @@ class Roster:
     def add(self, agent: AgentRecord, state: SlotState) -> SlotRecord:
         """An agent tells of a slot for the first time."""
         record = agent.slots[state.slot] = SlotRecord(agent, state)
-        self.size += 1
+        self._resize(1)
         return record

@@ -4,7 +4,7 @@ Everything that belongs to a round hangs off its `RoundState`, which is dropped 
 nothing can leak across.
 """
 
-from collections import defaultdict
+from collections.abc import Sequence
 from dataclasses import InitVar, dataclass, field
 
 from ....protocol.chaos import PlannedFault
@@ -141,24 +141,40 @@ class RoundState:
     staying: set[int] = field(default_factory=set[int])
     """Stragglers that keep their seats, which was told."""
     before: InitVar["RoundState | None"] = None
-    """The round before. If the same processes had the same seats in it, what follows from the seats is shared."""
+    moved: InitVar[Sequence[int]] = ()
+    """The round before, and the ranks that have another process than in it: only their agents are looked at."""
 
-    def __post_init__(self, before: "RoundState | None") -> None:
+    def __post_init__(self, before: "RoundState | None", moved: Sequence[int]) -> None:
         self.size = len(self.seats)
         self.doubted_steps = tuple(sorted({step for step, _ in self.doubted}))
         self.to_enter, self.to_return = set(self.seats), set(self.seats)
-        if before is not None and before.seats == self.seats and before.generations == self.generations:
+        if before is None:
+            self.rank_of, self.seats_of = {}, {}
+            self._reseat([], range(self.size))
+        elif moved or self.size != before.size:
+            self.rank_of, self.seats_of = before.rank_of.copy(), before.seats_of.copy()
+            self._reseat(before.unseated(moved, self.size), moved)
+        else:
             self.rank_of, self.seats_of = before.rank_of, before.seats_of
             self.ranks_on, self.groups = before.ranks_on, before.groups
-            return
-        self.rank_of = {record: rank for rank, record in self.seats.items()}
-        by_agent: dict[AgentRecord, list[Seat]] = defaultdict(list)
-        for rank, record in self.seats.items():
-            by_agent[record.agent].append(Seat(record.slot, self.generations[rank], rank))
-        self.seats_of, self.ranks_on = {}, {}
-        for agent, seats in by_agent.items():
-            self.seats_of[agent.name] = tuple(seats)
-            self.ranks_on[agent.node] = self.ranks_on.get(agent.node, 0) + len(seats)
+
+    def unseated(self, moved: Sequence[int], size: int) -> list[SlotRecord]:
+        """Who loses the seat that it has here, if the next round has `size` ranks, and other processes for `moved`."""
+        return [self.seats[rank] for rank in (*moved, *range(size, self.size)) if rank < self.size]
+
+    def _reseat(self, unseated: list[SlotRecord], moved: Sequence[int]) -> None:
+        for record in unseated:
+            del self.rank_of[record]
+            self.seats_of.pop(record.agent.name, None)
+        seated = {self.seats[rank]: rank for rank in moved}
+        self.rank_of |= seated
+        for agent in dict.fromkeys(record.agent for record in (*unseated, *seated)):
+            if ranks := sorted(self.rank_of[record] for record in agent.slots.values() if record in self.rank_of):
+                self.seats_of[agent.name] = tuple(Seat(self.seats[r].slot, self.generations[r], r) for r in ranks)
+        self.ranks_on = {}
+        for seats in sorted(self.seats_of.values(), key=lambda seats: seats[0].rank):
+            node = self.seats[seats[0].rank].node
+            self.ranks_on[node] = self.ranks_on.get(node, 0) + len(seats)
         self.groups = {node: number for number, node in enumerate(self.ranks_on)}
 
     def add(self, fault: Fault, rank: int, at: float, *, answered: bool = False) -> bool:

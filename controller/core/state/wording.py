@@ -159,6 +159,8 @@ def _tell_runs(every: Iterable[Move], tell: Callable[[list[Move]], str]) -> str:
 
 
 def _moved(old: RoundState, new: RoundState) -> Iterator[Move]:
+    if new.rank_of is old.rank_of:
+        return
     for rank, record in new.seats.items():
         was = old.rank_of.get(record)
         # A plain program has another process in every round.
