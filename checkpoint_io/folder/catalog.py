@@ -19,7 +19,7 @@ from concurrent.futures import ThreadPoolExecutor
 from enum import Enum
 from functools import partial
 from pathlib import Path
-from typing import NamedTuple, TypeVar
+from typing import Generic, NamedTuple, TypeVar
 
 import msgspec
 
@@ -37,7 +37,16 @@ from ..format.names import (
     saving_save,
     sidecar_name,
 )
-from ..format.sidecar import BadFormat, Manifest, Sidecar, decode_manifest, decode_with_digest, digest_of_save
+from ..format.sidecar import (
+    BadFormat,
+    Manifest,
+    PackedSidecar,
+    Sidecar,
+    SidecarT,
+    decode_manifest,
+    decode_with_digest,
+    digest_of_save,
+)
 
 BAD = "BAD"
 CERTIFIED = "CERTIFIED"
@@ -107,36 +116,36 @@ class FoundSave(msgspec.Struct, frozen=True, kw_only=True):
 # ---- shards ---------------------------------------------------------------------------------------------------
 
 
-class ReadSidecar(NamedTuple):
+class ReadSidecar(NamedTuple, Generic[SidecarT]):
     """A sidecar that is intact.
 
     data: its file's bytes.
     digest: of these.
     """
 
-    sidecar: Sidecar
+    sidecar: SidecarT
     data: bytes
     digest: bytes
 
 
-def read_sidecar(folder: Path, rank: int) -> ReadSidecar:
+def read_sidecar(folder: Path, rank: int) -> ReadSidecar[Sidecar]:
     """Raises OSError, BadFormat."""
-    return _proven((folder / sidecar_name(rank)).read_bytes(), rank)
+    return _proven((folder / sidecar_name(rank)).read_bytes(), rank, Sidecar)
 
 
-def _proven(data: bytes, rank: int) -> ReadSidecar:
-    sidecar, digest = decode_with_digest(data)
+def _proven(data: bytes, rank: int, kind: type[SidecarT]) -> ReadSidecar[SidecarT]:
+    sidecar, digest = decode_with_digest(data, kind)
     if sidecar.rank != rank:
         raise BadFormat(f"{sidecar_name(rank)} is the sidecar of rank {sidecar.rank}")
     return ReadSidecar(sidecar, data, digest)
 
 
-def check_sizes(folder: Path, sidecar: Sidecar) -> str:
+def check_sizes(folder: Path, sidecar: Sidecar | PackedSidecar) -> str:
     """Why the shard's data files cannot be whole; empty if they can. Raises OSError, other than for a missing file."""
     for number, file in enumerate(sidecar.files):
         name = data_name(sidecar.rank, number)
         try:
-            size = (folder / name).stat().st_size
+            size = os.stat(f"{folder}/{name}").st_size
         except FileNotFoundError:
             return f"{name} is missing"
         if size != file.size:
@@ -144,7 +153,7 @@ def check_sizes(folder: Path, sidecar: Sidecar) -> str:
     return ""
 
 
-def read_all(folder: Path, save: SaveId, world_size: int) -> Iterator[ReadSidecar]:
+def read_all(folder: Path, save: SaveId, world_size: int) -> Iterator[ReadSidecar[PackedSidecar]]:
     """The sidecars of all ranks, in order and one by one: those of ten thousand ranks would take gigabytes.
 
     Raises OSError or BadFormat for a shard that is not right, maybe after its sidecar was given: go on to the end.
@@ -162,8 +171,8 @@ def read_all(folder: Path, save: SaveId, world_size: int) -> Iterator[ReadSideca
 
         for first in range(0, world_size, _BATCH):
             ranks = range(first, min(first + _BATCH, world_size))
-            files = for_each(Path.read_bytes, [folder / sidecar_name(rank) for rank in ranks])
-            shards: list[Sidecar] = []
+            files = for_each(_read_whole, [f"{folder}/{sidecar_name(rank)}" for rank in ranks])
+            shards: list[PackedSidecar] = []
             for rank, data in zip(ranks, files, strict=True):
                 found = _of_save(data, rank, save, world_size)
                 shards.append(msgspec.structs.replace(found.sidecar, items=(), held=(), checks={}))
@@ -173,10 +182,15 @@ def read_all(folder: Path, save: SaveId, world_size: int) -> Iterator[ReadSideca
                     raise BadFormat(f"rank {rank}: {why}")
 
 
-def _of_save(data: bytes, rank: int, save: SaveId, world_size: int) -> ReadSidecar:
+def _read_whole(path: str) -> bytes:
+    with open(path, "rb", buffering=0) as file:  # fewer system calls, each of which is a turn at the GIL
+        return file.readall()
+
+
+def _of_save(data: bytes, rank: int, save: SaveId, world_size: int) -> ReadSidecar[PackedSidecar]:
     """Raises BadFormat unless `data` is that rank's sidecar of that save."""
     try:
-        found = _proven(data, rank)
+        found = _proven(data, rank, PackedSidecar)
     except BadFormat as error:
         raise BadFormat(f"rank {rank}: {error}") from error
     sidecar = found.sidecar

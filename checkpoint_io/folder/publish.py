@@ -20,10 +20,9 @@ from msgspec import UNSET
 
 from ...protocol.checkpoints import Publish, SaveId
 from ...protocol.host.files import NEW, delete_tree, new_file, remove_file, sync_folder, write_atomic
-from ..format.bundle import BundleWriter
+from ..format.bundle import new_bundle
 from ..format.dcp_metadata import write_metadata
 from ..format.names import (
-    BUNDLE,
     DCP_METADATA,
     MANIFEST,
     MCORE_METADATA,
@@ -33,7 +32,8 @@ from ..format.names import (
     saving_name,
 )
 from ..format.save_index import BadSave, Differing, SaveIndex
-from ..format.sidecar import VERSION, BadFormat, Manifest, digest_of_save, seal_manifest
+from ..format.sidecar import VERSION, BadFormat, Manifest, digest_of_save, new_digest, seal_manifest
+from ..format.write_behind import WriteBehind
 from .catalog import (
     FoundKind,
     FoundSave,
@@ -172,22 +172,22 @@ def _complete(publishing: _Publishing) -> Manifest:
     index = SaveIndex()
     digests: list[bytes] = []
     function = 0
-    with new_file(ours / BUNDLE) as file:
-        bundle = BundleWriter(file, order.world_size)
+    with new_bundle(ours, order.world_size) as bundle:
         for sidecar, data, digest in read_all(ours, order.save, order.world_size):
             function = sidecar.function
             digests.append(digest)
             index.add(sidecar)
-            bundle.add(data, digest)
-        bundle.finish()
+            bundle(data, digest)
         digest = digest_of_save(digests)
         if digest != order.digest:
             raise BadSave(
                 f"the sidecars in {ours.name} have the digest {digest.hex()}, the ranks reported {order.digest.hex()}"
             )
         entries, differing, names = index.entries(), index.differing(), index.file_names()
-    with new_file(ours / DCP_METADATA) as file:
-        metadata = write_metadata(file, order.save, entries, names)
+        metadata = new_digest()
+        # Meanwhile the disk takes the rest of the bundle.
+        with new_file(ours / DCP_METADATA) as file, WriteBehind(file, metadata.update) as behind:
+            write_metadata(behind.write, order.save, entries, names)
     if differing.lost:
         note_differing(publishing.home, differing.lost)
     if any(differing):
@@ -201,7 +201,7 @@ def _complete(publishing: _Publishing) -> Manifest:
             world_size=order.world_size,
             nbytes=index.nbytes,
             digest=digest.hex(),
-            metadata=metadata.hex(),
+            metadata=metadata.hexdigest(),
             created=publishing.created,
             function=function or UNSET,
         )

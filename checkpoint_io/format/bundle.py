@@ -10,13 +10,14 @@ The file is a second copy: what is wrong with it, or that it is missing, only se
 
 import os
 import struct
-from collections.abc import Sequence
+from collections.abc import Callable, Generator, Sequence
+from contextlib import contextmanager
 from pathlib import Path
-from typing import BinaryIO
 
 from ...protocol.host.files import new_file
 from .names import BUNDLE, sidecar_name
 from .sidecar import DIGEST, digest_of, digest_of_save
+from .write_behind import WriteBehind
 
 _MAGIC = b"perdure sidecars 1\n"
 _HEAD = struct.Struct(f"<{len(_MAGIC)}sQ")
@@ -28,36 +29,32 @@ class NoBundle(Exception):
     """There is none, or it is not what was committed. Says why."""
 
 
-class BundleWriter:
-    """Writes a bundle into a new file, sidecar by sidecar. Raises OSError."""
+@contextmanager
+def new_bundle(folder: Path, world_size: int) -> Generator[Callable[[bytes, bytes], None]]:
+    """Gives a function that takes each rank's sidecar and its digest. The file appears at the end. Raises OSError."""
+    index = [_HEAD.pack(_MAGIC, world_size)]
 
-    def __init__(self, file: BinaryIO, world_size: int) -> None:
-        self._file = file
-        self._index = [_HEAD.pack(_MAGIC, world_size)]
+    def add(data: bytes, digest: bytes) -> None:
+        behind.write(data)
+        index.append(_ENTRY.pack(len(data), digest))
+
+    with new_file(folder / BUNDLE) as file:
         file.seek(_HEAD.size + world_size * _ENTRY.size)
-
-    def add(self, data: bytes, digest: bytes) -> None:
-        """The next rank's sidecar."""
-        self._file.write(data)
-        self._index.append(_ENTRY.pack(len(data), digest))
-
-    def finish(self) -> None:
-        """Write the index, after the last rank."""
-        self._file.seek(0)
-        self._file.writelines(self._index)
+        with WriteBehind(file) as behind:
+            yield add
+        file.seek(0)
+        file.writelines(index)
 
 
 def write_bundle(folder: Path, digests: Sequence[bytes]) -> None:
     """Bundle the sidecars that lie in `folder`. Raises OSError, and NoBundle if one has another digest."""
-    with new_file(folder / BUNDLE) as file:
-        bundle = BundleWriter(file, len(digests))
+    with new_bundle(folder, len(digests)) as add:
         for rank, digest in enumerate(digests):
             path = folder / sidecar_name(rank)
             data = path.read_bytes()
             if digest_of(data) != digest:
                 raise NoBundle(f"{path} changed while it was copied")
-            bundle.add(data, digest)
-        bundle.finish()
+            add(data, digest)
 
 
 class Bundle:

@@ -9,13 +9,12 @@ Deprecated properties (requires_grad, pin_memory) are not in a sidecar; they get
 """
 
 import io
-from collections.abc import Hashable, Iterable, Sequence
+from collections.abc import Callable, Hashable, Iterable, Sequence
 from itertools import compress
-from typing import BinaryIO
 
 from ...protocol.checkpoints import SaveId
 from .save_index import BadSave, IndexEntry, SaveIndex, Tiling
-from .sidecar import Item, Sidecar, new_digest
+from .sidecar import Item, Sidecar, packed
 
 _METADATA = "torch.distributed.checkpoint.metadata"
 _FILESYSTEM = "torch.distributed.checkpoint.filesystem"
@@ -31,20 +30,20 @@ _END = _SET_ITEMS + _BUILD
 """Of what `_Pickle._object` begins."""
 
 
-def write_metadata(file: BinaryIO, save: SaveId, entries: list[IndexEntry], names: list[str]) -> bytes:
-    """Write the `.metadata` of a save, and return `digest_of` it. Raises BadSave, OSError.
+def write_metadata(write: Callable[[bytes], object], save: SaveId, entries: list[IndexEntry], names: list[str]) -> None:
+    """Write the `.metadata` of a save, piece by piece. Raises BadSave.
 
     entries, names: of its `SaveIndex`.
     """
-    return _Pickle(file, names).metadata(entries, f"{save.step}-{save.epoch:x}-{save.round}")
+    _Pickle(write, names).metadata(entries, f"{save.step}-{save.epoch:x}-{save.round}")
 
 
 def encode(sidecars: Sequence[Sidecar]) -> bytes:
     """The `.metadata` of the small save whose sidecars, of all ranks, these are. Raises BadSave."""
     index, file = SaveIndex(), io.BytesIO()
     for sidecar in sorted(sidecars, key=lambda each: each.rank):
-        index.add(sidecar)
-    write_metadata(file, sidecars[0].save, index.entries(), index.file_names())
+        index.add(packed(sidecar))
+    write_metadata(file.write, sidecars[0].save, index.entries(), index.file_names())
     return file.getvalue()
 
 
@@ -57,6 +56,12 @@ def _integer(value: int) -> bytes:
     return b"\x8a" + length.to_bytes(1, "little") + value.to_bytes(length, "little", signed=True)
 
 
+def _column(before: bytes, values: list[int], after: bytes) -> Iterable[bytes]:
+    """Each value between these opcodes. Mostly all are the same: ranks have their chunk at one place of their files."""
+    codes = {value: before + _integer(value) + after for value in set(values)}
+    return [*codes.values()] * len(values) if len(codes) == 1 else map(codes.__getitem__, values)
+
+
 class _Pickle:
     """Writes pickle's protocol 2. Most methods return the opcodes that put one object on the stack.
 
@@ -64,10 +69,9 @@ class _Pickle:
     was. So what a method returns may be written at any later time, and any number of times.
     """
 
-    def __init__(self, file: BinaryIO, data_names: Iterable[str]) -> None:
+    def __init__(self, write: Callable[[bytes], object], data_names: Iterable[str]) -> None:
         """data_names: of the save's data files, by number."""
-        self._file = file
-        self._digest = new_digest()
+        self._write = write
         self._memo: dict[Hashable, bytes] = {}
         self._write(_PROTOCOL)
         # What every chunk has comes first: the memo's first entries take two bytes to fetch, later ones five.
@@ -78,8 +82,8 @@ class _Pickle:
         info = self._object(_FILESYSTEM, "_StorageInfo") + self._text("relative_path")
         self._infos = [info + self._text(name) for name in data_names]
 
-    def metadata(self, entries: list[IndexEntry], save_id: str) -> bytes:
-        """Write all of it, and return its digest."""
+    def metadata(self, entries: list[IndexEntry], save_id: str) -> None:
+        """Write all of it."""
         tilings = dict.fromkeys(entry.tiling for entry in entries)
         self._write(self._object(_METADATA, "Metadata") + self._text("state_dict_metadata") + _DICT + _MARK)
         chunks = {tiling: self._chunks(tiling) for tiling in tilings}
@@ -94,11 +98,6 @@ class _Pickle:
             self._write(self._stored(entry, keys[entry.tiling]))
         self._write(_SET_ITEMS + self._text("storage_meta") + self._storage_meta(save_id))
         self._write(self._text("version") + self._text(DCP_VERSION) + _END + _STOP)
-        return self._digest.digest()
-
-    def _write(self, code: bytes) -> None:
-        self._file.write(code)
-        self._digest.update(code)
 
     # ---- Python's objects -------------------------------------------------------------------------------------
 
@@ -172,15 +171,15 @@ class _Pickle:
         if entry.item.offsets is None:
             keys = [_NONE + _END]
         columns = entry.files, entry.places, entry.lengths
-        files, places, lengths = (list(compress(column, entry.tiling.counts)) for column in columns)
-        # Most ranks have their chunk at the same place of their file.
-        place_code = {at: self._text("offset") + _integer(at) for at in set(places)}
-        length_code = {length: self._text("length") + _integer(length) + _END for length in set(lengths)}
+        if len(keys) < len(entry.files):
+            columns = (compress(column, entry.tiling.counts) for column in columns)
+        files, places, lengths = map(list[int], columns)
+        offset, length = self._text("offset"), self._text("length")
         code = [name] * (5 * len(keys))  # column by column, since there are millions of rows
         code[1::5] = keys
-        code[2::5] = [self._infos[file] for file in files]
-        code[3::5] = [place_code[at] for at in places]
-        code[4::5] = [length_code[length] for length in lengths]
+        code[2::5] = map(self._infos.__getitem__, files)
+        code[3::5] = _column(offset, places, b"")
+        code[4::5] = _column(length, lengths, _END)
         return b"".join(code)
 
     def _storage_meta(self, save_id: str) -> bytes:

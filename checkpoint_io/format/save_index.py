@@ -9,13 +9,13 @@ And a model has few shapes: tensors that are cut in the same way share one `Tili
 import math
 import struct
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from msgspec.structs import replace
 
 from .names import data_name
-from .sidecar import Item, Sidecar
+from .sidecar import Item, PackedSidecar
 
 Tile = tuple[tuple[int, ...], tuple[int, ...]]
 """Offsets and sizes of a chunk in its tensor. Both are empty for a scalar, and for a value that is no tensor."""
@@ -74,7 +74,7 @@ class _Comparison:
         self._shared: set[str] = set()
         """Names that a rank has checked, and left to others to write."""
 
-    def add(self, sidecar: Sidecar) -> None:
+    def add(self, sidecar: PackedSidecar) -> None:
         for item in sidecar.items:
             if item.digest and self._digests.setdefault(item.fqn, item.digest) != item.digest:
                 self._other_digest.add(item.fqn)
@@ -89,6 +89,21 @@ class _Comparison:
         return Differing(tuple(sorted(kept)), tuple(sorted(self._other_check & self._shared)))
 
 
+@dataclass(slots=True)
+class _Name:
+    """What is known of one name so far.
+
+    lowest, item, form: the first rank that has it, its item, and the number of its shape and dtype.
+    is_plain: that is all of a tensor, and no part of a DTensor.
+    """
+
+    lowest: int
+    item: Item
+    form: int
+    is_plain: bool
+    rows: bytearray = field(default_factory=bytearray)
+
+
 class SaveIndex:
     """Takes the sidecars of one save, in order of rank."""
 
@@ -98,37 +113,50 @@ class SaveIndex:
         self.nbytes = 0
         """Of all data files."""
         self._comparison = _Comparison()
-        self._names: dict[str, tuple[int, Item, bytearray]] = {}
-        """By name: the lowest rank that has it, its item, and the rows of all ranks."""
+        self._names: dict[str, _Name] = {}
+        self._forms: dict[tuple[tuple[int, ...], str], int] = {}
+        """Shapes with their dtypes, numbered in the order in which they came."""
         self._tiles: dict[Tile, int] = {}
-        """Numbered in the order in which they came."""
+        """Numbered likewise."""
         self._empty: set[str] = set()
         """Names of which a rank has an empty shard."""
         self._held: dict[str, int] = {}
         """By name: the lowest rank that has left it to others."""
 
-    def add(self, sidecar: Sidecar) -> None:
-        """Raises BadSave."""
-        rank, names, tiles = sidecar.rank, self._names, self._tiles
+    def add(self, sidecar: PackedSidecar) -> None:
+        """Raises BadSave, BadFormat."""
+        rank, names = sidecar.rank, self._names
+        cuts: dict[bytes, tuple[int, int, bool, bool]] = {}
         files = {number: len(self._files) + number for number in range(len(sidecar.files))}
         self._files += [(rank, number) for number in files]
         self.nbytes += sum(file.size for file in sidecar.files)
         self._comparison.add(sidecar)
         self._held.update(dict.fromkeys(set(sidecar.held).difference(self._held), rank))
-        for item in sidecar.items:
-            if 0 in item.sizes and 0 not in item.shape:
+        join, pack = b"".join, _ROW.pack
+        for item in sidecar.items:  # millions: only what has not been seen before is unpacked
+            cut = join((item.dtype, item.shape, item.offsets, item.sizes))
+            tile, form, is_whole, is_empty = cuts.get(cut) or cuts.setdefault(cut, self._cut_of(item.unpacked()))
+            if is_empty:
                 self._empty.add(item.fqn)  # of a tensor that does not divide evenly: nothing to find there
                 continue
-            lowest, first, rows = names.get(item.fqn) or names.setdefault(item.fqn, (rank, item, bytearray()))
-            if item.index is not None and rows and _is_plain(item) and _is_plain(first):
+            name = names.get(item.fqn)
+            if name is None:
+                name = names[item.fqn] = _Name(rank, item.unpacked(), form, is_whole and item.index is not None)
+            elif name.is_plain and is_whole and item.index is not None:
                 continue  # each rank has one of its own
-            if item.shape != first.shape or item.dtype != first.dtype:
-                raise BadSave(_disagree((lowest, first), (rank, item)))
-            tile = tiles.setdefault((item.offsets or (), item.sizes), len(tiles))
+            if form != name.form:
+                raise BadSave(_disagree((name.lowest, name.item), (rank, item.unpacked())))
             try:
-                rows += _ROW.pack(tile, files[item.file], item.at, item.length)
+                name.rows += pack(tile, files[item.file], item.at, item.length)
             except (KeyError, struct.error):
-                raise BadSave(f"rank {rank} has {item.fqn!r} in none of its files: {item}") from None
+                raise BadSave(f"rank {rank} has {item.fqn!r} in none of its files: {item.unpacked()}") from None
+
+    def _cut_of(self, item: Item) -> tuple[int, int, bool, bool]:
+        """The numbers of its tile and form, and whether it has all of its tensor, or nothing of it."""
+        tile = self._tiles.setdefault((item.offsets or (), item.sizes), len(self._tiles))
+        form = self._forms.setdefault((item.shape, item.dtype), len(self._forms))
+        is_whole = item.offsets is not None and item.sizes == item.shape and not any(item.offsets)
+        return tile, form, is_whole, 0 in item.sizes and 0 not in item.shape
 
     def file_names(self) -> list[str]:
         """Of all data files, by their number in the save."""
@@ -147,8 +175,8 @@ class SaveIndex:
         tiles = list(self._tiles)
         tilings: dict[tuple[tuple[int, ...], bytes], Tiling] = {}
         entries: list[IndexEntry] = []
-        for _, item, packed in self._names.values():
-            rows = memoryview(packed).cast("q")
+        for name in self._names.values():
+            item, rows = name.item, memoryview(name.rows).cast("q")
             numbers, files, places, lengths = (rows[column::_COLUMNS] for column in range(_COLUMNS))
             cut = item.shape, numbers.tobytes()
             if cut not in tilings:
@@ -156,12 +184,6 @@ class SaveIndex:
                 tilings[cut] = _tiling(item, [_Part(self._files[file][0], *tiles[tile]) for tile, file in written])
             entries.append(IndexEntry(item, tilings[cut], files, places, lengths))
         return entries
-
-
-def _is_plain(item: Item) -> bool:
-    """Whether it is all of a tensor, and no part of a DTensor."""
-    whole = item.offsets is not None and item.sizes == item.shape and not any(item.offsets)
-    return whole and item.index is not None
 
 
 def _disagree(one: tuple[int, Item], other: tuple[int, Item]) -> str:

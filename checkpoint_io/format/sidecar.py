@@ -7,6 +7,7 @@ decoding one finds any bit of it that flipped: a sidecar as its last bytes, a ma
 
 import hashlib
 from functools import partial
+from typing import Generic, TypeVar
 
 import msgspec
 
@@ -51,6 +52,37 @@ class Item(msgspec.Struct, frozen=True, array_like=True, gc=False):
     digest: bytes = b""
 
 
+class PackedItem(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """An `Item` of which what many have in common is not decoded: that halves the time for the millions of a save.
+
+    It keeps all bytes of its sidecar alive.
+    """
+
+    fqn: str
+    path: msgspec.Raw
+    shape: msgspec.Raw
+    offsets: msgspec.Raw
+    sizes: msgspec.Raw
+    dtype: msgspec.Raw
+    index: int | None
+    file: int
+    at: int
+    length: int
+    data_at: int
+    nbytes: int
+    digest: bytes = b""
+
+    def unpacked(self) -> Item:
+        """Raises BadFormat."""
+        try:
+            return _items.decode(_encoder.encode(self))
+        except msgspec.DecodeError as error:
+            raise BadFormat(f"{self.fqn!r} is no item of a sidecar of perdure: {error}") from error
+
+
+ItemT = TypeVar("ItemT", Item, PackedItem)
+
+
 class DataFile(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """size: in bytes.
     digests: xxh3_64 of each CHUNK bytes.
@@ -60,7 +92,7 @@ class DataFile(msgspec.Struct, frozen=True, array_like=True, gc=False):
     digests: tuple[int, ...]
 
 
-class Sidecar(msgspec.Struct, frozen=True):
+class SidecarOf(msgspec.Struct, Generic[ItemT], frozen=True):
     """All about one shard.
 
     items: those that the shard counts as its share come first.
@@ -78,7 +110,7 @@ class Sidecar(msgspec.Struct, frozen=True):
     save: SaveId
     rank: int
     world_size: int
-    items: tuple[Item, ...]
+    items: tuple[ItemT, ...]
     files: tuple[DataFile, ...]
     extra: int = 0
     held: tuple[str, ...] = ()
@@ -91,6 +123,17 @@ class Sidecar(msgspec.Struct, frozen=True):
     def nbytes(self) -> int:
         """Of its data files."""
         return sum(file.size for file in self.files)
+
+
+class Sidecar(SidecarOf[Item], frozen=True):
+    """As it is written, and read by whoever needs a few."""
+
+
+class PackedSidecar(SidecarOf[PackedItem], frozen=True):
+    """As it is read by whoever goes through all of a save."""
+
+
+SidecarT = TypeVar("SidecarT", Sidecar, PackedSidecar)
 
 
 class Manifest(msgspec.Struct, frozen=True):
@@ -135,7 +178,7 @@ def digest_of(data: bytes | memoryview) -> bytes:
 
 
 _encoder = msgspec.msgpack.Encoder()
-_sidecars = msgspec.msgpack.Decoder(Sidecar)
+_items = msgspec.msgpack.Decoder(Item)
 _manifests = msgspec.json.Decoder(Manifest)
 
 
@@ -146,17 +189,21 @@ def encode_sidecar(sidecar: Sidecar) -> bytes:
 
 def decode_sidecar(data: bytes) -> Sidecar:
     """Raises BadFormat."""
-    return decode_with_digest(data)[0]
+    return decode_with_digest(data, Sidecar)[0]
 
 
-def decode_with_digest(data: bytes) -> tuple[Sidecar, bytes]:
+def packed(sidecar: Sidecar) -> PackedSidecar:
+    return msgspec.msgpack.decode(_encoder.encode(sidecar), type=PackedSidecar)
+
+
+def decode_with_digest(data: bytes, kind: type[SidecarT]) -> tuple[SidecarT, bytes]:
     """The sidecar and `digest_of` its file, which is hashed once for both. Raises BadFormat."""
     body, end = memoryview(data)[:-DIGEST], data[-DIGEST:]
     digest = new_digest(body)
     if digest.digest() != end:
         raise BadFormat("not a sidecar of perdure, or damaged: its last bytes are not the digest of the others")
     try:
-        sidecar = _sidecars.decode(body)
+        sidecar = msgspec.msgpack.decode(body, type=kind)
     except msgspec.DecodeError as error:
         raise BadFormat(f"not a sidecar of perdure: {error}") from error
     if sidecar.version != VERSION:

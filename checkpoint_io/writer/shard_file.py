@@ -11,7 +11,6 @@ Rules:
 - What is hashed is written while it still is in the core's cache: memory is what a trainer on the same node lacks.
 """
 
-import ctypes
 import errno
 import os
 from collections.abc import Callable, Iterator, Sequence
@@ -20,18 +19,13 @@ from typing import NamedTuple, Protocol
 
 from xxhash import xxh3_64, xxh3_64_intdigest
 
-from ...protocol.host.files import FULL, reserve, sync_folder
+from ...protocol.host.files import FULL, reserve, start_writing, sync_folder
 from ..format.names import data_name, sidecar_name
 from ..format.sidecar import CHUNK, DataFile, digest_of
 
 PIECE = 256 << 10
 """Hashed and written at once; it fits the second-level cache of any server's core."""
 _OUR_FOLDER_TRIES = 5
-_START_WRITING = 2
-"""SYNC_FILE_RANGE_WRITE of <fcntl.h>."""
-
-_libc = ctypes.CDLL(None, use_errno=True)
-_libc.sync_file_range.argtypes = (ctypes.c_int, ctypes.c_int64, ctypes.c_int64, ctypes.c_uint)
 
 
 class ShardUnwritable(Exception):
@@ -261,8 +255,7 @@ class _Attempt:
         for chunk in source.chunks():
             self._check()
             digests.append(_write_hashed(file, chunk, at))
-            # Where this is not known, fsync does all of it.
-            _libc.sync_file_range(file, at, len(chunk), _START_WRITING)
+            start_writing(file, at, len(chunk))
             at += len(chunk)
         return tuple(digests)
 

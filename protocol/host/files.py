@@ -187,6 +187,17 @@ def reserve(fd: int, offset: int, length: int, *, grow: bool = False) -> bool:
     return True
 
 
+_sync_file_range = ctypes.CDLL(None).sync_file_range
+_sync_file_range.argtypes = (ctypes.c_int, ctypes.c_int64, ctypes.c_int64, ctypes.c_uint)
+_START_WRITING = 2
+"""SYNC_FILE_RANGE_WRITE of <fcntl.h>."""
+
+
+def start_writing(fd: int, offset: int = 0, length: int = 0) -> None:
+    """Hand these bytes to the disk, by default all, so that little is left for fsync. Only that reports errors."""
+    _sync_file_range(fd, offset, length, _START_WRITING)
+
+
 def describe_space(path: Path) -> str:
     """The file system of `path` and what is free on it, for an error message."""
     mount = mount_of(path.resolve())

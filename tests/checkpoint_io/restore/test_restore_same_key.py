@@ -20,7 +20,7 @@ from perdure.checkpoint_io.folder.differing import (
 from perdure.checkpoint_io.folder.publish import publish
 from perdure.checkpoint_io.format.names import DIFFERING, published_name, sidecar_name
 from perdure.checkpoint_io.format.save_index import Differing, SaveIndex
-from perdure.checkpoint_io.format.sidecar import decode_sidecar
+from perdure.checkpoint_io.format.sidecar import decode_sidecar, packed
 from perdure.checkpoint_io.restore.restore import Restored, Where, restore
 from perdure.checkpoint_io.saving.checks import checks_of
 from perdure.protocol.checkpoints import Resume, SaveId
@@ -90,7 +90,7 @@ def test_each_rank_gets_its_own_back(tmp_path: Path, pair: tuple[Any, list[Rank]
     sidecars = [decode_sidecar((tmp_path / published_name(4) / sidecar_name(n)).read_bytes()) for n in range(2)]
     index = SaveIndex()
     for sidecar in sidecars:
-        index.add(sidecar)
+        index.add(packed(sidecar))
     assert index.differing() == Differing(("loader.offset", "loader.order", "rng"), ())
     assert sum("weights" in {item.fqn for item in sidecar.items} for sidecar in sidecars) == 1, "shared out"
     plain = {"rng": torch.zeros(5056, dtype=torch.uint8), "loader": {"offset": 0}}
