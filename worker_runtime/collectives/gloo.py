@@ -71,17 +71,18 @@ class GlooConnections:
             for before in list(self._opening):
                 fresh |= _listening(now - before)
             marks = _Known.listeners | fresh
-            count = 0
+            count, done = 0, set[int]()
             for epoll in epolls:
                 watched = _watched_by(epoll)
                 if marks.intersection(watched.values()):
                     count += sum(_shut_down(fd, inode, None) for fd, inode in watched.items())
+                    done.update(watched.values())
             for fd, inode in sockets:
                 if inode in fresh and inode not in self._knocked:
                     self._knocked.add(inode)
                     _knock(fd, self._world_size)
             if self._store_port:
-                count += sum(_shut_down(fd, inode, self._store_port) for fd, inode in sockets)
+                count += sum(_shut_down(fd, inode, self._store_port) for fd, inode in sockets if inode not in done)
             return count
 
 

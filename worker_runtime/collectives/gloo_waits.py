@@ -45,12 +45,12 @@ class LostWaits:
 
     def end(self) -> int:
         """End the waits that have lasted since the last call. Returns how many there were."""
-        library = self._torch()
-        if futex.NUMBER is None or library is None:
+        if futex.NUMBER is None or "torch" not in sys.modules:
             return 0
         sleepers = set(_sleepers())
         lasting, self._seen = sleepers & self._seen, sleepers
-        return sum(_wake(library, address) for _, address in lasting) if lasting else 0
+        library = self._torch() if lasting else None
+        return 0 if library is None else sum(_wake(library, address) for _, address in lasting)
 
     def _torch(self) -> Any:
         """The library that contains gloo, if torch has loaded it."""
@@ -66,8 +66,8 @@ class LostWaits:
 def _sleepers() -> Iterator[Sleeper]:
     for thread in os.listdir("/proc/self/task"):
         with suppress(OSError, ValueError, IndexError):
-            with open(f"/proc/self/task/{thread}/syscall") as file:
-                words = file.read().split()
+            with open(f"/proc/self/task/{thread}/syscall", "rb", buffering=0) as file:
+                words = file.read(256).split()
             if int(words[0]) == futex.NUMBER:
                 yield int(thread), int(words[1], 16)
 

@@ -3,7 +3,6 @@
 After a failure here (`Unfit`) the process exits: in the next round it would fail again, and all ranks with it.
 """
 
-import inspect
 import os
 import sys
 import threading
@@ -98,10 +97,10 @@ def _restore_excepthook() -> None:
     # Each init_process_group puts a hook of its own around sys.excepthook, and torch never removes it.
     hook = sys.excepthook
     while getattr(hook, "__name__", "") == "_distributed_excepthook":
-        inner = inspect.getclosurevars(hook).nonlocals.get("old_hook")
-        if inner is None:
+        cells = dict(zip(hook.__code__.co_freevars, hook.__closure__ or (), strict=True))
+        if "old_hook" not in cells:
             break
-        hook = inner
+        hook = cells["old_hook"].cell_contents
     sys.excepthook = hook
 
 
