@@ -57,6 +57,18 @@ def usage(pid: int) -> Usage:
     return Usage(ticks / os.sysconf("SC_CLK_TCK"), pages * os.sysconf("SC_PAGE_SIZE") / 2**20)
 
 
+def share_of_core(pid: int) -> float:
+    before = usage(pid)
+    time.sleep(STEADY_S)
+    return (usage(pid).cpu_s - before.cpu_s) / STEADY_S
+
+
+def libzmq_cpu_s(pid: int) -> float:
+    """Seconds so far of the threads that have the connections and encrypt them."""
+    threads = [each for each in Path(f"/proc/{pid}/task").iterdir() if (each / "comm").read_text().startswith("ZMQ")]
+    return sum(int((each / "schedstat").read_text().split()[0]) for each in threads) / 1e9
+
+
 class Cluster:
     """A controller and its crowd of agents, inside one job."""
 
@@ -115,28 +127,29 @@ def measure(ranks: int, ranks_per_agent: int, rounds: int, apart: bool, relays: 
     with Job() as job:
         cluster = Cluster(job, ranks, ranks_per_agent, apart, relays)
         joined = cluster.wait_told("run", 0, JOIN_S) - cluster.started
-        say(f"ranks={ranks}: {cluster.agents} agents joined in {joined:.1f} s")
+        wire_s = sum(libzmq_cpu_s(each.pid) for each in (cluster.controller, *cluster.crowds))
+        say(f"ranks={ranks}: {cluster.agents} agents joined in {joined:.1f} s; libzmq took {wire_s:.1f} s of CPU")
         time.sleep(SETTLED_S)
-        before = usage(cluster.controller.pid)
-        time.sleep(STEADY_S)
-        steady = (usage(cluster.controller.pid).cpu_s - before.cpu_s) / STEADY_S
+        steady = share_of_core(cluster.controller.pid)
 
         for crowd in cluster.crowds:
             cluster.command(crowd, "calm")
         time.sleep(2 * BEAT_INTERVAL_S)  # what was said under the old interval
         found: list[tuple[float, float]] = []
-        before = usage(cluster.controller.pid)
+        idle = share_of_core(cluster.controller.pid)
+        before, began = usage(cluster.controller.pid), time.monotonic()
         for round in range(rounds):
             found.append(cluster.break_round(round))
             say(f"ranks={ranks}: abort {found[-1][0]:.0f} ms, new plan {found[-1][1]:.0f} ms")
             time.sleep(1.0)
         after = usage(cluster.controller.pid)
+        anyway_s = idle * (time.monotonic() - began)  # for the heartbeats between the rounds
         if "refused a message" in (cluster.run_dir / "perdure.log").read_text():
             raise BenchmarkFailed(f"the controller has refused what the agents send\n{job.tail()}")
         return Figures(
             recovery_ms=[planned for _, planned in found],
             abort_ms=[aborted for aborted, _ in found],
-            cpu_per_round_ms=(after.cpu_s - before.cpu_s) / rounds * 1e3,
+            cpu_per_round_ms=(after.cpu_s - before.cpu_s - anyway_s) / rounds * 1e3,
             steady_cpu_percent=100 * steady,
             resident_mib=after.resident_mib,
             join_s=joined,

@@ -32,7 +32,16 @@ from ..protocol.host.process_id import this_process
 from ..protocol.host.signals import WARNINGS, ending_signals
 from ..protocol.host.text import counted
 from ..protocol.keys import JobKeys
-from ..protocol.messages.codec import BadMessage, Envelope, OtherVersion, decode_from_agent, encode_body, pack, unpack
+from ..protocol.messages.codec import (
+    BadMessage,
+    Envelope,
+    OtherVersion,
+    decode_beats,
+    decode_from_agent,
+    encode_body,
+    pack,
+    unpack,
+)
 from ..protocol.messages.controller_agent import (
     Acknowledge,
     BeRelay,
@@ -44,6 +53,7 @@ from ..protocol.messages.controller_agent import (
     Refused,
     Relayed,
     RelayOpen,
+    Report,
     Unknown,
     UseRelay,
     Welcome,
@@ -72,6 +82,7 @@ from .core.state.events import (
     OperatorAsked,
     Orphaned,
     Planned,
+    Reported,
     Silent,
     StopAsked,
     Tick,
@@ -92,13 +103,17 @@ from .time_limits import leave_in_time
 FAREWELL_S = 2.0
 """How long the agents may take to acknowledge the end of the job."""
 
+ACKNOWLEDGE = encode_body(Acknowledge())
+
 IDLE_S = 60.0
 """The loop's longest sleep."""
 
 PACE_PER_AGENT_S = 8e-6
-PACE_S = (0.001, 0.01)
+PACE_S = (0.001, 0.005)
 """The socket is read once in so long for each agent, since to wake up costs ten times as much as to read a message.
 Shorter pauses than the first are not made, so a small job has none; none is longer than the second."""
+CROWD = 5
+"""So many messages must be likely within a pause, since its end is a wake-up, too."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -235,10 +250,12 @@ class Controller:
     async def _receive(self) -> None:
         shortest, longest = PACE_S
         while True:
+            asked_at = trio.current_time()
             batch = await self._wire.events()
             self._inbox.put(*batch)
             pause = min(max(len(self._peers), self._options.expected) * PACE_PER_AGENT_S, longest)
-            if pause >= shortest and len(batch) < BATCH:
+            is_crowded = trio.current_time() - asked_at < pause / CROWD
+            if is_crowded and pause >= shortest and len(batch) < BATCH:
                 await trio.sleep(pause)
 
     def _signalled(self, number: int) -> None:
@@ -350,8 +367,11 @@ class Controller:
         deadline = self._memory.job.deadline()
         if deadline is not None and deadline <= now:
             commands += self._memory.take([Tick()], now)
-        if any(not isinstance(command, Log) for command in commands):
+        kinds = {*map(type, commands)}
+        if kinds - {Log}:
             await self._memory.make_safe()
+        if kinds == {Direct, Log}:  # no rank is to wait for a line of the log
+            commands.sort(key=lambda command: type(command) is Log)
         for command in commands:
             self._carry_out(command)
         self._forward()
@@ -415,9 +435,9 @@ class Controller:
 
     def _hear(self, routing_id: bytes, envelope: Envelope, message: FromAgent) -> list[Event]:
         now = self._clock.now()
-        if isinstance(message, Hello):
+        if type(message) is Hello:
             return self._greeted(routing_id, envelope.session, message)
-        if isinstance(message, (ChaosPlan, OperatorRequest)):
+        if type(message) is ChaosPlan or type(message) is OperatorRequest:
             return self._owner_asked(routing_id, envelope.session, message)
         peer = self._peers.of(routing_id, envelope.session)
         if peer is None:
@@ -447,12 +467,29 @@ class Controller:
             if member is not None and self._peers.is_accepted(member):
                 member.relay = relay
                 events += self._take(member, each.seq, each.ack, each.message, now)
-        return events
+        return events + self._take_beats(members, relayed, now) if relayed.beating else events
+
+    def _take_beats(self, members: Mapping[int, Peer], relayed: Relayed, now: float) -> list[Event]:
+        beating = [*map(members.get, relayed.beating)]
+        for member in filter(None, beating):
+            member.heard_at = now
+        job = self._memory.job
+        if not (job.wants_beats or self._stragglers.wants_times(job.state, now)):
+            return []
+        try:
+            beats = zip(beating, decode_beats(relayed.beats), strict=False)
+        except BadMessage as error:
+            self._refusals.message(str(error))
+            return []
+        heard = ((member, beat) for member, beat in beats if member is not None and self._peers.is_accepted(member))
+        return [event for member, beat in heard for event in self._events_of(member, beat, now)]
 
     def _events_of(self, peer: Peer, message: FromAgent, now: float) -> list[Event]:
         """What the core is told of a message. Every event goes into the journal: so of heartbeats and hashes, which
         come by the thousand all the time, mostly nothing but what was found in them."""
         job, agent = self._memory.job, peer.agent
+        if type(message) is Report:  # as nearly all are in a restart; each `case` that fails costs as much as this
+            return [Reported(agent, message.slots)]
         match message:
             case Heartbeat():
                 sought = self._stragglers.hear(job.state, agent, message.times, now)
@@ -631,7 +668,7 @@ class Controller:
         self._regroup(now)
         for peer in self._peers.owed(now):
             if peer.relay is None:
-                self._send(peer, 0, encode_body(Acknowledge()))
+                self._send(peer, 0, ACKNOWLEDGE)
             else:
                 self._relays.add(peer.relay, peer)
         for peer in self._peers.overdue(now):

@@ -9,6 +9,7 @@ the heartbeats down to their default interval. The process ends with its input.
 
 import argparse
 import gc
+import heapq
 import os
 import secrets
 import select
@@ -16,7 +17,6 @@ import sys
 import time
 from collections import Counter
 from collections.abc import Callable
-from itertools import cycle
 from pathlib import Path
 from typing import Protocol
 
@@ -50,6 +50,7 @@ from perdure.protocol.messages.controller_agent import (
 )
 from perdure.protocol.names import AgentName, slot_name
 from perdure.protocol.step_times import StepTimes
+from perdure.protocol.transport.beat_times import until_next_beat_s
 from perdure.protocol.transport.delivery import ReceiveWindow, ReliableQueue
 from perdure.protocol.transport.listener import ensure_descriptors
 from perdure.protocol.transport.relay import BeatRoute, Relay
@@ -215,7 +216,6 @@ class Crowd:
     def __init__(self, options: argparse.Namespace, events: Events) -> None:
         self.options, self.events = options, events
         self.told: Counter[tuple[Phase, int]] = Counter()
-        self.beat_interval_s: float = options.beat_interval
         endpoint = Endpoint.read(options.run_dir / "endpoint.json")
         assert endpoint is not None, "the controller listens before the agents start"
         self.address = endpoint.address
@@ -228,6 +228,7 @@ class Crowd:
             self.agent_type(number, options.ranks_per_agent, endpoint.job, self, options.apart)
             for number in range(options.first, options.first + options.agents)
         ]
+        self.beat_every(options.beat_interval)
 
     def watch(self, agent: Agent, socket: zmq.Socket) -> zmq.Socket:
         self.by_descriptor[socket.fileno()] = agent
@@ -259,9 +260,8 @@ class Crowd:
         commands = sys.stdin.fileno()
         self.poller.register(commands, select.EPOLLIN)
         self.events.emit("ready")
-        beating, beat_at = cycle(self.agents), time.monotonic()
         while True:
-            until = min([beat_at, *(agent.relay.deadline for agent in self.routers if agent.relay)])
+            until = min([self.beats[0][0], *(agent.relay.deadline for agent in self.routers if agent.relay)])
             ready = dict(self.poller.poll(max(until - time.monotonic(), 0.0)))
             if ready.pop(commands, None):
                 if not (words := os.read(commands, 4096).decode().split()):
@@ -271,12 +271,25 @@ class Crowd:
                 self.serve(self.agents[:1] if words == ["fault"] else self.agents)
             self.serve([self.by_descriptor[descriptor] for descriptor in ready])
             self.serve([agent for agent in self.routers if agent.pass_on(time.monotonic())])
-            if time.monotonic() >= beat_at:  # heartbeats are evenly spread
-                beat_at += self.beat_interval_s / len(self.agents)
-                if (agent := next(beating)).incarnation:
-                    agent.beat()
-                    agent.flush()
-                    self.serve([agent])
+            self.beat()
+
+    def beat_every(self, interval_s: float) -> None:
+        """As if the agents had joined one by one, within one interval."""
+        self.beat_interval_s = interval_s
+        now, wall, apart_s = time.monotonic(), time.time(), interval_s / len(self.agents)
+        self.beats = sorted(
+            (now - number * apart_s + until_next_beat_s(interval_s, wall - number * apart_s), number)
+            for number in range(len(self.agents))
+        )
+
+    def beat(self) -> None:
+        while time.monotonic() >= self.beats[0][0]:
+            at, number = self.beats[0]
+            heapq.heapreplace(self.beats, (at + self.beat_interval_s, number))
+            if (agent := self.agents[number]).incarnation:
+                agent.beat()
+                agent.flush()
+                self.serve([agent])
 
     def serve(self, agents: list[Agent]) -> None:
         """Read and answer. A socket that has sent is read again, since its descriptor may not tell of what has come."""
@@ -309,7 +322,7 @@ class Crowd:
                 socket.connect(self.address)
                 agent.greet(self.options.expected)
         elif command == "calm":
-            self.beat_interval_s = CALM_S
+            self.beat_every(CALM_S)
         else:
             self.events.emit("fault", round=self.agents[0].directive.round)
             self.agents[0].fail()

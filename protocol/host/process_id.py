@@ -40,8 +40,10 @@ def start_time(pid: int) -> int | None:
 
 def state_of(process: ProcessId) -> str:
     """Its state as a letter of ps(1), such as `S` or `Z`; empty if there is no such process on this machine."""
+    if process.boot != boot_id():
+        return ""
     state, start = _look_at(process.pid)
-    return state if (process.boot, process.start) == (boot_id(), start) else ""
+    return state if process.start == start else ""
 
 
 def is_alive(process: ProcessId) -> bool:

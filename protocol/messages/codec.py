@@ -10,18 +10,18 @@
   middle with a mark. NaN and infinities travel as they are. Telemetry must never break what it reports on.
 """
 
-from collections.abc import Callable
 from typing import Any, TypeVar, cast
 
 import msgspec
 
 from ..host.text import clean, clip
 from .agent_rank import RANK_MESSAGE_LIMIT, FromRank, ToRank
-from .controller_agent import PROTOCOL_VERSION, FromAgent, FromController
+from .controller_agent import PROTOCOL_VERSION, FromAgent, FromController, Heartbeat
 
 MESSAGE_LIMIT = 1 << 20
 """Bytes of the largest frame between controller and agent; sockets refuse longer ones at their header."""
 
+_OUR_VERSION = bytes([PROTOCOL_VERSION])
 _ENVELOPE_LIMIT = 1024
 _BODY_LIMIT = MESSAGE_LIMIT - _ENVELOPE_LIMIT
 _TEXT_LIMITS = (1 << 30, 8192, 2048, 512)
@@ -62,6 +62,7 @@ _encoder = msgspec.msgpack.Encoder()
 _envelopes = msgspec.msgpack.Decoder(Envelope)
 _from_agent: msgspec.msgpack.Decoder[FromAgent] = msgspec.msgpack.Decoder(cast(Any, FromAgent))
 _from_controller: msgspec.msgpack.Decoder[FromController] = msgspec.msgpack.Decoder(cast(Any, FromController))
+_beats = msgspec.msgpack.Decoder(list[Heartbeat])
 _from_rank: msgspec.msgpack.Decoder[FromRank] = msgspec.msgpack.Decoder(cast(Any, FromRank))
 
 
@@ -85,8 +86,7 @@ def pack(job: str, incarnation: int, session: int, seq: int, ack: int, body: byt
 
 def unpack(frame: bytes) -> Envelope:
     """The envelope of a received frame; its body is not looked at. A version other than ours is refused."""
-    version = _version(frame)
-    if version not in (None, PROTOCOL_VERSION):
+    if frame[1:2] != _OUR_VERSION and (version := _version(frame)) is not None:
         raise OtherVersion(
             f"the peer speaks protocol version {version}, this side {PROTOCOL_VERSION}; "
             "install the same perdure on every host"
@@ -107,6 +107,15 @@ def decode_from_agent(body: msgspec.Raw | bytes) -> FromAgent:
 
 def decode_from_controller(body: msgspec.Raw | bytes) -> FromController:
     return _decode(_from_controller, body, MESSAGE_LIMIT)
+
+
+def encode_beats(beats: list[Heartbeat]) -> bytes:
+    """For `Relayed.beats`."""
+    return _encoder.encode(beats) if beats else b""
+
+
+def decode_beats(data: bytes) -> list[Heartbeat]:
+    return _decode(_beats, data, MESSAGE_LIMIT)
 
 
 # ---- agent <-> rank -------------------------------------------------------------------------------------------
@@ -172,11 +181,10 @@ def _is_enum(value: str) -> bool:
 
 
 def _decode(decoder: "msgspec.msgpack.Decoder[T]", data: msgspec.Raw | bytes, limit: int) -> T:
-    length = memoryview(data).nbytes
+    length = len(data)
     if length > limit:
         raise BadMessage(f"{length} bytes, at most {limit} are allowed")
-    decode = cast("Callable[[object], T]", decoder.decode)
     try:
-        return decode(data)
+        return decoder.decode(data)
     except (msgspec.MsgspecError, ValueError, RecursionError, OverflowError, MemoryError) as error:
         raise BadMessage(f"{length} bytes that are no message of this protocol: {error}") from None

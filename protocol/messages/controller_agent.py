@@ -415,9 +415,15 @@ class FromMember(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class Relayed(msgspec.Struct, frozen=True, tag="relayed"):
-    """What a relay has gathered, in the order in which it came."""
+    """What a relay has gathered, in the order in which it came.
+
+    beating, beats: the sessions of which a heartbeat came, and these heartbeats, encoded: mostly the controller only
+        wants to know who lives.
+    """
 
     members: tuple[FromMember, ...]
+    beating: tuple[int, ...] = ()
+    beats: bytes = b""
 
 
 class ToMember(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True, gc=False):

@@ -8,7 +8,7 @@ from typing import Any
 import zmq
 from zmq.utils import z85
 
-from .trio_socket import Socket
+from .trio_socket import BATCH, Socket
 
 _ADDRESS = "inproc://zeromq.zap.01"
 DOMAIN = b"perdure"
@@ -24,8 +24,11 @@ class Admission:
 
     async def run(self) -> None:
         while True:
-            request = await self._socket.recv()
-            await self._socket.send(self._answer(request))
+            await self._socket.readable()
+            for _ in range(BATCH):  # a whole job may come at once
+                if not (requests := self._socket.recv_nowait(1)):
+                    break
+                self._socket.send_nowait(self._answer(requests[0]))
 
     def close(self) -> None:
         self._socket.close()

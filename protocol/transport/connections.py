@@ -37,6 +37,8 @@ class RouterConnections:
     def __init__(self) -> None:
         self._failures: Counter[str] = Counter()
         self._silent = 0
+        self._refusals: Counter[str] | None = None
+        """Kept, since every turn of the controller asks."""
         self._accepted: Counter[int] = Counter()
         self._open: set[int] = set()
         self._peer_of: dict[_Connection, bytes] = {}
@@ -52,8 +54,15 @@ class RouterConnections:
     @property
     def refusals(self) -> Counter[str]:
         """How many connections were turned away, by reason. One that does not speak ZMTP ends without a message."""
-        handshakes = sum(self._failures[reason] for reason in _HANDSHAKE_FAILURES.values())
-        return self._failures + Counter({_SILENT: self._silent - handshakes})  # the sum drops what is not positive
+        if self._refusals is None:
+            handshakes = sum(self._failures[reason] for reason in _HANDSHAKE_FAILURES.values())
+            # The sum drops what is not positive.
+            self._refusals = self._failures + Counter({_SILENT: self._silent - handshakes})
+        return self._refusals
+
+    def refuse(self, reason: str) -> None:
+        self._failures[reason] += 1
+        self._refusals = None
 
     @property
     def ended(self) -> int:
@@ -63,9 +72,9 @@ class RouterConnections:
     def hear(self, event: MonitorEvent) -> None:
         """Take a report of the monitor."""
         if event.kind in _HANDSHAKE_FAILURES:
-            self._failures[_HANDSHAKE_FAILURES[event.kind]] += 1
+            self.refuse(_HANDSHAKE_FAILURES[event.kind])
         elif event.kind == zmq.EVENT_ACCEPT_FAILED:
-            self._failures[_NOT_ACCEPTED] += 1
+            self.refuse(_NOT_ACCEPTED)
         elif event.kind == zmq.EVENT_DISCONNECTED:
             self._end(event.value)
         elif event.kind == zmq.EVENT_ACCEPTED:
@@ -96,6 +105,7 @@ class RouterConnections:
             peer = self._peer_of.pop(connection, None)
             if peer is None:
                 self._silent += 1
+                self._refusals = None
             elif self._connection_of.get(peer) == connection:
                 del self._connection_of[peer]
                 gone.append(peer)

@@ -9,7 +9,7 @@ from math import inf
 
 from msgspec.structs import replace
 
-from ..messages.codec import MESSAGE_LIMIT, BadMessage, decode_from_agent, encode_body, pack, unpack
+from ..messages.codec import MESSAGE_LIMIT, BadMessage, decode_from_agent, encode_beats, encode_body, pack, unpack
 from ..messages.controller_agent import (
     Acknowledge,
     Forward,
@@ -61,6 +61,7 @@ class Relay:
         self._members: dict[int, bytes] = {}
         """The routing id of each session."""
         self._gathered: list[FromMember] = []
+        self._beats: dict[int, Heartbeat] = {}
         self._nbytes = 0
         self._sent_at = -inf
         self.deadline = inf
@@ -74,14 +75,19 @@ class Relay:
             what = f"a {type(message).__name__} of {len(frame)} bytes, of job {envelope.job[:80]!r}"
             raise BadMessage(f"{what}, is nothing for this relay")
         self._members[envelope.session] = routing_id
-        self._gathered.append(FromMember(envelope.session, envelope.seq, envelope.ack, message))
+        if isinstance(message, Heartbeat):
+            self._beats[envelope.session] = message  # the newest says all that the one before it did
+            latest = now + self._beats_wait_s
+        else:
+            self._gathered.append(FromMember(envelope.session, envelope.seq, envelope.ack, message))
+            latest = self._sent_at + PAUSE_S
         self._nbytes += len(frame)
-        latest = now + self._beats_wait_s if isinstance(message, Heartbeat) else self._sent_at + PAUSE_S
         self.deadline = min(self.deadline, latest if self._nbytes < BODY_LIMIT else now)
 
     def take(self, now: float) -> Relayed:
         """All that was gathered, for the controller."""
-        gathered = Relayed(tuple(self._gathered))
+        gathered = Relayed(tuple(self._gathered), tuple(self._beats), encode_beats([*self._beats.values()]))
+        self._beats.clear()
         self._gathered.clear()
         self._nbytes, self._sent_at, self.deadline = 0, now, inf
         return gathered

@@ -42,6 +42,8 @@ SPARE_DESCRIPTORS = 200
 """Open files beside the agents' connections: journal, logs, libzmq's own."""
 
 _WILDCARDS = ("*", "0.0.0.0", "::")
+_MALFORMED = "not one frame"
+_DESCRIPTOR = int(zmq.SRCFD)
 
 ControllerEvent = Received | Disconnected
 
@@ -78,7 +80,6 @@ class AuthenticatedRouter(MonitoredSocket[ControllerEvent]):
         self._host, self._port, self._advertise = host, port, advertise
         self._admission: Admission | None = None
         self._connections = RouterConnections()
-        self._malformed = 0
         self._told = told
         self._listener: Listener | None = None
         self._exhausted = trio.Event()
@@ -101,7 +102,7 @@ class AuthenticatedRouter(MonitoredSocket[ControllerEvent]):
     @property
     def refusals(self) -> Counter[str]:
         """How many connections and frames were turned away so far, by reason."""
-        return self._connections.refusals + Counter({"not one frame": self._malformed})
+        return self._connections.refusals
 
     async def bind(self) -> None:
         """Listen. Every way in which this can fail is a `WireError`."""
@@ -201,8 +202,10 @@ class AuthenticatedRouter(MonitoredSocket[ControllerEvent]):
             self._hear()
             ended = self._connections.ended
             messages = self._socket.recv_frames_nowait(BATCH)
+            if not messages and not ended:
+                break
             self._hear()
-            batch.extend(event for frames in messages if (event := self._received(frames)) is not None)
+            batch += filter(None, map(self._received, messages))
             if len(messages) < BATCH:
                 batch.extend(Disconnected(peer) for peer in self._connections.take_ended(ended))
                 if not self._connections.ended:
@@ -212,11 +215,11 @@ class AuthenticatedRouter(MonitoredSocket[ControllerEvent]):
     def _received(self, frames: list[zmq.Frame]) -> Received | None:
         peer = frames[0].bytes
         try:
-            self._connections.spoke(peer, int(frames[-1].get(zmq.SRCFD)))
+            self._connections.spoke(peer, int(frames[-1].get(_DESCRIPTOR)))
         except zmq.ZMQError:
-            self._malformed += 1  # a peer of ZMTP 1, which plain text lets in, and which has no such property
+            self._connections.refuse(_MALFORMED)  # ZMTP 1, which plain text lets in, has no such property
             return None
         if len(frames) != 2:
-            self._malformed += 1
+            self._connections.refuse(_MALFORMED)
             return None
         return Received(peer, frames[1].bytes)

@@ -19,6 +19,7 @@ from typing import Any, TypeVar
 
 import trio
 import zmq
+import zmq.backend
 from trio.lowlevel import ParkingLot, cancel_shielded_checkpoint, checkpoint_if_cancelled, notify_closing, wait_readable
 
 T = TypeVar("T")
@@ -31,6 +32,11 @@ _GONE = (zmq.ENOTSOCK, zmq.ETERM)
 # Plain numbers: to combine pyzmq's flags, as its functions for several frames do, costs more than to send a frame.
 _IN, _OUT = int(zmq.POLLIN), int(zmq.POLLOUT)
 _NOW, _NOW_AND_MORE = int(zmq.DONTWAIT), int(zmq.DONTWAIT | zmq.SNDMORE)
+_send = zmq.backend.Socket.send  # without the wrapper in Python, for the same reason
+
+LOOKS = 16
+"""After so many looks at EVENTS for a task that sleeps, it is woken: that costs less than a look for each of thousands
+of messages."""
 
 
 class UnknownPeer(LookupError):
@@ -51,6 +57,7 @@ class Socket:
         self._readers = 0
         self._writers = 0
         self._wakes = 0
+        self._looks = 0
         self._leader: trio.CancelScope | None = None
         self._followers = ParkingLot()
 
@@ -70,7 +77,7 @@ class Socket:
 
     def recv_nowait(self, limit: int = BATCH) -> list[list[bytes]]:
         """The messages that are there, perhaps none. If there are fewer than `limit`, the socket is empty."""
-        return self._drain(lambda: self.raw.recv_multipart(zmq.DONTWAIT), limit)
+        return self._drain(lambda: [frame.bytes for frame in self._take_frames()], limit)
 
     def recv_frames_nowait(self, limit: int = BATCH) -> list[list[zmq.Frame]]:
         """Like `recv_nowait`, but as `zmq.Frame`, which also has the connection's descriptor."""
@@ -112,8 +119,8 @@ class Socket:
     def _try_send(self, frames: Sequence[bytes]) -> bool:
         try:
             for frame in frames[:-1]:
-                self.raw.send(frame, _NOW_AND_MORE)
-            self.raw.send(frames[-1], _NOW)
+                _send(self.raw, frame, _NOW_AND_MORE)
+            _send(self.raw, frames[-1], _NOW)
         except zmq.Again:
             return False
         except zmq.ZMQError as error:
@@ -172,6 +179,7 @@ class Socket:
         return waited
 
     async def _lead(self) -> None:
+        self._looks = 0
         try:
             with trio.CancelScope() as self._leader:
                 await wait_readable(self._fd)
@@ -195,7 +203,8 @@ class Socket:
         """To be called after every operation: after it the descriptor may not wake a waiting task any more."""
         sleeps = bool(self._followers) or (self._leader is not None and not self._leader.cancel_called)
         if sleeps and not self.raw.closed:  # a task that was woken reads EVENTS itself before it waits again
-            self._wake_concerned(self._events())
+            self._looks += 1
+            self._wake_concerned(self._events() if self._looks < LOOKS else _IN | _OUT)
 
     def _wake_concerned(self, events: int) -> None:
         if (events & _IN and self._readers) or (events & _OUT and self._writers):
@@ -226,8 +235,15 @@ class Socket:
         return frames
 
     def _drain(self, receive: Callable[[], T], limit: int) -> list[T]:
+        # Mostly there is one message or none, and to ask costs a fraction of pyzmq's exception.
         messages: list[T] = []
+        events = self._events()
+        if not events & _IN:
+            self._wake_concerned(events)
+            return messages
         try:
+            messages.append(receive())
+            limit = limit if self._events() & _IN else 1
             while len(messages) < limit:
                 messages.append(receive())
         except zmq.Again:

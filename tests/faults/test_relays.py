@@ -52,6 +52,17 @@ def test_rounds_go_through_a_relay_and_on_without_it(launch: Callable[..., Job])
     job.assert_rounds(3)
 
 
+def test_a_straggler_is_found_by_heartbeats_that_came_through_a_relay(launch: Callable[..., Job]) -> None:
+    """A direct one comes only every five minutes."""
+    source = "run(lambda round, step: time.sleep(0.3 if round.rank == 0 and is_said('slow') else 0.03))"
+    knobs = {"heartbeat_interval": 0.4, "heartbeat_timeout": 600, "controller_timeout": 1200, "relay_min_agents": 3}
+    job = launch(source, nproc=1, nodes=("n0", "n1", "n2"), respawn=False, straggler_detection=True, **knobs)
+    wait_group(job, "n2", 2)
+    job.say("slow")
+    job.wait_for(lambda: [line for line in job.log("straggler") if line["rank"] == 0], "rank 0 to be named")
+    assert job.finish() == 0
+
+
 def test_a_relay_that_stands_still_holds_nobody_up(launch: Callable[..., Job]) -> None:
     knobs = {"relay_min_agents": 3, "active_world_size": 2, "heartbeat_timeout": 80, "controller_timeout": 200}
     job = launch(FAILS_WHEN_TOLD, nproc=1, nodes=("n0", "n1", "n2"), respawn=False, **knobs)

@@ -62,6 +62,7 @@ from ...protocol.settings import OFF, Settings
 from ...protocol.settings_rules import ConfigurationError
 from ...protocol.signal_task import hear_signals
 from ...protocol.step_times import StepTimes
+from ...protocol.transport.beat_times import until_next_beat_s
 from ..shared.beat_page import W_AUTO, W_GROUP_TIMEOUT
 from ..shared.environment_rules import judge, untested
 from ..shared.section_times import seen_times
@@ -683,9 +684,9 @@ class Agent:
 
     async def _beats(self) -> None:
         """Send heartbeats, at the interval that the controller has set."""
-        interval = float("inf")
+        interval = None
         while True:
-            with trio.move_on_after(interval):
+            with trio.move_on_after(float("inf") if interval is None else until_next_beat_s(interval, time.time())):
                 # A new interval begins at once: the old one may be longer than the new timeout.
                 await self._interval_changed.wait()
                 self._interval_changed = trio.Event()

@@ -107,15 +107,17 @@ class StragglerSearch:
         self._noise: deque[float] = deque(maxlen=9)
         """How much the work of a rank differs from one look to another, at the last ones."""
 
+    def wants_times(self, job: JobState, now: float) -> bool:
+        """Whether `hear` would look at them."""
+        return job.phase is JobPhase.RUNNING and (job.round.index != self._round or now >= self._rests_until)
+
     def hear(self, job: JobState, name: AgentName, times: Iterable[StepTimes], now: float) -> StragglersSought | None:
         """An agent tells of its ranks. Returns what has been found, if there is something to tell."""
         round, agent = job.round, job.roster.agents.get(name)
-        if job.phase is not JobPhase.RUNNING or agent is None:
+        if agent is None or not self.wants_times(job, now):
             return None
         if round.index != self._round:
             self._begin(round.index, now)
-        if now < self._rests_until:
-            return None
         ranks = {record.index: record.rank for record in agent.slots.values()}
         for each in times:
             rank = ranks.get(each.index)

@@ -6,11 +6,12 @@ from math import inf
 import pytest
 
 from perdure.protocol.faults import Fault, FaultKind
-from perdure.protocol.messages.codec import BadMessage, encode_body, pack
+from perdure.protocol.messages.codec import BadMessage, decode_beats, encode_body, pack
 from perdure.protocol.messages.controller_agent import (
     FromAgent,
     FromMember,
     Heartbeat,
+    RankBeat,
     Relayed,
     Report,
     SlotState,
@@ -45,6 +46,16 @@ def test_heartbeats_wait_for_each_other_and_no_report_for_them(interval_s: float
     assert relay.deadline == 5.0 + wait_s
     relay.gather(b"a", frame(Report(())), 5.2)
     assert relay.deadline <= 5.2
+
+
+def test_of_heartbeats_the_controller_need_only_read_whose_they_are() -> None:
+    relay = Relay("job", 1, 30.0)
+    beats = [Heartbeat((RankBeat(0, 0, step),)) for step in range(3)]
+    for session, beat in zip((7, 8, 7), beats, strict=True):
+        relay.gather(b"a", frame(beat, session), 5.0)
+    taken = relay.take(6.0)
+    assert (taken.members, taken.beating, decode_beats(taken.beats)) == ((), (7, 8), [beats[2], beats[1]])
+    assert relay.take(7.0) == Relayed(())
 
 
 def test_no_more_is_gathered_than_fits_a_message() -> None:
