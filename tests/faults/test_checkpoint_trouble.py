@@ -1,6 +1,7 @@
 """Disks that fill up, refuse or stand still, and writers that stop: training goes on, and what was saved stays good."""
 
 import os
+import resource
 import signal
 import subprocess
 import time
@@ -331,9 +332,9 @@ def test_a_hundred_saves_in_a_row(launch: Callable[..., Job], tmp_path: Path) ->
 
 def test_three_thousand_tensors_and_few_descriptors(launch: Callable[..., Job], tmp_path: Path) -> None:
     folder = tmp_path / "saves"
-    few = ("bash", "-c", 'ulimit -n 1024; exec "$@"', "few")
-    source = "train_and_save(step_s=0)"
-    job = train(launch, folder, source, prefix=few, env={"FAULTS_STATE": "3000x16"}, most_recent_k=2, respawn=True)
+    source = "import resource\nresource.setrlimit(resource.RLIMIT_NOFILE, (1024, 1024))\ntrain_and_save(step_s=0)"
+    job = train(launch, folder, source, env={"FAULTS_STATE": "3000x16"}, most_recent_k=2, respawn=True)
+    resource.prlimit(job.agents["n0"].pid, resource.RLIMIT_NOFILE, (1024, 1024))
     wait_reached(job, folder, 3 * INTERVAL)
     ranks = job.rounds()[0]
     assert all(Usage(each.pid).descriptors < 200 for each in ranks.values())

@@ -12,8 +12,6 @@ import pytest
 from .harness import SCRIPT, Job
 from .processes import command_of, processes_with
 
-pytestmark = pytest.mark.cold
-
 TRAIN = """
 tell("entered")
 meet()
@@ -23,6 +21,7 @@ tell("returned")
 """
 
 
+@pytest.mark.cold
 def test_a_script_without_the_runtime_is_restarted_as_a_whole(launch: Callable[..., Job]) -> None:
     job = launch(TRAIN, head=SCRIPT)
     before = job.wait_round(0)
@@ -36,6 +35,7 @@ def test_a_script_without_the_runtime_is_restarted_as_a_whole(launch: Callable[.
 
 
 @pytest.mark.slow
+@pytest.mark.cold
 def test_ddp_over_gloo_finds_its_group_in_each_restart_which_has_torch_already(launch: Callable[..., Job]) -> None:
     job = launch(
         """
@@ -69,6 +69,7 @@ def test_ddp_over_gloo_finds_its_group_in_each_restart_which_has_torch_already(l
     assert job.wait_log("recovered")["rank"] == 0
 
 
+@pytest.mark.cold
 def test_a_script_keeps_its_one_thread_when_it_gets_a_resilient_function(launch: Callable[..., Job]) -> None:
     names = ("OMP_NUM_THREADS", "TORCH_NCCL_ASYNC_ERROR_HANDLING")
     job = launch(
@@ -96,6 +97,7 @@ def has_fork_server(job: Job) -> bool:
     return False
 
 
+@pytest.mark.cold
 def test_a_script_with_nvidia_s_client_is_judged_by_its_sections(launch: Callable[..., Job]) -> None:
     """One import is changed. Rank 0 sends no heartbeat at all, and is left alone."""
     job = launch(
@@ -259,6 +261,7 @@ COMMANDS = {
 
 
 @pytest.mark.parametrize("command", COMMANDS.values(), ids=COMMANDS)
+@pytest.mark.cold
 def test_any_command_can_run_the_script(launch: Callable[..., Job], command: tuple[str, ...]) -> None:
     job = launch(TRAIN, head=SCRIPT, nproc=2, command=command)
     job.kill(job.wait_round(0)[1])
@@ -266,6 +269,7 @@ def test_any_command_can_run_the_script(launch: Callable[..., Job], command: tup
     assert job.finish() == 0
 
 
+@pytest.mark.cold
 def test_torchruns_command_line_on_two_nodes(launch: Callable[..., Job]) -> None:
     """The first node starts the controller. They have a folder in common, and nothing else."""
 
@@ -302,6 +306,7 @@ def test_two_nodes_have_torchruns_environment(launch: Callable[..., Job]) -> Non
     assert job.finish() == 0
 
 
+@pytest.mark.cold
 def test_a_resilient_function_that_was_not_seen_gets_its_seat(launch: Callable[..., Job]) -> None:
     job = launch("run()", nproc=3, active_world_size=2, agent_options=["--plain", "--granularity=rank"])
     before = job.wait_round(0)
