@@ -628,6 +628,7 @@ class Agent:
         failed = code == ExitCode.INTERNAL  # the link may not have noticed yet
         if (failed or not self._link.up) and self._leave is None:
             reason = "fails again and again" if failed else "ended without ending the job"
+            reason = "could not begin the job, as it says above" if code == ExitCode.USAGE else reason
             self._ended(code or int(ExitCode.INTERNAL), f"the controller {reason}")
 
     async def _take_over(self) -> None:
