@@ -55,8 +55,10 @@ def test_rounds_go_through_a_relay_and_on_without_it(launch: Callable[..., Job])
 def test_a_straggler_is_found_by_heartbeats_that_came_through_a_relay(launch: Callable[..., Job]) -> None:
     """A direct one comes only every five minutes."""
     source = "run(lambda round, step: time.sleep(0.3 if round.rank == 0 and is_said('slow') else 0.03))"
-    knobs = {"heartbeat_interval": 0.4, "heartbeat_timeout": 600, "controller_timeout": 1200, "relay_min_agents": 3}
-    job = launch(source, nproc=1, nodes=("n0", "n1", "n2"), respawn=False, straggler_detection=True, **knobs)
+    knobs = {"heartbeat_interval": 0.4, "heartbeat_timeout": 600, "barrier_timeout": 700, "controller_timeout": 1200}
+    job = launch(
+        source, nproc=1, nodes=("n0", "n1", "n2"), respawn=False, straggler_detection=True, relay_min_agents=3, **knobs
+    )
     wait_group(job, "n2", 2)
     job.say("slow")
     job.wait_for(lambda: [line for line in job.log("straggler") if line["rank"] == 0], "rank 0 to be named")

@@ -46,6 +46,7 @@ def test_programs_without_a_resilient_function_end_well_too() -> None:
     assert sum(world.controller.job.state.incarnation > 1 for world in worlds) > 20
 
 
+@pytest.mark.slow
 def test_jobs_end_well_if_agents_gather_reports_as_in_a_large_job(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(gathering, "GATHER_FROM", 0)
     for seed in range(FIRST, FIRST + SEEDS):

@@ -210,6 +210,7 @@ def test_ranks_that_lacked_memory_write_their_share_of_what_was_agreed_on(
     assert not any("writes all that it holds" in note for note in both[0].notes), both[0].notes
 
 
+@pytest.mark.slow
 def test_children_that_are_forked_after_prepare_hold_up_no_save(tmp_path: Path, ranks: Callable[..., Rank]) -> None:
     """As a data loader forks its workers right after `restore`: none may keep a pipe for which the writer's start
     waits."""

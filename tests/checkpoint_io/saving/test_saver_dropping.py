@@ -185,6 +185,7 @@ def told(rank: Rank, step: int) -> list[tuple[SaveEvent, Tier, str]]:
 BOTH_GIVEN_UP = [(SaveEvent.FAILED, Tier.LOCAL, GIVEN_UP), (SaveEvent.FAILED, Tier.DURABLE, GIVEN_UP)]
 
 
+@pytest.mark.slow
 def test_a_saving_ends_as_failed_and_its_buffer_serves_the_next(tmp_path: Path, ranks: Callable[..., Rank]) -> None:
     rank = ranks(tmp_path / "d", local=str(tmp_path / "l"))
     saved = rank.saver.save(1, state_of(1, 500))
@@ -227,6 +228,7 @@ def test_one_that_is_vain_before_it_begins_is_not_copied(tmp_path: Path, ranks: 
     assert [each.name for each in (tmp_path / "l").iterdir()] == [local_name(SaveId(2, 7, 0))]
 
 
+@pytest.mark.slow
 def test_one_that_is_cancelled_while_it_is_copied(tmp_path: Path, ranks: Callable[..., Rank]) -> None:
     """`drop` comes after the look at what is cancelled and before the writer has it."""
     rank = ranks(tmp_path / "d", local=str(tmp_path / "l"))

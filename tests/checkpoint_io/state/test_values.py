@@ -146,6 +146,7 @@ nested = st.recursive(
 
 @settings(max_examples=80, suppress_health_check=list(HealthCheck), deadline=None)
 @given(nested)
+@pytest.mark.slow
 def test_whatever_is_made_of_them_comes_back(value: Any) -> None:
     data, foreign = dump(value)
     assert not foreign

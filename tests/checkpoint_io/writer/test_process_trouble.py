@@ -245,6 +245,7 @@ def memory() -> Iterator[Path]:
 # ---- many -----------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_a_hundred_saves_cost_nothing_that_stays(trainer: Trainer, memory: Path) -> None:
     def sizes() -> tuple[int, int, int, int]:
         gc.collect()

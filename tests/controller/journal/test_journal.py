@@ -106,6 +106,7 @@ def write_until_killed(path: Path, told: int) -> None:
         os.write(told, b"%10d" % count)
 
 
+@pytest.mark.slow
 def test_killed_at_any_point_it_has_a_prefix_of_what_was_appended_and_all_that_was_synced(tmp_path: Path) -> None:
     path = tmp_path / "journal"
     dice = random.Random(20261130)

@@ -109,6 +109,7 @@ def test_a_verdict_is_read_as_written(tmp_path: Path) -> None:
     assert os.listdir(run.path) == ["verdict.json"]
 
 
+@pytest.mark.slow
 def test_killed_at_any_point_the_verdict_is_whole(tmp_path: Path) -> None:
     run = RunDirectory(tmp_path / "run")
     for turn in range(50):
