@@ -15,7 +15,6 @@ import os
 import re
 import time
 from collections.abc import Callable, Iterable, Iterator
-from concurrent.futures import ThreadPoolExecutor
 from enum import Enum
 from functools import partial
 from pathlib import Path
@@ -25,6 +24,7 @@ import msgspec
 
 from ...protocol.checkpoints import SaveEvent, SaveId, SaveReport, Tier, left_behind
 from ...protocol.host.files import TRASH, sync_folder, write_atomic
+from ...protocol.host.threads import ThreadsIfAny
 from ..format.names import (
     DCP_METADATA,
     MANIFEST,
@@ -160,7 +160,7 @@ def read_all(folder: Path, save: SaveId, world_size: int) -> Iterator[ReadSideca
     """
     # The threads only wait for the file system, and never while sidecars are decoded or used: taking turns at the GIL
     # was a third of the time of publishing.
-    with ThreadPoolExecutor(THREADS) as threads:
+    with ThreadsIfAny(THREADS) as threads:
 
         def for_each(ask: Callable[[_T], _R], about: list[_T]) -> list[_R]:
             if world_size <= THREADS:

@@ -1,10 +1,11 @@
 """Writes a large file in another thread, while the caller makes what comes next."""
 
 from collections.abc import Callable
-from concurrent.futures import Future, ThreadPoolExecutor
+from concurrent.futures import Future
 from typing import BinaryIO, Self
 
 from ...protocol.host.files import start_writing
+from ...protocol.host.threads import ThreadsIfAny
 
 BLOCK = 4 << 20
 """Bytes that are handed over at once. For a smaller file there is no thread."""
@@ -18,7 +19,7 @@ class WriteBehind:
         self._file, self._digest = file, digest
         self._pieces: list[bytes] = []
         self._nbytes = 0
-        self._thread = ThreadPoolExecutor(1, "perdure-write")
+        self._thread = ThreadsIfAny(1, "perdure-write")
         self._writing: Future[None] | None = None
 
     def __enter__(self) -> Self:

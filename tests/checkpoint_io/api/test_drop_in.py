@@ -264,3 +264,17 @@ def test_ranks_that_name_different_folders_hear_of_it_and_leave_nothing_there(tm
     ends = two(APART, str(tmp_path))
     assert [code for _, code in ends] == [0, 0], ends
     assert sorted(each.name for each in tmp_path.iterdir()) == ["full-1", "same"]
+
+
+def test_a_save_that_is_large_enough_for_threads_is_published_while_the_interpreter_exits(tmp_path: Path) -> None:
+    source = """
+        import sys, torch
+        from perdure import checkpoint_io
+        from perdure.checkpoint_io.folder import catalog
+        from perdure.checkpoint_io.format import write_behind
+        catalog.THREADS = write_behind.BLOCK = 1
+        torch.distributed.init_process_group("gloo")
+        checkpoint_io.async_save({"w": torch.ones(2)}, checkpoint_id=sys.argv[1])
+    """
+    ended = run_ranks(2, source, str(tmp_path / "last"))
+    assert (tmp_path / "last" / ".metadata").exists(), ended
