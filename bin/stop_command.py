@@ -16,4 +16,4 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 def main(args: argparse.Namespace) -> int:
     code = ExitCode.REQUEUE if args.requeue else ExitCode.TERMINATED
-    return live_job.request(args, Action.STOP, "the job saves and ends", code=code)
+    return live_job.request(args, Action.STOP, "the job ends, after a last save if it keeps checkpoints", code=code)

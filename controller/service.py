@@ -371,7 +371,11 @@ class Controller:
         if kinds - {Log}:
             await self._memory.make_safe()
         if kinds == {Direct, Log}:  # no rank is to wait for a line of the log
-            commands.sort(key=lambda command: type(command) is Log)
+            self._carry_out_all([command for command in commands if type(command) is Direct])
+            commands = [command for command in commands if type(command) is Log]
+        self._carry_out_all(commands)
+
+    def _carry_out_all(self, commands: list[Command]) -> None:
         for command in commands:
             self._carry_out(command)
         self._forward()

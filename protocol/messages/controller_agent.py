@@ -37,7 +37,7 @@ from ..settings import Settings
 from ..step_times import StepTimes
 from .log_line import LogLine
 
-PROTOCOL_VERSION = 7
+PROTOCOL_VERSION = 8
 
 
 SAVES_REMEMBERED = 8
