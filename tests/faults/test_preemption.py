@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from .harness import Job
-from .processes import signal_all_with
+from .processes import processes_with, send, signal_all_with
 
 LOADING = """
 import torch
@@ -72,9 +72,18 @@ def assert_saved(job: Job, folder: Path, code: int) -> None:
 def test_every_process_gets_sigterm_and_none_dies_of_it(launch: Callable[..., Job], tmp_path: Path) -> None:
     """Agents, controller, ranks, the workers of their DataLoaders and whatever else there is, twice within moments."""
     job = training(launch, tmp_path, nodes=("n0", "n1"), nproc=1)
-    for _ in range(2):
-        signal_all_with(job.mark, signal.SIGTERM)
+    for key in 2 * processes_with(job.mark):
+        send(key, signal.SIGTERM)
     assert_saved(job, tmp_path, 143)
+
+
+def test_a_slow_journal_makes_no_second_request_of_an_echo(launch: Callable[..., Job], tmp_path: Path) -> None:
+    here = Path(__file__).parent
+    job = training(launch, tmp_path, nproc=1, env={"PYTHONPATH": f"{here}/injected:{here}", "FAULTS_ECHO": "1"})
+    job.say("echo")
+    os.kill(job.controller_pid(), signal.SIGTERM)
+    assert_saved(job, tmp_path, 143)
+    assert (job.folder / "done-echo").exists()
 
 
 @pytest.mark.parametrize(

@@ -1,5 +1,6 @@
 """Kills processes at chosen moments of a save, or makes disks slow. Every Python process of a job imports this when its
-folder is in PYTHONPATH, and acts only if FAULTS_KILLS names a file of kills, or FAULTS_SLOW says which disks are slow.
+folder is in PYTHONPATH, and acts only if FAULTS_KILLS names a file of kills, FAULTS_SLOW says which disks are slow,
+or FAULTS_ECHO is set.
 
 Kills happen one after the other, each once: just before the first file operation of the named program that fits, after
 the one before it has happened and a save has been published since. `signal`: another one than SIGKILL. `said`: the
@@ -151,6 +152,21 @@ def slow_down(disks: list[list[int]], folder: str) -> None:
             sys.addaudithook(SlowDisk(f"{folder}/said", rank, first, further).hook)
 
 
+def echo_while_syncing(folder: str) -> None:
+    """Once `echo` is said, the controller's next sync of its journal is slow, and a SIGTERM comes as it begins."""
+    sync = os.fdatasync
+
+    def slowly(fd: int) -> None:
+        if os.path.exists(f"{folder}/said-echo") and claim(folder, "echo"):
+            os.kill(os.getpid(), signal.SIGTERM)
+            time.sleep(1.2)
+        sync(fd)
+
+    os.fdatasync = slowly
+
+
+if "FAULTS_ECHO" in os.environ and "controller" in sys.orig_argv:
+    echo_while_syncing(os.environ["FAULTS_FOLDER"])
 if "FAULTS_SLOW" in os.environ:
     slow_down(json.loads(os.environ["FAULTS_SLOW"]), os.environ["FAULTS_FOLDER"])
 if "FAULTS_KILLS" in os.environ:
