@@ -5,6 +5,8 @@ import os
 import shutil
 import signal
 import tempfile
+from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
 from hypothesis import HealthCheck, settings
@@ -55,6 +57,13 @@ def take_signals_as_a_terminal_would() -> None:
 
 
 take_signals_as_a_terminal_would()
+
+
+@pytest.fixture
+def memory() -> Iterator[Path]:
+    """A folder in memory: on a busy disk an fsync may take seconds."""
+    with tempfile.TemporaryDirectory(dir="/dev/shm") as folder:
+        yield Path(folder)
 
 
 def missing() -> dict[str, str]:

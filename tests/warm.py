@@ -30,7 +30,7 @@ from collections.abc import Mapping, Sequence
 from contextlib import ExitStack, suppress
 from typing import Any
 
-from perdure.worker_runtime.agent.processes import fork_child
+from perdure.worker_runtime.agent.processes import fork_child, reaper
 
 LIGHT = (
     "perdure.bin.main",
@@ -194,11 +194,12 @@ def _become(request: dict[str, Any], descriptors: list[int], said: int) -> list[
     command, env = request["command"], request["env"]
     if request["is_agent"]:  # only a descendant's orphans can be adopted: so it gets a template of its own
         ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-        if not os.fork():
+        if not (template := os.fork()):
             for descriptor in (ours.detach(), said, *descriptors):
                 os.close(descriptor)
             return _serve(theirs)
         theirs.close()
+        reaper.claim_child(template)  # it is no orphan of a rank
 
         class OfAgent(WarmPopen):
             imports = WITH_TORCH if "torch" in sys.modules else LIGHT

@@ -105,9 +105,8 @@ def test_a_flipped_bit_in_any_file(launch: Callable[..., Job], saves: Path) -> N
     job.wait_event("resumed", LONG_S, round=2)
     assert_good(job)
     assert resumed_steps(job)[-1] == 10, job.output()
-    lines = [line["text"] for line in job.log("bad_save")]
     for step in (50, 40, 30, 20):
-        assert any(text.startswith(f"step {step} (round 0), durable tier:") for text in lines), lines
+        job.wait_log("bad_save", f"step {step} (round 0), durable tier:")
     job.assert_rounds(3)
     wait_replaced(job, saves, 20)
     verified_step(saves, 20)
@@ -150,6 +149,7 @@ def test_what_is_no_checkpoint_is_not_resumed_from(launch: Callable[..., Job], s
     job = train(launch, saves)
     job.wait_event("resumed", LONG_S, round=0)
     assert resumed_steps(job) == [30]
+    job.wait_log("running")
     lines = "\n".join(line["text"] for line in job.log())
     for part in ("iter_0009999", "iter_0008888", "step 50", "step 40"):
         assert part in lines, lines
@@ -205,7 +205,7 @@ def test_a_checkpoint_that_makes_the_trainer_crash(launch: Callable[..., Job], s
     job.wait_event("resumed", LONG_S, round=2)
     assert resumed_steps(job) == [50, 50, 40]
     assert_good(job)
-    assert "step 50" in job.log("struck")[0]["text"]
+    assert "step 50" in job.wait_log("struck")["text"]
     wait_replaced(job, saves, 50)
     assert job.finish(LONG_S) == 0
 

@@ -154,9 +154,9 @@ def test_a_full_disk_and_one_that_is_read_only(disk: Path, launch: Callable[...,
     finished(job, disk)
 
 
-def test_a_frozen_file_system(launch: Callable[..., Job], tmp_path: Path) -> None:
+def test_a_frozen_file_system(memory: Path, launch: Callable[..., Job]) -> None:
     """The writer of one rank and the depot stand still, longer than save_timeout."""
-    folder = tmp_path / "saves"
+    folder = memory / "saves"
     job = train(launch, folder, "train_and_save(patience_s=0.2)", save_timeout=2, on_busy="skip")
     wait_next(job, folder)  # on a busy machine the first saves may take longer than save_timeout
     before, stuck = stamp(job), [writer_of(job, 1), *pids(job, "depot")]
@@ -175,9 +175,9 @@ def test_a_frozen_file_system(launch: Callable[..., Job], tmp_path: Path) -> Non
     finished(job, folder)
 
 
-def test_the_end_does_not_wait_for_ever_for_a_depot(launch: Callable[..., Job], tmp_path: Path) -> None:
+def test_the_end_does_not_wait_for_ever_for_a_depot(memory: Path, launch: Callable[..., Job]) -> None:
     """Nobody publishes the last save: the job ends all the same, and the log says which step is lost."""
-    folder = tmp_path / "saves"
+    folder = memory / "saves"
     job = train(launch, folder, "train_and_save(patience_s=0.2)", save_timeout=1, nproc=1)
     wait_next(job, folder)  # on a busy machine the first saves may take longer than save_timeout
     freeze(*pids(job, "depot"))
@@ -213,8 +213,8 @@ def test_the_end_of_the_job_waits_for_a_save(launch: Callable[..., Job], tmp_pat
     finished(job, folder)
 
 
-def test_the_end_of_the_job_says_what_is_lost(launch: Callable[..., Job], tmp_path: Path) -> None:
-    folder = tmp_path / "saves"
+def test_the_end_of_the_job_says_what_is_lost(memory: Path, launch: Callable[..., Job]) -> None:
+    folder = memory / "saves"
     job = train(launch, folder, STANDS, save_timeout=2)
     over = f"step {2 * INTERVAL} (round 0)"  # on a busy machine it may take longer than save_timeout
     job.wait_for(lambda: [line for line in job.log() if over in line["text"]], f"{over} to be published, or lost")
@@ -334,7 +334,9 @@ def test_three_thousand_tensors_and_few_descriptors(launch: Callable[..., Job], 
     folder = tmp_path / "saves"
     source = "import resource\nresource.setrlimit(resource.RLIMIT_NOFILE, (1024, 1024))\ntrain_and_save(step_s=0)"
     job = train(launch, folder, source, env={"FAULTS_STATE": "3000x16"}, most_recent_k=2, respawn=True)
-    resource.prlimit(job.agents["n0"].pid, resource.RLIMIT_NOFILE, (1024, 1024))
+    for pid in (agent := job.agents["n0"].pid, *descendants_of(agent)):
+        with suppress(ProcessLookupError):
+            resource.prlimit(pid, resource.RLIMIT_NOFILE, (1024, 1024))
     wait_reached(job, folder, 3 * INTERVAL)
     ranks = job.rounds()[0]
     assert all(Usage(each.pid).descriptors < 200 for each in ranks.values())

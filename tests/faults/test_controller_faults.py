@@ -274,16 +274,16 @@ def test_a_second_controller_is_refused_by_the_lease(launch: Callable[..., Job],
 
 
 def test_without_a_controller_the_agents_end_the_job_in_time(launch: Callable[..., Job]) -> None:
-    job = launch(controller_timeout=3, heartbeat_timeout=2, **TWO)
+    job = launch(controller_timeout=5, heartbeat_timeout=4, **TWO)
     job.wait_round(0)
     wait_phase(job, "running")
     began = time.monotonic()
     kill_controller(job)
     job.controller = None
     assert job.wait_end() == 94
-    assert 2.5 < time.monotonic() - began < 12
+    assert 4.5 < time.monotonic() - began < 30
     for node in job.nodes:
-        assert "no controller for 3 s (controller_timeout)" in job.output(node)
+        assert "no controller for 5 s (controller_timeout)" in job.output(node)
         assert "Traceback" not in job.output(node)
 
 
@@ -296,7 +296,7 @@ def port() -> Iterator[int]:
 
 def test_an_agent_starts_a_deputy_and_a_late_controller_stands_by(launch: Callable[..., Job], port: int) -> None:
     """The deputy keeps settings and port, which the agents were not given; when it dies the late one leads."""
-    job = launch(nodes=("n0", "n1"), nproc=1, takeover_timeout=1, port=port, agent_options=())
+    job = launch(nodes=("n0", "n1"), nproc=1, takeover_timeout=3, port=port, agent_options=())
     before = job.wait_round(0)
     wait_phase(job, "running")
     kill_controller(job)

@@ -4,7 +4,7 @@ from collections.abc import Callable
 
 import pytest
 
-from .harness import HANGS, Job
+from .harness import Job
 
 LEAVING = {"sys.exit(0)": 0, "sys.exit(3)": 3, "os._exit(0)": 0, "os._exit(3)": 3, "sys.exit('no more')": 1}
 """With the codes that come of it."""
@@ -180,7 +180,8 @@ def test_a_rank_that_leaves_and_never_gets_out_is_killed(launch: Callable[..., J
                 sys.exit(3)
         run(fault)
         """,
-        **HANGS,
+        soft_timeout=2.5,
+        hard_timeout=4.5,
     )
     before, after = job.wait_round(0), job.wait_round(1)
     assert job.survivors(before, after, dead={1}) == 2

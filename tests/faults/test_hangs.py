@@ -115,7 +115,8 @@ def test_a_python_livelock_is_left_in_place(launch: Callable[..., Job]) -> None:
         run(fault)
         """,
         respawn=False,
-        **HANGS,
+        soft_timeout=1.5,
+        hard_timeout=30,
     )
     before, after = job.wait_round(0), job.wait_round(1)
     assert job.survivors(before, after) == 3
@@ -145,7 +146,8 @@ def test_a_c_call_that_signals_end_is_left_in_place(launch: Callable[..., Job]) 
         run(fault)
         """,
         respawn=False,
-        **HANGS,
+        soft_timeout=1.5,
+        hard_timeout=30,
     )
     for index in range(3):
         assert job.survivors(job.wait_round(index), job.wait_round(index + 1)) == 3
@@ -205,13 +207,15 @@ def judge_peers(job: Job, before: Seats, after: Seats, dead: set[int]) -> None:
 
 
 def test_peers_in_a_collective_outlive_a_rank_in_a_livelock(launch: Callable[..., Job]) -> None:
-    job = launch("def hang():\n    while True: pass\n" + IN_A_COLLECTIVE, respawn=False, **HANGS)
+    job = launch(
+        "def hang():\n    while True: pass\n" + IN_A_COLLECTIVE, respawn=False, soft_timeout=3, hard_timeout=30
+    )
     judge_peers(job, job.wait_round(0), job.wait_round(1), set())
 
 
 def test_peers_in_a_collective_outlive_a_rank_that_hangs_in_c(launch: Callable[..., Job]) -> None:
     source = LOCK + "def hang():\n    lock(ctypes.PyDLL(None))\n" + IN_A_COLLECTIVE
-    job = launch(source, **HANGS)
+    job = launch(source, soft_timeout=2.5, hard_timeout=4.5)
     judge_peers(job, job.wait_round(0), job.wait_round(1), {1})
 
 

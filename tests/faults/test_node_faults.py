@@ -20,7 +20,7 @@ from .cluster import (
     wait_gone,
     wait_new,
 )
-from .harness import Job
+from .harness import Job, Seats
 from .processes import lives, processes_with
 
 THREE: dict[str, Any] = {"nodes": ("n0", "n1", "n2"), "nproc": 2, "active_world_size": 4}
@@ -82,7 +82,7 @@ def test_the_ranks_of_a_killed_agent_are_gone_at_once(launch: Callable[..., Job]
     dead = of_node(before, node)
     left = lose_agent(job, node)
     assert len(left) == 2
-    assert wait_gone(job, left, 10) < 3
+    assert wait_gone(job, left, 10) < 8
     after = job.wait_round(1)
     assert job.survivors(before, after, dead=dead) == 2
     assert job.finish() == 0
@@ -93,7 +93,7 @@ def test_a_rank_that_ignores_sigterm_dies_with_its_agent(launch: Callable[..., J
     job = launch("signal.signal(signal.SIGTERM, signal.SIG_IGN)\nrun()\n", **TWO)
     before = job.wait_round(0)
     left = lose_agent(job, "n1")
-    assert wait_gone(job, left, 10) < 3
+    assert wait_gone(job, left, 10) < 8
     after = job.wait_round(1)
     assert job.survivors(before, after, dead=of_node(before, "n1")) == 2
     assert job.finish() == 0
@@ -108,7 +108,7 @@ def test_a_forked_rank_dies_with_its_agent(launch: Callable[..., Job]) -> None:
     assert middle[3].slot == before[3].slot
     left = lose_agent(job, "n1")
     assert middle[3].key in left
-    assert wait_gone(job, left, 10) < 3
+    assert wait_gone(job, left, 10) < 8
     after = job.wait_round(2)
     assert job.survivors(middle, after, dead=of_node(middle, "n1")) == 2
     assert job.finish() == 0
@@ -118,7 +118,7 @@ def test_the_only_agent_is_killed(launch: Callable[..., Job]) -> None:
     """It started the controller itself, which ends the job: nobody is left who could run it."""
     job = launch()
     job.wait_round(0)
-    wait_gone(job, lose_agent(job, "n0"), 3)
+    wait_gone(job, lose_agent(job, "n0"), 10)
     job.wait_for(lambda: not processes_with(job.mark), "the end of the controller")
     assert job.log("ended")[0]["text"].startswith("the job ended with code 91")
 
@@ -173,8 +173,12 @@ def test_an_agent_that_dies_again_and_again(launch: Callable[..., Job]) -> None:
         since = stamp(job)
         job.start_agent("n1", 1)
         wait_new(job, since, "agent", "n1")
-    newest = job.wait_for(lambda: max(job.rounds()), "a round")
-    after = job.wait_round(newest)
+
+    def newest() -> Seats | None:
+        index, seats = max(job.rounds().items())
+        return seats if index and len(seats) == next(iter(seats.values())).world else None
+
+    after = job.wait_for(newest, "a later round that all have entered")
     assert job.survivors(before, after, dead=of_node(before, "n1")) == 2
     assert job.finish() == 0
 

@@ -27,7 +27,7 @@ def test_a_process_that_hangs_before_the_gate_is_killed_and_started_again(launch
             time.sleep(1000)
         run()
         """,
-        startup_timeout=4,
+        startup_timeout=6,
     )
     hangs = job.wait_event("hangs")
     seats = job.wait_round(0)

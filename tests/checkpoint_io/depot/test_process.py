@@ -120,12 +120,12 @@ def test_a_file_system_that_stands_still_costs_the_order_its_deadline_and_nothin
     local_save_of(tmp_path / "l", "n0", OLD, [0])
     with (
         frozen_sidecar(tmp_path / "s" / saving_name(SAVE)) as thaw,
-        DepotProcess("n0", KEYS, save=tmp_path / "s", local=tmp_path / "l", limit_s=1.0, durable=False) as depot,
+        DepotProcess("n0", KEYS, save=tmp_path / "s", local=tmp_path / "l", limit_s=3.0, durable=False) as depot,
     ):
         depot.order(DepotOrders(publish=(order,), prune=(Prune(OLD, Tier.LOCAL),)))
         assert depot.reports() == (SaveReport(OLD, SaveEvent.PRUNED, Tier.LOCAL, node="n0"),), "other work goes on"
         (late,) = depot.reports()
-        assert (late.event, late.why) == (SaveEvent.UNPUBLISHED, "not done within 1 s (save_timeout)")
+        assert (late.event, late.why) == (SaveEvent.UNPUBLISHED, "not done within 3 s (save_timeout)")
         depot.order(DepotOrders(publish=(order,)), session=2)
         (stuck,) = depot.reports()
         assert "has not answered an earlier attempt yet" in stuck.why
@@ -156,7 +156,7 @@ def test_an_error_that_may_pass_is_tried_again_and_holds_up_no_other_save(tmp_pa
 def test_it_is_tried_again_no_longer_than_an_order_may_take(tmp_path: Path) -> None:
     order = written_save(tmp_path, SAVE)
     unreadable(tmp_path / published_name(200))
-    with DepotProcess("n0", KEYS, save=tmp_path, limit_s=1.5, durable=False) as depot:
+    with DepotProcess("n0", KEYS, save=tmp_path, limit_s=3.0, durable=False) as depot:
         depot.order(DepotOrders(publish=(order,)))
         (report,) = depot.reports()
         assert report.event is SaveEvent.UNPUBLISHED

@@ -224,9 +224,9 @@ def test_killed_in_the_middle_of_writing_the_same_save_can_be_made_again(tmp_pat
     folder = tmp_path / local_name(SaveId(1, 9, 4))
     temporary = folder / ".__2_0.distcp.tmp"
     data = trainer.images[0].fill()
-    trainer.write(1, tmp_path)
     pid = trainer.pid()
-    deadline = time.monotonic() + 10
+    trainer.write(1, tmp_path)
+    deadline = time.monotonic() + 60
     while not temporary.exists():
         assert time.monotonic() < deadline
     os.kill(pid, signal.SIGKILL)

@@ -7,7 +7,6 @@ import resource
 import shutil
 import signal
 import subprocess
-import tempfile
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -233,13 +232,6 @@ def test_abandon_ends_the_tries_and_frees_the_image(trainer: Trainer, tmp_path: 
         trainer.writer.abandon(9, 5)
         trainer.until(lambda: trainer.is_free(1), 10)  # else it is tried for 15 s
         assert [type(each) for each in trainer.of(1)] == [ImageReleased]
-
-
-@pytest.fixture
-def memory() -> Iterator[Path]:
-    """A folder in memory: a hundred saves with their fsyncs take long on a disk."""
-    with tempfile.TemporaryDirectory(dir="/dev/shm") as folder:
-        yield Path(folder)
 
 
 # ---- many -----------------------------------------------------------------------------------------------------

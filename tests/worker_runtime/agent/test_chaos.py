@@ -46,7 +46,7 @@ def test_who_is_to_stand_still_does_so_and_goes_on(
         said = await line_from(process)
         pid = int(said) if said.isdigit() else process.pid
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(strike_rank, PlannedFault(1, kind, lasts_s=0.5), process)
+            nursery.start_soon(strike_rank, PlannedFault(1, kind, lasts_s=2.0), process)
             await until(lambda: stands_still(pid))
         await until(lambda: not stands_still(pid))
         await finish(process, 0.1)
@@ -62,7 +62,7 @@ def test_a_full_disk_is_a_limit_of_the_writer_that_is_lifted_again(
         pid = int(await line_from(process))
         before = resource.prlimit(pid, resource.RLIMIT_FSIZE)
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(strike_rank, PlannedFault(1, ChaosKind.DISK_FULL, lasts_s=0.3), process)
+            nursery.start_soon(strike_rank, PlannedFault(1, ChaosKind.DISK_FULL, lasts_s=2.0), process)
             await until(lambda: resource.prlimit(pid, resource.RLIMIT_FSIZE)[0] == 0)
         assert resource.prlimit(pid, resource.RLIMIT_FSIZE) == before
         await finish(process, 0.1)

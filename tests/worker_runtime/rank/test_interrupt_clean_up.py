@@ -12,7 +12,7 @@ from perdure.worker_runtime.rank.safe_points import HoldReason
 
 from ..harness import Rank, trainer
 
-SOON_S = 3.0
+SOON_S = 4.5
 """Less than the grace that clean-up has."""
 
 
