@@ -14,6 +14,7 @@ from typing import NamedTuple
 
 import torch
 
+from ...protocol.host.forking import no_fork
 from ...protocol.host.versions import is_tested
 from ..state.agreement import Agreement, Asking, agree
 from ..state.flatten import Flat
@@ -175,20 +176,22 @@ class Buffers:
     def _make(self, making: _Making, flat: Flat, context: RoundContext, asking: Asking) -> None:
         """The thread forgets the state when it is through: nothing here keeps a tensor of the trainer's."""
         try:
-            if context.rank == 0:
-                self._check_torch()
-            by_each = kept_by_each(flat) if context.world_size > 1 else frozenset[str]()
+            with no_fork():
+                if context.rank == 0:
+                    self._check_torch()
+                by_each = kept_by_each(flat) if context.world_size > 1 else frozenset[str]()
             answer = making.answer = making.answer or self._share(flat, by_each, making, context, asking)
             own = by_each | making.kept.intersection(answer.shared)
-            layout = build_layout(
-                flat,
-                context.rank,
-                context.world_size,
-                shared=answer.shared,
-                atomic=self._atomic,
-                own=own,
-                group=context.group,
-            )
+            with no_fork():
+                layout = build_layout(
+                    flat,
+                    context.rank,
+                    context.world_size,
+                    shared=answer.shared,
+                    atomic=self._atomic,
+                    own=own,
+                    group=context.group,
+                )
             with self._using:
                 if making is self._making and not asking.over.is_set():
                     making.prepared = self._use(layout, making.number)

@@ -22,6 +22,7 @@ from typing import Any
 import msgspec
 
 from ...protocol.checkpoints import SaveId
+from ...protocol.host.forking import BetweenForks, no_fork
 from ..state.agreement import FIRST_PAUSE_S, LONGEST_PAUSE_S, Asking
 from ..state.round_context import RoundContext
 from .cadence import Cadence, DueStep
@@ -152,10 +153,10 @@ class DueSteps:
         """The store; it may come late, and a try is short. None: the round is over."""
         connect = self._context.store
         while connect is not None and not self._asking.over.is_set():
-            with suppress(RuntimeError):
+            with suppress(RuntimeError), no_fork():
                 store = connect()
                 self._asking.connected(store)
-                return store
+                return BetweenForks(store)
             self._asking.over.wait(LONGEST_PAUSE_S)
         return None
 

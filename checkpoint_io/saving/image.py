@@ -20,6 +20,7 @@ from typing import Any, cast
 import torch
 from torch import Tensor
 
+from ...protocol.host.forking import no_fork
 from ...protocol.host.memory import room
 from ..state.layout import PAGE, Layout
 
@@ -83,6 +84,10 @@ class Image:
             self._unmap()
             self._grow(self.size, stopped)
             self._populate(stopped)
+        self._make_views(layout)
+
+    @no_fork()
+    def _make_views(self, layout: Layout) -> None:
         if layout.device is not None and not self._pinned:
             self._pin(layout.device)
         if (whole := self._bytes) is not None:
@@ -111,7 +116,8 @@ class Image:
                 " or give the job more memory"
             ) from error
         self._map = mmap.mmap(self.fd, size)
-        self._bytes = torch.frombuffer(self._map, dtype=torch.uint8)
+        with no_fork():
+            self._bytes = torch.frombuffer(self._map, dtype=torch.uint8)
         self._capacity = size
 
     def _check_room(self, at: int, nbytes: int) -> None:
@@ -132,13 +138,15 @@ class Image:
         for at in range(0, self._capacity, _STRIDE):
             if stopped():
                 return
-            part = whole[at : at + _STRIDE]
+            with no_fork():
+                part = whole[at : at + _STRIDE]
             # Through ctypes, which lets other threads run meanwhile; mmap.madvise does not.
             if _libc.madvise(part.data_ptr(), part.numel(), _MADV_POPULATE_WRITE):
                 if ctypes.get_errno() in (errno.ENOMEM, errno.EFAULT):
                     raise StagingError(f"cannot touch staging memory: {os.strerror(ctypes.get_errno())}")
                 # Kernels before 5.14 do not know it.
-                part[::PAGE].bitwise_or_(0)
+                with no_fork():
+                    part[::PAGE].bitwise_or_(0)
 
     def _pin(self, device: torch.device) -> None:
         """So that a GPU copies into it directly. Written from CUDA's documentation; never run on a GPU."""

@@ -32,6 +32,7 @@ from typing import Any
 
 from torch.distributed import Store  # pyright: ignore[reportPrivateImportUsage]
 
+from ...protocol.host.forking import BetweenForks, no_fork
 from .flatten import Flat
 
 _PREFIX = "perdure/layout"
@@ -158,7 +159,7 @@ class _Exchange:
 
     def run(self) -> None:
         try:
-            self.answer = self._ask(self._connected())
+            self.answer = self._ask(BetweenForks(self._connected()))
         except _Over:
             self.answer = Agreement(frozenset(), OVER)
         except _Late:
@@ -173,7 +174,8 @@ class _Exchange:
         """A try that fails is repeated: it is short, and the store may come late."""
         while not self._over.is_set():
             try:
-                store = self._connect()
+                with no_fork():
+                    store = self._connect()
                 self._asking.connected(store)
                 return store
             except RuntimeError:

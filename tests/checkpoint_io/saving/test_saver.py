@@ -2,7 +2,9 @@
 
 import gc
 import os
+import pkgutil
 import signal
+import threading
 import weakref
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -230,6 +232,29 @@ def test_children_that_are_forked_after_prepare_hold_up_no_save(tmp_path: Path, 
             for pid in children:
                 os.kill(pid, signal.SIGKILL)
                 os.waitpid(pid, 0)
+
+
+@pytest.mark.parametrize("work", ["buffers.build_layout", "image._write_frames"])
+def test_no_child_is_forked_while_a_thread_of_ours_is_in_torch(
+    tmp_path: Path, ranks: Callable[..., Rank], monkeypatch: pytest.MonkeyPatch, work: str
+) -> None:
+    """It would inherit libc's locks, for which `held` stands."""
+    name = f"perdure.checkpoint_io.saving.{work}"
+    real, held, begun, forked = pkgutil.resolve_name(name), threading.Lock(), threading.Event(), threading.Event()
+
+    def slowly(*arguments: object, **named: object) -> object:
+        with held:
+            begun.set()
+            forked.wait(0.3)
+        return real(*arguments, **named)
+
+    monkeypatch.setattr(name, slowly)
+    ranks(tmp_path).saver.prepare(state_of(1))
+    assert begun.wait(120)
+    if not (pid := os.fork()):
+        os._exit(held.locked())
+    forked.set()
+    assert os.waitpid(pid, 0)[1] == 0
 
 
 def test_what_cannot_be_saved_costs_no_buffer(tmp_path: Path, ranks: Callable[..., Rank]) -> None:
