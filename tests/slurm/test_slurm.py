@@ -129,15 +129,17 @@ def test_nodes_with_the_controller_are_lost_one_after_the_other(submit: Callable
         until(lambda: job.slurm_state()["NumNodes"] == "3", job.story)
         assert job.slurm_state()["JobState"] == "RUNNING"
 
-        kill_node("n1")
-        rounds.append(job.wait_round(2, size=4))
-        assert job.endpoint()["incarnation"] == 3
-        places = [[seats[rank]["SLURMD_NODENAME"] for rank in range(4)] for seats in rounds]
-        assert places == [["n0", "n0", "n1", "n1"], ["n2", "n2", "n1", "n1"], ["n2", "n2", "n3", "n3"]]
-        pids = [[seats[rank]["pid"] for rank in range(4)] for seats in rounds]
-        assert (pids[1][2:], pids[2][:2]) == (pids[0][2:], pids[1][:2]), "the others are in their own processes"
+        # It is n1's turn, but on a busy machine a later node may be quicker. n3 has only reserves.
+        (leads,) = [node for node in NODES if job.endpoint()["process"][1] in processes(SLURMD_NODENAME=node)]
+        kill_node(leads)
+        until(lambda: job.endpoint()["incarnation"] == 3, job.story)
+        rounds.append(job.wait_round(1 if leads == "n3" else 2, size=4))
+        places = [" ".join(seats[rank]["SLURMD_NODENAME"] for rank in range(4)) for seats in rounds]
+        assert places == ["n0 n0 n1 n1", "n2 n2 n1 n1", "n2 n2 n1 n1".replace(leads, "n3")]
+        seen = {(rank, seat["SLURMD_NODENAME"], seat["pid"]) for seats in rounds for rank, seat in seats.items()}
+        assert len(seen) == len({each[:2] for each in seen}), "the others are in their own processes"
         (job.folder / "finish").touch()
-        # Until Slurm knows that n1 is lost, it waits for the end of the job there.
+        # Until Slurm knows that the node is lost, it waits for the end of the job there.
         until(lambda: job.slurm_state()["JobState"] in ("COMPLETING", "CANCELLED"), job.story)
         assert job.verdict()["code"] == 0
     finally:
