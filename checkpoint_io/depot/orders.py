@@ -131,6 +131,8 @@ class Work:
         self._quiet = trio.Event()
         self._finishing = False
         """The end has come: what fails has failed."""
+        self._over = os.eventfd(0)
+        """Says the same to threads that copy shards. It is never closed: one of them may outlive everything here."""
         self._differing: set[str] = set()
         """Names that are known not to be the same on all ranks."""
 
@@ -148,15 +150,19 @@ class Work:
         self._tell_news()
 
     async def finish(self) -> None:
-        """Publish and delete what is ordered, then sweep; returns when that is done."""
+        """Publish and delete what is ordered, give up the copies, and sweep; returns when that is done."""
         self._wanted = frozenset(order for order in self._wanted if not isinstance(order, Replicate))
         self._finishing = True
+        os.eventfd_write(self._over, 1)
         self._tell_news()
         while any(not isinstance(order, Replicate) for order in self._pending):
             self._quiet = trio.Event()
             await self._quiet.wait()
         for order in self._sweeps:
             await trio.to_thread.run_sync(carry_out_sweep, order, self._begin, abandon_on_cancel=True)
+        while self._pending:  # a copy that is given up removes its files
+            self._quiet = trio.Event()
+            await self._quiet.wait()
 
     def _tell_news(self) -> None:
         self._news.set()
@@ -226,7 +232,7 @@ class Work:
     def _run(self, call: _Call, token: trio.lowlevel.TrioToken) -> None:
         """In the thread."""
         try:
-            call.reports = carry_out(call.order, self._begin, call.differing.append, call.warnings.append)
+            call.reports = carry_out(call.order, self._begin, call.differing.append, call.warnings.append, self._over)
         except (OrderFailed, PublishFailed, FetchError, BadFormat, OSError) as error:
             call.why = str(error)
             call.error = (error.errno or 0) if isinstance(error, OSError) else 0
@@ -266,12 +272,17 @@ class Work:
 
 
 def carry_out(
-    order: AnOrder, begin: Begin, tell: Callable[[Differing], None], warn: Callable[[str], None]
+    order: AnOrder,
+    begin: Begin,
+    tell: Callable[[Differing], None],
+    warn: Callable[[str], None],
+    over: int | None = None,
 ) -> tuple[SaveReport, ...]:
     """Do it now; what became of it.
 
     tell: which names are not the same on all ranks.
     warn: what went wrong, and is no failure of the order.
+    over: a descriptor that becomes readable when no copy is wanted any more.
 
     Raises OrderFailed, PublishFailed, FetchError, BadFormat, OSError.
     """
@@ -284,7 +295,7 @@ def carry_out(
             mark_certified(_folder(begin.save, "save"), order.save)
             return (SaveReport(order.save, SaveEvent.CERTIFIED, Tier.DURABLE),)
         case Replicate():
-            return _replicate(order, begin)
+            return _replicate(order, begin, over)
 
 
 def _publish(
@@ -330,12 +341,12 @@ def carry_out_sweep(order: Sweep, begin: Begin) -> None:
                 delete_tree(folder / name)
 
 
-def _replicate(order: Replicate, begin: Begin) -> tuple[SaveReport, ...]:
+def _replicate(order: Replicate, begin: Begin, over: int | None) -> tuple[SaveReport, ...]:
     started = time.monotonic()
     home = _folder(begin.local, "non_persistent_local_ckpt_dir") / begin.node
     folder, rank = home / local_name(order.save), order.place.rank
     # A little earlier than we give up its thread: it can say which address did not answer.
-    nbytes = fetch_shard(order.place.address, begin.keys, order.save, rank, home, 0.9 * begin.limit_s)
+    nbytes = fetch_shard(order.place.address, begin.keys, order.save, rank, home, 0.9 * begin.limit_s, wanted=over)
     remove_file(folder / f"{BAD}-{rank}")  # it spoke of what has just been replaced
     sidecar, _, digest = read_sidecar(folder, rank)
     seconds = time.monotonic() - started

@@ -43,7 +43,7 @@ from perdure.protocol.messages.agent_depot import REPORTS_AT_ONCE, FoundSaves, i
 from perdure.protocol.messages.log_line import LogLine
 
 from ..depots import DepotProcess
-from ..made_saves import flip_bit, local_save_of, written_save
+from ..made_saves import flip_bit, local_save_of, write_shard, written_save
 
 KEYS = new_keys()
 OLD, SAVE, NEXT = SaveId(100, 0xAB, 1), SaveId(200, 0xAB, 2), SaveId(300, 0xAB, 2)
@@ -355,6 +355,21 @@ def test_a_shard_is_copied_from_depot_to_depot(tmp_path: Path) -> None:
         for path in folder.iterdir():
             assert (copy / path.name).read_bytes() == path.read_bytes()
         assert len(list(copy.iterdir())) == len(list(folder.iterdir()))
+
+
+def test_a_copy_that_is_under_way_at_the_end_leaves_nothing_half_done(tmp_path: Path) -> None:
+    a, b = tmp_path / "a", tmp_path / "b"
+    write_shard(a / "n0" / local_name(SAVE), SAVE, 1, 2, [], bytes(64 << 20))
+    copy, until = b / "n1" / local_name(SAVE), time.monotonic() + 120
+    with DepotProcess("n0", KEYS, local=a) as source, DepotProcess("n1", KEYS, local=b, limit_s=600.0) as target:
+        target.order(DepotOrders(replicate=(Replicate(SAVE, ShardPlace(1, "n0", source.address)),)))
+        while not any(copy.glob("*")):
+            assert time.monotonic() < until
+            time.sleep(0.001)
+        source.stop()
+        code = target.finish(8.0)
+        source.go_on()
+    assert (code, list(copy.glob(f"{TEMPORARY}*"))) == (0, [])
 
 
 def test_a_copy_replaces_one_that_was_bad(tmp_path: Path) -> None:
