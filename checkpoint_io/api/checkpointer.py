@@ -6,9 +6,10 @@ same for all ranks, and is in `round.resume`.
 
 from collections.abc import MutableMapping
 from pathlib import Path
-from typing import Any
+from typing import Any, SupportsIndex
 
 from ..restore.fetch_client import Fetching
+from ..restore.plan import StateMismatch
 from ..restore.restore import Where, fill
 from ..saving.saver import Note, Saver, Tell
 from ..settings import CheckpointSettings
@@ -24,10 +25,36 @@ class Checkpointer(Saver):
         """The arguments are those of `Saver`."""
         super().__init__(settings, tell, note, keeps=settings.keeps, agent=agent)
         self._fetching: Fetching | None = None
+        self._has_restored = self._told_going_back = False
+        """In the present round."""
+        self._lacks_interval = settings.keeps and not (settings.save_interval or settings.non_persistent_save_interval)
+        """And that is still to be said."""
 
     @property
     def settings(self) -> CheckpointSettings:
         return self._settings
+
+    def due(self, step: SupportsIndex) -> bool:
+        if self._lacks_interval and self._present_context().rank == 0:
+            self._lacks_interval = False
+            self._note("warning", "no step is due but the last one before a stop: set save_interval")
+        return super().due(step)
+
+    def _check_step(self, step: int, context: RoundContext) -> None:
+        """The newest checkpoints are kept, not the furthest: saves of a trainer that begins anew displace the best."""
+        super()._check_step(step, context)
+        resume = context.resume
+        if resume is None or step >= resume.step or self._told_going_back:
+            return
+        if resume.durable and resume.save.epoch != context.epoch and not self._has_restored:
+            raise StateMismatch(
+                f"step {step} would displace step {resume.step} of an earlier job, which was not restored: call "
+                "round.checkpointer.restore first, or give another folder to begin anew, or ckpt_step to go back"
+            )
+        self._told_going_back = True
+        if context.rank == 0:
+            text = f"step {step} is saved though this round was to resume from step {resume.step}"
+            self._note("warning", f"{text}: it counts as the newest checkpoint, and further ones may be deleted for it")
 
     def restore(self, state: MutableMapping[str, Any], *, trust: bool = False) -> int | None:
         """Fill `state` in place from the save that `round.resume` names; its step. None if there is none to resume.
@@ -47,7 +74,7 @@ class Checkpointer(Saver):
         if resume is None:
             self.prepare(state)
             return None
-        settings = self._settings
+        settings, self._has_restored = self._settings, True
         self._end_fetching()
         if resume.local:
             self._fetching = Fetching(settings, context, self._tell)
@@ -83,6 +110,7 @@ class Checkpointer(Saver):
 
     def begin(self, context: RoundContext) -> None:
         self._end_fetching()
+        self._has_restored = self._told_going_back = False
         super().begin(context)
 
     def end_round(self) -> None:

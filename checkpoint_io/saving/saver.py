@@ -143,7 +143,8 @@ class Saver:
             that of the settings.
 
         Returns a `Saving` to follow this rank's part by, or None if the save was skipped: the log says why. A disk that
-        fails raises nothing. TypeError or ValueError: a state that cannot be saved.
+        fails raises nothing. TypeError or ValueError: a state that cannot be saved. StateMismatch: the step is behind
+        the checkpoint of an earlier job, which this round was to restore and has not.
 
         A step of `save_interval`, one of no interval, and the last one before all ranks leave go to the durable tier
         and, where there is one, to the local tier before; one of `non_persistent_save_interval` alone only to that.
@@ -158,8 +159,7 @@ class Saver:
             )
         context, settings = self._present_context(), self._settings
         number = _number(step)
-        if not 0 <= number < _STEPS:
-            raise ValueError(f"save(step={number}): a step is from 0 to {_STEPS - 1}")
+        self._check_step(number, context)
         only_local = settings.local is not None and into is None and self._due(number) == [Tier.LOCAL]
         only_local = only_local and not context.is_last(number)  # the node may be gone when it is read
         given = ((Tier.LOCAL, settings.local), (Tier.DURABLE, None if only_local else into or settings.save))
@@ -171,6 +171,10 @@ class Saver:
         if self._due_steps is not None:
             self._cadence.held(monotonic() - began)
         return saving
+
+    def _check_step(self, step: int, context: RoundContext) -> None:
+        if not 0 <= step < _STEPS:
+            raise ValueError(f"save(step={step}): a step is from 0 to {_STEPS - 1}")
 
     def _save(self, asked: _SaveAsked, state: Mapping[str, Any]) -> Saving | None:
         context, step = asked.context, asked.save.step

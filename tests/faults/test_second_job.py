@@ -120,3 +120,34 @@ def test_the_next_job_has_back_what_each_rank_saved(launch: Callable[..., Job], 
     assert "'meter'" in fourth.reason()
     assert "trust=True: round.checkpointer.restore(state, trust=True)" in fourth.reason()
     assert fourth.log("struck") == []
+
+
+COUNTING = """
+import torch
+
+@perdure.resilient
+def train(round):
+    state = {"w": torch.ones(2)}
+    if "RESTORES" in os.environ:
+        round.checkpointer.restore(state)
+    assert not round.checkpointer.due(1)
+    round.checkpointer.save(int(os.environ["STEP"]), state)
+
+train()
+"""
+
+
+def test_a_trainer_that_forgets_to_restore_displaces_no_checkpoint(launch: Callable[..., Job], tmp_path: Path) -> None:
+    def ended(**env: str) -> tuple[int, list[str], str]:
+        job = launch(COUNTING, nproc=1, respawn=False, save=tmp_path / "saves", most_recent_k=1, env=env)
+        code = job.wait_end()
+        warned = " ".join(line["text"] for line in job.log() if line["level"] == "warning")
+        return code, [path.name for path in (tmp_path / "saves").glob("iter_*")], warned + job.reason()
+
+    assert "set save_interval" in ended(STEP="100")[2]
+    code, there, said = ended(STEP="10")
+    assert (code, there) == (97, ["iter_0000100"])
+    assert "step 10 would displace step 100" in said
+    code, _, said = ended(STEP="10", RESTORES="1")
+    assert code == 0
+    assert "step 10 is saved though this round was to resume from step 100" in said
