@@ -117,3 +117,36 @@ def test_import_error_of_the_script_itself_is_not_retried(launch: Callable[..., 
     assert job.rounds() == {}
     assert "No module named 'no_such_module_anywhere'" in job.reason()
     assert "not retried" in job.reason()
+
+
+def test_what_fsdp_leaves_of_earlier_rounds_kills_no_child_and_does_not_pile_up(launch: Callable[..., Job]) -> None:
+    job = launch(
+        """
+        import gc, weakref, torch
+        from torch.distributed.fsdp import fully_shard
+        gc.disable()
+        groups = weakref.WeakSet()
+
+        @perdure.resilient
+        def train(round):
+            torch.distributed.init_process_group("gloo")
+            groups.add(torch.distributed.group.WORLD)
+            fully_shard(torch.nn.Linear(2, 2))(torch.ones(2)).sum().backward()
+            if not (pid := os.fork()):  # as the worker of a DataLoader
+                before = len(groups)
+                gc.collect()
+                os._exit(before - len(groups))
+            tell("forked", round, status=os.waitpid(pid, 0)[1], groups=len(groups))
+            round.ping(round.index)
+            if round.index < 9:
+                raise RuntimeError("again")
+            torch.distributed.destroy_process_group()
+
+        train()
+        """,
+        nproc=1,
+        respawn=False,
+    )
+    assert job.wait_end() == 0
+    assert [each.more["status"] for each in job.events("forked")] == [0] * 10
+    assert max(each.more["groups"] for each in job.events("forked")) <= 6

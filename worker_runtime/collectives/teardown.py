@@ -3,9 +3,11 @@
 After a failure here (`Unfit`) the process exits: in the next round it would fail again, and all ranks with it.
 """
 
+import gc
 import os
 import sys
 import threading
+import weakref
 from collections.abc import Callable, Sequence
 from importlib import import_module
 from time import monotonic
@@ -35,6 +37,8 @@ CHECK_LIMIT_S = 60.0
 RELEASE_LIMIT_S = 5.0
 """and gloo's destructors at the end of a resilient function."""
 RELEASE_LOOK_S = 0.1
+STALE_LIMIT = 3
+"""Rounds whose process groups may wait for the garbage collector, which takes ten times as long as a restart."""
 
 
 class Unfit(Exception):
@@ -59,6 +63,7 @@ def destroy_groups() -> None:
         # Functional collectives find groups by name in C++.
         getattr(c10d, "_unregister_all_process_groups", lambda: None)()
         return
+    _collect_stale([*c10d._world.pg_map])
     # A destructor of gloo waits for gloo's threads, which takes 10 ms. So the last references are dropped in another
     # thread, and the next round need not wait.
     last = [*c10d._world.pg_map.items()]
@@ -69,6 +74,20 @@ def destroy_groups() -> None:
         raise Unfit(f"process groups cannot be destroyed: {type(error).__name__}: {error}") from error
     finally:
         release(last)
+
+
+_stale: list[weakref.WeakSet[object]] = []
+"""Of each round, the groups that something has kept."""
+
+
+def _collect_stale(ending: list[object]) -> None:
+    """FSDP's modules hold their groups, with threads and sockets, in circles. Beside torch's million objects Python
+    hardly ever looks at old ones by itself."""
+    _stale[:] = filter(None, _stale)
+    if len(_stale) >= STALE_LIMIT:
+        _stale.clear()  # what the trainer keeps on purpose must not cost a collection in every round
+        gc.collect()
+    _stale.append(weakref.WeakSet(ending))
 
 
 _releasing: list[threading.Thread] = []
@@ -116,8 +135,6 @@ def run_finalize(hooks: Sequence[Hook], *, empty_cache: bool) -> None:
             raise Unfit(f"finalize hook {name_of(hook)} failed: {type(error).__name__}: {error}") from error
     torch = sys.modules.get("torch")
     if torch is not None and empty_cache and torch.cuda.is_initialized():
-        import gc
-
         gc.collect()
         torch.cuda.empty_cache()
 

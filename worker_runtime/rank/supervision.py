@@ -3,6 +3,7 @@
 A forked child (a DataLoader worker, say) is no rank: it must not use them.
 """
 
+import gc
 import os
 import socket
 import sys
@@ -77,6 +78,8 @@ class _ThisProcess:
 
 
 def _after_fork() -> None:
+    # The garbage of earlier rounds may hold process groups, whose destructors crash without their threads.
+    gc.freeze()
     if _ThisProcess.supervision is not None and not _ThisProcess.forked:
         _ThisProcess.forked = True
         _ThisProcess.supervision.let_go()
