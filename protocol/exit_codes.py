@@ -38,7 +38,7 @@ class ExitCode(IntEnum):
     """Every checkpoint that can be reached is bad, or was resumed from in vain."""
     STATE_MISMATCH = 97
     """The state that the trainer gives to `restore` does not fit the checkpoint, holds values that need trust, or
-    lacks the place of its data."""
+    lacks the place of its data; or the trainer begins anew without `restore`."""
     STRAGGLER = 98
     """One rank held up all others, and the job was to stop then (`on_straggler`)."""
     HANGUP = 129

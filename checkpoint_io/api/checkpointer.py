@@ -47,10 +47,9 @@ class Checkpointer(Saver):
         if resume is None or step >= resume.step or self._told_going_back:
             return
         if resume.durable and resume.save.epoch != context.epoch and not self._has_restored:
-            raise StateMismatch(
-                f"step {step} would displace step {resume.step} of an earlier job, which was not restored: call "
-                "round.checkpointer.restore first, or give another folder to begin anew, or ckpt_step to go back"
-            )
+            why = f"the trainer has not called restore, and its step {step} would displace that of the earlier job"
+            mend = "call round.checkpointer.restore first; to begin anew name another folder, to go back set ckpt_step"
+            raise StateMismatch(resume.save, [f"{why}: {mend}"])
         self._told_going_back = True
         if context.rank == 0:
             text = f"step {step} is saved though this round was to resume from step {resume.step}"

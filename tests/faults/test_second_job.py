@@ -147,7 +147,7 @@ def test_a_trainer_that_forgets_to_restore_displaces_no_checkpoint(launch: Calla
     assert "set save_interval" in ended(STEP="100")[2]
     code, there, said = ended(STEP="10")
     assert (code, there) == (97, ["iter_0000100"])
-    assert "step 10 would displace step 100" in said
+    assert "has not called restore, and its step 10 would displace" in said
     code, _, said = ended(STEP="10", RESTORES="1")
     assert code == 0
     assert "step 10 is saved though this round was to resume from step 100" in said
