@@ -46,9 +46,9 @@ class Checkpointer(Saver):
         resume = context.resume
         if resume is None or step >= resume.step or self._told_going_back:
             return
-        if resume.durable and resume.save.epoch != context.epoch and not self._has_restored:
+        if resume.save.epoch != context.epoch and not self._has_restored:
             why = f"the trainer has not called restore, and its step {step} would displace that of the earlier job"
-            mend = "call round.checkpointer.restore first; to begin anew name another folder, to go back set ckpt_step"
+            mend = "call it on every rank; to begin anew name another folder, to go back set ckpt_step"
             raise StateMismatch(resume.save, [f"{why}: {mend}"])
         self._told_going_back = True
         if context.rank == 0:
