@@ -113,6 +113,9 @@ from .processes.reaper import become_subreaper, reaper
 WATCH_S = 0.01
 """The pause between two looks for a step at which a fault of a chaos plan is due."""
 
+GIVE_WAY_S = 0.05
+"""How much later a new reserve is started."""
+
 DELIVERY_S = 2.0
 """How long the last reports may take to be delivered at the end."""
 
@@ -316,6 +319,8 @@ class Agent:
             with self._spawning[action.slot]:
                 while action.environ and action.slot in self._processes:
                     await self._bell.wait()  # what the process before had started may hold a device, or a port
+                if action.spare and not action.environ:
+                    await self._give_way()
                 environ = {**self._environ, **action.environ}
                 process = await spawn(
                     command,
@@ -339,6 +344,12 @@ class Agent:
             self._do(self._machine.exited(action.slot, action.generation, record, -1, time.monotonic()))
         else:
             self._adopt(process)
+
+    async def _give_way(self) -> None:
+        """A round that has begun without the new process gets the cores first: its ranks are connecting just now."""
+        with trio.move_on_after(GIVE_WAY_S):
+            while self._machine.directive.phase is Phase.RUN:
+                await self._bell.wait()
 
     def _adopt(self, process: RankProcess) -> None:
         nursery = self._nursery
