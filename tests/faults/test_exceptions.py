@@ -138,9 +138,10 @@ def test_what_fsdp_leaves_of_earlier_rounds_kills_no_child_and_does_not_pile_up(
                 os._exit(before - len(groups))
             tell("forked", round, status=os.waitpid(pid, 0)[1], groups=len(groups))
             round.ping(round.index)
+            if round.index > 1:  # as a trainer does that has it in a finally block
+                torch.distributed.destroy_process_group()
             if round.index < 9:
                 raise RuntimeError("again")
-            torch.distributed.destroy_process_group()
 
         train()
         """,

@@ -52,7 +52,7 @@ class GlooConnections:
         try:
             yield
         finally:
-            _Known.listeners |= _listening(_socket_inodes() - before)
+            _Known.listeners |= _listening(_fds()[0], before)
             self._opening.remove(before)
 
     def close(self) -> None:
@@ -66,10 +66,9 @@ class GlooConnections:
             if self._closed:
                 return 0
             sockets, epolls = _fds()
-            now = {inode for _, inode in sockets}
             fresh: set[int] = set()
             for before in list(self._opening):
-                fresh |= _listening(now - before)
+                fresh |= _listening(sockets, before)
             marks = _Known.listeners | fresh
             count, done = 0, set[int]()
             for epoll in epolls:
@@ -121,11 +120,11 @@ def _socket_inodes() -> set[int]:
     return {inode for _, inode in _fds()[0]}
 
 
-def _listening(inodes: set[int]) -> set[int]:
-    """Those of `inodes` that are listening sockets."""
+def _listening(sockets: list[tuple[int, int]], but: set[int]) -> set[int]:
+    """The inodes of those that listen."""
     found: set[int] = set()
-    for fd, inode in _fds()[0]:
-        if inode not in inodes:
+    for fd, inode in sockets:
+        if inode in but:
             continue
         with contextlib.suppress(OSError), socket.socket(fileno=os.dup(fd)) as copy:
             if copy.getsockopt(socket.SOL_SOCKET, socket.SO_ACCEPTCONN):

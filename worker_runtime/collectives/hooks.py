@@ -32,6 +32,7 @@ from ...protocol.settings import Settings
 from ...protocol.settings_rules import ConfigurationError
 from ..shared.environment_rules import LEGACY_BACKENDS, NCCL2_BACKENDS, judge_process_group
 from .gloo import GlooConnections
+from .teardown import note_group
 
 Maker = Callable[[Callable[..., Any]], Callable[..., Any]]
 """Makes the function that takes the place of another one."""
@@ -162,16 +163,17 @@ class TorchHooks:
                 made = original(*args, **kwargs)
             if PIPELINE.search(str(kwargs.get("group_desc") or "")) and len(args) > 1 and isinstance(args[1], int):
                 self._note_stage(args[1])
-            self._limit(made)
+            group: Any = cast(Any, made)[0] if isinstance(made, tuple) else made  # mostly it comes with its store
+            note_group(group)
+            self._limit(group)
             if timeout_s := check_nccl_group(made, self._hard_s):
                 self._note_nccl(timeout_s)
             return made
 
         return helper
 
-    def _limit(self, made: Any) -> None:
-        """Shorten gloo's timeout in a new group. made: what torch's function has returned, mostly (group, store)."""
-        group: Any = cast(Any, made)[0] if isinstance(made, tuple) else made
+    def _limit(self, group: Any) -> None:
+        """Shorten gloo's timeout in a new group."""
         limit_s = self._section_limit_s if self._uses_sections() else self._limit_s
         if not math.isfinite(limit_s) or not hasattr(group, "_get_backend"):
             return

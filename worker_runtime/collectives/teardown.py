@@ -9,6 +9,7 @@ import sys
 import threading
 import weakref
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from importlib import import_module
 from time import monotonic
 from typing import Any
@@ -52,6 +53,7 @@ def destroy_groups() -> None:
     if distributed is None or c10d is None:
         return
     _restore_excepthook()
+    _collect_stale()
     if not distributed.is_initialized():
         # An init_process_group that has failed half-way has used up a group's name. In the next round this rank would
         # use another name than the others, and they would wait for each other under different keys of the store.
@@ -63,7 +65,6 @@ def destroy_groups() -> None:
         # Functional collectives find groups by name in C++.
         getattr(c10d, "_unregister_all_process_groups", lambda: None)()
         return
-    _collect_stale([*c10d._world.pg_map])
     # A destructor of gloo waits for gloo's threads, which takes 10 ms. So the last references are dropped in another
     # thread, and the next round need not wait.
     last = [*c10d._world.pg_map.items()]
@@ -76,18 +77,24 @@ def destroy_groups() -> None:
         release(last)
 
 
-_stale: list[weakref.WeakSet[object]] = []
-"""Of each round, the groups that something has kept."""
+_stale: list[weakref.WeakSet[object]] = [weakref.WeakSet()]
+"""The groups of each round of which something has kept any, and lastly those of the present one."""
 
 
-def _collect_stale(ending: list[object]) -> None:
+def note_group(group: object) -> None:
+    """torch has made it. For a rank that is no member that is a number."""
+    with suppress(TypeError):
+        _stale[-1].add(group)
+
+
+def _collect_stale() -> None:
     """FSDP's modules hold their groups, with threads and sockets, in circles. Beside torch's million objects Python
     hardly ever looks at old ones by itself."""
     _stale[:] = filter(None, _stale)
-    if len(_stale) >= STALE_LIMIT:
-        _stale.clear()  # what the trainer keeps on purpose must not cost a collection in every round
-        gc.collect()
-    _stale.append(weakref.WeakSet(ending))
+    if len(_stale) > STALE_LIMIT:
+        del _stale[:-1]  # what the trainer keeps on purpose must not cost a collection in every round
+        bounded(gc.collect, DESTROY_LIMIT_S, "garbage collection", LostWaits().end)
+    _stale.append(weakref.WeakSet())
 
 
 _releasing: list[threading.Thread] = []
