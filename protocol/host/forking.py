@@ -43,11 +43,12 @@ class BetweenForks:
         return no_fork()(getattr(self._inner, name))
 
 
-def _wait_for_blocks() -> None:
+def wait_for_blocks() -> None:
+    """Before each fork."""
     for done, until in _blocks.copy().items():
         done.wait(max(until - monotonic(), 0.0))
 
 
-# The later one is called first. The lock's own methods, since no interrupt of a round can come inside these.
-os.register_at_fork(before=_wait_for_blocks, after_in_child=_blocks.clear)
+# The later one is called first. The lock's own methods, which leave no place for an interrupt once it is taken.
+os.register_at_fork(before=wait_for_blocks, after_in_child=_blocks.clear)
 os.register_at_fork(before=_forking.acquire, after_in_parent=_forking.release, after_in_child=_forking.release)

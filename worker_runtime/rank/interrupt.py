@@ -228,6 +228,9 @@ class FunctionCall:
         if not self._whole:
             self._whole = codes_of_handlers()
         found = hold(frame, FunctionCall.run.__code__, self._whole)
+        if found is HoldReason.FORK:
+            self._waits(kicked)
+            return False
         if found is HoldReason.IMPORT:
             return self._waits(kicked) and self._import_goes_on(frame)
         if self._cleans_up(frame):

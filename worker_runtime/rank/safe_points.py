@@ -24,15 +24,19 @@ import signal
 import sys
 import sysconfig
 import threading
+from collections.abc import Callable
 from types import CodeType, FrameType
 from typing import Any
 
+from ...protocol.host.forking import wait_for_blocks
 from .failure import is_user_code
 
 
 class HoldReason(enum.Enum):
     """Why an interrupt has to wait."""
 
+    FORK = "a fork"
+    """It waits for a thread of ours, within a limit; Python would drop the interrupt there, and fork at once."""
     IMPORT = "an import"
     LOCK = "code that may have just taken a lock"
     TAKES_LOCK = "a call that may take a lock"
@@ -81,6 +85,8 @@ def hold(frame: FrameType | None, edge: CodeType, handlers: frozenset[CodeType] 
         code = frame.f_code
         if code.co_filename == _IMPORT:
             return HoldReason.IMPORT
+        if code is wait_for_blocks.__code__:
+            return HoldReason.FORK
         library = library and not is_user_code(code)
         lock = lock or code.co_name in _WHOLE or code in handlers or code in tracers or (library and _has_locks(code))
         frame = frame.f_back
@@ -99,9 +105,13 @@ def imported(frame: FrameType | None, edge: CodeType) -> tuple[str, FrameType | 
     return name, asked
 
 
+# `signal.getsignal` tries to make an enum of each answer, which for all signals is a twentieth of a restart.
+_handler_of_signal: Callable[[int], object] = sys.modules["_signal"].getsignal
+
+
 def codes_of_handlers() -> frozenset[CodeType]:
     """The code of all signal handlers but perdure's own, and of what the garbage collector calls."""
-    handlers = (signal.getsignal(number) for number in signal.valid_signals())
+    handlers = filter(callable, map(_handler_of_signal, range(1, signal.NSIG)))
     codes = {_code_of(each) for each in (*handlers, *gc.callbacks)}
     return frozenset(code for code in codes if code is not None and code.co_filename not in (__file__, _INTERRUPT))
 

@@ -120,6 +120,33 @@ def test_a_training_in_an_except_block_is_interrupted_soon() -> None:
         assert rank.interrupt(deadline_s=SOON_S).fault is None
 
 
+def test_an_interrupt_lets_no_fork_pass_that_waits_for_a_thread() -> None:
+    with trainer("""
+        from perdure.protocol.host.forking import no_fork
+        inside = threading.Event()
+
+        @no_fork()
+        def work():
+            inside.set()
+            time.sleep(0.5)
+            inside.clear()
+
+        @perdure.resilient
+        def train(round):
+            os.register_at_fork(after_in_child=lambda: os._exit(0))
+            os.register_at_fork(after_in_parent=lambda: inside.is_set() and os.abort())
+            threading.Thread(target=work).start()
+            inside.wait(5)
+            round.ping(1)
+            os.fork()
+            time.sleep(1000)
+        train()
+        """) as rank:
+        rank.start()
+        rank.wait_page(1)
+        assert rank.interrupt().fault is None
+
+
 def test_a_function_called_in_an_except_block_is_interrupted_soon() -> None:
     with trainer("""
         @perdure.resilient
