@@ -163,7 +163,7 @@ class TorchHooks:
                 made = original(*args, **kwargs)
             if PIPELINE.search(str(kwargs.get("group_desc") or "")) and len(args) > 1 and isinstance(args[1], int):
                 self._note_stage(args[1])
-            group: Any = cast(Any, made)[0] if isinstance(made, tuple) else made  # mostly it comes with its store
+            group = _group_in(made)
             note_group(group)
             self._limit(group)
             if timeout_s := check_nccl_group(made, self._hard_s):
@@ -213,6 +213,11 @@ class TorchHooks:
                 return store
 
         return create
+
+
+def _group_in(made: Any) -> Any:
+    """made: what torch's function has returned, mostly (group, store)"""
+    return cast(Any, made)[0] if isinstance(made, tuple) else made
 
 
 def _around_ddp(original: Callable[..., Any]) -> Callable[..., Any]:
