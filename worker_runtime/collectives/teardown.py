@@ -39,7 +39,7 @@ RELEASE_LIMIT_S = 5.0
 """and gloo's destructors at the end of a resilient function."""
 RELEASE_LOOK_S = 0.1
 STALE_LIMIT = 3
-"""Rounds whose process groups may wait for the garbage collector, which takes ten times as long as a restart."""
+"""Rounds whose process groups may wait for the garbage collector, which walks through all objects of the process."""
 
 
 class Unfit(Exception):

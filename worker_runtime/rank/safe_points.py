@@ -105,7 +105,7 @@ def imported(frame: FrameType | None, edge: CodeType) -> tuple[str, FrameType | 
     return name, asked
 
 
-# `signal.getsignal` tries to make an enum of each answer, which for all signals is a twentieth of a restart.
+# `signal.getsignal` tries to make an enum of each answer, and every restart would wait for that.
 _handler_of_signal: Callable[[int], object] = sys.modules["_signal"].getsignal
 
 
