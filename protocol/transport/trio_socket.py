@@ -3,12 +3,9 @@
 libzmq has one file descriptor per socket. It becomes readable when the socket's *state may have changed*. Every
 operation (send, receive, reading EVENTS) makes it unreadable again, even if another task was waiting for it. Hence:
 
-* After every operation, and after EVENTS was read, the tasks that wait for the present state are woken (`_notify`,
-  `_wait`).
-* No other task runs between the moment in which the socket is found not ready and the wait for the descriptor.
-* trio lets one task at a time wait for a descriptor. The first waiter leads, the others are parked. When the leader
-  ends its wait all are woken, and one of them leads next.
-* A cancelled receive has taken no message, and a cancelled send has sent none.
+* After every operation the task that waits is woken if there is something for it (`_notify`).
+* No other task runs between the moment in which the socket is found empty and the wait for the descriptor.
+* The only wait is `readable`, which takes nothing: no cancellation loses a message.
 
 A socket belongs to the thread that runs trio.
 """
@@ -20,12 +17,12 @@ from typing import Any, TypeVar
 import trio
 import zmq
 import zmq.backend
-from trio.lowlevel import ParkingLot, cancel_shielded_checkpoint, checkpoint_if_cancelled, notify_closing, wait_readable
+from trio.lowlevel import cancel_shielded_checkpoint, checkpoint_if_cancelled, notify_closing, wait_readable
 
 T = TypeVar("T")
 
 BATCH = 512
-"""The most messages of one `recv_many`: other tasks must run, too."""
+"""The most messages that are taken at once: other tasks must run, too."""
 
 _GONE = (zmq.ENOTSOCK, zmq.ETERM)
 
@@ -53,27 +50,15 @@ class Socket:
         self.raw: zmq.Socket[bytes] = context.socket(kind)
         self.raw.setsockopt(zmq.LINGER, 0)
         self._fd = int(self.raw.getsockopt(zmq.FD))
-        self._is_router = kind == zmq.ROUTER
-        self._readers = 0
-        self._writers = 0
-        self._wakes = 0
+        self._is_woken = False
         self._looks = 0
-        self._leader: trio.CancelScope | None = None
-        self._followers = ParkingLot()
+        self._sleep: trio.CancelScope | None = None
 
     @property
     def closed(self) -> bool:
         return self.raw.closed
 
     # ---- receiving ----
-
-    async def recv(self) -> list[bytes]:
-        """The next message, as its frames."""
-        return (await self.recv_many(1))[0]
-
-    async def recv_many(self, limit: int = BATCH) -> list[list[bytes]]:
-        """The messages that are there, at least one and at most `limit`."""
-        return await self._when(_IN, lambda: self._take(limit))
 
     def recv_nowait(self, limit: int = BATCH) -> list[list[bytes]]:
         """The messages that are there, perhaps none. If there are fewer than `limit`, the socket is empty."""
@@ -84,23 +69,31 @@ class Socket:
         return self._drain(self._take_frames, limit)
 
     async def readable(self) -> None:
-        """Wait until a receive would find something, or until `wake`."""
+        """Wait until a receive would find something, or until `wake`. For one task at a time."""
         await checkpoint_if_cancelled()
-        if not await self._wait(_IN):
+        if self._sleep is not None:
+            raise trio.BusyResourceError("another task waits for this ZeroMQ socket")
+        if self._events() & _IN:
             await cancel_shielded_checkpoint()
+            return
+        self._is_woken = False
+        while True:
+            self._looks = 0
+            try:
+                with trio.CancelScope() as self._sleep:
+                    await wait_readable(self._fd)
+            finally:
+                self._sleep = None
+            if self._is_woken or self._events() & _IN:
+                return
 
     def wake(self) -> None:
-        """Wake every waiting task. `readable` returns; other methods wait on if there is nothing for them."""
-        self._wakes += 1
-        self._wake_all()
+        """If a task is in `readable`, it returns."""
+        self._is_woken = True
+        if self._sleep is not None:
+            self._sleep.cancel()
 
     # ---- sending ----
-
-    async def send(self, frames: Sequence[bytes]) -> None:
-        """Send when there is room. Not for a ROUTER, which is writable when *some* peer is: waiting would spin."""
-        if self._is_router:
-            raise TypeError("a ROUTER cannot wait for one peer: use send_nowait")
-        await self._when(_OUT, lambda: self.raw.send_multipart(frames, zmq.DONTWAIT))
 
     def send_nowait(self, frames: Sequence[bytes]) -> bool:
         """True if libzmq has taken the frames; False if its queue is full.
@@ -132,66 +125,13 @@ class Socket:
     # ---- life ----
 
     def close(self) -> None:
-        """Close at once; tasks that wait get `trio.ClosedResourceError`. Unsent messages are dropped."""
+        """Close at once; a task that waits gets `trio.ClosedResourceError`. Unsent messages are dropped."""
         if self.raw.closed:
             return
         notify_closing(self._fd)
         self.raw.close(0)
-        self._followers.unpark_all()
 
     # ---- waiting ----
-
-    async def _when(self, flag: int, operation: Callable[[], T]) -> T:
-        await checkpoint_if_cancelled()
-        waited = False
-        while True:
-            try:
-                result = operation()
-            except zmq.Again:
-                waited = await self._wait(flag) or waited
-                continue
-            except zmq.ZMQError as error:
-                raise _translated(error) from error
-            finally:
-                self._notify()
-            if not waited:
-                await cancel_shielded_checkpoint()
-            return result
-
-    async def _wait(self, flag: int) -> bool:
-        """Wait until EVENTS has `flag`, or for `wake`. Returns whether other tasks could run meanwhile."""
-        wakes = self._wakes
-        waited = False
-        self._count(flag, 1)
-        try:
-            while self._wakes == wakes:
-                events = self._events()
-                if events & flag:
-                    break
-                self._wake_concerned(events)  # after EVENTS was read, the descriptor may not wake other tasks any more
-                waited = True
-                if self._leader is None:
-                    await self._lead()
-                else:
-                    await self._followers.park()
-        finally:
-            self._count(flag, -1)
-        return waited
-
-    async def _lead(self) -> None:
-        self._looks = 0
-        try:
-            with trio.CancelScope() as self._leader:
-                await wait_readable(self._fd)
-        finally:
-            self._leader = None
-            self._followers.unpark_all()
-
-    def _count(self, flag: int, change: int) -> None:
-        if flag == _IN:
-            self._readers += change
-        else:
-            self._writers += change
 
     def _events(self) -> int:
         try:
@@ -201,32 +141,13 @@ class Socket:
 
     def _notify(self) -> None:
         """To be called after every operation: after it the descriptor may not wake a waiting task any more."""
-        sleeps = bool(self._followers) or (self._leader is not None and not self._leader.cancel_called)
-        if sleeps and not self.raw.closed:  # a task that was woken reads EVENTS itself before it waits again
+        sleep = self._sleep
+        if sleep is not None and not sleep.cancel_called and not self.raw.closed:  # once woken, it reads EVENTS itself
             self._looks += 1
-            self._wake_concerned(self._events() if self._looks < LOOKS else _IN | _OUT)
-
-    def _wake_concerned(self, events: int) -> None:
-        if (events & _IN and self._readers) or (events & _OUT and self._writers):
-            self._wake_all()
-
-    def _wake_all(self) -> None:
-        if self._leader is not None:
-            self._leader.cancel()
-        self._followers.unpark_all()
+            if self._looks >= LOOKS or self._events() & _IN:
+                sleep.cancel()
 
     # ---- taking ----
-
-    def _take(self, limit: int) -> list[list[bytes]]:
-        """At least one message; raises zmq.Again if there is none."""
-        receive = self.raw.recv_multipart
-        messages = [receive(zmq.DONTWAIT)]
-        try:
-            while len(messages) < limit:
-                messages.append(receive(zmq.DONTWAIT))
-        except zmq.Again:
-            pass
-        return messages
 
     def _take_frames(self) -> list[zmq.Frame]:
         frames = [self.raw.recv(_NOW, copy=False)]
@@ -237,9 +158,7 @@ class Socket:
     def _drain(self, receive: Callable[[], T], limit: int) -> list[T]:
         # Mostly there is one message or none, and to ask costs a fraction of pyzmq's exception.
         messages: list[T] = []
-        events = self._events()
-        if not events & _IN:
-            self._wake_concerned(events)
+        if not self._events() & _IN:
             return messages
         try:
             messages.append(receive())

@@ -341,10 +341,10 @@ from trainer_kit import step_together
 def fault(round, step):
     if round.index == 0:
         step_together(round, step)  # who runs ahead piles up saves that cannot be complete yet
-    if step == {MANY_STEPS} + 1 and stand(round, step):
+    if round.index == 0 and step == {MANY_STEPS} + 1 and stand(round, step):
         raise ValueError("told to fail")
 
-train_and_save(fault, steps={MANY_STEPS} + 1, due=True, step_s=0.03)  # the end would not wait for further copies
+train_and_save(fault, due=True, step_s=0.03)
 """
 
 

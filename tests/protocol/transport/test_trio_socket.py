@@ -59,6 +59,18 @@ def a_pair(room: Room, transport: str, directory: Path, limit: int) -> tuple[Soc
     return bound, connected
 
 
+async def send(socket: Socket, frames: list[bytes]) -> None:
+    """Each try in vain is one more operation that could swallow the wake-up of a receiver."""
+    await trio.lowlevel.checkpoint()
+    while not socket.send_nowait(frames):
+        await trio.lowlevel.checkpoint()
+
+
+async def receive(socket: Socket, limit: int = 512) -> list[list[bytes]]:
+    await socket.readable()
+    return socket.recv_nowait(limit)
+
+
 class Endpoint:
     """One end of a duplex stream: sends 0..count-1 and expects the same; its operations are cancelled at random."""
 
@@ -78,7 +90,7 @@ class Endpoint:
         number = 0
         while number < self.count:
             with self.impatience() as scope:
-                await self.socket.send([b"%d" % number])
+                await send(self.socket, [b"%d" % number])
                 number += 1
             self.cancelled += scope.cancelled_caught
 
@@ -87,10 +99,7 @@ class Endpoint:
         while expected < self.count:
             messages: list[list[bytes]] = []
             with self.impatience() as scope:
-                if self.random.random() < 0.1:
-                    messages = await self.socket.recv_many(self.random.choice((1, 7, 512)))
-                else:
-                    messages = [await self.socket.recv()]
+                messages = await receive(self.socket, self.random.choice((1, 1, 1, 7, 512)))
             self.cancelled += scope.cancelled_caught
             for message in messages:
                 assert message == [b"%d" % expected]
@@ -134,47 +143,6 @@ def test_a_hundred_thousand_messages(room: Room, tmp_path: Path, transport: str,
     run(test, within_s=550.0)
 
 
-def test_many_tasks_share_one_router(room: Room) -> None:
-    """Three receivers, cancelled at random, and eight peers: each message is taken by exactly one."""
-    count, peers = 1_000, 8
-
-    async def test() -> None:
-        router = room.socket(zmq.ROUTER)
-        router.raw.bind("tcp://127.0.0.1:*")
-        address = router.raw.getsockopt_string(zmq.LAST_ENDPOINT)
-        taken: list[tuple[bytes, ...]] = []
-        complete = trio.Event()
-        chance = random.Random(1)
-
-        async def receive() -> None:
-            while True:
-                with trio.move_on_after(0.0002 if chance.random() < 0.2 else float("inf")):
-                    taken.extend(tuple(message) for message in await router.recv_many(chance.choice((1, 16))))
-                if len(taken) >= count * peers:
-                    complete.set()
-
-        async def send(name: bytes) -> None:
-            dealer = room.socket(zmq.DEALER)
-            dealer.raw.setsockopt(zmq.ROUTING_ID, name)
-            dealer.raw.connect(address)
-            for number in range(count):
-                await dealer.send([b"%d" % number])
-            await complete.wait()
-            dealer.close()
-
-        async with trio.open_nursery() as nursery:
-            for _ in range(3):
-                nursery.start_soon(receive)
-            async with trio.open_nursery() as senders:
-                for index in range(peers):
-                    senders.start_soon(send, b"peer%d" % index)
-            nursery.cancel_scope.cancel()
-        expected = sorted((b"peer%d" % index, b"%d" % number) for index in range(peers) for number in range(count))
-        assert sorted(taken) == expected
-
-    run(test)
-
-
 @pytest.mark.parametrize("transport", ["ipc", "inproc"])
 def test_sending_does_not_swallow_the_wake_up_of_a_receiver(room: Room, tmp_path: Path, transport: str) -> None:
     """Bursts both ways, then silence: whatever was sent must have been delivered."""
@@ -183,19 +151,19 @@ def test_sending_does_not_swallow_the_wake_up_of_a_receiver(room: Room, tmp_path
 
     async def echo() -> None:
         while True:
-            for message in await far.recv_many():
-                await far.send(message)
+            for message in await receive(far):
+                await send(far, message)
 
     async def collect(received: list[int]) -> None:
         while len(received) < burst:
-            received.extend(int(message[0]) for message in await near.recv_many())
+            received.extend(int(message[0]) for message in await receive(near))
 
     async def exchange() -> None:
         received: list[int] = []
         async with trio.open_nursery() as nursery:
             nursery.start_soon(collect, received)
             for number in range(burst):
-                await near.send([b"%d" % number])
+                await send(near, [b"%d" % number])
         assert received == list(range(burst))
 
     async def test() -> None:
@@ -208,82 +176,41 @@ def test_sending_does_not_swallow_the_wake_up_of_a_receiver(room: Room, tmp_path
     run(test)
 
 
-def test_a_cancelled_leader_hands_over(room: Room) -> None:
+def test_a_second_task_cannot_wait_and_the_first_is_woken_all_the_same(room: Room) -> None:
     async def test() -> None:
-        near, far = a_pair(room, "inproc", Path(), 10)
-        received: list[list[bytes]] = []
-
-        async def receive() -> None:
-            received.append(await near.recv())
-
+        near, _ = a_pair(room, "inproc", Path(), 10)
         async with trio.open_nursery() as nursery:
-            leader = trio.CancelScope()
-
-            async def lead(task_status: trio.TaskStatus[None]) -> None:
-                task_status.started()
-                with leader:
-                    await receive()
-
-            await nursery.start(lead)
+            nursery.start_soon(near.readable)
             await trio.testing.wait_all_tasks_blocked()
-            nursery.start_soon(receive)
-            nursery.start_soon(receive)
-            await trio.testing.wait_all_tasks_blocked()
-            leader.cancel()
-            await trio.testing.wait_all_tasks_blocked()
-            await far.send([b"1"])
-            await far.send([b"2"])
-        assert sorted(received) == [[b"1"], [b"2"]]
+            with pytest.raises(trio.BusyResourceError):
+                await near.readable()
+            near.wake()
 
     run(test)
 
 
-def test_closing_wakes_everybody_and_lets_the_context_end(room: Room) -> None:
+def test_closing_wakes_who_waits_and_lets_the_context_end(room: Room) -> None:
     async def test() -> None:
         near, far = a_pair(room, "tcp", Path(), 10)
 
         async def wait() -> None:
             with pytest.raises(trio.ClosedResourceError):
-                await near.recv()
+                await receive(near)
 
         async with trio.open_nursery() as nursery:
-            for _ in range(3):
-                nursery.start_soon(wait)
+            nursery.start_soon(wait)
             await trio.testing.wait_all_tasks_blocked()
             near.close()
         near.close()
-        for operation in (near.recv, near.readable, lambda: near.send([b"x"])):
-            with pytest.raises(trio.ClosedResourceError):
-                await operation()
+        with pytest.raises(trio.ClosedResourceError):
+            await near.readable()
         with pytest.raises(trio.ClosedResourceError):
             near.send_nowait([b"x"])
         with pytest.raises(trio.ClosedResourceError):
             near.recv_nowait()
-        await far.send([b"to nobody"])
+        await send(far, [b"to nobody"])
         far.close()
         await trio.to_thread.run_sync(room.context.term)
-
-    run(test)
-
-
-def test_wake_ends_readable_and_nothing_else(room: Room) -> None:
-    async def test() -> None:
-        near, far = a_pair(room, "inproc", Path(), 10)
-        received: list[list[bytes]] = []
-
-        async def receive() -> None:
-            received.append(await near.recv())
-
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(near.readable)
-            nursery.start_soon(receive)
-            await trio.testing.wait_all_tasks_blocked()
-            near.wake()
-            await trio.testing.wait_all_tasks_blocked()
-            assert received == []
-            assert len(nursery.child_tasks) == 1
-            await far.send([b"x"])
-        assert received == [[b"x"]]
 
     run(test)
 
@@ -303,7 +230,7 @@ def test_every_wait_lets_other_tasks_run(room: Room) -> None:
 
         async with trio.open_nursery() as nursery:
             nursery.start_soon(other)
-            await far.send([b"x"])
+            await send(far, [b"x"])
             for _ in range(20):
                 await near.readable()
             assert turns > 10
@@ -323,17 +250,15 @@ def test_a_router_says_what_became_of_a_message(room: Room) -> None:
         with pytest.raises(UnknownPeer):
             router.send_nowait([b"slow", b"x"])
         dealer.raw.connect("inproc://router")
-        await dealer.send([b"hello"])
-        await router.recv()
+        await send(dealer, [b"hello"])
+        await receive(router)
         sent = 0
         while router.send_nowait([b"slow", b"%d" % sent]):
             sent += 1
         assert 5 <= sent <= 10
-        assert [int(message[0]) for message in await dealer.recv_many()] == list(range(sent))
+        assert [int(message[0]) for message in await receive(dealer)] == list(range(sent))
         assert router.send_nowait([b"slow", b"again"])  # the room is seen at once
         with pytest.raises(LookupError):
             router.send_nowait([b"stranger", b"x"])
-        with pytest.raises(TypeError, match="send_nowait"):
-            await router.send([b"slow", b"x"])
 
     run(test)
