@@ -19,7 +19,7 @@ from typing import Any
 from torch.distributed import Store  # pyright: ignore[reportPrivateImportUsage]
 
 from ...protocol.checkpoints import Publish, SaveEvent, SaveId, SaveReport, Tier
-from ...protocol.host.forking import BetweenForks, no_fork
+from ...protocol.host.forking import BetweenForks
 from ..format.sidecar import Manifest, digest_of_save
 from ..state.agreement import FIRST_PAUSE_S, LONGEST_PAUSE_S
 
@@ -191,7 +191,7 @@ class Committer:
         if not self._lost:
             try:
                 if self._store is None and self._connect is not None:
-                    self._store = BetweenForks(no_fork()(self._connect)())
+                    self._store = BetweenForks(self._connect)
                 return getattr(self._store, what)(*arguments)
             except RuntimeError as error:  # every error of a store is one
                 self._lost = str(error).partition("\n")[0]

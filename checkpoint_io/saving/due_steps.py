@@ -22,7 +22,6 @@ from typing import Any
 import msgspec
 
 from ...protocol.checkpoints import SaveId
-from ...protocol.host.forking import BetweenForks, no_fork
 from ..state.agreement import FIRST_PAUSE_S, LONGEST_PAUSE_S, Asking
 from ..state.round_context import RoundContext
 from .cadence import Cadence, DueStep
@@ -135,7 +134,7 @@ class DueSteps:
     # ---- in the thread ----------------------------------------------------------------------------------------
 
     def _run(self) -> None:
-        store = self._connected()
+        store = None if self._context.store is None else self._asking.connect(self._context.store)
         open_tasks: list[Task] = []
         pause = FIRST_PAUSE_S
         # The store ends with rank 0, and so does the round: nobody connects a second time, which may take seconds.
@@ -148,17 +147,6 @@ class DueSteps:
                 except Empty:
                     pause = min(pause * 1.5, LONGEST_PAUSE_S)
                 open_tasks = [task for task in open_tasks if not self._asking.over.is_set() and not task(store)]
-
-    def _connected(self) -> Any:
-        """The store; it may come late, and a try is short. None: the round is over."""
-        connect = self._context.store
-        while connect is not None and not self._asking.over.is_set():
-            with suppress(RuntimeError), no_fork():
-                store = connect()
-                self._asking.connected(store)
-                return BetweenForks(store)
-            self._asking.over.wait(LONGEST_PAUSE_S)
-        return None
 
     def _key(self, step: int) -> str:
         return f"{_PREFIX}/{self._context.epoch:x}-{self._context.round}-{step}"

@@ -32,7 +32,7 @@ from typing import Any
 
 from torch.distributed import Store  # pyright: ignore[reportPrivateImportUsage]
 
-from ...protocol.host.forking import BetweenForks, no_fork
+from ...protocol.host.forking import BetweenForks
 from .flatten import Flat
 
 _PREFIX = "perdure/layout"
@@ -87,7 +87,24 @@ class Asking:
         self._threads.append(thread)
         thread.start()
 
-    def connected(self, store: object) -> None:
+    def connect(self, connect: Callable[[], Store], until: float = inf) -> BetweenForks | None:
+        """The store; None if the round is over first. A try is short, and the store may come late: it is repeated.
+
+        Raises RuntimeError if a try fails after `until`.
+        """
+        while not self.over.is_set():
+            try:
+                store = BetweenForks(connect)
+            except RuntimeError:
+                if monotonic() >= until:
+                    raise
+                self.over.wait(LONGEST_PAUSE_S)
+            else:
+                self._note_connection(store.inner)
+                return store
+        return None
+
+    def _note_connection(self, store: object) -> None:
         """Torch has no way to close a store's connection, but says which it is."""
         for descriptor in map(int, re.findall(r"\bfd=(\d+)", repr(store))):
             with suppress(OSError):
@@ -159,7 +176,8 @@ class _Exchange:
 
     def run(self) -> None:
         try:
-            self.answer = self._ask(BetweenForks(self._connected()))
+            store = self._asking.connect(self._connect, self._until)
+            self.answer = Agreement(frozenset(), OVER) if store is None else self._ask(store)
         except _Over:
             self.answer = Agreement(frozenset(), OVER)
         except _Late:
@@ -169,20 +187,6 @@ class _Exchange:
             self.answer = Agreement(frozenset(), f"the round's store: {error}")
         finally:
             self.done.set()
-
-    def _connected(self) -> Any:
-        """A try that fails is repeated: it is short, and the store may come late."""
-        while not self._over.is_set():
-            try:
-                with no_fork():
-                    store = self._connect()
-                self._asking.connected(store)
-                return store
-            except RuntimeError:
-                if monotonic() >= self._until:
-                    raise
-            self._over.wait(LONGEST_PAUSE_S)
-        raise _Over
 
     def _ask(self, store: Any) -> Agreement:
         digest = hashlib.blake2b(b"".join(sorted(self._names)), digest_size=16).hexdigest()

@@ -34,13 +34,14 @@ def no_fork() -> Generator[None]:
 
 
 class BetweenForks:
-    """Stands for an object, each of whose methods is called inside `no_fork`."""
+    """Stands for an object that is made, and each of whose methods is called, inside `no_fork`."""
 
-    def __init__(self, inner: object) -> None:
-        self._inner = inner
+    def __init__(self, make: Callable[[], object]) -> None:
+        with no_fork():
+            self.inner = make()
 
     def __getattr__(self, name: str) -> Callable[..., Any]:
-        return no_fork()(getattr(self._inner, name))
+        return no_fork()(getattr(self.inner, name))
 
 
 def wait_for_blocks() -> None:
