@@ -29,7 +29,7 @@ from ..protocol.chaos import ChaosPlan
 from ..protocol.endpoint import Endpoint, EndpointError
 from ..protocol.exit_codes import code_of_signal
 from ..protocol.host.process_id import this_process
-from ..protocol.host.signals import ECHO_S, WARNINGS, ending_signals
+from ..protocol.host.signals import WARNINGS, ending_signals
 from ..protocol.host.text import counted
 from ..protocol.keys import JobKeys
 from ..protocol.messages.codec import (
@@ -196,7 +196,6 @@ class Controller:
         self._stragglers = StragglerSearch()
         self._replicas = ReplicaComparison()
         self._refusals = Refusals(logbook)
-        self._signalled_at: dict[int, float] = {}
         self._said_once: set[str] = set()
         self._askers: dict[str, tuple[bytes, int]] = {}
         """Which connections of the job's owner wait for an answer, by the name of what was asked."""
@@ -260,16 +259,12 @@ class Controller:
                 await trio.sleep(pause)
 
     def _signalled(self, number: int) -> None:
-        name, now = signal.Signals(number).name, time.monotonic()
-        # The core knows an echo by its time, which is a later one if the loop waits for a slow disk meanwhile.
-        if number != signal.SIGINT and now - self._signalled_at.get(number, -ECHO_S) < ECHO_S:
-            return
-        self._signalled_at[number] = now
+        name = signal.Signals(number).name
         if number in WARNINGS and not self._memory.job.state.settings.exit_signal_handler:
             text = f"{name}: the scheduler is going to end this job; nothing follows (exit_signal_handler=false)"
             self._log.line("notice", text, level="warning")
         else:
-            self._inbox.put(StopAsked(code_of_signal(number), f"{name} to the controller"))
+            self._inbox.put(StopAsked(code_of_signal(number), f"{name} to the controller", at=time.monotonic()))
 
     async def _watch_owner(self) -> None:
         """End the job when the agent that started this controller for itself dies: no other agent ever comes to it.

@@ -155,12 +155,13 @@ class Work:
         self._finishing = True
         os.eventfd_write(self._over, 1)
         self._tell_news()
-        while any(not isinstance(order, Replicate) for order in self._pending):
-            self._quiet = trio.Event()
-            await self._quiet.wait()
+        await self._until_done(Publish, Prune, Certify)
         for order in self._sweeps:
             await trio.to_thread.run_sync(carry_out_sweep, order, self._begin, abandon_on_cancel=True)
-        while self._pending:  # a copy that is given up removes its files
+        await self._until_done(Replicate)  # a copy that is given up removes its files
+
+    async def _until_done(self, *kinds: type[AnOrder]) -> None:
+        while any(isinstance(order, kinds) for order in self._pending):
             self._quiet = trio.Event()
             await self._quiet.wait()
 

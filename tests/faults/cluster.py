@@ -15,7 +15,7 @@ from perdure.controller.journal.journal import read_records
 from perdure.controller.journal.replay import decode_entry
 
 from .harness import DEADLINE_S, Event, Job, Seats
-from .processes import Key, lives, state_of
+from .processes import Key, command_of, lives, processes_with, state_of
 
 STARTED = 'tell("started", generation=int(os.environ["PERDURE_GENERATION"]))\n'
 """For the beginning of a script: tells that a process has started, before it reaches the gate."""
@@ -150,6 +150,11 @@ def same_processes(before: Seats, job: Job) -> None:
         assert lives(each.key), f"rank {rank} (pid {each.pid}) is dead"
     newest = max(job.rounds())
     assert {each.round for each in before.values()} == {newest}, f"the job is in round {newest}"
+
+
+def pids(job: Job, program: str) -> list[int]:
+    """Of perdure's own processes of this name: `writer`, `depot`."""
+    return [pid for pid, _ in processes_with(job.mark) if f"checkpoint_io.{program}." in command_of(pid)]
 
 
 def freeze(pid: int) -> None:

@@ -12,7 +12,7 @@ from textwrap import dedent
 
 import pytest
 
-from .cluster import freeze, stamp, wait_new
+from .cluster import freeze, pids, stamp, wait_new
 from .harness import Job
 from .processes import Usage, command_of, descendants_of, processes_with, state_of
 from .test_checkpoints import INTERVAL, LONG_S, newest_saved, resumes, train, verified, wait_published, wait_reached
@@ -76,11 +76,6 @@ def unfinished(folder: Path) -> list[str]:
                 f"{name}/{each}" for each in os.listdir(folder / name) if each.endswith(".tmp") or ".new-" in each
             ]
     return strange
-
-
-def pids(job: Job, program: str) -> list[int]:
-    """Of perdure's own processes of this name: `writer`, `depot`."""
-    return [pid for pid, _ in processes_with(job.mark) if f"checkpoint_io.{program}." in command_of(pid)]
 
 
 def writer_of(job: Job, rank: int) -> int:

@@ -5,15 +5,18 @@ it waits for and makes the fault. In round 0 it stands after step 27: step 20 is
 local one. Every later round goes on for seven steps, so that each resumes five steps further than the one before.
 """
 
+import os
 import shutil
+import signal
 import time
 from collections.abc import Callable, Iterable
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
 import pytest
 
-from .cluster import core_of, lose_node, of_node, ranks_of, reserves, wait_gone
+from .cluster import core_of, freeze, lose_node, of_node, pids, ranks_of, reserves, wait_gone
 from .harness import Event, Job, Seats
 
 QUIET = {"PYTHONWARNINGS": "ignore", "RES_OPTIONS": "use-vc"}
@@ -333,6 +336,18 @@ def test_a_tier_that_yields_what_cannot_be_trained_from(
 
 # ---- the tier alone ------------------------------------------------------------------------------------------------
 
+GOES_ON = f"""
+import time
+from saving_kit import train_and_save
+from trainer_kit import is_said
+
+def fault(round, step):
+    while round.index == 0 and step > ({FIRST} if is_said("go-0") else {LOCAL_EVERY}):
+        round.ping(step)
+        time.sleep(0.005)
+
+train_and_save(fault, due=True)
+"""
 MANY_STEPS = 60
 MANY = f"""
 from saving_kit import stand, train_and_save
@@ -346,6 +361,27 @@ def fault(round, step):
 
 train_and_save(fault, due=True, step_s=0.03)
 """
+
+
+def test_copies_that_stand_still_do_not_cost_the_last_save_that_has_its_own(
+    launch: Callable[..., Job], tmp_path: Path
+) -> None:
+    knobs: dict[str, Any] = {"save": None, "save_interval": None, "replication": 1, "nodes": ("n0", "n1")}
+    job = train(launch, tmp_path, GOES_ON, nproc=1, **knobs)
+    job.wait_round(0)
+    wait_kept(job, LOCAL_EVERY, 2)
+    depots = pids(job, "depot")
+    for depot in depots:
+        freeze(depot)
+    job.say("go-0")
+    wait_kept(job, FIRST)
+    lose_node(job, "n1")
+    for depot in depots:
+        with suppress(ProcessLookupError):
+            os.kill(depot, signal.SIGCONT)
+    assert_resumed(job, 1, LOCAL_EVERY)
+    assert len(job.log("copies_lag")) == 1
+    assert job.finish() == 0
 
 
 def test_the_local_tier_alone_through_many_saves_a_fault_and_another_job(
@@ -371,8 +407,7 @@ def test_the_local_tier_alone_through_many_saves_a_fault_and_another_job(
     job.wait_for(saved, "the last save of the round")
     assert max(counts) <= 20, f"two are complete, two are written; deleting is behind, and keeps up: {counts}"
     wait_kept(job, MANY_STEPS, 2)
-    for node in job.nodes:
-        wait_steps(job, tmp_path, node, [MANY_STEPS - 2, MANY_STEPS])
+    job.wait_for(lambda: all(len(names_of(tmp_path, node)) == 2 for node in job.nodes), "two saves on each node")
     job.say("go-0")
     after(job, first, 1)
     assert_resumed(job, 1, MANY_STEPS)

@@ -5,6 +5,7 @@ It has a source of chance of its own, so that a world without checkpoints is the
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable
 from random import Random
 from typing import TYPE_CHECKING
@@ -115,6 +116,8 @@ class Storage:
                 assert left, f"{save} is the last good one, and to be deleted"
                 assert any(r.save in self.published.values() for r in left), f"{save} is the last one"
                 assert max(r.age for r in left) > saves.records[save].age, f"{save} is the newest good one"
+        assert dict(saves.copying) == dict(Counter(save for orders in saves.replicas.values() for save, _ in orders))
+        assert not any(saves.records[save].local.dropped for save in saves.copying), "what is deleted is copied"
         for save in self.world.controller.job.state.round.cancelled:
             assert save not in publications, f"{save} is given up, and to be published"
             record = saves.records.get(save)

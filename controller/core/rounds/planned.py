@@ -83,10 +83,12 @@ def size_without(job: JobState, out: Collection[SlotRecord] = ()) -> int:
 
 
 def begin(job: JobState) -> bool:
-    """All ranks have left, or need not be waited for: the round is over as soon as its last save has its final name."""
-    if orders.is_publishing(job) and Timer.GRACE in job.timers:
-        return False
+    """All ranks have left, or need not be waited for: the round is over as soon as its last save has its final name, or
+    its copies: a drained node may be switched off then."""
     round, stop = job.round, job.stop
+    is_copying = stop.step > 0 and orders.uncopied(job) is not None  # ranks that train on would save ever newer ones
+    if (orders.is_publishing(job) or is_copying) and Timer.GRACE in job.timers:
+        return False
     round.times.quiesced = job.now
     for timer in (Timer.GRACE, Timer.ENTRY, Timer.COMPLETION, Timer.LOCATE):
         job.timers.pop(timer, None)

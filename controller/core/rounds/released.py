@@ -11,7 +11,7 @@ from . import stopping
 
 
 def all_have_exited(job: JobState) -> bool:
-    if job.roster.has_any(_is_present) or (orders.is_publishing(job) and not _publishes_late(job)):
+    if job.roster.has_any(_is_present) or _awaits_last_saves(job):
         return False
     job.timers.pop(Timer.PUBLISH, None)
     passing.conclude(job)
@@ -39,17 +39,17 @@ def _was_cut_off(job: JobState, record: SlotRecord) -> bool:
     return returned or (state.stage is Stage.OUTSIDE and state.functions >= job.completed)
 
 
-def _publishes_late(job: JobState) -> bool:
-    """Whether the last checkpoints have had their time to be published."""
+def _awaits_last_saves(job: JobState) -> bool:
+    """Whether they are being published or copied, and still have time for that."""
+    if not orders.is_publishing(job) and orders.uncopied(job) is None:
+        return False
     limit = job.settings.save_timeout
     if Timer.PUBLISH not in job.timers:
         job.arm(Timer.PUBLISH, limit)
     if not job.is_due(Timer.PUBLISH):
-        return False
-    steps = wording.listing(sorted(save.step for save in job.saves.publications))
-    text = f"complete, but not published within {limit:g} s (save_timeout): steps {steps}"
-    job.tell("publish_late", text, level="error")
-    return True
+        return True
+    job.tell("publish_late", orders.what_is_late(job, f"{limit:g} s (save_timeout)"), level="error")
+    return False
 
 
 def all_call_another_function(job: JobState) -> bool:

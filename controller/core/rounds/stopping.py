@@ -33,8 +33,9 @@ ASKED = "warning"
 def asked(job: JobState, event: StopAsked) -> None:
     stop = job.stop
     echo_s = 0.0 if event.code == ExitCode.INTERRUPTED else ECHO_S  # nobody but a person presses Ctrl-C
+    at = job.now if event.at is None else event.at
     # An agent asks once; what comes from it again is the same request, delivered to another controller.
-    again = not event.agent and job.now - stop.reasons.setdefault(event.reason, job.now) >= echo_s
+    again = not event.agent and at - stop.reasons.setdefault(event.reason, at) >= echo_s
     if stop.request is None:
         stop.request = event
         if job.phase in IN_THE_FUNCTION and job.round.times.entered is not None:
@@ -147,7 +148,7 @@ def _tell_missing(job: JobState) -> None:
     if job.phase is JobPhase.RELEASED:
         late = wording.missing(r for r in job.roster.slots() if r.standing in ALIVE)
         what = f"left the function, but did not exit within {_limit(job)}: {late}"
-        text = what if late else f"the last save was not published within {_limit(job)}"
+        text = what if late else orders.what_is_late(job, _limit(job))
     else:
         text = f"did not leave the function within {_limit(job)}: {wording.ranks(job.round.to_return)}"
     job.tell("stop_late", text, level="warning")

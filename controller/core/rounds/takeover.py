@@ -50,6 +50,7 @@ def opened(job: JobState, event: Opened) -> None:
 def _begin_anew(job: JobState) -> None:
     """The clock may be another machine's: every running deadline starts anew."""
     settings = job.settings
+    job.stop.reasons.clear()
     # Agents that have ended their ranks do not come back.
     if job.phase not in ENDING and any(not agent.lost for agent in job.roster.agents.values()):
         links.await_agents(job)

@@ -137,12 +137,20 @@ def _held(job: JobState, record: SaveRecord, report: SaveReport) -> None:
     if report.node in holders:
         return
     holders.append(report.node)
-    orders.end_replication(job, record.save, report.rank, report.node)
     address, count = job.depots.address(report.node), job.settings.replication
     if len(holders) == 1 and record.seen and count and address:
         order = Replicate(record.save, ShardPlace(report.rank, report.node, address))
         for partner in job.depots.partners(report.node, count):
             orders.replicate(job, order, partner)
+    _end_copy(job, report)
+
+
+def _end_copy(job: JobState, report: SaveReport) -> bool:
+    """A copy is made, or has failed. False if none was ordered."""
+    was_ordered = orders.end_replication(job, report.save, report.rank, report.node)
+    if was_ordered and report.save not in job.saves.copying and job.saves.records[report.save].local.complete:
+        retention.drop_surplus(job, Tier.LOCAL)
+    return was_ordered
 
 
 def _written_late(job: JobState, report: SaveReport) -> None:
@@ -180,8 +188,8 @@ def _complete(job: JobState, record: SaveRecord, tier: Tier, round: RoundState |
 
 
 def _failed(job: JobState, report: SaveReport, *, stock: bool) -> None:
-    copy = orders.end_replication(job, report.save, report.rank, report.node)
-    if report.save not in job.saves.records if copy else not _is_of_its_rank(job, report):
+    copy = _end_copy(job, report)
+    if not copy and not _is_of_its_rank(job, report):
         return
     record = _record_of(job, report)
     tier = record.on[report.tier]
@@ -329,6 +337,8 @@ def _published(job: JobState, report: SaveReport, agent: AgentRecord, *, stock: 
         lead_time.judge(job, record, durable_s)
     _settle_waiting(job, record.step, agent)
     retention.drop_surplus(job, Tier.DURABLE)
+    if job.settings.replication:  # what was kept for its copies is not needed beside a newer durable one
+        retention.drop_surplus(job, Tier.LOCAL)
 
 
 def _certified(job: JobState, report: SaveReport) -> None:

@@ -8,6 +8,7 @@ from collections.abc import Callable
 
 from ....protocol.checkpoints import Publish, Replicate, SaveId, Tier
 from ....protocol.names import AgentName
+from ..state import wording
 from ..state.job_state import JobState
 from ..state.roster import AgentRecord
 from ..state.saves import NOBODY, Publication
@@ -106,7 +107,9 @@ def prune_local(job: JobState, save: SaveId, node: str) -> None:
 
 
 def replicate(job: JobState, order: Replicate, node: str) -> None:
+    end_replication(job, order.save, order.place.rank, node)  # its source may have another address by now
     job.saves.replicas.setdefault(node, {})[order.save, order.place.rank] = order
+    job.saves.copying[order.save] += 1
     _touch_node(job, node)
 
 
@@ -117,6 +120,9 @@ def end_replication(job: JobState, save: SaveId, rank: int, node: str) -> bool:
         return False
     if not orders:
         del job.saves.replicas[node]
+    job.saves.copying[save] -= 1
+    if not job.saves.copying[save]:
+        del job.saves.copying[save]
     _touch_node(job, node)
     return True
 
@@ -126,6 +132,34 @@ def stop_replicating(job: JobState, is_cancelled: Callable[[Replicate], bool]) -
     for node, orders in list(job.saves.replicas.items()):
         for order in [order for order in orders.values() if is_cancelled(order)]:
             end_replication(job, order.save, order.place.rank, node)
+
+
+def _stop_copies_to(job: JobState, node: str) -> None:
+    for save, rank in list(job.saves.replicas.get(node, ())):
+        end_replication(job, save, rank, node)
+
+
+def uncopied(job: JobState) -> SaveId | None:
+    """The job's last save, if it is on the local tier only and copies of it are under way."""
+    round = job.round
+    last = SaveId(round.saved_step, job.epoch, round.index)
+    if round.saved_step < 0 and round.resumes_from is not None:
+        last = round.resumes_from.resume.save
+    return last if last in job.saves.copying and not job.saves.records[last].durable_is_good else None
+
+
+def copiers(job: JobState, save: SaveId) -> list[str]:
+    """The nodes that are still to copy a shard of `save`."""
+    return sorted(node for node, orders in job.saves.replicas.items() if any(each == save for each, _ in orders))
+
+
+def what_is_late(job: JobState, limit: str) -> str:
+    """For people: the last saves have had their time, which is `limit`."""
+    save = uncopied(job)
+    if save is not None and not is_publishing(job):
+        return f"complete, but not copied within {limit}: step {save.step}, to {wording.listing(copiers(job, save))}"
+    steps = wording.listing(sorted(each.step for each in job.saves.publications))
+    return f"complete, but not published within {limit}: steps {steps}"
 
 
 def end_prune(job: JobState, save: SaveId, tier: Tier, node: str) -> None:
@@ -149,8 +183,9 @@ def agent_came(job: JobState, agent: AgentRecord, *, anew: bool) -> None:
     if anew:
         for record in job.saves.records.values():
             record.leave_node(agent.node)
-        withdrawn = (job.saves.local_prunes.pop(agent.node, None), job.saves.replicas.pop(agent.node, None))
-        if any(withdrawn):  # to find who acts for the node costs a look at all agents, now that one has come
+        _stop_copies_to(job, agent.node)
+        # To find who acts for the node costs a look at all agents, now that one has come.
+        if job.saves.local_prunes.pop(agent.node, None):
             _touch_node(job, agent.node)
     _reassign(job)
 
@@ -160,6 +195,7 @@ def agent_lost(job: JobState, agent: AgentRecord) -> None:
     _reassign(job)
     if job.depots.speaker(agent.node) is None:
         stop_replicating(job, lambda order: order.place.node == agent.node)
+        _stop_copies_to(job, agent.node)
     _touch_node(job, agent.node)
     for sibling in job.roster.agents.values():
         if sibling is not agent and sibling.node == agent.node and not sibling.lost:

@@ -80,11 +80,13 @@ class StopAsked(msgspec.Struct, frozen=True, tag="stop_asked"):
 
     agent: who passed it on, and may do so again to the next controller: that is no second request. Empty: somebody
         who asks again insists.
+    at: when a signal came, in seconds of any one clock; the loop may have waited for a slow disk since. None: now.
     """
 
     code: int
     reason: str
     agent: str = ""
+    at: float | None = None
 
 
 class SavesReported(msgspec.Struct, frozen=True, tag="saved"):

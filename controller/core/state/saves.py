@@ -5,6 +5,7 @@ round, step): what is deleted is the oldest one, for after a fall back to an old
 steps than the ones that were found bad.
 """
 
+from collections import Counter
 from dataclasses import dataclass, field
 
 from ....protocol.checkpoints import Publish, Replicate, SaveId, Tier
@@ -126,6 +127,14 @@ class SaveRecord:
                 return False
         return True
 
+    def fewest_holders(self, nodes: frozenset[str]) -> int:
+        """On how many of `nodes` the local shard lies that is on the fewest of them."""
+        bad, holders = self.local.bad_shards, self.local.holders
+        return min(
+            sum(node in nodes and (rank, node) not in bad for node in holders.get(rank, ()))
+            for rank in range(self.world_size)
+        )
+
     def leave_node(self, node: str) -> None:
         """Nothing of it is known to lie on `node` any more."""
         for holders in self.local.holders.values():
@@ -217,3 +226,7 @@ class Saves:
         default_factory=dict[str, dict[tuple[SaveId, int], Replicate]]
     )
     """What each node is to copy, by save and rank."""
+    copying: Counter[SaveId] = field(default_factory=Counter[SaveId])
+    """How many of those orders are of each save that has any."""
+    is_lag_told: bool = False
+    """It was said that copies do not keep up with saves."""

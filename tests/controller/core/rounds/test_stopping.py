@@ -225,6 +225,17 @@ def test_another_controller_goes_on_with_it(answers: tuple[int, ...]) -> None:
     assert [msgspec.msgpack.encode(again.on(event, now)) for now, event in core.journal] == core.answers
 
 
+def test_an_echo_is_known_by_when_it_came_and_never_by_the_clock_of_another_controller() -> None:
+    core = CoreHarness((1, 1, 1), SETTINGS).form()
+    core.do(StopAsked(143, "SIGTERM", at=10.0))
+    core.do(StopAsked(143, "SIGTERM", at=10.1), LATER_S)
+    core.do(Opened("job", 1, 2, 3, SETTINGS))
+    core.do(StopAsked(143, "SIGTERM", at=9000.0))
+    assert core.phase is JobPhase.RUNNING
+    core.do(StopAsked(143, "SIGTERM", at=9000.0 + LATER_S))
+    assert core.phase is JobPhase.STOPPING
+
+
 def test_agents_that_are_on_their_way_to_another_controller_take_part_in_an_orderly_end() -> None:
     """On a file server it takes them some seconds to see its address."""
     core = CoreHarness((1, 1, 1), SETTINGS).form()

@@ -490,9 +490,7 @@ def test_a_copy_that_fails_is_told_and_not_ordered_for_ever() -> None:
 
 def test_a_copy_that_fails_when_nobody_wants_it_any_more_is_no_failure_of_the_rank() -> None:
     core = SavingHarness((1, 1), msgspec.structs.replace(BOTH, replication=1)).open()
-    save = core.written(10, LOCAL)
-    for step in (20, 30):
-        core.written(step, LOCAL)
+    _, save, _ = (core.written(step, LOCAL) for step in (10, 20, 30))
     assert save not in [order.save for order in core.orders("n1").replicate], "it is being deleted"
     core.say("n1", core.save_report(save, SaveEvent.FAILED, LOCAL, 0, "host1", world_size=0, why="it is gone"))
     assert core.told("save_failed") == []

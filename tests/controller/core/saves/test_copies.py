@@ -1,0 +1,170 @@
+"""Copies come later than their saves: what stays until they are there, and who waits for them."""
+
+from random import Random
+
+import msgspec
+import pytest
+
+from perdure.controller.core.state.events import OperatorAsked
+from perdure.controller.core.state.phase import JobPhase
+from perdure.protocol.checkpoints import SaveEvent
+from perdure.protocol.operator_request import Action, OperatorRequest
+
+from ..harness_with_saves import BOTH, LOCAL, SavingHarness
+
+
+def job(**knobs: object) -> SavingHarness:
+    return SavingHarness((1, 1, 1), msgspec.structs.replace(BOTH, **{"save": None, "replication": 1, **knobs})).open()
+
+
+def copy(core: SavingHarness, *agents: str, event: SaveEvent = SaveEvent.WRITTEN) -> None:
+    """These depots, or all, are through with their oldest order."""
+    for agent in agents or core.nodes:
+        for order in core.orders(agent).replicate[:1]:
+            core.say(agent, core.save_report(order.save, event, LOCAL, order.place.rank, core.nodes[agent]))
+
+
+def save(core: SavingHarness, *steps: int) -> None:
+    for step in steps:
+        core.written(step, LOCAL)
+
+
+def kept(core: SavingHarness) -> list[int]:
+    return sorted(record.step for record in core.state.saves.records.values() if record.local.sound)
+
+
+def behind(**knobs: object) -> SavingHarness:
+    """Step 1 has its copies; 2, 3 and 4 were saved since."""
+    core = job(**knobs)
+    save(core, 1)
+    copy(core)
+    save(core, 2, 3, 4)
+    return core
+
+
+def exit_after(core: SavingHarness, step: int) -> None:
+    save(core, step)
+    core.returns(*core.seats)
+    for slot in core.states:
+        core.gone(slot, 0)
+
+
+# ---- what stays -----------------------------------------------------------------------------------------------
+
+
+def test_copies_that_keep_up_need_no_more_room() -> None:
+    core = job()
+    save(core, 1)
+    for step in range(2, 6):
+        copy(core)
+        save(core, step)
+        assert kept(core) == [step - 1, step]
+    assert core.told("copies_lag") == []
+
+
+def test_the_last_save_with_copies_stays_until_the_next_has_them() -> None:
+    core = behind()
+    copy(core, "n0", "n1")
+    assert kept(core) == [1, 2, 4]
+    copy(core, "n2")
+    assert kept(core) == [2, 4]
+    (told,) = core.told("copies_lag")
+    assert "step 3" in told
+
+
+def test_copies_that_fail_hold_no_room() -> None:
+    """They may have failed for want of it."""
+    core = behind()
+    copy(core, event=SaveEvent.FAILED)
+    assert kept(core) == [1, 4]
+
+
+def test_a_newer_durable_save_does_as_well() -> None:
+    core = behind(save="/save")
+    core.published(4)
+    assert kept(core) == [2, 4]
+
+
+def test_a_node_that_is_away_for_a_moment_still_has_its_copies() -> None:
+    core = behind(active_world_size=2)
+    core.link_lost("n2")
+    save(core, 5)
+    assert kept(core) == [1, 2, 5]
+
+
+def test_nothing_stays_for_copies_to_a_lost_node() -> None:
+    core = behind(active_world_size=2)
+    core.silent("n2")
+    for step in (5, 6, 7):
+        copy(core, "n0", "n1", "n0", "n1")
+        save(core, step)
+    assert kept(core) == [6, 7]
+
+
+@pytest.mark.parametrize("seed", range(30))
+def test_however_slow_copies_are_a_lost_node_costs_only_the_last_steps(seed: int) -> None:
+    chance, core = Random(seed), job()
+    saves_per_copy = {agent: chance.randint(1, 5) for agent in core.nodes}
+    last = chance.randint(30, 40)
+    for step in range(1, last + 1):
+        save(core, step)
+        assert len(kept(core)) <= 3
+        for agent in (agent for agent, every in saves_per_copy.items() if step % every == 0):
+            copy(core, agent)
+    lost = chance.choice(("n1", "n2"))
+    core.silent(lost)
+    core.gate(*[slot for slot in core.states if not slot.startswith(lost)])
+    assert core.resumed is not None
+    assert core.resumed[0] > last - 3 * max(saves_per_copy.values())
+
+
+# ---- who waits ------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("event", [SaveEvent.WRITTEN, SaveEvent.FAILED])
+def test_the_end_waits_for_the_copies_of_the_last_save(event: SaveEvent) -> None:
+    core = job()
+    exit_after(core, 1)
+    copy(core, "n0", "n1")
+    assert core.phase is JobPhase.RELEASED
+    copy(core, "n2", event=event)
+    assert core.ending == (0, "completed")
+
+
+def test_the_end_does_not_wait_for_copies_of_what_is_published() -> None:
+    core = job(save="/save")
+    core.published(1)
+    exit_after(core, 1)
+    assert core.ending == (0, "completed")
+
+
+def test_the_end_says_who_has_not_copied_in_time() -> None:
+    core = job(save_timeout=7.0)
+    exit_after(core, 1)
+    copy(core, "n0", "n1")
+    core.wait()
+    assert core.ending == (0, "completed")
+    assert core.told("publish_late") == ["complete, but not copied within 7 s (save_timeout): step 1, to host2"]
+
+
+def test_a_stop_waits_for_copies_no_longer_than_it_may() -> None:
+    core = job()
+    core.stop()
+    for slot in core.seats:
+        core.passed(slot, 0)
+    exit_after(core, 1)
+    core.wait()
+    assert core.ending[0] == 143
+    assert "not copied within" in core.told("stop_late")[0]
+
+
+def test_a_node_is_not_drained_before_its_last_shard_is_elsewhere() -> None:
+    core = job()
+    core.do(OperatorAsked(OperatorRequest("a", Action.DRAIN, "ada", "host1", 143)))
+    for slot in core.seats:
+        core.passed(slot, 0)
+    save(core, 1)
+    core.returns(*core.seats, left=True)
+    assert core.phase is JobPhase.COMPLETING
+    copy(core)
+    assert core.phase is JobPhase.PLANNING
