@@ -193,13 +193,12 @@ def agent_came(job: JobState, agent: AgentRecord, *, anew: bool) -> None:
 def agent_lost(job: JobState, agent: AgentRecord) -> None:
     """An agent was given up: its siblings on that node do its work."""
     _reassign(job)
-    if job.depots.speaker(agent.node) is None:
+    siblings = [each for each in job.roster.agents.values() if each.node == agent.node and not each.lost]
+    if not any(sibling.attached for sibling in siblings):
         stop_replicating(job, lambda order: order.place.node == agent.node)
         _stop_copies_to(job, agent.node)
-    _touch_node(job, agent.node)
-    for sibling in job.roster.agents.values():
-        if sibling is not agent and sibling.node == agent.node and not sibling.lost:
-            job.touch(sibling)
+    for sibling in siblings:
+        job.touch(sibling)
 
 
 def _reassign(job: JobState) -> None:

@@ -297,6 +297,10 @@ class Roster:
         """Whether an agent has told what is on the durable tier."""
         return any(agent.has_looked for agent in self.agents.values())
 
+    def not_lost(self) -> int:
+        """How many slots are of agents that were not given up."""
+        return self.size - sum([len(agent.slots) for agent in self.agents.values() if agent.lost])
+
     def waiting(self, function: int) -> list[SlotRecord]:
         """Who waits at the gate of the job's present function (0, 1, ...)."""
         return [record for record in self.slots() if record.waits_for(function)]
