@@ -39,7 +39,7 @@ from .rounds import (
     swapping,
     takeover,
 )
-from .saves import folders, ledger, passing
+from .saves import copies, folders, ledger, passing
 from .state.commands import Command
 from .state.events import (
     Attached,
@@ -150,6 +150,7 @@ class Job:
                 (job.deaths and deaths.decide(job))
                 or (job.links and links.shorten_grace(job))
                 or ((job.round.awaited or _SAVES in job.timers) and passing.expire(job))
+                or (job.settings.replication and copies.make_up(job))
                 or ((job.stop.request or job.stop.planned) and stopping.agree(job))
             )
             for timer, rule in RULES[job.phase]:

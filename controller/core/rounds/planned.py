@@ -12,7 +12,7 @@ Rules:
 from collections.abc import Collection
 
 from ..agents import intake
-from ..saves import orders
+from ..saves import copies, orders
 from ..state import wording
 from ..state.job_state import JobState, StopState
 from ..state.phase import ENDING, IN_THE_FUNCTION, JobPhase, Timer
@@ -37,7 +37,7 @@ def ask(
         return refusal
     for record in out:
         if dismisses:
-            record.dismiss(why)
+            job.roster.dismiss(record, why)
             job.touch(record.agent)
         else:
             record.left_out |= {LeftOut.SLOW}
@@ -86,9 +86,10 @@ def begin(job: JobState) -> bool:
     """All ranks have left, or need not be waited for: the round is over as soon as its last save has its final name, or
     its copies: a drained node may be switched off then."""
     round, stop = job.round, job.stop
-    is_copying = stop.step > 0 and orders.uncopied(job) is not None  # ranks that train on would save ever newer ones
-    if (orders.is_publishing(job) or is_copying) and Timer.GRACE in job.timers:
-        return False
+    if orders.is_publishing(job) or (not round.to_return and copies.are_awaited(job) and job.depots.drained()):
+        if Timer.GRACE in job.timers:
+            return False
+        job.tell("publish_late", copies.what_is_late(job, f"{stopping.lead_s(job):g} s (save_timeout)"), level="error")
     round.times.quiesced = job.now
     for timer in (Timer.GRACE, Timer.ENTRY, Timer.COMPLETION, Timer.LOCATE):
         job.timers.pop(timer, None)
@@ -114,6 +115,8 @@ def a_save_will_do(job: JobState) -> bool:
     is lost."""
     stop = job.stop
     if not stop.planned or stop.request is not None or stop.step != 0 or job.round.saved_step <= stop.saved_before:
+        return False
+    if job.saves.copying and job.depots.drained() and not copies.one_is_through(job, stop.saved_before):
         return False
     return not orders.is_publishing(job) and begin(job)  # the next round could not resume from it before
 

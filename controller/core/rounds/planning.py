@@ -28,7 +28,7 @@ def begin_the_next_round(job: JobState) -> bool:
     if may_wait and are_too_many_away and roster.has_any(is_to_come, function, respawn):
         return False
     ready = roster.candidates(function, job.settings.granularity)
-    if may_wait and len(ready) < target and len(ready) < roster.not_lost() and roster.has_any(is_to_come, function, respawn):
+    if may_wait and len(ready) < min(target, roster.not_lost()) and roster.has_any(is_to_come, function, respawn):
         roster.search(is_away, function)
         return False
     if job.closed is not None and job.closed.times.manned is None:
@@ -73,7 +73,7 @@ def _seat_after_all(job: JobState, missing: int) -> bool:
         return False
     for record in out:
         record.left_out = frozenset()
-        record.dismissed = ""
+        job.roster.dismiss(record, "")
     text = f"without {wording.listing(record.slot for record in out)} too few ranks are left: they are seated after all"
     job.tell("suspect", text, level="warning")
     return True

@@ -2,7 +2,7 @@
 
 from ....protocol.exit_codes import ExitCode
 from ....protocol.messages.controller_agent import Stage
-from ..saves import orders, passing
+from ..saves import copies, orders, passing
 from ..state import wording
 from ..state.job_state import JobState
 from ..state.phase import JobPhase, Timer
@@ -41,14 +41,14 @@ def _was_cut_off(job: JobState, record: SlotRecord) -> bool:
 
 def _awaits_last_saves(job: JobState) -> bool:
     """Whether they are being published or copied, and still have time for that."""
-    if not orders.is_publishing(job) and orders.uncopied(job) is None:
+    if not orders.is_publishing(job) and not copies.are_awaited(job):
         return False
     limit = job.settings.save_timeout
     if Timer.PUBLISH not in job.timers:
         job.arm(Timer.PUBLISH, limit)
     if not job.is_due(Timer.PUBLISH):
         return True
-    job.tell("publish_late", orders.what_is_late(job, f"{limit:g} s (save_timeout)"), level="error")
+    job.tell("publish_late", copies.what_is_late(job, f"{limit:g} s (save_timeout)"), level="error")
     return False
 
 

@@ -18,7 +18,7 @@ Rules:
 from ....protocol.exit_codes import POLICY_CODES, ExitCode
 from ....protocol.host.signals import ECHO_S
 from ..agents import links
-from ..saves import orders, passing
+from ..saves import copies, orders, passing
 from ..state import wording
 from ..state.events import StopAsked
 from ..state.job_state import STOP_GRACE_S, JobState
@@ -40,6 +40,9 @@ def asked(job: JobState, event: StopAsked) -> None:
         stop.request = event
         if job.phase in IN_THE_FUNCTION and job.round.times.entered is not None:
             _begin(job, event)
+        elif job.phase is JobPhase.RELEASED and copies.are_awaited(job):
+            go_on(job)
+            _await_last_save(job)
         else:
             end(job)
     elif stop.request.code == ExitCode.REQUEUE != event.code:
@@ -103,12 +106,16 @@ def agree(job: JobState) -> bool:
         stop.last_saves = passing.steps_under_way(job)
         if job.now < stop.until and _is_saving(job):
             job.arm(Timer.GRACE, stop.until - job.now)
-            stop.saves_last = True
-            job.tell("stop_waits", f"a save is under way: the job ends after it, within {_limit(job)}")
+            _await_last_save(job)
             return False
         _tell_missing(job)
         return end(job)
     return stop.saves_last and not _is_saving(job) and end(job)
+
+
+def _await_last_save(job: JobState) -> None:
+    job.stop.saves_last = True
+    job.tell("stop_waits", f"a save is under way: the job ends after it, within {_limit(job)}")
 
 
 def go_on(job: JobState) -> None:
@@ -141,6 +148,8 @@ def unheard(job: JobState) -> list[int]:
 
 def _is_saving(job: JobState) -> bool:
     """Whether a save is under way that may still become the last one."""
+    if job.phase is JobPhase.RELEASED and copies.are_awaited(job):
+        return True
     return bool(job.stop.last_saves & passing.steps_under_way(job)) or orders.is_publishing(job)
 
 
@@ -148,7 +157,7 @@ def _tell_missing(job: JobState) -> None:
     if job.phase is JobPhase.RELEASED:
         late = wording.missing(r for r in job.roster.slots() if r.standing in ALIVE)
         what = f"left the function, but did not exit within {_limit(job)}: {late}"
-        text = what if late else orders.what_is_late(job, _limit(job))
+        text = what if late else copies.what_is_late(job, _limit(job))
     else:
         text = f"did not leave the function within {_limit(job)}: {wording.ranks(job.round.to_return)}"
     job.tell("stop_late", text, level="warning")

@@ -12,10 +12,8 @@ Rules:
 from ....protocol.checkpoints import (
     GIVEN_UP,
     Publish,
-    Replicate,
     SaveEvent,
     SaveReport,
-    ShardPlace,
     Tier,
     digest_of_save,
 )
@@ -25,7 +23,7 @@ from ..state.job_state import JobState
 from ..state.roster import AgentRecord
 from ..state.round import RoundState
 from ..state.saves import SaveRecord
-from . import cancelled, lead_time, orders, retention
+from . import cancelled, copies, lead_time, orders, retention
 
 REASONS_TOLD = 4
 """Different reasons of failure that are told of one save on one tier: some name a file, and so a rank."""
@@ -137,11 +135,8 @@ def _held(job: JobState, record: SaveRecord, report: SaveReport) -> None:
     if report.node in holders:
         return
     holders.append(report.node)
-    address, count = job.depots.address(report.node), job.settings.replication
-    if len(holders) == 1 and record.seen and count and address:
-        order = Replicate(record.save, ShardPlace(report.rank, report.node, address))
-        for partner in job.depots.partners(report.node, count):
-            orders.replicate(job, order, partner)
+    if len(holders) == 1 and record.seen and job.settings.replication:
+        copies.order_missing(job, record, report.rank)
     _end_copy(job, report)
 
 
@@ -176,6 +171,8 @@ def _complete(job: JobState, record: SaveRecord, tier: Tier, round: RoundState |
         record.digest = digest_of_save(digests[rank] for rank in range(record.world_size))
         _publish_if_wanted(job, record, agent)
         return
+    if job.saves.last_local is None or record.age > job.saves.last_local.age:
+        job.saves.last_local = record
     if record.ours:
         job.saves.kept.add((tier, record.step))
     amount = f"{counted(record.world_size, 'rank')}, {size(record.local.nbytes)}"

@@ -8,7 +8,6 @@ from collections.abc import Callable
 
 from ....protocol.checkpoints import Publish, Replicate, SaveId, Tier
 from ....protocol.names import AgentName
-from ..state import wording
 from ..state.job_state import JobState
 from ..state.roster import AgentRecord
 from ..state.saves import NOBODY, Publication
@@ -137,29 +136,6 @@ def stop_replicating(job: JobState, is_cancelled: Callable[[Replicate], bool]) -
 def _stop_copies_to(job: JobState, node: str) -> None:
     for save, rank in list(job.saves.replicas.get(node, ())):
         end_replication(job, save, rank, node)
-
-
-def uncopied(job: JobState) -> SaveId | None:
-    """The job's last save, if it is on the local tier only and copies of it are under way."""
-    round = job.round
-    last = SaveId(round.saved_step, job.epoch, round.index)
-    if round.saved_step < 0 and round.resumes_from is not None:
-        last = round.resumes_from.resume.save
-    return last if last in job.saves.copying and not job.saves.records[last].durable_is_good else None
-
-
-def copiers(job: JobState, save: SaveId) -> list[str]:
-    """The nodes that are still to copy a shard of `save`."""
-    return sorted(node for node, orders in job.saves.replicas.items() if any(each == save for each, _ in orders))
-
-
-def what_is_late(job: JobState, limit: str) -> str:
-    """For people: the last saves have had their time, which is `limit`."""
-    save = uncopied(job)
-    if save is not None and not is_publishing(job):
-        return f"complete, but not copied within {limit}: step {save.step}, to {wording.listing(copiers(job, save))}"
-    steps = wording.listing(sorted(each.step for each in job.saves.publications))
-    return f"complete, but not published within {limit}: steps {steps}"
 
 
 def end_prune(job: JobState, save: SaveId, tier: Tier, node: str) -> None:

@@ -6,16 +6,14 @@ still be reading it. Where replicas are compared, so does the one that the job g
 (`certified.py`). On the durable tier all this holds for each resilient function: a job that is started again goes
 through all of them.
 
-Copies on other nodes come later than the save that they are of, and may take longer than the time between two saves.
-So on the local tier the newest save that has its copies stays, and the next one that is getting them; either takes the
-place of the second newest. Room for a third save is thus needed only while a copy is under way.
+On the local tier, what stays for its copies (`copies.py`) takes the place of the second newest. So there is a third
+save only while a copy is under way.
 """
 
 from ....protocol.checkpoints import SaveId, SaveReport, Tier
-from ..state import wording
 from ..state.job_state import JobState
 from ..state.saves import OnTier, SaveRecord
-from . import orders
+from . import copies, orders
 
 LOCAL_KEPT = 2
 """Complete saves that stay on the local tier: the newest one may turn out to be bad."""
@@ -87,19 +85,9 @@ def drop_surplus(job: JobState, tier: Tier) -> None:
     if not job.round.seats:
         return
     for record in _local_surplus(job) if tier is Tier.LOCAL else _durable_surplus(job):
-        if tier is Tier.LOCAL and record.save in job.saves.copying:
-            _tell_lag(job, record)
+        if tier is Tier.LOCAL:
+            copies.tell_lag(job, record)
         drop(job, record, tier)
-
-
-def _tell_lag(job: JobState, record: SaveRecord) -> None:
-    if job.saves.is_lag_told:
-        return
-    job.saves.is_lag_told = True
-    late = wording.listing(orders.copiers(job, record.save))
-    text = f"copies do not keep up with saves: step {record.step} is deleted before {late} had theirs"
-    mend = "a lost node may cost more steps than non_persistent_save_interval; this is said once"
-    job.tell("copies_lag", f"{text}; {mend}", level="warning", step=record.step)
 
 
 def _durable_surplus(job: JobState) -> list[SaveRecord]:
@@ -139,7 +127,7 @@ def _local_surplus(job: JobState) -> list[SaveRecord]:
     good = [record for record in newest if record.local_is_good(reachable)]
     if len(good) < LOCAL_KEPT:
         return []
-    needed = {record.save for record in (good[0], *_for_a_lost_node(job, good))}
+    needed = {record.save for record in (good[0], *copies.kept_for_a_lost_node(job, good))}
     spare = [record.save for record in good if record.save not in needed]
     displaced = spare[max(LOCAL_KEPT - len(needed), 0) :]
     # Where there is a durable tier it is kept there: memory and local disks have no room for a third one.
@@ -153,21 +141,6 @@ def _local_surplus(job: JobState) -> list[SaveRecord]:
         and not _is_read(job, record)
         and not _is_in_flight(job, record, record.local)
     ]
-
-
-def _for_a_lost_node(job: JobState, good: list[SaveRecord]) -> list[SaveRecord]:
-    """Of good local saves, the newest first: the one to resume from if a node is lost now, and the one that is to
-    follow it. Neither if a durable save is as new."""
-    if not job.settings.replication:
-        return []
-    published = [record.age for record in job.saves.records.values() if record.durable_is_good]
-    newer = [record for record in good if all(record.age > age for age in published)]
-    # Also a node whose connection is away for a moment: what is deleted meanwhile does not come back with it.
-    nodes = frozenset(agent.node for agent in job.roster.agents.values() if not agent.lost)
-    safest = max(newer, key=lambda each: min(each.fewest_holders(nodes) - 1, job.settings.replication), default=None)
-    copied = [safest] if safest is not None and safest.fewest_holders(nodes) > 1 else []
-    coming = [each for each in newer if each.save in job.saves.copying and all(each.age >= c.age for c in copied)]
-    return copied + coming[-1:]  # depots copy the oldest first
 
 
 def _agreed(job: JobState, good: list[SaveRecord]) -> SaveRecord | None:

@@ -17,6 +17,7 @@ class Depots:
         self._version = -1
         """Of the roster, when all of this was worked out."""
         self._speakers: dict[str, AgentRecord] = {}
+        self._drained: set[str] = set()
         self._ring: list[str] = []
         self._places: dict[str, int] = {}
         self._partners: dict[tuple[str, int], tuple[str, ...]] = {}
@@ -34,6 +35,11 @@ class Depots:
         """Nodes whose shards every rank can read."""
         living = self._living()
         return frozenset(living if len(living) == 1 else (node for node, agent in living.items() if agent.depot))
+
+    def drained(self) -> set[str]:
+        """Nodes that can be reached, and may be switched off at any time."""
+        self._living()
+        return self._drained
 
     def first(self, other_than: frozenset[AgentName] = frozenset()) -> AgentRecord | None:
         """The attached agent that comes first in the order of agents."""
@@ -65,6 +71,8 @@ class Depots:
         for other in (*self._ring[start + 1 :], *self._ring[:start]):
             if count == 0:
                 return
+            if other in self._drained:
+                continue
             if living[other].group != group:
                 count -= 1
                 yield other
@@ -78,6 +86,7 @@ class Depots:
             self._speakers = {}
             for agent in sorted(self._attached(), key=lambda agent: (not agent.depot, agent.order)):
                 self._speakers.setdefault(agent.node, agent)
+            self._drained = self._speakers.keys() - {agent.node for agent in self._attached() if not agent.drained}
             self._make_ring(self._speakers)
         return self._speakers
 

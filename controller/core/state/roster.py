@@ -136,7 +136,7 @@ class AgentRecord:
     @property
     def drained(self) -> bool:
         """The job goes on without all of its slots, as somebody wants it."""
-        return bool(self.slots) and all(record.dismissed for record in self.slots.values())
+        return self.singled_out and all(record.dismissed for record in self.slots.values())
 
 
 class SlotRecord:
@@ -237,11 +237,6 @@ class SlotRecord:
         self.agent.singled_out = True
         self.update_standing()
 
-    def dismiss(self, why: str) -> None:
-        """It is to leave the job."""
-        self.dismissed = why
-        self.agent.singled_out = True
-
     def waits_for(self, function: int) -> bool:
         """At the gate of the job's present function (0, 1, ...), and not of one that the job has completed."""
         return self.standing is _READY and self.state.functions >= function
@@ -278,7 +273,7 @@ class Roster:
         self.size = 0
         """How many slots they have."""
         self.version = 0
-        """Grows whenever an agent comes, goes, or tells where its checkpoints are."""
+        """Grows whenever an agent comes, goes, is drained, or has its checkpoints at another address."""
         self._witnesses: dict[Callable[..., bool], list[SlotRecord]] = {}
 
     def slots(self) -> Iterator[SlotRecord]:
@@ -391,12 +386,18 @@ class Roster:
         durable: it has looked on that tier, too.
         last: there is no more to be told of what it found.
         """
+        self.version += depot != agent.depot
         agent.depot = depot
         agent.has_told = agent.has_told or last
         agent.has_looked = agent.has_looked or (durable and last)
-        self.version += 1
 
     # ---- slots ------------------------------------------------------------------------------------------------
+
+    def dismiss(self, record: SlotRecord, why: str) -> None:
+        """It is to leave the job; without a reason, it stays after all."""
+        record.dismissed = why
+        record.agent.singled_out = True
+        self.version += 1
 
     def add(self, agent: AgentRecord, state: SlotState) -> SlotRecord:
         """An agent tells of a slot for the first time."""

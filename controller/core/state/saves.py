@@ -55,6 +55,9 @@ class OnTier:
             return False
         return len(self.failed | self.digests.keys()) >= world_size
 
+    def usable_holders(self, rank: int) -> list[str]:
+        return [node for node in self.holders.get(rank, ()) if (rank, node) not in self.bad_shards]
+
     def has_heard(self, rank: int) -> bool:
         return rank in self.digests or rank in self.failed
 
@@ -126,14 +129,6 @@ class SaveRecord:
             if not any(node in reachable and (rank, node) not in bad for node in holders.get(rank, ())):
                 return False
         return True
-
-    def fewest_holders(self, nodes: frozenset[str]) -> int:
-        """On how many of `nodes` the local shard lies that is on the fewest of them."""
-        bad, holders = self.local.bad_shards, self.local.holders
-        return min(
-            sum(node in nodes and (rank, node) not in bad for node in holders.get(rank, ()))
-            for rank in range(self.world_size)
-        )
 
     def leave_node(self, node: str) -> None:
         """Nothing of it is known to lie on `node` any more."""
@@ -228,5 +223,9 @@ class Saves:
     """What each node is to copy, by save and rank."""
     copying: Counter[SaveId] = field(default_factory=Counter[SaveId])
     """How many of those orders are of each save that has any."""
+    copied_for: int = -1
+    """The version of the roster for which all copies were ordered."""
+    last_local: SaveRecord | None = None
+    """The youngest one that was complete on the local tier."""
     is_lag_told: bool = False
     """It was said that copies do not keep up with saves."""

@@ -5,9 +5,10 @@ from random import Random
 import msgspec
 import pytest
 
-from perdure.controller.core.state.events import OperatorAsked
+from perdure.controller.core.state.events import Attached, Opened, OperatorAsked, Stocked
 from perdure.controller.core.state.phase import JobPhase
 from perdure.protocol.checkpoints import SaveEvent
+from perdure.protocol.names import AgentName
 from perdure.protocol.operator_request import Action, OperatorRequest
 
 from ..harness_with_saves import BOTH, LOCAL, SavingHarness
@@ -49,6 +50,62 @@ def exit_after(core: SavingHarness, step: int) -> None:
         core.gone(slot, 0)
 
 
+def lose(core: SavingHarness, agent: str) -> int | None:
+    """The step from which the others go on."""
+    core.silent(agent)
+    core.gate(*[slot for slot in core.seats if not slot.startswith(agent)])
+    core.enter(*core.seats)
+    plan = core.state.round.resumes_from
+    return plan and plan.resume.step
+
+
+def copy_all(core: SavingHarness) -> None:
+    while nodes := list(core.state.saves.replicas):
+        copy(core, *(agent for agent, node in core.nodes.items() if node in nodes))
+
+
+def drain(core: SavingHarness, passed: int) -> None:
+    """Of host1; then step 1 is saved. passed: -1 if ranks never ask whether to leave."""
+    core.do(OperatorAsked(OperatorRequest("a", Action.DRAIN, "ada", "host1", 143)))
+    for slot in core.seats:
+        core.passed(slot, passed)
+    save(core, 1)
+
+
+# ---- what is ordered ------------------------------------------------------------------------------------------
+
+
+def test_copies_that_were_lost_with_a_node_are_made_again() -> None:
+    core = job()
+    save(core, 1)
+    for agent in ("n1", "n2"):
+        copy_all(core)
+        assert lose(core, agent) == 1
+
+
+def test_what_was_saved_without_a_controller_gets_its_copies() -> None:
+    core = job()
+    core.do(Opened("job", 1, 2, 3, core.state.settings))
+    for rank in (1, 0, 2):
+        written = core.save_report(core.save(1), SaveEvent.WRITTEN, LOCAL, rank, f"host{rank}")
+        core.do(Attached(core.hello(f"n{rank}", saves=(written,))))
+    copy_all(core)
+    assert lose(core, "n1") == 1
+
+
+def test_a_depot_that_has_another_address_is_asked_there() -> None:
+    core = job()
+    save(core, 1)
+    core.do(Stocked(AgentName("n0"), "tcp://anew", ()))
+    assert [order.place.address for order in core.orders("n1").replicate] == ["tcp://anew"]
+
+
+def test_a_drained_node_gets_no_copies_and_counts_for_none() -> None:
+    core = job()
+    drain(core, 0)
+    assert [len(core.orders(agent).replicate) for agent in core.nodes] == [2, 0, 2]
+
+
 # ---- what stays -----------------------------------------------------------------------------------------------
 
 
@@ -77,6 +134,15 @@ def test_copies_that_fail_hold_no_room() -> None:
     core = behind()
     copy(core, event=SaveEvent.FAILED)
     assert kept(core) == [1, 4]
+
+
+def test_a_save_with_most_of_its_copies_is_better_than_one_with_none() -> None:
+    core = job()
+    save(core, 1)
+    copy(core, "n0", "n2")
+    copy(core, "n1", event=SaveEvent.FAILED)
+    save(core, 2, 3)
+    assert lose(core, "n1") == 1
 
 
 def test_a_newer_durable_save_does_as_well() -> None:
@@ -111,11 +177,7 @@ def test_however_slow_copies_are_a_lost_node_costs_only_the_last_steps(seed: int
         assert len(kept(core)) <= 3
         for agent in (agent for agent, every in saves_per_copy.items() if step % every == 0):
             copy(core, agent)
-    lost = chance.choice(("n1", "n2"))
-    core.silent(lost)
-    core.gate(*[slot for slot in core.states if not slot.startswith(lost)])
-    assert core.resumed is not None
-    assert core.resumed[0] > last - 3 * max(saves_per_copy.values())
+    assert (lose(core, chance.choice(list(core.nodes))) or 0) > last - 3 * max(saves_per_copy.values())
 
 
 # ---- who waits ------------------------------------------------------------------------------------------------
@@ -147,24 +209,40 @@ def test_the_end_says_who_has_not_copied_in_time() -> None:
     assert core.told("publish_late") == ["complete, but not copied within 7 s (save_timeout): step 1, to host2"]
 
 
-def test_a_stop_waits_for_copies_no_longer_than_it_may() -> None:
-    core = job()
-    core.stop()
-    for slot in core.seats:
-        core.passed(slot, 0)
+@pytest.mark.parametrize("passed", [0, -1, None], ids=["ranks ask", "ranks do not ask", "ranks have exited"])
+def test_a_stop_waits_for_copies_as_long_as_it_may(passed: int | None) -> None:
+    core = job(preempt_time=60.0)
+    if passed is not None:
+        core.stop()
+        for slot in core.seats:
+            core.passed(slot, passed)
     exit_after(core, 1)
-    core.wait()
+    if passed is None:
+        core.stop()
+    while core.phase is JobPhase.RELEASED:
+        core.wait()
     assert core.ending[0] == 143
-    assert "not copied within" in core.told("stop_late")[0]
+    assert "(preempt_time=60): step 1, to host0" in core.told("stop_late")[0]
 
 
-def test_a_node_is_not_drained_before_its_last_shard_is_elsewhere() -> None:
+@pytest.mark.parametrize("in_time", [True, False])
+def test_a_node_is_not_drained_before_its_last_shard_is_elsewhere(in_time: bool) -> None:
     core = job()
-    core.do(OperatorAsked(OperatorRequest("a", Action.DRAIN, "ada", "host1", 143)))
-    for slot in core.seats:
-        core.passed(slot, 0)
-    save(core, 1)
+    drain(core, 0)
     core.returns(*core.seats, left=True)
     assert core.phase is JobPhase.COMPLETING
-    copy(core)
+    if in_time:
+        copy_all(core)
+    else:
+        core.wait()
+    assert core.phase is JobPhase.PLANNING
+    assert len(core.told("publish_late")) == (not in_time)
+
+
+def test_ranks_that_train_on_are_drained_when_any_new_save_has_its_copies() -> None:
+    core = job()
+    drain(core, -1)
+    save(core, 2)
+    assert core.phase is JobPhase.RUNNING
+    copy(core, "n0", "n2", "n0", "n2")
     assert core.phase is JobPhase.PLANNING
