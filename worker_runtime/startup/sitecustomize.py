@@ -55,11 +55,9 @@ class ImportWatch:
         self._agent = int(os.environ["PERDURE_RANK_FD"]) if "PERDURE_ROUND" in os.environ else None
         """The socket to the agent, if notes are sent. Only a plain program is in a round from the start."""
         self._socket = self._identity()
-        self._folders = tuple(
-            os.path.realpath(folder) + os.sep
-            for folder in (os.path.dirname(os.__file__), *site.getsitepackages(), site.USER_SITE or "")
-            if folder
-        )
+        folders = [os.path.dirname(os.__file__), *site.getsitepackages(), site.USER_SITE or ""]
+        folders += [each for entry in os.environ.get("PYTHONPATH", "").split(os.pathsep) for each in _installed(entry)]
+        self._folders = tuple(os.path.realpath(folder) + os.sep for folder in folders if folder)
 
     def find_spec(
         self, fullname: str, path: "Sequence[str] | None", target: "ModuleType | None" = None
@@ -152,6 +150,18 @@ class ImportWatch:
         last = max((i for i, entry in enumerate(sys.path) if entry in self._base), default=0)
         self.paths += [entry for entry in sys.path[:last] if entry not in self._base and entry not in self.paths]
         return ""
+
+
+def _installed(entry: str) -> list[str]:
+    """The folders of libraries in an entry of PYTHONPATH, by which a cluster's `module load` brings them. Beside what
+    `pip install --target` has put there may lie the user's own modules."""
+    if os.path.basename(os.path.normpath(entry)) in ("site-packages", "dist-packages"):
+        return [entry]
+    try:
+        names = os.listdir(entry)
+    except OSError:
+        return []
+    return [os.path.join(entry, name.partition("-")[0]) for name in names if name.endswith(".dist-info")]
 
 
 def importing(module: str, changes: Changes, paths: list[str], cut: str) -> bytes:

@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 import trio
+import trio.testing
 
 from perdure.protocol.messages.controller_agent import Directive, Phase
 from perdure.protocol.names import NO_ROUND, AgentName, Slot
@@ -90,3 +91,19 @@ def test_an_agent_leaves_although_a_rank_outlives_sigkill(
             nursery.cancel_scope.cancel()
 
     run(main)
+
+
+@pytest.mark.parametrize(("phase", "later_s"), [(Phase.RUN, service.GIVE_WAY_S), (Phase.ABORT, 0.0)])
+def test_a_new_process_starts_later_only_if_a_round_has_begun_without_it(
+    tmp_path: Path, phase: Phase, later_s: float
+) -> None:
+    agent: Any = Agent(
+        AgentOptions("job", AgentName("n0"), "n0", "n0", 0, 1, "", tmp_path, ("true",), slots=1, settings=Settings())
+    )
+    agent._machine.directive = Directive(1, phase)
+
+    async def main() -> float:
+        await agent._give_way()
+        return trio.current_time()
+
+    assert trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0)) == later_s

@@ -1,0 +1,22 @@
+"""Which modules count as libraries, and so are imported once for all later processes."""
+
+from importlib.machinery import PathFinder
+from pathlib import Path
+
+import pytest
+
+from perdure.worker_runtime.startup.sitecustomize import ImportWatch
+
+
+@pytest.mark.parametrize(
+    ("package", "is_library"), [("site-packages/loaded", True), ("target/models", True), ("target/models_own", False)]
+)
+def test_what_is_installed_may_come_by_the_path(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, package: str, is_library: bool
+) -> None:
+    folder = tmp_path / package
+    folder.mkdir(parents=True)
+    (folder / "__init__.py").touch()
+    (tmp_path / "target/models-1.0.dist-info").mkdir(parents=True)
+    monkeypatch.setenv("PYTHONPATH", f"{tmp_path}/site-packages/::{tmp_path}/target:{tmp_path}/missing")
+    assert ImportWatch().is_from_library(PathFinder.find_spec(folder.name, [str(folder.parent)])) is is_library
