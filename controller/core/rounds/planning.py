@@ -2,7 +2,7 @@
 
 from ....protocol.exit_codes import ExitCode
 from ..agents.intake import exit_status
-from ..saves import fault_rate, retention
+from ..saves import fault_rate, orders, retention
 from ..saves.choose import NoCheckpoint, choose
 from ..state import wording
 from ..state.job_state import JobState, StopState
@@ -23,6 +23,8 @@ def begin_the_next_round(job: JobState) -> bool:
     may_wait = Timer.RESPAWN in job.timers and not job.is_due(Timer.RESPAWN)
     if Timer.ATTACH in job.timers:
         return False
+    if may_wait and job.round.untimed and orders.is_publishing(job):
+        return False  # all that was saved while there was no controller would be trained again
     # Thousands of reports may come while the job waits: as long as too many are known to be away, nobody is counted.
     are_too_many_away = roster.still_has(roster.size - target + 1, is_away, function)
     if may_wait and are_too_many_away and roster.has_any(is_to_come, function, respawn):

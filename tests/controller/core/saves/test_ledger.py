@@ -374,6 +374,22 @@ def test_a_new_controller_gives_the_same_orders() -> None:
     assert [order.save for order in core.orders("n0").publish] == [save]
 
 
+@pytest.mark.parametrize(("is_published", "step"), [(True, 200), (False, 100)])
+def test_after_a_fault_without_a_controller_what_was_saved_meanwhile_is_awaited(is_published: bool, step: int) -> None:
+    core = SavingHarness().open()
+    core.published(100)
+    core.do(Opened("job", 1, 2, 2, BOTH))
+    save = core.written(200, DURABLE)
+    core.fault("n1/0")
+    core.gate(*core.states)
+    core.attach()
+    if is_published:
+        core.say("n0", core.save_report(save, SaveEvent.PUBLISHED, DURABLE))
+    else:
+        core.wait()
+    assert core.resumed == (step, "durable")
+
+
 def test_a_journal_with_checkpoints_replays_to_the_bit() -> None:
     core = SavingHarness((2, 2), msgspec.structs.replace(BOTH, replication=1, most_recent_k=1)).open()
     for step in (100, 200, 300):
