@@ -56,7 +56,7 @@ def all_call_another_function(job: JobState) -> bool:
     if not _is_another_called(job) or job.roster.has_any(_is_elsewhere, job.completed):
         return False
     if job.stop.request is not None:
-        return stopping.end(job)
+        return not copies.are_awaited(job) and stopping.end(job)
     job.timers.pop(Timer.REGATHER, None)
     job.arm(Timer.RESPAWN, 0.0)
     job.move(JobPhase.PLANNING)

@@ -4,7 +4,8 @@ Rules:
 1. A shard is to lie on `replication` + 1 nodes that stay in the job. Its copies are ordered when it is written, and
    what the newest save lacks is ordered again whenever nodes have come or gone.
 2. Copies come later than their save, and may take longer than the time between two saves. So the save that a lost node
-   would hurt least stays, and so does the next one that is getting its copies.
+   would hurt least stays, and so does the next one that is getting its copies. Where some copies fail, the first may be
+   very old: so the newest that has all it will ever get stays, too.
 3. The end of the job, and a round without a drained node, wait for the copies of the last save.
 4. A save needs none of this care beside a durable one that is as new.
 """
@@ -47,7 +48,7 @@ def make_up(job: JobState) -> bool:
     if job.phase not in (*IN_THE_FUNCTION, JobPhase.RELEASED) or job.round.to_enter or job.round.findings:
         return False
     saves.copied_for = job.roster.version
-    present = _newer_than_durable(job, [r for r in saves.records.values() if r.local.holders and not r.local.dropped])
+    present = _at_stake(job, [r for r in saves.records.values() if r.local.holders and not r.local.dropped])
     reachable = depots.reachable()
     newest = max((r for r in present if r.local_is_good(reachable)), key=lambda record: record.age, default=None)
     wanted = [r for r in present if r is newest or r.save in saves.copying or (r.seen and not r.local.complete)]
@@ -67,15 +68,16 @@ def make_up(job: JobState) -> bool:
 
 def kept_for_a_lost_node(job: JobState, good: list[SaveRecord]) -> list[SaveRecord]:
     """Of good local saves, the newest first, those of rule 2."""
-    newer = _newer_than_durable(job, good) if job.settings.replication else []
+    newer = _at_stake(job, good) if job.settings.replication else []
     if not newer:
         return []
     # Also a node whose connection is away for a moment: what is deleted meanwhile does not come back with it.
-    nodes = {agent.node for agent in job.roster.agents.values() if not agent.lost}
+    nodes = {agent.node for agent in job.roster.agents.values() if not (agent.lost or agent.drained)}
     safety = {record.save: _safety(record, nodes, job.settings.replication + 1) for record in newer}
     safest = max(newer, key=lambda record: safety[record.save])
     coming = [record for record in newer if record.save in job.saves.copying]
-    return [safest, *coming[-1:]]  # depots copy the oldest first
+    through = [record for record in newer if record.save not in job.saves.copying]
+    return [safest, *through[:1], *coming[-1:]]  # depots copy the oldest first
 
 
 def _safety(record: SaveRecord, nodes: set[str], wanted: int) -> tuple[int, int]:
@@ -84,14 +86,19 @@ def _safety(record: SaveRecord, nodes: set[str], wanted: int) -> tuple[int, int]
     return min(wanted, *map(len, holders)), -len({node for each in holders if len(each) == 1 for node in each})
 
 
-def _newer_than_durable(job: JobState, records: list[SaveRecord]) -> list[SaveRecord]:
-    published = max((record.age for record in job.saves.records.values() if record.durable_is_good), default=None)
-    return [record for record in records if published is None or record.age > published]
+def _at_stake(job: JobState, records: list[SaveRecord]) -> list[SaveRecord]:
+    """Those that a round might have to resume from: `ckpt_step` allows it, and no durable one is as new."""
+
+    def counts(record: SaveRecord) -> bool:
+        return record.ours or job.settings.ckpt_step in (None, record.step)
+
+    published = max((r.age for r in job.saves.records.values() if r.durable_is_good and counts(r)), default=None)
+    return [record for record in records if counts(record) and (published is None or record.age > published)]
 
 
 def tell_lag(job: JobState, record: SaveRecord) -> None:
     """A local save is about to make room: say so, once, if it has not got its copies yet."""
-    if job.saves.is_lag_told or record.save not in job.saves.copying:
+    if job.saves.is_lag_told or record.save not in job.saves.copying or not _at_stake(job, [record]):
         return
     job.saves.is_lag_told = True
     text = f"copies do not keep up with saves: step {record.step} is deleted before it is on {_copiers(job, record)}"
@@ -105,7 +112,7 @@ def tell_lag(job: JobState, record: SaveRecord) -> None:
 def are_awaited(job: JobState) -> bool:
     """Whether the job's last save is on the local tier only, and copies of it are under way."""
     last = job.saves.last_local
-    return last is not None and last.save in job.saves.copying and not last.durable_is_good
+    return last is not None and last.save in job.saves.copying and bool(_at_stake(job, [last]))
 
 
 def one_is_through(job: JobState, after: int) -> bool:

@@ -6,8 +6,8 @@ still be reading it. Where replicas are compared, so does the one that the job g
 (`certified.py`). On the durable tier all this holds for each resilient function: a job that is started again goes
 through all of them.
 
-On the local tier, what stays for its copies (`copies.py`) takes the place of the second newest. So there is a third
-save only while a copy is under way.
+On the local tier, what stays for its copies (`copies.py`) takes the place of the second newest. So there are more
+than two only while a copy is under way.
 """
 
 from ....protocol.checkpoints import SaveId, SaveReport, Tier

@@ -37,7 +37,7 @@ class Depots:
         return frozenset(living if len(living) == 1 else (node for node, agent in living.items() if agent.depot))
 
     def drained(self) -> set[str]:
-        """Nodes that can be reached, and may be switched off at any time."""
+        """Nodes that are not lost, and may be switched off at any time."""
         self._living()
         return self._drained
 
@@ -86,7 +86,8 @@ class Depots:
             self._speakers = {}
             for agent in sorted(self._attached(), key=lambda agent: (not agent.depot, agent.order)):
                 self._speakers.setdefault(agent.node, agent)
-            self._drained = self._speakers.keys() - {agent.node for agent in self._attached() if not agent.drained}
+            agents = [agent for agent in self._roster.agents.values() if not agent.lost]
+            self._drained = {a.node for a in agents if a.drained} - {a.node for a in agents if not a.drained}
             self._make_ring(self._speakers)
         return self._speakers
 

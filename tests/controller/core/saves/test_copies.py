@@ -8,6 +8,7 @@ import pytest
 from perdure.controller.core.state.events import Attached, Opened, OperatorAsked, Stocked
 from perdure.controller.core.state.phase import JobPhase
 from perdure.protocol.checkpoints import SaveEvent
+from perdure.protocol.messages.controller_agent import Stage
 from perdure.protocol.names import AgentName
 from perdure.protocol.operator_request import Action, OperatorRequest
 
@@ -100,6 +101,13 @@ def test_a_depot_that_has_another_address_is_asked_there() -> None:
     assert [order.place.address for order in core.orders("n1").replicate] == ["tcp://anew"]
 
 
+def test_of_an_earlier_job_the_step_is_copied_that_this_one_goes_back_to() -> None:
+    core = SavingHarness((1, 1), msgspec.structs.replace(BOTH, replication=1, ckpt_step=5))
+    for rank, (agent, node) in enumerate(core.nodes.items()):
+        core.stock[agent] = [core.found(s, event=SaveEvent.WRITTEN, tier=LOCAL, rank=rank, node=node) for s in (5, 9)]
+    assert [order.save.step for order in core.open().orders("n1").replicate] == [5]
+
+
 def test_a_drained_node_gets_no_copies_and_counts_for_none() -> None:
     core = job()
     drain(core, 0)
@@ -132,7 +140,7 @@ def test_the_last_save_with_copies_stays_until_the_next_has_them() -> None:
 def test_copies_that_fail_hold_no_room() -> None:
     """They may have failed for want of it."""
     core = behind()
-    copy(core, event=SaveEvent.FAILED)
+    copy(core, *core.nodes, *core.nodes, event=SaveEvent.FAILED)
     assert kept(core) == [1, 4]
 
 
@@ -143,6 +151,16 @@ def test_a_save_with_most_of_its_copies_is_better_than_one_with_none() -> None:
     copy(core, "n1", event=SaveEvent.FAILED)
     save(core, 2, 3)
     assert lose(core, "n1") == 1
+
+
+def test_a_node_that_cannot_copy_does_not_send_the_job_back_when_another_is_lost() -> None:
+    core = job()
+    for step in range(1, 10):
+        save(core, step)
+        copy(core, "n0", "n2")
+        copy(core, "n1", event=SaveEvent.WRITTEN if step == 1 else SaveEvent.FAILED)
+    save(core, 10)
+    assert lose(core, "n2") == 9
 
 
 def test_a_newer_durable_save_does_as_well() -> None:
@@ -193,10 +211,13 @@ def test_the_end_waits_for_the_copies_of_the_last_save(event: SaveEvent) -> None
     assert core.ending == (0, "completed")
 
 
-def test_the_end_does_not_wait_for_copies_of_what_is_published() -> None:
+@pytest.mark.parametrize("step", [3, 4])
+def test_the_end_does_not_wait_for_copies_of_what_is_published(step: int) -> None:
     core = job(save="/save")
-    core.published(1)
-    exit_after(core, 1)
+    core.published(step)
+    save(core, 1, 2)
+    exit_after(core, 3)
+    assert core.told("copies_lag") == []
     assert core.ending == (0, "completed")
 
 
@@ -225,11 +246,25 @@ def test_a_stop_waits_for_copies_as_long_as_it_may(passed: int | None) -> None:
     assert "(preempt_time=60): step 1, to host0" in core.told("stop_late")[0]
 
 
+def test_a_stop_waits_for_copies_though_the_script_calls_another_function() -> None:
+    core = job()
+    core.stop()
+    save(core, 1)
+    core.returns(*core.seats)
+    for slot in core.seats:
+        core.report(slot, stage=Stage.GATE, functions=1)
+    assert core.phase is JobPhase.RELEASED
+    copy(core)
+    assert core.ending[0] == 143
+
+
 @pytest.mark.parametrize("in_time", [True, False])
 def test_a_node_is_not_drained_before_its_last_shard_is_elsewhere(in_time: bool) -> None:
     core = job()
     drain(core, 0)
     core.returns(*core.seats, left=True)
+    core.link_lost("n1")
+    core.attach("n1")
     assert core.phase is JobPhase.COMPLETING
     if in_time:
         copy_all(core)
