@@ -64,7 +64,7 @@ def _seats(story: JobStory, chapter: Chapter) -> dict[int, dict[str, Any]]:
         rank: {
             "slot": record.slot,
             "generation": round.generations[rank],
-            "pid": story.pids.get((record.slot, round.generations[rank]), 0),
+            "pid": story.pids.get((record, round.generations[rank]), 0),
             "host": record.agent.host,
         }
         for rank, record in sorted(round.seats.items())
@@ -73,11 +73,11 @@ def _seats(story: JobStory, chapter: Chapter) -> dict[int, dict[str, Any]]:
 
 def _finding(story: JobStory, chapter: Chapter, finding: Finding) -> dict[str, Any]:
     fault = finding.fault
-    process = (fault.slot, fault.generation)
+    process = chapter.process_of(finding)
     assert chapter.round is not None
     return {
         "rank": finding.rank,
-        "at": _stamp(chapter.evidence[process]),
+        "at": _stamp(chapter.evidence[fault.slot, fault.generation]),
         "host": chapter.round.seats[finding.rank].agent.host,
         "pid": story.pids.get(process, 0),
         "summary": wording.describe(fault, finding.rank),

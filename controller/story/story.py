@@ -14,16 +14,18 @@ from pathlib import Path
 import msgspec
 
 from ...protocol.messages.controller_agent import ExitRecord, SlotState, Stage
+from ...protocol.names import AgentName
 from ..core.job import Job
-from ..core.state.blame import Blame, judge
+from ..core.state.blame import Blame, Finding, judge
 from ..core.state.commands import Finished, Log
 from ..core.state.events import Attached, JournalEntry, Opened, Reported
+from ..core.state.roster import SlotRecord
 from ..core.state.round import RoundState
 from ..journal.journal import JournalError, JournalHeader, read_header, read_records
 from ..journal.replay import decode_entry
 
-Process = tuple[str, int]
-"""A slot and a generation: one process of the job."""
+Process = tuple[SlotRecord, int]
+"""A slot and a generation: one process of the job. An agent's successor has other slots with the same names."""
 
 
 @dataclass(slots=True)
@@ -55,10 +57,14 @@ class Chapter:
     phases: dict[str, float | None] = field(default_factory=dict[str, float | None])
     """How long each phase of that took, in ms."""
     notes: list[Said] = field(default_factory=list[Said])
-    evidence: dict[Process, float] = field(default_factory=dict[Process, float])
-    """When the first evidence of a fault in each process came."""
+    evidence: dict[tuple[str, int], float] = field(default_factory=dict[tuple[str, int], float])
+    """When the first evidence of a fault in each process came, by slot and generation."""
     deaths: set[Process] = field(default_factory=set[Process])
     """Processes that died during the round."""
+
+    def process_of(self, finding: Finding) -> Process:
+        assert self.round is not None, "there are no findings before the first round"
+        return self.round.seats[finding.rank], finding.fault.generation
 
     @property
     def outcome(self) -> str:
@@ -112,15 +118,16 @@ class JobStory:
         if self.job.state.round.seats and self.chapters[-1].round is not self.job.state.round:
             self.chapters.append(Chapter(self.job.state.round, at))
         if isinstance(event, Attached):
-            self._note_states((*event.hello.pending, *event.hello.slots))
+            self._note_states(event.hello.agent, (*event.hello.pending, *event.hello.slots))
         elif isinstance(event, Reported):
-            self._note_states(event.slots)
+            self._note_states(event.agent, event.slots)
         for command in commands:
             if isinstance(command, Log):
                 self._hear(command, at)
             elif isinstance(command, Finished):
                 self.ended = command
-        self._note_times(self.chapters[-1], at)
+        for chapter in self.chapters[-2:]:  # one event may bring a round's fault, and begin the next round
+            self._note_times(chapter, at)
 
     def _set_clock(self, entry: JournalEntry) -> None:
         if not isinstance(entry.event, Opened):
@@ -144,9 +151,11 @@ class JobStory:
             chapter.evidence[process] = at
             chapter.step = max(chapter.step, round.findings[process].fault.step)
 
-    def _note_states(self, states: Iterable[SlotState]) -> None:
-        for state in states:
-            process = (state.slot, state.generation)
+    def _note_states(self, name: AgentName, states: Iterable[SlotState]) -> None:
+        agent = self.job.state.roster.agents.get(name)
+        slots = {} if agent is None else agent.slots
+        for state in (state for state in states if state.slot in slots):
+            process = (slots[state.slot], state.generation)
             if state.pid:
                 self.pids[process] = state.pid
             last = self.chapters[-1]

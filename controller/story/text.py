@@ -214,7 +214,7 @@ def _cause(story: JobStory, chapter: Chapter, told: Told, *, full: bool) -> Iter
 def _killed(story: JobStory, chapter: Chapter, cause: Finding, *, full: bool) -> Iterator[str]:
     round = chapter.round
     assert round is not None
-    told = _death(story, chapter, cause.fault) is not None
+    told = _death(story, chapter, cause) is not None
     late = [(rank, why) for rank, why in sorted(round.late.items()) if not (told and rank == cause.rank)]
     shown = _some(late, full=full)
     for rank, why in shown:
@@ -226,7 +226,7 @@ def _killed(story: JobStory, chapter: Chapter, cause: Finding, *, full: bool) ->
 def who(story: JobStory, chapter: Chapter, finding: Finding) -> str:
     """`soft_hang of rank 3: slot n0/3, generation 1, pid 4711, host n0`."""
     fault = finding.fault
-    pid = story.pids.get((fault.slot, fault.generation))
+    pid = story.pids.get(chapter.process_of(finding))
     assert chapter.round is not None
     host = chapter.round.seats[finding.rank].agent.host
     process = f"generation {fault.generation}, pid {pid}" if pid else f"generation {fault.generation}"
@@ -269,7 +269,7 @@ def _details(story: JobStory, chapter: Chapter, finding: Finding, told: Told, *,
     """The traceback or the last lines of stderr; if an earlier round had the same, its number."""
     fault = finding.fault
     assert chapter.round is not None
-    exit = _death(story, chapter, fault)
+    exit = _death(story, chapter, finding)
     texts = [("traceback" if fault.kind is FaultKind.EXCEPTION else "stderr", fault.detail)]
     if exit is not None:
         yield _row("process", how_it_died(exit))
@@ -320,7 +320,7 @@ def _alike(story: JobStory, chapter: Chapter, findings: Sequence[Finding]) -> li
     """Findings with the same text, each group with its line."""
     groups: dict[str, list[Finding]] = {}
     for finding in findings:
-        exit = _death(story, chapter, finding.fault)
+        exit = _death(story, chapter, finding)
         text = wording.what(msgspec.structs.replace(finding.fault, step=-1), short=True)
         groups.setdefault(text if exit is None else f"{text}; {how_it_died(exit)}", []).append(finding)
     return [(_of_whom(text, group), group) for text, group in groups.items()]
@@ -334,9 +334,9 @@ def _of_whom(text: str, group: list[Finding]) -> str:
     return f"rank {group[0].rank} ({fault.slot}): {text}{step}"
 
 
-def _death(story: JobStory, chapter: Chapter, fault: Fault) -> ExitRecord | None:
+def _death(story: JobStory, chapter: Chapter, finding: Finding) -> ExitRecord | None:
     """How the process died in this round; None if it did not, or the fault says it already."""
-    process = (fault.slot, fault.generation)
+    fault, process = finding.fault, chapter.process_of(finding)
     exit = story.exits.get(process) if process in chapter.deaths else None
     says_it = fault.kind in (FaultKind.EXIT, FaultKind.SIGNAL, FaultKind.OOM) and fault.code != 0
     return None if exit is None or (says_it and not exit.killed_by) else exit

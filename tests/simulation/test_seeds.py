@@ -1,10 +1,16 @@
 """Many whole jobs, each with misfortunes drawn from its seed. A seed that fails prints its story and its command."""
 
 import os
+from pathlib import Path
 
 import pytest
 
 from perdure.controller.core.agents import intake
+from perdure.controller.journal.format import JournalHeader
+from perdure.controller.journal.replay import decode_entry
+from perdure.controller.story.json_lines import encode_round
+from perdure.controller.story.story import JobStory
+from perdure.controller.story.text import tell, tell_round
 from perdure.worker_runtime.agent.machine import gathering
 
 from .chaos import run_in_vain, run_seed
@@ -51,6 +57,19 @@ def test_jobs_end_well_if_agents_gather_reports_as_in_a_large_job(monkeypatch: p
     monkeypatch.setattr(gathering, "GATHER_FROM", 0)
     for seed in range(FIRST, FIRST + SEEDS):
         run_seed(seed)
+
+
+@pytest.mark.slow
+def test_inspect_tells_every_round_of_every_job() -> None:
+    for seed in range(FIRST, FIRST + SEEDS):
+        world, story = run_seed(seed), JobStory(Path("journal"), JournalHeader(1, "job", 1, 0.0))
+        for record in world.controller.journal:
+            story.take(decode_entry(record))
+        assert list(tell(story))
+        assert len(story.rounds) == world.controller.job.state.round.index + 1, f"seed {seed}"
+        for chapter in story.rounds:
+            assert list(tell_round(story, chapter))
+            assert encode_round(story, chapter)
 
 
 def test_the_short_way_of_usual_reports_changes_no_story(monkeypatch: pytest.MonkeyPatch) -> None:

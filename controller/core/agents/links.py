@@ -34,6 +34,9 @@ def attached(job: JobState, event: Attached) -> None:
             job.end(ExitCode.USAGE, refusal)
         return
     known = job.roster.agents.get(hello.agent)
+    if known is not None and not known.lost and known.process != hello.process:
+        text = f"agent {known.name} is lost with {counted(len(known.slots), 'slot')}: another process has its name now"
+        job.tell(FaultKind.AGENT_LOST.value, text, level="error", host=known.host)
     agent, replaced = job.roster.admit(hello)
     orders.agent_came(job, agent, anew=known is not agent)
     intake.lose_slots(job, replaced, FaultKind.AGENT_LOST, f"agent {agent.name} was replaced by another process")
@@ -119,9 +122,11 @@ def tick(job: JobState, event: Tick) -> None:
         _give_up(job, job.roster.agents[name], "its connection closed and did not come back")
         _look_who_is_back(job)
     if job.is_due(Timer.ATTACH):
-        why = f"did not come back to the controller within {job.settings.heartbeat_timeout:g} s"
+        limit = "before the job had to end" if job.stop.request else f"within {job.settings.heartbeat_timeout:g} s"
+        why = f"did not come back to the controller {limit}"
         for agent in job.roster.agents.values():
-            if not agent.attached and not agent.lost:
+            has_left = job.phase in ENDING and not agent.busy
+            if not (agent.attached or agent.lost or has_left):
                 _lose(job, agent, why)
 
 

@@ -41,11 +41,11 @@ class Past:
         self._incarnation += 1
         self.write(Opened(self._job, 1, self._incarnation, expected, self.settings, wall))
 
-    def attached(self, agent: str = "n0", slots: int = 3, after: float = 0.5, **state: Any) -> None:
+    def attached(self, agent: str = "n0", slots: int = 3, after: float = 0.5, pid: int = 100, **state: Any) -> None:
         """An agent whose slots are at the gate."""
-        states = tuple(self.state(agent, index, pid=100 + index, **state) for index in range(slots))
+        states = tuple(self.state(agent, index, pid=pid + index, **state) for index in range(slots))
         hello = Hello(
-            PROTOCOL_VERSION, AgentName(agent), agent, agent, "127.0.0.1", 0, 1, ProcessId("boot", 7, 7), 0, states
+            PROTOCOL_VERSION, AgentName(agent), agent, agent, "127.0.0.1", 0, 1, ProcessId("boot", 7, pid), 0, states
         )
         self.write(Attached(hello), after)
 

@@ -70,6 +70,16 @@ def test_times_are_wall_times_that_each_controller_noted(past: Past) -> None:
     assert "controller incarnation 2 leads from the journal" in told(story, 1)
 
 
+def test_a_node_that_was_replaced_while_there_was_no_controller(past: Past) -> None:
+    """One event ends a round and begins the next, and the new processes have the slots and generations of the old."""
+    past.opened()
+    past.attached(pid=200)
+    past.close()
+    story = read_story(past.path)
+    assert "agent_lost of rank 0: slot n0/0, generation 1, pid 100," in told(story)
+    assert [note.tell.event for note in story.rounds[0].notes if note.tell.level == "error"] == ["agent_lost"]
+
+
 def test_a_death_tells_its_signal_and_its_last_lines(past: Past) -> None:
     past.died(0, 2, stderr="terminate called\nwithout reason")
     past.close()
