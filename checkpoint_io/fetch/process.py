@@ -58,7 +58,7 @@ _FAILURES = {
     int(zmq.EVENT_CONNECT_RETRIED): "nobody listens there",
     int(zmq.EVENT_HANDSHAKE_FAILED_AUTH): "it does not know our key",
     int(zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL): "what listens there is no depot of this job",
-    int(zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL): "it closed the connection during the handshake: another job's, perhaps",
+    int(zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL): "it left during the handshake: it has died, or is another job's",
     int(zmq.EVENT_DISCONNECTED): "the connection is lost",
 }
 

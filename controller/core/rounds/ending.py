@@ -1,7 +1,7 @@
 """The end of a job: agents end their ranks, depots finish, then it is over."""
 
 from ....protocol.checkpoints import Tier
-from ..saves import orders, passing, resumable
+from ..saves import copies, orders, passing, resumable
 from ..state import wording
 from ..state.commands import Finished
 from ..state.job_state import JobState
@@ -20,6 +20,7 @@ def all_have_ended(job: JobState) -> bool:
         late = f"end their ranks in time: {late}" if busy else "publish all checkpoints in time"
         job.tell("stop_late", f"agents did not {late}", level="error")
     passing.tell_at_the_end(job)
+    copies.tell_at_the_end(job)
     job.timers.clear()
     job.links.clear()
     job.move(JobPhase.ENDED)
@@ -55,8 +56,12 @@ def _tell_stopped(job: JobState, safe_step: int) -> None:
     )
     if safe_step < 0 and not job.round.seats and not job.roster.has_looked:
         text = "stopped before any rank had run: the checkpoints are as they were"
-    if 0 < step != safe_step:
+    kept, local = safe_step, job.saves.last_local
+    if job.settings.save is None and local is not None and local.local.sound:
+        kept = local.step
+        text = f"step {kept} is on the local tier: a later attempt resumes from it if it gets the nodes that have it"
+    if 0 < step != kept:
         text = f"all ranks were to leave after step {step}; {text}"
-    elif step <= 0 and job.budget.reached > safe_step:
+    elif step <= 0 and job.budget.reached > kept:
         text = f"{text}; ranks had reached step {job.budget.reached}"
-    job.tell("stopped", text, level="info" if step == safe_step else "warning", step=safe_step)
+    job.tell("stopped", text, level="info" if step == kept else "warning", step=safe_step)

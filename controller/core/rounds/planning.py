@@ -3,7 +3,7 @@
 from ....protocol.exit_codes import ExitCode
 from ..agents.intake import exit_status
 from ..saves import fault_rate, orders, retention
-from ..saves.choose import NoCheckpoint, choose
+from ..saves.choose import NoCheckpoint, choose, tell_out_of_reach
 from ..state import wording
 from ..state.job_state import JobState, StopState
 from ..state.phase import JobPhase, Timer
@@ -21,10 +21,9 @@ def begin_the_next_round(job: JobState) -> bool:
     roster, function, respawn = job.roster, job.completed, job.settings.respawn
     target = job.settings.active_world_size or roster.size
     may_wait = Timer.RESPAWN in job.timers and not job.is_due(Timer.RESPAWN)
-    if Timer.ATTACH in job.timers:
+    # What was saved while there was no controller is published first, or all of it would be trained again.
+    if Timer.ATTACH in job.timers or (may_wait and job.round.untimed and orders.is_publishing(job)):
         return False
-    if may_wait and job.round.untimed and orders.is_publishing(job):
-        return False  # all that was saved while there was no controller would be trained again
     # Thousands of reports may come while the job waits: as long as too many are known to be away, nobody is counted.
     are_too_many_away = roster.still_has(roster.size - target + 1, is_away, function)
     if may_wait and are_too_many_away and roster.has_any(is_to_come, function, respawn):
@@ -52,6 +51,7 @@ def begin_the_next_round(job: JobState) -> bool:
     if plan is None and index == 0 and job.keeps_saves:
         job.tell("no_resume", f"{NO_CHECKPOINT}; what the trainer loads by itself is not known here")
     _tell_what_was_left(job, plan, index)
+    tell_out_of_reach(job, plan, first=index == 0)
     _open_round(job, index, seats, plan)
     return True
 

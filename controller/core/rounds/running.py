@@ -7,6 +7,7 @@ from ..agents import intake
 from ..state import wording
 from ..state.job_state import JobState
 from ..state.phase import JobPhase, Timer
+from ..state.roster import Standing
 from . import hangs, planned, stopping, story, stragglers, swapping
 
 
@@ -84,6 +85,8 @@ def all_have_returned(job: JobState) -> bool:
     asked = job.stop.request is not None and round.is_plain
     how = "is over: {} have left, as the job was asked to stop" if asked else "is complete: {} returned"
     job.tell("complete", f"round {round.index} {how.format(wording.ranks(round.seats))}")
+    if late := [record.slot for record in job.roster.slots() if record.standing is Standing.STARTING]:
+        job.tell("waiting", f"reserves that still start are waited for (startup_timeout): {wording.listing(late)}")
     job.completed += 1
     job.chaos.lasting.clear()  # the next function has other steps
     job.budget.function_completed(round.index + 1)

@@ -31,13 +31,13 @@ def _planned(round: RoundState) -> str:
 
 
 def _tell_recovered(job: JobState, old: RoundState, new: RoundState, reserves: int) -> None:
-    """Always in this order: the times, the world, who sits where now, from what, the budgets; then who failed and
+    """Always in this order: the times, the world, from what, who sits where now, the budgets; then who failed and
     who suffered, which lines before this one have told at length.
     """
     verdict = old.judge()
     cause = verdict.cause
     phases = phase_times(old, new)
-    said = (timing(phases), world(old, new, reserves), wording.moves(old, new), _resumes(job, new))
+    said = (timing(phases), world(old, new, reserves), _resumes(job, new), wording.moves(old, new))
     parts = [*filter(None, (*said, _spending(job, new.index))), *blamed(old, verdict)]
     job.tell(
         "recovered",

@@ -73,6 +73,22 @@ def choose(job: JobState, *, first: bool) -> ResumePlan | None:
     return None
 
 
+def tell_out_of_reach(job: JobState, plan: ResumePlan | None, *, first: bool) -> None:
+    """Say so if steps are lost with the nodes that had their shards. What is bad has been told as such."""
+    step = -1 if plan is None else plan.resume.step
+    later = [r for r in _allowed(job, first=first) if r.step > step and not r.spent]
+    # Of an earlier job's save nobody knows whether it ever was complete.
+    whole = [r for r in later if r.local.sound or (first and r.local.holders)]
+    record = max(whole, key=lambda record: record.age, default=None)
+    if record is None:
+        return
+    reachable, holders = job.depots.reachable(), record.local.usable_holders
+    if missing := [rank for rank in range(record.world_size) if reachable.isdisjoint(holders(rank))]:
+        text = f"step {record.step} of the local tier is lost: no node here has what {wording.ranks(missing)} saved"
+        left = "no other checkpoint is left" if plan is None else f"the job goes back to step {step}"
+        job.tell("save_lost", f"{text}; {left}", level="error" if plan is None else "warning", step=record.step)
+
+
 def has_other(job: JobState, save: SaveId) -> bool:
     """Whether the next round could resume from another save than this one."""
     reachable = job.depots.reachable()

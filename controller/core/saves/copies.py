@@ -50,6 +50,7 @@ def make_up(job: JobState) -> bool:
     saves.copied_for = job.roster.version
     present = _at_stake(job, [r for r in saves.records.values() if r.local.holders and not r.local.dropped])
     reachable = depots.reachable()
+    _tell_if_too_few(job, len(reachable - depots.drained()))
     newest = max((r for r in present if r.local_is_good(reachable)), key=lambda record: record.age, default=None)
     wanted = [r for r in present if r is newest or r.save in saves.copying or (r.seen and not r.local.complete)]
     orders.stop_replicating(job, lambda order: order.place.address != depots.address(order.place.node))
@@ -61,6 +62,14 @@ def make_up(job: JobState) -> bool:
         for rank in record.local.holders:
             order_missing(job, record, rank, ordered.get((record.save, rank), ()))
     return False
+
+
+def _tell_if_too_few(job: JobState, nodes: int) -> None:
+    wanted = job.settings.replication
+    were_too_few, job.saves.lacks_nodes = job.saves.lacks_nodes, nodes <= wanted
+    if job.saves.lacks_nodes and not were_too_few:
+        text = f"replication={wanted} needs {wanted + 1} nodes, and the job has {nodes}: local saves get fewer copies"
+        job.tell("uncopied", text, level="warning")
 
 
 # ---- what stays -----------------------------------------------------------------------------------------------
@@ -100,6 +109,8 @@ def tell_lag(job: JobState, record: SaveRecord) -> None:
     """A local save is about to make room: say so, once, if it has not got its copies yet."""
     if job.saves.is_lag_told or record.save not in job.saves.copying or not _at_stake(job, [record]):
         return
+    if Timer.ATTACH in job.timers:
+        return  # it was saved while there was no controller to order copies
     job.saves.is_lag_told = True
     text = f"copies do not keep up with saves: step {record.step} is deleted before it is on {_copiers(job, record)}"
     cost = "a lost node may cost more steps than non_persistent_save_interval; this is said once"
@@ -131,6 +142,13 @@ def what_is_late(job: JobState, limit: str) -> str:
         return f"complete, but not copied within {limit}: step {last.step}, to {_copiers(job, last)}"
     steps = wording.listing(sorted(save.step for save in job.saves.publications))
     return f"complete, but not published within {limit}: steps {steps}"
+
+
+def tell_at_the_end(job: JobState) -> None:
+    last = job.saves.last_local
+    if last is not None and are_awaited(job):
+        text = f"the job ends before step {last.step} is copied to {_copiers(job, last)}: a lost node may cost it"
+        job.tell("uncopied", text, level="warning", step=last.step)
 
 
 def _copiers(job: JobState, record: SaveRecord) -> str:

@@ -76,7 +76,9 @@ def tell_at_the_end(job: JobState) -> None:
     if job.saves.passed or len(waiting) <= BUFFERS:
         return
     first = waiting[0]
-    silent = _silent(first)
+    silent = [rank for rank in _silent(first) if not job.round.seats[rank].agent.lost]
+    if not silent:
+        return
     text = f"{first.save}: {wording.ranks(silent)} did not save it, nor later ones; every rank calls save()"
     job.tell("save_passed", text, level="warning", step=first.step, ranks=silent)
 

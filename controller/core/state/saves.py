@@ -227,5 +227,7 @@ class Saves:
     """The version of the roster for which all copies were ordered."""
     last_local: SaveRecord | None = None
     """The youngest one that was complete on the local tier."""
+    lacks_nodes: bool = False
+    """There are too few for `replication`, which was told."""
     is_lag_told: bool = False
     """It was said that copies do not keep up with saves."""

@@ -495,3 +495,11 @@ def test_scripts_that_never_call_a_resilient_function_are_warned_and_told_how_to
     assert code == 0
     assert "put @perdure.resilient before the training function" in reason
     assert [said.level for said in core.commands if isinstance(said, Log) and said.event == "ending"] == ["warning"]
+
+
+def test_a_complete_job_names_the_reserves_that_it_waits_for() -> None:
+    core = CoreHarness((2,), Settings(granularity="rank", active_world_size=1)).form()
+    core.gone("n0/1")
+    core.report("n0/1", generation=2, stage=Stage.STARTING, exit=None)
+    core.returns("n0/0")
+    assert core.told("waiting") == ["reserves that still start are waited for (startup_timeout): n0/1"]

@@ -281,3 +281,58 @@ def test_ranks_that_train_on_are_drained_when_any_new_save_has_its_copies() -> N
     assert core.phase is JobPhase.RUNNING
     copy(core, "n0", "n2", "n0", "n2")
     assert core.phase is JobPhase.PLANNING
+
+
+# ---- what is told ---------------------------------------------------------------------------------------------
+
+
+def test_steps_that_are_lost_with_a_node_are_named() -> None:
+    core = behind()
+    lose(core, "n1")
+    lose(core, "n2")
+    assert core.told("save_lost") == [
+        "step 4 of the local tier is lost: no node here has what rank 1 saved; the job goes back to step 1",
+        "step 4 of the local tier is lost: no node here has what ranks 1-2 saved; no other checkpoint is left",
+    ]
+    assert core.told("uncopied") == ["replication=1 needs 2 nodes, and the job has 1: local saves get fewer copies"]
+
+
+def test_a_job_that_finds_only_a_part_of_a_save_says_so() -> None:
+    core = SavingHarness((1, 1))
+    core.stock["n0"] = [core.found(90, event=SaveEvent.WRITTEN, tier=LOCAL, rank=0, node="host0")]
+    assert core.open().told("save_lost")[0].startswith("step 90 of the local tier is lost")
+
+
+def test_a_stopped_job_names_its_last_local_save_and_the_copies_that_it_lacks() -> None:
+    core = job()
+    save(core, 1)
+    copy(core, "n0", "n1")
+    core.stop_at_once()
+    core.wait()
+    assert core.told("uncopied") == ["the job ends before step 1 is copied to host2: a lost node may cost it"]
+    assert core.told("stopped")[0].startswith("step 1 is on the local tier")
+
+
+def test_saves_without_a_controller_are_no_sign_of_slow_copies() -> None:
+    core = job(active_world_size=2)
+    core.do(Opened("job", 1, 2, 3, core.state.settings))
+    core.attach("n0", "n1")
+    save(core, 1, 2, 3, 4)
+    assert core.told("copies_lag") == []
+
+
+def test_a_stop_during_a_takeover_blames_only_the_node_that_is_gone() -> None:
+    core = job()
+    core.do(Opened("job", 1, 2, 3, core.state.settings))
+    core.attach("n0", "n2")
+    for step in range(1, 5):
+        core.written(step, LOCAL, (0, 2))
+    core.stop_at_once()
+    for agent in ("n0", "n2"):
+        core.gone(f"{agent}/0", killed_by="the job is over")
+        core.link_lost(agent)
+    core.wait()
+    assert core.phase is JobPhase.ENDED
+    (told,) = core.told("node_lost")
+    assert told == "agent n1 is lost with 1 slot: did not come back to the controller before the job had to end"
+    assert core.told("save_passed") == []
