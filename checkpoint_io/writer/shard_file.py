@@ -7,7 +7,7 @@ Rules:
   stuck in the kernel may still hold the old file.
 - Whatever goes wrong, all files of the attempt are removed, and the error names the path, the cause and the sizes.
 - Each chunk is handed to the disk as soon as it is copied (sync_file_range), so that the final fsync has little left:
-  measured at 1.4 times the speed of one fsync at the end.
+  measured at 1.4 times the speed of one fsync at the end. Not where the disk's own work would take the trainer's core.
 - What is hashed is written while it still is in the core's cache: memory is what a trainer on the same node lacks.
 """
 
@@ -25,6 +25,9 @@ from ..format.sidecar import CHUNK, DataFile, digest_of
 
 PIECE = 256 << 10
 """Hashed and written at once; it fits the second-level cache of any server's core."""
+CORES_TO_OVERLAP = 3
+"""For the trainer, the writer, and whatever serves the disk. With two, to overlap cost a loop 83 to 110 ms for 256 MiB
+instead of 62, and the save was durable less than a tenth sooner."""
 _OUR_FOLDER_TRIES = 5
 
 
@@ -251,11 +254,12 @@ class _Attempt:
 
     def _copy(self, file: int, source: ByteSource) -> tuple[int, ...]:
         digests: list[int] = []
-        at = 0
+        at, overlaps = 0, len(os.sched_getaffinity(0)) >= CORES_TO_OVERLAP
         for chunk in source.chunks():
             self._check()
             digests.append(_write_hashed(file, chunk, at))
-            start_writing(file, at, len(chunk))
+            if overlaps:
+                start_writing(file, at, len(chunk))
             at += len(chunk)
         return tuple(digests)
 

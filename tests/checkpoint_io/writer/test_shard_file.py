@@ -7,11 +7,13 @@ import subprocess
 import threading
 from collections.abc import Iterator
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 from xxhash import xxh3_64_intdigest
 
 from perdure.checkpoint_io.format.sidecar import CHUNK, DataFile, digest_of
+from perdure.checkpoint_io.writer import shard_file
 from perdure.checkpoint_io.writer.shard_file import (
     ByteMemory,
     Copy,
@@ -41,6 +43,17 @@ def tmpfs(tmp_path: Path) -> Iterator[Path]:
     subprocess.run(["mount", "-t", "tmpfs", "-o", "size=4m", "none", place], check=True, timeout=300)
     yield place
     subprocess.run(["umount", "-l", place], check=True, timeout=300)
+
+
+@pytest.mark.parametrize("cores", [2, 3])
+def test_chunks_go_to_the_disk_at_once_where_a_core_is_left_for_it(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, cores: int
+) -> None:
+    handed = Mock(wraps=shard_file.start_writing)
+    monkeypatch.setattr(shard_file, "start_writing", handed)
+    monkeypatch.setattr(os, "sched_getaffinity", lambda _: set(range(cores)))
+    write(tmp_path, bytes(CHUNK + 1))
+    assert [call.args[1:] for call in handed.call_args_list[:2]] == ([(0, CHUNK), (CHUNK, 1)] if cores == 3 else [])
 
 
 def test_files_hold_the_bytes_and_the_digests_are_theirs(tmp_path: Path) -> None:
