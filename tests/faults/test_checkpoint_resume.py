@@ -225,12 +225,16 @@ def test_a_save_of_a_round_that_is_over(launch: Callable[..., Job], tmp_path: Pa
     env = {"PYTHONPATH": f"{here}{os.pathsep}{here / 'injected'}", "FAULTS_KILLS": str(tmp_path / "kills.json")}
     source = """
     def fault(round, step):
+        if round.index == 0 and step == 15:
+            wait_said("published", round)
         if round.index == 0 and round.rank == 0 and step == 25:
             wait_said("raise", round)
             raise ValueError("once")
     train_and_save(fault, patience_s=10)
     """
     job = train(launch, folder, "from trainer_kit import wait_said\n" + dedent(source), env=env, save_timeout=60)
+    job.wait_log("checkpoint", "step 10 ", LONG_S)
+    job.say("published")  # only from now on is a writer stopped: so it is at step 20
     done = job.folder / "done-stop"
     job.wait_for(done.exists, "a writer to stop", LONG_S)
     job.wait_event("saved", round=0, rank=0, more={"step": 20})

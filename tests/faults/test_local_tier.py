@@ -376,6 +376,7 @@ def test_copies_that_stand_still_do_not_cost_the_last_save_that_has_its_own(
     job.say("go-0")
     wait_kept(job, FIRST)
     lose_node(job, "n1")
+    job.wait_round(1)  # before that, the depot of the lost node could still hand over a shard
     for depot in depots:
         with suppress(ProcessLookupError):
             os.kill(depot, signal.SIGCONT)
