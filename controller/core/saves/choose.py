@@ -134,9 +134,8 @@ def _on_local(record: SaveRecord, depots: Depots, reachable: frozenset[str]) -> 
     digest = digest_of_save(record.local.digests[rank] for rank in range(record.world_size)) if record.seen else b""
     plan = ResumePlan(msgspec.structs.replace(_resume(record, digest), local=True))
     addresses = {node: depots.address(node) for node in reachable}
-    bad = record.local.bad_shards
     for rank in range(record.world_size):
-        nodes = [node for node in record.local.holders[rank] if node in reachable and (rank, node) not in bad]
+        nodes = [node for node in record.local.usable_holders(rank) if node in reachable]
         plan.places[rank] = tuple(ShardPlace(rank, node, addresses[node]) for node in nodes)
         for node in nodes:
             plan.own.setdefault(node, set()).add(rank)

@@ -6,7 +6,7 @@ Rules:
 2. Copies come later than their save, and may take longer than the time between two saves. So the save that a lost node
    would hurt least stays, and so does the next one that is getting its copies. Where some copies fail, the first may be
    very old: so the newest that has all it will ever get stays, too.
-3. The end of the job, and a round without a drained node, wait for the copies of the last save.
+3. The end of the job and the drain of a node wait for the copies of the last save.
 4. A save needs none of this care beside a durable one that is as new.
 """
 
