@@ -39,13 +39,18 @@ class Crowd:
 
     def join(self) -> None:
         """All agents come, with processes that still start."""
-        self.take([Opened("job", 1, 1, len(self.agents), self.settings)])
-        self.take([Attached(self._hello(number, name)) for number, name in enumerate(self.agents)])
+        self.take(self.greet())
+
+    def greet(self) -> list[Event]:
+        return [Opened("job", 1, 1, len(self.agents), self.settings), *map(Attached, self.hellos())]
+
+    def hellos(self) -> list[Hello]:
+        return [self._hello(number, name) for number, name in enumerate(self.agents)]
 
     def form(self) -> None:
         """Everybody joins and enters round 0."""
         self.join()
-        self.take(self._all(stage=Stage.GATE, port=9000))
+        self.take(self.change(stage=Stage.GATE, port=9000))
         self.take(self.enter())
 
     def _hello(self, number: int, name: AgentName) -> Hello:
@@ -54,7 +59,7 @@ class Crowd:
             PROTOCOL_VERSION, name, name, name, "10.0.0.1", number, len(self.agents), process, 0, self.states[name]
         )
 
-    def _all(self, **changes: object) -> list[Event]:
+    def change(self, **changes: object) -> list[Event]:
         """One report of each agent in which all its slots change alike."""
         events: list[Event] = []
         for name in self.agents:
@@ -82,18 +87,19 @@ class Crowd:
         name = self.job.state.round.seats[0].agent.name
         self.lost.add(name)
         self.take([LinkLost(name)])
-        deadline = self.job.deadline()
-        assert deadline is not None
-        self.now = deadline
         self.directed.clear()
+        return self.wait(self.settings.last_call_wait)
+
+    def wait(self, seconds: float) -> list[Event]:
+        self.now += seconds
         return [Tick()]
 
     def settle(self) -> list[Event]:
         """Everybody has left the function."""
-        return self._all(stage=Stage.GATE, round=self.job.state.round.index, port=9000)
+        return self.change(stage=Stage.GATE, round=self.job.state.round.index, port=9000)
 
     def enter(self, **changes: object) -> list[Event]:
-        return self._all(stage=Stage.RUNNING, round=self.job.state.round.index, port=0, fault=None, **changes)
+        return self.change(stage=Stage.RUNNING, round=self.job.state.round.index, port=0, fault=None, **changes)
 
     def decided(self, index: int) -> bool:
         """Whether round `index` runs and every agent that is there was told its seats."""

@@ -94,6 +94,7 @@ Rule = Callable[[JobState], bool]
 
 RULES: dict[JobPhase, tuple[tuple[Timer | None, Rule], ...]] = {
     JobPhase.FORMING: (
+        (Timer.NEWCOMERS, links.tell_newcomers),
         (None, forming.some_are_missing),
         (None, forming.enough_are_there),
         (None, forming.everybody_is_there),

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from perdure.controller.core.state.phase import JobPhase
-from perdure.controller.core.state.roster import ALIVE
+from perdure.controller.core.state.roster import ALIVE, Standing
 from perdure.controller.core.state.round import RoundState
 from perdure.protocol.messages.controller_agent import Phase
 
@@ -32,6 +32,7 @@ def check_job(world: World) -> None:
     if round.index != world.last_round:
         check_plan(world)
     check_budget(world)
+    check_indexes(world)
     if world.storage is not None:
         world.storage.check_orders()
 
@@ -60,6 +61,20 @@ def check_plan(world: World) -> None:
     assert settings.min_world_size <= round.size, f"a world of {round.size}"
     assert round.size % settings.world_size_multiple_of == 0, f"a world of {round.size}"
     assert round.size <= (settings.active_world_size or round.size)
+
+
+def check_indexes(world: World) -> None:
+    """What is kept up to spare a look at everybody is what that look would find."""
+    job = world.controller.job.state
+    roster, slots = job.roster, list(job.roster.slots())
+    counted = {(record, standing) for standing, records in roster.census.of.items() for record in records}
+    assert counted == {(record, record.standing) for record in slots if record.standing in roster.census.of}
+    assert roster.census.ready == sum(record.standing is Standing.READY for record in slots)
+    there = {agent for agent in roster.agents.values() if not agent.lost}
+    assert roster.attached == there - roster.away == {agent for agent in there if agent.attached}
+    assert roster.without_stock == {agent for agent in there if not agent.has_told}
+    assert job.round.peer_errors == {key for key, finding in job.round.findings.items() if finding.fault.peer_error}
+    assert sum(map(len, job.saves.copied_from.values())) == job.saves.copying.total()
 
 
 def check_budget(world: World) -> None:

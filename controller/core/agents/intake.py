@@ -44,7 +44,7 @@ def reported(job: JobState, event: Reported) -> None:
 
 def _take_quickly(job: JobState, agent: AgentRecord, slots: Iterable[SlotState]) -> None:
     """The same as `take`, with a short way for what every rank does in every round: it enters, and it leaves."""
-    round, budget, records = job.round, job.budget, agent.slots
+    round, budget, records, census = job.round, job.budget, agent.slots, job.roster.census
     for state in slots:
         record = records.get(state.slot)
         if (
@@ -59,9 +59,11 @@ def _take_quickly(job: JobState, agent: AgentRecord, slots: Iterable[SlotState])
             _take_slot(job, agent, state)
         elif state.stage is _GATE and record.standing is _INSIDE:
             record.state, record.standing, record.left_round = state, _READY, state.round
+            census.ready += 1
             round.to_settle.discard(rank)
         elif state.stage is _RUNNING and record.standing is _READY:
             record.state, record.standing, record.left_round = state, _INSIDE, NO_ROUND
+            census.ready -= 1
             round.to_enter.discard(rank)
         else:
             _take_slot(job, agent, state)
@@ -144,8 +146,7 @@ def _level_of(round: RoundState, fault: Fault) -> str:
         return "debug"
     if not fault.peer_error:
         return "warning" if is_bare_death(fault) else "error"
-    process = fault.slot, fault.generation
-    is_first = not any(other.fault.peer_error for key, other in round.findings.items() if key != process)
+    is_first = round.peer_errors <= {(fault.slot, fault.generation)}
     return "warning" if is_first else "debug"
 
 
@@ -289,11 +290,11 @@ def give_up(job: JobState, ranks: Iterable[int], why: str, *, kill: bool = True)
 
 def lose_agent(job: JobState, agent: AgentRecord, why: str) -> None:
     """An agent is given up, with all its ranks; if it ever comes back, its ranks come back as reserves."""
-    agent.attached = False
+    job.roster.detach(agent)
     job.roster.set_lost(agent, lost=True)
     job.round.lost_agents.append(agent)
     job.links.pop(agent.name, None)
-    siblings = [a for a in job.roster.agents.values() if a.node == agent.node]
+    siblings = job.roster.on_node(agent.node)
     # A node's agents go one after the other, within moments: the first already speaks for all of them.
     kind = FaultKind.AGENT_LOST if any(a.attached for a in siblings) else FaultKind.NODE_LOST
     step = max((_last_step(job, record) for record in agent.slots.values()), default=-1)

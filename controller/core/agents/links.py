@@ -9,10 +9,11 @@ from ....protocol.faults import FaultKind
 from ....protocol.host.text import counted
 from ....protocol.messages.controller_agent import PROTOCOL_VERSION, Hello
 from ..saves import ledger, orders
+from ..state import wording
 from ..state.commands import Accept, Refuse
 from ..state.events import Attached, LinkLost, Orphaned, Silent, Tick
 from ..state.job_state import JobState
-from ..state.phase import ENDING, Timer
+from ..state.phase import ENDING, JobPhase, Timer
 from ..state.roster import AgentRecord
 from . import configuration, intake
 
@@ -21,6 +22,10 @@ RETURN_S = 3.0
 
 LINK_GRACE_WITH_PEER_ERRORS_S = 0.25
 """How long a lost connection may take to come back when ranks elsewhere already see broken connections."""
+
+TOLD_ONE_BY_ONE = 64
+NEWCOMERS_S = 1.0
+"""While a job of more agents forms, one line tells of all that have joined in so long."""
 
 
 def attached(job: JobState, event: Attached) -> None:
@@ -42,8 +47,12 @@ def attached(job: JobState, event: Attached) -> None:
     intake.lose_slots(job, replaced, FaultKind.AGENT_LOST, f"agent {agent.name} was replaced by another process")
     job.links.pop(agent.name, None)
     job.expected = job.expected or hello.expected
-    word = "joined" if known is None else "is back"
-    job.tell("agent", f"agent {agent.name} {word} with {counted(len(hello.slots), 'slot')}", host=hello.host)
+    if known is None and job.phase is JobPhase.FORMING and job.expected > TOLD_ONE_BY_ONE:
+        job.newcomers.append(agent.name)
+        job.timers.setdefault(Timer.NEWCOMERS, job.now + NEWCOMERS_S)
+    else:
+        word = "joined" if known is None else "is back"
+        job.tell("agent", f"agent {agent.name} {word} with {counted(len(hello.slots), 'slot')}", host=hello.host)
     configuration.compare(job, hello)
     ledger.take(job, agent, hello.saves, stock=False)
     intake.take(job, agent, (*hello.pending, *hello.slots))
@@ -53,9 +62,18 @@ def attached(job: JobState, event: Attached) -> None:
     _look_who_is_back(job)
 
 
+def tell_newcomers(job: JobState) -> bool:
+    job.timers.pop(Timer.NEWCOMERS, None)
+    names, job.newcomers = job.newcomers, []
+    if names:
+        there = f"{job.roster.agents_not_lost()} of {job.expected} are there"
+        job.tell("agents", f"{counted(len(names), 'agent')} joined, {there}: {wording.listing(names)}", agents=names)
+    return False
+
+
 def _look_who_is_back(job: JobState) -> None:
     """Go on as soon as no agent is waited for after a controller's return."""
-    if Timer.ATTACH in job.timers and all(each.attached or each.lost for each in job.roster.agents.values()):
+    if Timer.ATTACH in job.timers and not job.roster.away:
         del job.timers[Timer.ATTACH]
         # Where all went well without a controller, whatever comes from now on is measured.
         job.round.untimed = job.round.untimed and (bool(job.round.findings) or job.round.times.entered is None)
@@ -87,7 +105,7 @@ def lost(job: JobState, event: LinkLost) -> None:
         _lose(job, agent, f"its process {agent.process.pid} is dead")
         return
     grace = job.settings.last_call_wait
-    if _ranks_see_broken_connections(job):
+    if job.round.peer_errors:
         grace = min(grace, LINK_GRACE_WITH_PEER_ERRORS_S)
     job.links[agent.name] = job.now + grace
     job.tell(
@@ -135,7 +153,8 @@ def shorten_grace(job: JobState) -> bool:
 
     Not while agents are still to find a new controller: that takes them a second.
     """
-    if Timer.ATTACH not in job.timers and _ranks_see_broken_connections(job):
+    was_short, job.grace_is_short = job.grace_is_short, Timer.ATTACH not in job.timers and bool(job.round.peer_errors)
+    if job.grace_is_short and not was_short:
         soon = job.now + LINK_GRACE_WITH_PEER_ERRORS_S
         job.links = {name: min(at, soon) for name, at in job.links.items()}
     return False
@@ -161,13 +180,9 @@ def hurry(job: JobState, grace_s: float) -> None:
         job.timers[Timer.ATTACH] = min(job.timers[Timer.ATTACH], job.now + max(grace_s, RETURN_S))
 
 
-def _ranks_see_broken_connections(job: JobState) -> bool:
-    return any(finding.fault.peer_error for finding in job.round.findings.values())
-
-
 def _give_up(job: JobState, agent: AgentRecord, why: str) -> None:
     """An agent is out of reach: so are its ranks, unless it is this controller that nobody can reach."""
-    alone = not any(other.attached for other in job.roster.agents.values() if other is not agent)
+    alone = job.roster.attached <= {agent}
     if not alone or job.phase in ENDING:
         _lose(job, agent, why)
         return

@@ -44,15 +44,17 @@ def _needs_cause(job: JobState, round: RoundState) -> bool:
 
     It may decide how the job ends, and with which code. Where the next round can begin at once, nobody waits.
     """
-    settings = job.settings
-    if LEAVING.isdisjoint([record.standing for record in round.seats.values()]):
+    settings, census = job.settings, job.roster.census
+    if not any(record in round.rank_of for standing in LEAVING for record in census.of[standing]):
         return False
     limit = settings.max_rank_faults
     last = limit is not None and job.budget.rank_faults + len(round.findings) > limit
     last = last or settings.num_in_job_restarts == 0
     least = round.size if settings.respawn else max(settings.min_world_size, settings.world_size_multiple_of)
+    if last or census.ready < least:
+        return True
     policy = any(f.fault.kind is FaultKind.EXIT and f.fault.code in POLICY_CODES for f in round.findings.values())
-    return last or policy or len(job.roster.candidates(job.completed, settings.granularity)) < least
+    return policy or len(job.roster.candidates(job.completed, settings.granularity)) < least
 
 
 def _close(job: JobState, round: RoundState) -> bool:

@@ -4,8 +4,8 @@ import math
 
 from ....protocol.exit_codes import ExitCode
 from ....protocol.host.text import counted
-from ....protocol.messages.controller_agent import Stage
 from ..agents.intake import exit_status
+from ..agents.links import tell_newcomers
 from ..saves import folders, orders
 from ..state import wording
 from ..state.job_state import JobState
@@ -18,10 +18,7 @@ STOCK_TIMEOUT_S = 30.0
 
 def _is_complete(job: JobState) -> bool:
     """Whether all agents are there, and every process has reached the gate or ended."""
-    if len(job.roster.agents) < job.expected or job.roster.has_any(_is_on_its_way):
-        return False
-    there = sum(not agent.lost for agent in job.roster.agents.values())
-    return there > 0 and there >= job.expected
+    return job.roster.agents_not_lost() >= max(job.expected, 1) and not job.roster.census.has_any(COMING | LEAVING)
 
 
 def some_are_missing(job: JobState) -> bool:
@@ -29,9 +26,9 @@ def some_are_missing(job: JobState) -> bool:
     if Timer.ATTACH in job.timers or job.now < job.timers.get(Timer.FORMING, math.inf) or _is_complete(job):
         return False
     job.timers.pop(Timer.FORMING, None)
-    there = sum(not agent.lost for agent in job.roster.agents.values())
+    there = job.roster.agents_not_lost()
     late = [record for record in job.roster.slots() if record.standing in COMING]
-    ready = sum(record.standing is Standing.READY for record in job.roster.slots())
+    ready = job.roster.census.ready
     who: list[str] = []
     if there < job.expected:
         who.append(f"{job.expected - there} of {counted(job.expected, 'agent')}")
@@ -63,12 +60,13 @@ def enough_are_there(job: JobState) -> bool:
         job.timers.pop(Timer.ENOUGH, None)
         return False
     has_waited = job.is_due(Timer.ENOUGH)
-    if Timer.ENOUGH in job.timers:
+    ready, needed = job.roster.census.ready, max(job.settings.min_world_size, 1)
+    if Timer.ENOUGH in job.timers or ready < needed or orders.publishers(job):
         return False
-    agents = [agent for agent in job.roster.agents.values() if agent.has_told or not job.keeps_saves]
-    ready = sum(record.standing is Standing.READY for agent in agents for record in agent.slots.values())
-    if ready < max(job.settings.min_world_size, 1) or orders.publishers(job):
-        return False
+    for agent in job.roster.without_stock if job.keeps_saves else ():
+        ready -= sum(record.standing is Standing.READY for record in agent.slots.values())
+        if ready < needed:
+            return False
     if not has_waited:
         job.arm(Timer.ENOUGH, limit)
         return False
@@ -91,14 +89,18 @@ def everybody_is_there(job: JobState) -> bool:
 
 def _some_never_called(job: JobState) -> bool:
     """Processes that exit before they reach the gate are scripts that never call a resilient function."""
-    slots = [record for agent in job.roster.agents.values() if not agent.lost for record in agent.slots.values()]
-    if all(record.state.stage is Stage.GONE for record in slots):
-        return _end_without_function(job, slots)
-    left = [record for record in slots if record.state.exit is not None and record.state.exit.code == 0]
-    if not left:
+    dead = job.roster.census.of[Standing.DEAD]
+    if len(dead) < job.roster.not_lost() and not any(map(_has_ended_well, dead)):
         return False
+    slots = [record for agent in job.roster.agents.values() if not agent.lost for record in agent.slots.values()]
+    if len(dead) == len(slots):
+        return _end_without_function(job, slots)
     why = "some ranks wait in the resilient function, but these exited with code 0 without calling it"
-    return job.end(ExitCode.FAILED, f"{why}: {wording.missing(left)}")
+    return job.end(ExitCode.FAILED, f"{why}: {wording.missing(filter(_has_ended_well, slots))}")
+
+
+def _has_ended_well(record: SlotRecord) -> bool:
+    return record.state.exit is not None and record.state.exit.code == 0
 
 
 def _end_without_function(job: JobState, slots: list[SlotRecord]) -> bool:
@@ -128,7 +130,7 @@ def _end_blind(job: JobState) -> bool:
 def _has_taken_stock(job: JobState) -> bool:
     """Whether all agents have said which checkpoints they have found, and those that an earlier job had no time to
     publish are published; or the time for it is over."""
-    missing = [agent for agent in job.roster.agents.values() if not (agent.lost or agent.has_told)]
+    missing = job.roster.without_stock
     if not job.keeps_saves or not (missing or orders.publishers(job)):
         return True
     if Timer.STOCK not in job.timers:
@@ -136,7 +138,7 @@ def _has_taken_stock(job: JobState) -> bool:
     if not job.is_due(Timer.STOCK) and not job.is_due(Timer.FORMING):
         return False
     if missing:
-        who = wording.listing(agent.name for agent in missing)
+        who = wording.listing(agent.name for agent in job.roster.agents.values() if agent in missing)
         text = f"starting without the checkpoints of {who}: not told within {STOCK_TIMEOUT_S:g} s what is there"
     else:
         saves = wording.listing(map(str, job.saves.publications))
@@ -146,14 +148,10 @@ def _has_taken_stock(job: JobState) -> bool:
 
 
 def _begin(job: JobState) -> bool:
+    tell_newcomers(job)
     job.timers.pop(Timer.STOCK, None)
     job.timers.pop(Timer.FORMING, None)
     job.timers.pop(Timer.ENOUGH, None)
     job.arm(Timer.RESPAWN, 0.0)
     job.move(JobPhase.PLANNING)
     return True
-
-
-def _is_on_its_way(record: SlotRecord) -> bool:
-    """Whether its process will come to the gate, or how it ends is not known yet."""
-    return record.standing in COMING or record.standing in LEAVING

@@ -47,8 +47,9 @@ def tell(job: JobState) -> None:
     round = job.round
     found = explain(round.positions, {finding.rank for finding in round.findings.values()})
     if found is not None and found.culprits:
+        text = f"{found.text}, and {wording.ranks(found.waiting)} waited"
         for rank in found.culprits:
-            _accuse(job, rank, found)
+            _accuse(job, rank, text)
     cause = round.judge().cause
     if found is None:
         alike = sorted(each.rank for each in round.findings.values() if _is_like(each, cause))
@@ -84,13 +85,12 @@ def _position_of(job: JobState, rank: int) -> Position:
     return job.round.positions.get(rank, Position())
 
 
-def _accuse(job: JobState, rank: int, found: Explanation) -> None:
+def _accuse(job: JobState, rank: int, text: str) -> None:
     """Note that others wait for `rank`, though it may not have been found to hang itself: it has more time, say."""
     round, record = job.round, job.round.seats[rank]
     state, place = record.state, round.positions.get(rank, Position()).place
     slot, generation = record.slot, round.generations[rank]
     if (slot, generation) not in round.findings:
-        text = f"{found.text}, and {wording.ranks(found.waiting)} waited"
         fault = Fault(slot, generation, round.index, FaultKind.SOFT_HANG, text, place=place, step=state.step)
         round.add(fault, rank, job.now)
     round.findings[slot, generation].accused = True

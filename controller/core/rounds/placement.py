@@ -100,15 +100,10 @@ class _Pool(Generic[SlotT]):
     def take(self, key: Hashable) -> SlotT | None:
         """The first one that has `key` in common and is still to be had."""
         stack = self._by_key[key] if key is not None else []
-        skipped: list[SlotT] = []
-        found = None
-        while stack and found is None:
+        while stack:
             slot = stack.pop()
-            if slot in self._reserves and self._left <= 0:
-                skipped.append(slot)
-            elif slot not in self._taken:
-                found = slot
+            if slot not in self._taken and (self._left > 0 or slot not in self._reserves):
                 self._taken.add(slot)
                 self._left -= slot in self._reserves
-        stack.extend(reversed(skipped))
-        return found
+                return slot
+        return None

@@ -3,12 +3,12 @@
 from ....protocol.exit_codes import ExitCode
 from ..agents.intake import exit_status
 from ..saves import fault_rate, orders, retention
-from ..saves.choose import NoCheckpoint, choose, tell_out_of_reach
+from ..saves.choose import NoCheckpoint, choose, tell_if_too_wide, tell_out_of_reach
 from ..state import wording
 from ..state.job_state import JobState, StopState
 from ..state.phase import JobPhase, Timer
 from ..state.resume_plan import ResumePlan
-from ..state.roster import ALIVE, SlotRecord, Standing, is_away, is_to_come
+from ..state.roster import ALIVE, SlotRecord, Standing, is_to_come
 from ..state.round import RoundState, Times
 from . import learned_limits, replacing
 from .placement import CannotPlace, place, world_size
@@ -24,15 +24,15 @@ def begin_the_next_round(job: JobState) -> bool:
     # What was saved while there was no controller is published first, or all of it would be trained again.
     if Timer.ATTACH in job.timers or (may_wait and job.round.untimed and orders.is_publishing(job)):
         return False
-    # Thousands of reports may come while the job waits: as long as too many are known to be away, nobody is counted.
-    are_too_many_away = roster.still_has(roster.size - target + 1, is_away, function)
-    if may_wait and are_too_many_away and roster.has_any(is_to_come, function, respawn):
+    # Thousands of reports may come while the job waits: candidates are sought only when that may change something.
+    wanted = min(target, roster.not_lost()) if may_wait else 0
+    is_manned = job.closed is None or job.closed.times.manned is not None
+    if (is_held_back and is_manned) or (roster.census.ready < wanted and roster.has_any(is_to_come, function, respawn)):
         return False
     ready = roster.candidates(function, job.settings.granularity)
-    if may_wait and len(ready) < min(target, roster.not_lost()) and roster.has_any(is_to_come, function, respawn):
-        roster.search(is_away, function)
+    if len(ready) < wanted and roster.has_any(is_to_come, function, respawn):
         return False
-    if job.closed is not None and job.closed.times.manned is None:
+    if job.closed is not None and not is_manned:
         job.closed.times.manned = job.now
     if is_held_back:
         return False
@@ -140,6 +140,8 @@ def _open_round(job: JobState, index: int, seats: dict[int, SlotRecord], plan: R
         before=job.round,
         moved=moved,
     )
+    if index == 0:
+        tell_if_too_wide(job)
     job.stop = StopState()  # a planned round has come
     replacing.dismiss(job)
     if job.learning.known:

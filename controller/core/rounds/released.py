@@ -11,6 +11,8 @@ from . import stopping
 
 
 def all_have_exited(job: JobState) -> bool:
+    if job.has_time(Timer.PUBLISH) and _has_last_saves(job):  # asked first: to find nobody takes a look at all
+        return False
     if job.roster.has_any(_is_present) or _awaits_last_saves(job):
         return False
     job.timers.pop(Timer.PUBLISH, None)
@@ -39,9 +41,14 @@ def _was_cut_off(job: JobState, record: SlotRecord) -> bool:
     return returned or (state.stage is Stage.OUTSIDE and state.functions >= job.completed)
 
 
+def _has_last_saves(job: JobState) -> bool:
+    """Whether any are being published or copied."""
+    return orders.is_publishing(job) or copies.are_awaited(job)
+
+
 def _awaits_last_saves(job: JobState) -> bool:
-    """Whether they are being published or copied, and still have time for that."""
-    if not orders.is_publishing(job) and not copies.are_awaited(job):
+    """Whether there are such, and they still have time."""
+    if not _has_last_saves(job):
         return False
     limit = job.settings.save_timeout
     if Timer.PUBLISH not in job.timers:
@@ -53,10 +60,12 @@ def _awaits_last_saves(job: JobState) -> bool:
 
 
 def all_call_another_function(job: JobState) -> bool:
+    if job.stop.request is not None and copies.are_awaited(job):
+        return False
     if not _is_another_called(job) or job.roster.has_any(_is_elsewhere, job.completed):
         return False
     if job.stop.request is not None:
-        return not copies.are_awaited(job) and stopping.end(job)
+        return stopping.end(job)
     job.timers.pop(Timer.REGATHER, None)
     job.arm(Timer.RESPAWN, 0.0)
     job.move(JobPhase.PLANNING)

@@ -19,18 +19,20 @@ def wants_beats(job: JobState) -> bool:
 
 
 def beaten(job: JobState, event: Beaten) -> None:
-    if wants_beats(job):
-        job.round.printed[event.agent] = job.now - event.quiet_s
+    round = job.round
+    if wants_beats(job) and event.agent in round.seats_of:
+        round.beating.add(event.agent)
+        round.printed_at = max(round.printed_at, job.now - event.quiet_s)
     passing.beaten(job, event)
 
 
 def nobody_prints(job: JobState) -> bool:
     """`output_timeout` has passed since any rank has printed something."""
     round, limit = job.round, job.settings.output_timeout
-    if limit == OFF or round.findings or not round.is_plain or round.seats_of.keys() - round.printed.keys():
+    if limit == OFF or round.findings or not round.is_plain or len(round.beating) < len(round.seats_of):
         return False
-    silent_s = job.now - max(round.printed[agent] for agent in round.seats_of)
-    if silent_s < limit or job.now - round.times.planned < limit:
+    silent_s = job.now - round.printed_at
+    if silent_s < limit:
         return False
     text = f"no rank has printed anything for {silent_s:.0f} s (output_timeout={limit:g})"
     state = round.seats[0].state

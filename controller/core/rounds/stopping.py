@@ -55,8 +55,7 @@ def asked(job: JobState, event: StopAsked) -> None:
 
 def _begin(job: JobState, request: StopAsked) -> None:
     # Where nobody is there, agents were probably ended first, and whoever asks waits for the verdict.
-    is_anybody_there = any(agent.attached for agent in job.roster.agents.values())
-    links.hurry(job, lead_s(job) if is_anybody_there else job.settings.termination_grace_time)
+    links.hurry(job, lead_s(job) if job.roster.attached else job.settings.termination_grace_time)
     go_on(job)
     how = "get SIGTERM" if job.round.is_plain else "leave after one step"
     job.tell("stopping", f"{request.reason}: all ranks {how}, within {_limit(job)}")

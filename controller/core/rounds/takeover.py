@@ -26,6 +26,7 @@ def opened(job: JobState, event: Opened) -> None:
         job.learning.known = event.limits  # of earlier runs: a later controller of this one has nothing to add
         job.arm(Timer.FORMING, job.settings.forming_timeout)
         return
+    links.tell_newcomers(job)
     if job.phase is JobPhase.ENDED:
         ending.finish(job)  # its predecessor may have died before it was said
     for agent in job.roster.agents.values():
@@ -51,8 +52,10 @@ def _begin_anew(job: JobState) -> None:
     """The clock may be another machine's: every running deadline starts anew."""
     settings = job.settings
     job.stop.reasons.clear()
+    job.round.beating.clear()
+    job.round.printed_at = job.now
     # Agents that have ended their ranks do not come back.
-    if job.phase not in ENDING and any(not agent.lost for agent in job.roster.agents.values()):
+    if job.phase not in ENDING and job.roster.away:
         links.await_agents(job)
     if job.phase is JobPhase.RUNNING and job.round.times.entered is None:
         job.arm(Timer.ENTRY, settings.barrier_timeout)

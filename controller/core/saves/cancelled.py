@@ -22,7 +22,8 @@ def consider(job: JobState, record: SaveRecord) -> None:
     if lacking and record.save not in listed and _is_awaited(job, record):
         kept = [save for save in listed if _is_awaited(job, job.saves.records.get(save))]
         job.round.cancelled = tuple(sorted((*kept, record.save))[-LISTED:])
-        job.touch_all()
+        if job.round.cancelled != listed:
+            job.touch_all()
 
 
 def _is_awaited(job: JobState, record: SaveRecord | None) -> bool:

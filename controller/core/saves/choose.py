@@ -10,9 +10,11 @@ or an earlier one; and from nothing that is older than what the results of the f
 been trained anew since.
 """
 
+from collections.abc import Iterable
+
 import msgspec
 
-from ....protocol.checkpoints import Resume, SaveId, ShardPlace, digest_of_save, holders_of, left_behind
+from ....protocol.checkpoints import Resume, SaveId, ShardHolder, ShardPlace, digest_of_save, holders_of, left_behind
 from ....protocol.exit_codes import ExitCode
 from ....protocol.host.text import plural
 from ..state import wording
@@ -26,6 +28,7 @@ PLACES_BYTES = 100_000
 order, and is not on the durable tier, is left alone."""
 _HOLDER_BYTES = 12
 _SPAN_BYTES = 7
+_TOO_WIDE = f"the list of the nodes that have the shards takes more than the {PLACES_BYTES} bytes that a rank is told"
 
 
 class NoCheckpoint(Exception):
@@ -85,8 +88,28 @@ def tell_out_of_reach(job: JobState, plan: ResumePlan | None, *, first: bool) ->
     reachable, holders = job.depots.reachable(), record.local.usable_holders
     if missing := [rank for rank in range(record.world_size) if reachable.isdisjoint(holders(rank))]:
         text = f"step {record.step} of the local tier is lost: no node here has what {wording.ranks(missing)} saved"
-        left = "no other checkpoint is left" if plan is None else f"the job goes back to step {step}"
-        job.tell("save_lost", f"{text}; {left}", level="error" if plan is None else "warning", step=record.step)
+    elif record.local.sound and _on_local(record, job.depots, reachable) is None:
+        text = f"step {record.step} of the local tier cannot be used: {_TOO_WIDE}"
+    else:
+        return
+    left = "no other checkpoint is left" if plan is None else f"the job goes back to step {step}"
+    job.tell("save_lost", f"{text}; {left}", level="error" if plan is None else "warning", step=record.step)
+
+
+def tell_if_too_wide(job: JobState) -> None:
+    """When the first round begins, and not only at a fault: its local saves will be of no use by themselves."""
+    if job.settings.non_persistent_local_ckpt_dir is None:
+        return
+    if not _can_be_told(ShardHolder(node, job.depots.address(node), ((0, 1),)) for node in job.round.ranks_on):
+        text = f"with {len(job.round.ranks_on)} nodes only steps that are on the durable tier can be resumed from"
+        mend = "set save, and leave out non_persistent_save_interval"
+        job.tell("too_wide", f"{text}: {_TOO_WIDE}; {mend}", level="warning" if job.settings.save else "error")
+
+
+def _can_be_told(holders: Iterable[ShardHolder]) -> bool:
+    return (
+        sum(_HOLDER_BYTES + len(h.node) + len(h.address) + _SPAN_BYTES * len(h.spans) for h in holders) <= PLACES_BYTES
+    )
 
 
 def has_other(job: JobState, save: SaveId) -> bool:
@@ -147,5 +170,4 @@ def _on_local(record: SaveRecord, depots: Depots, reachable: frozenset[str]) -> 
         return plan
     plan.places = {rank: places[:1] for rank, places in plan.places.items()}
     told = holders_of(place for places in plan.places.values() for place in places)
-    nbytes = sum(_HOLDER_BYTES + len(h.node) + len(h.address) + _SPAN_BYTES * len(h.spans) for h in told)
-    return plan if nbytes <= PLACES_BYTES else None
+    return plan if _can_be_told(told) else None

@@ -19,10 +19,21 @@ from ..state.phase import IN_THE_FUNCTION, JobPhase, Timer
 from ..state.saves import SaveRecord
 from . import orders
 
+MANY_AWAY = 64
+"""Agents. While more have no connection, no copy is ordered: each that comes back would change all partners."""
+PAUSE_S = 0.1
+"""Between two looks at every shard, for each full thousand ranks: nodes often come and go by the hundred."""
+
 # ---- what is ordered ------------------------------------------------------------------------------------------
 
 
-def order_missing(job: JobState, record: SaveRecord, rank: int, ordered: Collection[str] = ()) -> None:
+def order_first(job: JobState, record: SaveRecord, rank: int) -> None:
+    """The shard of `rank` has been written. What is not ordered now, `make_up` orders when it is known who is there."""
+    if len(job.roster.away) <= MANY_AWAY:
+        _order_missing(job, record, rank)
+
+
+def _order_missing(job: JobState, record: SaveRecord, rank: int, ordered: Collection[str] = ()) -> None:
     """Have the shard of `rank` copied as often as it lacks.
 
     ordered: the nodes that are to copy it already.
@@ -42,12 +53,23 @@ def order_missing(job: JobState, record: SaveRecord, rank: int, ordered: Collect
 def make_up(job: JobState) -> bool:
     """Order what is missing since nodes have come or gone. That costs a look at every shard: so not before it is known
     who is there, and not on the way from a fault to the next round."""
-    saves, depots = job.saves, job.depots
+    saves = job.saves
+    is_paused = not job.is_due(Timer.COPIES) and Timer.COPIES in job.timers
+    if is_paused and job.phase is JobPhase.RUNNING and not job.stop.holds:  # who leaves waits only for what is ordered
+        return False
     if saves.copied_for == job.roster.version or job.links or Timer.ATTACH in job.timers:
         return False
     if job.phase not in (*IN_THE_FUNCTION, JobPhase.RELEASED) or job.round.to_enter or job.round.findings:
         return False
     saves.copied_for = job.roster.version
+    _look_at_every_shard(job)
+    if pause_s := job.round.size // 1000 * PAUSE_S:
+        job.arm(Timer.COPIES, pause_s)
+    return False
+
+
+def _look_at_every_shard(job: JobState) -> None:
+    saves, depots = job.saves, job.depots
     present = _at_stake(job, [r for r in saves.records.values() if r.local.holders and not r.local.dropped])
     reachable = depots.reachable()
     _tell_if_too_few(job, len(reachable - depots.drained()))
@@ -60,8 +82,7 @@ def make_up(job: JobState) -> bool:
             ordered.setdefault(shard, []).append(node)
     for record in wanted:
         for rank in record.local.holders:
-            order_missing(job, record, rank, ordered.get((record.save, rank), ()))
-    return False
+            _order_missing(job, record, rank, ordered.get((record.save, rank), ()))
 
 
 def _tell_if_too_few(job: JobState, nodes: int) -> None:

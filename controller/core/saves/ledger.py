@@ -107,7 +107,7 @@ def _written(job: JobState, report: SaveReport, agent: AgentRecord, *, stock: bo
     if tier.dropped:
         retention.drop_again(job, report)
         return
-    if report.rank not in tier.digests:
+    if not tier.complete and report.rank not in tier.digests:
         tier.digests[report.rank] = report.digest
         tier.nbytes += report.nbytes
         tier.seconds = max(tier.seconds, report.seconds)
@@ -135,8 +135,9 @@ def _held(job: JobState, record: SaveRecord, report: SaveReport) -> None:
     if report.node in holders:
         return
     holders.append(report.node)
+    record.local.held.setdefault(report.node, []).append(report.rank)
     if len(holders) == 1 and record.seen and job.settings.replication:
-        copies.order_missing(job, record, report.rank)
+        copies.order_first(job, record, report.rank)
     _end_copy(job, report)
 
 
@@ -320,6 +321,7 @@ def _published(job: JobState, report: SaveReport, agent: AgentRecord, *, stock: 
         other.published = False
     was_published, record.published = record.published, True
     record.durable.complete, record.gave_up = True, False
+    record.durable.digests = {}  # 10 MB with 100,000 ranks, and the job may keep thousands of saves
     record.durable.nbytes = record.durable.nbytes or report.nbytes
     orders.end_publication(job, record.save)
     if record.ours:

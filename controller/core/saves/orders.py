@@ -108,6 +108,7 @@ def prune_local(job: JobState, save: SaveId, node: str) -> None:
 def replicate(job: JobState, order: Replicate, node: str) -> None:
     end_replication(job, order.save, order.place.rank, node)  # its source may have another address by now
     job.saves.replicas.setdefault(node, {})[order.save, order.place.rank] = order
+    job.saves.copied_from.setdefault(order.place.node, {})[order.save, order.place.rank, node] = None
     job.saves.copying[order.save] += 1
     _touch_node(job, node)
 
@@ -115,8 +116,9 @@ def replicate(job: JobState, order: Replicate, node: str) -> None:
 def end_replication(job: JobState, save: SaveId, rank: int, node: str) -> bool:
     """A copy is there, or will never be. False if none was ordered."""
     orders = job.saves.replicas.get(node)
-    if orders is None or orders.pop((save, rank), None) is None:
+    if orders is None or (order := orders.pop((save, rank), None)) is None:
         return False
+    del job.saves.copied_from[order.place.node][save, rank, node]
     if not orders:
         del job.saves.replicas[node]
     job.saves.copying[save] -= 1
@@ -160,7 +162,6 @@ def agent_came(job: JobState, agent: AgentRecord, *, anew: bool) -> None:
         for record in job.saves.records.values():
             record.leave_node(agent.node)
         _stop_copies_to(job, agent.node)
-        # To find who acts for the node costs a look at all agents, now that one has come.
         if job.saves.local_prunes.pop(agent.node, None):
             _touch_node(job, agent.node)
     _reassign(job)
@@ -169,9 +170,10 @@ def agent_came(job: JobState, agent: AgentRecord, *, anew: bool) -> None:
 def agent_lost(job: JobState, agent: AgentRecord) -> None:
     """An agent was given up: its siblings on that node do its work."""
     _reassign(job)
-    siblings = [each for each in job.roster.agents.values() if each.node == agent.node and not each.lost]
+    siblings = [each for each in job.roster.on_node(agent.node) if not each.lost]
     if not any(sibling.attached for sibling in siblings):
-        stop_replicating(job, lambda order: order.place.node == agent.node)
+        for save, rank, node in list(job.saves.copied_from.get(agent.node, ())):
+            end_replication(job, save, rank, node)
         _stop_copies_to(job, agent.node)
     for sibling in siblings:
         job.touch(sibling)

@@ -38,14 +38,24 @@ def beaten(job: JobState, event: Beaten) -> None:
         rank = seats.get(beat.index)
         if rank is not None and beat.round == round.index:
             round.beats[rank] = RankBeat(beat.index, beat.round, beat.step, saves)
+            round.furthest_beat = max(round.furthest_beat, beat.step)
             heard.append(rank)
             for step, pinged in saves:
                 round.pinged[step] = max(pinged, round.pinged.get(step, -1))
     for record in _waiting(job):
-        if any(not record.has_heard(rank) and _has_passed(round, rank, record) for rank in heard):
-            silent = _silent(record)
-            if all(_has_passed(round, rank, record) for rank in silent):
-                _give_up(job, record, silent, "passed it without saving")
+        is_passed = any(not record.has_heard(rank) and _has_passed(round, rank, record) for rank in heard)
+        if is_passed and not _may_get_a_shard(round, record):
+            _give_up(job, record, _silent(record), "passed it without saving")
+
+
+def _may_get_a_shard(round: RoundState, record: SaveRecord) -> bool:
+    """Whether some rank has neither spoken of it nor passed it; not every heartbeat costs a look at all of them."""
+    ranks = record.hoped_for
+    while ranks and (record.has_heard(ranks[-1]) or _has_passed(round, ranks[-1], record)):
+        ranks.pop()
+    if not ranks:
+        ranks += [rank for rank in _silent(record) if not _has_passed(round, rank, record)]
+    return bool(ranks)
 
 
 def expire(job: JobState) -> bool:

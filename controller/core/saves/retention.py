@@ -72,7 +72,7 @@ def pruned(job: JobState, report: SaveReport) -> None:
 
 def _forget_if_gone(job: JobState, record: SaveRecord) -> None:
     durable, local = record.durable, record.local
-    there = record.published or durable.in_use or any(local.holders.values()) or (local.in_use and not local.dropped)
+    there = record.published or durable.in_use or local.held or (local.in_use and not local.dropped)
     if not there and (is_over(job, record.save) or record.save.epoch != job.epoch):
         del job.saves.records[record.save]
 

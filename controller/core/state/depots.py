@@ -1,9 +1,11 @@
 """The nodes as places for shards: which can be reached, by which depot, and which keep copies for which.
 
-Worked out anew only after an agent came or went: thousands of shards are reported between two such moments.
+What concerns all nodes is worked out when it is needed, and kept until an agent comes or goes: thousands of shards are
+reported between two such moments. What concerns one node costs no look at the others: thousands may come in a row.
 """
 
 from collections.abc import Iterator
+from functools import cached_property
 
 from ....protocol.names import AgentName
 from .roster import AgentRecord, Roster
@@ -14,90 +16,114 @@ class Depots:
 
     def __init__(self, roster: Roster) -> None:
         self._roster = roster
-        self._version = -1
-        """Of the roster, when all of this was worked out."""
-        self._speakers: dict[str, AgentRecord] = {}
-        self._drained: set[str] = set()
-        self._ring: list[str] = []
-        self._places: dict[str, int] = {}
-        self._partners: dict[tuple[str, int], tuple[str, ...]] = {}
+        self._known = _Nodes(roster)
 
     def speaker(self, node: str) -> AgentRecord | None:
         """The agent whose depot acts for `node`; None if the node is out of reach."""
-        return self._living().get(node)
+        return self._nodes().speaker(node)
 
     def address(self, node: str) -> str:
         """Where the shards of `node` can be read from elsewhere; empty if nowhere."""
-        speaker = self._living().get(node)
+        speaker = self._nodes().speaker(node)
         return speaker.depot if speaker is not None else ""
 
     def reachable(self) -> frozenset[str]:
         """Nodes whose shards every rank can read."""
-        living = self._living()
-        return frozenset(living if len(living) == 1 else (node for node, agent in living.items() if agent.depot))
+        speakers = self._nodes().speakers
+        return frozenset(agent.node for agent in speakers if agent.depot or len(speakers) == 1)
 
     def drained(self) -> set[str]:
         """Nodes that are not lost, and may be switched off at any time."""
-        self._living()
-        return self._drained
+        return self._nodes().drained
 
     def first(self, other_than: frozenset[AgentName] = frozenset()) -> AgentRecord | None:
         """The attached agent that comes first in the order of agents."""
-        there = [agent for agent in self._attached() if agent.name not in other_than]
-        return min(there, key=lambda agent: agent.order, default=None)
+        return next((agent for agent in self._nodes().attached if agent.name not in other_than), None)
 
     def after(self, name: AgentName) -> AgentRecord | None:
         """The attached agent that follows agent `name`; after the last one comes the first. Itself if it is alone."""
         order = self._roster.agents[name].order
-        return min(self._attached(), key=lambda agent: (agent.order <= order, agent.order), default=None)
-
-    def _attached(self) -> list[AgentRecord]:
-        return [agent for agent in self._roster.agents.values() if agent.attached and not agent.lost]
+        return next((agent for agent in self._nodes().attached if agent.order > order), self.first())
 
     def partners(self, node: str, count: int) -> tuple[str, ...]:
         """The nodes that keep copies of the shards of `node`: in other groups where there are any, and so that every
         node keeps as many as any other."""
-        self._living()
-        known = self._partners.get((node, count))
-        if known is None:
-            known = self._partners[node, count] = tuple(self._choose(node, count))
-        return known
+        return self._nodes().ring.partners(node, count)
 
-    def _choose(self, node: str, count: int) -> Iterator[str]:
-        living, start = self._living(), self._places.get(node)
-        if start is None:
-            return
-        group, near = living[node].group, list[str]()
-        for other in (*self._ring[start + 1 :], *self._ring[:start]):
-            if count == 0:
-                return
-            if other in self._drained:
-                continue
-            if living[other].group != group:
-                count -= 1
-                yield other
-            elif len(near) < count:
-                near.append(other)
-        yield from near[:count]
+    def _nodes(self) -> "_Nodes":
+        if self._known.version != self._roster.version:
+            self._known = _Nodes(self._roster)
+        return self._known
 
-    def _living(self) -> dict[str, AgentRecord]:
-        if self._version != self._roster.version:
-            self._version = self._roster.version
-            self._speakers = {}
-            for agent in sorted(self._attached(), key=lambda agent: (not agent.depot, agent.order)):
-                self._speakers.setdefault(agent.node, agent)
-            agents = [agent for agent in self._roster.agents.values() if not agent.lost]
-            self._drained = {a.node for a in agents if a.drained} - {a.node for a in agents if not a.drained}
-            self._make_ring(self._speakers)
-        return self._speakers
 
-    def _make_ring(self, speakers: dict[str, AgentRecord]) -> None:
-        """All nodes in one ring, in which the next node is one of another group as long as there are any."""
+class _Nodes:
+    """What follows from one version of the roster."""
+
+    def __init__(self, roster: Roster) -> None:
+        self.version = roster.version
+        self._roster = roster
+        self._speaker_of: dict[str, AgentRecord | None] = {}
+
+    def speaker(self, node: str) -> AgentRecord | None:
+        if node not in self._speaker_of:
+            there = self._roster.attached.intersection(self._roster.on_node(node))
+            self._speaker_of[node] = min(there, key=lambda agent: (not agent.depot, agent.order), default=None)
+        return self._speaker_of[node]
+
+    @cached_property
+    def attached(self) -> list[AgentRecord]:
+        """In the order of agents."""
+        return sorted(self._roster.attached, key=lambda agent: agent.order)
+
+    @cached_property
+    def speakers(self) -> list[AgentRecord]:
+        return [agent for agent in self.attached if self.speaker(agent.node) is agent]
+
+    @cached_property
+    def drained(self) -> set[str]:
+        agents = self._roster.attached | self._roster.away
+        return {a.node for a in agents if a.drained} - {a.node for a in agents if not a.drained}
+
+    @cached_property
+    def ring(self) -> "_Ring":
+        return _Ring(self.speakers, self.drained)
+
+
+class _Ring:
+    """All nodes in one ring, in which the next node is one of another group as long as there are any."""
+
+    def __init__(self, speakers: list[AgentRecord], drained: set[str]) -> None:
         sizes: dict[str, int] = {}
-        keys: dict[str, tuple[int, str]] = {}
-        for agent in sorted(speakers.values(), key=lambda agent: agent.order):
+        keys: dict[AgentRecord, tuple[int, str]] = {}
+        for agent in speakers:
             sizes[agent.group] = number = sizes.get(agent.group, -1) + 1
-            keys[agent.node] = (number, agent.group)
-        self._ring = sorted(keys, key=lambda node: (keys[node], node))
-        self._places = {node: i for i, node in enumerate(self._ring)}
-        self._partners.clear()
+            keys[agent] = (number, agent.group)
+        self._ring = sorted(speakers, key=lambda agent: keys[agent])
+        self._places = {agent.node: place for place, agent in enumerate(self._ring)}
+        self._run = [1] * len(self._ring)
+        """How many nodes in a row, from each place to the last one at most, are of one group."""
+        for place in reversed(range(len(self._ring) - 1)):
+            if self._ring[place].group == self._ring[place + 1].group:
+                self._run[place] += self._run[place + 1]
+        self._drained = drained
+        self._partners: dict[tuple[str, int], tuple[str, ...]] = {}
+
+    def partners(self, node: str, count: int) -> tuple[str, ...]:
+        if (node, count) not in self._partners:
+            self._partners[node, count] = tuple(self._choose(self._places[node], count)) if node in self._places else ()
+        return self._partners[node, count]
+
+    def _choose(self, start: int, count: int) -> Iterator[str]:
+        ring, near, distance = self._ring, list[str](), 1
+        while count and distance < len(ring):
+            place = (start + distance) % len(ring)
+            node, is_near = ring[place].node, ring[place].group == ring[start].group
+            distance += self._run[place] if is_near and len(near) >= count else 1
+            if node in self._drained:
+                continue
+            if is_near:
+                near.append(node)
+            else:
+                count -= 1
+                yield node
+        yield from near[:count]

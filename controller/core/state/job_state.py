@@ -111,6 +111,8 @@ class JobState:
     expected: int = 0
     """Agents that the launcher has started; 0 while nobody has said how many."""
     roster: Roster = field(default_factory=Roster)
+    newcomers: list[AgentName] = field(default_factory=list[AgentName])
+    """Agents that have joined, which is not told yet."""
     depots: Depots = field(init=False)
     round: RoundState = field(default_factory=before_the_first)
     """The present round, or the last one."""
@@ -154,6 +156,8 @@ class JobState:
     timers: dict[Timer, float] = field(default_factory=dict[Timer, float])
     links: dict[AgentName, float] = field(default_factory=dict[AgentName, float])
     """Until when each agent whose connection has closed may come back."""
+    grace_is_short: bool = False
+    """These times were shortened, since ranks see broken connections."""
     commands: list[Command] = field(default_factory=list[Command])
     """What the present event has caused so far."""
     sent: dict[AgentName, Directive] = field(default_factory=dict[AgentName, Directive])
@@ -243,8 +247,9 @@ class JobState:
 
     def taken_out_with(self, record: SlotRecord) -> list[SlotRecord]:
         """The slots that have no part in the job any more if `record` is left out; it is one of them."""
+        agents = self.roster.on_node(record.node)
         by_node = self.settings.granularity == "node"
-        return [r for r in self.roster.slots() if r is record or (by_node and r.agent.node == record.agent.node)]
+        return [r for agent in agents for r in agent.slots.values() if r is record or by_node]
 
     def has_stand_in(self, record: SlotRecord) -> bool:
         """Whether a reserve could take the place of `record` if that is left out."""
@@ -279,6 +284,10 @@ class JobState:
     def arm(self, timer: Timer, seconds: float) -> None:
         """Set a timer. While agents are still to come back it does not fire before they have had their time."""
         self.timers[timer] = max(self.now + seconds, self.timers.get(Timer.ATTACH, self.now))
+
+    def has_time(self, timer: Timer) -> bool:
+        """Whether `timer` is set and has not fired."""
+        return self.now < self.timers.get(timer, self.now)
 
     def is_due(self, timer: Timer) -> bool:
         """Whether `timer` has fired; if so it is gone, so that `deadline` never names a past instant twice."""

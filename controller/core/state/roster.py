@@ -5,7 +5,7 @@ dead for good and new ones are made, so that nothing said of an old process can 
 """
 
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from enum import Enum
 from functools import cached_property
 
@@ -99,6 +99,27 @@ _NO_REASON = frozenset[LeftOut]()
 """One for all: an empty set of its own would take more memory than the rest of a slot's record."""
 
 
+class Census:
+    """How the slots of a job stand, kept up with each change: rules ask after every event, and there are thousands."""
+
+    def __init__(self) -> None:
+        self.ready = 0
+        """How many are READY."""
+        usual = (Standing.READY, Standing.INSIDE)
+        self.of = {standing: set["SlotRecord"]() for standing in Standing if standing not in usual}
+        """Who has each standing, but for the two between which all ranks change in every round. In no order."""
+
+    def has_any(self, standings: Iterable[Standing]) -> bool:
+        return any(self.of[standing] for standing in standings)
+
+    def move(self, record: "SlotRecord", was: Standing, now: Standing) -> None:
+        self.ready += (now is _READY) - (was is _READY)
+        if was in self.of:
+            self.of[was].discard(record)
+        if now in self.of:
+            self.of[now].add(record)
+
+
 class AgentRecord:
     """One agent process."""
 
@@ -120,8 +141,6 @@ class AgentRecord:
         """Where the shards of its node can be read; empty if nowhere, or not told yet."""
         self.has_told = False
         """It has told of all checkpoints that it found."""
-        self.has_looked = False
-        """It has told what is on the durable tier."""
         self.bad_folder = ""
         """Why its node cannot write its folder of the local tier; empty if it can."""
         self.slots: dict[Slot, SlotRecord] = {}
@@ -142,7 +161,8 @@ class AgentRecord:
 class SlotRecord:
     """One slot of an agent."""
 
-    def __init__(self, agent: AgentRecord, state: SlotState) -> None:
+    def __init__(self, agent: AgentRecord, state: SlotState, census: Census) -> None:
+        self._census = census
         self.agent = agent
         self.slot: Slot = state.slot
         self.node, self.group, self.index = agent.node, agent.group, state.index
@@ -171,7 +191,7 @@ class SlotRecord:
         """Its process was outside of the training function when it was last seen alive."""
         self.left_round = NO_ROUND
         """The last round that its process is known to be out of, alive or not; EVERY_ROUND if it is in none."""
-        self.standing = Standing.STARTING
+        self.standing = Standing.INSIDE  # of which the census keeps nothing
         self.update_standing()
 
     def __repr__(self) -> str:
@@ -199,7 +219,7 @@ class SlotRecord:
 
     def update_standing(self) -> None:
         """To be called after each change of what a standing depends on."""
-        state, agent = self.state, self.agent
+        state, agent, was = self.state, self.agent, self.standing
         stage = state.stage
         if stage not in _ENDS:
             self.outside = stage is Stage.OUTSIDE
@@ -210,6 +230,8 @@ class SlotRecord:
             condemned=bool(self.condemned),
             unfit=state.fault is not None and state.fault.kind is FaultKind.HEALTH_CHECK,
         )
+        if self.standing is not was:
+            self._census.move(self, was, self.standing)
         if self.outside or self.standing not in ALIVE:
             self.left_round = EVERY_ROUND
         else:
@@ -260,11 +282,6 @@ def is_to_come(record: SlotRecord, function: int, respawn: bool) -> bool:
     return record.standing in (COMING | LEAVING if respawn else COMING) or record.lags(function)
 
 
-def is_away(record: SlotRecord, function: int) -> bool:
-    """Whether its process is not at that gate, or there is none."""
-    return not record.waits_for(function) and record.standing is not Standing.LOST
-
-
 class Roster:
     """All agents of a job, by name."""
 
@@ -274,6 +291,14 @@ class Roster:
         """How many slots they have."""
         self.version = 0
         """Grows whenever an agent comes, goes, is drained, or has its checkpoints at another address."""
+        self.census = Census()
+        self.attached: set[AgentRecord] = set()
+        self.away: set[AgentRecord] = set()
+        """Agents without a connection that were not given up."""
+        self.without_stock: set[AgentRecord] = set()
+        """Agents that have still to tell of their checkpoints."""
+        self._have_looked: set[AgentRecord] = set()
+        self._by_node: dict[str, list[AgentRecord]] = {}
         self._witnesses: dict[Callable[..., bool], list[SlotRecord]] = {}
 
     def slots(self) -> Iterator[SlotRecord]:
@@ -290,11 +315,17 @@ class Roster:
     @property
     def has_looked(self) -> bool:
         """Whether an agent has told what is on the durable tier."""
-        return any(agent.has_looked for agent in self.agents.values())
+        return bool(self._have_looked)
+
+    def on_node(self, node: str) -> list[AgentRecord]:
+        return self._by_node.get(node, [])
+
+    def agents_not_lost(self) -> int:
+        return len(self.attached) + len(self.away)
 
     def not_lost(self) -> int:
         """How many slots are of agents that were not given up."""
-        return self.size - sum([len(agent.slots) for agent in self.agents.values() if agent.lost])
+        return self.size - len(self.census.of[Standing.LOST])
 
     def waiting(self, function: int) -> list[SlotRecord]:
         """Who waits at the gate of the job's present function (0, 1, ...)."""
@@ -316,13 +347,13 @@ class Roster:
 
     def _only_whole_nodes_are_lost(self, fit: int) -> bool:
         """Whether that is why only so many slots are fit. So it mostly is, and this costs no look at every slot."""
-        lost = {agent.node for agent in self.agents.values() if agent.lost}
-        there = [agent for agent in self.agents.values() if agent.node in lost]
+        lost = {record.node for record in self.census.of[Standing.LOST]}
+        there = [agent for node in lost for agent in self.on_node(node)]
         return all(agent.lost for agent in there) and fit + sum(len(agent.slots) for agent in there) == self.size
 
     def broken_nodes(self) -> set[str]:
         """Nodes that have lost a rank, or were never whole. A dead reserve costs those beside it nothing."""
-        dead = [record for record in self.slots() if record.standing not in _INTACT]
+        dead = [record for standing, all_ in self.census.of.items() if standing not in _INTACT for record in all_]
         broken = {record.node for record in dead if record.served}
         if doubtful := {record.node for record in dead} - broken:
             broken |= doubtful - {record.node for record in self.slots() if record.served}
@@ -334,21 +365,12 @@ class Roster:
         The slots of which it held are remembered; the whole roster is searched only when it holds for none of those.
         `is_of_kind` must be the same function object each time, and false for slots of lost agents.
         """
-        return self.still_has(1, is_of_kind, *details) or self.search(is_of_kind, *details)
-
-    def search(self, is_of_kind: Callable[..., bool], *details: object) -> bool:
-        """Look at all slots, and remember those of this kind. Returns whether there are any."""
-        found = self._witnesses[is_of_kind] = [record for record in self.slots() if is_of_kind(record, *details)]
-        return bool(found)
-
-    def still_has(self, least: int, is_of_kind: Callable[..., bool], *details: object) -> bool:
-        """Whether `least` of the slots that the last `search` has found are of this kind still."""
-        known, sure = self._witnesses.get(is_of_kind, []), list[SlotRecord]()
-        while known and len(sure) < least:
-            if is_of_kind(record := known.pop(), *details):
-                sure.append(record)
-        known += sure
-        return len(sure) >= least
+        known = self._witnesses.setdefault(is_of_kind, [])
+        while known and not is_of_kind(known[-1], *details):
+            known.pop()
+        if not known:
+            known += [record for record in self.slots() if is_of_kind(record, *details)]
+        return bool(known)
 
     # ---- agents -----------------------------------------------------------------------------------------------
 
@@ -358,23 +380,44 @@ class Roster:
         replaced: list[SlotRecord] = []
         if known is None or known.process != hello.process:
             if known is not None:
-                self.set_lost(known, lost=True)
-                replaced = list(known.slots.values())
-                self._resize(-len(replaced))
+                replaced = self._remove(known)
             known = self.agents[hello.agent] = AgentRecord(hello)
+            self._by_node.setdefault(known.node, []).append(known)
         known.attached = True
         known.address = hello.address
         self.set_lost(known, lost=False)
         return known, replaced
 
+    def _remove(self, agent: AgentRecord) -> list[SlotRecord]:
+        self.set_lost(agent, lost=True)
+        self._by_node[agent.node].remove(agent)
+        self._have_looked.discard(agent)
+        self.census.of[Standing.LOST].difference_update(agent.slots.values())
+        self._resize(-len(agent.slots))
+        return list(agent.slots.values())
+
+    def _sort_in(self, agent: AgentRecord) -> None:
+        kinds = (
+            (self.attached, agent.attached),
+            (self.away, not agent.attached),
+            (self.without_stock, not agent.has_told),
+        )
+        for agents, is_one in kinds:
+            if is_one and not agent.lost:
+                agents.add(agent)
+            else:
+                agents.discard(agent)
+
     def detach(self, agent: AgentRecord) -> None:
         """The agent has no connection, and may come back."""
         agent.attached = False
+        self._sort_in(agent)
         self.version += 1
 
     def set_lost(self, agent: AgentRecord, *, lost: bool) -> None:
         """The agent is given up, or was given up too early."""
         agent.lost = lost
+        self._sort_in(agent)
         for record in agent.slots.values():
             record.update_standing()
         self.version += 1
@@ -389,7 +432,9 @@ class Roster:
         self.version += depot != agent.depot
         agent.depot = depot
         agent.has_told = agent.has_told or last
-        agent.has_looked = agent.has_looked or (durable and last)
+        self._sort_in(agent)
+        if durable and last:
+            self._have_looked.add(agent)
 
     # ---- slots ------------------------------------------------------------------------------------------------
 
@@ -401,6 +446,6 @@ class Roster:
 
     def add(self, agent: AgentRecord, state: SlotState) -> SlotRecord:
         """An agent tells of a slot for the first time."""
-        record = agent.slots[state.slot] = SlotRecord(agent, state)
+        record = agent.slots[state.slot] = SlotRecord(agent, state, self.census)
         self._resize(1)
         return record

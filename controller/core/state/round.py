@@ -78,6 +78,8 @@ class RoundState:
     """The number of each node, in the order of its first rank."""
     findings: dict[tuple[str, int], Finding] = field(default_factory=dict[tuple[str, int], Finding])
     """What speaks of a fault, by slot and generation."""
+    peer_errors: set[tuple[str, int]] = field(default_factory=set[tuple[str, int]])
+    """Those of them that only say that some other rank is gone."""
     late: dict[int, str] = field(default_factory=dict[int, str])
     """Ranks that had to be given up, and why."""
     to_enter: set[int] = field(init=False)
@@ -114,8 +116,12 @@ class RoundState:
     """Saves that ranks are told to give up, in order; see `saves/cancelled.py`."""
     beats: dict[int, RankBeat] = field(default_factory=dict[int, RankBeat])
     """How far each rank was when it was last heard of."""
-    printed: dict[AgentName, float] = field(default_factory=dict[AgentName, float])
-    """When a rank of each agent has printed something last, as far as is known."""
+    furthest_beat: int = -1
+    """The greatest step in any of them."""
+    beating: set[AgentName] = field(default_factory=set[AgentName])
+    """Agents with seats that have told this controller for how long their ranks have printed nothing."""
+    printed_at: float = field(init=False)
+    """Since when no rank is known to have printed anything."""
     pinged: dict[int, int] = field(default_factory=dict[int, int])
     """What had been pinged when a step's save was called, by whoever had pinged most."""
     checked: dict[int, CheckedStep] = field(default_factory=dict[int, CheckedStep])
@@ -140,12 +146,14 @@ class RoundState:
     """How long it took from the plan to the first steps, once there are stragglers."""
     staying: set[int] = field(default_factory=set[int])
     """Stragglers that keep their seats, which was told."""
+    _plain: list[SlotRecord] | None = None
+    """Seats that had a plain program when they were looked at last."""
     before: InitVar["RoundState | None"] = None
     moved: InitVar[Sequence[int]] = ()
     """The round before, and the ranks that have another process than in it: only their agents are looked at."""
 
     def __post_init__(self, before: "RoundState | None", moved: Sequence[int]) -> None:
-        self.size = len(self.seats)
+        self.size, self.printed_at = len(self.seats), self.times.planned
         self.doubted_steps = tuple(sorted({step for step, _ in self.doubted}))
         self.to_enter, self.to_return = set(self.seats), set(self.seats)
         if before is None:
@@ -186,15 +194,22 @@ class RoundState:
         self.verdict = None
         self.broken = self.broken or fault.kind not in HANGS
         key = (fault.slot, fault.generation)
-        known = self.findings.get(key)
-        finding = Finding(at, rank, fault, answered)
+        is_news = self._merge(key, Finding(at, rank, fault, answered))
+        if self.findings[key].fault.peer_error:
+            self.peer_errors.add(key)
+        else:
+            self.peer_errors.discard(key)
+        return is_news
+
+    def _merge(self, key: tuple[str, int], finding: Finding) -> bool:
+        known, fault = self.findings.get(key), finding.fault
         if known is None:
             self.findings[key] = finding
             return True
         was_bare = is_bare_death(known.fault)
         if known.fault.kind is fault.kind or was_bare:
             known.fault = fault
-            known.answered = known.answered or answered
+            known.answered = known.answered or finding.answered
             return was_bare and not is_bare_death(fault)
         if finding.strength < known.strength:
             self.findings[key] = finding
@@ -204,7 +219,11 @@ class RoundState:
     @property
     def is_plain(self) -> bool:
         """Whether a rank runs a plain program, which knows nothing of perdure's."""
-        return any(record.state.plain for record in self.seats.values())
+        if self._plain is None:
+            self._plain = list(self.seats.values())
+        while self._plain and not self._plain[-1].state.plain:  # a program never turns plain again
+            self._plain.pop()
+        return bool(self._plain)
 
     def judge(self) -> Blame:
         """Who is to blame, from all evidence so far."""

@@ -28,9 +28,11 @@ class OnTier:
     """One save on one tier."""
 
     digests: dict[int, bytes] = field(default_factory=dict[int, bytes])
-    """Of the sidecars that are written, by rank."""
+    """Of the sidecars that are written, by rank; empty again once it is published, or deleted everywhere."""
     holders: dict[int, list[str]] = field(default_factory=dict[int, list[str]])
     """Local tier: the nodes that have the shard of each rank."""
+    held: dict[str, list[int]] = field(default_factory=dict[str, list[int]])
+    """The same the other way round: the shards of each node that has any."""
     failures: dict[str, int] = field(default_factory=dict[str, int])
     """What went wrong, and for which rank first; -1 for a copy."""
     failed: set[int] = field(default_factory=set[int])
@@ -100,6 +102,8 @@ class SaveRecord:
     """The only tier that it goes to; None: it goes to each that there is."""
     reported_at: float | None = None
     """When a rank first said what became of its shard."""
+    hoped_for: list[int] = field(default_factory=list[int])
+    """Ranks that had neither saved nor passed it, when others had passed it."""
     on: dict[Tier, OnTier] = field(init=False, repr=False)
     """`local` and `durable`, by tier."""
     step: int = field(init=False)
@@ -132,9 +136,11 @@ class SaveRecord:
 
     def leave_node(self, node: str) -> None:
         """Nothing of it is known to lie on `node` any more."""
-        for holders in self.local.holders.values():
-            if node in holders:
-                holders.remove(node)
+        local = self.local
+        for rank in local.held.pop(node, ()):
+            local.holders[rank].remove(node)
+        if local.complete and local.dropped and not local.held:  # the record stays as long as its round
+            local.digests, local.holders, local.held = {}, {}, {}
 
     @property
     def spent(self) -> bool:
@@ -223,6 +229,10 @@ class Saves:
     """What each node is to copy, by save and rank."""
     copying: Counter[SaveId] = field(default_factory=Counter[SaveId])
     """How many of those orders are of each save that has any."""
+    copied_from: dict[str, dict[tuple[SaveId, int, str], None]] = field(
+        default_factory=dict[str, dict[tuple[SaveId, int, str], None]]
+    )
+    """Those orders by the node that has the shard: save, rank, and the node that is to copy it."""
     copied_for: int = -1
     """The version of the roster for which all copies were ordered."""
     last_local: SaveRecord | None = None

@@ -1,7 +1,10 @@
 """Ten thousand ranks: a round is decided at once, and no event costs a look at everybody."""
 
-import importlib.util
+import importlib
+import itertools
+import sys
 import time
+from collections.abc import Callable, Iterable
 from pathlib import Path
 from types import ModuleType
 from typing import Any
@@ -9,7 +12,15 @@ from typing import Any
 import msgspec
 import pytest
 
-from perdure.controller.core.state.events import OperatorAsked, Reported, SavesReported, Stocked, StragglersSought
+from perdure.controller.core.state.events import (
+    LinkLost,
+    OperatorAsked,
+    Reported,
+    SavesReported,
+    Stocked,
+    StopAsked,
+    StragglersSought,
+)
 from perdure.controller.core.state.phase import JobPhase
 from perdure.controller.core.state.stragglers import Straggler
 from perdure.protocol.checkpoints import GIVEN_UP, SaveEvent, SaveId, SaveReport, Tier
@@ -24,18 +35,36 @@ GENEROUS_S = 1.0
 """What must never be needed, on any machine; `benchmarks/core.py` says what is."""
 
 
-def crowd_module() -> ModuleType:
-    path = Path(__file__).resolve().parents[3] / "benchmarks" / "crowd.py"
-    spec = importlib.util.spec_from_file_location("benchmark_crowd", path)
-    assert spec is not None
-    assert spec.loader is not None
-    module = importlib.util.module_from_spec(spec)
-    spec.loader.exec_module(module)
-    return module
+def benchmark(name: str) -> ModuleType:
+    with pytest.MonkeyPatch.context() as patch:
+        patch.syspath_prepend(Path(__file__).resolve().parents[3] / "benchmarks")
+        return importlib.import_module(name)
+
+
+def lines_run(storm: Iterable[tuple[Any, list[Any]]]) -> int:
+    """Of Python, by the core. Unlike time, that is the same on every machine."""
+    lines, former = itertools.count(), sys.gettrace()
+
+    def count(*_: object) -> Any:
+        next(lines)
+        return count
+
+    for crowd, events in storm:
+        sys.settrace(count)
+        try:
+            crowd.take(events)
+        finally:
+            sys.settrace(former)
+    return next(lines)
+
+
+@pytest.mark.parametrize("storm", benchmark("storms").STORMS)
+def test_twice_as_many_ranks_cost_twice_as_much(storm: Callable[[int], Any]) -> None:
+    assert lines_run(storm(300)) < 2.1 * lines_run(storm(150))
 
 
 def test_one_round_of_10240_ranks() -> None:
-    crowd = crowd_module().Crowd(1_280, 8)
+    crowd = benchmark("crowd").Crowd(1_280, 8)
     crowd.form()
     began = time.process_time()
     crowd.take(crowd.fault(3))
@@ -46,7 +75,7 @@ def test_one_round_of_10240_ranks() -> None:
 
 
 def test_a_lost_node_of_10240_ranks_shrinks_the_world() -> None:
-    crowd = crowd_module().Crowd(1_280, 8)
+    crowd = benchmark("crowd").Crowd(1_280, 8)
     crowd.form()
     crowd.take(crowd.lose_node())
     crowd.take(crowd.settle())
@@ -54,7 +83,7 @@ def test_a_lost_node_of_10240_ranks_shrinks_the_world() -> None:
 
 
 def test_10240_ranks_that_all_raise_are_not_compared_with_each_other() -> None:
-    crowd = crowd_module().Crowd(1_280, 8)
+    crowd = benchmark("crowd").Crowd(1_280, 8)
     crowd.form()
     for name, states in crowd.states.items():
         crowd.states[name] = [
@@ -71,7 +100,7 @@ def test_10240_ranks_that_all_raise_are_not_compared_with_each_other() -> None:
 
 def test_forming_and_leaving_one_by_one_cost_no_look_at_everybody() -> None:
     """10,240 single reports, in the order in which a walk over all slots is longest."""
-    crowd = crowd_module().Crowd(1_280, 8)
+    crowd = benchmark("crowd").Crowd(1_280, 8)
     began = time.process_time()
     crowd.join()
     change_one_by_one(crowd, stage=Stage.GATE, port=9000)
@@ -110,7 +139,7 @@ def change_one_by_one(crowd: Any, **changes: object) -> None:
 def saving_crowd(**knobs: Any) -> Any:
     """10,240 ranks that run, in a job with both tiers."""
     settings = Settings(save="/save", non_persistent_local_ckpt_dir="/local", **knobs)
-    crowd = crowd_module().Crowd(1_280, 8, settings)
+    crowd = benchmark("crowd").Crowd(1_280, 8, settings)
     crowd.join()
     crowd.take([Stocked(name, f"tcp://{name}", ()) for name in crowd.agents])
     change_one_by_one(crowd, stage=Stage.GATE, port=9000)
@@ -165,3 +194,14 @@ def test_a_save_that_one_of_10240_ranks_skips_is_told_to_each_agent_once() -> No
         "one to give it up, then one to delete it, and who deletes the rest"
     )
     assert spent_s < 2 * GENEROUS_S
+
+
+@pytest.mark.parametrize("is_asked_to_stop", [False, True])
+def test_copies_that_a_lost_reserve_had_are_made_up_after_a_pause_or_at_a_stop(is_asked_to_stop: bool) -> None:
+    storms = benchmark("storms")
+    crowd = storms.running(126, active_world_size=1_000, **storms.SAVING)
+    crowd.take(storms.shards(crowd, 1, Tier.LOCAL))
+    crowd.take([*storms.depots_obey(crowd), LinkLost(crowd.agents[-1], dead=True)])
+    assert not crowd.job.state.saves.copying
+    crowd.take([StopAsked(143, "SIGTERM")] if is_asked_to_stop else crowd.wait(crowd.job.deadline() - crowd.now))
+    assert crowd.job.state.saves.copying.total() == 8

@@ -229,3 +229,18 @@ def test_it_has_less_when_ranks_elsewhere_see_broken_connections_too(errors_come
     assert core.now == pytest.approx(lost_at + LINK_GRACE_WITH_PEER_ERRORS_S)
     assert len(core.told("node_lost")) == 1
     assert core.seats == ["n0/0", "n0/1"]
+
+
+def test_agents_of_a_large_job_are_told_of_together_and_none_is_left_out() -> None:
+    core = CoreHarness((1,) * 70, RANK)
+    core.states = {slot: msgspec.structs.replace(state, stage=Stage.GATE) for slot, state in core.states.items()}
+    names = [f"n{number}" for number in range(70)]
+    for name in names[:3]:
+        core.do(Attached(core.hello(name)), after_s=0.0)
+    core.wait()
+    assert core.told("agents") == ["3 agents joined, 3 of 70 are there: n0, n1, n2"]
+    for name in names[3:]:
+        core.do(Attached(core.hello(name)), after_s=0.0)
+    assert core.phase is JobPhase.RUNNING
+    assert core.told("agents")[1].startswith("67 agents joined, 70 of 70 are there: n3, n4")
+    assert not core.told("agent")

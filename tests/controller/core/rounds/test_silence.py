@@ -3,7 +3,7 @@
 import msgspec
 import pytest
 
-from perdure.controller.core.state.events import Beaten
+from perdure.controller.core.state.events import Beaten, Opened
 from perdure.controller.core.state.phase import JobPhase
 from perdure.protocol.names import AgentName
 
@@ -47,3 +47,12 @@ def test_a_round_whose_last_rank_returns_after_a_long_silence_is_complete() -> N
     core.now += 30.0
     core.returns("n1/0")
     assert core.phase is JobPhase.RELEASED
+
+
+def test_the_time_without_a_controller_is_no_silence() -> None:
+    core = started()
+    for agent in (N0, N1):
+        core.do(Beaten(agent, (), 1.0), after_s=10.0)
+    core.do(Opened("job", 1, 2, 2, core.job.state.settings), after_s=100.0)
+    core.attach()
+    assert not core.job.state.round.findings

@@ -362,3 +362,16 @@ def test_what_was_saved_while_the_controller_was_away_counts_when_a_round_is_pla
         core.do(Attached(core.hello(agent, saves=tuple(shards))))
     assert core.index == 1
     assert core.resumed == (150, "local")
+
+
+@pytest.mark.parametrize("fits", [True, False])
+def test_a_local_save_whose_places_cannot_be_told_is_not_passed_over_in_silence(
+    monkeypatch: pytest.MonkeyPatch, fits: bool
+) -> None:
+    monkeypatch.setattr("perdure.controller.core.saves.choose.PLACES_BYTES", 1000 if fits else 50)
+    core = SavingHarness((PLACES_LIMIT + 1,) * 2, BOTH).open()
+    assert bool(core.told("too_wide")) is not fits
+    core.written(100, LOCAL)
+    core.restart("n1/0")
+    assert (core.resume("n1") is not None) is fits
+    assert any("step 100 of the local tier cannot be used" in text for text in core.told("save_lost")) is not fits

@@ -572,3 +572,16 @@ def test_what_was_published_while_no_controller_was_there_has_its_line_whoever_t
     core.say("n0", core.save_report(save, SaveEvent.PUBLISHED, DURABLE))
     assert len(core.told("checkpoint")) == 1
     assert "step 100 (round 0) is published: 4 ranks" in core.told("checkpoint")[0]
+
+
+def test_nothing_is_kept_for_each_rank_of_a_save_that_is_published_and_has_left_the_nodes() -> None:
+    core = SavingHarness((2, 2), BOTH).open()
+    save = core.written(100, DURABLE)
+    for step in (100, 200, 300):
+        core.written(step, LOCAL)
+    core.say("n0", core.save_report(save, SaveEvent.PUBLISHED, DURABLE))
+    for number in range(2):
+        core.say(f"n{number}", core.save_report(save, SaveEvent.PRUNED, LOCAL, -1, f"host{number}"))
+    record = core.job.state.saves.records[save]
+    assert record.durable_is_good
+    assert (record.durable.digests, record.local.digests, record.local.holders) == ({}, {}, {})

@@ -7,7 +7,7 @@ import pytest
 
 from perdure.controller.core.state import wording
 from perdure.controller.core.state.commands import Finished
-from perdure.controller.core.state.roster import AgentRecord, SlotRecord
+from perdure.controller.core.state.roster import AgentRecord, Census, SlotRecord
 from perdure.controller.core.state.round import RoundState, Times
 from perdure.protocol.faults import Fault, FaultKind
 from perdure.protocol.host.process_id import ProcessId
@@ -34,7 +34,8 @@ def agent(name: str, slots: int) -> list[SlotRecord]:
     hello = Hello(PROTOCOL_VERSION, AgentName(name), name, name, "127.0.0.1", 0, 0, ProcessId("boot", 1, 1), 0, ())
     record = AgentRecord(hello)
     return [
-        SlotRecord(record, SlotState(slot_name(AgentName(name), index), index, 1, Stage.GATE)) for index in range(slots)
+        SlotRecord(record, SlotState(slot_name(AgentName(name), index), index, 1, Stage.GATE), Census())
+        for index in range(slots)
     ]
 
 
