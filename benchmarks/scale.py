@@ -4,7 +4,9 @@ The controller is the real one, with encryption; the agents are real on the wire
 share this machine's cores, so a controller on a machine of its own is faster. The size of `--ranks` runs without and
 with relays; these take work from the controller, but here not from its cores.
 
-Larger jobs are simulated (`peers/scale_simulated.py`): the same controller without its socket. What socket and
+With `--ranks 102400` that takes 8 GiB and 13,000 open files, and two cores are mostly busy with the agents.
+
+So larger jobs are also simulated (`peers/scale_simulated.py`): the same controller without its socket. What socket and
 encryption cost for a message is the difference between the two at `--ranks`, and is added. The time until the plan is
 then that of a controller with one core, whose agents, network and disk take no time.
 """
@@ -21,8 +23,9 @@ import numpy as np
 from harness import PEERS, PERDURE, BenchmarkFailed, Job, Row, argument_parser, digits, report, say
 
 AGENTS_PER_PROCESS = 320
-BEAT_INTERVAL_S = 1.0
-SETTLED_S = 5.0
+FULL_PACE = 10_240
+"""Ranks up to which agents beat each second. With more, that and every pause take longer in proportion."""
+SETTLED_BEATS = 5
 """After the first plan: all have answered it, and have found their relays."""
 STEADY_S = 10.0
 JOIN_S = 180.0
@@ -77,10 +80,11 @@ class Cluster:
     def __init__(self, job: Job, ranks: int, ranks_per_agent: int, apart: bool = False, relays: bool = False) -> None:
         self.job, self.apart = job, apart
         self.agents = ranks // ranks_per_agent
+        self.beat_interval_s = max(ranks / FULL_PACE, 1.0)
         self.run_dir = job.folder / "run"
         where = [f"--run-dir={self.run_dir}", f"--agents={self.agents}", "--host=127.0.0.1"]
         where += [f"--relay-min-agents={2 if relays else 'off'}"]
-        self.controller = job.start([*PERDURE, "controller", *where, f"--heartbeat-interval={BEAT_INTERVAL_S}"])
+        self.controller = job.start([*PERDURE, "controller", *where, f"--heartbeat-interval={self.beat_interval_s}"])
         job.essential = job.processes  # all of them, as they come
         job.wait_for("controller", (self.run_dir / "endpoint.json").exists, 30.0)
         self.crowds = [self.start_crowd(first, ranks_per_agent) for first in range(0, self.agents, AGENTS_PER_PROCESS)]
@@ -93,7 +97,7 @@ class Cluster:
         count = min(AGENTS_PER_PROCESS, self.agents - first)
         command = [sys.executable, str(PEERS / self.crowd_program), f"--events={self.job.events_file}"]
         command += [f"--run-dir={self.run_dir}", f"--first={first}", f"--agents={count}", f"--expected={self.agents}"]
-        command += [f"--ranks-per-agent={ranks_per_agent}", f"--beat-interval={BEAT_INTERVAL_S}"]
+        command += [f"--ranks-per-agent={ranks_per_agent}", f"--beat-interval={self.beat_interval_s}"]
         return self.job.start([*command, "--apart"] if self.apart else command, commands=True)
 
     def told(self, phase: str, round: int) -> float | None:
@@ -128,20 +132,20 @@ def measure(ranks: int, ranks_per_agent: int, rounds: int, apart: bool, relays: 
         cluster = Cluster(job, ranks, ranks_per_agent, apart, relays)
         joined = cluster.wait_told("run", 0, JOIN_S) - cluster.started
         wire_s = sum(libzmq_cpu_s(each.pid) for each in (cluster.controller, *cluster.crowds))
-        say(f"ranks={ranks}: {cluster.agents} agents joined in {joined:.1f} s; libzmq took {wire_s:.1f} s of CPU")
-        time.sleep(SETTLED_S)
+        say(f"ranks={ranks}: {cluster.agents} agents joined in {joined:.2f} s; libzmq took {wire_s:.1f} s of CPU")
+        time.sleep(SETTLED_BEATS * cluster.beat_interval_s)
         steady = share_of_core(cluster.controller.pid)
 
         for crowd in cluster.crowds:
             cluster.command(crowd, "calm")
-        time.sleep(2 * BEAT_INTERVAL_S)  # what was said under the old interval
+        time.sleep(2 * cluster.beat_interval_s)  # what was said under the old interval
         found: list[tuple[float, float]] = []
         idle = share_of_core(cluster.controller.pid)
         before, began = usage(cluster.controller.pid), time.monotonic()
         for round in range(rounds):
             found.append(cluster.break_round(round))
             say(f"ranks={ranks}: abort {found[-1][0]:.0f} ms, new plan {found[-1][1]:.0f} ms")
-            time.sleep(1.0)
+            time.sleep(cluster.beat_interval_s)
         after = usage(cluster.controller.pid)
         anyway_s = idle * (time.monotonic() - began)  # for the heartbeats between the rounds
         if "refused a message" in (cluster.run_dir / "perdure.log").read_text():
@@ -188,9 +192,7 @@ def rows_of(case: str, large: Figures, small: Figures) -> list[Row]:
         Row(case, "fault to last agent told the plan", "ms", large.recovery_ms, small.recovery_ms, name),
         Row(case, "fault to last agent told to abort", "ms", large.abort_ms, small.abort_ms, name),
         Row(case, "controller CPU per round", "ms", [large.cpu_per_round_ms], [small.cpu_per_round_ms], name),
-        Row(
-            case, "controller CPU at 1 Hz", "% of a core", [large.steady_cpu_percent], [small.steady_cpu_percent], name
-        ),
+        Row(case, "CPU for heartbeats", "% of a core", [large.steady_cpu_percent], [small.steady_cpu_percent], name),
         Row(case, "controller memory", "MiB", [large.resident_mib], [small.resident_mib], name),
         Row(case, "all agents joined", "s", [large.join_s], [small.join_s], name),
     ]

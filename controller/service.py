@@ -88,7 +88,7 @@ from .core.state.events import (
     Tick,
     event_of,
 )
-from .core.state.phase import ENDING
+from .core.state.phase import ENDING, JobPhase
 from .core.state.retries import Past
 from .core.stragglers.search import StragglerSearch
 from .journal.limits_file import LimitsFile
@@ -114,6 +114,10 @@ PACE_S = (0.001, 0.005)
 Shorter pauses than the first are not made, so a small job has none; none is longer than the second."""
 CROWD = 5
 """So many messages must be likely within a pause, since its end is a wake-up, too."""
+HANDSHAKE_S = 1e-4
+GATHER_S = 0.05
+"""Before the first round the pause is so long for each missing agent, which cannot connect in less time, and at most
+the second: each turn with a Hello syncs the journal."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -256,7 +260,9 @@ class Controller:
             pause = min(max(len(self._peers), self._options.expected) * PACE_PER_AGENT_S, longest)
             is_crowded = trio.current_time() - asked_at < pause / CROWD
             if is_crowded and pause >= shortest and len(batch) < BATCH:
-                await trio.sleep(pause)
+                state = self._memory.job.state
+                missing = state.expected - len(self._peers) - len(batch) if state.phase is JobPhase.FORMING else 0
+                await trio.sleep(max(pause, min(missing * HANDSHAKE_S, GATHER_S)))
 
     def _signalled(self, number: int) -> None:
         name = signal.Signals(number).name
@@ -370,8 +376,8 @@ class Controller:
         kinds = {*map(type, commands)}
         if kinds - {Log}:
             await self._memory.make_safe()
-        if kinds == {Direct, Log}:  # no rank is to wait for a line of the log
-            self._carry_out_all([command for command in commands if type(command) is Direct])
+        if Log in kinds and kinds <= {Accept, Direct, Log}:  # no rank is to wait for a line of the log
+            self._carry_out_all([command for command in commands if type(command) is not Log])
             commands = [command for command in commands if type(command) is Log]
         self._carry_out_all(commands)
 

@@ -17,10 +17,12 @@ import sys
 import time
 from collections import Counter
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from typing import Protocol
 
 import zmq
+import zmq.backend
 from events import Events
 from msgspec.structs import replace
 
@@ -54,7 +56,7 @@ from perdure.protocol.transport.beat_times import until_next_beat_s
 from perdure.protocol.transport.delivery import ReceiveWindow, ReliableQueue
 from perdure.protocol.transport.listener import ensure_descriptors
 from perdure.protocol.transport.relay import BeatRoute, Relay
-from perdure.protocol.transport.wire import new_context, set_common_options
+from perdure.protocol.transport.wire import new_context, ping_peer, probe_peers, set_common_options
 
 PORT = 29_500
 """Any number will do: nobody opens a store there."""
@@ -127,12 +129,10 @@ class Agent:
                     self.wires.to_member(self, routing_id, each)
         return False
 
-    def pass_on(self, now: float) -> bool:
-        """As a relay, send what is due; whether anything was."""
-        if self.relay is None or now < self.relay.deadline:
-            return False
-        self.send(0, self.relay.take(time.monotonic()))
-        return True
+    def pass_on(self, now: float) -> None:
+        """As a relay, send what is due."""
+        if self.relay is not None and now >= self.relay.deadline:
+            self.send(0, self.relay.take(time.monotonic()))
 
     def answer(self) -> None:
         """Obey the newest directive, and say so."""
@@ -200,7 +200,8 @@ class Agent:
 def new_socket(context: zmq.Context, keys: JobKeys) -> zmq.Socket:
     """On the wire it is an `AgentSocket`."""
     socket = context.socket(zmq.DEALER)
-    set_common_options(socket, HEARTBEAT_TIMEOUT_S)
+    set_common_options(socket)
+    ping_peer(socket, HEARTBEAT_TIMEOUT_S)
     socket.routing_id = secrets.token_hex(8).encode()
     socket.curve_serverkey = keys.server_public.encode()
     socket.curve_publickey = keys.client_public.encode()
@@ -221,8 +222,10 @@ class Crowd:
         self.address = endpoint.address
         self.context, self.keys = new_context(), load_keys(options.run_dir / "keys.json")
         self.poller = select.epoll()
-        self.by_descriptor: dict[int, Agent] = {}
-        self.sockets: dict[Agent, list[zmq.Socket]] = {}
+        self.by_descriptor: dict[int, zmq.Socket] = {}
+        self.owners: dict[zmq.Socket, Agent] = {}
+        self.unread: dict[zmq.Socket, None] = {}
+        """Sockets whose descriptor was readable, or which have sent: it may not tell of what has come, then."""
         self.routers: dict[Agent, zmq.Socket] = {}
         self.agents = [
             self.agent_type(number, options.ranks_per_agent, endpoint.job, self, options.apart)
@@ -231,30 +234,34 @@ class Crowd:
         self.beat_every(options.beat_interval)
 
     def watch(self, agent: Agent, socket: zmq.Socket) -> zmq.Socket:
-        self.by_descriptor[socket.fileno()] = agent
+        self.by_descriptor[socket.fileno()], self.owners[socket] = socket, agent
         self.poller.register(socket.fileno(), select.EPOLLIN)
         return socket
 
+    def send(self, socket: zmq.Socket, frame: bytes, flags: int = 0) -> None:
+        zmq.backend.Socket.send(socket, frame, flags)  # as `trio_socket.py` does
+        self.unread[socket] = None
+
     def to_controller(self, agent: Agent) -> Send:
-        self.sockets[agent] = [self.watch(agent, new_socket(self.context, self.keys))]
-        return self.sockets[agent][0].send
+        return partial(self.send, self.watch(agent, new_socket(self.context, self.keys)))
 
     def to_relay(self, agent: Agent, address: str) -> Send:
         socket = self.watch(agent, new_socket(self.context, self.keys))
         socket.connect(address)
-        self.sockets[agent].append(socket)
-        return socket.send
+        return partial(self.send, socket)
 
     def listen(self, relay: Agent) -> str:
         router = self.routers[relay] = self.watch(relay, self.context.socket(zmq.ROUTER))
-        set_common_options(router, HEARTBEAT_TIMEOUT_S)
+        set_common_options(router)
+        probe_peers(router, HEARTBEAT_TIMEOUT_S)
         router.curve_server, router.curve_secretkey = True, self.keys.server_secret.encode()
         router.bind("tcp://127.0.0.1:*")
+        self.unread[router] = None
         return router.get_string(zmq.LAST_ENDPOINT)
 
     def to_member(self, relay: Agent, routing_id: bytes, frame: bytes) -> None:
-        self.routers[relay].send(routing_id, MORE)
-        self.routers[relay].send(frame)
+        self.send(self.routers[relay], routing_id, MORE)
+        self.send(self.routers[relay], frame)
 
     def run(self) -> None:
         commands = sys.stdin.fileno()
@@ -268,10 +275,12 @@ class Crowd:
                     return
                 for word in words:
                     self.obey(word)
-                self.serve(self.agents[:1] if words == ["fault"] else self.agents)
-            self.serve([self.by_descriptor[descriptor] for descriptor in ready])
-            self.serve([agent for agent in self.routers if agent.pass_on(time.monotonic())])
+            self.unread |= dict.fromkeys(self.by_descriptor[descriptor] for descriptor in ready)
+            self.serve()
+            for agent in self.routers:
+                agent.pass_on(time.monotonic())
             self.beat()
+            self.serve()
 
     def beat_every(self, interval_s: float) -> None:
         """As if the agents had joined one by one, within one interval."""
@@ -289,24 +298,23 @@ class Crowd:
             if (agent := self.agents[number]).incarnation:
                 agent.beat()
                 agent.flush()
-                self.serve([agent])
 
-    def serve(self, agents: list[Agent]) -> None:
-        """Read and answer. A socket that has sent is read again, since its descriptor may not tell of what has come."""
-        while agents := [agent for agent in agents if self.read(agent)]:
-            for agent in agents:
+    def serve(self) -> None:
+        """Read and answer."""
+        while self.unread:
+            sockets, self.unread = self.unread, {}
+            for agent in [self.owners[socket] for socket in sockets if self.read(socket)]:
                 agent.answer()
 
-    def read(self, agent: Agent) -> bool:
+    def read(self, socket: zmq.Socket) -> bool:
         """Whether there is a new directive."""
-        fresh = False
-        for socket in self.sockets[agent]:
-            while socket.get(zmq.EVENTS) & READABLE:
-                if agent.take(socket.recv()):
-                    self.count(agent.directive)
-                    fresh = True
-        while agent.relay is not None and (router := self.routers[agent]).get(zmq.EVENTS) & READABLE:
-            agent.relay.gather(router.recv(), router.recv(), time.monotonic())
+        agent, fresh = self.owners[socket], False
+        while socket.get(zmq.EVENTS) & READABLE:
+            if agent.relay is not None and socket is self.routers[agent]:
+                agent.relay.gather(socket.recv(), socket.recv(), time.monotonic())
+            elif agent.take(socket.recv()):
+                self.count(agent.directive)
+                fresh = True
         return fresh
 
     def count(self, directive: Directive) -> None:
@@ -318,7 +326,7 @@ class Crowd:
 
     def obey(self, command: str) -> None:
         if command == "join":
-            for agent, (socket,) in self.sockets.items():
+            for socket, agent in self.owners.items():
                 socket.connect(self.address)
                 agent.greet(self.options.expected)
         elif command == "calm":

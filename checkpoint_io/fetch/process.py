@@ -40,7 +40,7 @@ from ...protocol.messages.agent_depot import (
     decode_reply,
     encode,
 )
-from ...protocol.transport.wire import new_context, parse_monitor_event, set_common_options
+from ...protocol.transport.wire import new_context, parse_monitor_event, ping_peer, set_common_options
 from ..format.names import data_name, local_name, local_save, sidecar_name
 from ..format.sidecar import CHUNK, BadFormat, DataFile, Sidecar, decode_sidecar, digest_of
 from .task import ERROR_LIMIT, PACKET_LIMIT, FetchAnswer, FetchTask, decode_task
@@ -139,7 +139,8 @@ class _Client:
 
     def _connect(self, address: str, keys: JobKeys | None) -> None:
         dealer = self._dealer
-        set_common_options(dealer, HEARTBEAT_S)
+        set_common_options(dealer)
+        ping_peer(dealer, HEARTBEAT_S)
         dealer.setsockopt(zmq.MAXMSGSIZE, REPLY_LIMIT + 1024)
         dealer.setsockopt(zmq.CONNECT_TIMEOUT, round(SILENCE_S * 1000))
         if keys is not None:

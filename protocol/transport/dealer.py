@@ -12,7 +12,7 @@ import zmq
 
 from ..keys import JobKeys
 from .monitored_socket import BATCH, MonitoredSocket
-from .wire import Connected, Disconnected, HandshakeFailed, Received, parse_monitor_event, resolve_address
+from .wire import Connected, Disconnected, HandshakeFailed, Received, parse_monitor_event, ping_peer, resolve_address
 
 _FAILURES = {
     int(zmq.EVENT_HANDSHAKE_FAILED_AUTH): "the controller does not know our key",
@@ -32,14 +32,16 @@ class AgentSocket(MonitoredSocket[AgentEvent]):
     ) -> None:
         """
         keys: of the job; None for plain text
-        heartbeat_timeout_s, context: see `MonitoredSocket`
+        heartbeat_timeout_s: after so many seconds of silence the connection counts as lost
+        context: see `MonitoredSocket`
         """
-        super().__init__(zmq.DEALER, heartbeat_timeout_s, context)
+        super().__init__(zmq.DEALER, context)
         self.routing_id = secrets.token_hex(8).encode()
         self._heard: list[int] = []
         self._target = ""
         self._connected = False
         raw = self._socket.raw
+        ping_peer(raw, heartbeat_timeout_s)
         raw.setsockopt(zmq.ROUTING_ID, self.routing_id)
         raw.setsockopt(zmq.IMMEDIATE, 1)
         raw.setsockopt(zmq.CONNECT_TIMEOUT, 10_000)

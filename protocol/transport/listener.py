@@ -10,6 +10,7 @@ descriptors are free again, the filter is removed.
 import contextlib
 import ctypes
 import errno
+import fcntl
 import os
 import resource
 import socket
@@ -28,6 +29,8 @@ LOOK_S = 1.0
 """While paused, seconds between two looks for free descriptors: the kernel does not report them."""
 DRAIN_S = 5.0
 """Seconds that turning away may take."""
+MANY_DESCRIPTORS = 512
+"""For more the kernel's table is grown beforehand: each time that it doubles, libzmq's thread stands for some 10 ms."""
 
 EXHAUSTED = frozenset({errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM})
 """Errors of accept(2) that last until this process, or the machine, gives something back."""
@@ -152,3 +155,6 @@ def ensure_descriptors(needed: int) -> None:
             f"this host allows {limit} open files per process, {needed} are needed; "
             "raise the limit (ulimit -Hn, LimitNOFILE=) or start fewer agents, each with more ranks"
         )
+    if needed > MANY_DESCRIPTORS:
+        with contextlib.suppress(OSError), open(os.devnull, "rb") as file:
+            os.close(fcntl.fcntl(file, fcntl.F_DUPFD_CLOEXEC, needed - 1))

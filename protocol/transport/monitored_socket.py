@@ -25,17 +25,16 @@ EventT = TypeVar("EventT")
 class MonitoredSocket(ABC, Generic[EventT]):
     """Is used inside `async with socket.running():`, or while a task runs `run()`."""
 
-    def __init__(self, kind: int, heartbeat_timeout_s: float, context: "zmq.Context[Any] | None" = None) -> None:
+    def __init__(self, kind: int, context: "zmq.Context[Any] | None" = None) -> None:
         """
         kind: zmq.DEALER or zmq.ROUTER
-        heartbeat_timeout_s: after so many seconds of silence a connection counts as lost
         context: is shared with other sockets, and ended by whoever made it; without one the socket has its own
         """
         self._own_context = context is None
         self._context = context or new_context()
         self._socket = Socket(self._context, kind)
         self._monitor = Socket(self._context, zmq.PAIR)
-        set_common_options(self._socket.raw, heartbeat_timeout_s)
+        set_common_options(self._socket.raw)
 
     def _start_monitor(self, events: int) -> None:
         address = f"inproc://monitor-{secrets.token_hex(8)}"

@@ -31,6 +31,7 @@ from .wire import (
     host_address,
     is_loopback,
     parse_monitor_event,
+    probe_peers,
     resolve,
     split_address,
     tcp_address,
@@ -67,14 +68,14 @@ class AuthenticatedRouter(MonitoredSocket[ControllerEvent]):
         host: the address to listen on; `*` for all
         port: the TCP port to listen on; 0 for any free one
         advertise: the name or address under which agents reach this host; empty for the one found here
-        heartbeat_timeout_s: see `MonitoredSocket`
+        heartbeat_timeout_s: see `probe_peers`
         expected_agents: for so many connections there must be open files, else WireError
         told: gets level and text of a line for the log
         """
         if not 0 <= port < 65_536:
             raise WireError(f"port {port}: it must be from 0 (any free port) to 65535")
         ensure_descriptors(expected_agents + SPARE_DESCRIPTORS)
-        super().__init__(zmq.ROUTER, heartbeat_timeout_s)
+        super().__init__(zmq.ROUTER)
         self.address = ""
         """Where agents connect, once bound: `tcp://host:port` with the real port."""
         self._host, self._port, self._advertise = host, port, advertise
@@ -84,8 +85,7 @@ class AuthenticatedRouter(MonitoredSocket[ControllerEvent]):
         self._listener: Listener | None = None
         self._exhausted = trio.Event()
         raw = self._socket.raw
-        # Seldom, since there are thousands, and this only clears dead connections away: silence is judged elsewhere.
-        raw.setsockopt(zmq.HEARTBEAT_IVL, max(1, round(heartbeat_timeout_s / 4 * 1000)))
+        probe_peers(raw, heartbeat_timeout_s)
         raw.setsockopt(zmq.ROUTER_MANDATORY, 1)
         raw.setsockopt(zmq.ROUTER_HANDOVER, 1)
         if keys is not None:

@@ -1,8 +1,8 @@
 """Events, options, addresses and errors of the controller's and the agents' sockets.
 
-* Either side learns of a dead peer process from its closed connection, within milliseconds; of a dead or unreachable
-  machine from ZMTP heartbeats, `heartbeat_timeout` plus one interval after the last sign. libzmq's own thread answers
-  these heartbeats: they prove that the process lives, not that it makes progress.
+* Either side learns of a dead peer process from its closed connection, within milliseconds. Of a dead or unreachable
+  machine the side that connects learns from ZMTP heartbeats (`ping_peer`), the side that listens from its kernel
+  (`probe_peers`). Neither proves that the peer makes progress.
 * Closing a socket never waits for a peer.
 * A frame longer than MESSAGE_LIMIT (and what CURVE adds to it) is refused at its header, and its connection is closed.
 """
@@ -11,6 +11,7 @@ import ipaddress
 import socket
 import struct
 from functools import partial
+from math import ceil
 from typing import Any, NamedTuple
 
 import trio
@@ -21,6 +22,9 @@ from ..messages.codec import MESSAGE_LIMIT
 
 QUEUE_LIMIT = 1000
 """Frames per peer and direction in libzmq's queues."""
+
+KEEPALIVE_LIMIT_S = 32_767
+"""Linux takes no longer TCP_KEEPIDLE."""
 
 RESOLVE_TIMEOUT_S = 4.0
 """How long a name server may take."""
@@ -79,16 +83,33 @@ async def end_context(context: "zmq.Context[Any]") -> None:
         await trio.to_thread.run_sync(context.term, abandon_on_cancel=True)
 
 
-def set_common_options(raw: "zmq.Socket[bytes]", heartbeat_timeout_s: float) -> None:
-    interval_s = min(heartbeat_timeout_s / 4, 5.0)
+def set_common_options(raw: "zmq.Socket[bytes]") -> None:
     raw.setsockopt(zmq.LINGER, 0)
     raw.setsockopt(zmq.MAXMSGSIZE, MESSAGE_LIMIT + 256)  # CURVE counts its own bytes
     raw.setsockopt(zmq.SNDHWM, QUEUE_LIMIT)
     raw.setsockopt(zmq.RCVHWM, QUEUE_LIMIT)
     raw.setsockopt(zmq.IPV6, 1)
     raw.setsockopt(zmq.HANDSHAKE_IVL, 30_000)  # a mass join of 10,000 agents takes seconds
+
+
+def ping_peer(raw: "zmq.Socket[bytes]", timeout_s: float) -> None:
+    """End the connection `timeout_s` and one interval after the last sign of libzmq's thread in the peer."""
+    interval_s = min(timeout_s / 4, 5.0)
     raw.setsockopt(zmq.HEARTBEAT_IVL, max(1, round(interval_s * 1000)))
-    raw.setsockopt(zmq.HEARTBEAT_TIMEOUT, max(1, round(heartbeat_timeout_s * 1000)))
+    raw.setsockopt(zmq.HEARTBEAT_TIMEOUT, max(1, round(timeout_s * 1000)))
+
+
+def probe_peers(raw: "zmq.Socket[bytes]", timeout_s: float) -> None:
+    """End each connection whose peer's kernel does not answer for twice `timeout_s`: silence is judged elsewhere.
+
+    Pings would not do for thousands: at each answer libzmq searches the timers of all connections, which took half a
+    core with 12,800.
+    """
+    idle_s = min(ceil(timeout_s), KEEPALIVE_LIMIT_S)
+    raw.setsockopt(zmq.TCP_KEEPALIVE, 1)
+    raw.setsockopt(zmq.TCP_KEEPALIVE_IDLE, idle_s)
+    raw.setsockopt(zmq.TCP_KEEPALIVE_INTVL, ceil(idle_s / 4))
+    raw.setsockopt(zmq.TCP_MAXRT, 2 * idle_s * 1000)  # TCP_USER_TIMEOUT: it bounds probes and retransmissions alike
 
 
 # ---- addresses ------------------------------------------------------------------------------------------------

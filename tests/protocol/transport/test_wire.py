@@ -1,8 +1,11 @@
 """The controller's and the agents' sockets over real TCP: joining, dying, returning, hostile and mistaken peers."""
 
+import ctypes
 import gc
 import os
 import signal
+import socket
+import struct
 import sys
 import time
 from collections.abc import Awaitable, Callable
@@ -20,6 +23,10 @@ from perdure.protocol.transport.wire import Connected, Disconnected, Received
 
 KEYS = new_keys()
 STRANGER = new_keys()
+
+SO_ATTACH_FILTER = 26
+BYTES_RECEIVED = slice(128, 136)
+"""Of TCP_INFO."""
 
 CHILD = """
 import sys, trio
@@ -160,25 +167,32 @@ def test_a_killed_process_is_noticed_in_milliseconds() -> None:
     run(test)
 
 
-def test_a_frozen_process_is_noticed_by_heartbeat() -> None:
-    async def test() -> None:
-        async with a_controller(heartbeat_timeout_s=3).listening() as controller:
-            child = await a_process(controller)
-            try:
-                hello = await until(controller, lambda event: isinstance(event, Received))
-                with trio.move_on_after(5.0) as quiet:
-                    await controller.events()
-                assert quiet.cancelled_caught, "a healthy peer stays connected"
-                started = time.monotonic()
-                child.send_signal(signal.SIGSTOP)
-                assert await controller.events() == [Disconnected(hello.peer)]
-                assert 0.2 < time.monotonic() - started < 10.0
-            finally:
-                child.kill()
-                with trio.CancelScope(shield=True):
-                    await child.wait()
+@pytest.mark.parametrize("is_spoken_to", [False, True])
+def test_the_connection_to_a_machine_that_is_gone_is_cleared_away(is_spoken_to: bool) -> None:
+    def received(peer: socket.socket) -> bytes:
+        return peer.getsockopt(socket.SOL_TCP, socket.TCP_INFO, 256)[BYTES_RECEIVED]
 
-    run(test, 60.0)
+    async def test() -> None:
+        async with a_controller(None, heartbeat_timeout_s=1).listening() as controller:
+            dealer.connect(controller.address)
+            dealer.send(b"hello")
+            hello = await until(controller, lambda event: isinstance(event, Received))
+            controller.send(hello.peer, b"welcome")
+            with socket.socket(fileno=os.dup(int(dealer.recv(copy=False).get(zmq.SRCFD)))) as peer:
+                before = received(peer)
+                with trio.move_on_after(3.0) as quiet:
+                    await controller.events()
+                assert quiet.cancelled_caught, "a peer whose kernel answers stays connected"
+                assert received(peer) == before, "pings cost libzmq a look at all connections"
+                drop_all = ctypes.create_string_buffer(struct.pack("HBBI", 0x06, 0, 0, 0))
+                peer.setsockopt(socket.SOL_SOCKET, SO_ATTACH_FILTER, struct.pack("HP", 1, ctypes.addressof(drop_all)))
+                if is_spoken_to:
+                    controller.send(hello.peer, b"anybody?")
+                assert await controller.events() == [Disconnected(hello.peer)]
+
+    with zmq.Context() as context, context.socket(zmq.DEALER) as dealer:
+        dealer.linger, dealer.rcvtimeo = 0, 20_000
+        run(test, 60.0)
 
 
 def test_an_agent_comes_back_to_a_controller_restarted_on_the_same_port() -> None:

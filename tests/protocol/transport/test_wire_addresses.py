@@ -150,3 +150,12 @@ def test_a_controller_on_all_addresses_tells_a_real_one() -> None:
             assert controller.address.startswith("tcp://head-node:")
 
     run(test)
+
+
+def test_the_table_of_open_files_has_its_size_before_agents_come() -> None:
+    program = (
+        "from perdure.protocol.transport.listener import ensure_descriptors\n"
+        "ensure_descriptors(1000)\n"
+        "print(open('/proc/self/status').read().partition('FDSize:')[2].split()[0])\n"
+    )
+    assert int(subprocess.check_output([sys.executable, "-c", program])) >= 1000
