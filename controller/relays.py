@@ -41,6 +41,8 @@ class Relays:
         """The members of each relay, by their sessions."""
         self._parcels: dict[Peer, _Parcel] = {}
         self._version = peers.version
+        self._most = 0
+        """Agents that were there at once."""
         self.deadline: float | None = None
         """When `appoint` may have something to return."""
 
@@ -54,7 +56,9 @@ class Relays:
         if self._version == peers.version:
             return []
         self._version = peers.version
-        if self.deadline is None and self._min_agents is not None and len(peers) >= self._min_agents:
+        # While the job grows its groups would be of chance neighbours. Agents that only come back hold up nothing.
+        grows, self._most = len(peers) > self._most, max(len(peers), self._most)
+        if (grows or self.deadline is None) and self._min_agents is not None and len(peers) >= self._min_agents:
             self.deadline = now + SETTLE_S
         gone = [relay for relay in self._groups if not peers.is_accepted(relay)]
         alone = [member for relay in gone for member in self._groups.pop(relay).values() if peers.is_accepted(member)]

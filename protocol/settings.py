@@ -43,7 +43,7 @@ class Settings(msgspec.Struct, frozen=True):
     world_size_multiple_of: Annotated[int, Knob("the number of running ranks is a multiple of it")] = 1
     relay_min_agents: Annotated[
         int | None, Knob("from so many agents on, one in 64 relays the messages of the others", off="no relays")
-    ] = 2048
+    ] = 1024
 
     num_in_job_restarts: Annotated[
         int | None,

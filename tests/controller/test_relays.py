@@ -28,6 +28,16 @@ def test_a_small_job_has_none() -> None:
         assert joined(100, min_agents)[1].appoint(1000.0) == []
 
 
+def test_groups_wait_for_new_agents_but_not_for_one_that_comes_and_goes() -> None:
+    peers, relays = joined(10, 2)
+    for now in (1.0, 2.0):
+        peers.accept(peers.greeted(b"new", 99, AgentName("new"), now))
+        relays.dissolve(now)
+        peers.drop(b"new")
+        relays.dissolve(now)
+    assert relays.deadline == 1.0 + SETTLE_S
+
+
 def test_the_members_of_a_lost_relay_get_another_and_other_groups_stay() -> None:
     peers, relays = joined(129, 100)
     assert relays.appoint(SETTLE_S / 2) == []
