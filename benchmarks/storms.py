@@ -158,7 +158,7 @@ def all_ranks_die(agents: int) -> Storm:
 
 
 def switch_fails_and_comes_back(agents: int) -> Storm:
-    """It has a tenth of the nodes, and copies are under way."""
+    """It has a tenth of the nodes, copies are under way, and the job is being stopped when it is back."""
     crowd = running(agents, **SAVING)
     crowd.take([*shards(crowd, 1, Tier.LOCAL)])
     behind = crowd.agents[::10]
@@ -167,8 +167,8 @@ def switch_fails_and_comes_back(agents: int) -> Storm:
     yield crowd, [*crowd.wait(1.0), *crowd.settle()]
     assert crowd.decided(1)
     yield crowd, crowd.enter()
-    yield crowd, [Attached(hello) for hello in crowd.hellos() if hello.agent in crowd.lost]
-    yield crowd, crowd.wait(60.0)
+    yield crowd, [StopAsked(143, "SIGTERM"), *(Attached(each) for each in crowd.hellos() if each.agent in crowd.lost)]
+    yield crowd, crowd.wait(20.0)
     assert crowd.job.state.saves.copied_for == crowd.job.state.roster.version
 
 
@@ -186,6 +186,7 @@ def another_controller(agents: int) -> Storm:
     saved = shards(crowd, 1, Tier.LOCAL)
     hellos = [replace(hello, saves=each.reports) for hello, each in zip(crowd.hellos(), saved, strict=True)]
     yield crowd, [Opened("job", 1, 2, agents, crowd.settings), *map(Attached, hellos)]
+    yield crowd, crowd.wait(60.0)
     assert crowd.job.state.saves.copying.total() == agents * PER_AGENT
 
 

@@ -126,7 +126,7 @@ RULES: dict[JobPhase, tuple[tuple[Timer | None, Rule], ...]] = {
         (None, released.some_call_another_function),
     ),
     JobPhase.ABORTING: ((Timer.BARRIER, aborting.some_do_not_leave), (None, aborting.all_have_left)),
-    JobPhase.STOPPING: ((None, ending.all_have_ended),),
+    JobPhase.STOPPING: ((None, links.tell_newcomers), (None, ending.all_have_ended)),
     JobPhase.ENDED: (),
 }
 """The rules of each phase, in order. With a timer: only when that has fired."""

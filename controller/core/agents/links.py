@@ -163,7 +163,7 @@ def shorten_grace(job: JobState) -> bool:
 def await_agents(job: JobState) -> None:
     """Until every agent is back, or its time has passed, nothing is planned and no timer fires."""
     until = job.timers[Timer.ATTACH] = job.now + job.settings.heartbeat_timeout
-    job.timers = {timer: max(at, until) for timer, at in job.timers.items()}
+    job.timers = {timer: at if timer is Timer.COPIES else max(at, until) for timer, at in job.timers.items()}
     job.links = {name: max(at, until) for name, at in job.links.items()}
 
 

@@ -116,7 +116,8 @@ def a_save_will_do(job: JobState) -> bool:
     stop = job.stop
     if not stop.planned or stop.request is not None or stop.step != 0 or job.round.saved_step <= stop.saved_before:
         return False
-    if job.saves.copying and job.depots.drained() and not copies.one_is_through(job, stop.saved_before):
+    is_copying = job.saves.copying or copies.may_follow(job)
+    if is_copying and job.depots.drained() and not copies.one_is_through(job, stop.saved_before):
         return False
     return not orders.is_publishing(job) and begin(job)  # the next round could not resume from it before
 

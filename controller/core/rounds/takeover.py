@@ -2,7 +2,7 @@
 
 from ....protocol.host.text import counted
 from ..agents import configuration, links
-from ..saves import fault_rate
+from ..saves import copies, fault_rate
 from ..state.events import Opened
 from ..state.job_state import STOP_GRACE_S, JobState
 from ..state.phase import ENDING, IN_THE_FUNCTION, JobPhase, Timer
@@ -75,5 +75,7 @@ def _begin_anew(job: JobState) -> None:
         planning.await_ranks(job)
     if job.stop.holds and job.phase in (*IN_THE_FUNCTION, JobPhase.RELEASED):
         stopping.go_on(job)
+    if job.saves.put_off:
+        copies.pause(job)
     for record in job.round.awaited.values():
         record.reported_at = job.now

@@ -8,6 +8,8 @@ Rules:
    very old: so the newest that has all it will ever get stays, too.
 3. The end of the job and the drain of a node wait for the copies of the last save.
 4. A save needs none of this care beside a durable one that is as new.
+5. Nodes of a large job come and go by the hundred, so it gathers orders for a pause. Who waits for copies waits for
+   that, too.
 """
 
 from collections.abc import Collection
@@ -15,22 +17,32 @@ from collections.abc import Collection
 from ....protocol.checkpoints import Replicate, SaveId, ShardPlace
 from ..state import wording
 from ..state.job_state import JobState
-from ..state.phase import IN_THE_FUNCTION, JobPhase, Timer
+from ..state.phase import ENDING, IN_THE_FUNCTION, JobPhase, Timer
 from ..state.saves import SaveRecord
 from . import orders
 
 MANY_AWAY = 64
-"""Agents. While more have no connection, no copy is ordered: each that comes back would change all partners."""
-PAUSE_S = 0.1
-"""Between two looks at every shard, for each full thousand ranks: nodes often come and go by the hundred."""
+"""Agents. While more have no connection, orders are put off: each that comes back changes all partners."""
+PAUSE_S = 1e-4
+"""For each rank: how long orders are put off, and how far two looks at every shard are apart."""
+MANY_RANKS = 1_000
+"""With fewer a look is cheap, and no pause follows it."""
 
 # ---- what is ordered ------------------------------------------------------------------------------------------
 
 
 def order_first(job: JobState, record: SaveRecord, rank: int) -> None:
-    """The shard of `rank` has been written. What is not ordered now, `make_up` orders when it is known who is there."""
+    """The shard of `rank` has been written."""
     if len(job.roster.away) <= MANY_AWAY:
         _order_missing(job, record, rank)
+    else:
+        job.saves.put_off.append((record, rank))
+        pause(job)
+
+
+def pause(job: JobState) -> None:
+    if job.settings.replication and job.phase not in ENDING:
+        job.timers.setdefault(Timer.COPIES, job.now + job.round.size * PAUSE_S)
 
 
 def _order_missing(job: JobState, record: SaveRecord, rank: int, ordered: Collection[str] = ()) -> None:
@@ -54,17 +66,20 @@ def make_up(job: JobState) -> bool:
     """Order what is missing since nodes have come or gone. That costs a look at every shard: so not before it is known
     who is there, and not on the way from a fault to the next round."""
     saves = job.saves
-    is_paused = not job.is_due(Timer.COPIES) and Timer.COPIES in job.timers
-    if is_paused and job.phase is JobPhase.RUNNING and not job.stop.holds:  # who leaves waits only for what is ordered
+    if not job.is_due(Timer.COPIES) and Timer.COPIES in job.timers:
         return False
+    for record, rank in saves.put_off:
+        if not record.local.dropped:
+            _order_missing(job, record, rank)
+    saves.put_off.clear()
     if saves.copied_for == job.roster.version or job.links or Timer.ATTACH in job.timers:
         return False
     if job.phase not in (*IN_THE_FUNCTION, JobPhase.RELEASED) or job.round.to_enter or job.round.findings:
         return False
     saves.copied_for = job.roster.version
     _look_at_every_shard(job)
-    if pause_s := job.round.size // 1000 * PAUSE_S:
-        job.arm(Timer.COPIES, pause_s)
+    if job.round.size >= MANY_RANKS:
+        pause(job)
     return False
 
 
@@ -141,16 +156,21 @@ def tell_lag(job: JobState, record: SaveRecord) -> None:
 # ---- what is waited for ---------------------------------------------------------------------------------------
 
 
+def may_follow(job: JobState) -> bool:
+    """Whether orders may be given when the present pause ends."""
+    return Timer.COPIES in job.timers and (bool(job.saves.put_off) or job.saves.copied_for != job.roster.version)
+
+
 def are_awaited(job: JobState) -> bool:
     """Whether the job's last save is on the local tier only, and copies of it are under way."""
     last = job.saves.last_local
-    return last is not None and last.save in job.saves.copying and bool(_at_stake(job, [last]))
+    return last is not None and (last.save in job.saves.copying or may_follow(job)) and bool(_at_stake(job, [last]))
 
 
 def one_is_through(job: JobState, after: int) -> bool:
     """Whether the present round has saved a step beyond `after` that waits for no copy."""
     return any(
-        record.durable_is_good or (record.local.sound and save not in job.saves.copying)
+        record.durable_is_good or (record.local.sound and save not in job.saves.copying and not may_follow(job))
         for save, record in job.saves.records.items()
         if save.step > after and (save.epoch, save.round) == (job.epoch, job.round.index)
     )
@@ -174,4 +194,4 @@ def tell_at_the_end(job: JobState) -> None:
 
 def _copiers(job: JobState, record: SaveRecord) -> str:
     nodes = (node for node, shards in job.saves.replicas.items() if any(save == record.save for save, _ in shards))
-    return wording.listing(sorted(nodes))
+    return wording.listing(sorted(nodes) or ["other nodes"])

@@ -72,7 +72,7 @@ class Timer(str, Enum):
     SAVES = "saves"
     """Ranks that have not said what became of a save."""
     COPIES = "copies"
-    """Nothing: missing copies are not sought again before."""
+    """Nothing: a large job puts off orders for copies until then. It fires while agents are away, too."""
     GRACE = "grace"
     """Ranks that are to leave after the agreed step, and the save of that."""
     CHAOS = "chaos"

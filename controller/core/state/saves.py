@@ -233,6 +233,8 @@ class Saves:
         default_factory=dict[str, dict[tuple[SaveId, int, str], None]]
     )
     """Those orders by the node that has the shard: save, rank, and the node that is to copy it."""
+    put_off: list[tuple[SaveRecord, int]] = field(default_factory=list[tuple[SaveRecord, int]])
+    """Shards, by save and rank, whose copies are ordered after the present pause."""
     copied_for: int = -1
     """The version of the roster for which all copies were ordered."""
     last_local: SaveRecord | None = None

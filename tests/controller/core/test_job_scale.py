@@ -13,12 +13,13 @@ import msgspec
 import pytest
 
 from perdure.controller.core.state.events import (
+    Attached,
     LinkLost,
+    Opened,
     OperatorAsked,
     Reported,
     SavesReported,
     Stocked,
-    StopAsked,
     StragglersSought,
 )
 from perdure.controller.core.state.phase import JobPhase
@@ -196,12 +197,32 @@ def test_a_save_that_one_of_10240_ranks_skips_is_told_to_each_agent_once() -> No
     assert spent_s < 2 * GENEROUS_S
 
 
-@pytest.mark.parametrize("is_asked_to_stop", [False, True])
-def test_copies_that_a_lost_reserve_had_are_made_up_after_a_pause_or_at_a_stop(is_asked_to_stop: bool) -> None:
+def test_the_end_waits_for_copies_that_a_lost_reserve_had_though_they_are_sought_after_a_pause() -> None:
     storms = benchmark("storms")
     crowd = storms.running(126, active_world_size=1_000, **storms.SAVING)
     crowd.take(storms.shards(crowd, 1, Tier.LOCAL))
     crowd.take([*storms.depots_obey(crowd), LinkLost(crowd.agents[-1], dead=True)])
-    assert not crowd.job.state.saves.copying
-    crowd.take([StopAsked(143, "SIGTERM")] if is_asked_to_stop else crowd.wait(crowd.job.deadline() - crowd.now))
+    crowd.take([*crowd.change(stage=Stage.RETURNED), *crowd.change(stage=Stage.GONE, exit=ExitRecord(0))])
+    assert (crowd.job.state.phase, crowd.job.state.saves.copying.total()) == (JobPhase.RELEASED, 0)
+    crowd.take(crowd.wait(1.0))
     assert crowd.job.state.saves.copying.total() == 8
+    crowd.take(storms.depots_obey(crowd))
+    assert crowd.job.state.phase is JobPhase.ENDED
+
+
+@pytest.mark.parametrize("away", [1, 70])
+def test_a_drain_waits_for_copies_that_were_put_off_whoever_stays_away(away: int) -> None:
+    storms = benchmark("storms")
+    crowd = storms.running(100 + away, active_world_size=800, **storms.SAVING)
+    job = crowd.job.state
+    crowd.take([OperatorAsked(OperatorRequest("1", Action.DRAIN, "ada", "n0003")), *crowd.change(passed=0)])
+    crowd.change(stage=Stage.RETURNED, left=True)
+    saved = zip(crowd.hellos(), storms.shards(crowd, 1, Tier.LOCAL), strict=False)
+    crowd.take([Opened("job", 1, 2, 100 + away, crowd.settings)])
+    crowd.take([Attached(msgspec.structs.replace(hello, saves=each.reports)) for hello, each in saved])
+    crowd.take(storms.depots_obey(crowd))
+    assert job.phase is JobPhase.COMPLETING
+    crowd.take(crowd.wait(1.0))
+    crowd.take(storms.depots_obey(crowd))
+    assert job.phase is JobPhase.PLANNING
+    assert all(len(set(nodes) - {"n0003"}) >= 2 for nodes in job.saves.last_local.local.holders.values())

@@ -244,3 +244,10 @@ def test_agents_of_a_large_job_are_told_of_together_and_none_is_left_out() -> No
     assert core.phase is JobPhase.RUNNING
     assert core.told("agents")[1].startswith("67 agents joined, 70 of 70 are there: n3, n4")
     assert not core.told("agent")
+
+
+def test_who_has_joined_is_told_though_the_job_ends_at_once() -> None:
+    core = CoreHarness((1,) * 70, RANK)
+    core.attach("n0")
+    core.stop(after_s=0.0)
+    assert core.told("agents") == ["1 agent joined, 1 of 70 are there: n0"]
