@@ -80,7 +80,7 @@ def compare_nvrx(options: argparse.Namespace) -> list[Row]:
         for fault in options.faults:
             for ranks in options.ranks:
                 scenario = scenario_of("nvrx", ranks, fault, profile)._replace(age_s=options.age)
-                jobs = options.jobs if scenario.faults == 1 and fault != "hang" else 1
+                jobs = options.jobs if fault != "hang" else 1
                 ours, theirs = measure(systems.perdure, systems.nvrx, scenario, jobs)
                 name = f"{systems.peer_name('nvrx')} {profile}"
                 rows += rows_of(f"{fault} ranks={ranks}", name, scenario, ours, theirs)
@@ -129,7 +129,7 @@ def main() -> int:
     parser.add_argument("--ranks", type=int, nargs="+", default=[2, 4])
     parser.add_argument("--faults", nargs="+", choices=list(FAULTS_IN_ONE_JOB), default=list(FAULTS_IN_ONE_JOB))
     parser.add_argument("--profiles", nargs="+", choices=["fast", "default"], default=["fast", "default"])
-    parser.add_argument("--jobs", type=int, default=3, help="jobs of each side, where a job has one fault")
+    parser.add_argument("--jobs", type=int, default=3, help="jobs of each side; one for hangs")
     parser.add_argument(
         "--age",
         type=float,

@@ -226,7 +226,7 @@ def spent_s(storm: Storm) -> float:
 
 def main() -> int:
     parser = argument_parser(__doc__.partition("\n")[0])
-    parser.add_argument("--ranks", type=int, default=102_400, help="compared with a tenth as many")
+    parser.add_argument("--ranks", type=int, default=102_400, help="compared with ten times the cost of a tenth")
     options = parser.parse_args()
     agents = options.ranks // PER_AGENT // (10 if options.quick else 1)
     gc.set_threshold(COLLECT_AFTER)  # as in a controller
@@ -234,7 +234,7 @@ def main() -> int:
     for storm in STORMS:
         say(name := storm.__name__.replace("_", " "))
         large, small = spent_s(storm(agents)), spent_s(storm(agents // 10))
-        rows.append(Row(name, f"CPU, {agents * PER_AGENT} ranks", "s", [large], [small], "a tenth of them"))
+        rows.append(Row(name, f"CPU, {agents * PER_AGENT} ranks", "s", [large], [10 * small], "if linear"))
     report("storms", rows, options.json)
     return 0
 

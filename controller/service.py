@@ -452,7 +452,7 @@ class Controller:
         peer = self._peers.of(routing_id, envelope.session)
         if peer is None:
             # An agent that was given up is heard again on the same connection, and does not know that it was given up.
-            self._refusals.message("a session that was not introduced")
+            self._refusals.message("it is of an agent that was given up, or has not said who it is; it may join anew")
             self._answer(routing_id, envelope.session, Unknown())
             return []
         if not self._peers.is_accepted(peer):

@@ -3,6 +3,7 @@
 import os
 import signal
 import sys
+import time
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
@@ -251,6 +252,25 @@ def test_silence_is_a_hang_if_that_is_asked_for(launch: Callable[..., Job]) -> N
     job.wait_round(1)
     assert "output_timeout" in job.wait_log("hang")["text"]
     assert job.finish() == 0
+
+
+def test_the_time_for_which_a_node_stood_still_is_no_silence(launch: Callable[..., Job]) -> None:
+    source = """
+        tell("entered")
+        while not is_said("release"):
+            print("going on", flush=True)
+            time.sleep(0.05)
+        """
+    job = launch(source, head=SCRIPT, nproc=1, output_timeout=5, heartbeat_interval=0.2)
+    stopped = job.agents["n0"].pid, job.wait_round(0)[0].pid
+    for pid in stopped:
+        os.kill(pid, signal.SIGSTOP)
+    for pid, seconds in zip(stopped, (6.0, 0.5), strict=True):  # the agent beats before its rank prints again
+        end = time.monotonic() + seconds
+        job.wait_for(lambda end=end: time.monotonic() > end, "the time of the suspension")
+        os.kill(pid, signal.SIGCONT)
+    assert job.finish() == 0
+    assert job.log("hang") == []
 
 
 COMMANDS = {

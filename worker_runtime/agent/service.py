@@ -88,7 +88,7 @@ from .machine.actions import (
 )
 from .machine.converging import JobTerms
 from .machine.hang import RankProgress, progress_of
-from .machine.machine import AgentMachine
+from .machine.machine import LAG_LIMIT_S, AgentMachine
 from .machine.slowest import SlowestTimes
 from .machine.taking_over import TURN_S
 from .options import AgentOptions
@@ -696,9 +696,10 @@ class Agent:
 
     async def _beats(self) -> None:
         """Send heartbeats, at the interval that the controller has set."""
-        interval = None
+        interval, awake_since = None, 0.0
         while True:
-            with trio.move_on_after(float("inf") if interval is None else until_next_beat_s(interval, time.time())):
+            pause_s = float("inf") if interval is None else until_next_beat_s(interval, time.time())
+            with trio.move_on_after(pause_s) as pause:
                 # A new interval begins at once: the old one may be longer than the new timeout.
                 await self._interval_changed.wait()
                 self._interval_changed = trio.Event()
@@ -706,7 +707,10 @@ class Agent:
                 continue
             for process in self._processes.values():
                 process.oom.look()
-            self._link.beat(Heartbeat(abridged(self._rank_beats()), self._quiet_s(), tuple(self._step_times())))
+            if trio.current_time() > pause.deadline + LAG_LIMIT_S:  # what ranks have printed meanwhile is still unread
+                awake_since = time.monotonic()
+            quiet_s = min(self._quiet_s(), time.monotonic() - awake_since)
+            self._link.beat(Heartbeat(abridged(self._rank_beats()), quiet_s, tuple(self._step_times())))
 
     def _quiet_s(self) -> float:
         """For how long no rank has printed anything; 0 if that is not known, or does not matter."""

@@ -67,6 +67,8 @@ def tell_newcomers(job: JobState) -> bool:
     names, job.newcomers = job.newcomers, []
     if names:
         there = f"{job.roster.agents_not_lost()} of {job.expected} are there"
+        if len(job.roster.agents) < job.expected:
+            there += f" (the others have forming_timeout={job.settings.forming_timeout:g})"
         job.tell("agents", f"{counted(len(names), 'agent')} joined, {there}: {wording.listing(names)}", agents=names)
     return False
 

@@ -21,7 +21,8 @@ def wants_beats(job: JobState) -> bool:
 def beaten(job: JobState, event: Beaten) -> None:
     round = job.round
     if wants_beats(job) and event.agent in round.seats_of:
-        round.beating.add(event.agent)
+        round.heard_at[event.agent] = job.now
+        round.heard_at.move_to_end(event.agent)
         round.printed_at = max(round.printed_at, job.now - event.quiet_s)
     passing.beaten(job, event)
 
@@ -29,9 +30,10 @@ def beaten(job: JobState, event: Beaten) -> None:
 def nobody_prints(job: JobState) -> bool:
     """`output_timeout` has passed since any rank has printed something."""
     round, limit = job.round, job.settings.output_timeout
-    if limit == OFF or round.findings or not round.is_plain or len(round.beating) < len(round.seats_of):
+    if limit == OFF or round.findings or not round.is_plain or len(round.heard_at) < len(round.seats_of):
         return False
-    silent_s = job.now - round.printed_at
+    # Since the oldest of these heartbeats a rank may have printed what nobody has told yet.
+    silent_s = next(iter(round.heard_at.values())) - round.printed_at
     if silent_s < limit:
         return False
     text = f"no rank has printed anything for {silent_s:.0f} s (output_timeout={limit:g})"

@@ -52,7 +52,7 @@ def _begin_anew(job: JobState) -> None:
     """The clock may be another machine's: every running deadline starts anew."""
     settings = job.settings
     job.stop.reasons.clear()
-    job.round.beating.clear()
+    job.round.heard_at.clear()
     job.round.printed_at = job.now
     # Agents that have ended their ranks do not come back.
     if job.phase not in ENDING and job.roster.away:

@@ -4,6 +4,7 @@ Everything that belongs to a round hangs off its `RoundState`, which is dropped 
 nothing can leak across.
 """
 
+from collections import OrderedDict
 from collections.abc import Sequence
 from dataclasses import InitVar, dataclass, field
 
@@ -118,8 +119,8 @@ class RoundState:
     """How far each rank was when it was last heard of."""
     furthest_beat: int = -1
     """The greatest step in any of them."""
-    beating: set[AgentName] = field(default_factory=set[AgentName])
-    """Agents with seats that have told this controller for how long their ranks have printed nothing."""
+    heard_at: OrderedDict[AgentName, float] = field(default_factory=OrderedDict[AgentName, float])
+    """When each agent with seats last told this controller for how long its ranks were silent, the oldest first."""
     printed_at: float = field(init=False)
     """Since when no rank is known to have printed anything."""
     pinged: dict[int, int] = field(default_factory=dict[int, int])

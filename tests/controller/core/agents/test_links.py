@@ -238,7 +238,9 @@ def test_agents_of_a_large_job_are_told_of_together_and_none_is_left_out() -> No
     for name in names[:3]:
         core.do(Attached(core.hello(name)), after_s=0.0)
     core.wait()
-    assert core.told("agents") == ["3 agents joined, 3 of 70 are there: n0, n1, n2"]
+    assert core.told("agents") == [
+        "3 agents joined, 3 of 70 are there (the others have forming_timeout=600): n0, n1, n2"
+    ]
     for name in names[3:]:
         core.do(Attached(core.hello(name)), after_s=0.0)
     assert core.phase is JobPhase.RUNNING
@@ -250,4 +252,4 @@ def test_who_has_joined_is_told_though_the_job_ends_at_once() -> None:
     core = CoreHarness((1,) * 70, RANK)
     core.attach("n0")
     core.stop(after_s=0.0)
-    assert core.told("agents") == ["1 agent joined, 1 of 70 are there: n0"]
+    assert core.told("agents") == ["1 agent joined, 1 of 70 are there (the others have forming_timeout=600): n0"]

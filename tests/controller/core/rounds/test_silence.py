@@ -26,6 +26,8 @@ def test_the_round_ends_when_no_rank_of_any_agent_prints() -> None:
     core.do(Beaten(N1, (), 3.0))
     assert core.phase is JobPhase.RUNNING, "it prints"
     core.do(Beaten(N1, (), 65.0), after_s=62.0)
+    assert not core.job.state.round.findings, "the first agent may have heard something since"
+    core.do(Beaten(N0, (), 132.0))
     core.wait()  # ranks may tell where they are
     assert core.phase is JobPhase.ABORTING
     assert "no rank has printed anything for 65 s (output_timeout=60)" in core.told("hang")[0]
