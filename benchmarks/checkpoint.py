@@ -4,7 +4,6 @@ Each peer is compared in a block of its own: fresh jobs of both sides, whose sav
 with the limits measured before each pair. Files go below TMPDIR; what was written is read back from the page cache.
 - stall: what the training thread waits in the call; also as a multiple of one copy of the same bytes, measured beside.
 - lost: the stall, and what the loop loses until the save is done, against steps timed just before and after it.
-- lost_synced: the same until it is durable. Not every peer syncs, and the disk's work slows the loop whenever it comes.
 - durable: from the call until everything is synced. For a peer that does not sync, the time of an fsync of its files
   is added. Done is asked for once a step, so all methods are seen up to one step late.
 - restore: the state back in tensors that exist, every element compared: a tensor is torn if it has what the loop wrote
@@ -28,7 +27,7 @@ from checkpoint_commit import commit_rows
 from checkpoint_methods import LIMITS, METHODS, OURS, Case, Crew, Limits, Turn
 from harness import BenchmarkFailed, Row, argument_parser, digits, middle, report, say
 
-PARTS = ("stall", "lost", "lost_synced", "durable", "restore")
+PARTS = ("stall", "lost", "durable", "restore")
 COMMIT = "commit"
 LIMIT_OF = {"stall": "copy", "durable": "disk", "restore": "read"}
 QUICK = {

@@ -69,12 +69,10 @@ class Turn(NamedTuple):
     lost: the stall and what the loop lost until the save was done. left: of `durable`, the syncing that the method
     itself had not done. base: of a training step without a save. flight: of the loop while the save was written, in
     `steps` steps. torn: tensors that did not come back as they were when the save was called, over all ranks.
-    lost_synced: `lost`, and what the loop lost during `left`.
     """
 
     stall: float
     lost: float
-    lost_synced: float
     durable: float
     left: float
     restore: float
@@ -174,8 +172,7 @@ class Crew:
 
     def turn(self, save: int) -> Turn:
         said = self.ask(save)
-        times = ("stall", "lost", "lost_synced", "restore", "base", "flight", "left")
-        slowest = {name: largest(said, name) for name in times}
+        slowest = {name: largest(said, name) for name in ("stall", "lost", "restore", "base", "flight", "left")}
         return Turn(
             **slowest,
             durable=largest(said, "durable") + slowest["left"],

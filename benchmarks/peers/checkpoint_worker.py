@@ -14,11 +14,8 @@ import math
 import os
 import statistics
 import sys
-from concurrent.futures import ThreadPoolExecutor
-from functools import partial
 from pathlib import Path
 from time import perf_counter
-from timeit import timeit
 from typing import Any
 
 import torch
@@ -117,11 +114,14 @@ class Worker:
 
         found, flight = self.save(save)
         self.barrier()
-        left, syncing = self.sync()
+        began = perf_counter()
+        if self.place.rank == 0:
+            settle(self.place.folder)
+        left = perf_counter() - began
+        self.barrier()
 
         base = statistics.fmean(before + self.loop.timed(BASE_STEPS))
         found["lost"] = found["stall"] + sum(flight) - base * found["steps"]
-        found["lost_synced"] = found["lost"] + sum(syncing) - base * len(syncing)
         found |= {"left": left, "base": base, **self.restore(save)}
         self.barrier()
         if self.place.rank == 0:
@@ -152,18 +152,6 @@ class Worker:
             if all_done:
                 break
         return {"stall": stall, "durable": durable, "steps": steps, "flight": sum(flight)}, flight
-
-    def sync(self) -> tuple[float, list[float]]:
-        """Sync what the method left unsynced, and train on: how long that took, and the times of the steps."""
-        steps: list[float] = []
-        with ThreadPoolExecutor(1) as pool:
-            synced = pool.submit(timeit, partial(settle, self.place.folder), number=int(self.place.rank == 0))
-            done = False
-            while not done:
-                began = perf_counter()
-                done = self.loop.step(synced.done())
-                steps.append(perf_counter() - began)
-        return synced.result(), steps
 
     def restore(self, save: int) -> dict[str, Any]:
         into = {name: torch.zeros_like(tensor) for name, tensor in self.state.items()}
