@@ -4,7 +4,7 @@ The controller is the real one, with encryption; the agents are real on the wire
 share this machine's cores, so a controller on a machine of its own is faster. The size of `--ranks` runs without and
 with relays; these take work from the controller, but here not from its cores.
 
-With `--ranks 102400` that takes 8 GiB and 13,000 open files, and two cores are mostly busy with the agents.
+With `--ranks 102400` that takes 13,000 open files, and two cores are mostly busy with the agents.
 
 So larger jobs are also simulated (`peers/scale_simulated.py`): the same controller without its socket. What socket and
 encryption cost for a message is the difference between the two at `--ranks`, and is added. The time until the plan is
