@@ -15,10 +15,8 @@ def all_have_ended(job: JobState) -> bool:
     if orders.is_publishing(job) or job.roster.has_any(has_process):
         if not job.is_due(Timer.STOP):
             return False
-        late = wording.listing(agent.name for agent in job.roster.agents.values() if agent.busy)
-        late = (
-            f"end their ranks in time: {late}" if job.roster.has_any(has_process) else "publish all checkpoints in time"
-        )
+        busy = [agent.name for agent in job.roster.agents.values() if agent.busy]
+        late = f"end their ranks in time: {wording.listing(busy)}" if busy else "publish all checkpoints in time"
         job.tell("stop_late", f"agents did not {late}", level="error")
     passing.tell_at_the_end(job)
     copies.tell_at_the_end(job)

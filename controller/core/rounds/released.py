@@ -9,11 +9,11 @@ from ..state.phase import JobPhase, Timer
 from ..state.roster import ALIVE, SlotRecord, Standing
 from . import stopping
 
+_ABSENT = frozenset(Standing) - ALIVE - {Standing.DYING}
+
 
 def all_have_exited(job: JobState) -> bool:
-    if job.has_time(Timer.PUBLISH) and _has_last_saves(job):  # asked first: to find nobody takes a look at all
-        return False
-    if job.roster.has_any(_is_present) or _awaits_last_saves(job):
+    if _is_anybody_present(job) or _awaits_last_saves(job):
         return False
     job.timers.pop(Timer.PUBLISH, None)
     passing.conclude(job)
@@ -41,14 +41,9 @@ def _was_cut_off(job: JobState, record: SlotRecord) -> bool:
     return returned or (state.stage is Stage.OUTSIDE and state.functions >= job.completed)
 
 
-def _has_last_saves(job: JobState) -> bool:
-    """Whether any are being published or copied."""
-    return orders.is_publishing(job) or copies.are_awaited(job)
-
-
 def _awaits_last_saves(job: JobState) -> bool:
-    """Whether there are such, and they still have time."""
-    if not _has_last_saves(job):
+    """Whether they are being published or copied, and still have time for that."""
+    if not orders.is_publishing(job) and not copies.are_awaited(job):
         return False
     limit = job.settings.save_timeout
     if Timer.PUBLISH not in job.timers:
@@ -89,9 +84,9 @@ def _is_another_called(job: JobState) -> bool:
     return any(record.waits_for(job.completed) for record in job.gathered)
 
 
-def _is_present(record: SlotRecord) -> bool:
-    """Whether its process lives, or how it ends is not known yet."""
-    return record.standing in ALIVE or record.standing is Standing.DYING
+def _is_anybody_present(job: JobState) -> bool:
+    """Whether some process lives, or how it ends is not known yet."""
+    return sum(len(job.roster.census.of[standing]) for standing in _ABSENT) < job.roster.size
 
 
 def _is_elsewhere(record: SlotRecord, function: int) -> bool:

@@ -285,10 +285,6 @@ class JobState:
         """Set a timer. While agents are still to come back it does not fire before they have had their time."""
         self.timers[timer] = max(self.now + seconds, self.timers.get(Timer.ATTACH, self.now))
 
-    def has_time(self, timer: Timer) -> bool:
-        """Whether `timer` is set and has not fired."""
-        return self.now < self.timers.get(timer, self.now)
-
     def is_due(self, timer: Timer) -> bool:
         """Whether `timer` has fired; if so it is gone, so that `deadline` never names a past instant twice."""
         at = self.timers.get(timer)

@@ -44,7 +44,7 @@ class Timer(str, Enum):
     """What a job waits for. A timer belongs to a phase, but for ATTACH."""
 
     ATTACH = "attach"
-    """Agents that are to come back to a controller. Until then no other timer fires."""
+    """Agents that are to come back to a controller. Until then no other timer fires, but COPIES."""
     FORMING = "forming"
     """The first round's agents and ranks."""
     NEWCOMERS = "newcomers"
