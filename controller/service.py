@@ -1,7 +1,7 @@
 """The controller's loop: passes messages and time to the core, and carries out the commands of the core.
 
-Each turn takes what came, lets the core decide, **brings the journal to the disk, then sends, then logs**. The other
-tasks only fill the loop's inbox:
+Each turn takes what came, lets the core decide, **brings the journal to the disk, then sends, then logs**. Only
+the abort after a rank's failure does not wait for the disk (`need_sync`). The other tasks fill the loop's inbox:
 
     run ─┬─ AuthenticatedRouter.run   encryption, admission, connections
          ├─ _receive               frames and lost connections -> inbox
@@ -72,7 +72,7 @@ from ..protocol.transport.wire import Disconnected, Received
 from .clock import Clock
 from .core.replicas.comparison import ReplicaComparison
 from .core.state import wording
-from .core.state.commands import Accept, Answer, Command, Direct, Finished, KeepLimits, Log, Refuse, Strike
+from .core.state.commands import Accept, Answer, Command, Direct, Finished, KeepLimits, Log, Refuse, Strike, need_sync
 from .core.state.events import (
     Attached,
     Event,
@@ -373,9 +373,9 @@ class Controller:
         deadline = self._memory.job.deadline()
         if deadline is not None and deadline <= now:
             commands += self._memory.take([Tick()], now)
-        kinds = {*map(type, commands)}
-        if kinds - {Log}:
+        if need_sync(commands):
             await self._memory.make_safe()
+        kinds = {*map(type, commands)}
         if Log in kinds and kinds <= {Accept, Direct, Log}:  # no rank is to wait for a line of the log
             self._carry_out_all([command for command in commands if type(command) is not Log])
             commands = [command for command in commands if type(command) is Log]

@@ -14,6 +14,7 @@ from perdure.worker_runtime.agent.processes.held_port import HeldPort
 
 from .cluster import (
     STARTED,
+    core_of,
     crash_controller,
     freeze,
     kill_controller,
@@ -92,6 +93,37 @@ def test_while_aborting(launch: Callable[..., Job]) -> None:
     assert job.finish() == 0
     job.assert_rounds(2)
     assert "not timed: a controller died" in job.wait_log("recovered")["text"]
+
+
+def test_with_its_machine_and_the_fault_that_was_not_synced(launch: Callable[..., Job]) -> None:
+    """Ranks are interrupted before the journal has the fault on the disk. The next controller hears of it again."""
+    here = Path(__file__).parent
+    job = launch(
+        """
+        def fault(round, step):
+            if round.index == 0 and round.rank == 3 and is_said("fail"):
+                raise ValueError("on purpose")
+            if round.index == 0 and round.rank == 2:
+                with round.atomic():
+                    tell("slow", round)
+                    wait_said("unwind", round)
+        run(fault)
+        """,
+        env={"PYTHONPATH": f"{here}{os.pathsep}{here / 'injected'}", "FAULTS_SYNCED": "1"},
+        **TWO,
+    )
+    before = job.wait_round(0)
+    job.wait_event("slow")
+    job.say("fail")
+    job.wait_for(lambda: (core := core_of(job)) and core.state.round.to_settle == {2}, "all others to have left")
+    kill_controller(job)
+    os.truncate(job.run_dir / "journal", int((job.folder / "synced").read_text().split()[-1]))
+    assert "(running)" in replace_controller(job)
+    job.say("unwind")
+    assert job.survivors(before, job.wait_round(1)) == 4
+    assert job.finish() == 0
+    job.assert_rounds(2)
+    assert "ValueError" in job.wait_log("recovered")["text"]
 
 
 def test_while_planning(launch: Callable[..., Job]) -> None:

@@ -168,9 +168,10 @@ IN_VAIN: list[Callable[[World, SimRank, SimAgent], None]] = [
 ]
 
 
-def run_seed(seed: int, *, plain: bool = False, tracing: bool = False) -> World:
+def run_seed(seed: int, *, plain: bool = False, power_cuts: bool = False, tracing: bool = False) -> World:
     """The whole life of one job. Raises AssertionError if an invariant breaks."""
     world = draw_world(seed, plain=plain, tracing=tracing)
+    world.power_cuts = 0.7 if power_cuts else 0.0
     chance = world.clock.chance
     try:
         if chance.random() < 0.5:
@@ -187,6 +188,7 @@ def run_seed(seed: int, *, plain: bool = False, tracing: bool = False) -> World:
         world.run(chance.choice((0.0, 60.0)))  # the end itself may fall into bad times, too
         world.run_to_the_end(END_WITHIN_S)
     except AssertionError as error:
-        command = f"python -m tests.simulation.run_seed{' --plain' if plain else ''} {seed}"
+        options = " --plain" * plain + " --power-cuts" * power_cuts
+        command = f"python -m tests.simulation.run_seed{options} {seed}"
         raise AssertionError(f"seed {seed}: {error}\nto see the whole story: {command}\n{world.script()}") from error
     return world

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from perdure.controller.core.job import Job
-from perdure.controller.core.state.commands import Accept, Command, Direct, Finished, Log, Refuse
+from perdure.controller.core.state.commands import Accept, Command, Direct, Finished, Log, Refuse, need_sync
 from perdure.controller.core.state.events import Attached, Event, JournalEntry, LinkLost, Opened, Silent, Tick, event_of
 from perdure.controller.peers import Peer, Peers
 from perdure.protocol.messages.codec import decode_from_agent, encode_body, pack, unpack
@@ -32,6 +32,8 @@ class SimController:
         self.clock = world.clock
         self.journal: list[bytes] = []
         self.said: list[bytes] = []
+        self.synced = 0
+        """How many records are on the disk."""
         self.job = Job()
         self.up = False
         self.finished: Finished | None = None
@@ -54,6 +56,7 @@ class SimController:
             entry = _entries.decode(record)
             commands = msgspec.msgpack.encode(self.job.on(entry.event, entry.now))
             assert commands == self.said[number], f"replayed record {number} ({entry.event}) decides otherwise"
+        self.synced = len(self.journal)
         self.up = True
         self.finished = None
         self._offset = self.clock.chance.choice((0.0, 5000.0, -5000.0))
@@ -77,6 +80,11 @@ class SimController:
             connection.open = False
             self.clock.after(0.005, lambda a=agent, c=connection: a.disconnect() if a.connection is c else None)
 
+    def lose_machine(self) -> None:
+        """A crash that takes with it what the journal has not synced."""
+        self.crash()
+        del self.journal[self.synced :], self.said[self.synced :]
+
     # ---- decide -----------------------------------------------------------------------------------------------
 
     def decide(self, *events: Event) -> None:
@@ -94,6 +102,10 @@ class SimController:
             self.crash()
             self.clock.after(self.clock.chance.uniform(0.1, 5.0), self.world.start_controller)
             return
+        if need_sync(commands):
+            self.synced = len(self.journal)
+        elif any(isinstance(command, Direct) for command in commands):
+            self.world.directed_unsynced()
         for command in commands:
             self._carry_out(command)
         for peer in self._peers.all():

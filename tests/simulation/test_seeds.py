@@ -60,6 +60,13 @@ def test_jobs_end_well_if_agents_gather_reports_as_in_a_large_job(monkeypatch: p
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("plain", [False, True])
+def test_jobs_end_well_if_the_journal_loses_the_reason_of_an_abort(plain: bool) -> None:
+    worlds = [run_seed(seed, plain=plain, power_cuts=True) for seed in range(FIRST, FIRST + 3 * SEEDS)]
+    assert plain or sum(len(world.forgotten) for world in worlds) > 50
+
+
+@pytest.mark.slow
 def test_inspect_tells_every_round_of_every_job() -> None:
     for seed in range(FIRST, FIRST + SEEDS):
         world, story = run_seed(seed), JobStory(Path("journal"), JournalHeader(1, "job", 1, 0.0))

@@ -71,6 +71,10 @@ class World:
         self.early_trouble = 0.0
         """How often something goes wrong in the very moments in which a round begins."""
         self.trouble: Callable[[], None] = lambda: None
+        self.power_cuts = 0.0
+        """How often the controller's machine is lost soon after a directive that did not wait for the disk,"""
+        self.forgotten: set[int] = set()
+        """and the rounds of which the journal has lost why they were aborted."""
         self.furthest_step = 0
         self.last_step = sys.maxsize
         """Nobody gets beyond it."""
@@ -99,6 +103,20 @@ class World:
     def round_began(self) -> None:
         if self.early_trouble and self.clock.chance.random() < self.early_trouble:
             self.clock.after(self.clock.chance.uniform(0.0, 0.01), self.trouble)
+
+    def directed_unsynced(self) -> None:
+        if self.power_cuts and self.clock.chance.random() < self.power_cuts:
+            self.clock.after(self.clock.chance.choice((0.0, 0.002, 0.01, 0.1)), self._cut_power)
+
+    def _cut_power(self) -> None:
+        controller = self.controller
+        if controller.up and controller.job.state.phase is JobPhase.ABORTING:
+            if controller.synced < len(controller.journal):
+                self.forgotten.add(controller.job.state.round.index)
+            controller.lose_machine()
+            self.clock.after(self.clock.chance.uniform(0.1, 8.0), self.start_controller)
+            if self.clock.chance.random() < 0.3:
+                self.trouble()
 
     def entered(self, rank: SimRank) -> None:
         self.clock.say(rank, f"runs round {rank.round} as rank {rank.rank}")
@@ -186,7 +204,7 @@ class World:
     def calm(self) -> None:
         """No more faults from here on."""
         self.weather.lost = self.weather.doubled = self.weather.late = 0.0
-        self.crash_chance = self.early_trouble = 0.0
+        self.crash_chance = self.early_trouble = self.power_cuts = 0.0
 
     def run_to_the_end(self, limit_s: float) -> None:
         """Liveness: once faults have stopped, the job ends in bounded time, and nothing is left of it."""
@@ -195,7 +213,7 @@ class World:
         while self.clock.now < deadline and not (self.controller.finished and not self.living()):
             if not self.clock.step(deadline):
                 break
-        job = self.controller.job
+        job = self.controller.job.state
         assert self.controller.finished is not None, (
             f"{limit_s:g} s after the last fault the job is {job.phase.value}, "
             f"round {job.round.index if job.round else None}, timers {job.timers}, "

@@ -27,6 +27,8 @@ _PHASES: dict[JobPhase, Phase] = {
     JobPhase.ENDED: Phase.END,
 }
 
+_RUN = Phase.RUN  # Python 3.11 is slow to find a member in its enum
+
 
 def answer(job: JobState) -> list[Direct]:
     """Directives to send now: of each agent that was touched, if it was last told something else."""
@@ -34,6 +36,7 @@ def answer(job: JobState) -> list[Direct]:
     seats_of = job.round.seats_of if shared.phase is Phase.RUN else {}
     orders = (saves.publications, saves.durable_prunes, saves.certifications, saves.local_prunes, saves.replicas)
     depots_work = any(orders) or shared.phase is Phase.END
+    is_witnessed = job.phase is JobPhase.ABORTING and job.round.has_witness
     out: list[Direct] = []
     for name, agent in job.touched.items():
         if not agent.attached or job.roster.agents[name] is not agent:
@@ -45,11 +48,21 @@ def answer(job: JobState) -> list[Direct]:
             directive = _with_slot_orders(directive, job.round, agent)
         if depots_work and (depot := _for_depot(job, agent)) != NO_ORDERS:
             directive = msgspec.structs.replace(directive, depot=depot)
-        if job.sent.get(name) != directive:
+        if (before := job.sent.get(name)) != directive:
             job.sent[name] = directive
-            out.append(Direct(name, directive))
+            out.append(Direct(name, directive, is_witnessed and _only_aborts(before, directive)))
     job.touched.clear()
     return out
+
+
+def _only_aborts(before: Directive | None, abort: Directive) -> bool:
+    """Whether an agent that was told `before` is to leave the round, and to do nothing else that is new."""
+    return (
+        before is not None
+        and before.phase is _RUN
+        and (before.round, before.hold, before.drained) == (abort.round, abort.hold, abort.drained)
+        and (before.kill, before.generations, before.depot) == (abort.kill, abort.generations, abort.depot)
+    )
 
 
 def _shared(job: JobState) -> Directive:

@@ -134,6 +134,10 @@ def _take_fault(job: JobState, record: SlotRecord, fault: Fault) -> None:
     if stage is Stage.DYING and rank in round.to_enter and fault.round < round.index:
         # The process dies on its way into the round, so the fault speaks of the round before.
         fault = msgspec.structs.replace(fault, round=round.index)
+    elif fault.round == round.index and fault.kind not in HANGS and rank in round.to_return:
+        # A plain program's hang is forgotten with its process. And if the rank had returned, the next controller might
+        # hear first that all others have, and complete the round.
+        round.has_witness = True
     if fault.round == round.index:
         _note(job, round, record, fault, answered=stage is Stage.GATE, level=_level_of(round, fault))
 

@@ -1,5 +1,6 @@
-"""Everything that the core can want done. The shell carries the commands out in order, after the journal is safe."""
+"""Everything that the core can want done, and what of it has to wait until the journal is on the disk."""
 
+from collections.abc import Iterable
 from typing import Any
 
 import msgspec
@@ -24,10 +25,14 @@ class Refuse(msgspec.Struct, frozen=True, tag="refuse"):
 
 
 class Direct(msgspec.Struct, frozen=True, tag="direct", gc=False):
-    """Send an agent its directive; it replaces any that was not delivered yet."""
+    """Send an agent its directive; it replaces any that was not delivered yet.
+
+    is_inevitable: a controller that has lost what the journal has not synced would come to order the same.
+    """
 
     agent: AgentName
     directive: Directive
+    is_inevitable: bool = False
 
 
 class Answer(msgspec.Struct, frozen=True, tag="answer"):
@@ -88,3 +93,8 @@ class Finished(msgspec.Struct, frozen=True, tag="finished"):
 
 
 Command = Accept | Refuse | Direct | Answer | Strike | Log | KeepLimits | Finished
+
+
+def need_sync(commands: Iterable[Command]) -> bool:
+    """Whether the journal must be on the disk before these are carried out: the next controller must know why."""
+    return not all(type(each) is Log or (type(each) is Direct and each.is_inevitable) for each in commands)

@@ -91,6 +91,8 @@ class RoundState:
     """After a fault: ranks that are not known to be out of it yet."""
     broken: bool = False
     """Somebody has failed, and does not merely hang."""
+    has_witness: bool = False
+    """An agent has told of a failure, and would tell any later controller, too, until the next round is planned."""
     to_locate: set[int] | None = None
     """Ranks that are to tell where they are before the round is aborted; None while nobody is asked."""
     positions: dict[int, Position] = field(default_factory=dict[int, Position])

@@ -1,6 +1,6 @@
 """Kills processes at chosen moments of a save, or makes disks slow. Every Python process of a job imports this when its
 folder is in PYTHONPATH, and acts only if FAULTS_KILLS names a file of kills, FAULTS_SLOW says which disks are slow,
-or FAULTS_ECHO is set.
+or FAULTS_ECHO or FAULTS_SYNCED is set.
 
 Kills happen one after the other, each once: just before the first file operation of the named program that fits, after
 the one before it has happened and a save has been published since. `signal`: another one than SIGKILL. `said`: the
@@ -165,6 +165,20 @@ def echo_while_syncing(folder: str) -> None:
     os.fdatasync = slowly
 
 
+def note_syncs(folder: str) -> None:
+    """The file `synced` says how many bytes of the journal would outlast the controller's machine."""
+    sync = os.fdatasync
+
+    def noting(fd: int) -> None:
+        with open(f"{folder}/synced", "a") as notes:
+            print(os.fstat(fd).st_size, file=notes)
+        sync(fd)
+
+    os.fdatasync = noting
+
+
+if "FAULTS_SYNCED" in os.environ and "controller" in sys.orig_argv:
+    note_syncs(os.environ["FAULTS_FOLDER"])
 if "FAULTS_ECHO" in os.environ and "controller" in sys.orig_argv:
     echo_while_syncing(os.environ["FAULTS_FOLDER"])
 if "FAULTS_SLOW" in os.environ:
