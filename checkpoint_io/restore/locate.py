@@ -17,7 +17,7 @@ from collections.abc import Callable, Container, Iterable, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass
-from functools import cache, cached_property
+from functools import cache, cached_property, lru_cache
 from math import prod
 from pathlib import Path
 from typing import NamedTuple
@@ -419,14 +419,19 @@ def dtype_of(name: str) -> torch.dtype:
     return dtype
 
 
+@lru_cache(maxsize=1024)  # the layers of a model are alike
+def _bytes_of_chunk(offsets: tuple[int, ...], sizes: tuple[int, ...], shape: tuple[int, ...], dtype: str) -> int | None:
+    """None if it does not lie in a tensor of `shape`."""
+    return prod(sizes) * dtype_of(dtype).itemsize if lies_in(offsets, sizes, shape) else None
+
+
 def _check(item: Item, files: Sequence[DataFile]) -> None:
     """An item must lie in its file and in its tensor, and be as long as its elements."""
     size = files[item.file].size if 0 <= item.file < len(files) else -1
     good = item.at >= 0 and 0 < item.length <= size - item.at
     if good and item.offsets is not None:
         good = (
-            lies_in(item.offsets, item.sizes, item.shape)
-            and item.nbytes == prod(item.sizes) * dtype_of(item.dtype).itemsize
+            item.nbytes == _bytes_of_chunk(item.offsets, item.sizes, item.shape, item.dtype)
             and item.at <= item.data_at <= item.at + item.length - item.nbytes
         )
     if not good:

@@ -6,8 +6,11 @@ it is known where each wanted element comes from, or what does not fit. A shard 
 """
 
 from collections.abc import Iterable, Mapping, Sequence
+from functools import lru_cache
+from operator import itemgetter
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+import msgspec
 import torch
 
 from ...protocol.checkpoints import SaveId
@@ -61,7 +64,7 @@ class Need:
         return part
 
 
-class ChunkRead(NamedTuple):
+class ChunkRead(msgspec.Struct, frozen=True, gc=False):
     """Parts of a saved chunk that are read into a tensor.
 
     need: the tensor.
@@ -258,9 +261,10 @@ class Plan:
         for item in self.values.pop(rank, ()):
             self._values_left.add(item.fqn)
             self.origins[item.fqn].discard(rank)
-        for need, _, parts in self.chunks.pop(rank, ()):
+        for read in self.chunks.pop(rank, ()):
+            need = read.need
             self._tensors_left += not need.left
-            need.left = need.left + parts
+            need.left = need.left + read.parts
             self.origins[need.fqn].discard(rank)
 
     # ---- what no shard has ------------------------------------------------------------------------------------
@@ -316,8 +320,8 @@ def _needs_of(save: SaveId, tensors: Mapping[str, torch.Tensor]) -> dict[str, Ne
     problems: list[str] = []
     known: dict[Any, Chunk | None] = {}
     for fqn, tensor in tensors.items():
-        shape = tuple(tensor.shape)
-        target, box = tensor, Box((0,) * len(shape), shape)
+        target, box = tensor, _whole(tensor.shape)
+        shape = box.sizes
         if type(tensor) not in _PLAIN and is_dtensor(tensor):
             try:
                 part = _part_of(fqn, tensor, known)
@@ -338,6 +342,11 @@ def _needs_of(save: SaveId, tensors: Mapping[str, torch.Tensor]) -> dict[str, Ne
         raise StateMismatch(save, problems)
     _share_no_memory(needs.values())
     return needs
+
+
+@lru_cache(maxsize=1024)  # the layers of a model are alike
+def _whole(shape: torch.Size) -> Box:
+    return Box((0,) * len(shape), tuple(shape))
 
 
 def _part_of(
@@ -403,7 +412,7 @@ def _share_no_memory(needs: Iterable[Need]) -> None:
                 steps = zip(target.shape, target.stride(), strict=True)
                 nbytes = (sum((size - 1) * step for size, step in steps) + 1) * target.itemsize
             extents.append((begin, begin + nbytes, need))
-    extents.sort(key=lambda extent: extent[0])
+    extents.sort(key=itemgetter(0))
     end, owner = 0, None
     for begin, last, need in extents:
         if begin < end and owner is not None:

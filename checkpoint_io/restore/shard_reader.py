@@ -271,7 +271,7 @@ def _keep_value(values: dict[str, bytes], item: Item, data: torch.Tensor) -> Non
 
 def _ranges_of_chunk(read: ChunkRead) -> Iterator[Range]:
     """From the first to the last element that is wanted of a saved chunk."""
-    need, item, parts = read
+    need, item, parts = read.need, read.item, read.parts
     dtype = dtype_of(item.dtype)
     same = (item.offsets, item.sizes) == need.box and parts == [need.box] and need.dtype == dtype
     if same and need.direct and need.contiguous:

@@ -10,7 +10,7 @@ refuse what could not be read back. The signature holds no tensor, mesh or proce
 """
 
 import sys
-from collections.abc import Hashable, Iterable, Mapping
+from collections.abc import Callable, Hashable, Iterable, Mapping
 from dataclasses import dataclass
 from typing import Any, cast
 
@@ -126,13 +126,11 @@ def _no_plain_dtypes() -> frozenset[torch.dtype]:
 
 
 UNSAVED = _no_plain_dtypes()
-_functorch: Any = sys.modules.get("torch._C._functorch")
 
-
-def _is_wrapped(tensor: Tensor) -> bool:
-    """Whether it is one of those by which torch.func traces a function."""
-    ask = getattr(_functorch, "is_functorch_wrapped_tensor", None)
-    return ask is not None and bool(ask(tensor))
+_is_wrapped: Callable[[Tensor], bool] = getattr(
+    sys.modules.get("torch._C._functorch"), "is_functorch_wrapped_tensor", lambda _: False
+)
+"""Whether a tensor is one of those by which torch.func traces a function."""
 
 
 def _refuse_kind(fqn: str, kind: type[Tensor]) -> None:
