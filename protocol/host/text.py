@@ -1,5 +1,6 @@
 """Numbers and texts in messages for people."""
 
+import re
 import signal
 import unicodedata
 from collections.abc import Iterable
@@ -69,13 +70,18 @@ def clip(text: str, limit: int) -> str:
 
 
 def shortened(text: str, limit: int) -> str:
-    """The first line of `text` in at most `limit` columns; `...` at its end if anything was cut."""
+    """The first line of `text` in at most `limit` columns; `...` at its end if anything was cut.
+
+    A number stays whole or goes: `step 10...` would be read as step 10.
+    """
     line, _, rest = text.strip().partition("\n")
     if columns(line) <= limit and not rest:
         return line
     kept = line
     while columns(kept) > limit - len(ELLIPSIS):
         kept = kept[: min(limit, len(kept) - 1)]
+    if re.match(r"[.,]?\d", line[len(kept) :]):
+        kept = kept.rstrip("0123456789.,")
     return kept.rstrip() + ELLIPSIS
 
 

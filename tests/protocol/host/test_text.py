@@ -59,6 +59,11 @@ def test_long_texts_keep_both_ends() -> None:
     assert "[908 characters cut]" in cut
 
 
+def test_a_number_is_not_cut_to_another_one() -> None:
+    cuts = {shortened("step 100 of 1,024.5 steps", limit) for limit in range(8, 24)}
+    assert cuts == {"step...", "step 100...", "step 100 o...", "step 100 of...", "step 100 of 1,024.5..."}
+
+
 def test_one_line_in_so_many_columns() -> None:
     assert shortened("a line\n", 6) == "a line"
     assert shortened("a line\nand more", 9) == "a line..."
