@@ -1,7 +1,7 @@
 """What can go wrong with a rank, and what is known of it when it does.
 
 A `Fault` is evidence, stated by the one who saw it. Who is to blame is decided in the controller
-(`controller/core/blame.py`), from all evidence of a round.
+(`controller/core/state/blame.py`), from all evidence of a round.
 """
 
 from enum import Enum
@@ -15,6 +15,8 @@ DETAIL_LIMIT = 16_384
 NO_RESTORE = frozenset({"StateMismatch", "Untrusted", "RepeatedSample"})
 """Exceptions of a restore: the trainer and the checkpoint do not go together. No round changes that, nor does an older
 checkpoint."""
+DYING = "is dying; the kernel is still freeing its memory"
+"""The message of a death whose signal or exit code is not known yet."""
 
 
 class FaultKind(str, Enum):

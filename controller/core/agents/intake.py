@@ -7,11 +7,9 @@ about it.
 
 from collections.abc import Iterable
 
-import msgspec
-
 from ....protocol.checked_step import PEER_REJECTED, REJECTED
 from ....protocol.exit_codes import POLICY_CODES
-from ....protocol.faults import Fault, FaultKind
+from ....protocol.faults import DYING, Fault, FaultKind
 from ....protocol.host.text import counted, signal_name
 from ....protocol.messages.controller_agent import ExitRecord, SlotState, Stage
 from ....protocol.names import NO_ROUND
@@ -132,8 +130,10 @@ def _take_fault(job: JobState, record: SlotRecord, fault: Fault) -> None:
     if rank is None or fault.generation != record.state.generation:
         return
     if stage is Stage.DYING and rank in round.to_enter and fault.round < round.index:
-        # The process dies on its way into the round, so the fault speaks of the round before.
-        fault = msgspec.structs.replace(fault, round=round.index)
+        # The process dies on its way into the round, so the fault is of the round before: an exception, perhaps.
+        fault = Fault(
+            fault.slot, fault.generation, round.index, FaultKind.SIGNAL, DYING, step=fault.step, entered=fault.entered
+        )
     elif fault.round == round.index and fault.kind not in HANGS and rank in round.to_return:
         # A plain program's hang is forgotten with its process. And if the rank had returned, the next controller might
         # hear first that all others have, and complete the round.

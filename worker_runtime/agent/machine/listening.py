@@ -89,7 +89,9 @@ def _passed(local: LocalSlot, message: Passed) -> list[Action]:
 
 def _failed(local: LocalSlot, fault: Fault | None, step: int) -> list[Action]:
     """The function has failed, or the process is about to exit."""
-    if fault is None or local.state.fault is not None:
+    known = local.state.fault
+    # That of the round before is still there if the process fails on its way into the function.
+    if fault is None or (known is not None and known.round >= fault.round):
         return []
     local.change(fault=fault, step=max(step, local.state.step))
     return [Report((local.state,))]

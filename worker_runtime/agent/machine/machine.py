@@ -18,7 +18,7 @@ import msgspec
 
 from ....protocol.checkpoints import NO_ORDERS, DepotOrders, SaveReports
 from ....protocol.exit_codes import ExitCode
-from ....protocol.faults import Fault, FaultKind
+from ....protocol.faults import DYING, Fault, FaultKind
 from ....protocol.host.signals import ECHO_S
 from ....protocol.messages.agent_rank import Exiting, Lingers, Ready
 from ....protocol.messages.controller_agent import (
@@ -184,7 +184,7 @@ class AgentMachine:
             outside = local.stage is Stage.OUTSIDE
             local.change(stage=Stage.DYING, step=step)
             if local.state.fault is None and not local.killing and not outside:
-                fault = self._fault(local, FaultKind.SIGNAL, "is dying; the kernel is still freeing its memory")
+                fault = self._fault(local, FaultKind.SIGNAL, DYING)
                 local.change(fault=fault)
             self._tell(local)
         return self._done()

@@ -119,6 +119,17 @@ def test_a_stage_is_reported_before_its_cause_and_after_it() -> None:
     assert core.ending[0] == 17
 
 
+def test_a_death_on_the_way_into_a_round_is_not_the_exception_of_the_round_before() -> None:
+    core = CoreHarness((2,)).form()
+    core.fault("n0/0")
+    core.gate("n0/0", "n0/1")
+    assert (core.index, core.phase) == (1, JobPhase.RUNNING)
+    core.report("n0/0", stage=Stage.DYING)
+    assert core.phase is JobPhase.ABORTING
+    core.gone("n0/0")
+    assert core.state.round.judge().cause.fault.message == "killed by SIGKILL"
+
+
 def test_one_report_may_tell_of_a_death_and_of_the_next_process() -> None:
     """The successor is the one that was wanted: nobody waits for a third."""
     core = CoreHarness((2,), msgspec.structs.replace(RANK, respawn=True)).form()

@@ -206,6 +206,17 @@ def test_the_first_fault_of_a_round_stays_but_unfitness_comes_to_the_top() -> No
     assert agent.slots[S0].state.fault == unfit
 
 
+def test_a_failure_on_the_way_into_a_round_is_told_though_the_round_before_had_one() -> None:
+    agent = running()
+    first, second = (Fault(S0, 1, index, FaultKind.EXCEPTION, "ValueError") for index in (0, 1))
+    agent.rank_said(S0, 1, Raised(first), 5, 3.0)
+    agent.rank_said(S0, 1, Ready(round=0, fault=first), 5, 3.1)
+    agent.directed(1, run_order(1), 3.2)
+    [told] = agent.rank_said(S0, 1, Raised(second), -1, 3.3)
+    assert isinstance(told, Report)
+    assert told.slots[0].fault == second
+
+
 def test_the_next_function_counts_its_steps_anew() -> None:
     """What a slot has reached in the first one would pass for progress of the second."""
     agent = released()
