@@ -67,7 +67,8 @@ def _replace(job: JobState, death: Death) -> None:
     """Have another process started in the slot, if it may help."""
     record, fault = death.record, death.fault
     if not death.given_up:
-        was_of_use = death.rank is not None or death.ready_s >= OF_USE_S
+        # Not by `death.rank`: a reserve may have the seat before the exit is known.
+        was_of_use = record.served == fault.generation or death.ready_s >= OF_USE_S
         record.failed_starts = 0 if was_of_use else record.failed_starts + 1
     if job.phase is JobPhase.RELEASED or job.phase in ENDING or not job.settings.respawn or record.dismissed:
         return

@@ -163,7 +163,8 @@ def _give_ranks(before: RoundState, seats: dict[int, SlotRecord]) -> tuple[list[
         del generations[rank]
     for rank in moved:
         record = seats[rank]
-        record.rank, record.served, generations[rank] = rank, True, record.state.generation
+        record.rank = rank
+        record.served = generations[rank] = record.state.generation
     return moved, generations
 
 

@@ -185,8 +185,8 @@ class SlotRecord:
         """Why it is left out of all further rounds, but for `dismissed`; empty if it is not."""
         self.dismissed = ""
         """Why its process is ended as soon as another round runs, and not replaced; empty if it stays."""
-        self.served = False
-        """One of its processes has had a rank."""
+        self.served = 0
+        """The generation of the last of its processes that has had a rank; 0 if none has."""
         self.outside = False
         """Its process was outside of the training function when it was last seen alive."""
         self.left_round = NO_ROUND

@@ -207,6 +207,19 @@ def test_a_slot_whose_processes_die_as_reserves_within_moments_stays_empty() -> 
     assert core.phase is JobPhase.RUNNING
 
 
+def test_a_rank_whose_seat_is_taken_before_its_exit_is_known_was_of_use() -> None:
+    core = CoreHarness((2,), with_(respawn=True, active_world_size=1)).form()
+    for step in range(2 * (START_FAILURES_LIMIT + 1)):
+        [slot] = core.seats
+        core.report(slot, step=step, stage=Stage.DYING)
+        core.fault(slot, FaultKind.SIGNAL, error="")
+        core.settle()
+        assert core.seats != [slot]
+        core.gone(slot)
+        assert core.told("slot_empty") == []
+        core.respawn(slot)
+
+
 @pytest.mark.parametrize("respawn", [True, False])
 def test_a_dead_reserve_does_not_take_its_node_out(respawn: bool) -> None:
     """A rank that has died does, with `granularity=node`."""
