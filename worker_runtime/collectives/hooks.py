@@ -23,6 +23,7 @@ import socket
 import sys
 import time
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from datetime import timedelta
 from types import ModuleType
 from typing import Any, cast
@@ -281,9 +282,8 @@ def _wait_until_served(host: str, port: int, deadline: float) -> None:
     """Wait until `host:port` accepts a connection, or until the deadline: torch's client then raises the error."""
     pause = FIRST_RETRY_S
     while time.monotonic() < deadline:
-        try:
+        with suppress(OSError):
             socket.create_connection((host, port), timeout=max(deadline - time.monotonic(), 0.001)).close()
             return
-        except OSError:
-            time.sleep(pause)
-            pause = min(pause * 2, LAST_RETRY_S)
+        time.sleep(pause)  # not in an `except` block, whose end an interrupt would wait for
+        pause = min(pause * 2, LAST_RETRY_S)

@@ -1,10 +1,12 @@
 """The rendezvous store of one round: a port that each rank opens at the gate, and the TCPStore of rank 0 on it.
 
 The socket listens from the gate on. So no other process can take the port, and a peer that connects early waits instead
-of being refused.
+of being refused. The store is not started at the gate: a process may never hear of a round in which it was to be rank
+0, and what its peers had written then would mislead those of the next round.
 """
 
 import contextlib
+import os
 import socket
 import sys
 from typing import Any
@@ -50,7 +52,7 @@ def host_store(port: Port | None, address: str, number: int) -> Any:
         fd = port.take_over()
     with contextlib.ExitStack() as undo:
         if fd is not None:
-            undo.callback(socket.close, fd)
+            undo.callback(_close_if_open, fd, os.fstat(fd).st_ino)
         store = distributed.TCPStore(
             address,
             number,
@@ -61,3 +63,10 @@ def host_store(port: Port | None, address: str, number: int) -> Any:
         )
         undo.pop_all()
     return store
+
+
+def _close_if_open(fd: int, inode: int) -> None:
+    """A store that fails after its server has started has closed the socket, and `fd` may be another file by now."""
+    with contextlib.suppress(OSError):
+        if os.fstat(fd).st_ino == inode:
+            os.close(fd)

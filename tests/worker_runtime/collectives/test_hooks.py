@@ -2,9 +2,12 @@
 
 import importlib
 import math
+import socket
 import sys
+import time
 import warnings
 from datetime import timedelta
+from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -145,6 +148,30 @@ def test_rank_0_has_its_store_before_the_others_come() -> None:
     finally:
         hooks.remove()
     assert hosted.get("key") == b"value"
+
+
+def test_the_wait_for_a_store_looks_like_no_clean_up_to_an_interrupt(monkeypatch: pytest.MonkeyPatch) -> None:
+    def interrupt(seconds: float) -> None:
+        raise InterruptedError(f"handling {sys.exception()}")
+
+    monkeypatch.setattr(f"{TorchHooks.__module__}.time", SimpleNamespace(monotonic=time.monotonic, sleep=interrupt))
+    hooks = TorchHooks()
+    with socket.socket() as deaf:
+        deaf.bind(("127.0.0.1", 0))
+        hooks.store_port = deaf.getsockname()[1]
+        hooks.install()
+        try:
+            with pytest.raises(InterruptedError, match="handling None"):
+                getattr(sys.modules[STORE[0]], STORE[1])("127.0.0.1", hooks.store_port, 1, 2, timedelta(seconds=20))
+        finally:
+            hooks.remove()
+
+
+def test_a_store_that_cannot_reach_itself_fails_with_torchs_error(monkeypatch: pytest.MonkeyPatch) -> None:
+    distributed, port = sys.modules["torch.distributed"], Port()
+    monkeypatch.setattr(distributed, "TCPStore", partial(distributed.TCPStore, timeout=timedelta(seconds=0.1)))
+    with pytest.raises(RuntimeError):
+        host_store(port, "224.0.0.1", port.number)  # TCP connects to no multicast address
 
 
 def test_rank_0_waits_for_the_others_where_the_store_would_end_with_its_group() -> None:
