@@ -106,6 +106,8 @@ def check_slurm(environ: Mapping[str, str]) -> Iterator[Diagnosis]:
 def check_names() -> Iterator[Diagnosis]:
     """Whether names are found quickly: torch's store asks for the name of each address that it connects to."""
     address = host_address()
+    if ":" not in address:
+        address = f"::ffff:{address}"  # as torch connects; a line of /etc/hosts with the plain address does not answer
 
     def look_up() -> str:
         begin = time.monotonic()
@@ -115,6 +117,6 @@ def check_names() -> Iterator[Diagnosis]:
         return f"took {took:.1f} s" if took > NAME_S else ""
 
     if said := within(ANSWER_S, look_up, f"got no answer for {ANSWER_S:g} s"):
-        fix = "write the nodes into /etc/hosts, or repair the name service"
+        fix = "write the nodes into /etc/hosts in this form, or repair the name service"
         text = f"the question for the name of {address} {said}, and torch asks it whenever a rank connects"
         yield Diagnosis(f"{text}: {fix}", is_error=False)

@@ -1,11 +1,13 @@
 """What one machine lacks is found from what it says of itself."""
 
+import ipaddress
 import os
+import socket
 from resource import RLIM_INFINITY
 
 import pytest
 
-from perdure.bin.doctor_machine import check_interfaces, check_memory, check_slurm, facts
+from perdure.bin.doctor_machine import check_interfaces, check_memory, check_names, check_slurm, facts
 
 
 @pytest.mark.parametrize(
@@ -48,3 +50,10 @@ def test_slurm_is_needed_in_a_step_only() -> None:
     assert list(check_slurm(nowhere)) == []
     (found,) = check_slurm({**nowhere, "SLURM_STEP_ID": "0"})
     assert "squeue, scancel, scontrol cannot be called here" in found.text
+
+
+def test_the_name_server_is_asked_for_an_address_of_ipv6_as_torch_asks_it(monkeypatch: pytest.MonkeyPatch) -> None:
+    asked: list[str] = []
+    monkeypatch.setattr(socket, "getnameinfo", lambda address, flags: asked.append(address[0]))
+    assert list(check_names()) == []
+    assert [ipaddress.ip_address(each).version for each in asked] == [6]
