@@ -14,7 +14,6 @@ with the limits measured before each pair. Files go below TMPDIR; what was writt
 `pip install --no-deps --target DIR torch_checkpointing==0.1.1 safetensors`, and name DIR in PYTHONPATH.
 """
 
-import argparse
 import statistics
 import sys
 from collections.abc import Callable, Sequence
@@ -25,7 +24,7 @@ from typing import Any, NamedTuple
 
 from checkpoint_commit import commit_rows
 from checkpoint_methods import LIMITS, METHODS, OURS, Case, Crew, Limits, Turn
-from harness import BenchmarkFailed, Row, argument_parser, digits, middle, report, say
+from harness import BenchmarkFailed, Row, argument_parser, digits, middle, parse_options, report, say
 
 PARTS = ("stall", "lost", "durable", "restore")
 COMMIT = "commit"
@@ -236,9 +235,9 @@ def main() -> int:
     parser.add_argument("--tier", choices=("durable", "local"), default="durable", help="which of ours is compared")
     parser.add_argument("--methods", nargs="+", choices=METHODS, default=installed, metavar="METHOD")
     parser.add_argument("--parts", nargs="+", choices=[*PARTS, COMMIT], default=[*PARTS, COMMIT])
-    options = parser.parse_args()
-    if options.quick:
-        options = argparse.Namespace(**{**vars(options), **QUICK})
+    options = parse_options(parser, **QUICK)
+    if missing := [method for method in options.methods if method not in installed]:
+        parser.error(f"{missing[0]} cannot be imported: docs/performance.md says how to install it")
     parts = [part for part in PARTS if part in options.parts]
     cases = [Case(ranks, size, options.tier) for size in options.size_mb for ranks in options.ranks] if parts else []
     comparisons = [Comparison(case, options.saves) for case in cases]

@@ -14,7 +14,7 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 
-from harness import Row, argument_parser, report
+from harness import Row, argument_parser, parse_options, report
 
 from perdure.checkpoint_io.folder.catalog import read_sidecar
 from perdure.checkpoint_io.folder.publish import publish
@@ -93,9 +93,8 @@ def main() -> None:
     parser.add_argument("--items", type=int, default=300, help="tensors, of each of which every rank has a chunk")
     parser.add_argument("--shapes", type=int, default=10, help="different shapes among these tensors")
     parser.add_argument("--runs", type=int, default=3)
-    options = parser.parse_args()
-    sizes, runs = ([64], 1) if options.quick else (options.ranks, options.runs)
-    rows = [row for ranks in sizes for row in measure(ranks, options.items, options.shapes, runs)]
+    options = parse_options(parser, ranks=[64], runs=1)
+    rows = [row for ranks in options.ranks for row in measure(ranks, options.items, options.shapes, options.runs)]
     report("checkpoint_publish", rows, options.json)
 
 

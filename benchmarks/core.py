@@ -10,7 +10,7 @@ import time
 from typing import Any
 
 from crowd import Crowd
-from harness import Row, argument_parser, report, say
+from harness import Row, argument_parser, parse_options, report, say
 
 from perdure.bin.controller_command import COLLECT_AFTER
 
@@ -22,10 +22,10 @@ def main() -> int:
     parser.add_argument("--ranks", type=int, nargs="+", default=[1_024, 10_240])
     parser.add_argument("--ranks-per-agent", type=int, default=8)
     parser.add_argument("--runs", type=int, default=20)
-    options = parser.parse_args()
+    options = parse_options(parser, runs=5)
     rows: list[Row] = []
     for ranks in options.ranks:
-        rows += measure(ranks, options.ranks_per_agent, 5 if options.quick else options.runs)
+        rows += measure(ranks, options.ranks_per_agent, options.runs)
     report("core", rows, options.json)
     return 0
 

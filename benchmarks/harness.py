@@ -112,6 +112,13 @@ def argument_parser(description: str) -> argparse.ArgumentParser:
     return parser
 
 
+def parse_options(parser: argparse.ArgumentParser, **quick: object) -> argparse.Namespace:
+    """quick: the defaults under `--quick`; what the command line says counts all the same."""
+    if parser.parse_args().quick:
+        parser.set_defaults(**quick)
+    return parser.parse_args()
+
+
 def say(text: str) -> None:
     """Progress, for the person who waits; stdout is for the result."""
     print(text, file=sys.stderr, flush=True)
@@ -163,6 +170,8 @@ class Job:
         self.folder = Path(tempfile.mkdtemp(prefix="perdure-bench-"))
         self.events_file = self.folder / "events.jsonl"
         self.events_file.touch()
+        self._events: list[Event] = []
+        self._bytes_read = 0
         self.mark = f"BENCHMARK_JOB={uuid.uuid4().hex}"
         self.processes: list[subprocess.Popen[bytes]] = []
         self.essential: list[subprocess.Popen[bytes]] = []
@@ -195,8 +204,11 @@ class Job:
 
     def events(self, kind: str | None = None, after: float = 0.0, **wanted: Any) -> list[Event]:
         """The events so far, in order of time; a line that is being written does not count yet."""
-        lines = self.events_file.read_text().split("\n")[:-1]
-        found = [event for event in map(json.loads, lines) if event["t"] > after]
+        if self.events_file.stat().st_size > self._bytes_read:  # whoever waits must not take a core from the job
+            *lines, _ = self.events_file.read_bytes()[self._bytes_read :].split(b"\n")
+            self._events += map(json.loads, lines)
+            self._bytes_read += sum(len(line) + 1 for line in lines)
+        found = [event for event in self._events if event["t"] > after]
         if kind is not None:
             wanted["kind"] = kind
         found = [event for event in found if all(event.get(name) == value for name, value in wanted.items())]

@@ -8,7 +8,7 @@ import sys
 from pathlib import Path
 
 import systems
-from harness import PEERS, PERDURE, BenchmarkFailed, Job, Row, argument_parser, report
+from harness import PEERS, PERDURE, BenchmarkFailed, Job, Row, argument_parser, parse_options, report
 
 STEP_CASE = "step"
 
@@ -41,15 +41,14 @@ def main() -> int:
     parser = argument_parser("Costs of being watched: perdure and nvidia-resiliency-ext in one process.")
     parser.add_argument("--blocks", type=int, default=10)
     parser.add_argument("--calls", type=int, default=400, help="of each action in a block")
-    options = parser.parse_args()
-    blocks, calls = (3, 200) if options.quick else (options.blocks, options.calls)
-    figures = measure(blocks, calls)
+    options = parse_options(parser, blocks=3, calls=200)
+    figures = measure(options.blocks, options.calls)
     step = figures.pop(STEP_CASE)
     name = systems.peer_name("nvrx")
     rows = [Row(case, "cost of a call", "ns", sides["ours"], sides["peer"], name) for case, sides in figures.items()]
     rows.append(Row("step with a section and a ping", "time added", "ns", step["ours"], step["peer"], name))
     bare = sorted(step["bare"])[len(step["bare"]) // 2]
-    slowdown = {side: round(100 * sorted(step[side])[blocks // 2] / bare, 3) for side in ("ours", "peer")}
+    slowdown = {side: round(100 * sorted(step[side])[options.blocks // 2] / bare, 3) for side in ("ours", "peer")}
     report("overhead", rows, options.json, step_ns=bare, slowdown_percent=slowdown)
     return 0
 

@@ -10,7 +10,7 @@ import statistics
 import sys
 import time
 
-from harness import PEERS, PERDURE, BenchmarkFailed, Job, Row, argument_parser, report, say
+from harness import PEERS, PERDURE, BenchmarkFailed, Job, Row, argument_parser, parse_options, report, say
 
 READY_S, END_S = 180.0, 120.0
 REQUEUE = 75
@@ -50,10 +50,10 @@ def main() -> int:
     parser.add_argument("--ranks", type=int, default=2)
     parser.add_argument("--step", type=float, default=1.0, help="seconds")
     parser.add_argument("--mib", type=int, default=128, help="state of each rank")
-    options = parser.parse_args()
+    options = parse_options(parser, runs=2)
     durable: list[float] = []
     limits: list[float] = []
-    for _ in range(2 if options.quick else options.runs):
+    for _ in range(options.runs):
         found = preempt(options.ranks, options.step, options.mib)
         for figures, value in zip((durable, limits), found, strict=True):
             figures.append(value)

@@ -7,9 +7,10 @@ import argparse
 import sys
 from collections.abc import Callable
 from functools import partial
+from pathlib import Path
 
 import systems
-from harness import BenchmarkFailed, Row, argument_parser, in_turns, report, say
+from harness import BenchmarkFailed, Row, argument_parser, in_turns, parse_options, report, say
 from systems import Recovery, Scenario, System
 
 PEERS: dict[str, System] = {
@@ -137,9 +138,9 @@ def main() -> int:
         help="against nvrx: seconds that both sides train before a fault; with 0 our fork server still imports torch",
     )
     parser.add_argument("--torchft-python", default=sys.executable, help="interpreter that has torchft")
-    options = parser.parse_args()
-    if options.quick:
-        options.ranks, options.faults, options.profiles, options.jobs = [2], ["exception", "sigkill"], ["fast"], 1
+    options = parse_options(parser, ranks=[2], faults=["exception", "sigkill"], profiles=["fast"], jobs=1)
+    if options.peer == "torchft" and not Path(options.torchft_python).with_name("torchft_lighthouse").exists():
+        parser.error(f"{options.torchft_python} has no torchft: install it, or name another with --torchft-python")
     compare = {"nvrx": compare_nvrx, "torchft": compare_torchft}.get(options.peer, compare_launcher)
     rows = compare(options)
     report("restart", rows, options.json, failures=failures)

@@ -20,14 +20,13 @@ from pathlib import Path
 from typing import NamedTuple
 
 import numpy as np
-from harness import PEERS, PERDURE, BenchmarkFailed, Job, Row, argument_parser, digits, report, say
+from harness import PEERS, PERDURE, BenchmarkFailed, Job, Row, argument_parser, digits, parse_options, report, say
 
 AGENTS_PER_PROCESS = 320
 FULL_PACE = 10_240
 """Ranks up to which agents beat each second. With more, that and every pause take longer in proportion."""
 SETTLED_BEATS = 5
 """After the first plan: all have answered it, and have found their relays."""
-STEADY_S = 10.0
 JOIN_S = 180.0
 ROUND_S = 60.0
 SMALL = 1_024
@@ -60,10 +59,10 @@ def usage(pid: int) -> Usage:
     return Usage(ticks / os.sysconf("SC_CLK_TCK"), pages * os.sysconf("SC_PAGE_SIZE") / 2**20)
 
 
-def share_of_core(pid: int) -> float:
+def share_of_core(pid: int, seconds: float) -> float:
     before = usage(pid)
-    time.sleep(STEADY_S)
-    return (usage(pid).cpu_s - before.cpu_s) / STEADY_S
+    time.sleep(seconds)
+    return (usage(pid).cpu_s - before.cpu_s) / seconds
 
 
 def libzmq_cpu_s(pid: int) -> float:
@@ -127,20 +126,20 @@ class Cluster:
         return (aborted - fault) * 1e3, (planned - fault) * 1e3
 
 
-def measure(ranks: int, ranks_per_agent: int, rounds: int, apart: bool, relays: bool = False) -> Figures:
+def measure(ranks: int, ranks_per_agent: int, rounds: int, apart: bool, relays: bool, steady_s: float) -> Figures:
     with Job() as job:
         cluster = Cluster(job, ranks, ranks_per_agent, apart, relays)
         joined = cluster.wait_told("run", 0, JOIN_S) - cluster.started
         wire_s = sum(libzmq_cpu_s(each.pid) for each in (cluster.controller, *cluster.crowds))
         say(f"ranks={ranks}: {cluster.agents} agents joined in {joined:.2f} s; libzmq took {wire_s:.1f} s of CPU")
         time.sleep(SETTLED_BEATS * cluster.beat_interval_s)
-        steady = share_of_core(cluster.controller.pid)
+        steady = share_of_core(cluster.controller.pid, steady_s)
 
         for crowd in cluster.crowds:
             cluster.command(crowd, "calm")
         time.sleep(2 * cluster.beat_interval_s)  # what was said under the old interval
         found: list[tuple[float, float]] = []
-        idle = share_of_core(cluster.controller.pid)
+        idle = share_of_core(cluster.controller.pid, steady_s)
         before, began = usage(cluster.controller.pid), time.monotonic()
         for round in range(rounds):
             found.append(cluster.break_round(round))
@@ -205,14 +204,14 @@ def main() -> int:
     parser.add_argument("--rounds", type=int, default=10, help="faults, one after the other")
     parser.add_argument("--simulate", type=int, nargs="*", default=[20_480, 102_400], metavar="RANKS")
     parser.add_argument("--apart", action="store_true", help="ranks obey far apart in time: a report for each")
-    options = parser.parse_args()
-    rounds = 3 if options.quick else options.rounds
-    small = measure(SMALL, options.ranks_per_agent, rounds, options.apart)
+    parser.add_argument("--steady", type=float, default=10.0, help="seconds in which heartbeats are measured")
+    options = parse_options(parser, ranks=2_048, rounds=3, simulate=[10_240], steady=2.0)
+    small = measure(SMALL, options.ranks_per_agent, options.rounds, options.apart, False, options.steady)
     rows: list[Row] = []
     costs: dict[str, object] = {}
     for how, relays in (("direct", False), ("relayed", True)):
-        terms = (options.ranks_per_agent, rounds, options.apart, relays)
-        large = measure(options.ranks, *terms)
+        terms = (options.ranks_per_agent, options.rounds, options.apart, relays)
+        large = measure(options.ranks, *terms, options.steady)
         rows += rows_of(f"ranks={options.ranks} {how}", large, small)
         simulated = {size: simulate(size, *terms) for size in sorted({SMALL, options.ranks, *options.simulate})}
         costs |= projection(simulated, options.ranks, large, how)

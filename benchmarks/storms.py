@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterator
 from typing import Any
 
 from crowd import Crowd
-from harness import Row, argument_parser, report, say
+from harness import Row, argument_parser, parse_options, report, say
 from msgspec.structs import replace
 
 from perdure.bin.controller_command import COLLECT_AFTER
@@ -227,8 +227,8 @@ def spent_s(storm: Storm) -> float:
 def main() -> int:
     parser = argument_parser(__doc__.partition("\n")[0])
     parser.add_argument("--ranks", type=int, default=102_400, help="compared with ten times the cost of a tenth")
-    options = parser.parse_args()
-    agents = options.ranks // PER_AGENT // (10 if options.quick else 1)
+    options = parse_options(parser, ranks=10_240)
+    agents = options.ranks // PER_AGENT
     gc.set_threshold(COLLECT_AFTER)  # as in a controller
     rows: list[Row] = []
     for storm in STORMS:

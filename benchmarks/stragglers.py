@@ -18,7 +18,7 @@ from typing import Any, NamedTuple
 import numpy as np
 import systems
 from crowd import Crowd
-from harness import Row, argument_parser, report, say
+from harness import Row, argument_parser, parse_options, report, say
 
 from perdure.controller.core.stragglers.search import StragglerSearch
 from perdure.protocol.settings import Settings
@@ -160,8 +160,8 @@ def main() -> int:
     parser = argument_parser("How small a slowdown of one rank is found, how soon, and at what price.")
     parser.add_argument("--ranks", type=int, nargs="+", default=[2, 8, 64, 1024])
     parser.add_argument("--runs", type=int, default=10)
-    options = parser.parse_args()
-    ranks, runs = ([2, 8], 3) if options.quick else (options.ranks, options.runs)
+    options = parse_options(parser, ranks=[2, 8], runs=3)
+    ranks, runs = options.ranks, options.runs
     name, rows = systems.peer_name("nvrx"), list[Row]()
     for size in ranks:
         say(f"{size} ranks")

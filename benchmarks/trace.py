@@ -9,7 +9,7 @@ from tempfile import NamedTemporaryFile
 from typing import NamedTuple
 
 import systems
-from harness import PEERS, Row, argument_parser, report
+from harness import PEERS, Row, argument_parser, parse_options, report
 from restart import QUIET_WITHOUT_RESERVE_S
 from systems import Recovery, Scenario
 
@@ -64,11 +64,11 @@ def main() -> int:
     parser.add_argument("--reserves", type=int, default=1)
     parser.add_argument("--jobs", type=int, default=5)
     parser.add_argument("--svg", type=Path, help="file for a picture")
-    options = parser.parse_args()
+    options = parse_options(parser, jobs=1)
     scenario = Scenario(options.ranks, options.fault, 1, options.reserves, "default")
     if not options.quick:
         scenario = scenario._replace(quiet_s=QUIET_WITHOUT_RESERVE_S)
-    found = sorted(trace(scenario) for _ in range(1 if options.quick else options.jobs))
+    found = sorted(trace(scenario) for _ in range(options.jobs))
     recovery, hops = found[len(found) // 2]
     if options.svg:
         options.svg.write_text(picture(recovery, hops))

@@ -15,7 +15,7 @@ from datetime import datetime
 from importlib.metadata import distributions
 from pathlib import Path
 
-from harness import PEERS, PERDURE, BenchmarkFailed, Job, Row, argument_parser, report, say
+from harness import PEERS, PERDURE, BenchmarkFailed, Job, Row, argument_parser, parse_options, report, say
 
 STEP_US = 100_000
 """Of a training, for the share that the checks take."""
@@ -84,8 +84,8 @@ def main() -> int:
     parser.add_argument("--calls", type=int, default=200, help="steps of each side in a block")
     parser.add_argument("--jobs", type=int, default=5, help="with wrong results")
     parser.add_argument("--megatron", default="", help="folder that has megatron-core; without it that is left out")
-    options = parser.parse_args()
-    blocks, calls, jobs = (4, 50, 1) if options.quick else (options.blocks, options.calls, options.jobs)
+    options = parse_options(parser, blocks=4, calls=50, jobs=1)
+    blocks, calls, jobs = options.blocks, options.calls, options.jobs
     if not options.megatron:
         say("without Megatron: pip install --no-deps --target FOLDER megatron-core, then --megatron FOLDER")
     found = costs(blocks, calls, str(Path(options.megatron).resolve()) if options.megatron else "")

@@ -58,6 +58,15 @@ def test_every_benchmark_explains_itself(script: str) -> None:
     assert "--quick" in shown.stdout
 
 
+def test_quick_changes_defaults_and_nothing_that_was_asked_for(monkeypatch: pytest.MonkeyPatch) -> None:
+    parser = harness().argument_parser("")
+    parser.add_argument("--runs", type=int, default=20)
+    parser.add_argument("--ranks", type=int, default=1024)
+    monkeypatch.setattr(sys, "argv", ["benchmark", "--quick", "--ranks=8"])
+    options = harness().parse_options(parser, runs=1, ranks=2)
+    assert (options.runs, options.ranks) == (1, 8)
+
+
 def test_a_ratio_says_how_many_times_better_ours_is() -> None:
     row = harness().Row("exception ranks=2", "restart", "ms", [10.0, 20.0, 30.0], [400.0, 100.0], "peer 1.0").as_dict()
     assert row["ours"] == 20.0
