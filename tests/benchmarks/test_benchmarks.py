@@ -95,6 +95,7 @@ def test_a_recovery_is_measured_hop_by_hop(tmp_path: Path) -> None:
     (row,) = check_result(done.stdout, "trace")
     assert 0 < row["ours"] <= row["peer"]
     hops = [(hop["who"], hop["what"]) for hop in json.loads(done.stdout)["hops"]]
-    way = [("controller", "syncs the journal"), ("slot 0", "cleans up"), ("slot 1", "prepares the round")]
+    way = [("controller", "decides"), ("slot 0", "cleans up"), ("slot 1", "prepares the round")]
     assert sorted(way, key=hops.index) == way
+    assert hops.index(("controller", "syncs the journal")) < hops.index(way[-1])
     assert "agent: starts a process" in ElementTree.parse(tmp_path / "trace.svg").getroot().itertext()
