@@ -4,6 +4,7 @@ import ctypes
 import os
 import secrets
 import sys
+import time
 from collections.abc import Awaitable, Callable, Iterator
 from pathlib import Path
 from typing import Any
@@ -96,7 +97,11 @@ def run() -> Iterator[Callable[[Callable[[], Awaitable[Any]]], Any]]:
 
         before = open_files()
         result = trio.run(main)
-        assert open_files() <= before
+        # The thread that watched for a death may still be reading in /proc; what has leaked stays.
+        end = time.monotonic() + 10.0
+        while (left := open_files() - before) and time.monotonic() < end:
+            time.sleep(0.002)
+        assert not left
         return result
 
     yield runner
