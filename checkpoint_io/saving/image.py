@@ -11,10 +11,7 @@ import ctypes
 import errno
 import mmap
 import os
-import threading
-from collections import deque
-from collections.abc import Callable, Generator, Sequence
-from contextlib import contextmanager, suppress
+from collections.abc import Callable, Sequence
 from typing import Any, cast
 
 import torch
@@ -23,32 +20,22 @@ from torch import Tensor
 from ...protocol.host.forking import no_fork
 from ...protocol.host.memory import room
 from ..state.layout import PAGE, Layout
+from .copying import copy_all, copying
 
 _MADV_POPULATE_WRITE = 23
 _STRIDE = 64 << 20
 """Allocated, and touched, at once; in between it is looked whether somebody wants to stop, and what is left."""
 _SPARED = 128 << 20
 """Bytes that are not taken: the kernel would have to kill somebody before the last one is."""
-_SMALL = 32 << 10
-_LARGE = 8 << 20
-"""Between these sizes memcpy copies a CPU tensor. torch would start its threads for each and wait for all of them: that
-is a third faster on idle cores, but many times slower where other processes use them, as a writer does. Below, torch
-uses no threads and is the faster one for many tensors; above, threads are worth it."""
 _PORTABLE = 1
 """cudaHostRegisterPortable: the memory counts as pinned for every device."""
 
 _libc = ctypes.CDLL(None, use_errno=True)
 _libc.madvise.argtypes = (ctypes.c_void_p, ctypes.c_size_t, ctypes.c_int)
-_libc.memcpy.argtypes = (ctypes.c_void_p, ctypes.c_void_p, ctypes.c_size_t)
-_libc.memcpy.restype = ctypes.c_void_p
 
 
 class StagingError(RuntimeError):
     """The staging memory cannot be had, or is not what the state needs."""
-
-
-_copy: Any = torch._foreach_copy_  # pyright: ignore[reportPrivateUsage, reportPrivateImportUsage]
-"""One call for all tensors."""
 
 
 class Image:
@@ -66,7 +53,6 @@ class Image:
         self._map: mmap.mmap | None = None
         self._bytes: Tensor | None = None
         self._views: list[Tensor] = []
-        self._places: list[tuple[int, int]] = []
         self._shapes: list[torch.Size] = []
         self._dtypes: list[torch.dtype] = []
         self._pinned = 0
@@ -79,7 +65,7 @@ class Image:
     def lay_out(self, layout: Layout, stopped: Callable[[], bool] = lambda: False) -> None:
         """Make this an image of `layout`. Memory is reused where it is enough. Raises StagingError."""
         self.layout = None
-        self._views, self._places, self._shapes, self._dtypes = [], [], [], []
+        self._views, self._shapes, self._dtypes = [], [], []
         if self.size > self._capacity:
             self._unmap()
             self._grow(self.size, stopped)
@@ -96,7 +82,6 @@ class Image:
                 if item.nbytes:
                     data = whole[item.data_at : item.data_at + item.nbytes]
                     self._views.append(data.view(dtype).view(item.sizes))
-        self._places = [(view.data_ptr(), view.nbytes) for view in self._views]
         self._shapes = [view.shape for view in self._views]
         self._dtypes = [view.dtype for view in self._views]
         self.layout = layout
@@ -162,7 +147,7 @@ class Image:
 
     def _unmap(self) -> None:
         """Views go first: memory that is exported cannot be unmapped."""
-        self._views, self._places, self._shapes, self._dtypes = [], [], [], []
+        self._views, self._shapes, self._dtypes = [], [], []
         if self._pinned:
             runtime = cast("Any", torch.cuda.cudart())
             runtime.cudaHostUnregister(self._pinned)
@@ -182,22 +167,19 @@ class Image:
         if [source.shape for source in sources] != self._shapes or [each.dtype for each in sources] != self._dtypes:
             raise StagingError("the tensors to copy are not those of the image's layout: lay it out again")
         by_device: dict[torch.device, tuple[list[Tensor], list[Tensor]]] = {}
-        plain: list[tuple[int, int, int]] = []
-        for view, (to, nbytes), source in zip(self._views, self._places, sources, strict=True):
-            if _SMALL <= nbytes < _LARGE and source.is_cpu and _lies_plainly(source):
-                plain.append((to, source.data_ptr(), nbytes))
-                continue
-            views, origins = by_device.setdefault(source.device, ([], []))
+        on_cpu: tuple[list[Tensor], list[Tensor]] = ([], [])
+        for view, source in zip(self._views, sources, strict=True):
+            views, origins = on_cpu if source.is_cpu else by_device.setdefault(source.device, ([], []))
             views.append(view)
             origins.append(source)
-        with _copying(plain), torch.no_grad():
+        with copying(*on_cpu), torch.no_grad():
             self._fill_from(by_device)
 
     def _fill_from(self, by_device: dict[torch.device, tuple[list[Tensor], list[Tensor]]]) -> None:
         busy: list[Any] = []
         for device, (views, sources) in by_device.items():
             if device.type != "cuda":
-                _copy(views, sources)
+                copy_all(views, sources)
                 continue
             if device not in self._streams:
                 self._streams[device] = torch.cuda.Stream(device)
@@ -205,7 +187,7 @@ class Image:
             # What the trainer has queued so far is what is to be saved.
             stream.wait_stream(torch.cuda.current_stream(device))
             with torch.cuda.stream(stream):
-                _copy(views, sources, non_blocking=True)
+                copy_all(views, sources, non_blocking=True)
             busy.append(stream)
         for stream in busy:
             stream.synchronize()
@@ -216,47 +198,6 @@ class Image:
             self._unmap()
             os.close(self.fd)
             self.fd = -1
-
-
-@contextmanager
-def _copying(copies: list[tuple[int, int, int]]) -> Generator[None]:
-    """Have memcpy called with each of these arguments by the end of the block.
-
-    One core does not use up the memory's bandwidth, so a second thread helps. It has no share of its own: both take the
-    next copy that is left, and where no core is spare the caller makes most of them, and waits for one at most.
-    """
-    left, helping = deque(copies), threading.Lock()
-
-    def copy() -> None:
-        with suppress(IndexError):  # none is left
-            while True:
-                _libc.memcpy(*left.popleft())
-
-    def help_out() -> None:
-        with helping:
-            copy()
-
-    second = threading.Thread(target=help_out, name="perdure-copy", daemon=True)
-    try:
-        if sum(nbytes for _, _, nbytes in copies) >= _LARGE and len(os.sched_getaffinity(0)) > 1:
-            with suppress(RuntimeError):  # no thread can be had: the caller copies all
-                second.start()
-        yield
-        copy()
-    finally:
-        # No deadline: the thread is in its last memcpy, and neither memory may be let go before that ends.
-        try:
-            left.clear()
-            if second.is_alive():
-                second.join()
-        finally:
-            with helping:  # a signal's handler may raise in `join`, after which Python 3.11 takes the thread for ended
-                pass
-
-
-def _lies_plainly(source: Tensor) -> bool:
-    """Whether its memory is, byte for byte, what is to be saved."""
-    return source.is_contiguous() and not source.is_conj() and not source.is_neg()
 
 
 def _write_frames(whole: Tensor, layout: Layout) -> None:

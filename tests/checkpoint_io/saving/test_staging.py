@@ -94,6 +94,16 @@ def taken(staging: Staging) -> Image:
     return image
 
 
+@pytest.fixture(params=[1, 2])
+def torch_threads(request: pytest.FixtureRequest) -> Iterator[None]:
+    """They decide who copies."""
+    before = torch.get_num_threads()
+    torch.set_num_threads(request.param)
+    yield
+    torch.set_num_threads(before)
+
+
+@pytest.mark.usefixtures("torch_threads")
 def test_a_filled_image_is_a_file_that_torch_reads(staged: list[Staging]) -> None:
     state = some_state()
     flat, layout = laid_out(state)
@@ -117,8 +127,9 @@ def test_what_changes_after_fill_is_not_saved(staged: list[Staging]) -> None:
     check(image, before)
 
 
+@pytest.mark.usefixtures("torch_threads")
 def test_what_two_threads_copy_is_all_there_on_return(staged: list[Staging]) -> None:
-    state = {str(number): torch.rand(1 << 17) for number in range(40)}
+    state = {str(number): torch.rand((1 << 17) + number) for number in range(41)}
     flat, layout = laid_out(state)
     staged.append(staging := Staging(layout))
     image = taken(staging)
@@ -128,33 +139,6 @@ def test_what_two_threads_copy_is_all_there_on_return(staged: list[Staging]) -> 
     for tensor in reversed(state.values()):
         tensor.zero_()
     check(image, before)
-
-
-@pytest.mark.skipif(len(os.sched_getaffinity(0)) < 2, reason="a second thread needs a second core")
-def test_ctrl_c_does_not_leave_the_second_thread_copying(monkeypatch: pytest.MonkeyPatch) -> None:
-    began, waits, left, copied = (threading.Event() for _ in range(4))
-
-    def long_copy(*_: int) -> None:
-        began.set()
-        waits.wait(30)
-        signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGUSR1)
-        left.wait(0.5)  # in vain, if all is well
-        copied.set()
-
-    def fill() -> None:
-        with image_module._copying([(0, 0, 1 << 30)]):
-            assert began.wait(30)
-            waits.set()
-
-    monkeypatch.setattr(image_module._libc, "memcpy", long_copy)
-    before = signal.signal(signal.SIGUSR1, signal.default_int_handler)
-    try:
-        with pytest.raises(KeyboardInterrupt):
-            fill()
-        assert copied.is_set()
-    finally:
-        left.set()
-        signal.signal(signal.SIGUSR1, before)
 
 
 def test_images_go_round_and_none_is_given_twice(staged: list[Staging]) -> None:

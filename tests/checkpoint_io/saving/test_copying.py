@@ -1,0 +1,68 @@
+"""The second thread of a copy."""
+
+import os
+import signal
+import threading
+from collections.abc import Iterator
+
+import pytest
+import torch
+
+from perdure.checkpoint_io.saving.copying import LARGE, _shared_out, copying
+
+pytestmark = pytest.mark.skipif(len(os.sched_getaffinity(0)) < 2, reason="a second thread needs a second core")
+
+
+@pytest.fixture
+def one_thread() -> Iterator[None]:
+    before = torch.get_num_threads()
+    torch.set_num_threads(1)
+    yield
+    torch.set_num_threads(before)
+
+
+def let_it_copy_all() -> None:
+    for thread in threading.enumerate():
+        if thread.name == "perdure-copy":
+            thread.join(30)
+
+
+@pytest.mark.usefixtures("one_thread")
+def test_it_copies_large_parameters_and_leaves_them_out_of_autograd() -> None:
+    sources = [torch.rand(LARGE // 4, requires_grad=True) for _ in range(2)]
+    targets = [torch.zeros(LARGE // 4) for _ in sources]
+    with copying(targets, sources):
+        let_it_copy_all()
+        assert all(map(torch.equal, targets, sources))
+    assert not any(target.requires_grad for target in targets)
+
+
+@pytest.mark.usefixtures("one_thread")
+def test_its_error_is_the_callers() -> None:
+    with pytest.raises(RuntimeError, match="size"), copying([torch.zeros(LARGE)], [torch.zeros(3)]):
+        let_it_copy_all()
+
+
+def test_ctrl_c_does_not_leave_the_second_thread_copying() -> None:
+    began, waits, left, copied = (threading.Event() for _ in range(4))
+
+    def long_copy() -> None:
+        began.set()
+        waits.wait(30)
+        signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGUSR1)
+        left.wait(0.5)  # in vain, if all is well
+        copied.set()
+
+    def fill() -> None:
+        with _shared_out([long_copy], LARGE):
+            assert began.wait(30)
+            waits.set()
+
+    before = signal.signal(signal.SIGUSR1, signal.default_int_handler)
+    try:
+        with pytest.raises(KeyboardInterrupt):
+            fill()
+        assert copied.is_set()
+    finally:
+        left.set()
+        signal.signal(signal.SIGUSR1, before)
