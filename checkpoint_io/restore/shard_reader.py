@@ -12,9 +12,9 @@ than these were slower: threads that take turns at the GIL more often wait for e
 """
 
 import ctypes
+import mmap
 import os
 import threading
-from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from functools import partial
@@ -104,7 +104,8 @@ class ShardReader:
     """Threads and scratch memory, for all shards that one rank reads."""
 
     def __init__(self, threads: int | None = None) -> None:
-        self._pool = ThreadPoolExecutor(threads or min(4, len(os.sched_getaffinity(0))), "perdure-restore")
+        self._threads = threads or min(4, len(os.sched_getaffinity(0)))
+        self._pool = ThreadPoolExecutor(self._threads, "perdure-restore")
         self._own = threading.local()
         self._lock = threading.Lock()
         self.nbytes = 0
@@ -134,18 +135,31 @@ class ShardReader:
 
         Raises BadShard; what is in the buffers is worth nothing then.
         """
+        chunks, taking, ended = _chunks_of(shard, ranges), threading.Lock(), threading.Event()
+
+        def work() -> None:
+            try:
+                while not ended.is_set():
+                    with taking:  # the ranges of one chunk are worked out while the other threads read
+                        following = next(chunks, None)
+                    if following is None:
+                        return
+                    self._chunk(*following)
+            finally:
+                ended.set()
+
         jobs: list[Future[None]] = []
         try:
-            for number, wanted in groupby(ranges, lambda each: each.file):
-                file = _File(shard.folder / data_name(shard.rank, number), shard.files[number])
-                for chunk, part in _by_chunk(wanted, file.path).items():
-                    jobs.append(self._pool.submit(self._chunk, file, chunk, part))
-            for job in jobs:
-                job.result()
+            for _ in range(self._threads):
+                jobs.append(self._pool.submit(work))
+            for number in range(self._threads):
+                jobs[number].result()
         except OSError as error:
             raise Unreadable(f"{error}") from error
         finally:
+            ended.set()
             _end(jobs)
+            jobs.clear()  # a job has its error, and that has this frame: the circle would keep the state's tensors
 
     def _chunk(self, file: "_File", chunk: int, ranges: list[Range]) -> None:
         begin = chunk * CHUNK
@@ -172,7 +186,7 @@ class ShardReader:
 
     def _scratch(self) -> memoryview:
         if not hasattr(self._own, "scratch"):
-            self._own.scratch = memoryview(bytearray(_PIECE))
+            self._own.scratch = memoryview(mmap.mmap(-1, _PIECE, mmap.MAP_PRIVATE))  # mostly a page of it is touched
         return self._own.scratch
 
 
@@ -219,17 +233,23 @@ def _end(jobs: list[Future[None]]) -> None:
             job.exception()
 
 
-def _by_chunk(ranges: Iterable[Range], path: Path) -> dict[int, list[Range]]:
-    """Each chunk, with the ranges that have a part of it, in order."""
-    chunks: defaultdict[int, list[Range]] = defaultdict(list)
-    end = 0
-    for each in ranges:
-        if each.at < end:
-            raise BadShard(f"{path}: two items of its sidecar share bytes at {each.at}")
-        end = each.at + each.nbytes
-        for chunk in range(each.at // CHUNK, (end - 1) // CHUNK + 1):
-            chunks[chunk].append(each)
-    return chunks
+def _chunks_of(shard: FoundShard, ranges: Iterable[Range]) -> Iterator[tuple[_File, int, list[Range]]]:
+    """Each chunk that is wanted, in order: its file, its number, and the ranges that have a part of it."""
+    for number, wanted in groupby(ranges, lambda each: each.file):
+        file = _File(shard.folder / data_name(shard.rank, number), shard.files[number])
+        end, present, inside = 0, 0, list[Range]()
+        for each in wanted:
+            if each.at < end:
+                raise BadShard(f"{file.path}: two items of its sidecar share bytes at {each.at}")
+            end = each.at + each.nbytes
+            for chunk in range(each.at // CHUNK, (end - 1) // CHUNK + 1):
+                if inside and chunk != present:
+                    yield file, present, inside
+                    inside = []
+                present = chunk
+                inside.append(each)
+        if inside:
+            yield file, present, inside
 
 
 def _batches(

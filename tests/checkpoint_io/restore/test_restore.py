@@ -249,14 +249,13 @@ def test_a_value_that_was_forged_under_the_digests_of_its_chunks_is_not_unpickle
     assert not made.exists()
 
 
-@pytest.mark.parametrize("fails", [False, True])
-def test_nothing_of_the_state_is_kept(tmp_path: Path, fails: bool) -> None:
+@pytest.mark.parametrize("damage", ["", "empty", "zeros"])
+def test_nothing_of_the_state_is_kept(tmp_path: Path, damage: str) -> None:
     """Else the memory of a model that a trainer lets go would be there until the garbage collector comes by."""
     tensors = {"a": numbers(300, 7), "b": torch.randn(50).double(), "c": numbers(4, 4)}
     digests = [write_shard(durable(tmp_path), rank, 2, whole(tensors), {"x": 5}) for rank in range(2)]
-    if fails:
-        (durable(tmp_path) / data_name(0, 0)).write_bytes(b"")
-        (durable(tmp_path) / data_name(1, 0)).write_bytes(b"")
+    for file in (durable(tmp_path) / data_name(rank, 0) for rank in range(2) if damage):
+        file.write_bytes(bytes(file.stat().st_size if damage == "zeros" else 0))
     gc.collect()
     gc.disable()
     try:
@@ -265,7 +264,7 @@ def test_nothing_of_the_state_is_kept(tmp_path: Path, fails: bool) -> None:
         try:
             restore(state, resume_of(digests, durable=True), Where(save=tmp_path))
         except RestoreError:
-            assert fails
+            assert damage
         del state
         assert [each() for each in kept] == [None] * 3
     finally:
