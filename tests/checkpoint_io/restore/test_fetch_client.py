@@ -58,7 +58,7 @@ def helpers(of: int = 0) -> set[int]:
         with suppress(OSError):  # it is gone
             parent = int((entry / "stat").read_text().rpartition(")")[2].split()[1])
             command = (entry / "cmdline").read_bytes() if parent == (of or os.getpid()) else b"another's"
-            if not command or b"perdure.checkpoint_io.fetch.process" in command:  # a dead one has no command any more
+            if not command or b"-m\0perdure.checkpoint_io.fetch.process" in command:  # a dead one has none
                 found.add(int(entry.name))
     return found - OTHERS
 
