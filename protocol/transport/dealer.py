@@ -67,7 +67,8 @@ class AgentSocket(MonitoredSocket[AgentEvent]):
 
     def send(self, frame: bytes) -> bool:
         """True if libzmq has taken the frame; False if there is no connection, or its queue is full."""
-        return self._socket.send_nowait((frame,))
+        # libzmq reports the end of a connection a moment before it closes its queue.
+        return self._connected and self._socket.send_nowait((frame,))
 
     def _hear(self) -> int:
         messages = self._monitor.recv_nowait(1 << 20)

@@ -211,9 +211,7 @@ def test_an_agent_comes_back_to_a_controller_restarted_on_the_same_port() -> Non
                     assert controller.send(agent.routing_id, b"welcome %d" % generation)
                     assert await next_event(agent) == Received(b"", b"welcome %d" % generation)
                 assert await next_event(agent) == Disconnected(b"")
-                # libzmq tells of the end before it closes the queue. What that takes meanwhile must not arrive either.
-                while agent.send(b"lost for ever"):
-                    await trio.lowlevel.checkpoint()
+                assert agent.send(b"lost for ever") is False
 
     run(test)
 
