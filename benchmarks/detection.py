@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 import systems
-from harness import PEERS, PERDURE, BenchmarkFailed, Job, Row, argument_parser, middle, report, say
+from harness import PEERS, PERDURE, BenchmarkFailed, Job, Row, argument_parser, middle, parse_options, report, say
 
 LIMIT_S = 1.0
 CASES = {
@@ -148,11 +148,9 @@ def main() -> int:
     parser = argument_parser("From a hang to the verdict: perdure and nvidia-resiliency-ext's rank monitor.")
     parser.add_argument("--runs", type=int, default=3, help="hangs of each kind, for each side")
     parser.add_argument("--seconds", type=float, default=600.0, help="of work on a machine that is too busy")
-    options = parser.parse_args()
-    cases, profiles = list(CASES) * options.runs, PROFILES
-    if options.quick:
-        cases, profiles = list(QUICK), {"intervals of 10 ms": 0.01}
-        options.seconds = min(options.seconds, 15.0)
+    options = parse_options(parser, runs=1, seconds=15.0)
+    cases = list(QUICK if options.quick else CASES) * options.runs
+    profiles = {"intervals of 10 ms": 0.01} if options.quick else PROFILES
     name, rows = systems.peer_name("nvrx"), list[Row]()
     for profile, interval_s in profiles.items():
         for case, found in detect(cases, interval_s).items():
