@@ -26,28 +26,33 @@ def name_of(hook: object) -> str:
     return getattr(hook, "__qualname__", None) or type(hook).__qualname__
 
 
-def bounded(hook: Hook, limit_s: float, what: str, meanwhile: Hook | None = None) -> object:
+def bounded(
+    hook: Hook, limit_s: float, what: str, meanwhile: Hook | None = None, afterwards: Hook | None = None
+) -> object:
     """Call `hook` in a thread of its own, and wait for it for at most `limit_s` seconds.
 
     what: the hook's name in the error and of the thread
     meanwhile: called every MEANWHILE_S while `hook` runs
+    afterwards: called in the same thread when `hook` has ended, and not waited for
     Returns what `hook` returns. Raises what it raises, or TimeoutError.
     """
     result: list[object] = []
     error: list[BaseException] = []
+    ended = threading.Event()
 
     def run() -> None:
         try:
             result.append(hook())
         except BaseException as raised:
             error.append(raised)
+        ended.set()
+        if afterwards:
+            afterwards()
 
-    thread = threading.Thread(target=run, name=f"perdure-{what}", daemon=True)
-    thread.start()
+    threading.Thread(target=run, name=f"perdure-{what}", daemon=True).start()
     deadline = monotonic() + limit_s
-    while thread.is_alive() and monotonic() < deadline:
-        thread.join(min(MEANWHILE_S, limit_s) if meanwhile else limit_s)
-        if meanwhile and thread.is_alive():
+    while not ended.wait(min(MEANWHILE_S, limit_s) if meanwhile else limit_s) and monotonic() < deadline:
+        if meanwhile:
             meanwhile()
     if error:
         raise error[0]
@@ -82,20 +87,27 @@ class RoundAbort:
             began = monotonic()
             for step in self._steps:
                 self._attempt(step)
-            self.again()
+            self._break_off()
             self._backends.wait(STEP_LIMIT_S)
             self.seconds = monotonic() - began
             self._done = True
 
     def again(self) -> None:
-        """Repeat the steps that never block: a connection may have been opened since. Raises nothing."""
+        """Repeat the steps that never block: a connection may have been opened since. Waits that gloo has forgotten
+        are rare, and are looked for only here. Raises nothing."""
+        self._break_off()
+        try:
+            self._waits.end()
+        except Exception as error:
+            self._note("error", f"abort of gloo's waits failed: {type(error).__name__}: {error}")
+
+    def _break_off(self) -> None:
         try:
             self._backends.begin()
         except Exception as error:
             self._note("error", f"abort of communicators failed: {type(error).__name__}: {error}")
         try:
             self._connections.shut_down()
-            self._waits.end()
         except Exception as error:
             self._note("error", f"abort of gloo failed: {type(error).__name__}: {error}")
 

@@ -13,6 +13,7 @@ the inode of that is the one in the epoll instance.
 
 import contextlib
 import os
+import re
 import socket
 import sys
 import threading
@@ -25,6 +26,7 @@ KNOCK_LIMIT_S = 0.2
 
 _FDS = "/proc/self/fd"
 _EPOLL = "anon_inode:[eventpoll]"
+_WATCHED = re.compile(rb"^tfd: *(\d+) .* ino: *([0-9a-f]+)", re.MULTILINE)
 
 
 class _Known:
@@ -134,17 +136,12 @@ def _listening(sockets: list[tuple[int, int]], but: set[int]) -> set[int]:
 
 def _watched_by(epoll: int) -> dict[int, int]:
     """fd and inode of every file in an epoll instance."""
-    watched: dict[int, int] = {}
     try:
-        with open(f"/proc/self/fdinfo/{epoll}") as file:
-            lines = file.read().splitlines()
+        with open(f"/proc/self/fdinfo/{epoll}", "rb", buffering=0) as file:
+            text = file.read()
     except OSError:
-        return watched
-    for line in lines:
-        words = line.replace(":", ": ").split()
-        if words and words[0] == "tfd:" and "ino:" in words:
-            watched[int(words[1])] = int(words[words.index("ino:") + 1], 16)
-    return watched
+        return {}
+    return {int(fd): int(inode, 16) for fd, inode in _WATCHED.findall(text)}
 
 
 def _shut_down(fd: int, inode: int, peer_port: int | None) -> bool:
@@ -156,11 +153,12 @@ def _shut_down(fd: int, inode: int, peer_port: int | None) -> bool:
         if os.fstat(copy).st_ino != inode:
             os.close(copy)
             return False
-        connection = socket.socket(fileno=copy)
+        # The class in C: `socket.socket` costs half as much again, and rank 0 has a connection to every rank.
+        connection = socket.SocketType(fileno=copy)
     except OSError:
         os.close(copy)
         return False
-    with connection:
+    with contextlib.closing(connection):
         try:
             if connection.family not in (socket.AF_INET, socket.AF_INET6) or connection.type != socket.SOCK_STREAM:
                 return False

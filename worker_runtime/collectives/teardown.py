@@ -68,13 +68,16 @@ def destroy_groups() -> None:
     # A destructor of gloo waits for gloo's threads, which takes 10 ms. So the last references are dropped in another
     # thread, and the next round need not wait.
     last = [*c10d._world.pg_map.items()]
+
+    def destroy() -> None:
+        _note_releasing(threading.current_thread())
+        distributed.destroy_process_group()
+
     try:
         # It waits for gloo's threads, and one of them may be in a wait that gloo has forgotten.
-        bounded(distributed.destroy_process_group, DESTROY_LIMIT_S, "destroy_process_group", LostWaits().end)
+        bounded(destroy, DESTROY_LIMIT_S, "destroy_process_group", LostWaits().end, afterwards=last.clear)
     except Exception as error:
         raise Unfit(f"process groups cannot be destroyed: {type(error).__name__}: {error}") from error
-    finally:
-        release(last)
 
 
 _stale: list[weakref.WeakSet[object]] = [weakref.WeakSet()]
@@ -102,10 +105,13 @@ _releasing: list[threading.Thread] = []
 
 def release(last: list[object]) -> None:
     """Drop what may be the last references to process groups, in another thread."""
-    _releasing[:] = [thread for thread in _releasing if thread.is_alive()]
     thread = threading.Thread(target=last.clear, name="perdure-release", daemon=True)
     thread.start()
-    _releasing.append(thread)
+    _note_releasing(thread)
+
+
+def _note_releasing(thread: threading.Thread) -> None:
+    _releasing[:] = [*filter(threading.Thread.is_alive, _releasing), thread]
 
 
 def await_released() -> None:

@@ -30,7 +30,7 @@ from .swallow import Spot, spots, swallower
 T = TypeVar("T")
 U = TypeVar("U")
 
-FIRST_REPEAT_S = 0.05
+FIRST_REPEAT_S = 0.025
 LAST_REPEAT_S = 1.0
 """First and longest pause between two signals."""
 EAGER_S = 1.0

@@ -29,7 +29,7 @@ HOPS = {
     },
     "perdure.worker_runtime.agent.processes.tree": {"family": "looks for orphans"},
     "perdure.worker_runtime.agent.processes.fork_child": {"_become": "becomes a rank"},
-    "perdure.worker_runtime.collectives.abort": {"RoundAbort.again": "aborts"},
+    "perdure.worker_runtime.collectives.abort": {"RoundAbort._break_off": "aborts"},
     "perdure.worker_runtime.rank.round_run": {
         "Surroundings.__init__": "sets up the runtime",
         "RoundRun._judge": "leaves the function",
