@@ -21,6 +21,8 @@ sys.stdin.read()
 RANK = """
 import os, signal, sys, threading, time
 import torch, torch.distributed as dist
+from perdure.worker_runtime.collectives.abort import RoundAbort
+from perdure.worker_runtime.collectives.gloo import GlooConnections
 from perdure.worker_runtime.collectives.gloo_waits import LostWaits
 
 rank, what, port = int(sys.argv[1]), sys.argv[2], int(sys.argv[3])
@@ -31,25 +33,27 @@ dist.barrier()
 if rank == 1:
     os.kill(os.getpid(), signal.SIGSTOP)
 waits = LostWaits()
+# It has not seen the group made, and so shuts none of its connections down.
+abort = RoundAbort((), GlooConnections(0, 2), print)
 woken = []
 over = threading.Event()
 
 def keep_ending():
     while not over.wait(0.05):
-        woken.append(waits.end())
+        woken.append(waits.end() if sys.argv[4] == "itself" else abort.again())
 
 ending = threading.Thread(target=keep_ending, daemon=True)
 ending.start()
 {"send": dist.send, "receive": dist.recv}[what](data, 1)
 over.set()
 ending.join()
-print("out", sum(woken), flush=True)
+print("out", sum(filter(None, woken)), flush=True)
 os._exit(0)
 """
 
 
-@pytest.mark.parametrize("what", ["send", "receive"])
-def test_a_wait_that_nothing_else_ends(what: str, tmp_path: Path) -> None:
+@pytest.mark.parametrize(("what", "by"), [("send", "itself"), ("receive", "itself"), ("send", "an abort")])
+def test_a_wait_that_nothing_else_ends(what: str, by: str, tmp_path: Path) -> None:
     trainer = tmp_path / "rank.py"
     trainer.write_text(RANK)
     python = [sys.executable, "-W", "ignore"]
@@ -60,7 +64,7 @@ def test_a_wait_that_nothing_else_ends(what: str, tmp_path: Path) -> None:
         assert store.stdout is not None
         port = store.stdout.readline().strip()
         ranks = [
-            WarmPopen([*python, str(trainer), str(rank), what, port], stdout=subprocess.PIPE, env=environment)
+            WarmPopen([*python, str(trainer), str(rank), what, port, by], stdout=subprocess.PIPE, env=environment)
             for rank in range(2)
         ]
         try:
@@ -71,4 +75,4 @@ def test_a_wait_that_nothing_else_ends(what: str, tmp_path: Path) -> None:
                 rank.communicate()
             store.kill()
     assert output.split()[0] == b"out"
-    assert int(output.split()[1]) >= 1
+    assert int(output.split()[1]) >= 1 or by == "an abort"
