@@ -24,6 +24,7 @@ LARGE = 8 << 20
 BATCH = 2 << 20
 """Bytes after which a batch is full. One thread waits for the other's last one."""
 
+_inner: Any = torch._C  # pyright: ignore[reportPrivateUsage]
 copy_all: Any = torch._foreach_copy_  # pyright: ignore[reportPrivateUsage, reportPrivateImportUsage]
 """One call for many tensors: targets, sources."""
 
@@ -32,6 +33,13 @@ _memcpy.argtypes = (ctypes.c_void_p, ctypes.c_void_p, ctypes.c_size_t)
 _memcpy.restype = ctypes.c_void_p
 
 Copy = Callable[[], object]
+
+
+@contextmanager
+def as_plain_data() -> Generator[None]:
+    """For `copy_all`, in this thread: neither autograd, nor a tensor's class, nor a mode of the trainer's has a say."""
+    with torch.inference_mode(), _inner.DisableTorchFunction(), _inner._DisableTorchDispatch():
+        yield
 
 
 @contextmanager
@@ -53,7 +61,7 @@ def copying(targets: Sequence[Tensor], sources: Sequence[Tensor]) -> Generator[N
     with _shared_out(copies, sum(sizes) - sum(sizes[number] for number in for_torch)):
         yield
         if for_torch:
-            with torch.no_grad():
+            with as_plain_data():
                 copy_all([targets[number] for number in for_torch], [sources[number] for number in for_torch])
 
 
@@ -78,10 +86,10 @@ def _shared_out(copies: list[Copy], nbytes: int) -> Generator[None]:
     The second thread has no share of its own: both take the next copy that is left, and where no core is spare the
     caller makes most of them, and waits for one at most.
     """
-    left, helping, errors = deque(copies), threading.Lock(), list[Exception]()
+    left, helping, errors = deque(copies), threading.Lock(), list[BaseException]()
 
     def copy() -> None:
-        with torch.no_grad():  # each thread has its own mode
+        with as_plain_data():
             while (each := _next(left)) is not None:
                 each()
 
@@ -89,7 +97,7 @@ def _shared_out(copies: list[Copy], nbytes: int) -> Generator[None]:
         with helping:
             try:
                 copy()
-            except Exception as error:
+            except BaseException as error:
                 errors.append(error)
 
     second = threading.Thread(target=help_out, name="perdure-copy", daemon=True)

@@ -20,7 +20,7 @@ from torch import Tensor
 from ...protocol.host.forking import no_fork
 from ...protocol.host.memory import room
 from ..state.layout import PAGE, Layout
-from .copying import copy_all, copying
+from .copying import as_plain_data, copy_all, copying
 
 _MADV_POPULATE_WRITE = 23
 _STRIDE = 64 << 20
@@ -172,7 +172,7 @@ class Image:
             views, origins = on_cpu if source.is_cpu else by_device.setdefault(source.device, ([], []))
             views.append(view)
             origins.append(source)
-        with copying(*on_cpu), torch.no_grad():
+        with copying(*on_cpu), as_plain_data():
             self._fill_from(by_device)
 
     def _fill_from(self, by_device: dict[torch.device, tuple[list[Tensor], list[Tensor]]]) -> None:

@@ -15,6 +15,7 @@ from typing import Any
 
 import pytest
 import torch
+from torch._subclasses.fake_tensor import FakeTensorMode
 
 from perdure.checkpoint_io.saving import image as image_module
 from perdure.checkpoint_io.saving import staging as staging_module
@@ -113,6 +114,28 @@ def test_a_filled_image_is_a_file_that_torch_reads(staged: list[Staging]) -> Non
     check(image, flat)
     assert os.fstat(image.fd).st_size == image.size >= layout.image_bytes
     assert not os.get_inheritable(image.fd)
+
+
+class Tagged(torch.Tensor):
+    pass
+
+
+class Marked(torch.Tensor):
+    pass
+
+
+@pytest.mark.usefixtures("torch_threads")
+@pytest.mark.parametrize("numel", [3, 1 << 14])
+def test_neither_classes_nor_modes_have_a_say_in_the_copy(staged: list[Staging], numel: int) -> None:
+    plain = {"tagged": torch.rand(numel), "marked": torch.rand(numel)}
+    flat, layout = laid_out(
+        {"tagged": plain["tagged"].as_subclass(Tagged), "marked": plain["marked"].as_subclass(Marked)}
+    )
+    staged.append(staging := Staging(layout))
+    image = taken(staging)
+    with FakeTensorMode(allow_non_fake_inputs=True):
+        image.fill(layout.sources(flat))
+    check(image, flatten(plain))
 
 
 def test_what_changes_after_fill_is_not_saved(staged: list[Staging]) -> None:
@@ -313,6 +336,7 @@ MANY = """
 import os, resource, warnings
 warnings.simplefilter("ignore")
 import torch
+from torch._subclasses.fake_tensor import FakeTensorMode
 resource.setrlimit(resource.RLIMIT_NOFILE, (1024, 1024))
 from perdure.checkpoint_io.state.flatten import flatten
 from perdure.checkpoint_io.state.layout import build_layout
