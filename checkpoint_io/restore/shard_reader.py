@@ -12,7 +12,6 @@ than these were slower: threads that take turns at the GIL more often wait for e
 """
 
 import ctypes
-import mmap
 import os
 import threading
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -22,6 +21,7 @@ from itertools import groupby
 from operator import attrgetter
 from pathlib import Path
 
+import numpy as np
 import torch
 import xxhash
 
@@ -112,7 +112,6 @@ class ShardReader:
         """Bytes read and verified so far."""
 
     def close(self) -> None:
-        """No thread writes to anybody's memory after this."""
         self._pool.shutdown(wait=True, cancel_futures=True)
 
     def read_values(self, shard: FoundShard, items: Iterable[Item]) -> dict[str, bytes]:
@@ -133,32 +132,36 @@ class ShardReader:
     def _read(self, shard: FoundShard, ranges: Iterable[Range]) -> None:
         """Read all ranges, which come in the order of the shard's files.
 
-        Raises BadShard; what is in the buffers is worth nothing then.
+        Raises BadShard; what is in the buffers is worth nothing then. However it ends, no thread writes afterwards.
         """
         chunks, taking, ended = _chunks_of(shard, ranges), threading.Lock(), threading.Event()
+        at_work = [threading.Lock() for _ in range(self._threads)]
 
-        def work() -> None:
-            try:
-                while not ended.is_set():
-                    with taking:  # the ranges of one chunk are worked out while the other threads read
-                        following = next(chunks, None)
-                    if following is None:
-                        return
-                    self._chunk(*following)
-            finally:
-                ended.set()
+        def work(own: threading.Lock) -> None:
+            with own:
+                try:
+                    while not ended.is_set():
+                        with taking:  # the ranges of one chunk are worked out while the other threads read
+                            following = next(chunks, None)
+                        if following is None:
+                            return
+                        self._chunk(*following)
+                finally:
+                    ended.set()
 
         jobs: list[Future[None]] = []
         try:
-            for _ in range(self._threads):
-                jobs.append(self._pool.submit(work))
-            for number in range(self._threads):
-                jobs[number].result()
+            jobs += [self._pool.submit(work, own) for own in at_work]
+            while jobs:
+                jobs.pop().result()
         except OSError as error:
             raise Unreadable(f"{error}") from error
         finally:
+            # Not by the jobs: after an interrupt in `submit` one runs of which neither they nor the pool know.
             ended.set()
-            _end(jobs)
+            for own in at_work:
+                with own:
+                    pass
             jobs.clear()  # a job has its error, and that has this frame: the circle would keep the state's tensors
 
     def _chunk(self, file: "_File", chunk: int, ranges: list[Range]) -> None:
@@ -182,11 +185,12 @@ class ShardReader:
             complete = [(each, data) for each in ranges if (data := each.chunk_verified()) is not None]
         for each, data in complete:
             if each.finish is not None:
-                each.finish(data)
+                with torch.inference_mode():  # a target that was made in it can be changed in no other mode
+                    each.finish(data)
 
     def _scratch(self) -> memoryview:
         if not hasattr(self._own, "scratch"):
-            self._own.scratch = memoryview(mmap.mmap(-1, _PIECE, mmap.MAP_PRIVATE))  # mostly a page of it is touched
+            self._own.scratch = np.empty(_PIECE, np.uint8).data  # not zeroed: mostly a few pages of it are touched
         return self._own.scratch
 
 
@@ -222,15 +226,6 @@ class _File:
             got = os.preadv(self._fd, rest, at)
             if not got:
                 raise BadShard(f"{self.path} ended at byte {at} while it was read")
-
-
-def _end(jobs: list[Future[None]]) -> None:
-    """None of these runs any more: the caller may close its files and give the memory to another shard."""
-    for job in jobs:
-        job.cancel()
-    for job in jobs:
-        if not job.cancelled():
-            job.exception()
 
 
 def _chunks_of(shard: FoundShard, ranges: Iterable[Range]) -> Iterator[tuple[_File, int, list[Range]]]:

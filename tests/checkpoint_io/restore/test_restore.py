@@ -3,6 +3,7 @@
 import gc
 import os
 import random
+import threading
 import weakref
 from pathlib import Path
 from typing import Any
@@ -269,6 +270,45 @@ def test_nothing_of_the_state_is_kept(tmp_path: Path, damage: str) -> None:
         assert [each() for each in kept] == [None] * 3
     finally:
         gc.enable()
+
+
+def test_no_thread_writes_after_an_interrupt_that_came_while_it_was_started(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    digests = [write_shard(durable(tmp_path), 0, 1, whole({"w": numbers(300, 7)}))]
+    reads, left, written = (threading.Event() for _ in range(3))
+    start, preadv = threading.Thread.start, os.preadv
+
+    def interrupted(thread: threading.Thread) -> None:
+        start(thread)
+        if thread.name.startswith("perdure-restore"):
+            assert reads.wait(30)
+            raise KeyboardInterrupt
+
+    def slow(*arguments: Any) -> int:
+        reads.set()
+        left.wait(0.5)  # in vain, if all is well
+        count = preadv(*arguments)
+        written.set()
+        return count
+
+    monkeypatch.setattr(threading.Thread, "start", interrupted)
+    monkeypatch.setattr(os, "preadv", slow)
+    try:
+        with pytest.raises(KeyboardInterrupt):
+            restore({"w": torch.zeros(300, 7)}, resume_of(digests, durable=True), Where(save=tmp_path))
+        assert written.is_set()
+    finally:
+        left.set()
+
+
+def test_tensors_of_inference_mode_are_filled(tmp_path: Path) -> None:
+    saved = {"turned": numbers(4, 4), "wider": numbers(5, 3)}
+    digests = [write_shard(durable(tmp_path), 0, 1, whole(saved))]
+    with torch.inference_mode():
+        state = {"turned": torch.zeros(4, 4).t(), "wider": torch.zeros(5, 3).double()}
+        restore(state, resume_of(digests, durable=True), Where(save=tmp_path))
+    assert all(torch.equal(state[name].float(), saved[name]) for name in saved)
 
 
 def test_a_value_of_a_class_that_is_gone(tmp_path: Path) -> None:
