@@ -537,7 +537,7 @@ class Interrupter:
         self._tell(call)
         if now - call.wanted_at > EAGER_S:
             self._repeat_s = min(self._repeat_s * 2, LAST_REPEAT_S)
-        self._next = now + self._repeat_s
+        self._next = monotonic() + self._repeat_s  # with thousands of sockets the abort takes longer than the pause
 
     def _kick(self, call: FunctionCall) -> None:
         with self._lock:
