@@ -22,6 +22,7 @@ import msgspec
 from ...protocol.checkpoints import GIVEN_UP, SaveEvent, SaveId, SaveReport, Tier, due_tiers
 from ..folder.differing import named
 from ..settings import CheckpointSettings
+from ..state.agreement import await_tries
 from ..state.flatten import Flat, flatten
 from ..state.round_context import RoundContext
 from ..state.statefuls import unwrapped
@@ -347,6 +348,8 @@ class Saver:
         self.end_round()
         self._writer.close()
         self._buffers.close()
+        if not await_tries():
+            self._note("warning", STUCK)
 
     # ---- what the writer says, in its client's thread ---------------------------------------------------------
 

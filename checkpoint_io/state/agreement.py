@@ -16,6 +16,8 @@ reaches it. It also lets one call at a time through, so the connection should be
 The thread ends with its round (`Asking.end`): an interpreter that exits while a thread is in the client's C++ may be
 aborted, and a job that has completed would end with the code of that. So it never waits there: it asks, and waits here.
 A store that stands still in the middle of an answer would keep it there: then its connection is shut down.
+A try to connect cannot be ended at all, and lasts for seconds if the store has died. The next round does not wait for
+that: such a thread asks nothing afterwards, and is waited for before the process exits (`await_tries`).
 """
 
 import hashlib
@@ -40,9 +42,9 @@ FIRST_PAUSE_S = 0.005
 LONGEST_PAUSE_S = 0.5
 """Between two looks at the store."""
 HANG_UP_S = 1.5
-END_S = 6.0
-"""How long the end of a round waits for the threads before it shuts their connection down, and after that, which is
-longer than one attempt to connect may take."""
+END_S = 7.5
+"""How long the end of a round waits for the threads before it shuts their connection down, and after that. The second
+is longer than one try to connect may take."""
 OVER = "the round is over"
 _BYTES = 12
 """Of the digest of one entry: enough for no two of a million entries to be taken for each other."""
@@ -81,28 +83,42 @@ class Asking:
         self._threads: list[threading.Thread] = []
         self._connections: list[tuple[int, int]] = []
         """Descriptors of stores, and the inodes of their sockets: a descriptor may be another file's by and by."""
+        self._connecting: set[threading.Thread] = set()
+        self._wakeups: list[threading.Event] = []
 
     def start(self, thread: threading.Thread) -> None:
         # Listed first: an interrupt may come at any time, and one that runs must not be missed at the end.
         self._threads.append(thread)
         thread.start()
 
+    def set_at_the_end(self, event: threading.Event) -> None:
+        self._wakeups.append(event)
+        if self.over.is_set():
+            event.set()
+
     def connect(self, connect: Callable[[], Store], until: float = inf) -> BetweenForks | None:
         """The store; None if the round is over first. A try is short, and the store may come late: it is repeated.
 
         Raises RuntimeError if a try fails after `until`.
         """
-        while not self.over.is_set():
-            try:
-                store = BetweenForks(connect)
-            except RuntimeError:
-                if monotonic() >= until:
-                    raise
-                self.over.wait(LONGEST_PAUSE_S)
-            else:
-                self._note_connection(store.inner)
-                return store
-        return None
+        store = None
+        # The thread looks at `over` after it is noted here and after it is not any more; `end` does it the other way
+        # round. So one that is not waited for never uses the store.
+        self._connecting.add(threading.current_thread())
+        try:
+            while store is None and not self.over.is_set():
+                try:
+                    store = BetweenForks(connect)
+                except RuntimeError:
+                    if monotonic() >= until:
+                        raise
+                    self.over.wait(LONGEST_PAUSE_S)
+        finally:
+            self._connecting.discard(threading.current_thread())
+        if store is None or self.over.is_set():
+            return None
+        self._note_connection(store.inner)
+        return store
 
     def _note_connection(self, store: object) -> None:
         """Torch has no way to close a store's connection, but says which it is."""
@@ -116,6 +132,11 @@ class Asking:
         hang_up_s: after so long the connections are shut down.
         """
         self.over.set()
+        for event in self._wakeups:
+            event.set()
+        connecting = self._connecting.copy()
+        _left_to_try[:] = filter(threading.Thread.is_alive, {*_left_to_try, *connecting})
+        self._threads = [thread for thread in self._threads if thread not in connecting]
         ended = self._join(monotonic() + hang_up_s)
         if not ended:
             for descriptor, inode in self._connections:
@@ -131,6 +152,18 @@ class Asking:
             if thread is not threading.current_thread() and thread.is_alive():
                 thread.join(max(until - monotonic(), 0.0))
         return not any(thread.is_alive() for thread in self._threads)
+
+
+_left_to_try: list[threading.Thread] = []
+"""Threads of rounds that are over."""
+
+
+def await_tries() -> bool:
+    """Wait for the threads that were connecting when their rounds ended; False if one is stuck in the client."""
+    until = monotonic() + END_S
+    for thread in _left_to_try:
+        thread.join(max(until - monotonic(), 0.0))
+    return not any(thread.is_alive() for thread in _left_to_try)
 
 
 def _hang_up(descriptor: int, inode: int) -> None:
@@ -271,14 +304,11 @@ def agree(
     if connect is None:
         return Agreement(frozenset(), "no store to ask the other ranks through")
     exchange = _Exchange(connect, names, world_size, f"{_PREFIX}/{asked}", deadline_s, asking)
+    asking.set_at_the_end(exchange.done)
     asking.start(threading.Thread(target=exchange.run, name="perdure-agreement", daemon=True))
     # A second more: the exchange has the same deadline, and knows better what is missing.
     until = monotonic() + deadline_s + 1.0
-    while (
-        not exchange.done.wait(LONGEST_PAUSE_S)
-        and monotonic() < min(until, asking.until + 1.0)
-        and not asking.over.is_set()
-    ):
+    while not exchange.done.wait(LONGEST_PAUSE_S) and monotonic() < min(until, asking.until + 1.0):
         pass
     if exchange.answer is not None:
         return exchange.answer

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, Protocol
 from ...checkpoint_io.settings import CheckpointSettings
 from ...protocol.checkpoints import NO_FAULTS, Resume, SaveId, SaveReport
 from ...protocol.messages.agent_rank import Enter
+from ..collectives.hooks import ATTEMPT_S
 from ..shared.beat_page import STEP_MAX
 from .agreed_stop import AgreedStop
 from .interrupt import AllLeave
@@ -24,8 +25,7 @@ if TYPE_CHECKING:
 PAUSE_LIMIT_S = 86_400.0
 """The longest wait of a save, for a job without save_timeout."""
 STORE_LIMIT_S = 5.0
-"""How long one try to connect to the round's store may take; the caller tries again. It is short because the
-interpreter must not exit while a thread is in torch's C++ code."""
+"""How long the round's store may take to answer."""
 NO_FOLDER = (
     "round.checkpointer: the job has no folder for checkpoints, so nothing is saved; "
     "set save in perdure.toml, or --save of perdure run, to a folder that all nodes see"
@@ -203,7 +203,10 @@ def _section_of(round: RoundOfSaves) -> AbstractContextManager[None]:
 
 
 def _store_of(enter: Enter) -> Any:
-    """A connection to the round's store."""
+    """One try to connect to the round's store. It is short because the interpreter must not exit while a thread is in
+    torch's C++ code, and torch's pauses make it last up to three times its limit."""
     distributed = sys.modules["torch.distributed"]
-    limit = timedelta(seconds=STORE_LIMIT_S)
-    return distributed.TCPStore(enter.master_addr, enter.master_port, is_master=False, timeout=limit)
+    limit = timedelta(seconds=ATTEMPT_S)
+    store = distributed.TCPStore(enter.master_addr, enter.master_port, is_master=False, timeout=limit)
+    store.set_timeout(timedelta(seconds=STORE_LIMIT_S))
+    return store

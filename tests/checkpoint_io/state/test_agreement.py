@@ -15,7 +15,8 @@ import pytest
 import torch
 from torch.distributed import HashStore, PrefixStore, TCPStore
 
-from perdure.checkpoint_io.state.agreement import OVER, Agreement, Asking, agree, digests_of_plain
+from perdure.checkpoint_io.state import agreement
+from perdure.checkpoint_io.state.agreement import OVER, Agreement, Asking, agree, await_tries, digests_of_plain
 from perdure.checkpoint_io.state.flatten import Flat, flatten
 
 from ...warm import WarmPopen
@@ -104,6 +105,29 @@ def test_a_round_that_is_over_asks_no_more(server: TCPStore) -> None:
         assert answer.result(20) == Agreement(frozenset(), OVER)
         assert asking.end()
     assert set(threading.enumerate()) <= before
+
+
+def test_only_the_exit_waits_for_a_try_to_connect(server: TCPStore, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(agreement, "LONGEST_PAUSE_S", 600.0)  # whoever waits is woken
+    tries, connects, asking, keys = threading.Event(), threading.Event(), Asking(), server.num_keys()
+
+    def connect() -> TCPStore:
+        tries.set()
+        assert connects.wait(60)
+        return server
+
+    about: dict[str, Any] = {"world_size": 2, "asked": "late", "deadline_s": 600, "asking": asking}
+    asking.start(threading.Thread(target=agree, args=(connect, SAME), kwargs=about, daemon=True))
+    assert tries.wait(60)
+    try:
+        assert asking.end()
+        with monkeypatch.context() as patch:
+            patch.setattr(agreement, "END_S", 0.0)
+            assert not await_tries()
+    finally:
+        connects.set()
+    assert await_tries()
+    assert server.num_keys() == keys, "it has asked nothing"
 
 
 def test_a_round_may_end_while_a_thread_begins() -> None:
