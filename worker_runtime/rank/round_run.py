@@ -116,6 +116,8 @@ class RoundRun:
         )
         self._store: Any = None
         self._left_at = 0.0
+        self._had_gradients = True
+        """torch's mode when the function was called."""
 
     # ---- in the function ------------------------------------------------------------------------------------
 
@@ -162,6 +164,8 @@ class RoundRun:
         around.link.interrupter.ensure()
         around.page.begin_round(enter.round, enter.settings, enter.world_size)
         _Left.clear()
+        if torch := _torch():
+            self._had_gradients = torch.is_grad_enabled()
         os.environ.update(
             RANK=str(enter.rank),
             WORLD_SIZE=str(enter.world_size),
@@ -252,6 +256,8 @@ class RoundRun:
         around.checkpoints.end_round()
         self._connections.close()
         around.torch.connections = None
+        if torch := _torch():  # the function may have been left in the middle of an evaluation
+            torch.set_grad_enabled(self._had_gradients)
         mark = monotonic()
         fault = self.fault
         try:
@@ -307,6 +313,12 @@ class _Left:
         if cls.groups:
             destroy_groups()
         cls.groups, cls.store = False, None
+
+
+def _torch() -> Any:
+    """None unless the trainer has imported it."""
+    torch = sys.modules.get("torch")
+    return torch if hasattr(torch, "set_grad_enabled") else None
 
 
 def is_unfit(ready: Ready) -> bool:

@@ -28,6 +28,28 @@ from perdure.worker_runtime.shared import beat_page as beats
 from ..harness import Rank, trainer, trainers
 
 
+@pytest.mark.parametrize("outside", [True, False])
+def test_each_round_has_the_grad_mode_of_the_caller(outside: bool) -> None:
+    with trainer(
+        f"""
+        @perdure.resilient
+        def train(round):
+            if round.index == 0:
+                torch.set_grad_enabled({not outside})
+                raise ValueError
+            return torch.is_grad_enabled()
+        torch.set_grad_enabled({outside})
+        print(train())
+        """,
+        torch=True,
+    ) as rank:
+        rank.start()
+        rank.expect(Raised)
+        rank.start(1)
+        rank.expect(Returned)
+        assert rank.finish()[1] == f"{outside}\n"
+
+
 def test_arguments_go_in_and_the_value_comes_out() -> None:
     with trainer("""
         @perdure.resilient
