@@ -14,7 +14,8 @@ from harness import Row, argument_parser, parse_options, report, say
 
 from perdure.bin.controller_command import COLLECT_AFTER
 
-LIMIT_MS = 50.0
+AIM_MS, AIM_RANKS = 15.0, 10_240
+"""For other sizes in proportion."""
 
 
 def main() -> int:
@@ -45,10 +46,8 @@ def measure(ranks: int, per_agent: int, runs: int) -> list[Row]:
         costs["node lost"].append(1e3 * spent(crowd, crowd.lose_node()) + 1e3 * spent(crowd, crowd.settle()))
         assert crowd.decided(number + 1), "the round was not decided"
         crowd.take(crowd.enter(step=number))  # a job without progress would end
-    name = f"limit {LIMIT_MS:g} ms"
-    return [
-        Row(f"{case} ranks={ranks}", "CPU of one round", "ms", found, [LIMIT_MS], name) for case, found in costs.items()
-    ]
+    aim = [AIM_MS * ranks / AIM_RANKS], "the aim"
+    return [Row(f"{case} ranks={ranks}", "CPU of one round", "ms", found, *aim) for case, found in costs.items()]
 
 
 def spent(crowd: Crowd, events: list[Any]) -> float:

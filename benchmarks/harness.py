@@ -22,7 +22,7 @@ from collections.abc import Callable, Sequence
 from importlib.metadata import PackageNotFoundError, version
 from pathlib import Path
 from types import TracebackType
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, cast
 
 PEERS = Path(__file__).resolve().parent / "peers"
 PERDURE = [sys.executable, "-P", "-m", "perdure.bin.main"]
@@ -108,7 +108,7 @@ def in_turns(sides: Sequence[Callable[[], None]], times: int) -> None:
 def argument_parser(description: str) -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(description=description)
     parser.add_argument("--json", action="store_true", help="print one JSON object instead of a table")
-    parser.add_argument("--quick", action="store_true", help="fewer runs: finishes within a minute")
+    parser.add_argument("--quick", action="store_true", help="fewer runs: about a minute on an idle machine")
     return parser
 
 
@@ -130,12 +130,27 @@ def report(benchmark: str, rows: Sequence[Row], as_json: bool, **more: Any) -> N
     if as_json:
         print(json.dumps({"benchmark": benchmark, "machine": machine(), "rows": found, **more}))
         return
-    for row in found:
-        where = f"{row['case']:<34} {row['metric']:<22}"
-        ratio = "" if row["ratio"] is None else f"{row['ratio']:8.1f}x"
-        print(f"{where} ours {row['ours']} {row['unit']}, {row['peer_name']} {row['peer']} {row['unit']} {ratio}")
+    table = [("case", "what", "runs", "median", "least to most", "compared with", "median", "that / ours")]
+    table += map(_cells, found)
+    widths = [max(map(len, column)) for column in zip(*table, strict=True)]
+    for line in table:
+        print("  ".join(cell.ljust(width) for cell, width in zip(line, widths, strict=True)).rstrip())
     for name, value in more.items():
-        print(f"{name}: {value}")
+        _print_field(name, value)
+
+
+def _cells(row: dict[str, Any]) -> tuple[str, str, str, str, str, str, str, str]:
+    ours, peer = ("" if row[side] is None else f"{row[side]:g} {row['unit']}" for side in ("ours", "peer"))
+    between = " to ".join(f"{value:g}" for value in row["ours_spread"]) if row["runs"] > 1 else ""
+    ratio = "" if row["ratio"] is None else f"{row['ratio']:.2f}"
+    return row["case"], row["metric"], str(row["runs"]), ours, between, peer and row["peer_name"], peer, ratio
+
+
+def _print_field(name: str, value: Any) -> None:
+    """A line for it, or for each of its entries if it is a list."""
+    for each in cast("list[Any]", value) if isinstance(value, list) else [value]:
+        pairs = cast("dict[str, Any]", each).items() if isinstance(each, dict) else ()
+        print(f"{name}: {', '.join(f'{key} {entry}' for key, entry in pairs) or each}")
 
 
 # ---- jobs -----------------------------------------------------------------------------------------------------

@@ -127,11 +127,12 @@ class Cluster:
 
 
 def measure(ranks: int, ranks_per_agent: int, rounds: int, apart: bool, relays: bool, steady_s: float) -> Figures:
+    case = f"ranks={ranks} {'relayed' if relays else 'direct'}"
     with Job() as job:
         cluster = Cluster(job, ranks, ranks_per_agent, apart, relays)
         joined = cluster.wait_told("run", 0, JOIN_S) - cluster.started
         wire_s = sum(libzmq_cpu_s(each.pid) for each in (cluster.controller, *cluster.crowds))
-        say(f"ranks={ranks}: {cluster.agents} agents joined in {joined:.2f} s; libzmq took {wire_s:.1f} s of CPU")
+        say(f"{case}: {cluster.agents} agents joined in {joined:.2f} s; libzmq took {wire_s:.1f} s of CPU")
         time.sleep(SETTLED_BEATS * cluster.beat_interval_s)
         steady = share_of_core(cluster.controller.pid, steady_s)
 
@@ -143,7 +144,7 @@ def measure(ranks: int, ranks_per_agent: int, rounds: int, apart: bool, relays: 
         before, began = usage(cluster.controller.pid), time.monotonic()
         for round in range(rounds):
             found.append(cluster.break_round(round))
-            say(f"ranks={ranks}: abort {found[-1][0]:.0f} ms, new plan {found[-1][1]:.0f} ms")
+            say(f"{case}: abort {found[-1][0]:.0f} ms, new plan {found[-1][1]:.0f} ms")
             time.sleep(cluster.beat_interval_s)
         after = usage(cluster.controller.pid)
         anyway_s = idle * (time.monotonic() - began)  # for the heartbeats between the rounds
@@ -181,7 +182,8 @@ def projection(simulated: dict[int, dict[str, float]], ranks: int, real: Figures
         for size, costs in simulated.items()
     }
     most = np.interp(AIM_MS, [0.0, *(row["to_plan_ms"] for row in table.values())], [0, *simulated])
-    found = {"socket_us_per_message": digits(1e3 * socket_ms), **table, f"most_ranks_within_{AIM_MS:g}_ms": int(most)}
+    name = f"projected_ranks_within_{AIM_MS:g}_ms{'_at_least' if most >= max(simulated) else ''}"
+    found = {"socket_us_per_message": digits(1e3 * socket_ms), **table, name: int(most)}
     return {f"{how}_{name}": value for name, value in found.items()}
 
 

@@ -72,14 +72,15 @@ def main() -> int:
     recovery, hops = found[len(found) // 2]
     if options.svg:
         options.svg.write_text(picture(recovery, hops))
-    case = f"{options.fault} ranks={options.ranks} reserves={options.reserves}"
+    case = f"{options.fault} ranks={options.ranks} reserves={options.reserves}{', early' if options.quick else ''}"
     entered, through = [each.enter_ms for each, _ in found], [each.collective_ms for each, _ in found]
     rows = [Row(case, "restart", "ms", entered, through, "first collective")]
     if options.json:
         report("trace", rows, True, hops=[hop._asdict() for hop in hops])
         return 0
+    print("since fault   takes  who        what")
     for hop in hops:
-        print(f"{hop.began_ms:7.2f} ms {hop.ended_ms - hop.began_ms:+7.2f}  {hop.who:<11}{hop.what}")
+        print(f"{hop.began_ms:8.2f} ms {hop.ended_ms - hop.began_ms:+7.2f}  {hop.who:<11}{hop.what}")
     report("trace", rows, False)
     return 0
 
