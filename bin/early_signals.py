@@ -21,6 +21,7 @@ def end_at_once() -> None:
 
     for number in (*ending_signals(), *WARNINGS):
         signal.signal(number, end)
+    signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGINT})  # an agent starts its controller with it blocked
 
 
 def hold() -> list[int]:

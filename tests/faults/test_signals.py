@@ -5,6 +5,7 @@ import random
 import re
 import signal
 import subprocess
+import sys
 import time
 from collections.abc import Callable
 
@@ -12,6 +13,7 @@ import pytest
 
 import perdure
 from perdure.protocol.host.signals import ECHO_S
+from perdure.worker_runtime.agent import controller_keeper
 
 from .cluster import STARTED, started, wait_phase
 from .harness import Job
@@ -51,6 +53,13 @@ def before_our_code(job: Job) -> bool:
     ours = rf'{re.escape(perdure.__path__[0])}/bin/main\.py", line \d+, in main\b'
     last = said.rstrip().rpartition("\n")[2]
     return any(text in last for text in OF_PYTHON) and not re.search(ours, said)
+
+
+def test_a_controller_that_starts_gets_ctrl_c_when_it_can_handle_it(capfd: pytest.CaptureFixture[str]) -> None:
+    early = "import os; os.kill(os.getpid(), 2); from perdure.bin.early_signals import end_at_once; end_at_once()"
+    _, status = os.waitpid(controller_keeper._start([sys.executable, "-P", "-c", early]), 0)
+    assert os.waitstatus_to_exitcode(status) == CODES[signal.SIGINT]
+    assert capfd.readouterr().err == ""
 
 
 RANDOM = random.Random(20261130)

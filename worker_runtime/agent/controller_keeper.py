@@ -48,7 +48,7 @@ async def keep_controller(
     told = ""
     while True:
         try:
-            pid = claim_child(start(command, own_session=True))
+            pid = claim_child(_start(command))
         except OSError as error:  # no memory for a further process, say: the ranks are to train on
             why = f"the controller cannot be started ({error.strerror})"
             if why != told:
@@ -72,6 +72,15 @@ async def keep_controller(
             return
         how = "failed, with the traceback above" if failed else f"was killed by signal {-code}"
         log(f"the controller (pid {pid}) {how}; starting it again")
+
+
+def _start(command: Sequence[str]) -> int:
+    """With SIGINT blocked until the controller handles it: a Python that starts prints a traceback, or loses it."""
+    mask = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGINT})
+    try:
+        return start(command, own_session=True)
+    finally:
+        signal.pthread_sigmask(signal.SIG_SETMASK, mask)
 
 
 async def _open(pid: int) -> int:
