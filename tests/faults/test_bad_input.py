@@ -389,7 +389,8 @@ def test_a_paused_terminal_stops_nobody_and_shows_everything_later(launch: Calla
         while count < 2 * PRINTED:
             assert select.select([ours], [], [], DEADLINE_S)[0], f"nothing is shown after {count} lines"
             shown += os.read(ours, 1 << 16)
-            count = shown.count(b" line ") if len(shown) > 80 * 2 * PRINTED - (1 << 16) else 0
+            # Their ends are counted, since a read may stop in the middle of the last line.
+            count = shown.count(b"x" * 60) if len(shown) > 80 * 2 * PRINTED - (1 << 16) else 0
     finally:
         os.close(theirs)
         os.close(ours)
