@@ -19,6 +19,7 @@ from torch import Tensor
 
 from ..restore.shard_reader import view_of
 from ..state.flatten import Flat
+from .copying import lies_plainly
 
 KEPT_BYTES = 64 << 10
 """A plain tensor that is no larger is written by every rank that has it: generators' states, counters, offsets."""
@@ -51,7 +52,7 @@ def checks_of(tensors: Mapping[str, Tensor], names: Sequence[str], step: int) ->
         for number, fqn in enumerate(names):
             tensor = tensors[fqn].detach()
             starts = _starts(fqn, step, tensor.numel(), BLOCK_BYTES // tensor.itemsize)
-            if tensor.is_cpu and tensor.is_contiguous() and not tensor.is_conj() and not tensor.is_neg():
+            if tensor.is_cpu and lies_plainly(tensor):
                 found[number] = _of_memory(tensor, starts)
             else:
                 blocks = _blocks(tensor, starts)

@@ -221,15 +221,11 @@ class Child:
 
 
 def _launch(descriptor: int, agent: int) -> int:
-    # The mask is inherited: until the process ignores what asks a job to stop, it is kept from it. And no interrupt of
-    # the round comes between the start of the process and our knowledge of it.
-    mask = signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
-    try:
-        command = [sys.executable, "-P", "-m", MODULE, str(descriptor), str(agent)]
-        passed = (descriptor, agent) if agent >= 0 else (descriptor,)
-        return start(command, stdout=subprocess.DEVNULL, pass_fds=passed)
-    finally:
-        signal.pthread_sigmask(signal.SIG_SETMASK, mask)
+    command = [sys.executable, "-P", "-m", MODULE, str(descriptor), str(agent)]
+    passed = (descriptor, agent) if agent >= 0 else (descriptor,)
+    # Until the process ignores what asks a job to stop, it is kept from it. And no interrupt of the round comes between
+    # the start of the process and our knowledge of it.
+    return start(command, stdout=subprocess.DEVNULL, pass_fds=passed, blocking=signal.valid_signals())
 
 
 _writers: "weakref.WeakSet[Writer]" = weakref.WeakSet()

@@ -42,7 +42,7 @@ FIRST_PAUSE_S = 0.005
 LONGEST_PAUSE_S = 0.5
 """Between two looks at the store."""
 HANG_UP_S = 1.5
-END_S = 7.5
+END_S = 6.0
 """How long the end of a round waits for the threads before it shuts their connection down, and after that. The second
 is longer than one try to connect may take."""
 OVER = "the round is over"
@@ -137,21 +137,23 @@ class Asking:
         connecting = self._connecting.copy()
         _left_to_try[:] = filter(threading.Thread.is_alive, {*_left_to_try, *connecting})
         self._threads = [thread for thread in self._threads if thread not in connecting]
-        ended = self._join(monotonic() + hang_up_s)
+        ended = _join(self._threads, hang_up_s)
         if not ended:
             for descriptor, inode in self._connections:
                 _hang_up(descriptor, inode)
-            ended = self._join(monotonic() + END_S)
+            ended = _join(self._threads, END_S)
         self._connections.clear()
         return ended
 
-    def _join(self, until: float) -> bool:
-        """Whether all have ended by then. One that has not begun to run is not waited for, and cannot be: it sees
-        first of all that the round is over."""
-        for thread in self._threads:
-            if thread is not threading.current_thread() and thread.is_alive():
-                thread.join(max(until - monotonic(), 0.0))
-        return not any(thread.is_alive() for thread in self._threads)
+
+def _join(threads: list[threading.Thread], within_s: float) -> bool:
+    """Whether all have ended by then. One that has not begun to run is not waited for, and cannot be: it sees first of
+    all that the round is over."""
+    until = monotonic() + within_s
+    for thread in threads:
+        if thread is not threading.current_thread() and thread.is_alive():
+            thread.join(max(until - monotonic(), 0.0))
+    return not any(thread.is_alive() for thread in threads)
 
 
 _left_to_try: list[threading.Thread] = []
@@ -160,10 +162,7 @@ _left_to_try: list[threading.Thread] = []
 
 def await_tries() -> bool:
     """Wait for the threads that were connecting when their rounds ended; False if one is stuck in the client."""
-    until = monotonic() + END_S
-    for thread in _left_to_try:
-        thread.join(max(until - monotonic(), 0.0))
-    return not any(thread.is_alive() for thread in _left_to_try)
+    return _join(_left_to_try, END_S)
 
 
 def _hang_up(descriptor: int, inode: int) -> None:

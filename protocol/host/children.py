@@ -24,15 +24,18 @@ def start(
     pass_fds: Sequence[int] = (),
     own_session: bool = False,
     ignoring: Iterable[int] = (),
+    blocking: Iterable[int] = (),
 ) -> int:
     """Start `command` and return its pid; the arguments are those of `subprocess.Popen`. Raises OSError.
 
     ignoring: signals that it ignores until it handles them, though this process does; for its main thread. One that
         comes to this process in the milliseconds of the start is lost to it.
+    blocking: signals that are kept from it until it unblocks them, and from this thread during the start.
 
     The caller has to collect the child, by `exit_code` or `collect`.
     """
     handlers = {number: signal.signal(number, signal.SIG_IGN) for number in ignoring}
+    mask = signal.pthread_sigmask(signal.SIG_BLOCK, blocking)
     try:
         process = subprocess.Popen(
             command,
@@ -44,11 +47,12 @@ def start(
             pass_fds=pass_fds,
             start_new_session=own_session,
         )
+        # Popen's destructor collects a child whose exit code it does not know, and so would take it from the caller.
+        process.returncode = 0
     finally:
         for number, handler in handlers.items():
             signal.signal(number, handler)
-    # Popen's destructor collects a child whose exit code it does not know: that would take the code from the caller.
-    process.returncode = 0
+        signal.pthread_sigmask(signal.SIG_SETMASK, mask)
     return process.pid
 
 

@@ -76,11 +76,7 @@ async def keep_controller(
 
 def _start(command: Sequence[str]) -> int:
     """With SIGINT blocked until the controller handles it: a Python that starts prints a traceback, or loses it."""
-    mask = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGINT})
-    try:
-        return start(command, own_session=True)
-    finally:
-        signal.pthread_sigmask(signal.SIG_SETMASK, mask)
+    return start(command, own_session=True, blocking={signal.SIGINT})
 
 
 async def _open(pid: int) -> int:

@@ -3,7 +3,6 @@
 import os
 import signal
 import threading
-from collections.abc import Iterator
 
 import pytest
 import torch
@@ -13,21 +12,14 @@ from perdure.checkpoint_io.saving.copying import LARGE, _shared_out, copying
 pytestmark = pytest.mark.skipif(len(os.sched_getaffinity(0)) < 2, reason="a second thread needs a second core")
 
 
-@pytest.fixture
-def one_thread() -> Iterator[None]:
-    before = torch.get_num_threads()
-    torch.set_num_threads(1)
-    yield
-    torch.set_num_threads(before)
-
-
 def let_it_copy_all() -> None:
     for thread in threading.enumerate():
         if thread.name == "perdure-copy":
             thread.join(30)
 
 
-@pytest.mark.usefixtures("one_thread")
+@pytest.mark.usefixtures("torch_threads")
+@pytest.mark.parametrize("torch_threads", [1], indirect=True)
 def test_it_copies_large_parameters_and_leaves_them_out_of_autograd() -> None:
     sources = [torch.rand(LARGE // 4, requires_grad=True) for _ in range(2)]
     targets = [torch.zeros(LARGE // 4) for _ in sources]
@@ -37,7 +29,8 @@ def test_it_copies_large_parameters_and_leaves_them_out_of_autograd() -> None:
     assert not any(target.requires_grad for target in targets)
 
 
-@pytest.mark.usefixtures("one_thread")
+@pytest.mark.usefixtures("torch_threads")
+@pytest.mark.parametrize("torch_threads", [1], indirect=True)
 def test_its_error_is_the_callers() -> None:
     with pytest.raises(RuntimeError, match="size"), copying([torch.zeros(LARGE)], [torch.zeros(3)]):
         let_it_copy_all()

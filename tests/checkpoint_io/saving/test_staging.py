@@ -95,15 +95,6 @@ def taken(staging: Staging) -> Image:
     return image
 
 
-@pytest.fixture(params=[1, 2])
-def torch_threads(request: pytest.FixtureRequest) -> Iterator[None]:
-    """They decide who copies."""
-    before = torch.get_num_threads()
-    torch.set_num_threads(request.param)
-    yield
-    torch.set_num_threads(before)
-
-
 @pytest.mark.usefixtures("torch_threads")
 def test_a_filled_image_is_a_file_that_torch_reads(staged: list[Staging]) -> None:
     state = some_state()
@@ -336,7 +327,6 @@ MANY = """
 import os, resource, warnings
 warnings.simplefilter("ignore")
 import torch
-from torch._subclasses.fake_tensor import FakeTensorMode
 resource.setrlimit(resource.RLIMIT_NOFILE, (1024, 1024))
 from perdure.checkpoint_io.state.flatten import flatten
 from perdure.checkpoint_io.state.layout import build_layout
