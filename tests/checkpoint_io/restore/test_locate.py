@@ -291,13 +291,18 @@ def test_the_end_of_a_round_is_not_held_up_by_a_thread_that_waits(tmp_path: Path
         pass
 
     def over(*_: object) -> None:
-        raise Over
+        if not raised:
+            raised.append(Over())
+            raise raised[0]
 
+    raised: list[Over] = []
     released, both = threading.Event(), threading.Barrier(2)
     over_with: list[ShardPlace] = []
 
     def fetch(save: SaveId, place: ShardPlace) -> None:
-        if both.wait(120) == 0:
+        interrupts = both.wait(120) == 0
+        # Again and again, as the runtime does: a signal that comes just before a wait begins does not end it.
+        while interrupts and not raised and not released.wait(0.02):
             signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGUSR1)
         released.wait(20)
         over_with.append(place)
@@ -313,7 +318,7 @@ def test_the_end_of_a_round_is_not_held_up_by_a_thread_that_waits(tmp_path: Path
             list(shards.look([0, 1]))
         assert not over_with
     finally:
-        signal.signal(signal.SIGUSR1, former)
         released.set()
         for thread in [each for each in threading.enumerate() if each.name.startswith("perdure-look")]:
             thread.join(20)
+        signal.signal(signal.SIGUSR1, former)
