@@ -115,8 +115,8 @@ class Plan:
         """By rank: the values that are to be read of its shard."""
         self.chunks: dict[int, list[ChunkRead]] = {}
         """By rank: the parts of tensors that are to be read of its shard."""
-        self.origins: dict[str, set[int]] = {}
-        """By name: ranks of whose shards something of it is taken."""
+        self.taken: dict[int, set[str]] = {}
+        """By rank: names of which something is taken of its shard."""
         self.digests: dict[str, dict[int, bytes]] = {}
         """By name and rank: what tells whether ranks had the same of what each of them had."""
         self.converted: dict[str, tuple[torch.dtype, torch.dtype]] = {}
@@ -234,38 +234,40 @@ class Plan:
         for rank in sorted(offers, key=lambda rank: (rank != self._kin, -offers[rank].nbytes, rank)):
             if self.complete:
                 return
+            taken = self.taken.setdefault(rank, set())
             for item, need in offers[rank].items:
                 if need is not None:
-                    self._choose_chunk(rank, item, need)
+                    if parts := self._choose_parts(item, need):
+                        self.chunks.setdefault(rank, []).append(ChunkRead(need, item, parts))
+                        taken.add(item.fqn)
                 elif item.fqn in self._values_left:
                     self._values_left.discard(item.fqn)
                     self.values.setdefault(rank, []).append(item)
-                    self.origins.setdefault(item.fqn, set()).add(rank)
+                    taken.add(item.fqn)
 
-    def _choose_chunk(self, rank: int, item: Item, need: Need) -> None:
+    def _choose_parts(self, item: Item, need: Need) -> list[Box]:
+        """What is still missing of a saved chunk; from now on it is not."""
         if not need.left or item.offsets is None:
-            return
+            return []
         if need.left == [(item.offsets, item.sizes)]:
             parts, need.left = need.left, []
         else:
             chunk = Box(item.offsets, item.sizes)
             parts = [part for left in need.left if (part := intersection(left, chunk)) is not None]
             need.left = subtract(need.left, chunk)
-        if parts:
-            self._tensors_left -= not need.left
-            self.chunks.setdefault(rank, []).append(ChunkRead(need, item, parts))
-            self.origins.setdefault(need.fqn, set()).add(rank)
+        self._tensors_left -= not need.left
+        return parts
 
     def take_back(self, rank: int) -> None:
         """This copy of the shard is bad: what was to be read of it is missing again."""
         for item in self.values.pop(rank, ()):
             self._values_left.add(item.fqn)
-            self.origins[item.fqn].discard(rank)
+            self.taken[rank].discard(item.fqn)
         for read in self.chunks.pop(rank, ()):
             need = read.need
             self._tensors_left += not need.left
             need.left = need.left + read.parts
-            self.origins[need.fqn].discard(rank)
+            self.taken[rank].discard(need.fqn)
 
     # ---- what no shard has ------------------------------------------------------------------------------------
 

@@ -289,7 +289,8 @@ def _not_the_same(plan: Plan, shards: Shards) -> tuple[tuple[str, ...], tuple[st
         if len(set(found.values())) < 2:
             continue  # all ranks had the same, as far as their shards were looked at
         mine = found.get(shards.kin)
-        if all(rank in found and found[rank] == mine for rank in plan.origins.get(fqn, ())):
+        origins = (rank for rank, names in plan.taken.items() if fqn in names)
+        if all(rank in found and found[rank] == mine for rank in origins):
             if not shards.same_world:
                 moved.append(fqn)
         elif shards.same_world:

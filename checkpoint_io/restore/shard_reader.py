@@ -11,16 +11,17 @@ Reading and hashing run without the GIL, in pieces that are hashed while they st
 than these were slower: threads that take turns at the GIL more often wait for each other.
 """
 
-import ctypes
 import os
 import threading
+from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from functools import partial
-from itertools import groupby
+from itertools import chain, groupby
 from operator import attrgetter
 from pathlib import Path
 
+import msgspec
 import numpy as np
 import torch
 import xxhash
@@ -28,6 +29,7 @@ import xxhash
 from ..format.names import data_name
 from ..format.sidecar import CHUNK, DataFile, Item, digest_of
 from ..state.boxes import Box, span, strides_of
+from ..state.memory import view_of
 from .locate import BadShard, FoundShard, Unreadable, dtype_of
 from .plan import ChunkRead, Need
 
@@ -35,78 +37,45 @@ _BUFFERS_AT_ONCE = 512
 """Of one system call; the kernel takes at most 1024."""
 _PIECE = 1 << 20
 """Bytes of one system call."""
-_WRITABLE = 0x200
-"""PyBUF_WRITE of CPython's C interface."""
+_AHEAD = 32
+"""Chunks that are laid out in one go. One at a time took twice as long: each read drives the interpreter out of the
+core's cache, and the other threads wait for the GIL meanwhile."""
 _NO_BUFFER = memoryview(b"")
 
-_memory_at = ctypes.pythonapi.PyMemoryView_FromMemory
-_memory_at.argtypes = (ctypes.c_void_p, ctypes.c_ssize_t, ctypes.c_int)
-_memory_at.restype = ctypes.py_object
 
-
-class Range:
+class Range(msgspec.Struct):
     """Bytes that lie together in a file of a shard, and where they go.
 
     file: its number.
-    at, nbytes: where they are in it.
-    into: the contiguous CPU tensor that they go to. None: they go to a buffer of their own.
-    finish: is called with that buffer once all of it is verified; after that it is let go.
-    pinned: of the buffer.
+    at, end: where they are in it.
+    data: the contiguous CPU tensor that they go to. With `finish` it is made for the first byte, and let go at the end.
+    finish: is called with that tensor of bytes once all of it is verified.
+    pinned: of that tensor.
     """
 
-    __slots__ = ("_chunks_left", "_into", "_own", "at", "buffer", "file", "finish", "nbytes", "pinned")
-
-    def __init__(
-        self,
-        file: int,
-        at: int,
-        nbytes: int,
-        into: torch.Tensor | None = None,
-        finish: Callable[[torch.Tensor], None] | None = None,
-        pinned: bool = False,
-    ) -> None:
-        self.file = file
-        self.at = at
-        self.nbytes = nbytes
-        self.finish = finish
-        self.pinned = pinned
-        self.buffer = _NO_BUFFER
-        self._into = into
-        self._own: torch.Tensor | None = None
-        self._chunks_left = (at + nbytes - 1) // CHUNK - at // CHUNK + 1
-
-    def allocate(self) -> None:
-        """Make the buffer, when the first byte is to be read. Under the reader's lock."""
-        if self.buffer is _NO_BUFFER:
-            data = self._into
-            if data is None:
-                data = self._own = torch.empty(self.nbytes, dtype=torch.uint8, pin_memory=self.pinned)
-            self.buffer = view_of(data)
+    file: int
+    at: int
+    end: int
+    data: torch.Tensor | None = None
+    finish: Callable[[torch.Tensor], None] | None = None
+    pinned: bool = False
+    chunks_verified: int = 0
 
     def chunk_verified(self) -> torch.Tensor | None:
-        """Its own buffer, if that is complete now. Under the reader's lock."""
-        self._chunks_left -= 1
-        if self._chunks_left:
+        """Its data, if that is complete now. Under the reader's lock."""
+        self.chunks_verified += 1
+        if self.chunks_verified <= (self.end - 1) // CHUNK - self.at // CHUNK:
             return None
-        complete, self._own, self.buffer = self._own, None, _NO_BUFFER
+        complete, self.data = self.data, None
         return complete
 
 
-def view_of(data: torch.Tensor) -> memoryview:
-    """The bytes of a contiguous CPU tensor, writable, for as long as the tensor is there.
-
-    A fifth of what the way over NumPy costs, and there may be thousands.
-    """
-    return _memory_at(data.data_ptr(), data.nbytes, _WRITABLE)
-
-
 class ShardReader:
-    """Threads and scratch memory, for all shards that one rank reads."""
+    """Threads, for all shards that one rank reads."""
 
     def __init__(self, threads: int | None = None) -> None:
         self._threads = threads or min(4, len(os.sched_getaffinity(0)))
         self._pool = ThreadPoolExecutor(self._threads, "perdure-restore")
-        self._own = threading.local()
         self._lock = threading.Lock()
         self.nbytes = 0
         """Bytes read and verified so far."""
@@ -118,7 +87,7 @@ class ShardReader:
         """The pickled values of these items of the shard, by name. Raises BadShard."""
         found: dict[str, bytes] = {}
         ranges = (
-            Range(item.file, item.at, item.length, finish=partial(_keep_value, found, item))
+            Range(item.file, item.at, item.at + item.length, finish=partial(_keep_value, found, item))
             for item in sorted(items, key=attrgetter("file", "at"))
         )
         self._read(shard, ranges)
@@ -127,25 +96,25 @@ class ShardReader:
     def read_chunks(self, shard: FoundShard, chunks: Iterable[ChunkRead]) -> None:
         """Fill tensors from the shard. Raises BadShard; these parts of them are worth nothing then."""
         in_order = sorted(chunks, key=attrgetter("item.file", "item.at"))
-        self._read(shard, (each for chunk in in_order for each in _ranges_of_chunk(chunk)))
+        self._read(shard, chain.from_iterable(map(_ranges_of_chunk, in_order)))
 
     def _read(self, shard: FoundShard, ranges: Iterable[Range]) -> None:
         """Read all ranges, which come in the order of the shard's files.
 
         Raises BadShard; what is in the buffers is worth nothing then. However it ends, no thread writes afterwards.
         """
-        chunks, taking, ended = _chunks_of(shard, ranges), threading.Lock(), threading.Event()
+        chunks, taking, ended = _laid_out(shard, ranges), threading.Lock(), threading.Event()
         at_work = [threading.Lock() for _ in range(self._threads)]
 
         def work(own: threading.Lock) -> None:
             with own:
                 try:
                     while not ended.is_set():
-                        with taking:  # the ranges of one chunk are worked out while the other threads read
+                        with taking:
                             following = next(chunks, None)
                         if following is None:
                             return
-                        self._chunk(*following)
+                        self._chunk(following)
                 finally:
                     ended.set()
 
@@ -164,34 +133,22 @@ class ShardReader:
                     pass
             jobs.clear()  # a job has its error, and that has this frame: the circle would keep the state's tensors
 
-    def _chunk(self, file: "_File", chunk: int, ranges: list[Range]) -> None:
-        begin = chunk * CHUNK
-        end = min(begin + CHUNK, file.size)
-        with self._lock:
-            for each in ranges:
-                each.allocate()
-        digest = xxhash.xxh3_64()
-        for at, buffers in _batches(begin, end, ranges, self._scratch()):
-            file.fill(at, buffers)
+    def _chunk(self, chunk: "_Chunk") -> None:
+        file, digest = chunk.file, xxhash.xxh3_64()
+        for at, nbytes, buffers in chunk.batches:
+            file.fill(at, nbytes, buffers)
             for buffer in buffers:
                 digest.update(buffer)
-        if digest.intdigest() != file.digests[chunk]:
-            raise BadShard(f"{file.path}: bytes {begin} to {end} are not those that were written: their digest differs")
-        self._finish(ranges, end - begin)
-
-    def _finish(self, ranges: list[Range], nbytes: int) -> None:
+        if digest.intdigest() != file.digests[chunk.begin // CHUNK]:
+            what = f"bytes {chunk.begin} to {chunk.end}"
+            raise BadShard(f"{file.path}: {what} are not those that were written: their digest differs")
         with self._lock:
-            self.nbytes += nbytes
-            complete = [(each, data) for each in ranges if (data := each.chunk_verified()) is not None]
+            self.nbytes += chunk.end - chunk.begin
+            complete = [(each, data) for each in chunk.buffered if (data := each.chunk_verified()) is not None]
         for each, data in complete:
             if each.finish is not None:
                 with torch.inference_mode():  # a target that was made in it can be changed in no other mode
                     each.finish(data)
-
-    def _scratch(self) -> memoryview:
-        if not hasattr(self._own, "scratch"):
-            self._own.scratch = np.empty(_PIECE, np.uint8).data  # not zeroed: mostly a few pages of it are touched
-        return self._own.scratch
 
 
 class _File:
@@ -210,10 +167,9 @@ class _File:
         if hasattr(self, "_fd"):
             os.close(self._fd)
 
-    def fill(self, at: int, buffers: list[memoryview]) -> None:
-        """Read exactly as many bytes as the buffers hold."""
+    def fill(self, at: int, wanted: int, buffers: list[memoryview]) -> None:
+        """Read exactly `wanted` bytes, which is what the buffers hold."""
         got = os.preadv(self._fd, buffers, at)
-        wanted = sum(map(len, buffers))
         if got == wanted:
             return
         rest = list(buffers)
@@ -228,6 +184,34 @@ class _File:
                 raise BadShard(f"{self.path} ended at byte {at} while it was read")
 
 
+class _Chunk:
+    """One chunk of a file, with memory for each of its bytes."""
+
+    def __init__(self, file: _File, number: int, ranges: list[Range]) -> None:
+        self.file = file
+        self.begin = number * CHUNK
+        self.end = min(self.begin + CHUNK, file.size)
+        self.ranges = ranges
+        """They keep the memory alive that the batches point to."""
+        self.buffered = [each for each in ranges if each.finish is not None]
+        for each in self.buffered:
+            if each.at >= self.begin:
+                each.data = torch.empty(each.end - each.at, dtype=torch.uint8, pin_memory=each.pinned)
+        self.batches = _batches(self.begin, self.end, ranges)
+
+
+def _laid_out(shard: FoundShard, ranges: Iterable[Range]) -> Iterator[_Chunk]:
+    """Each chunk that is wanted, in order. Of those that take buffers only one waits for a thread."""
+    ready = deque[_Chunk]()
+    for file, number, inside in _chunks_of(shard, ranges):
+        ready.append(_Chunk(file, number, inside))
+        if len(ready) == _AHEAD or ready[-1].buffered:
+            while ready:
+                yield ready.popleft()
+    while ready:
+        yield ready.popleft()
+
+
 def _chunks_of(shard: FoundShard, ranges: Iterable[Range]) -> Iterator[tuple[_File, int, list[Range]]]:
     """Each chunk that is wanted, in order: its file, its number, and the ranges that have a part of it."""
     for number, wanted in groupby(ranges, lambda each: each.file):
@@ -236,42 +220,44 @@ def _chunks_of(shard: FoundShard, ranges: Iterable[Range]) -> Iterator[tuple[_Fi
         for each in wanted:
             if each.at < end:
                 raise BadShard(f"{file.path}: two items of its sidecar share bytes at {each.at}")
-            end = each.at + each.nbytes
-            for chunk in range(each.at // CHUNK, (end - 1) // CHUNK + 1):
-                if inside and chunk != present:
+            end = each.end
+            while end > (present + 1) * CHUNK:
+                if each.at < (present + 1) * CHUNK:
+                    inside.append(each)
+                if inside:
                     yield file, present, inside
-                    inside = []
-                present = chunk
-                inside.append(each)
+                present, inside = max(present + 1, each.at // CHUNK), []
+            inside.append(each)
         if inside:
             yield file, present, inside
 
 
-def _batches(
-    begin: int, end: int, ranges: Sequence[Range], scratch: memoryview
-) -> Iterator[tuple[int, list[memoryview]]]:
-    """From `begin` to `end`: the buffers that one system call fills, and where it begins in the file.
-
-    scratch: _PIECE bytes, for what no range covers. Each batch uses them anew.
-    """
-    following = iter(ranges)
-    each = next(following, None)
+def _batches(begin: int, end: int, ranges: Sequence[Range]) -> list[tuple[int, int, list[memoryview]]]:
+    """For each system call from `begin` to `end`: where it begins in the file, its bytes, and the buffers for them."""
+    # For what no range covers; each batch uses it anew. Not zeroed: mostly a page or two of it are touched.
+    scratch = np.empty(_PIECE, np.uint8).data
+    batches: list[tuple[int, int, list[memoryview]]] = []
+    following = iter([(each.at, each.end, view_of(each.data)) for each in ranges if each.data is not None])
+    nothing = end, end, _NO_BUFFER
+    first, last, view = next(following)
     at = begin
     while at < end:
         start, stop, used = at, min(at + _PIECE, end), 0
         buffers: list[memoryview] = []
         while at < stop and len(buffers) < _BUFFERS_AT_ONCE:
-            if each is None or at < each.at:
-                until = stop if each is None or stop < each.at else each.at
-                buffer = scratch[used : used + until - at]
-                used += until - at
+            if at < first:
+                until = first if first < stop else stop
+                buffers.append(scratch[used : (used := used + until - at)])
+                at = until
+            elif last <= stop:
+                buffers.append(view if at == first else view[at - first :])
+                at = last
+                first, last, view = next(following, nothing)
             else:
-                buffer = each.buffer[at - each.at : stop - each.at]
-                if each.at + each.nbytes <= stop:
-                    each = next(following, None)
-            buffers.append(buffer)
-            at += len(buffer)
-        yield start, buffers
+                buffers.append(view[at - first : stop - first])
+                at = stop
+        batches.append((start, at - start, buffers))
+    return batches
 
 
 # ---- where the bytes go ---------------------------------------------------------------------------------------
@@ -284,28 +270,25 @@ def _keep_value(values: dict[str, bytes], item: Item, data: torch.Tensor) -> Non
     values[item.fqn] = value
 
 
-def _ranges_of_chunk(read: ChunkRead) -> Iterator[Range]:
+def _ranges_of_chunk(read: ChunkRead) -> Iterable[Range]:
     """From the first to the last element that is wanted of a saved chunk."""
     need, item, parts = read.need, read.item, read.parts
     dtype = dtype_of(item.dtype)
     same = (item.offsets, item.sizes) == need.box and parts == [need.box] and need.dtype == dtype
     if same and need.direct and need.contiguous:
         # Saved with the same layout: the common case, and not to cost more than it must.
-        yield Range(item.file, item.data_at, item.nbytes, into=need.target)
-        return
+        return (Range(item.file, item.data_at, item.data_at + item.nbytes, need.target),)
     chunk = Box(item.offsets or (), item.sizes)
     spans = [span(part, chunk) for part in parts]
     first, end = spans[0] if len(spans) == 1 else (min(spans)[0], max(last for _, last in spans))
     at, nbytes = item.data_at + first * dtype.itemsize, (end - first) * dtype.itemsize
     if len(parts) == 1 and parts[0].volume == end - first and (target := need.part(parts[0])).is_contiguous():
         if need.direct and need.dtype == dtype:
-            yield Range(item.file, at, nbytes, into=target)
-        else:
-            yield from _runs(item.file, at, nbytes, dtype, target.view(-1))
-        return
+            return (Range(item.file, at, at + nbytes, target),)
+        return _runs(item.file, at, nbytes, dtype, target.view(-1))
     pieces = [(part, begin - first) for part, (begin, _) in zip(parts, spans, strict=True)]
     finish = _copier(need, dtype, strides_of(chunk.sizes), pieces)
-    yield Range(item.file, at, nbytes, finish=finish)
+    return (Range(item.file, at, at + nbytes, finish=finish),)
 
 
 def _runs(file: int, at: int, nbytes: int, dtype: torch.dtype, target: torch.Tensor) -> Iterator[Range]:
@@ -317,7 +300,7 @@ def _runs(file: int, at: int, nbytes: int, dtype: torch.dtype, target: torch.Ten
         # An element that lies across two chunks, in a file that nobody aligned, is not torn apart.
         until = end if at % size else min(end, (begin // CHUNK + 1) * CHUNK)
         copy = partial(_copy_run, target[(begin - at) // size : (until - at) // size], dtype)
-        yield Range(file, begin, until - begin, finish=copy, pinned=target.is_cuda)
+        yield Range(file, begin, until, finish=copy, pinned=target.is_cuda)
         begin = until
 
 

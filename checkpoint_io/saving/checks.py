@@ -17,8 +17,8 @@ import torch
 import xxhash
 from torch import Tensor
 
-from ..restore.shard_reader import view_of
 from ..state.flatten import Flat
+from ..state.memory import view_of
 from .copying import lies_plainly
 
 KEPT_BYTES = 64 << 10
