@@ -27,11 +27,15 @@ from events import Events
 BLOCKS = 84
 """Of eight tensors each, over all ranks: some hundred tensors whatever the size."""
 
-PARTS = 8
-"""A training step updates one in so many tensors."""
+PARTS = 7
+"""A training step updates one in so many tensors. Not 8: each step would get one kind of tensor, and another length."""
 
-BASE_STEPS = 20
+BASE_STEPS = 21
 """Timed before a save, and again after it."""
+
+WARM_STEPS = 7
+"""Not timed, before those. The first steps after a pause are slow, and in the base they would be credited to each step
+of a save: the longer it lasts, the less it would seem to cost."""
 
 MODULES = {"limits": "checkpoint_limits", "ours": "checkpoint_ours", "torch": "checkpoint_torch"}
 MODULES |= {"dcp": "checkpoint_torch", "nvrx": "checkpoint_nvrx", "torch_checkpointing": "checkpoint_meta"}
@@ -85,11 +89,11 @@ class Loop:
 
     def timed(self, count: int) -> list[float]:
         found: list[float] = []
-        for _ in range(count):
+        for _ in range(WARM_STEPS + count):
             began = perf_counter()
             self.step()
             found.append(perf_counter() - began)
-        return found
+        return found[WARM_STEPS:]
 
 
 def stamp_of(save: int, index: int) -> float:
