@@ -86,7 +86,8 @@ def tell_at_the_end(job: JobState) -> None:
     if job.saves.passed or len(waiting) <= BUFFERS:
         return
     first = waiting[0]
-    silent = [rank for rank in _silent(first) if not job.round.seats[rank].agent.lost]
+    failed = {finding.rank for finding in job.round.findings.values()}  # perhaps in the middle of that save
+    silent = [rank for rank in _silent(first) if rank not in failed and not job.round.seats[rank].agent.lost]
     if not silent:
         return
     text = f"{first.save}: {wording.ranks(silent)} did not save it, nor later ones; every rank calls save()"

@@ -139,6 +139,17 @@ def test_a_job_that_ends_before_it_was_noticed_names_who_never_saves(saves: int,
     ] * told
 
 
+def test_a_rank_that_died_before_its_saves_were_written_is_not_said_to_pass_them() -> None:
+    core = SavingHarness((2, 2), msgspec.structs.replace(DURABLE_ONLY, num_in_job_restarts=0)).open()
+    for step in (100, 200, 300):
+        core.written(step, DURABLE, [0, 1, 2])
+    core.gone(core.seats[3])
+    core.settle()
+    leave(core)
+    assert core.finished is not None
+    assert core.told("save_passed") == []
+
+
 def test_a_job_that_saves_nothing_says_nothing_of_it() -> None:
     core = SavingHarness((2, 2), BOTH).open()
     complete(core)
