@@ -11,7 +11,7 @@ import os
 import threading
 from collections import deque
 from collections.abc import Callable, Generator, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from functools import partial
 from typing import Any
 
@@ -103,8 +103,7 @@ def _shared_out(copies: list[Copy], nbytes: int) -> Generator[None]:
     second = threading.Thread(target=help_out, name="perdure-copy", daemon=True)
     try:
         if nbytes >= LARGE and len(os.sched_getaffinity(0)) > 1:
-            with suppress(RuntimeError):  # no thread can be had: the caller copies all
-                second.start()
+            _start_if_possible(second)
         yield
         copy()
     finally:
@@ -118,6 +117,15 @@ def _shared_out(copies: list[Copy], nbytes: int) -> Generator[None]:
                 pass
     if errors:
         raise errors.pop()
+
+
+def _start_if_possible(thread: threading.Thread) -> None:
+    try:
+        thread.start()
+    except RuntimeError as error:
+        # Python has no class for a thread that cannot be had, and the trainer's handler of a signal may raise here too.
+        if "new thread" not in str(error):
+            raise
 
 
 def _next(left: deque[Copy]) -> Copy | None:

@@ -59,3 +59,27 @@ def test_ctrl_c_does_not_leave_the_second_thread_copying() -> None:
     finally:
         left.set()
         signal.signal(signal.SIGUSR1, before)
+
+
+def test_an_error_that_comes_while_the_thread_starts_is_not_lost(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A trainer's handler of a signal may raise one: a watchdog's, say."""
+    start = threading.Thread.start
+
+    def interrupted(thread: threading.Thread) -> None:
+        start(thread)
+        raise RuntimeError("the step is overdue")
+
+    monkeypatch.setattr(threading.Thread, "start", interrupted)
+    with pytest.raises(RuntimeError, match="overdue"), _shared_out([], LARGE):
+        pass
+
+
+def test_without_a_further_thread_the_caller_copies_all() -> None:
+    copiers: list[threading.Thread] = []
+    before = threading.stack_size(1 << 60)  # more than there are addresses
+    try:
+        with _shared_out([lambda: copiers.append(threading.current_thread())] * 2, LARGE):
+            pass
+    finally:
+        threading.stack_size(before)
+    assert copiers == [threading.current_thread()] * 2
