@@ -223,8 +223,7 @@ class Child:
 def _launch(descriptor: int, agent: int) -> int:
     command = [sys.executable, "-P", "-m", MODULE, str(descriptor), str(agent)]
     passed = (descriptor, agent) if agent >= 0 else (descriptor,)
-    # Until the process ignores what asks a job to stop, it is kept from it. And no interrupt of the round comes between
-    # the start of the process and our knowledge of it.
+    # Until the process ignores what asks a job to stop, it is kept from it. And no interrupt cuts its start short.
     return start(command, stdout=subprocess.DEVNULL, pass_fds=passed, blocking=signal.valid_signals())
 
 

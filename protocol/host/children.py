@@ -35,8 +35,9 @@ def start(
     The caller has to collect the child, by `exit_code` or `collect`.
     """
     handlers = {number: signal.signal(number, signal.SIG_IGN) for number in ignoring}
-    mask = signal.pthread_sigmask(signal.SIG_BLOCK, blocking)
+    mask = signal.pthread_sigmask(signal.SIG_BLOCK, ())
     try:
+        signal.pthread_sigmask(signal.SIG_BLOCK, blocking)  # in here: a handler may raise when the mask is set already
         process = subprocess.Popen(
             command,
             env=env,

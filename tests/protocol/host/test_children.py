@@ -70,3 +70,20 @@ def test_each_death_too_many_doubles_the_pause_until_a_success() -> None:
     restarts.succeeded()
     restarts.died(200)
     assert (restarts.deaths, restarts.pause_s(200)) == (1, 0)
+
+
+def test_an_interrupt_when_signals_are_just_blocked_leaves_the_mask_as_it_was(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Python runs the handlers of signals that have come at the end of the call that blocks them."""
+    set_mask = signal.pthread_sigmask
+
+    def interrupted(how: int, numbers: set[int]) -> object:
+        before = set_mask(how, numbers)
+        if how == signal.SIG_BLOCK and numbers:
+            raise KeyboardInterrupt
+        return before
+
+    before = set_mask(signal.SIG_BLOCK, ())
+    monkeypatch.setattr(signal, "pthread_sigmask", interrupted)
+    with pytest.raises(KeyboardInterrupt):
+        start(["/bin/true"], blocking={signal.SIGUSR2})
+    assert set_mask(signal.SIG_SETMASK, before) == before

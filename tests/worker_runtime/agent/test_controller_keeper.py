@@ -21,10 +21,10 @@ def test_a_start_that_the_system_refuses_is_tried_again(
     said: list[str] = []
     codes: list[int] = []
 
-    def start_when_there_is_room(command: Sequence[str], *, own_session: bool) -> int:
+    def start_when_there_is_room(command: Sequence[str], **options: Any) -> int:
         if refusals:
             raise refusals.pop()
-        return start(command, own_session=own_session)
+        return start(command, **options)
 
     monkeypatch.setattr(controller_keeper, "start", start_when_there_is_room)
     monkeypatch.setattr(controller_keeper, "RETRY_S", 0.0)
