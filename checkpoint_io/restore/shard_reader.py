@@ -17,7 +17,7 @@ from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from functools import partial
-from itertools import chain, groupby
+from itertools import chain, groupby, pairwise
 from operator import attrgetter
 from pathlib import Path
 
@@ -115,6 +115,8 @@ class ShardReader:
                         if following is None:
                             return
                         self._chunk(following)
+                except OSError as error:
+                    raise Unreadable(f"{error}") from error
                 finally:
                     ended.set()
 
@@ -123,8 +125,6 @@ class ShardReader:
             jobs += [self._pool.submit(work, own) for own in at_work]
             while jobs:
                 jobs.pop().result()
-        except OSError as error:
-            raise Unreadable(f"{error}") from error
         finally:
             # Not by the jobs: after an interrupt in `submit` one runs of which neither they nor the pool know.
             ended.set()
@@ -199,13 +199,20 @@ class _Chunk:
                 each.data = torch.empty(each.end - each.at, dtype=torch.uint8, pin_memory=each.pinned)
         self.batches = _batches(self.begin, self.end, ranges)
 
+    @property
+    def takes_memory(self) -> bool:
+        """For buffers, or for more unwanted bytes than those between the items of a file."""
+        between = sum(following.at - each.end for each, following in pairwise(self.ranges))
+        around = max(self.ranges[0].at - self.begin, 0) + max(self.end - self.ranges[-1].end, 0)
+        return bool(self.buffered) or between + around > _PIECE // 4
+
 
 def _laid_out(shard: FoundShard, ranges: Iterable[Range]) -> Iterator[_Chunk]:
-    """Each chunk that is wanted, in order. Of those that take buffers only one waits for a thread."""
+    """Each chunk that is wanted, in order. Of those that take memory only one waits for a thread."""
     ready = deque[_Chunk]()
     for file, number, inside in _chunks_of(shard, ranges):
         ready.append(_Chunk(file, number, inside))
-        if len(ready) == _AHEAD or ready[-1].buffered:
+        if len(ready) == _AHEAD or ready[-1].takes_memory:
             while ready:
                 yield ready.popleft()
     while ready:

@@ -1,6 +1,8 @@
 """Which bytes of a file go where, with chunks so small that ranges meet their borders in every way."""
 
 import random
+import signal
+import threading
 from itertools import pairwise
 from pathlib import Path
 
@@ -68,3 +70,30 @@ def test_no_buffer_is_made_before_its_turn(tmp_path: Path) -> None:
     ranges = [Range(0, at, at + CHUNK, finish=print) for at in range(0, 8 * CHUNK, CHUNK)]
     for taken, _ in enumerate(_laid_out(shard_of(tmp_path, bytes(8 * CHUNK)), ranges), 1):
         assert sum(each.data is not None for each in ranges) == taken
+
+
+def test_chunks_of_which_little_is_wanted_do_not_all_get_their_scratch_at_once(tmp_path: Path) -> None:
+    ranges = iter([Range(0, at, at + 1, torch.zeros(1, dtype=torch.uint8)) for at in range(0, 8 * CHUNK, CHUNK)])
+    next(_laid_out(shard_of(tmp_path, bytes(8 * CHUNK)), ranges))
+    assert len(list(ranges)) == 6, "the second range shows that the first chunk has no more"
+
+
+def test_a_timeout_of_the_trainers_is_no_bad_shard(tmp_path: Path) -> None:
+    raised = threading.Event()
+
+    def overdue(*_: object) -> None:
+        if not raised.is_set():
+            raised.set()
+            raise TimeoutError
+
+    def slowly(_: torch.Tensor) -> None:
+        while not raised.wait(0.02):
+            signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGUSR1)
+
+    reader, former = ShardReader(1), signal.signal(signal.SIGUSR1, overdue)
+    try:
+        with pytest.raises(TimeoutError):
+            reader._read(shard_of(tmp_path, bytes(CHUNK)), [Range(0, 0, 1, finish=slowly)])
+    finally:
+        reader.close()
+        signal.signal(signal.SIGUSR1, former)
