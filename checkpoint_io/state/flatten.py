@@ -23,6 +23,8 @@ from .dtensors import is_dtensor, is_dtensor_class
 Path = tuple[str | int, ...]
 
 _AS_THEY_ARE = frozenset({Tensor, torch.nn.Parameter})
+_HIGH = 1 << 40
+"""A tensor without memory has its offset for an address. Most others lie beyond this, and cost no look at a storage."""
 _LEAVES = frozenset({int, float, bool, complex, str, bytes, type(None), torch.dtype, torch.device, torch.Size})
 
 
@@ -174,7 +176,7 @@ def _refuse_hidden(fqn: str, value: object) -> None:
 
 
 def _signature(walk: _Walk) -> Hashable:
-    """Also notes the local parts."""
+    """Also notes the local parts, and refuses those without memory."""
     meshes: dict[int, Hashable] = {}
     paths = walk.paths
     entries: list[Hashable] = []
@@ -187,7 +189,13 @@ def _signature(walk: _Walk) -> Hashable:
             local = walk.local[fqn] = _settled(fqn, tensor.to_local())
             entries.append((paths[fqn], tensor.dtype, tensor.shape, local.shape, placed, tensor.placements))
         else:
+            local = tensor
             entries.append((paths[fqn], tensor.dtype, tensor.shape))
+        if local.data_ptr() < _HIGH and local.numel() and not local.untyped_storage().nbytes():
+            raise TypeError(
+                f"{fqn!r} has no memory: its storage was freed, as FSDP does with the parameters that it has gathered;"
+                " take the state from state_dict(), between two steps"
+            )
     return (tuple(entries), tuple(paths[fqn] for fqn in walk.values))
 
 

@@ -107,6 +107,17 @@ def test_what_cannot_be_saved_is_refused_by_name() -> None:
     refused(ValueError, "contains itself", endless)
 
 
+def test_a_tensor_whose_storage_was_freed_is_refused(four_ranks: None) -> None:
+    """To copy it would end the process, and to read into it would look like a bad shard."""
+    freed = torch.ones(8)
+    state = {"whole": freed, "view": freed[3:], "shard": DTensor.from_local(freed, init_device_mesh("cpu", (4,)))}
+    empty = freed[:0]
+    freed.untyped_storage().resize_(0)
+    for name, tensor in state.items():
+        refused(TypeError, f"'{name}' has no memory", {name: tensor})
+    assert flatten({"empty": empty}).tensors.keys() == {"empty"}
+
+
 def test_a_sharded_tensor_is_refused_with_the_way_out(four_ranks: None) -> None:
     sharded = sharded_tensor.empty(ChunkShardingSpec(0, [f"rank:{rank}/cpu" for rank in range(4)]), 4)
     refused(TypeError, "'x' is a ShardedTensor.*DTensor", {"x": sharded})
