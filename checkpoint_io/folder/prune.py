@@ -24,8 +24,9 @@ def prune(root: Path, save: SaveId, tier: Tier, node: str = "", *, warn: Callabl
     Returns why it is not deleted, or not all of it.
     """
     if tier is Tier.LOCAL:
-        return delete_tree(root / node / local_name(save))
-    problems = delete_tree(root / saving_name(save)) + delete_tree(root / bad_name(save))
+        return _finish(root / node, local_name(save)) + delete_tree(root / node / local_name(save))
+    problems = _finish(root, saving_name(save), bad_name(save), published_name(save.step))
+    problems += delete_tree(root / saving_name(save)) + delete_tree(root / bad_name(save))
     published = root / published_name(save.step)
     owner = whose(published)
     if owner is None:
@@ -40,6 +41,18 @@ def prune(root: Path, save: SaveId, tier: Tier, node: str = "", *, warn: Callabl
         except OSError as error:
             warn(f"the tracker in {root} may still name step {save.step}, which is deleted: {error}")
     return problems
+
+
+def _finish(folder: Path, *names: str) -> list[str]:
+    """Delete what an earlier try has left of these, which has their names no longer. Returns what went wrong."""
+    ends = tuple(f"-{name}" for name in names)
+    try:
+        left = [path for path in _leftovers(folder) if path.name.startswith(TRASH) and path.name.endswith(ends)]
+    except FileNotFoundError:
+        return []
+    except OSError as error:
+        return [f"{folder} cannot be listed: {error}"]
+    return [problem for path in left for problem in delete_tree(path)]
 
 
 def sweep(folder: Path) -> list[str]:

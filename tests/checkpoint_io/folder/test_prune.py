@@ -12,6 +12,7 @@ from perdure.checkpoint_io.folder import prune as pruning
 from perdure.checkpoint_io.folder.catalog import mark_bad
 from perdure.checkpoint_io.folder.prune import sweep
 from perdure.checkpoint_io.folder.publish import publish, read_tracker
+from perdure.checkpoint_io.format.names import local_name, published_name
 from perdure.protocol.checkpoints import SaveId, Tier
 from perdure.protocol.host.files import delete_tree
 
@@ -149,3 +150,14 @@ def test_two_delete_the_same(tmp_path: Path) -> None:
     both = [subprocess.Popen([sys.executable, "-c", code, tmp_path]) for _ in range(2)]
     assert [each.wait(120) for each in both] == [0, 0]
     assert names(tmp_path) == []
+
+
+@pytest.mark.parametrize("tier", [Tier.DURABLE, Tier.LOCAL])
+def test_a_second_try_deletes_what_the_first_has_only_renamed(tmp_path: Path, tier: Tier) -> None:
+    """The disk was read-only for a moment, say. The order is done only when the space is free."""
+    save, local = SaveId(10, 1, 0), tier is Tier.LOCAL
+    folder = tmp_path / "n0" if local else tmp_path
+    (folder / f".trash-1-{local_name(save) if local else published_name(10)}" / "shard").mkdir(parents=True)
+    (folder / f".trash-2-{published_name(20)}").mkdir()
+    assert prune(tmp_path, save, tier, "n0") == []
+    assert os.listdir(folder) == [f".trash-2-{published_name(20)}"]
