@@ -4,29 +4,21 @@ For people a line has columns, also for `grep 'round 7 '`, `grep n2/1` or `grep 
 
     2026-11-30 03:12:45.120 ERROR round 7   rank 3 (n2/1)   FAULT      killed by SIGKILL, step 4120
 
-A longer text is cut after LINE_WIDTH columns and ends with `...`; the JSON log has the whole one. Warnings and errors
-may take up to WRAP_LINES lines, each with all columns.
+One event is one complete line, however long. Line breaks and other control characters in the text are escaped.
 
 For programs a line is one JSON object with all fields. `seq` gives the order of the lines, since wall time may jump.
 """
 
-import textwrap
 from datetime import datetime
 from typing import Any
 
 import msgspec
 
 from ...protocol.faults import DETAIL_LIMIT
-from ...protocol.host.text import ELLIPSIS, clean, clip, shortened
-from ...protocol.host.text import columns as columns_of
+from ...protocol.host.text import clean, clip
 
 LINE_LIMIT = 262_144
 """Bytes of the largest JSON line; the fields of a larger one are left out and named."""
-
-LINE_WIDTH = 160
-WRAP_LINES = 4
-
-_WRAPPED = frozenset({"warning", "error"})
 
 _LEVEL_WIDTH = 5
 _ROUND_WIDTH = 9
@@ -54,10 +46,10 @@ class LogRecord(msgspec.Struct, frozen=True):
 
 
 def readable(line: LogRecord, own_host: str, more: str = "") -> bytes:
-    """`line` for people.
+    """Format a record as one line of the human-readable log.
 
-    own_host: the controller's; it is not named, nor is another one if the line has a slot
-    more: a remark that stands at the end even if the text is cut
+    own_host: the controller's host, which is omitted; any host is omitted if the record has a slot
+    more: a remark to append to the text
     """
     level = _LEVEL_NAMES.get(line.level, line.level.upper())
     round_ = "" if line.round is None else f"round {line.round}"
@@ -72,18 +64,7 @@ def readable(line: LogRecord, own_host: str, more: str = "") -> bytes:
     )
     head = one_line(" ".join(columns))
     text = one_line(clip(_without(who, line.text), DETAIL_LIMIT))
-    *first, last = _wrapped(text, LINE_WIDTH - columns_of(head)) if line.level in _WRAPPED else [text]
-    lines = [shortened(head + part, LINE_WIDTH) for part in first]
-    lines.append(shortened(head + last, LINE_WIDTH - len(more)) + more)
-    return "".join(f"{each}\n" for each in lines).encode("utf-8", "backslashreplace")
-
-
-def _wrapped(text: str, width: int) -> list[str]:
-    if columns_of(text) <= width:
-        return [text]
-    wrapper = textwrap.TextWrapper(max(width, 40), max_lines=WRAP_LINES, placeholder=f" {ELLIPSIS}")
-    wrapper.break_on_hyphens = False  # people copy options from there
-    return wrapper.wrap(text) or [text]
+    return f"{(head + text).rstrip()}{more}\n".encode("utf-8", "backslashreplace")
 
 
 def _without(who: str, text: str) -> str:

@@ -7,6 +7,12 @@ from collections.abc import Iterable
 
 ELLIPSIS = "..."
 
+USER_TEXT_LIMIT = 2000
+"""The maximum length of user-supplied text, such as an exception's message, when a log message quotes it.
+
+The limit only guards against huge values. The log messages themselves are never truncated.
+"""
+
 
 def counted(number: int, word: str) -> str:
     """`1 rank`, `3 ranks`."""

@@ -6,7 +6,6 @@ from pathlib import Path
 import pytest
 
 from perdure.controller.log.lines import LogRecord, readable
-from perdure.protocol.host.text import columns
 
 from .player import ScenarioPlayer
 
@@ -40,8 +39,7 @@ def test_scenario(name: str, rewrite: bool) -> None:
 
 
 @pytest.mark.parametrize("name", SCENARIOS)
-def test_what_people_read_of_a_scenario_fits_a_terminal(name: str) -> None:
-    """Of the story of a round the end may be cut: lines before it have told who failed, and why."""
+def test_each_event_of_a_scenario_is_one_complete_line(name: str) -> None:
     player = ScenarioPlayer()
     for commands, _ in split((FOLDER / f"{name}.txt").read_text())[1]:
         player.play(commands)
@@ -58,11 +56,9 @@ def test_what_people_read_of_a_scenario_fits_a_terminal(name: str) -> None:
             said.event,
             said.text,
         )
-        shown = readable(line, "n0").decode().splitlines()
-        assert max(columns(each) for each in shown) <= 160
-        if shown[-1].endswith("..."):
-            assert said.event in ("recovered", "struck"), shown
-            assert said.event != "recovered" or " ms (abort" in shown[0] or "not timed" in shown[0], shown
+        (shown,) = readable(line, "n0").decode().splitlines()
+        assert shown.endswith(said.text.rpartition("\n")[2][-20:].rstrip())
+        assert "..." not in shown
 
 
 def test_there_are_scenarios() -> None:

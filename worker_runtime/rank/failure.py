@@ -7,11 +7,10 @@ from collections.abc import Iterator
 from types import CodeType, FrameType
 
 from ...protocol.faults import DETAIL_LIMIT, NO_RESTORE, Fault, FaultKind
-from ...protocol.host.text import clean, clip
+from ...protocol.host.text import USER_TEXT_LIMIT, clean, clip
 from ...protocol.names import Slot
 from ..shared.peer_errors import PEER_TYPES, blames_a_peer
 
-MESSAGE_LIMIT = 500
 CHAIN_LIMIT = 32
 
 _PACKAGE = os.path.dirname(os.path.dirname(os.path.dirname(os.path.abspath(__file__))))
@@ -135,7 +134,7 @@ class Witness:
             generation=self._generation,
             round=index,
             kind=FaultKind.EXCEPTION,
-            message=clip(f"{name}: {text}" if text else name, MESSAGE_LIMIT),
+            message=clip(f"{name}: {text}" if text else name, USER_TEXT_LIMIT),
             detail=_detail(error),
             error=name,
             place=place,
@@ -153,7 +152,7 @@ class Witness:
             generation=self._generation,
             round=index,
             kind=FaultKind.EXIT,
-            message=clip(f"{type(error).__name__}: the process leaves with code {code}", MESSAGE_LIMIT),
+            message=clip(f"{type(error).__name__}: the process leaves with code {code}", USER_TEXT_LIMIT),
             code=code,
             error=type(error).__name__,
             place=place,
@@ -162,7 +161,7 @@ class Witness:
 
     def unhealthy(self, what: str, detail: str, index: int, step: int) -> Fault:
         """A finalize step or a health check failed: this process is not fit for another round."""
-        message = clip(clean(what), MESSAGE_LIMIT)
+        message = clip(clean(what), USER_TEXT_LIMIT)
         kind = FaultKind.HEALTH_CHECK
         return Fault(self._slot, self._generation, index, kind, message, clip(clean(detail), DETAIL_LIMIT), step=step)
 

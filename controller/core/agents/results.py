@@ -1,13 +1,10 @@
 """Writes what ranks say of the results of a step into the cases (`state/verdicts.py`), and tells what that decides."""
 
 from ....protocol.checked_step import CheckedStep, Rejection
-from ....protocol.host.text import shortened
+from ....protocol.host.text import USER_TEXT_LIMIT, shortened
 from ..state.job_state import JobState
 from ..state.roster import LeftOut, SlotRecord
 from ..state.verdicts import Case, CaseKey, Verdict, begin, follow
-
-CHECK_WIDTH = 48
-"""Columns of a check's name in the log."""
 
 
 def take(job: JobState, record: SlotRecord, checked: CheckedStep) -> None:
@@ -58,7 +55,7 @@ def _tell(job: JobState, record: SlotRecord, key: CaseKey, case: Case, device: s
     job.round.verdicts_told.add(alike)
     job.tell(
         "result",
-        f"{shortened(key.check, CHECK_WIDTH)} of step {key.step} {_meaning(case, device, found)}",
+        f"{shortened(key.check, USER_TEXT_LIMIT)} of step {key.step} {_meaning(case, device, found)}",
         level=level,
         rank=key.rank,
         slot=record.slot,

@@ -5,7 +5,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 
 from ....protocol.faults import Fault, FaultKind
-from ....protocol.host.text import ELLIPSIS, plural, shortened, spans
+from ....protocol.host.text import USER_TEXT_LIMIT, plural, shortened, spans
 from ....protocol.position import Position
 from .commands import Finished
 from .roster import SlotRecord
@@ -14,44 +14,23 @@ from .round import RoundState
 LIST_LIMIT = 16
 """Names listed in one line; the rest is counted."""
 
-FAULT_WIDTH = 88
-"""Columns of a fault in the log; a line of it has 160."""
-
-SAID_WIDTH = 160
-"""Columns of what a process said last; the log has four lines for a whole reason."""
-
-ENDED_WIDTH = 56
-"""Columns of the job's reason in its last line: all of it was told when the job began to end."""
-
-PLACE_WIDTH = 40
-"""Columns of a place in it: the end of the path says more than its beginning."""
-
 
 def what(fault: Fault, *, short: bool = False) -> str:
-    """`ValueError: boom at /home/me/train.py:12, step 20`: its first line; the rest is in the fault's detail.
+    """Describe a fault in one line: `ValueError: boom at /home/me/train.py:12, step 20`.
 
-    short: in FAULT_WIDTH columns, with the end of the place and the beginning of the message.
+    short: omit the boilerplate in messages of gloo and torch; see `plain`
     """
-    message = fault.message.partition("\n")[0]
-    place = _end_of(fault.place) if short else fault.place
-    where = f" at {place}" if place else ""
+    message = plain(fault.message) if short else fault.message.partition("\n")[0]
+    where = f" at {fault.place}" if fault.place else ""
     step = f"step {fault.step}"
     where += f", {step}" if fault.step >= 0 and step not in message else ""
-    return (shortened(plain(message), FAULT_WIDTH - len(where)) if short else message) + where
-
-
-def _end_of(place: str) -> str:
-    """A place in PLACE_WIDTH columns."""
-    if len(place) <= PLACE_WIDTH:
-        return place
-    end = place[len(ELLIPSIS) - PLACE_WIDTH :]
-    return ELLIPSIS + (end[end.index("/") :] if "/" in end else end)
+    return message + where
 
 
 def stands(position: Position) -> str:
-    """`stands at loader.py:88, in fetch`; what is known instead if it did not tell that."""
+    """Describe where a rank is blocked (`stands at loader.py:88, in fetch`), or why that is unknown."""
     function = f", in {position.function}" if position.function else ""
-    where = f"stands at {_end_of(position.place)}{function}" if position.place else ""
+    where = f"stands at {position.place}{function}" if position.place else ""
     return " and ".join(filter(None, (position.trouble, where))) or "has not told where it stands"
 
 
@@ -78,12 +57,12 @@ def hopeless(fault: Fault, rank: int | None = None, hint: str = "") -> str:
 def _said_last(fault: Fault) -> str:
     """`: KeyError: 'lr'`: the last line of what a process that has left wrote to stderr, where Python says why."""
     *_, last = fault.detail.strip().split("\n")
-    return f": {shortened(last, SAID_WIDTH)}" if last else ""
+    return f": {shortened(last, USER_TEXT_LIMIT)}" if last else ""
 
 
 def ended(end: Finished) -> str:
     """`the job ended with code 0: completed; 8 of 8 saves published`."""
-    reason = shortened(end.reason.partition("\n")[0].removesuffix(":"), ENDED_WIDTH)
+    reason = end.reason.partition("\n")[0].removesuffix(":")
     return f"the job ended with code {end.code}: {'; '.join(filter(None, (reason, end.saves)))}"
 
 

@@ -16,7 +16,6 @@ import pytest
 
 from perdure.controller.log.logbook import Logbook
 from perdure.controller.log.outputs import QUEUE_LIMIT, Output, target_of
-from perdure.protocol.host.text import columns
 
 
 def records(folder: Path) -> list[dict[str, Any]]:
@@ -287,19 +286,18 @@ def test_half_a_line_in_a_pipe_is_ended_before_the_next() -> None:
     "text", ["x" * 500, "word " * 100, "\N{PERSON WITH FOLDED HANDS}" * 500, "\x1b" * 500, "é\u0301" * 500]
 )
 @pytest.mark.parametrize("level", ["info", "warning", "error"])
-def test_every_line_for_people_fits_160_columns(tmp_path: Path, text: str, level: str) -> None:
-    """Of warnings and errors four lines are told, of everything else one; the JSON log has all of it."""
-    book = Logbook(tmp_path, "llama", "head")
+def test_a_long_message_is_one_complete_line(tmp_path: Path, text: str, level: str) -> None:
+    stream = io.StringIO()
+    book = Logbook(tmp_path, "llama", "head", stream)
     book.line("note", text, level=level, round=12, rank=3, slot="n2/1")
     book.line("note", f"{text}\nmore\nand more", level=level)
     book.close()
-    lines = texts(tmp_path)
-    assert max(columns(line) for line in lines) <= 160
-    assert min(columns(line) for line in lines) > 60
-    assert len(lines) == (2 if level == "info" else 8)
-    assert all(re.match(r"\d{4}-.* NOTE ", line) for line in lines), "each line has all columns"
-    assert "..." in lines[-1]
-    assert lines[-1].endswith("[2 more lines in perdure.jsonl]")
+    first, second = texts(tmp_path)
+    shown = text.replace("\x1b", "\\x1b")
+    assert first.endswith(f" NOTE       {shown}".rstrip())
+    assert shown.rstrip() in second
+    assert second.endswith("[2 more lines in perdure.jsonl]")
+    assert stream.getvalue().splitlines() == [first, second]
     assert [record["text"] for record in records(tmp_path)] == [text, text]
 
 

@@ -5,13 +5,10 @@ import pytest
 from perdure.controller.core.state.commands import Log
 from perdure.controller.core.state.events import StragglersSought
 from perdure.controller.core.state.stragglers import Score, Scores, Straggler
-from perdure.controller.log.lines import LINE_WIDTH
 
 from ..harness import CoreHarness
 
 SLOW = Straggler(2, 1.31, by_past=False, lost_s=6.1, slow_s=90.0, cause="in section forward (1.9x)")
-HEAD = 68
-"""Columns of the log before the text."""
 
 
 def told(core: CoreHarness, event: str = "straggler") -> list[Log]:
@@ -28,7 +25,6 @@ def test_one_line_when_it_begins_and_one_when_it_is_over() -> None:
         (2, "n1/0", "works 1.31x as long as its peers on a step, in section forward (1.9x); cost 6.1 s in 90 s"),
         (2, "n1/0", "is no straggler any more; it cost 41 s in 10 min"),
     ]
-    assert max(len(said.text) for said in told(core)) + HEAD <= LINE_WIDTH
 
 
 @pytest.mark.parametrize(

@@ -20,11 +20,11 @@ from perdure.protocol.names import AgentName, Slot, slot_name
     [
         (0, "completed", "2 of 2 saves published", "0: completed; 2 of 2 saves published"),
         (1, "ValueError: x\nTraceback", "1 of 2 saves published", "1: ValueError: x; 1 of 2 saves published"),
-        (95, "x" * 300, "1 of 2 saves published", f"95: {'x' * (wording.ENDED_WIDTH - 3)}...; 1 of 2 saves published"),
+        (95, "x" * 300, "1 of 2 saves published", f"95: {'x' * 300}; 1 of 2 saves published"),
         (1, "ValueError: x\nTraceback", "", "1: ValueError: x"),
     ],
 )
-def test_the_last_line_has_the_reason_in_short_and_the_count_of_saves(
+def test_the_last_line_has_the_whole_reason_and_the_count_of_saves(
     code: int, reason: str, saves: str, said: str
 ) -> None:
     assert wording.ended(Finished(code, reason, saves=saves)) == f"the job ended with code {said}"
@@ -98,16 +98,12 @@ def test_the_killed_are_told_by_the_knob_that_ended_them() -> None:
     assert wording.given_up(late) == "rank 0 (why), ranks 3, 5 (barrier_timeout)"
 
 
-def test_of_a_message_the_first_line_is_told_and_in_the_log_what_fits() -> None:
+def test_the_first_line_of_a_message_and_the_place_are_never_truncated() -> None:
     message = f"RuntimeError: {'x' * 400}\nsecond line"
     fault = Fault(Slot("n0/1"), 1, 0, FaultKind.EXCEPTION, message, place="/home/me/train.py:7", step=3)
     assert wording.what(fault) == f"RuntimeError: {'x' * 400} at /home/me/train.py:7, step 3"
-    short = wording.describe(fault, 1, short=True)
-    assert short.startswith("rank 1 (n0/1): RuntimeError: xxx")
-    assert short.endswith("x... at /home/me/train.py:7, step 3")
-    assert len(short) == len("rank 1 (n0/1): ") + wording.FAULT_WIDTH
     deep = msgspec.structs.replace(fault, place=f"/home/{'me/' * 40}train.py:7")
-    assert wording.what(deep, short=True).endswith("x... at .../me/me/me/me/me/me/me/me/train.py:7, step 3")
+    assert wording.describe(deep, 1, short=True) == f"rank 1 (n0/1): RuntimeError: {'x' * 400} at {deep.place}, step 3"
 
 
 def test_what_gloo_says_besides_the_error_is_left_out_of_the_line() -> None:
