@@ -88,7 +88,7 @@ def test_many_different_causes_are_told_in_one_line() -> None:
     assert code == 93
     assert "14x others (rank 0)" in reason
     assert reason.endswith("13x other causes")
-    assert reason.count("x" * 200) == 2, "only the most frequent causes are listed, each in full"
+    assert reason.count("x" * 200) == 3, "only the most frequent causes are listed, each in full"
 
 
 def test_a_hang_between_two_failures_changes_nothing() -> None:
