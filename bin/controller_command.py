@@ -7,7 +7,6 @@ import os
 import signal
 import socket
 import sys
-import textwrap
 from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
@@ -34,8 +33,6 @@ from ..protocol.transport.wire import WireError
 from ..protocol.verdict import JobEnd
 from . import configuration, early_signals
 from .launcher import find_job, find_node, find_run_dir
-
-_SETTINGS_COLUMNS = 88
 
 REFUSALS = (
     ConfigurationError,
@@ -214,9 +211,7 @@ def _tell_settings(chosen: configuration.Configuration, logbook: Logbook) -> Non
         logbook.line("setting", line, level="debug")
     if chosen.changed:
         said = ", ".join(f"{name}={value} ({chosen.sources[name]})" for name, value in chosen.changed.items())
-        text = f"settings that differ from the defaults: {said}"
-        for part in textwrap.wrap(text, _SETTINGS_COLUMNS, break_on_hyphens=False):
-            logbook.line("settings", part)
+        logbook.line("settings", f"settings that differ from the defaults: {said}")
 
 
 def retries_of(settings: Settings, sources: Mapping[str, str], environ: Mapping[str, str]) -> Settings:

@@ -15,14 +15,13 @@ import msgspec
 
 from ...protocol.checked_step import CheckedStep
 from ...protocol.exit_codes import ExitCode
-from ...protocol.host.text import shortened
 from ...protocol.messages.agent_rank import Enter, Finish, Leaving, Ready, Returned
 from ...protocol.settings import Settings
 from ..collectives.abort import Hook
 from ..collectives.store import Port
 from ..collectives.teardown import HealthChecks, await_released
 from ..shared import beat_page as beats
-from ..shared.stderr import SAID_COLUMNS, say
+from ..shared.stderr import say
 from .checkpoints import Checkpoints
 from .imports import take_notes
 from .interrupt import FunctionCall
@@ -257,5 +256,6 @@ class _SupervisedCall:
 
 def _leave(order: Finish) -> NoReturn:
     if os.environ.get("PERDURE_SLOT", "").endswith("/0"):  # one rank of each agent says it
-        say(shortened(f"the job ends with code {order.code}: {order.reason}", SAID_COLUMNS))
+        reason = order.reason.partition("\n")[0].removesuffix(":")
+        say(f"the job ends with code {order.code}: {reason}")
     raise SystemExit(order.code)

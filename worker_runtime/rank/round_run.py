@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 
 from ...protocol.checkpoints import SaveReports
 from ...protocol.faults import Fault, FaultKind
-from ...protocol.host.text import shortened
+from ...protocol.host.text import USER_TEXT_LIMIT, shortened
 from ...protocol.knobs import limits_of
 from ...protocol.messages.agent_rank import Enter, Entered, Leaving, Raised, Ready, Signalled
 from ...protocol.names import NO_ROUND
@@ -28,7 +28,7 @@ from ..collectives.teardown import HealthChecks, Unfit, destroy_groups, run_fina
 from ..collectives.waits import Waits
 from ..shared import beat_page as beats
 from ..shared.beat_page import W_STEP, note_save
-from ..shared.stderr import SAID_COLUMNS, say
+from ..shared.stderr import say
 from .agent_link import AgentLink
 from .checkpoints import Checkpoints
 from .data_loaders import renew_workers
@@ -229,7 +229,7 @@ class RoundRun:
         same = text == around.shown
         around.shown = text
         who = f"rank {self.enter.rank} failed in round {self.enter.round}"
-        say(shortened(f"{who} as before: {fault.message}", SAID_COLUMNS) if same else f"{who}:\n{text}")
+        say(f"{who} as before: {shortened(fault.message, USER_TEXT_LIMIT)}" if same else f"{who}:\n{text}")
 
     def _follows(self, error: SystemExit) -> bool:
         # As in `except RuntimeError: sys.exit(1)` around an aborted collective: a consequence of the interrupt.

@@ -12,7 +12,7 @@ same one is. What may follow when the restarts are used up is in `retries.py`.
 """
 
 from ....protocol.faults import NO_RESTORE, Fault, FaultKind
-from ....protocol.host.text import counted, shortened
+from ....protocol.host.text import counted
 from ....protocol.settings import Settings
 from . import wording
 from .blame import Finding, is_bare_death
@@ -176,7 +176,7 @@ class Budget:
 
     def _count_without_progress(self, finding: Finding) -> None:
         self.rounds_without_progress += 1
-        message = shortened(wording.plain(finding.fault.message), 60)
+        message = wording.plain(finding.fault.message)
         if message not in self._causes and len(self._causes) >= _CAUSES_LIMIT:
             message = "others"
         self._causes.setdefault(message, []).append(finding.rank)
