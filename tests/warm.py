@@ -51,6 +51,8 @@ WITH_TORCH = (
 )
 READ_AT_IMPORT = ("TORCH_", "PYTORCH_")
 """A program whose variables of these kinds differ from the template's is started by exec."""
+READ_LATER = "TORCH_NCCL_"
+"""Variables that torch reads when it makes a process group."""
 OPTIONS = ("-P", "-W", "ignore")
 """What is understood of the interpreter's options."""
 COLD = "TESTS_START_COLD"
@@ -120,7 +122,7 @@ def end_templates() -> None:
 
 
 def _at_import(env: Mapping[str, str]) -> dict[str, str]:
-    return {name: value for name, value in env.items() if name.startswith(READ_AT_IMPORT)}
+    return {name: env[name] for name in env if name.startswith(READ_AT_IMPORT) and not name.startswith(READ_LATER)}
 
 
 def _program_of(command: list[str]) -> list[str]:
