@@ -56,7 +56,9 @@ def main(args: argparse.Namespace) -> int:
         run_dir = find_run_dir(os.environ, args.run_dir, place.job)
         # A controller that is started elsewhere has settings of its own: the agent checks the rules with them later.
         counts = settings if place.alone else None
-        wrong = judge(os.environ, stack, counts) + _wrong_arguments(args.nproc, place, command) + _no_folder(run_dir)
+        plain = not calls_resilient(command, Path.cwd(), os.environ) if args.plain is None else args.plain
+        wrong = judge(os.environ, stack, counts, plain=plain)
+        wrong += _wrong_arguments(args.nproc, place, command) + _no_folder(run_dir)
         if place.alone and args.nproc > 0:
             wrong += size_violations(settings, args.nproc)
         if wrong:
@@ -84,10 +86,11 @@ def main(args: argparse.Namespace) -> int:
         run_dir=run_dir,
         command=tuple(command),
         slots=args.nproc,
-        plain=not calls_resilient(command, Path.cwd(), os.environ) if args.plain is None else args.plain,
+        plain=plain,
         settings=settings,
         given=chosen.given,
         stack=stack,
+        gpus=torchrun_options.visible_gpus(os.environ, os.listdir("/dev")),
         first_index=place.local_id * args.nproc if place.tasks_on_node > 1 else 0,
         controller=_controller_command(place, run_dir, chosen, args) if leads else (),
         deputy=() if place.alone else _controller_of(place, run_dir, "--deputy", "--owner", str(os.getpid())),

@@ -170,6 +170,7 @@ class Enter(msgspec.Struct, frozen=True, tag="enter", omit_defaults=True):
     chaos: faults that it does to its own steps.
     faults: how often the job has failed before.
     node: the rank's, and keys: where the job's keys.json is; both for checkpoints.
+    environ: variables that a resilient function needs and that the process was not started with.
     """
 
     round: int
@@ -189,6 +190,7 @@ class Enter(msgspec.Struct, frozen=True, tag="enter", omit_defaults=True):
     doubted: tuple[int, ...] = ()
     chaos: tuple[PlannedFault, ...] = ()
     faults: FaultRate = NO_FAULTS
+    environ: dict[str, str] = {}
 
 
 class Interrupt(msgspec.Struct, frozen=True, tag="interrupt"):

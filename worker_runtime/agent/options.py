@@ -36,6 +36,8 @@ class AgentOptions:
     """The settings that are not defaults, with their sources."""
     stack: Stack = NO_STACK
     """What is installed here."""
+    gpus: int = 0
+    """The number of NVIDIA GPUs that ranks can see."""
     plain: bool = False
     """The command calls no resilient function, as far as can be seen."""
     first_index: int = 0

@@ -30,6 +30,7 @@ from ...protocol.host.process_id import this_process
 from ...protocol.host.signals import ENDING, WARNINGS, ending_signals
 from ...protocol.messages.agent_rank import (
     RANK_MESSAGE_LIMIT,
+    Enter,
     FromRank,
     Imported,
     Importing,
@@ -109,6 +110,7 @@ from .processes.rank_process import (
     wait_exit,
 )
 from .processes.reaper import become_subreaper, reaper
+from .rank_environment import RankEnvironment
 
 WATCH_S = 0.01
 """The pause between two looks for a step at which a fault of a chaos plan is due."""
@@ -127,10 +129,7 @@ class Agent:
         self._options = options
         self._token = os.urandom(16).hex()
         """In the environment of all that this agent starts, and of their children: so the guard finds them."""
-        # None of the job's settings is here, since a controller that comes back may have others: ranks get them with
-        # their seat.
-        ours = {"PERDURE_TOKEN": self._token, "PERDURE_JOB": options.job, "PERDURE_NODE": options.node}
-        self._environ = {**options.environ, **ours, **self._thrift(options)}
+        self._environment = RankEnvironment(options, self._token)
         # The keys are not there in plain text; the endpoint beside them says so.
         terms = JobTerms(options.job, options.settings, options.node, str(options.run_dir / "keys.json"))
         order = options.order if options.deputy else None
@@ -160,7 +159,7 @@ class Agent:
             starts_controller=bool(options.controller),
         )
         self._depot = DepotLink(
-            self._environ, self._link.deliver, lambda level, text: self._write(LogLine("depot", text, level))
+            self._environment.base, self._link.deliver, lambda level, text: self._write(LogLine("depot", text, level))
         )
         self._processes: dict[Slot, RankProcess] = {}
         self._spawning: dict[Slot, trio.CancelScope] = {}
@@ -169,7 +168,7 @@ class Agent:
         self._output = AgentOutput(options.run_dir, options.agent, self._tell_from_thread)
         self._token_of_loop: trio.lowlevel.TrioToken | None = None
         self._times = SlowestTimes()
-        self._forks = Forks(self._environ, options.command, self._complain)
+        self._forks = Forks(self._environment.base, options.command, self._complain)
         self._torch = ""
         """The version of torch that the ranks have."""
         self._interval_changed = trio.Event()
@@ -184,14 +183,6 @@ class Agent:
         self._left = trio.Event()
         self._bell = trio.Event()
         """Rings after each step of the machine, and when the link has news."""
-
-    @staticmethod
-    def _thrift(options: AgentOptions) -> dict[str, str]:
-        """What torchrun sets for all processes if nobody has: several on a machine would each take all of its cores."""
-        usual = {"OMP_NUM_THREADS": "1"} if options.slots > 1 else {}
-        if options.plain:  # a resilient function must outlive an error of NCCL
-            usual["TORCH_NCCL_ASYNC_ERROR_HANDLING"] = "1"
-        return {name: value for name, value in usual.items() if name not in options.environ}
 
     async def run(self) -> int:
         """Supervise the ranks until the job is over. Returns the exit code."""
@@ -321,7 +312,7 @@ class Agent:
                     await self._bell.wait()  # what the process before had started may hold a device, or a port
                 if action.spare and not action.environ:
                     await self._give_way()
-                environ = {**self._environ, **action.environ}
+                environ = {**self._environment.base, **action.environ}
                 process = await spawn(
                     command,
                     action.slot,
@@ -365,8 +356,13 @@ class Agent:
         process = self._processes.get(action.slot)
         if process is None or process.generation != action.generation or process.finished:
             return
+        message = action.message
+        if isinstance(message, Enter) and (missing := self._environment.missing(message.settings)):
+            message = msgspec.structs.replace(message, environ=missing)
+            for line in self._environment.announce(message.settings):
+                self._write(line)
         try:
-            process.sock.send(encode_rank(action.message))
+            process.sock.send(encode_rank(message))
         except BlockingIOError:
             self._complain(f"{action.slot} has read nothing for so long that its socket is full")
         except OSError:
@@ -554,9 +550,10 @@ class Agent:
 
     def _welcomed(self, welcome: Welcome) -> None:
         former, settings = self._machine.settings, welcome.settings
-        if not self._machine.begun and "OMP_NUM_THREADS" in self._environ.keys() - self._options.environ.keys():
-            text = "each rank has one thread for its work on the CPU (OMP_NUM_THREADS=1); set it to have more"
-            self._write(LogLine("threads", text, once=True))
+        if not self._machine.begun:
+            for line in self._environment.settle(settings):
+                self._write(line)
+            self._forks = Forks(self._environment.base, self._options.command, self._complain)
         self._do(self._machine.welcomed(welcome.incarnation, settings, self._objection(settings)))
         self._output.copy_to(settings.monitor_process_logdir)
         if settings.heartbeat_interval != former.heartbeat_interval or not self._machine.begun:
@@ -573,7 +570,7 @@ class Agent:
         """Why this node cannot run the job with the controller's settings; empty if it can."""
         if self._machine.begun:
             return ""
-        wrong = judge(self._options.environ, self._options.stack, settings)
+        wrong = judge(self._options.environ, self._options.stack, settings, plain=self._options.plain)
         return f"agent {self._options.agent}: {ConfigurationError(wrong)}" if wrong else ""
 
     def _directed(self, incarnation: int, directive: Directive) -> None:

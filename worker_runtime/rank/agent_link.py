@@ -49,6 +49,7 @@ from ...protocol.names import RESERVE
 from ...protocol.settings import Settings
 from ..collectives.operations import Operations, operations
 from ..shared.beat_page import W_AUTO, W_LISTENS, W_STACKS_FILE
+from ..shared.environment_rules import add_missing
 from ..shared.stacks import print_now
 from ..shared.stderr import say
 from .chaos import suffer
@@ -258,6 +259,7 @@ class AgentLink(Generic[RunT]):
         elif order.rank != RESERVE:
             self._interval_s = stamp_interval(order.settings)
             self._began_ns = time_ns()
+            add_missing(os.environ, order.environ)
             # Here and not in the main thread: an Interrupt may follow at once, and must find the round.
             run = self._new_run(order)
             self.interrupter.begin(run.call)

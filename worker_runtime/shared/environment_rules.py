@@ -1,15 +1,18 @@
-"""Rules for a job's environment variables and versions, checked before its first rank is started. Pure.
+"""The environment variables and versions that a job needs: defaults that perdure sets, and conflicts it refuses. Pure.
 
-If one is broken, torch or Slurm ends healthy ranks at the first fault. The rules of NCCL count only where ranks can see
-a GPU, those of Slurm only in a step.
+- An unmodified script gets what torchrun would give it, and no NCCL rule applies to it.
+- A resilient job on a machine with a GPU gets `nccl_defaults` for the variables that the user has not set. A value that
+  the user has set is never changed. It is refused if torch would then end healthy ranks or compute on incomplete data.
+- The Slurm rules apply to both, inside a step.
 """
 
 import os
 import re
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, MutableMapping
 
 import msgspec
 
+from ...protocol.host.text import counted
 from ...protocol.host.versions import TESTED_TORCH, numbers
 from ...protocol.knobs import show
 from ...protocol.settings import OFF, Settings
@@ -20,6 +23,9 @@ MIN_TORCH = (2, 8)
 
 MIN_NCCL = (2, 26, 2)
 """The oldest NCCL with which NVIDIA's own in-process restart is supported."""
+
+NONBLOCKING_HANGS = (2, 26)
+"""The NCCL release whose non-blocking communicators hang at random (pytorch/pytorch#153960)."""
 
 NCCL_MONITOR_TIMEOUT = 480.0
 """torch's default of TORCH_NCCL_HEARTBEAT_TIMEOUT_SEC."""
@@ -32,11 +38,17 @@ LEGACY_BACKENDS = frozenset({"nccl"})
 NCCL2_BACKENDS = frozenset({"nccl2", "nccl-lazy"})
 """`name()` of the backends of torch's older class and of its newer one."""
 
-SURVIVED_MODES = frozenset({"0", "2"})
-"""Values of TORCH_NCCL_ASYNC_ERROR_HANDLING with which torch does not end the process."""
+ERROR_HANDLING = "TORCH_NCCL_ASYNC_ERROR_HANDLING"
+OLD_ERROR_HANDLING = "NCCL_ASYNC_ERROR_HANDLING"
+"""The deprecated name, which torch reads only if the current one is not set."""
+RETHROW = "TORCH_NCCL_RETHROW_CUDA_ERRORS"
+MONITOR_TIMEOUT = "TORCH_NCCL_HEARTBEAT_TIMEOUT_SEC"
+NVLS = "NCCL_NVLS_ENABLE"
+
+TORCHRUN_DEFAULTS = {ERROR_HANDLING: "1"}
+"""What torchrun sets for every worker unless the user has set it."""
 
 FALSE_WORDS = frozenset({"0", "n", "no", "f", "false"})
-QUIET_LEVELS = frozenset({"error", "2", "fatal", "3"})
 
 
 class Stack(msgspec.Struct, frozen=True):
@@ -46,13 +58,14 @@ class Stack(msgspec.Struct, frozen=True):
     """Ranks can see a GPU."""
     torch: str | None = None
     nccl: str | None = None
-    """Their versions, None if unknown."""
+    """The versions of torch and NCCL, None if unknown."""
 
 
 def observe(environ: Mapping[str, str], devices: Callable[[], list[str]] = lambda: os.listdir("/dev")) -> Stack:
-    """The stack of this machine, found without importing torch, which takes seconds."""
+    """Return the stack of this machine, without importing torch, which takes seconds."""
     hidden = environ.get("CUDA_VISIBLE_DEVICES", "unset").strip() in ("", "-1", "NoDevFiles")
-    cuda = not hidden and any(re.fullmatch(r"nvidia\d+", name) for name in devices())
+    # dxg is the GPU under WSL, and kfd is that of ROCm, whose backend is also called nccl.
+    cuda = not hidden and any(re.fullmatch(r"nvidia\d+|dxg|kfd", name) for name in devices())
     nccl = next(filter(None, (installed(f"nvidia-nccl-cu{major}") for major in (13, 12))), None)
     return Stack(cuda, installed("torch"), nccl)
 
@@ -67,14 +80,66 @@ def installed(distribution: str) -> str | None:
         return None
 
 
-def judge(environ: Mapping[str, str], stack: Stack, settings: Settings | None) -> list[Violation]:
-    """Every rule that this environment breaks. settings: None before the controller has sent those of the job."""
+def nccl_defaults(environ: Mapping[str, str], stack: Stack, settings: Settings) -> dict[str, str]:
+    """Return the variables that a resilient job needs on this machine and that `environ` does not set."""
+    if not stack.cuda:
+        return {}
+    wanted = {
+        ERROR_HANDLING: "0",
+        RETHROW: "0",
+        # After an NCCL error the watchdog sleeps four times this long, and destroy_process_group waits for it.
+        "TORCH_NCCL_WAIT_TIMEOUT_DUMP_MILSEC": "100",
+        # After a dump the monitor thread sleeps for MONITOR_TIMEOUT, and the group's destructor waits for it.
+        "TORCH_NCCL_DUMP_ON_TIMEOUT": "0",
+    }
+    if settings.restart_mode != "process":
+        wanted[NVLS] = "0"
+        if numbers(stack.nccl or "")[:2] != NONBLOCKING_HANGS:
+            # NCCL can abort a communicator that is still connecting only if it is non-blocking.
+            wanted["TORCH_NCCL_USE_COMM_NONBLOCKING"] = "1"
+    if NCCL_MONITOR_TIMEOUT <= settings.hard_timeout < OFF:
+        wanted[MONITOR_TIMEOUT] = str(int(settings.hard_timeout * 2))
+    return {name: value for name, value in wanted.items() if name not in environ}
+
+
+def add_missing(environ: MutableMapping[str, str], defaults: Mapping[str, str]) -> None:
+    """Apply `nccl_defaults` in a running rank. They replace torchrun's defaults, but no value that the script set."""
+    for name, value in defaults.items():
+        if environ.get(name) in (None, TORCHRUN_DEFAULTS.get(name)):
+            environ[name] = value
+
+
+def describe_defaults(defaults: Mapping[str, str], environ: Mapping[str, str]) -> str:
+    """Return the log line that lists the result of `nccl_defaults`."""
+    text = "set for recovery on GPUs: " + " ".join(f"{name}={value}" for name, value in defaults.items())
+    if ERROR_HANDLING in defaults and environ.get(OLD_ERROR_HANDLING, "0") != "0":
+        text += f"; torch therefore ignores the deprecated {given(environ, OLD_ERROR_HANDLING)}"
+    return text
+
+
+def judge(
+    environ: Mapping[str, str], stack: Stack, settings: Settings | None, *, plain: bool = False
+) -> list[Violation]:
+    """Return every rule that the user's environment breaks.
+
+    Args:
+        environ: The environment before perdure adds its defaults.
+        stack: What is installed on this machine.
+        settings: The job's settings, or None before the controller has sent them.
+        plain: Whether the program is an unmodified script.
+    """
     found = judge_slurm(environ)
-    if stack.cuda:
-        found += judge_nccl_variables(environ)
-        found += judge_nccl2(environ) if nccl2(environ, stack.torch) else judge_legacy(environ, settings)
-        found += judge_versions(stack)
-    return found
+    if plain or not stack.cuda:
+        return found
+    effective = {**nccl_defaults(environ, stack, settings or Settings()), **environ}
+    found += judge_error_handling(effective)
+    if not nccl2(environ, stack.torch):
+        found += judge_legacy(effective, settings)
+    if settings is not None and settings.restart_mode != "process":
+        rule = f"{NVLS} is 0: NVLink SHARP memory is not released when a communicator is aborted"
+        fix = f"unset {NVLS}, or keep it and set restart_mode=process"
+        found += _variable(effective, NVLS, effective[NVLS] == "0", rule, fix)
+    return found + judge_versions(stack)
 
 
 def nccl2(environ: Mapping[str, str], torch: str | None) -> bool:
@@ -88,35 +153,27 @@ def _variable(environ: Mapping[str, str], name: str, is_right: bool, rule: str, 
     return [] if is_right else [Violation((), rule, fix, given(environ, name))]
 
 
+def judge_error_handling(environ: Mapping[str, str]) -> list[Violation]:
+    """Check the mode of the NCCL watchdog. Modes 1 and 2 abort communicators, and modes 1 and 3 end the process."""
+    rule = (
+        f"{ERROR_HANDLING} is 0 in a resilient job: in other modes torch's watchdog ends healthy processes, or aborts "
+        "a collective without stopping the training, which could then save its incomplete result"
+    )
+    fix = f"export {ERROR_HANDLING}=0, and do not set it in the script"
+    return _variable(environ, ERROR_HANDLING, environ.get(ERROR_HANDLING) == "0", rule, fix)
+
+
 def judge_legacy(environ: Mapping[str, str], settings: Settings | None) -> list[Violation]:
-    """The watchdog of ProcessGroupNCCL, and the monitor of that watchdog."""
-    name = "TORCH_NCCL_RETHROW_CUDA_ERRORS"
-    is_right = environ.get(name, "1").lower() in FALSE_WORDS
-    rule = f"{name} is 0: otherwise torch's watchdog throws CUDA errors on and ends the process"
-    found = _variable(environ, name, is_right, rule, f"export {name}=0")
+    """Check the variables that only ProcessGroupNCCL reads, and not ProcessGroupNCCL2."""
+    is_right = environ.get(RETHROW, "1").lower() in FALSE_WORDS
+    rule = f"{RETHROW} is 0: otherwise torch's watchdog rethrows CUDA errors and ends the process"
+    found = _variable(environ, RETHROW, is_right, rule, f"export {RETHROW}=0")
     return found if settings is None else [*found, *judge_nccl_monitor(environ, settings)]
-
-
-def judge_nccl2(environ: Mapping[str, str]) -> list[Violation]:
-    """The watchdog of ProcessGroupNCCL2, which has no monitor."""
-    name = "TORCH_NCCL_ASYNC_ERROR_HANDLING"
-    rule = f"{name} is 0 or 2: otherwise the watchdog of ProcessGroupNCCL2 ends a healthy process whose peer has died"
-    return _variable(environ, name, environ.get(name) in SURVIVED_MODES, rule, f"export {name}=0")
-
-
-def judge_nccl_variables(environ: Mapping[str, str]) -> list[Violation]:
-    level, nvls = "TORCH_CPP_LOG_LEVEL", "NCCL_NVLS_ENABLE"
-    quiet = f"{level} is error or fatal: at lower levels an abort of communicators logs, and can deadlock"
-    memory = f"{nvls} is 0: memory of NVLink SHARP is not given back when a communicator is aborted"
-    return [
-        *_variable(environ, level, environ.get(level, "").lower() in QUIET_LEVELS, quiet, f"export {level}=error"),
-        *_variable(environ, nvls, environ.get(nvls) == "0", memory, f"export {nvls}=0"),
-    ]
 
 
 def judge_nccl_monitor(environ: Mapping[str, str], settings: Settings) -> list[Violation]:
     """torch's heartbeat monitor ends the process after a timeout; perdure has to act before."""
-    name = "TORCH_NCCL_HEARTBEAT_TIMEOUT_SEC"
+    name = MONITOR_TIMEOUT
     if environ.get("TORCH_NCCL_ENABLE_MONITORING", "1").lower() in FALSE_WORDS or settings.hard_timeout == OFF:
         return []
     text = environ.get(name, f"{NCCL_MONITOR_TIMEOUT:g}")
@@ -136,12 +193,12 @@ def judge_nccl_monitor(environ: Mapping[str, str], settings: Settings) -> list[V
 def judge_process_group(
     backend: str, timeout_s: float, environ: Mapping[str, str], settings: Settings
 ) -> list[Violation]:
-    """A process group that the training function has made. backend: its `name()`; timeout_s: of its collectives."""
+    """Check a new process group, given its backend's `name()` and the timeout of its collectives."""
     if backend in NCCL2_BACKENDS:
-        return judge_nccl2(environ)
+        return judge_error_handling(environ)
     if backend not in LEGACY_BACKENDS:
         return []
-    return [*judge_legacy(environ, settings), *judge_timeout(timeout_s, settings)]
+    return [*judge_error_handling(environ), *judge_legacy(environ, settings), *judge_timeout(timeout_s, settings)]
 
 
 def judge_timeout(timeout_s: float, settings: Settings) -> list[Violation]:
@@ -175,6 +232,19 @@ def untested(torch: str) -> str:
     if numbers(torch)[:2] <= newest:
         return ""
     return f"torch {torch} is newer than {'.'.join(map(str, newest))}, the newest that perdure was tested with"
+
+
+def too_few_gpus(slots: int, gpus: int) -> str:
+    """Return a warning if an agent has more slots than visible GPUs, else an empty string.
+
+    This is not an error, because the job may compute on the CPU, or share GPUs between gloo ranks.
+    """
+    if not 0 < gpus < slots:
+        return ""
+    return (
+        f"--nproc {slots} is more than the {counted(gpus, 'visible GPU')}: LOCAL_RANK {gpus} and above have no GPU of "
+        f"their own, and NCCL needs one for each rank and each hot spare; a job on GPUs needs --nproc {gpus} or less"
+    )
 
 
 def judge_slurm(environ: Mapping[str, str]) -> list[Violation]:

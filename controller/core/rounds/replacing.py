@@ -6,12 +6,21 @@ from ..state.roster import ALIVE
 
 
 def renew(job: JobState) -> bool:
-    """The next round is to have new processes: each one that is there makes room for another."""
-    if not job.stop.renews or Timer.ATTACH in job.timers:
+    """Replace processes before the next round: all of them after a reload, and those that have trained if the job does
+    not recover in process."""
+    if Timer.ATTACH in job.timers:
         return False
-    job.stop.renews = False
+    recovery, everybody = job.budget.recovery, job.stop.renews
+    is_restart = job.closed is job.round or bool(job.stop.planned)  # and not the start of a further function
+    if not everybody and not (is_restart and recovery.needs_new_processes(job.round.index, job.settings)):
+        return False
+    job.stop.renews, recovery.renewed_after = False, job.round.index
     for record in job.roster.slots():
-        if record.standing in ALIVE and not record.dismissed:
+        if (
+            record.standing in ALIVE
+            and not record.dismissed
+            and (everybody or record.served == record.state.generation)
+        ):
             record.rank = None
             record.condemn("a new process is to take its place", makes_room=True)
             record.await_generation(record.state.generation + 1)

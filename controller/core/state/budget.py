@@ -16,6 +16,7 @@ from ....protocol.host.text import counted
 from ....protocol.settings import Settings
 from . import wording
 from .blame import Finding, is_bare_death
+from .recovery import RecoveryHistory
 
 SAME_FAILURE_LIMIT = 3
 """Rounds in a row that may end with the same signature without a new furthest step."""
@@ -71,6 +72,7 @@ class Budget:
 
     def __init__(self) -> None:
         self.rank_faults = 0
+        self.recovery = RecoveryHistory()
         self.furthest_step = -1
         """Of the present resilient function."""
         self.sound = False

@@ -62,7 +62,7 @@ def test_an_nccl_group_that_waits_longer_is_fine() -> None:
 def test_a_group_of_the_newer_class_is_judged_by_its_own_rule(monkeypatch: pytest.MonkeyPatch) -> None:
     check_nccl_group(Group("nccl2", 5), 90.0)
     monkeypatch.setenv("TORCH_NCCL_ASYNC_ERROR_HANDLING", "3")
-    with pytest.raises(ConfigurationError, match="ProcessGroupNCCL2"):
+    with pytest.raises(ConfigurationError, match="TORCH_NCCL_ASYNC_ERROR_HANDLING=3"):
         check_nccl_group(Group("nccl2", 5), 90.0)
 
 

@@ -6,45 +6,98 @@ from perdure.protocol.host.versions import TESTED_TORCH
 from perdure.protocol.settings import OFF, Settings
 from perdure.worker_runtime.shared.environment_rules import (
     Stack,
+    add_missing,
+    describe_defaults,
     judge,
     judge_process_group,
+    nccl_defaults,
     observe,
+    too_few_gpus,
     untested,
 )
 
-GOOD = {"TORCH_CPP_LOG_LEVEL": "error", "TORCH_NCCL_RETHROW_CUDA_ERRORS": "0", "NCCL_NVLS_ENABLE": "0"}
+GOOD = {"TORCH_NCCL_ASYNC_ERROR_HANDLING": "0", "TORCH_NCCL_RETHROW_CUDA_ERRORS": "0", "NCCL_NVLS_ENABLE": "0"}
 GPU = Stack(cuda=True, torch="2.13.0+cu130", nccl="2.28.9")
 NCCL2 = Stack(cuda=True, torch="2.15.0+cu130", nccl="2.28.9")
-NCCL2_GOOD = {"TORCH_CPP_LOG_LEVEL": "error", "TORCH_NCCL_ASYNC_ERROR_HANDLING": "0", "NCCL_NVLS_ENABLE": "0"}
+NCCL2_GOOD = {"TORCH_NCCL_ASYNC_ERROR_HANDLING": "0"}
 
 
 def test_a_job_without_cuda_needs_nothing() -> None:
     assert judge({}, Stack(torch="1.0"), Settings()) == []
+    assert nccl_defaults({}, Stack(torch="2.13.0"), Settings()) == {}
 
 
-@pytest.mark.parametrize("level", ["error", "ERROR", "fatal", "3"])
+@pytest.mark.parametrize("level", ["error", "INFO"])
 def test_a_good_nccl_environment(level: str) -> None:
     assert judge(GOOD | {"TORCH_CPP_LOG_LEVEL": level}, GPU, Settings()) == []
 
 
-def test_an_empty_nccl_environment_breaks_three_rules_at_once() -> None:
-    found = judge({}, GPU, Settings())
-    assert [each.fix for each in found] == [
-        "export TORCH_CPP_LOG_LEVEL=error",
-        "export NCCL_NVLS_ENABLE=0",
-        "export TORCH_NCCL_RETHROW_CUDA_ERRORS=0",
-    ]
-    assert found[0].given == "TORCH_CPP_LOG_LEVEL is not set"
+@pytest.mark.parametrize("stack", [GPU, NCCL2])
+def test_an_empty_environment_gets_defaults_that_its_process_groups_accept(stack: Stack) -> None:
+    assert judge({}, stack, Settings()) == []
+    defaults = nccl_defaults({}, stack, Settings())
+    assert defaults == GOOD | {
+        "TORCH_NCCL_WAIT_TIMEOUT_DUMP_MILSEC": "100",
+        "TORCH_NCCL_DUMP_ON_TIMEOUT": "0",
+        "TORCH_NCCL_USE_COMM_NONBLOCKING": "1",
+    }
+    for backend in ("nccl", "nccl2"):
+        assert judge_process_group(backend, 600, defaults, Settings()) == []
+
+
+def test_values_that_only_slow_down_a_recovery_are_kept_and_accepted() -> None:
+    """NVIDIA's containers set the first variable."""
+    environ = {"TORCH_NCCL_USE_COMM_NONBLOCKING": "0", "TORCH_NCCL_DUMP_ON_TIMEOUT": "1"}
+    assert judge(environ, GPU, Settings()) == []
+    assert not nccl_defaults(environ, GPU, Settings()).keys() & environ.keys()
+
+
+def test_communicators_stay_blocking_with_the_nccl_that_hangs_otherwise() -> None:
+    assert "TORCH_NCCL_USE_COMM_NONBLOCKING" not in nccl_defaults({}, Stack(True, "2.13.0", "2.26.5"), Settings())
+
+
+def test_a_job_that_restarts_processes_may_use_nvls() -> None:
+    settings = Settings(restart_mode="process")
+    assert "NCCL_NVLS_ENABLE" not in nccl_defaults({}, GPU, settings)
+    assert judge({"NCCL_NVLS_ENABLE": "1"}, GPU, settings) == []
+    assert judge({"NCCL_NVLS_ENABLE": "1"}, GPU, None) == []
+
+
+def test_a_long_hard_timeout_raises_the_timeout_of_torchs_monitor() -> None:
+    settings = Settings(hard_timeout=480.0, barrier_timeout=900.0)
+    assert nccl_defaults({}, GPU, settings)["TORCH_NCCL_HEARTBEAT_TIMEOUT_SEC"] == "960"
+    assert judge({}, GPU, settings) == []
+
+
+def test_no_nccl_rule_applies_to_an_unmodified_script() -> None:
+    environ = {"TORCH_NCCL_ASYNC_ERROR_HANDLING": "1", "NCCL_NVLS_ENABLE": "1"}
+    assert judge(environ, Stack(cuda=True, torch="2.4.0"), Settings(), plain=True) == []
+    assert len(judge({"SLURM_STEP_ID": "0", "SLURM_WAIT": "30"}, GPU, Settings(), plain=True)) == 1
+
+
+def test_the_log_names_a_deprecated_variable_that_loses_its_effect() -> None:
+    environ = {"NCCL_ASYNC_ERROR_HANDLING": "1"}
+    text = describe_defaults(nccl_defaults(environ, GPU, Settings()), environ)
+    assert text.endswith("ignores the deprecated NCCL_ASYNC_ERROR_HANDLING=1")
+
+
+def test_late_defaults_replace_torchruns_and_not_the_scripts() -> None:
+    environ = {"TORCH_NCCL_ASYNC_ERROR_HANDLING": "1", "NCCL_NVLS_ENABLE": "1"}
+    add_missing(environ, GOOD)
+    assert environ == GOOD | {"NCCL_NVLS_ENABLE": "1"}
+
+
+@pytest.mark.parametrize(("slots", "gpus", "warns"), [(9, 8, True), (8, 8, False), (4, 0, False)])
+def test_more_slots_than_gpus(slots: int, gpus: int, warns: bool) -> None:
+    assert bool(too_few_gpus(slots, gpus)) is warns
 
 
 @pytest.mark.parametrize(
     ("environ", "stack", "settings", "rule"),
     [
-        ({"TORCH_CPP_LOG_LEVEL": "INFO"}, GPU, Settings(), "TORCH_CPP_LOG_LEVEL is error or fatal"),
         ({"TORCH_NCCL_RETHROW_CUDA_ERRORS": "1"}, GPU, Settings(), "TORCH_NCCL_RETHROW_CUDA_ERRORS is 0"),
         ({"NCCL_NVLS_ENABLE": "2"}, GPU, Settings(), "NCCL_NVLS_ENABLE is 0"),
         ({"TORCH_NCCL_HEARTBEAT_TIMEOUT_SEC": "90"}, GPU, Settings(), "hard_timeout < TORCH_NCCL_HEARTBEAT"),
-        ({}, GPU, Settings(hard_timeout=480.0, barrier_timeout=900.0), "hard_timeout < TORCH_NCCL_HEARTBEAT"),
         ({}, Stack(cuda=True, torch="2.7.1", nccl="2.28.9"), Settings(), "torch is 2.8 or newer"),
         ({}, Stack(cuda=True, torch="2.13.0", nccl="2.26.1"), Settings(), "NCCL is 2.26.2 or newer"),
         ({"SLURM_STEP_ID": "0", "SLURM_KILL_BAD_EXIT": "1"}, Stack(), Settings(), "srun does not kill the step when"),
@@ -94,17 +147,16 @@ def test_the_variables_are_those_of_the_class_that_nccl_means(torch: str, chosen
     """Each has a watchdog of its own; what the other one hears is nobody's business."""
     choice = {} if chosen is None else {"TORCH_DIST_USE_NCCL2": chosen}
     stack = Stack(cuda=True, torch=torch, nccl="2.28.9")
-    good, bad = (NCCL2_GOOD, GOOD) if nccl2 else (GOOD, NCCL2_GOOD)
-    assert judge(good | choice, stack, Settings()) == []
-    (found,) = judge(bad | choice, stack, Settings())
-    fix = "export TORCH_NCCL_ASYNC_ERROR_HANDLING=0" if nccl2 else "export TORCH_NCCL_RETHROW_CUDA_ERRORS=0"
-    assert found.fix == fix
+    found = judge({"TORCH_NCCL_RETHROW_CUDA_ERRORS": "1"} | choice, stack, Settings())
+    assert [each.fix for each in found] == ([] if nccl2 else ["export TORCH_NCCL_RETHROW_CUDA_ERRORS=0"])
 
 
-@pytest.mark.parametrize(("mode", "fine"), [("0", True), ("1", False), ("2", True), ("3", False), (None, False)])
-def test_what_the_newer_watchdog_does_to_a_process(mode: str | None, fine: bool) -> None:
-    environ = {**NCCL2_GOOD, "TORCH_NCCL_ASYNC_ERROR_HANDLING": mode or ""}
-    assert (judge(environ, NCCL2, Settings()) == []) is fine
+@pytest.mark.parametrize(("stack", "backend"), [(GPU, "nccl"), (NCCL2, "nccl2")])
+@pytest.mark.parametrize("mode", ["1", "2", "3"])
+def test_a_watchdog_that_aborts_or_ends_the_process_is_refused(mode: str, stack: Stack, backend: str) -> None:
+    environ = GOOD | {"TORCH_NCCL_ASYNC_ERROR_HANDLING": mode}
+    for (found,) in (judge(environ, stack, Settings()), judge_process_group(backend, 600, environ, Settings())):
+        assert found.given == f"TORCH_NCCL_ASYNC_ERROR_HANDLING={mode}"
 
 
 def test_a_process_group_outlives_hard_timeout() -> None:
@@ -119,7 +171,7 @@ def test_a_process_group_of_the_class_that_nccl_does_not_mean() -> None:
     """A group may name its backend: nccl2, nccl-lazy or nccl-legacy. Only the group itself then knows its class."""
     assert judge_process_group("nccl2", 5, NCCL2_GOOD, Settings()) == []
     assert [each.fix for each in judge_process_group("nccl-lazy", 5, {}, Settings())] == [
-        "export TORCH_NCCL_ASYNC_ERROR_HANDLING=0"
+        "export TORCH_NCCL_ASYNC_ERROR_HANDLING=0, and do not set it in the script"
     ]
     (found,) = judge_process_group("nccl", 91, NCCL2_GOOD, Settings())
     assert found.fix == "export TORCH_NCCL_RETHROW_CUDA_ERRORS=0"
@@ -131,6 +183,7 @@ def test_a_process_group_of_the_class_that_nccl_does_not_mean() -> None:
     [
         ({}, ["null", "nvidia0", "nvidiactl"], True),
         ({}, ["null", "nvidiactl"], False),
+        ({}, ["dxg"], True),
         ({"CUDA_VISIBLE_DEVICES": "0,1"}, ["nvidia0"], True),
         ({"CUDA_VISIBLE_DEVICES": ""}, ["nvidia0"], False),
         ({"CUDA_VISIBLE_DEVICES": "-1"}, ["nvidia0"], False),

@@ -1,0 +1,53 @@
+"""The environment variables that an agent gives to its ranks. `shared/environment_rules.py` has the rules.
+
+Processes start with `base`, which is fixed once the first one has started, because the fork server can only replace a
+process with the same environment. A resilient function may need more than that: the program was taken for an unmodified
+script, or a later controller has other settings. The rank then gets the rest with its rank assignment, which is early
+enough because torch reads the NCCL variables when it creates a process group.
+"""
+
+from ...protocol.messages.log_line import LogLine
+from ...protocol.settings import Settings
+from ..shared.environment_rules import TORCHRUN_DEFAULTS, describe_defaults, nccl_defaults, too_few_gpus
+from .options import AgentOptions
+
+
+class RankEnvironment:
+    """The environment of one agent's ranks."""
+
+    def __init__(self, options: AgentOptions, token: str) -> None:
+        self._options = options
+        # As under torchrun: several processes on a machine would each use all of its cores.
+        threads = {"OMP_NUM_THREADS": "1"} if options.slots > 1 else {}
+        ours = {"PERDURE_TOKEN": token, "PERDURE_JOB": options.job, "PERDURE_NODE": options.node}
+        self._common = {**threads, **options.environ, **ours}
+        self._announced: dict[str, str] = {}
+        self.base = self._common
+        """The environment with which processes are started."""
+
+    def settle(self, settings: Settings) -> list[LogLine]:
+        """Compute `base` from the job's settings, before the first process starts. Returns the lines to log."""
+        options = self._options
+        self.base = {**(TORCHRUN_DEFAULTS if options.plain else self._defaults(settings)), **self._common}
+        lines = [] if options.plain else self.announce(settings)
+        if "OMP_NUM_THREADS" in self.base.keys() - options.environ.keys():
+            text = "each rank has one thread for its work on the CPU (OMP_NUM_THREADS=1); set it to have more"
+            lines.append(LogLine("threads", text, once=True))
+        if text := too_few_gpus(options.slots, options.gpus):
+            lines.append(LogLine("gpus", text, "warning", once=True))
+        return lines
+
+    def missing(self, settings: Settings) -> dict[str, str]:
+        """Return the variables that a resilient function needs and `base` lacks."""
+        return {name: value for name, value in self._defaults(settings).items() if self.base.get(name) != value}
+
+    def announce(self, settings: Settings) -> list[LogLine]:
+        """Return the log line that lists the variables that perdure sets, unless it was returned before."""
+        defaults = self._defaults(settings)
+        if not defaults or defaults == self._announced:
+            return []
+        self._announced = defaults
+        return [LogLine("environment", describe_defaults(defaults, self._options.environ), once=True)]
+
+    def _defaults(self, settings: Settings) -> dict[str, str]:
+        return nccl_defaults(self._options.environ, self._options.stack, settings)
