@@ -231,6 +231,13 @@ class Settings(msgspec.Struct, frozen=True):
     respawn: Annotated[
         bool, Knob("a dead process is replaced by a new one, as a reserve", group="processes of ranks")
     ] = True
+    restart_mode: Annotated[
+        Literal["auto", "process"],
+        Knob(
+            "auto keeps healthy processes until that fails repeatedly; process replaces all at every restart",
+            needs={"respawn": "every restart needs new processes"},
+        ),
+    ] = "auto"
     preload: Annotated[
         str | None,
         Knob("what a new process has imported already, besides torch", kind=KnobKind.MODULES, off="torch alone"),
