@@ -106,6 +106,8 @@ def train(round: perdure.Round, options: argparse.Namespace) -> Result:
     with round.section("setup"):
         on_gpu = torch.cuda.is_available()
         device = torch.device("cuda", int(os.environ["LOCAL_RANK"])) if on_gpu else torch.device("cpu")
+        if on_gpu:
+            torch.cuda.set_device(device)  # otherwise every rank also creates a CUDA context on GPU 0
         dist.init_process_group("nccl" if on_gpu else "gloo")
         rank, world_size = dist.get_rank(), dist.get_world_size()
         corpus = read_corpus()
@@ -168,6 +170,7 @@ def main() -> None:
     for name, value in ALONE.items():
         os.environ.setdefault(name, value)  # a launcher, and perdure before each round, know better
     torch.set_num_threads(1)
+    os.environ.setdefault("CUBLAS_WORKSPACE_CONFIG", ":4096:8")  # deterministic matrix products on a GPU
     torch.use_deterministic_algorithms(True)
 
     result = train(options)

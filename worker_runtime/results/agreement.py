@@ -9,6 +9,7 @@ import torch.distributed as dist
 from xxhash import xxh3_64_intdigest
 
 from ...protocol.host.text import counted
+from .device import collective_device
 
 TOLD_BYTES = 200
 """Of the values of a rank, in an error about them."""
@@ -40,11 +41,16 @@ class PeerResultRejected(RuntimeError):
 
 
 def greatest(number: int, device: torch.device) -> Greatest:
-    """device: one that the process group works with"""
+    """Return the greatest `number` of all ranks. `device` is the device on which this rank computes."""
     rank, world_size = place()
     last_first = [number * world_size + rank, number * world_size + world_size - 1 - rank]
     last, first = _reduce(last_first, device)
     return Greatest(last // world_size, world_size - 1 - first % world_size, last % world_size)
+
+
+def any_rank(flags: list[bool], device: torch.device) -> list[bool]:
+    """Return, for each of `flags`, whether any rank has set it."""
+    return [bool(each) for each in _reduce([int(flag) for flag in flags], device)]
 
 
 def any_rank_in(step: int, here: bool, device: torch.device, same: str = "") -> bool:
@@ -84,6 +90,7 @@ def _reduce(numbers: list[int], device: torch.device) -> list[int]:
     """The greatest of all ranks, for each."""
     if place()[1] == 1:
         return numbers
+    device = collective_device(device)
     if device.type == "cpu":  # gloo goes round the ranks once to gather, and twice to reduce
         return [max(column) for column in zip(*_gather(numbers, device), strict=True)]
     tensor = torch.tensor(numbers, device=device)
@@ -92,7 +99,8 @@ def _reduce(numbers: list[int], device: torch.device) -> list[int]:
 
 
 def _gather(numbers: list[int], device: torch.device) -> list[list[int]]:
-    """Those of each rank."""
+    """Return the `numbers` of each rank."""
+    device = collective_device(device)
     rows = torch.empty(place()[1], len(numbers), dtype=torch.long, device=device)
     dist.all_gather(list(rows.unbind()), torch.tensor(numbers, device=device))  # pyright: ignore[reportUnknownMemberType]
     return cast(list[list[int]], rows.tolist())  # pyright: ignore[reportUnknownMemberType]

@@ -4,7 +4,8 @@ Median and median deviation follow a loss that falls, and one spike among the va
 """
 
 from collections import deque
-from math import inf
+from copy import deepcopy
+from math import inf, isfinite
 from statistics import median
 
 KEPT = 64
@@ -20,12 +21,14 @@ DEVIATION_TO_SPREAD = 1.4826
 
 
 class Baseline:
-    """Of one check."""
+    """The recent values of one check."""
 
     def __init__(self) -> None:
         self._values: deque[float] = deque(maxlen=KEPT)
         self._limit: float | None = None
-        """None: nobody has asked since the last value came. Most checks look for no spikes."""
+        """Computed on demand, because most checks do not look for spikes."""
+        self._unscaled: Baseline | None = None
+        """The same values, each divided by the loss scale of its step. Only kept under a gradient scaler."""
 
     @property
     def limit(self) -> float:
@@ -34,8 +37,21 @@ class Baseline:
             self._limit = self._find_limit() if len(self._values) >= LEAST else inf
         return self._limit
 
-    def add(self, value: float) -> None:
-        """Count an accepted value."""
+    def limit_at(self, scale: float) -> float:
+        """Return the limit for a step with this loss scale.
+
+        A checked value may or may not be proportional to the scale, so a spike must exceed the limit of both readings.
+        """
+        return self.limit if self._unscaled is None else max(self.limit, self._unscaled.limit * scale)
+
+    def add(self, value: float, scale: float = 1.0) -> None:
+        """Record an accepted value of a step with the loss scale `scale`. Overflowed values are left out."""
+        if not isfinite(value):
+            return
+        if self._unscaled is None and scale != 1.0:
+            self._unscaled = deepcopy(self)
+        if self._unscaled is not None and scale > 0:
+            self._unscaled.add(value / scale)
         self._values.append(abs(value))
         self._limit = None
 

@@ -26,6 +26,8 @@ class Result:
     harmless: training may go on with it, if it comes again.
     let_pass: the same, since an earlier round has ended for it.
     same: all ranks must have it alike.
+    may_be_overflow: the value is not finite, and an overflow of scaled gradients would explain that.
+    scale: the loss scale by which the value may have been multiplied.
     """
 
     name: str
@@ -34,6 +36,8 @@ class Result:
     harmless: bool
     let_pass: bool = False
     same: bool = False
+    may_be_overflow: bool = False
+    scale: float = 1.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,6 +65,8 @@ class _Named:
     name: str
     value: Tensor | float
     rule: Rule
+    is_forward: bool
+    """The value is part of the autograd graph, as a loss is, so it was not computed from gradients."""
 
 
 class Checks:
@@ -71,6 +77,7 @@ class Checks:
 
     def add(self, name: str, value: Tensor | float, rule: Rule) -> None:
         """Keep a copy of `value`: the trainer may scale it in place, and its graph must not stay alive."""
+        is_forward = isinstance(value, Tensor) and value.requires_grad
         if isinstance(value, Tensor):
             if value.numel() != 1:
                 shape = tuple(value.shape)
@@ -81,14 +88,20 @@ class Checks:
                 value = float(value)
             except (TypeError, ValueError):
                 raise ValueError(f"round.validate({name!r}) takes one number, not {value!r:.80}") from None
-        self._named.append(_Named(name, value, rule))
+        self._named.append(_Named(name, value, rule, is_forward))
 
     def judge(
-        self, baselines: Mapping[str, Baseline], change: Callable[[str, float], float] = lambda check, value: value
+        self,
+        baselines: Mapping[str, Baseline],
+        change: Callable[[str, float], float] = lambda check, value: value,
+        scale: float = 1.0,
     ) -> dict[str, Result]:
-        """All results, by check: `loss`, `loss 2` and so on where one is checked several times.
+        """Return all results by check: `loss`, `loss 2` and so on if one name is checked several times.
 
-        change: gets the check and its value, and returns the one that counts
+        Args:
+            baselines: The recent values, by the name of the check.
+            change: Fault injection. Gets the check and its value, and returns the value to judge.
+            scale: The loss scale of this step.
         """
         found: dict[str, Result] = {}
         calls: Counter[str] = Counter()
@@ -96,7 +109,7 @@ class Checks:
             calls[named.name] += 1
             number = calls[named.name]
             check = named.name if number == 1 else f"{named.name} {number}"
-            found[check] = _judge(named, change(check, value), baselines[named.name])
+            found[check] = _judge(named, change(check, value), baselines[named.name], scale, isfinite(value))
         return found
 
     def _read(self) -> list[float]:
@@ -111,13 +124,15 @@ def _kept(number: Tensor) -> Tensor | float:
     return float(number) if number.is_cpu else number.reshape(()).to(torch.double, copy=True)
 
 
-def _judge(named: _Named, value: float, usual: Baseline) -> Result:
+def _judge(named: _Named, value: float, usual: Baseline, scale: float, was_finite: bool) -> Result:
     rule = named.rule
+    scale = 1.0 if named.is_forward else scale
     why, harmless, let_pass = "", False, False
     if rule.finite and not isfinite(value):
         why = f"{value}"
     elif rule.rejects is not None and rule.rejects(value):
         why, harmless, let_pass = f"{value:.6g}, by the trainer's check", rule.harmless, rule.let_pass
-    elif rule.spikes and abs(value) > usual.limit:
-        why, harmless = f"{value:.6g}, a spike above {usual.limit:.3g}", True
-    return Result(named.name, value, why, harmless, let_pass, rule.same)
+    elif rule.spikes and abs(value) > (limit := usual.limit_at(scale)):
+        why, harmless = f"{value:.6g}, a spike above {limit:.3g}", True
+    may_be_overflow = rule.finite and not was_finite and not named.is_forward
+    return Result(named.name, value, why, harmless, let_pass, rule.same, may_be_overflow, scale)

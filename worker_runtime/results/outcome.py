@@ -14,6 +14,7 @@ from torch import Tensor, nn
 from torch.autograd.graph import get_gradient_edge
 
 from .checks import Result
+from .device import gpus_of
 from .fsdp import managed_by_fsdp
 from .reading import read
 from .replay import SUMMED, RandomNumbers
@@ -69,12 +70,13 @@ class Recorder:
             if (gradient := summed_gradient(parameter)) is not None
         }
         buffers = {f"buffer {name}": signature(buffer) for name, buffer in self._named(nn.Module.named_buffers)}
+        gpus = gpus_of(parameter for _, parameter in self._named(nn.Module.named_parameters))
         return {
             **_read(self._own),
             **{check: repr(result.value) for check, result in results.items()},
             **_read(summed),
             **_read(buffers),
-            "random numbers": RandomNumbers().digest(),
+            "random numbers": RandomNumbers(gpus).digest(),
         }
 
     def _named(self, members: Any) -> Iterable[tuple[str, Tensor]]:

@@ -7,13 +7,12 @@ their place, but it always has shards after a backward pass.
 from collections.abc import Iterable
 from typing import NamedTuple
 
-import torch
 from torch import nn
 from xxhash import xxh3_64_intdigest
 
 from ...protocol.host.text import shortened
 from ...protocol.model_hash import HashedParameters, ModelHash, TellParameters
-from .device import kind_of, name_of
+from .device import compute_device, kind_of, name_of
 from .reading import read
 from .signature import signature
 
@@ -58,7 +57,7 @@ class ParameterHashes:
 
     def read(self, step: int, modules: Iterable[nn.Module]) -> ModelHash:
         named = [each for module in modules for each in module.named_parameters()]
-        device = next((each.device for _, each in named), torch.device("cpu"))
+        device = compute_device(each for _, each in named)
         values = read([signature(each) for _, each in named])
         self._known = (*self._known, Known(step, name_of(device), [name for name, _ in named], values))[-KEPT:]
         # Only ranks with the same layout hold the same parameters.

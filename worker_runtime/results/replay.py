@@ -13,6 +13,7 @@ import torch
 import xxhash
 from torch import Tensor, nn
 
+from .device import gpus_of
 from .signature import signature
 
 T = TypeVar("T")
@@ -41,11 +42,13 @@ def check_modules(call: str, modules: Sequence[object]) -> None:
 class Batches(Generic[T]):
     """Gives the batches of one step, and after `rewind` the same ones again."""
 
-    def __init__(self, data: Iterator[T]) -> None:
+    def __init__(self, data: Iterator[T], gpus: Sequence[torch.device] | None = None) -> None:
+        """See `RandomNumbers` for `gpus`."""
         if not hasattr(data, "__next__"):
             what = type(data).__name__
             raise CannotReplay(f"round.replayable takes an iterator, not a {what}: make one before the loop, by iter()")
         self._data = data
+        self._gpus = gpus
         self._kept: list[tuple[T, list[tuple[Tensor, int]], RandomNumbers]] = []
         self._at = 0
 
@@ -55,8 +58,8 @@ class Batches(Generic[T]):
     def __next__(self) -> T:
         if self._at == len(self._kept):
             batch = next(self._data)
-            # The data may have drawn some, too.
-            self._kept.append((batch, [(each, each._version) for each in _tensors(batch)], RandomNumbers()))
+            drawn = RandomNumbers(self._gpus)  # loading the batch may have drawn random numbers
+            self._kept.append((batch, [(each, each._version) for each in _tensors(batch)], drawn))
         else:
             batch, _, drawn = self._kept[self._at]
             drawn.restore()
@@ -109,14 +112,15 @@ def _is_generator(state: object) -> bool:
 
 
 class RandomNumbers:
-    """Those of torch, its present device, Megatron, Python and numpy, as they are now."""
+    """A snapshot of the random number generators of torch, the given GPUs, Megatron, Python and numpy."""
 
-    def __init__(self) -> None:
+    def __init__(self, gpus: Sequence[torch.device] | None = None) -> None:
+        """Without `gpus`, the generator of the current device is kept if CUDA is in use."""
         self._python = random.getstate()
         self._numpy: Any = sys.modules.get("numpy")
         self._of_numpy = _numpy_state(self._numpy) if self._numpy is not None else None
         self._torch = torch.get_rng_state()
-        self._cuda = torch.cuda.get_rng_state() if torch.cuda.is_initialized() else None
+        self._cuda = {gpu: torch.cuda.get_rng_state(gpu) for gpu in (gpus_of(()) if gpus is None else gpus)}
         self._megatron = _MegatronStates()
 
     def restore(self) -> None:
@@ -124,13 +128,13 @@ class RandomNumbers:
         if self._numpy is not None:
             self._numpy.random.set_state(self._of_numpy)
         torch.set_rng_state(self._torch)
-        if self._cuda is not None:
-            torch.cuda.set_rng_state(self._cuda)
+        for gpu, state in self._cuda.items():
+            torch.cuda.set_rng_state(state, gpu)
         self._megatron.restore()
 
     def digest(self) -> str:
         """Stands for them all."""
-        states = [self._torch, *([] if self._cuda is None else [self._cuda]), *self._megatron.states()]
+        states = [self._torch, *self._cuda.values(), *self._megatron.states()]
         numbers = (self._python, self._of_numpy, [int(signature(state)) for state in states])
         return xxhash.xxh3_64_hexdigest(pickle.dumps(numbers))
 
@@ -170,7 +174,8 @@ class Conditions:
             for name, buffer in module._buffers.items()  # pyright: ignore[reportPrivateUsage]
             if buffer is not None
         ]
-        self._random = RandomNumbers()
+        self.gpus = gpus_of(self._parameters())
+        self._random = RandomNumbers(self.gpus)
 
     def refuse_gradients(self) -> None:
         """Raise CannotReplay if there are any."""

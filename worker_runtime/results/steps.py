@@ -8,11 +8,14 @@ second_opinion.py`).
 
 With `replay_every` some steps run again though nothing was rejected, and a third time if they do not give the same
 (`replayed_steps.py`). What the last run gave counts.
+
+Values that are not finite because gradients overflowed under a `GradScaler` are accepted (`loss_scaling.py`).
 """
 
 from collections import defaultdict
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
 from contextlib import nullcontext
+from dataclasses import replace
 from functools import partial
 from math import nan
 from typing import Protocol, TypeVar
@@ -26,8 +29,10 @@ from .agreement import PeerResultRejected, any_rank_in
 from .baseline import Baseline
 from .checks import Checks, Result, Rule
 from .determinism import Determinism
-from .device import name_of
+from .device import CPU as CPU
+from .device import compute_device, name_of
 from .injection import Injection
+from .loss_scaling import LossScaling
 from .outcome import Recorder, Run
 from .replay import Batches, Conditions
 from .replayed_steps import ReplayedSteps
@@ -35,8 +40,6 @@ from .signature import local_part
 from .step_faults import StepFaults
 
 T = TypeVar("T")
-
-CPU = torch.device("cpu")
 
 FIRST_STEPS = 3
 """Of a round: in these a trainer is found out that leaves gradients from one step to the next."""
@@ -104,11 +107,12 @@ class CheckedSteps:
 
     def replay(self, step: int, data: Iterator[T], modules: tuple[nn.Module, ...]) -> Generator[Iterator[T]]:
         """Give the batches of `step` once, and again if it has to run again."""
-        batches, conditions = Batches(data), Conditions(modules)
+        conditions = Conditions(modules)
+        batches = Batches(data, conditions.gpus)
         if self._begun < FIRST_STEPS:
             self._begun += 1
             conditions.refuse_gradients()
-        device = next((each.device for module in modules for each in module.parameters()), CPU)
+        device = compute_device(each for module in modules for each in module.parameters())
         for _ in self.run(step, (batches,), conditions, device, modules):
             yield batches
 
@@ -122,7 +126,7 @@ class CheckedSteps:
     ) -> Generator[None]:
         """Stop once for each run of `step`.
 
-        device: on which ranks can agree
+        device: on which this rank computes
         modules: whose gradients are compared, and may be made wrong on purpose
         """
         if self._checks is not None:
@@ -133,12 +137,14 @@ class CheckedSteps:
             self._note("warning", f"{text}, but the loop over round.replayable has to end by itself, on all ranks")
         self.in_doubt = step in self._doubted
         recorder = Recorder(modules) if modules and self._replayed.begin(step) else None
-        once = partial(self._once, step, modules, device, recorder)
+        scaling = LossScaling()
+        once = partial(self._once, step, modules, device, recorder, scaling)
         first = yield from once()
         for each in inputs:
             each.check()
-        rejects = any(result.why for result in first.results.values())
-        was_rejected = any_rank_in(step, rejects, device, _same(first.results))
+        was_rejected = _any_rank_rejects(step, first, device)
+        if was_rejected and (excused := _without_overflow(first, scaling, modules, device)):
+            first, was_rejected = excused, _any_rank_rejects(step, excused, device)
         is_sampled = self._determinism is not None and step % self._sampled_every == 0
         if not was_rejected and not is_sampled and recorder is None:
             self._accept(step, first.results, device)
@@ -147,6 +153,7 @@ class CheckedSteps:
         last, found = (yield from again()), None
         if recorder is not None and not was_rejected:
             last, found = yield from self._replayed.compare(step, first, last, again, device)
+        last = _without_overflow(last, scaling, modules, device) or last
         rejected = (*_rejections(first.results, last.results), *([] if found is None else [found]))
         self._settle(step, last.results, rejected, device)
         if self._determinism is not None and self._determinism.add(_values(first.results), _values(last.results)):
@@ -173,14 +180,19 @@ class CheckedSteps:
         self._checks.add(check, value, rule)
 
     def _once(
-        self, step: int, modules: tuple[nn.Module, ...], device: torch.device, recorder: Recorder | None
+        self,
+        step: int,
+        modules: tuple[nn.Module, ...],
+        device: torch.device,
+        recorder: Recorder | None,
+        scaling: LossScaling,
     ) -> Generator[None, None, Run]:
         self._checks = Checks()
         injection = Injection(self._faults, step, modules, device)
         try:
-            with injection, recorder or nullcontext(), early_optimizer.refused(step, modules):
+            with injection, scaling, recorder or nullcontext(), early_optimizer.refused(step, modules):
                 yield
-                results = self._checks.judge(self._baselines, injection.value)
+                results = self._checks.judge(self._baselines, injection.value, scaling.scale())
                 if any(result.why for result in results.values()) and not _are_finite(modules):
                     results[PARAMETER] = Result(PARAMETER, nan, "nan", harmless=False)
             injection.finish(results)
@@ -202,7 +214,7 @@ class CheckedSteps:
 
     def _accept(self, step: int, results: Mapping[str, Result], device: torch.device, *, told: bool = False) -> None:
         for result in results.values():
-            self._baselines[result.name].add(result.value)
+            self._baselines[result.name].add(result.value, result.scale)
         if step in self._doubted and not told:
             self._tell(self._checked(step, results, device))
 
@@ -210,6 +222,18 @@ class CheckedSteps:
         self, step: int, results: Mapping[str, Result], device: torch.device, rejected: tuple[Rejection, ...] = ()
     ) -> CheckedStep:
         return CheckedStep(self.round, step, name_of(device), rejected, (*results, PARAMETER, OUTCOME))
+
+
+def _any_rank_rejects(step: int, run: Run, device: torch.device) -> bool:
+    return any_rank_in(step, any(result.why for result in run.results.values()), device, _same(run.results))
+
+
+def _without_overflow(run: Run, scaling: LossScaling, modules: Iterable[nn.Module], device: torch.device) -> Run | None:
+    """Return `run` with its overflowed values accepted, or None if it has not overflowed. This is a collective call."""
+    suspects = {check: replace(result, why="") for check, result in run.results.items() if result.may_be_overflow}
+    if not scaling.overflowed(bool(suspects), modules, device):
+        return None
+    return replace(run, results={**run.results, **suspects})
 
 
 def _are_finite(modules: Iterable[nn.Module]) -> bool:
