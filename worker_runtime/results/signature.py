@@ -11,6 +11,8 @@ from torch import Tensor
 
 COLUMNS = 1024
 """Of the table into which a device that is no processor puts a tensor."""
+PIECE_ROWS = 2048
+"""Rows that are summed at once. torch sums an int64 copy of its input, which takes 16 MiB for this many rows."""
 INTEGERS = {1: torch.uint8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
 """By their bytes."""
 
@@ -50,7 +52,10 @@ def weighted_sum(integers: Tensor) -> Tensor:
     rows = integers.numel() // COLUMNS
     table, rest = integers[: rows * COLUMNS].view(rows, COLUMNS), integers[rows * COLUMNS :]
     numbers = torch.arange(max(rows, COLUMNS), device=integers.device)
-    of_rows = table.sum(1, dtype=torch.int64) * (2 * numbers[:rows] + 1)
-    of_columns = table.sum(0, dtype=torch.int64) * (2 * rows * numbers[:COLUMNS])
-    of_rest = rest * (2 * (rows * COLUMNS + numbers[: rest.numel()]) + 1)
-    return of_rows.sum() + of_columns.sum() + of_rest.sum()
+    total = (rest * (2 * (rows * COLUMNS + numbers[: rest.numel()]) + 1)).sum()
+    column_weights = 2 * rows * numbers[:COLUMNS]
+    for start in range(0, rows, PIECE_ROWS):
+        piece = table[start : start + PIECE_ROWS].long()
+        row_weights = 2 * numbers[start : start + len(piece)] + 1
+        total = total + (piece.sum(1) * row_weights).sum() + (piece.sum(0) * column_weights).sum()
+    return total

@@ -5,8 +5,9 @@ from collections.abc import Callable
 import pytest
 import torch
 from torch import Tensor
+from torch.utils._python_dispatch import TorchDispatchMode
 
-from perdure.worker_runtime.results.signature import COLUMNS, signature, weighted_sum
+from perdure.worker_runtime.results.signature import COLUMNS, PIECE_ROWS, signature, weighted_sum
 
 
 def summed(values: Tensor) -> Tensor:
@@ -57,3 +58,21 @@ def test_a_tensor_without_memory_of_its_own_is_not_read_at_address_zero() -> Non
     values = torch.ones(3)
     assert signature(AsyncCollectiveTensor(values)) == signature(values)
     assert int(signature(LoggingTensor(values))) != int(signature(LoggingTensor(-values)))
+
+
+def test_a_large_tensor_is_summed_in_pieces_with_the_same_result() -> None:
+    """torch converts the whole input of an int64 sum first, which takes four times the memory of a 16-bit tensor."""
+    sizes: list[int] = []
+
+    class Sizes(TorchDispatchMode):
+        def __torch_dispatch__(self, function, types, args=(), kwargs=None):
+            if function.overloadpacket is torch.ops.aten.sum:
+                sizes.append(args[0].numel())
+            return function(*args, **kwargs or {})
+
+    rows = 2 * PIECE_ROWS + 3
+    values = torch.randint(-(1 << 15), 1 << 15, (rows, COLUMNS), dtype=torch.int16)
+    with Sizes():
+        found = weighted_sum(values.view(-1))
+    assert max(sizes) == PIECE_ROWS * COLUMNS
+    assert found == (values * (2 * (torch.arange(rows)[:, None] + rows * torch.arange(COLUMNS)) + 1)).sum()
