@@ -28,7 +28,6 @@ def title(text: str) -> None:
 QUIET = {
     "OMP_NUM_THREADS": "1",
     "PYTHONWARNINGS": "ignore",
-    "TORCH_CPP_LOG_LEVEL": "error",
     # torch asks the name server for the name of 127.0.0.1, and waits 5 s for an answer that was lost; TCP loses none.
     "RES_OPTIONS": "use-vc",
 }

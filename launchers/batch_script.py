@@ -85,7 +85,7 @@ def srun_function() -> str:
     An `srun` whose last option is LAST starts the agents. The function runs the controller beside them and ends the
     script with the job's exit code, as the example does, of which it is made. Any other `srun` is as ever.
     """
-    _, begin, body = EXAMPLE.read_text().partition("export TORCH_CPP_LOG_LEVEL")
+    _, begin, body = EXAMPLE.read_text().partition("export SLURM_OOM_KILL_STEP")
     body = _replace(r"^grep (?:.*\n)+?\n", "", begin + body)
     body = _replace(r"^if \[ (?:.*\n)+?srun .* &$", '"$srun" "$@" &', body)
     body = _replace(r"perdure controller &$", '"$srun" "${same[@]}" perdure controller &', body)

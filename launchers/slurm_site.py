@@ -78,9 +78,20 @@ def judge(site: Site, script: str, notice_s: float) -> Iterator[str]:
         r"^#SBATCH --(gpu|gres)", script, re.MULTILINE
     ):
         yield "this site has GPUs, and the script asks for none: add --sbatch gpus-per-node=N"
+    yield from _judge_memory(site, script)
     if (ports := site.config.get("SrunPortRange", "0-0")) not in ("0-0", ""):
         text = f"SrunPortRange={ports}: perhaps no other ports are open between nodes, and perdure uses any free ones"
         yield f"{text}; `srun perdure doctor` in an allocation tells"
+
+
+def _judge_memory(site: Site, script: str) -> Iterator[str]:
+    if re.search(r"^#SBATCH --mem(=| |-per-)", script, re.MULTILINE):
+        return
+    names = ("DefMemPerGPU", "DefMemPerCPU", "DefMemPerNode")
+    values = ((name, source.get(name, "")) for source in (site.partition, site.config) for name in names)
+    if default := next((f"{name}={value}" for name, value in values if value.isdigit() and int(value)), ""):
+        text = f"the script asks for no memory, so {default} (MB) limits the ranks and their staged checkpoints"
+        yield f"{text}: add --sbatch mem=0 for all memory of each node"
 
 
 def _judge_exit_codes(config: Mapping[str, str]) -> Iterator[str]:

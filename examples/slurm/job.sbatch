@@ -18,7 +18,7 @@
 
 set -u
 ranks_per_task=${RANKS_PER_TASK:-2} # as many as a node has GPUs
-export TORCH_CPP_LOG_LEVEL=error NCCL_NVLS_ENABLE=0 TORCH_NCCL_RETHROW_CUDA_ERRORS=0 TORCH_NCCL_ASYNC_ERROR_HANDLING=0 # NCCL
+export SLURM_OOM_KILL_STEP=0 # one rank that runs out of memory must not end the step on all nodes
 export PERDURE_RUN_DIR=${PERDURE_RUN_DIR:-$PWD/perdure-runs/$SLURM_JOB_ID}
 grep -qs '^save *=' perdure.toml || # what is exported counts more than that file
     export PERDURE_SAVE=${PERDURE_SAVE:-$PERDURE_RUN_DIR/checkpoints} PERDURE_SAVE_INTERVAL=${PERDURE_SAVE_INTERVAL:-20}

@@ -2,7 +2,7 @@
 
 import pytest
 
-from perdure.launchers.batch_script import EXAMPLE
+from perdure.launchers.batch_script import EXAMPLE, srun_function
 from perdure.launchers.slurm_site import Site, judge
 
 SCRIPT = EXAMPLE.read_text()
@@ -52,3 +52,15 @@ def test_gpus_that_nobody_asks_for() -> None:
 
 def test_ports_that_may_be_the_only_open_ones() -> None:
     assert "srun perdure doctor" in said({"SrunPortRange": "60001-63000"})
+
+
+def test_a_default_memory_limit_is_reported_unless_the_script_asks_for_memory() -> None:
+    assert said({"DefMemPerNode": "UNLIMITED"}, {"DefMemPerNode": "UNLIMITED"}) == ""
+    assert "DefMemPerCPU=512 (MB)" in said({"DefMemPerCPU": "2000"}, {"DefMemPerCPU": "512"})
+    assert said({"DefMemPerCPU": "2000"}, script=SCRIPT.replace("#SBATCH --requeue", "#SBATCH --mem=0")) == ""
+
+
+@pytest.mark.parametrize("script", [SCRIPT, srun_function()])
+def test_scripts_override_oom_kill_step_and_leave_nccl_variables_alone(script: str) -> None:
+    assert "\nexport SLURM_OOM_KILL_STEP=0 " in script
+    assert "NCCL_" not in script
