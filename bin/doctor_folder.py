@@ -4,16 +4,13 @@ import time
 from collections.abc import Iterator
 from pathlib import Path
 
-from ..controller.journal.lease import Lease, LeaseError, LeaseHeld
+from ..controller.journal.lease import Lease, LeaseError, LeaseHeld, describe_local_locks
 from ..protocol.host.files import remove_file, write_atomic
 from ..protocol.host.mounts import mount_of
 from .doctor_report import Diagnosis
 
 SYNC_S = 1.0
 """How long a small file may take to be durable."""
-
-LOCAL_LOCKS = frozenset({"nolock", "local_lock=all", "local_lock=posix", "localflock"})
-"""Options of NFS and Lustre with which a lock counts on one node only."""
 
 
 def lock_name(folder: Path) -> Path:
@@ -28,9 +25,8 @@ def check_folder(folder: Path) -> Iterator[Diagnosis]:
 
 
 def check_mount(folder: Path, options: frozenset[str]) -> Iterator[Diagnosis]:
-    if wrong := options & LOCAL_LOCKS:
-        text = f"{folder} is mounted with {', '.join(sorted(wrong))}, so locks count on one node only"
-        yield Diagnosis(f"{text} and two controllers could lead one job: mount it without, or choose another --run-dir")
+    if text := describe_local_locks(folder, options):
+        yield Diagnosis(text)
     if "soft" in options:
         text = f"{folder} is mounted with `soft`, so what is written is lost while its server does not answer"
         yield Diagnosis(f"{text}: mount it with `hard`", is_error=False)

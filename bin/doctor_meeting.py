@@ -13,6 +13,7 @@ import msgspec
 import trio
 
 from ..protocol.host.files import remove_file, write_atomic
+from ..protocol.host.lookup import refresh_lookup
 from ..protocol.host.mounts import mount_of
 from ..protocol.transport.wire import host_address
 from .doctor_folder import check_lock
@@ -108,6 +109,7 @@ async def find_point(folder: Path) -> MeetingPoint:
             with suppress(FileNotFoundError):
                 content = await trio.to_thread.run_sync(meeting_file(folder).read_bytes, abandon_on_cancel=True)
                 return msgspec.json.decode(content, type=MeetingPoint)
+            await trio.to_thread.run_sync(refresh_lookup, meeting_file(folder), abandon_on_cancel=True)
             await trio.sleep(LOOK_AGAIN_S)
     mount = mount_of(folder.resolve())
     on = f" (here it is on {mount.kind} at {mount.at})" if mount else ""

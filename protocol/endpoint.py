@@ -9,6 +9,7 @@ from pathlib import Path
 import msgspec
 
 from .host.files import write_atomic
+from .host.lookup import refresh_lookup
 from .host.process_id import ProcessId
 from .settings import Settings
 
@@ -48,11 +49,12 @@ class Endpoint(msgspec.Struct, frozen=True):
 
     @staticmethod
     def read(path: Path) -> "Endpoint | None":
-        """The endpoint, or None if no controller has written one. Raises EndpointError."""
+        """Return the endpoint, or None if no controller has written one yet. Raises EndpointError."""
         try:
             with open(path, "rb") as file:
                 data = file.read(_LIMIT + 1)
         except FileNotFoundError:
+            refresh_lookup(path)
             return None
         except OSError as error:
             raise EndpointError(f"cannot read {path}: {error.strerror}") from error

@@ -29,9 +29,16 @@ from pathlib import Path
 
 import msgspec
 
+from ...protocol.host.mounts import mount_of
 from ...protocol.host.process_id import ProcessId, boot_id, state_of, this_process
 
 _HOLDER_LIMIT = 65_536
+
+HOLDER_WAIT_S = 2.0
+"""How long a process that has just taken the lock may need to write its name into the file."""
+
+LOCAL_LOCKS = frozenset({"nolock", "local_lock=all", "local_lock=posix", "localflock"})
+"""Mount options of NFS and Lustre with which locking succeeds, but excludes only processes of the same node."""
 
 _FLOCK = struct.Struct("@hhqqi0q")
 """struct flock of <fcntl.h>: l_type, l_whence, l_start, l_len, l_pid (zero for OFD locks)."""
@@ -135,6 +142,7 @@ class Lease:
             with contextlib.suppress(OSError):
                 os.ftruncate(fd, 0)
                 os.pwrite(fd, msgspec.json.encode(holder) + b"\n", 0)
+                os.fdatasync(fd)  # NFS otherwise keeps the data on this node for as long as the file is open
         except BaseException:
             os.close(fd)
             raise
@@ -181,12 +189,33 @@ def read_holder(path: Path) -> LeaseHolder | None:
         return None
 
 
+def _await_holder(path: Path) -> LeaseHolder | None:
+    deadline = time.monotonic() + HOLDER_WAIT_S
+    while (holder := read_holder(path)) is None and time.monotonic() < deadline:
+        time.sleep(0.05)
+    return holder
+
+
+def local_locks(directory: Path) -> str:
+    """Return a warning if a lease in `directory` would not exclude other nodes, or else an empty string."""
+    mount = mount_of(directory.resolve())
+    return describe_local_locks(directory, mount.options) if mount else ""
+
+
+def describe_local_locks(directory: Path, options: frozenset[str]) -> str:
+    """Like `local_locks`, for a directory with the given mount options."""
+    if not (wrong := options & LOCAL_LOCKS):
+        return ""
+    text = f"{directory} is mounted with {', '.join(sorted(wrong))}, so locks count on one node only"
+    return f"{text} and two controllers could lead one job: mount it without, or choose another --run-dir"
+
+
 def _lock(fd: int, path: Path, operation: int) -> None:
     try:
         fcntl.fcntl(fd, operation, _FLOCK.pack(fcntl.F_WRLCK, os.SEEK_SET, 0, 0, 0))
     except OSError as error:
         if error.errno in (errno.EAGAIN, errno.EACCES):
-            raise LeaseHeld(path, read_holder(path)) from None
+            raise LeaseHeld(path, _await_holder(path)) from None
         raise _unusable(path, error) from error
 
 
