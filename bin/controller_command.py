@@ -17,7 +17,7 @@ import trio
 
 from ..controller.core.state.retries import Past
 from ..controller.journal.format import JournalError
-from ..controller.journal.lease import Lease, LeaseError, LeaseHeld
+from ..controller.journal.lease import Lease, LeaseError, LeaseHeld, local_locks
 from ..controller.journal.limits_file import LimitsFile
 from ..controller.journal.replay import ReplayedJob, past_of
 from ..controller.journal.run_directory import RunDirectory, RunDirectoryError, attempt_number, scheduled_attempt
@@ -167,6 +167,8 @@ def _lead(
     try:
         if chosen is not None:
             _tell_settings(chosen, logbook)
+        if args.agents != 1 and (unsafe := local_locks(directory.path)):
+            logbook.line("lease", unsafe, level="warning")
         keys = None if args.plain_text else keys_from_environment(os.environ) or create_keys(directory.keys)
         memory = ReplayedJob(directory, job, attempt, logbook)
         if chosen is None:
