@@ -84,6 +84,13 @@ def limits_in(settings: Settings, program: str, world_size: int) -> LearnedLimit
     return LearnedLimits(program, world_size, configured_limits(settings), limits=finite)
 
 
+def shortest_timeout(settings: Settings) -> float:
+    """Return the shortest timeout after which a rank can be found to hang; OFF if hang detection is off."""
+    general = min(settings.soft_timeout, settings.hard_timeout)
+    others = (*limits_of(settings.rank_section_timeouts).values(), *(getattr(settings, name) for name in OTHERS))
+    return OFF if general == OFF else min(general, *others)
+
+
 def limit_set(settings: Settings, name: str) -> float:
     """The limit of a section, or the value of a knob."""
     return getattr(settings, name) if name in OTHERS else limits_of(settings.rank_section_timeouts).get(name, OFF)

@@ -13,11 +13,15 @@ from typing import Any, TextIO
 import msgspec
 
 from ...protocol.host.text import counted
+from ...protocol.timeout_advice import with_advice
 from .lines import LogRecord, readable, structured
 from .outputs import LogFile, Output, target_of
 
 READABLE_NAME = "perdure.log"
 STRUCTURED_NAME = "perdure.jsonl"
+
+_TIMEOUT_EVENTS = frozenset({"hang", "fault", "kill", "killed", "observed", "node_lost", "agent_lost", "ending"})
+"""The events that can report an expired timeout. Their messages get the advice for that timeout."""
 
 
 class Logbook:
@@ -62,6 +66,8 @@ class Logbook:
         fields: further fields of the JSON log
         """
         more = ""
+        if event in _TIMEOUT_EVENTS:
+            text = with_advice(text)
         if self._structured and "\n" in text.strip():
             text, _, detail = text.partition("\n")
             fields.setdefault("detail", detail)

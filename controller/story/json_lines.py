@@ -5,6 +5,7 @@ from typing import Any
 
 import msgspec
 
+from ...protocol.timeout_advice import advice_for
 from ..core.state import wording
 from ..core.state.blame import Finding
 from .checkpoints import published, resume_record
@@ -39,6 +40,7 @@ def round_record(story: JobStory, chapter: Chapter) -> dict[str, Any]:
         "companions": [_finding(story, chapter, finding) for finding in verdict.companions] if verdict else [],
         "victims": [_finding(story, chapter, finding) for finding in verdict.victims] if verdict else [],
         "hang": "" if round is None else round.hang,
+        "advice": advice_for(verdict.cause.fault.message) if verdict else "",
         "stacks": {} if round is None else {r: at.stacks for r, at in sorted(round.positions.items()) if at.stacks},
         "killed": {} if round is None else dict(sorted(round.late.items())),
         "controller_restarted": any(note.tell.event == "controller_back" for note in chapter.notes),

@@ -16,6 +16,7 @@ from ...protocol.host.text import counted, signal_name
 from ...protocol.knobs import show
 from ...protocol.messages.controller_agent import ExitRecord
 from ...protocol.settings import KNOBS, Settings
+from ...protocol.timeout_advice import advice_for, with_advice
 from ..core.rounds.story import blamed
 from ..core.state import wording
 from ..core.state.blame import Blame, Finding
@@ -110,7 +111,7 @@ def _end(story: JobStory, told: Told) -> Iterator[str]:
         yield f"NO END    {_clock(story.last)}   {story.job.state.phase.value} at its last event; {_leader(story)}"
         return
     code = story.ended.code
-    reason, _, detail = story.ended.reason.partition("\n")
+    reason, _, detail = with_advice(story.ended.reason).partition("\n")
     yield f"END       {_clock(story.last)}   code {code} ({_code_name(code)}): {one_line(reason)}"
     if detail.strip() and detail.strip() not in told:
         yield from _rows("detail", (_EDGE + line for line in detail.splitlines()))
@@ -205,6 +206,8 @@ def _cause(story: JobStory, chapter: Chapter, told: Told, *, full: bool) -> Iter
             yield _row("", line)
         if round.hang:
             yield _row("hang", round.hang)
+        if advice := advice_for(fault.message):
+            yield _row("advice", advice)
         yield from _details(story, chapter, finding, told, full=full)
         yield from _stacks(round, finding.rank, full=full)
     yield from _others(story, chapter, verdict, full=full)
@@ -218,7 +221,7 @@ def _killed(story: JobStory, chapter: Chapter, cause: Finding, *, full: bool) ->
     late = [(rank, why) for rank, why in sorted(round.late.items()) if not (told and rank == cause.rank)]
     shown = _some(late, full=full)
     for rank, why in shown:
-        yield f"rank {rank} ({round.seats[rank].slot}): {why}"
+        yield f"rank {rank} ({round.seats[rank].slot}): {with_advice(why)}"
     if len(late) > len(shown):
         yield f"and {len(late) - len(shown)} more: {wording.ranks(rank for rank, _ in late[len(shown) :])}"
 

@@ -51,6 +51,11 @@ def is_alive(process: ProcessId) -> bool:
     return state_of(process) not in ("", "Z", "X")
 
 
+def is_stopped(pid: int) -> bool:
+    """Return whether a process is stopped by a signal such as SIGSTOP."""
+    return _look_at(pid)[0] == "T"
+
+
 def _look_at(pid: int) -> tuple[str, int | None]:
     """State and start time."""
     try:

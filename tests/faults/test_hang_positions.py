@@ -50,7 +50,7 @@ def test_the_rank_and_its_line_are_named_in_each_hang(launch: Callable[..., Job]
         hard_timeout=60,
         barrier_timeout=90,
         section_warmup_timeout=1,
-        rank_section_timeouts="step=1",
+        rank_section_timeouts="setup=1,step=1",
     )
     expected, told = dict[str, tuple[int, str]](), dict[str, tuple[int, str]]()
     lines = lines_of_hangs()

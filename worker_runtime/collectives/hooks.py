@@ -1,8 +1,7 @@
 """Replaces functions of torch while a resilient function runs: these three, and those of `waits.py`.
 
-- `_new_process_group_helper`: the sockets that it opens are those that an abort shuts down (see `gloo`). And gloo's
-  timeout, half an hour by default, is shortened to a value between the limits after which a rank is interrupted and
-  killed: only that ends a wait that gloo has forgotten (see `gloo_waits`).
+- `_new_process_group_helper`: the sockets that it opens are those that an abort shuts down (see `gloo`). The group
+  keeps the timeout that the trainer has asked for.
 - `_create_c10d_store`: torch's client tries to connect in C++ for 5 to 30 minutes, where no signal is handled. It gets
   short attempts instead, one after the other, so that an interrupt can come between them.
 - `DistributedDataParallel.__init__`: the model lets go of its process group last, or the function may never return.
@@ -28,7 +27,6 @@ from datetime import timedelta
 from types import ModuleType
 from typing import Any, cast
 
-from ...protocol.knobs import limits_of
 from ...protocol.settings import Settings
 from ...protocol.settings_rules import ConfigurationError
 from ..shared.environment_rules import LEGACY_BACKENDS, NCCL2_BACKENDS, judge_process_group
@@ -67,25 +65,20 @@ class TorchHooks:
     def __init__(
         self,
         watchers: Mapping[str, Callable[[ModuleType], object]] | None = None,
-        uses_sections: Callable[[], bool] = lambda: False,
         note_nccl: Callable[[float], None] = lambda timeout_s: None,
         makers: Mapping[tuple[str, str], Maker] | None = None,
         note_stage: Callable[[int], None] = lambda stage: None,
     ) -> None:
         """
         watchers: functions by the name of a module; each is called with the module as soon as that is imported
-        uses_sections: whether the trainer says by sections how long its work may take
         note_nccl: gets the timeout of each NCCL group, in seconds
         note_stage: gets the place of this rank in its pipeline, when the group for that is made
         makers: of further functions, by module and name; a method has its class before it (`Work.wait`)
         """
         self.connections: GlooConnections | None = None
         """Those of the present round; None between two rounds."""
-        self._uses_sections = uses_sections
         self._note_nccl = note_nccl
         self._note_stage = note_stage
-        self._limit_s = self._section_limit_s = math.inf
-        """The longest timeout of gloo: for ranks that only ping, and for ranks that use sections."""
         self._hard_s = math.inf
         self.store_port = 0
         """The port of the round's store."""
@@ -98,10 +91,6 @@ class TorchHooks:
 
     def limit(self, settings: Settings) -> None:
         """Take the timeouts of the job."""
-        self._limit_s = gloo_limit(settings)
-        sections = limits_of(settings.rank_section_timeouts).values()
-        longest = max(settings.rank_out_of_section_timeout, settings.section_warmup_timeout, *sections)
-        self._section_limit_s = max(longest - settings.soft_timeout, 0.0) + self._limit_s
         self._hard_s = settings.hard_timeout
 
     def install(self) -> None:
@@ -166,27 +155,11 @@ class TorchHooks:
                 self._note_stage(args[1])
             group = _group_in(made)
             note_group(group)
-            self._limit(group)
             if timeout_s := check_nccl_group(made, self._hard_s):
                 self._note_nccl(timeout_s)
             return made
 
         return helper
-
-    def _limit(self, group: Any) -> None:
-        """Shorten gloo's timeout in a new group."""
-        limit_s = self._section_limit_s if self._uses_sections() else self._limit_s
-        if not math.isfinite(limit_s) or not hasattr(group, "_get_backend"):
-            return
-        torch: Any = sys.modules["torch"]
-        try:
-            backend: Any = group._get_backend(torch.device("cpu"))
-        except RuntimeError:
-            return  # no backend for the CPU: NCCL alone
-        backend = getattr(backend, "wrapped_pg", backend)  # with TORCH_DISTRIBUTED_DEBUG=DETAIL
-        limit = timedelta(seconds=limit_s)
-        if type(backend).__name__ == "ProcessGroupGloo" and backend.options._timeout > limit:
-            backend._set_default_timeout(limit)
 
     def _around_store(self, original: Callable[..., Any]) -> Callable[..., Any]:
         @functools.wraps(original)
@@ -244,11 +217,6 @@ def _owner(module: ModuleType | None, path: str) -> tuple[Any, str]:
     """Whose attribute `path` is, and its last name."""
     *classes, last = path.split(".")
     return functools.reduce(lambda owner, name: getattr(owner, name, NOWHERE), classes, module or NOWHERE), last
-
-
-def gloo_limit(settings: Settings) -> float:
-    """Seconds that one gloo operation may wait: less than the hard_timeout after which the rank is killed."""
-    return (settings.soft_timeout + settings.hard_timeout) / 2
 
 
 def check_nccl_group(made: Any, hard_s: float) -> float:

@@ -25,6 +25,7 @@ from ..shared.beat_page import (
     W_ENTRIES,
     W_IN_SECTIONS,
     W_LEFT,
+    W_PAUSE_MAX,
     W_PAUSE_UNTIL,
     W_PING,
     W_RESUMED,
@@ -196,9 +197,16 @@ class Round:
         return f"Round(index={self.index}, rank={self.rank}, world_size={self.world_size})"
 
     def ping(self, step: SupportsIndex) -> None:
-        """The training has reached `step`. From the first ping of a round on, a lack of pings counts as a hang.
+        """Report that training has reached `step`. Takes well under a microsecond.
 
-        Takes well under a microsecond. Raises TypeError if `step` is no whole number.
+        Work before the first ping of a round is setup and has the `setup` timeout. After the first ping, a rank that
+        does not ping for `soft_timeout` is considered hung.
+
+        Args:
+            step: The number of the training step.
+
+        Raises:
+            TypeError: If `step` is not an integer.
         """
         now = monotonic_ns()
         # From here on no other thread runs (but in `step.__index__`), so both words go into the page of one round.
@@ -237,19 +245,29 @@ class Round:
 
     @contextmanager
     def pause(self, *, max: float) -> Generator[None]:
-        """A context manager in which a lack of progress is no hang, for at most `max` seconds."""
+        """Declare long work: suspend hang detection in a `with` block.
+
+        The pause also covers the ranks that wait for this rank in a collective, so only the working rank has to enter
+        it. Exceptions and process deaths are still detected.
+
+        Args:
+            max: The longest expected duration, in seconds. After it, the usual timeouts apply again.
+
+        Raises:
+            ValueError: If `max` is not a positive number of seconds.
+        """
         if not 0 < max < 1e9:
             raise ValueError(f"round.pause(max={max!r}) takes a positive number of seconds")
         until = monotonic_ns() + int(max * 1e9)
         words = self._words
-        before = words[W_PAUSE_UNTIL]
-        words[W_PAUSE_UNTIL] = until
+        before = words[W_PAUSE_UNTIL], words[W_PAUSE_MAX]
+        words[W_PAUSE_UNTIL], words[W_PAUSE_MAX] = until, int(max * 1e9)
         try:
             yield
         finally:
             words = self._words  # private memory, if the round has ended meanwhile
             words[W_RESUMED] = monotonic_ns()  # first, so that a reader sees that the time in the pause does not count
-            words[W_PAUSE_UNTIL] = before
+            words[W_PAUSE_UNTIL], words[W_PAUSE_MAX] = before
 
     @property
     def checkpointer(self) -> "Checkpointer":

@@ -20,10 +20,11 @@ from typing import NamedTuple
 
 from ...protocol.knobs import LIMIT_NAME_BYTES, LIMITS_MOST, limits_of
 from ...protocol.messages.controller_agent import SAVES_REMEMBERED
+from ...protocol.section_limits import shortest_timeout
 from ...protocol.settings import Settings
 
 PAGE_BYTES = 8192
-MAGIC = 0x3154_4145_4250_0006
+MAGIC = 0x3154_4145_4250_0007
 """The version of the layout below."""
 
 SECTIONS_RECORDED = 16
@@ -42,10 +43,16 @@ W_PING = 9
 W_HEARTBEAT = 10
 """When a client of the trainer's sent its last heartbeat in this round."""
 W_AUTO = 16
+W_IN_COLLECTIVE = 17
+"""When the main thread was last probed, if it was in a collective then; otherwise 0. See `wait_probe.py`."""
 W_PAUSE_UNTIL = 24
 W_RESUMED = 25
-"""When a pause ended last."""
+"""When a pause last ended, or the rank last shadowed an iteration in torch's `Join`."""
+W_PAUSE_MAX = 26
+"""The `max` of the innermost open pause, in nanoseconds; 0 outside of a pause."""
 W_ROUND = 32
+W_ENTERED = 33
+"""When the round began; 0 in a script without a resilient function."""
 W_DYING = 40
 W_CODE = 41
 W_DEPTH = 48
@@ -83,6 +90,8 @@ W_LEARNS = W_OUTSIDE_LIMIT + 3
 """1 if the job learns limits from how long things take."""
 W_WORLD = W_OUTSIDE_LIMIT + 4
 """The number of ranks of the round."""
+W_SHORTEST_LIMIT = W_OUTSIDE_LIMIT + 5
+"""The shortest timeout that can apply to the rank."""
 
 W_SPENT = 216
 """From here on where the time of the main thread went in this round, in nanoseconds; see `step_times.py`."""
@@ -158,6 +167,12 @@ class BeatReading(NamedTuple):
     """The exit code, if `dying` is EXITING."""
     saves: tuple[tuple[int, int], ...] = ()
     """See `RankBeat`. All saves before the ping of `step` are among them."""
+    entered_ns: int = 0
+    """When the round began."""
+    in_collective_ns: int = 0
+    """See W_IN_COLLECTIVE."""
+    pause_max_ns: int = 0
+    """See W_PAUSE_MAX."""
 
 
 def _nanoseconds(limit_s: float) -> int:
@@ -281,13 +296,13 @@ class BeatPage:
         words[W_DEPTH] = words[W_LEFT] = words[W_USED] = 0
         words[W_HEARTBEAT] = words[W_WATCHED] = 0
         self.set_terms(settings, world_size)
-        words[W_PAUSE_UNTIL] = words[W_RESUMED] = 0
+        words[W_PAUSE_UNTIL] = words[W_RESUMED] = words[W_PAUSE_MAX] = words[W_IN_COLLECTIVE] = 0
         words[W_SAVES] = 0
         for at in range(W_SPENT, W_SPENT_THEN + SPENT_WORDS):
             words[at] = 0
         words[W_STEP] = -1
         words[W_PING] = 0
-        words[W_AUTO] = now
+        words[W_AUTO] = words[W_ENTERED] = now
         words[W_DYING] = ALIVE
         words[W_ROUND] = index
 
@@ -311,11 +326,8 @@ class BeatPage:
         words[W_OUTSIDE_LIMIT] = _nanoseconds(settings.rank_out_of_section_timeout)
         words[W_FIRST_HEARTBEAT_LIMIT] = _nanoseconds(settings.initial_rank_heartbeat_timeout)
         words[W_HEARTBEAT_LIMIT] = _nanoseconds(settings.rank_heartbeat_timeout)
+        words[W_SHORTEST_LIMIT] = _nanoseconds(shortest_timeout(settings))
         words[W_LEARNS] = int(settings.calc_ft_timeouts)
-
-    def uses_sections(self) -> bool:
-        """Whether the trainer is in a section, or has been in one other than `checkpointing`, in this round."""
-        return self.words[W_DEPTH] > 0 or self.words[W_USED] != 0
 
     def note_group(self, timeout_s: float) -> None:
         """The trainer has made an NCCL process group with this timeout."""
@@ -356,6 +368,9 @@ class BeatPage:
             dying=words[W_DYING],
             code=words[W_CODE],
             saves=_saves(words),
+            entered_ns=words[W_ENTERED],
+            in_collective_ns=words[W_IN_COLLECTIVE],
+            pause_max_ns=words[W_PAUSE_MAX],
         )
 
     def section_name(self, number: int) -> str:

@@ -16,6 +16,7 @@ from threading import get_ident, main_thread
 from time import monotonic_ns
 from typing import Any
 
+from ..collectives.wait_probe import WaitProbe
 from ..rank.supervision import NotSupervised, supervision
 from ..shared.beat_page import (
     LIMITS_MOST,
@@ -79,6 +80,8 @@ class RankMonitorClient:
 
     def __init__(self) -> None:
         self._page: BeatPage | None = None
+        self._probe: WaitProbe | None = None
+        """Only outside of a resilient function, where no runtime thread probes the main thread."""
         self._round = NO_PAGE
         """The round in which this client was last called."""
         self._names: tuple[str, ...] = ()
@@ -95,10 +98,16 @@ class RankMonitorClient:
         return self._page is not None
 
     def init_workload_monitoring(self, num_warmup_iters: int | None = None) -> None:
-        """Begin: from here on the first heartbeat or section has `initial_rank_heartbeat_timeout`.
+        """Start hang detection for this rank.
 
-        num_warmup_iters: is for newer versions of the other package; here `section_warmup_timeout` counts for the first
-            sections of each name
+        The first heartbeat or section is due within `initial_rank_heartbeat_timeout`, and within
+        `rank_out_of_section_timeout` if the user has set that.
+
+        Args:
+            num_warmup_iters: Accepted for compatibility and ignored; see `section_warmup_timeout`.
+
+        Raises:
+            RankMonitorClientError: If the client is already initialized, or the script runs without `perdure run`.
         """
         if self._page is not None:
             raise RankMonitorClientError("RankMonitorClient is already initialized")
@@ -107,7 +116,9 @@ class RankMonitorClient:
         except NotSupervised as error:
             raise RankMonitorClientError(f"nobody watches this process: {error}") from None
         self._page = page
-        self._words()
+        if not self._words()[W_AUTO]:
+            self._probe = WaitProbe(page)
+            self._probe.start()
         self._tell_loaded()
 
     def shutdown_workload_monitoring(self) -> None:
@@ -118,7 +129,9 @@ class RankMonitorClient:
         words = self._page.words
         words[W_LEFT] = monotonic_ns()  # first: from now on the time counts for what else may be judged
         words[W_USED] = words[W_HEARTBEAT] = words[W_WATCHED] = 0
-        self._page, self._round = None, NO_PAGE
+        if self._probe is not None:
+            self._probe.stop()
+        self._page, self._probe, self._round = None, None, NO_PAGE
 
     # ---- signs ------------------------------------------------------------------------------------------------
 

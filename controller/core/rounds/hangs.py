@@ -8,6 +8,7 @@ ends the round at once: then there is nothing to find out.
 from ....protocol.faults import Fault, FaultKind
 from ....protocol.messages.controller_agent import Stage
 from ....protocol.position import Position
+from ....protocol.timeout_advice import advice_for
 from ..state import wording
 from ..state.blame import Finding
 from ..state.explanation import Explanation, explain
@@ -46,10 +47,12 @@ def tell(job: JobState) -> None:
     """Say who holds up the round and where it stands, and note that for the judgement of the round."""
     round = job.round
     found = explain(round.positions, {finding.rank for finding in round.findings.values()})
+    timed_out = round.judge().cause
+    timeout = _expired_timeout(timed_out) if found is not None else ""
     if found is not None and found.culprits:
-        text = f"{found.text}, and {wording.ranks(found.waiting)} waited"
+        text = f"{found.text}, and {wording.ranks(found.waiting)} waited{timeout}"
         for rank in found.culprits:
-            _accuse(job, rank, text)
+            _accuse(job, rank, text, timed_out.fault.stale_s)
     cause = round.judge().cause
     if found is None:
         alike = sorted(each.rank for each in round.findings.values() if _is_like(each, cause))
@@ -57,7 +60,7 @@ def tell(job: JobState) -> None:
         found = Explanation(tuple(alike), (), f"{verb}: {wording.plain(cause.fault.message)}")
     first = cause.rank if cause.rank in found.culprits or not found.culprits else found.culprits[0]
     position = _position_of(job, first)
-    round.hang = _sentence(job, found, first, position)
+    round.hang = _sentence(job, found, first, position) + timeout
     round.shown = tuple(round.seats[rank].slot for rank in dict.fromkeys((first, *found.waiting[:1])))
     record = round.seats[first] if found.culprits else None
     job.tell(
@@ -74,6 +77,12 @@ def tell(job: JobState) -> None:
     )
 
 
+def _expired_timeout(finding: Finding) -> str:
+    """Return a clause on the timeout that fired, as in `; rank 0 timed out: no progress for 60 s (soft_timeout=60)`."""
+    message = wording.plain(finding.fault.message)
+    return f"; rank {finding.rank} timed out: {message}" if advice_for(message) else ""
+
+
 def _is_like(one: Finding, other: Finding) -> bool:
     """Whether two ranks hang in the same way, as far as their agents can see."""
     return one.strength is other.strength and one.fault.interpreter_runs == other.fault.interpreter_runs
@@ -85,13 +94,18 @@ def _position_of(job: JobState, rank: int) -> Position:
     return job.round.positions.get(rank, Position())
 
 
-def _accuse(job: JobState, rank: int, text: str) -> None:
-    """Note that others wait for `rank`, though it may not have been found to hang itself: it has more time, say."""
+def _accuse(job: JobState, rank: int, text: str, stale_s: float) -> None:
+    """Record that other ranks wait for `rank`, whose own timeout may not have expired.
+
+    stale_s: how long the other ranks have waited. The restart budget must not count that time as work.
+    """
     round, record = job.round, job.round.seats[rank]
     state, place = record.state, round.positions.get(rank, Position()).place
     slot, generation = record.slot, round.generations[rank]
     if (slot, generation) not in round.findings:
-        fault = Fault(slot, generation, round.index, FaultKind.SOFT_HANG, text, place=place, step=state.step)
+        fault = Fault(
+            slot, generation, round.index, FaultKind.SOFT_HANG, text, place=place, step=state.step, stale_s=stale_s
+        )
         round.add(fault, rank, job.now)
     round.findings[slot, generation].accused = True
     round.verdict = None

@@ -1,29 +1,34 @@
-"""Whether a rank hangs, judged from its beat page. Pure: all times are seconds of one clock.
+"""Decides from a rank's beat page whether the rank hangs. Pure: all times are seconds of one clock.
 
-A rank that is in sections of its work is judged by their limits, each section by its own, and by nothing else: whoever
-says that a save may take seven minutes is not to be killed for seven minutes without a ping. One that is in none:
+Inside sections only the timeouts of those sections apply: a save that may take seven minutes is not aborted for seven
+minutes without a ping. Outside of sections:
 
-- The *automatic* stamp shows that the main thread runs Python; it stands still in a C call that does not return, and in
-  a frozen process. The *ping* shows that the training advances; it counts from the first ping of a round on. The older
-  of the two is the rank's last progress, and `soft_timeout` its limit.
-- If the trainer uses sections, it may be outside of them for `rank_out_of_section_timeout`.
-- If a client of the trainer's sends heartbeats, the next one has `rank_heartbeat_timeout`. Until there is any sign of
-  the trainer, it has `initial_rank_heartbeat_timeout`.
+- The *automatic* stamp shows that the main thread runs Python; it stops in a C call that does not return, and in a
+  frozen process. The *ping* shows that training advances. The older of the two is the rank's last progress, and
+  `soft_timeout` applies to it.
+- Work before the first ping is setup: the rank is not hung until the `setup` timeout has passed. After that, only the
+  automatic stamp counts until the first ping, so a function that never pings can run for any length of time.
+- A trainer that uses sections may be outside of them for `rank_out_of_section_timeout`. If the user has set this
+  timeout, it also applies before the first section.
+- A trainer that sends heartbeats has `rank_heartbeat_timeout` for each, and `initial_rank_heartbeat_timeout` for its
+  first sign of progress.
 
-Of a trainer that gives several signs (pings, sections, heartbeats) each has its own limit, and it hangs when all are
-overdue: a single heartbeat, or a stray ping, does no harm to somebody who goes on with sections. A process without the
-runtime, which has no automatic stamp, is judged from its first sign on, and not before.
+A trainer that gives several kinds of signs (pings, sections, heartbeats) hangs when all of them are overdue. A process
+without the runtime has no automatic stamp, and is checked only from its first sign on.
 
-What follows at a limit is the same for all: an interrupt, and a kill if it has no effect. The page is read only when a
-limit can have passed.
+Every timeout leads to an interrupt, and to a kill if the interrupt has no effect. `long_work.py` extends the timeouts
+of ranks that wait for another rank's long work.
 """
 
 from dataclasses import dataclass
 from typing import NamedTuple
 
 from ....protocol.knobs import OFF, limits_of
+from ....protocol.section_limits import shortest_timeout
 from ....protocol.settings import Settings
 from ...shared.beat_page import WARM_UP, BeatReading
+
+_DEFAULTS = Settings()
 
 NEARLY = 0.9
 """When one rank hangs, others without progress for this share of the limit count as hanging, too: the controller needs
@@ -62,6 +67,31 @@ class RankProgress:
     """When a client of the trainer's sent its last heartbeat."""
     watched: float | None = None
     """Since when the trainer has such a client."""
+    entered: float | None = None
+    """When the round began; None if there is no runtime."""
+    collective: float | None = None
+    """When the main thread was last probed, if it was in a collective then."""
+    pause_max_s: float = 0.0
+    """The `max` of the open pause; 0 outside of a pause."""
+    stopped: bool = False
+    """The process is stopped by a signal, so it is not doing setup work."""
+
+    @property
+    def is_starting(self) -> bool:
+        """Whether the trainer has given no sign of progress in this round yet."""
+        return self.ping is None and self.heartbeat is None and not self.sections and not self.uses_sections
+
+    @property
+    def setup_since(self) -> float:
+        """When the `setup` timeout began to run; minus infinity if the rank is not in setup."""
+        if self.entered is None or not self.is_starting or self.stopped or self.pause_max_s:
+            return -OFF
+        # Saves pause, too. They must not keep a function that never pings in setup for ever.
+        return self.entered if self.left else max(self.entered, self.pause_until)
+
+    def in_collective(self, now: float, limits: "Limits") -> bool:
+        """Whether the main thread is in a collective. An old probe does not count: the process may be frozen."""
+        return self.collective is not None and now - self.collective < max(limits.shortest_s / 4, 0.5)
 
     @property
     def has_own_limits(self) -> bool:
@@ -87,7 +117,7 @@ class RankProgress:
         return ": Python runs" if self.ping is None else f": no ping after step {self.step}, though Python runs"
 
 
-def progress_of(beat: BeatReading) -> RankProgress:
+def progress_of(beat: BeatReading, *, stopped: bool = False) -> RankProgress:
     return RankProgress(
         auto=beat.auto_ns / 1e9 if beat.auto_ns else None,
         ping=beat.ping_ns / 1e9 if beat.ping_ns else None,
@@ -99,21 +129,28 @@ def progress_of(beat: BeatReading) -> RankProgress:
         completed=beat.completed,
         heartbeat=beat.heartbeat_ns / 1e9 if beat.heartbeat_ns else None,
         watched=beat.watched_ns / 1e9 if beat.watched_ns else None,
+        entered=beat.entered_ns / 1e9 if beat.entered_ns else None,
+        collective=beat.in_collective_ns / 1e9 if beat.in_collective_ns else None,
+        pause_max_s=beat.pause_max_ns / 1e9,
+        stopped=stopped,
     )
 
 
 class Limits:
     """The limits of a job for what its ranks do."""
 
-    def __init__(self, settings: Settings) -> None:
+    def __init__(self, settings: Settings, *, outside_is_set: bool = False) -> None:
+        """outside_is_set: the user has set `rank_out_of_section_timeout`, possibly to its default value"""
+        self.outside_is_set = outside_is_set
         self.soft_s, self.hard_s = settings.soft_timeout, settings.hard_timeout
         self.outside_s = settings.rank_out_of_section_timeout
         self.warm_up_s = settings.section_warmup_timeout
         self.first_heartbeat_s = settings.initial_rank_heartbeat_timeout
         self.heartbeat_s = settings.rank_heartbeat_timeout
         self.sections = limits_of(settings.rank_section_timeouts)
-        limits = (self.soft_s, self.outside_s, self.first_heartbeat_s, self.heartbeat_s, *self.sections.values())
-        self.shortest_s = min(self.hard_s, *(end for limit in limits for end in self.rungs(limit)))
+        self.setup_s = self.sections.get("setup", OFF)
+        self.completion_s = settings.completion_timeout
+        self.shortest_s = shortest_timeout(settings)
         """Whatever a rank begins to do now, no limit of it passes earlier than so much later."""
 
     def rungs(self, limit_s: float) -> tuple[float, float]:
@@ -146,16 +183,46 @@ class Wait(NamedTuple):
 
 def waits_of(progress: RankProgress, limits: Limits, *, with_ping: bool, hangs_since: float | None) -> list[Wait]:
     """Empty: the process has no runtime, and has given no sign yet."""
-    if hangs_since is not None and progress.has_own_limits:
+    if hangs_since is not None and (progress.has_own_limits or progress.setup_since > -OFF):
         # Whatever it is at by now, it is to come to the gate.
         hard = f"hard_timeout={limits.hard_s:g}"
         return [Wait(hangs_since - limits.soft_s, limits.soft_s, limits.hard_s, "hangs, and does not leave", "", hard)]
-    if with_ping and progress.sections:
+    if not with_ping:
+        return [_general(progress.last(with_ping=False), limits)]
+    if progress.sections:
         return [_wait_in(section, progress, limits) for section in progress.sections]
-    if with_ping and progress.has_own_limits:
-        signs = _waits_for_a_sign(progress, limits)
-        return [max(signs, key=lambda wait: wait.since + min(wait.soft_s, wait.hard_s))] if signs else []
-    return [_general(progress.last(with_ping=with_ping), limits)]
+    signs = _waits_for_a_sign(progress, limits) if progress.has_own_limits else _waits_for_progress(progress, limits)
+    if not signs:
+        return []
+    return [max(signs, key=lambda wait: wait.since + min(wait.soft_s, wait.hard_s)), *_unopened(progress, limits)]
+
+
+def _waits_for_progress(progress: RankProgress, limits: Limits) -> list[Wait]:
+    """Return the timeouts of a rank that uses neither sections nor heartbeats. The rank hangs when all have expired."""
+    general, since = _general(progress.last(with_ping=True), limits), progress.setup_since
+    if since == -OFF:
+        return [general]
+    knob = f"rank_section_timeouts: setup={limits.setup_s:g}"
+    what, also = "in setup, before the first ping,", f"; no first ping within {knob}"
+    setup = Wait(since, *limits.rungs(limits.setup_s), what, knob, _with_hard(knob, limits))
+    return [setup, general._replace(soft=general.soft + also, hard=general.hard + also)]
+
+
+def _unopened(progress: RankProgress, limits: Limits) -> list[Wait]:
+    """Return the out-of-section timeout of a rank that has not opened a section, if the user has set that timeout."""
+    if not limits.outside_is_set or progress.uses_sections:
+        return []
+    if progress.watched is not None:
+        last = max(progress.watched, progress.left, progress.pause_until, progress.ping or 0, progress.heartbeat or 0)
+    elif progress.is_starting and limits.setup_s != limits_of(_DEFAULTS.rank_section_timeouts)["setup"]:
+        return []  # the user has also set a timeout for setup, which is more specific
+    else:
+        last = progress.last(with_ping=True)
+    return [_wait(last, limits.outside_s, limits, "outside of sections", "rank_out_of_section_timeout")]
+
+
+def _with_hard(knob: str, limits: Limits) -> str:
+    return f"{knob}, hard_timeout={limits.hard_s:g}"
 
 
 def _general(last: float, limits: Limits) -> Wait:
@@ -186,7 +253,7 @@ def _waits_for_a_sign(progress: RankProgress, limits: Limits) -> list[Wait]:
 
 def _wait(since: float, limit_s: float, limits: Limits, what: str, knob: str) -> Wait:
     knob = f"{knob}={limit_s:g}"
-    return Wait(since, *limits.rungs(limit_s), what, knob, f"{knob}, hard_timeout")
+    return Wait(since, *limits.rungs(limit_s), what, knob, _with_hard(knob, limits))
 
 
 def _wait_in(section: RankSection, progress: RankProgress, limits: Limits) -> Wait:
@@ -194,7 +261,9 @@ def _wait_in(section: RankSection, progress: RankProgress, limits: Limits) -> Wa
     is_warm = limit_s == limits.sections.get(section.name, OFF)
     knob = f"rank_section_timeouts: {section.name}={limit_s:g}" if is_warm else f"section_warmup_timeout={limit_s:g}"
     what = f"in section {section.name!r}"
-    return Wait(max(section.entered, progress.pause_until), *limits.rungs(limit_s), what, knob, f"{knob}, hard_timeout")
+    return Wait(
+        max(section.entered, progress.pause_until), *limits.rungs(limit_s), what, knob, _with_hard(knob, limits)
+    )
 
 
 @dataclass(frozen=True, slots=True)
@@ -237,10 +306,11 @@ def judge(
     ends = [end for wait in waits for end in (wait.since + wait.soft_s * share, wait.since + wait.hard_s)]
     worst = max(waits, key=lambda wait: now - wait.since - min(wait.soft_s, wait.hard_s))
     limit = worst.hard if any(hard) else worst.soft
+    paused = f" after round.pause(max={progress.pause_max_s:g}) expired" if progress.pause_max_s and with_ping else ""
     return Judgement(
         soft=any(soft),
         hard=any(hard),
         stale_s=max(now - progress.last(with_ping=with_ping), 0.0),
         again_at=min((end for end in ends if end > now), default=now + limits.shortest_s),
-        text=f"{worst.what} for {now - worst.since:.2f} s{progress.stuck_in(now, limits)} ({limit})",
+        text=f"{worst.what} for {now - worst.since:.2f} s{paused}{progress.stuck_in(now, limits)} ({limit})",
     )

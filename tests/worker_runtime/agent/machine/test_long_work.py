@@ -1,0 +1,110 @@
+"""The setup timeout, and which ranks are covered by the long work of other ranks."""
+
+from dataclasses import replace
+
+import msgspec
+import pytest
+
+from perdure.protocol.messages.controller_agent import Activity, Directive, Phase, Seat, Stage
+from perdure.protocol.names import Slot
+from perdure.protocol.settings import OFF, Settings
+from perdure.worker_runtime.agent.machine.hang import Limits, RankProgress, RankSection, judge
+from perdure.worker_runtime.agent.machine.long_work import sample
+from perdure.worker_runtime.agent.machine.slot import LocalSlot
+
+LIMITS = Limits(Settings())
+NOW = 1000.0
+
+WAITING = RankProgress(auto=960, ping=960, pause_until=0, entered=1, collective=NOW)
+PAUSED = RankProgress(auto=NOW, ping=960, pause_until=2000, entered=1, pause_max_s=1040)
+IN_SECTION = RankProgress(auto=960, ping=960, pause_until=0, entered=1, sections=(RankSection("step", 960),))
+IN_SETUP = RankProgress(auto=600, ping=None, pause_until=0, entered=600)
+
+
+def interrupted_at(progress, limits=LIMITS):
+    return next((now for now in range(3000) if judge(progress, now, limits, with_ping=True).soft), OFF)
+
+
+def sampled(*pages, connected=True, **directive):
+    slots = [LocalSlot.new(Slot(f"n0/{index}"), index, 1, 0.0) for index in range(len(pages))]
+    for local in slots:
+        local.change(stage=Stage.RUNNING, round=0)
+    seats = tuple(Seat(local.slot, 1, rank) for rank, local in enumerate(slots))
+    order = Directive(0, Phase.RUN, seats, **{"world_size": len(slots), **directive})
+    by_slot = {local.slot: page for local, page in zip(slots, pages, strict=True)}
+    return slots, sample(slots, by_slot, order, LIMITS, NOW, connected=connected)
+
+
+def is_covered(*pages, **options):
+    return sampled(*pages, **options)[0][0].waited_until == NOW
+
+
+def test_the_setup_timeout_applies_until_the_first_ping():
+    starting = RankProgress(auto=10, ping=None, pause_until=0, entered=10)
+    assert interrupted_at(starting) == 610
+    assert not judge(starting, 639, LIMITS, with_ping=True).hard
+    assert judge(starting, 640, LIMITS, with_ping=True).hard
+    assert interrupted_at(replace(starting, ping=10)) == 70
+    assert interrupted_at(replace(starting, pause_until=100)) == 700
+    assert interrupted_at(replace(starting, stopped=True)) == 70
+    assert interrupted_at(replace(starting, pause_until=100, pause_max_s=90)) == 160, "the pause has expired"
+
+
+def test_a_function_that_never_pings_has_the_soft_timeout_after_setup():
+    assert interrupted_at(RankProgress(auto=1e9, ping=None, pause_until=0, entered=10)) == OFF
+    assert interrupted_at(RankProgress(auto=2000, ping=None, pause_until=0, entered=10)) == 2060
+    assert interrupted_at(RankProgress(auto=2000, ping=None, pause_until=1990, left=1990, entered=10)) == 2060
+
+
+def test_the_out_of_section_timeout_applies_before_the_first_section_only_if_it_is_set():
+    is_set = Limits(Settings(), outside_is_set=True)
+    client = RankProgress(auto=None, ping=None, pause_until=0, watched=10)
+    function = RankProgress(auto=10, ping=None, pause_until=0, entered=10)
+    assert (interrupted_at(client), interrupted_at(client, is_set)) == (1810, 310)
+    assert (interrupted_at(function), interrupted_at(function, is_set)) == (610, 310)
+    assert interrupted_at(replace(function, auto=1e9), is_set) == OFF
+    both = msgspec.structs.replace(Settings(), rank_section_timeouts="setup=900")
+    assert interrupted_at(function, Limits(both, outside_is_set=True)) == 910
+
+
+@pytest.mark.parametrize("worker", [PAUSED, replace(PAUSED, pause_until=980, pause_max_s=0), IN_SECTION, IN_SETUP])
+def test_long_work_covers_only_ranks_that_wait_in_a_collective(worker):
+    assert is_covered(WAITING, worker)
+    assert not is_covered(replace(WAITING, collective=None), worker)
+    assert not is_covered(replace(WAITING, collective=960), worker), "a frozen process is not probed any more"
+
+
+@pytest.mark.parametrize(
+    "other",
+    [
+        replace(PAUSED, ping=900, pause_until=930),
+        replace(PAUSED, ping=990, pause_until=980, pause_max_s=0),
+        replace(PAUSED, auto=960, collective=NOW),
+        replace(IN_SECTION, sections=(RankSection("step", 800),)),
+        replace(IN_SECTION, collective=NOW),
+        replace(IN_SETUP, auto=NOW, entered=300),
+        replace(WAITING, auto=NOW, ping=NOW, collective=None),
+    ],
+)
+def test_expired_blocked_or_undeclared_work_covers_no_rank(other):
+    assert not is_covered(WAITING, other)
+
+
+def test_setup_does_not_extend_the_setup_of_other_ranks():
+    waiting = replace(IN_SETUP, collective=NOW)
+    assert not is_covered(waiting, IN_SETUP)
+    assert is_covered(waiting, PAUSED)
+
+
+def test_work_on_another_node_counts_and_is_assumed_without_a_controller():
+    assert not is_covered(WAITING, world_size=2)
+    assert is_covered(WAITING, world_size=2, work=Activity.DECLARED)
+    assert is_covered(WAITING, world_size=2, connected=False)
+    assert not is_covered(WAITING, connected=False)
+
+
+def test_nothing_is_reported_until_a_rank_has_used_half_of_its_timeout():
+    assert sampled(replace(WAITING, auto=980, ping=980), PAUSED)[1] == []
+    slots, (report,) = sampled(WAITING, PAUSED, waiting=True)
+    assert report.slots == tuple(local.state for local in slots)
+    assert [state.activity for state in report.slots] == [Activity.WAITING, Activity.DECLARED]

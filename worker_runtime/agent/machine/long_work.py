@@ -1,0 +1,105 @@
+"""Suspends the timeouts of ranks that wait in a collective while another rank does long work. Pure.
+
+Long work is work in a pause, in a section, or before the first ping, within the timeout that applies to it. The working
+rank may be on another node, so the agents exchange what they see through the controller, and only on demand:
+
+1. A rank that is in a collective and has used up half of its timeout is reported as WAITING.
+2. While any rank is WAITING, the controller sets `Directive.waiting`, and agents report their ranks' long work.
+3. The controller passes that on in `Directive.work`. As long as there is such work, the timeouts of WAITING ranks start
+   again at every sample.
+
+A job with short steps therefore sends no message for this. Real hangs are still found: a rank that is not in a
+collective keeps its timeout, a rank that is blocked in a collective does not count as working, and work stops counting
+when its own timeout expires.
+"""
+
+from collections.abc import Iterable, Mapping
+from dataclasses import replace
+
+from ....protocol.messages.controller_agent import Activity, Directive, Phase, Report, Stage
+from ....protocol.names import Slot
+from .actions import Action
+from .hang import Limits, RankProgress, judge
+from .slot import LocalSlot
+
+ASK_SHARE = 0.5
+"""The share of its timeout after which a waiting rank is reported. The rest is for the two round trips."""
+
+
+def sample_interval_s(limits: Limits) -> float:
+    """Return the time between two calls of `sample`."""
+    return min(max(min(limits.shortest_s, limits.completion_s) / 16, 0.02), 1.0)
+
+
+def sample(
+    slots: Iterable[LocalSlot],
+    pages: Mapping[Slot, RankProgress],
+    order: Directive,
+    limits: Limits,
+    now: float,
+    *,
+    connected: bool,
+) -> list[Action]:
+    """Update the activity of this agent's ranks, extend the timeouts of waiting ranks, and report what has changed.
+
+    connected: whether the agent has a controller
+    """
+    if order.phase is not Phase.RUN:
+        return []
+    inside = [
+        local
+        for local in slots
+        if local.slot in pages and local.state.round == order.round and local.stage in (Stage.RUNNING, Stage.RETURNED)
+    ]
+    found = {local.slot: _activity(local, pages[local.slot], limits, now) for local in inside}
+    # Without a controller, work on other nodes cannot be ruled out, and no hang could be recovered from anyway.
+    unknown = not connected and order.world_size > len(order.seats)
+    work = max([Activity.DECLARED if unknown else order.work, *found.values()])
+    changed: list[LocalSlot] = []
+    for local in inside:
+        activity = found[local.slot]
+        # The setup of one rank does not extend the setup of another, which has the same timeout.
+        needed = Activity.DECLARED if pages[local.slot].is_starting else Activity.SETUP
+        covered = activity is Activity.WAITING and work >= needed
+        if covered or local.covered:  # once more at the end: the wait may have lasted until just now
+            local.waited_until = now
+        local.covered = covered
+        reported = activity if order.waiting or activity is Activity.WAITING else Activity.NONE
+        if reported is not local.state.activity:
+            local.change(activity=reported)
+            changed.append(local)
+    return [Report(tuple(local.state for local in changed))] if changed else []
+
+
+def _activity(local: LocalSlot, progress: RankProgress, limits: Limits, now: float) -> Activity:
+    if local.stage is Stage.RETURNED:
+        # The rank waits for the others to return, which the controller limits by `completion_timeout`.
+        local.returned_at = local.returned_at or now
+        is_late = not local.state.plain and now - local.returned_at >= limits.completion_s * ASK_SHARE
+        return Activity.WAITING if is_late else Activity.NONE
+    if local.state.fault is not None:
+        return Activity.NONE
+    in_collective = progress.in_collective(now, limits)
+    is_blocked = in_collective and (progress.auto is None or now - progress.auto >= limits.shortest_s / 4)
+    if not is_blocked and (work := _long_work(progress, limits, now)):
+        return work
+    if not in_collective:
+        return Activity.NONE
+    progress = replace(progress, pause_until=max(progress.pause_until, local.waited_until))
+    is_late = local.covered or judge(progress, now, limits, with_ping=True, share=ASK_SHARE).soft
+    return Activity.WAITING if is_late else Activity.NONE
+
+
+def _long_work(progress: RankProgress, limits: Limits, now: float) -> Activity:
+    """Return the kind of long work that a rank is doing within its timeout, or NONE."""
+    if progress.pause_until > now:
+        return Activity.DECLARED
+    verdict = judge(progress, now, limits, with_ping=True)
+    if verdict.soft or verdict.hard:
+        return Activity.NONE
+    # A pause may end before the waiting ranks are reported, so the pause counts until the step after it is complete.
+    has_just_paused = progress.pause_until > max(now - limits.shortest_s, progress.ping or 0.0, progress.left)
+    if progress.sections or has_just_paused:
+        return Activity.DECLARED
+    in_setup = progress.watched is not None or now < progress.setup_since + limits.setup_s
+    return Activity.SETUP if progress.is_starting and in_setup else Activity.NONE
