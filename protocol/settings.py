@@ -66,7 +66,7 @@ class Settings(msgspec.Struct, frozen=True):
     soft_timeout: Annotated[
         float,
         Knob(
-            "a rank without progress for so long is interrupted",
+            "Interrupt a rank that makes no progress for this long, except in setup, a pause or a section",
             group="hanging ranks and lost agents",
             off="no interrupt",
             less_than={
@@ -78,17 +78,20 @@ class Settings(msgspec.Struct, frozen=True):
     hard_timeout: Annotated[
         float,
         Knob(
-            "a rank without progress for so long is killed",
+            "Kill a rank that makes no progress for this long, except in setup, a pause or a section",
             off="no kill",
             less_than={"barrier_timeout": "a hanging rank must be killed before the wait for it is over"},
         ),
     ] = 90.0
     observe_only: Annotated[bool, Knob("hanging ranks are logged, not interrupted or killed")] = False
-    rank_section_timeouts: Annotated[str, Knob("limits of sections", kind=KnobKind.LIMITS)] = (
-        "setup=600,step=180,checkpointing=420"
-    )
+    rank_section_timeouts: Annotated[
+        str, Knob("Timeouts of sections; setup also applies to all work before the first ping", kind=KnobKind.LIMITS)
+    ] = "setup=600,step=180,checkpointing=420"
     rank_out_of_section_timeout: Annotated[
-        float, Knob("a rank that uses sections may be in none for so long", off="no limit")
+        float,
+        Knob(
+            "Maximum time outside of sections; if you set it, it also applies before the first section", off="no limit"
+        ),
     ] = 300.0
     section_warmup_timeout: Annotated[
         float, Knob("the limit of a process's first three sections of a name, if it is longer", zero=True)
@@ -153,7 +156,9 @@ class Settings(msgspec.Struct, frozen=True):
         ),
     ] = 1.0
     barrier_timeout: Annotated[float, Knob("for every rank to come back when a round has ended")] = 120.0
-    completion_timeout: Annotated[float, Knob("for the other ranks to finish, once one has")] = 120.0
+    completion_timeout: Annotated[
+        float, Knob("Time for the other ranks to return after the first, not counting pauses and sections")
+    ] = 120.0
     termination_grace_time: Annotated[
         float,
         Knob(

@@ -8,7 +8,7 @@ are on the envelope, `round` and `generation` on every state.
 """
 
 from collections.abc import Iterable
-from enum import Enum
+from enum import Enum, IntEnum
 from itertools import pairwise
 
 import msgspec
@@ -63,6 +63,18 @@ class Stage(str, Enum):
     """The process is dead."""
 
 
+class Activity(IntEnum):
+    """What a rank is doing, as far as it affects the timeouts of other ranks. Stronger kinds of work come last."""
+
+    NONE = 0
+    WAITING = 1
+    """The rank has used up half of its timeout, and waits for other ranks."""
+    SETUP = 2
+    """The rank works and has not pinged yet."""
+    DECLARED = 3
+    """The rank works in a pause or in a section."""
+
+
 class ExitRecord(msgspec.Struct, frozen=True, omit_defaults=True):
     """How a process ended.
 
@@ -94,6 +106,7 @@ class SlotState(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True
         while it has a seat, and each one has a generation of its own.
     functions: how many resilient functions this process has been through.
     checked: the last step of which results were rejected, or which was in doubt.
+    activity: WAITING at any time; long work only while `Directive.waiting` is set.
     change: how often its state has changed; of two states the one with the higher number is the newer.
     """
 
@@ -114,6 +127,7 @@ class SlotState(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True
     plain: bool = False
     position: Position | None = None
     checked: CheckedStep | None = None
+    activity: Activity = Activity.NONE
 
 
 # ---- agent -> controller --------------------------------------------------------------------------------------
@@ -316,6 +330,9 @@ class Directive(msgspec.Struct, frozen=True, tag="directive", omit_defaults=True
     chaos: faults of steps that the ranks of `round` do to themselves.
     limits: of sections and heartbeats that earlier runs have learned, for the ranks of `round`.
     faults: how often the job has failed before `round`; told where saves are spaced by it.
+    waiting: a rank of `round` has waited long for other ranks, so agents are to report long work.
+    work: the strongest kind of long work that a rank of `round` has reported.
+    outside_is_set: the user has set `rank_out_of_section_timeout`, so it applies before the first section, too.
     """
 
     round: int
@@ -347,6 +364,9 @@ class Directive(msgspec.Struct, frozen=True, tag="directive", omit_defaults=True
     doubted: tuple[int, ...] = ()
     chaos: tuple[PlannedFault, ...] = ()
     faults: FaultRate = NO_FAULTS
+    waiting: bool = False
+    work: Activity = Activity.NONE
+    outside_is_set: bool = False
 
 
 class Harm(msgspec.Struct, frozen=True, tag="harm"):

@@ -26,7 +26,7 @@ import trio
 from ...protocol.chaos import ChaosKind, StepStruck
 from ...protocol.checkpoints import SaveReport, SaveReports
 from ...protocol.exit_codes import ExitCode, code_of_signal
-from ...protocol.host.process_id import this_process
+from ...protocol.host.process_id import is_stopped, this_process
 from ...protocol.host.signals import ENDING, WARNINGS, ending_signals
 from ...protocol.messages.agent_rank import (
     RANK_MESSAGE_LIMIT,
@@ -202,6 +202,7 @@ class Agent:
                 nursery.start_soon(self._link.run)
                 nursery.start_soon(self._clock)
                 nursery.start_soon(self._beats)
+                nursery.start_soon(self._sample_pages)
                 if self._leave is None:
                     self._do(self._machine.start(time.monotonic()))
                 await self._left.wait()
@@ -689,7 +690,17 @@ class Agent:
 
     def _progress(self, slot: Slot) -> RankProgress | None:
         process = self._processes.get(slot)
-        return None if process is None or process.finished else progress_of(process.beats.read())
+        if process is None or process.finished:
+            return None
+        beat = process.beats.read()
+        return progress_of(beat, stopped=not beat.ping_ns and is_stopped(process.pid))
+
+    async def _sample_pages(self) -> None:
+        while True:
+            await trio.sleep(self._machine.sample_interval_s)
+            pages = {slot: page for slot in self._processes if (page := self._progress(slot)) is not None}
+            if actions := self._machine.sampled(pages, time.monotonic()):
+                self._do(actions)
 
     async def _beats(self) -> None:
         """Send heartbeats, at the interval that the controller has set."""

@@ -25,6 +25,7 @@ from ..collectives.hooks import TorchHooks
 from ..collectives.memories import MESH_MODULE, Memories
 from ..collectives.store import Port, host_store
 from ..collectives.teardown import HealthChecks, Unfit, destroy_groups, run_finalize
+from ..collectives.wait_probe import WaitProbe
 from ..collectives.waits import Waits
 from ..shared import beat_page as beats
 from ..shared.beat_page import W_STEP, note_save
@@ -67,9 +68,7 @@ class Surroundings:
         self.memories = Memories.of_process(self.link.note)
         self.waits = Waits(self.page)
         watchers = {MESH_MODULE: self.memories.watch, LOADER_SIGNALS: self.loader_workers.watch}
-        self.torch = TorchHooks(
-            watchers, self.page.uses_sections, self.page.note_group, self.waits.makers, self.page.note_stage
-        )
+        self.torch = TorchHooks(watchers, self.page.note_group, self.waits.makers, self.page.note_stage)
         self.checkpoints = Checkpoints(
             lambda report: self.link.send(SaveReports((report,))),
             self.link.note,
@@ -81,6 +80,7 @@ class Surroundings:
         self.link.on_question = self.results.answer
         self.link.on_step_fault = self.results.faults.add
         self.stop_signal = StopSignal(self.page.words, lambda number: self.link.send(Signalled(number)))
+        self._probe = WaitProbe(self.page)
         self.link.on_stamp = self._look
         self.pid = os.getpid()
         """A forked child has another one."""
@@ -89,6 +89,7 @@ class Surroundings:
 
     def _look(self) -> None:
         self.stop_signal.watch()
+        self._probe.probe()
         self.results.look(self.page.words[W_STEP])
 
     def _new_round(self, enter: Enter) -> "RoundRun":

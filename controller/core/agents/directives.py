@@ -7,7 +7,7 @@ that the shell encodes it once for all of them.
 import msgspec
 
 from ....protocol.checkpoints import NO_FAULTS, NO_ORDERS, Certify, DepotOrders, Prune, Replicate, Sweep, Tier
-from ....protocol.messages.controller_agent import Directive, Kill, Phase, Seat, Stage
+from ....protocol.messages.controller_agent import Activity, Directive, Kill, Phase, Seat, Stage
 from ....protocol.names import NO_ROUND
 from ..saves.orders import first_rank
 from ..state.commands import Direct
@@ -95,6 +95,9 @@ def _shared(job: JobState) -> Directive:
         doubted=round.doubted_steps if phase is Phase.RUN else (),
         chaos=round.chaos if phase is Phase.RUN else (),
         faults=job.fault_rate if phase is Phase.RUN and job.settings.save_interval == "auto" else NO_FAULTS,
+        waiting=phase is Phase.RUN and round.activities.waiting,
+        work=round.activities.work if phase is Phase.RUN else Activity.NONE,
+        outside_is_set=phase is Phase.RUN and "rank_out_of_section_timeout" in job.sources,
     )
 
 

@@ -11,13 +11,13 @@ from ....protocol.checked_step import PEER_REJECTED, REJECTED
 from ....protocol.exit_codes import POLICY_CODES
 from ....protocol.faults import DYING, Fault, FaultKind
 from ....protocol.host.text import counted, signal_name
-from ....protocol.messages.controller_agent import ExitRecord, SlotState, Stage
+from ....protocol.messages.controller_agent import Activity, ExitRecord, SlotState, Stage
 from ....protocol.names import NO_ROUND
 from ..state import wording
 from ..state.blame import HANGS, is_bare_death
 from ..state.events import Reported
 from ..state.job_state import Death, JobState
-from ..state.phase import ENDING, IN_THE_FUNCTION, JobPhase
+from ..state.phase import ENDING, IN_THE_FUNCTION, JobPhase, Timer
 from ..state.roster import AgentRecord, SlotRecord, Standing
 from ..state.round import RoundState
 from . import results
@@ -89,6 +89,7 @@ def _take_slot(job: JobState, agent: AgentRecord, state: SlotState) -> None:
         job.touch(agent)
     _pass_barriers(job.round, record)
     _take_position(job, record)
+    _take_activity(job, record)
     if state.checked is not None:
         results.take(job, record, state.checked)
     if state.fault is not None:
@@ -120,6 +121,18 @@ def _take_position(job: JobState, record: SlotRecord) -> None:
         round.positions[rank] = state.position.within(rank, round.size)
     if round.to_locate and (state.position is not None or state.stage is not Stage.RUNNING):
         round.to_locate.discard(rank)
+
+
+def _take_activity(job: JobState, record: SlotRecord) -> None:
+    """Record whether a rank waits or does long work. `completion_timeout` does not run during declared work."""
+    round, state = job.round, record.state
+    if record.rank is None or state.round != round.index or job.phase not in IN_THE_FUNCTION:
+        return
+    before = round.activities.work
+    if round.activities.note(record.rank, state.activity):
+        job.touch_all()
+        if before is Activity.DECLARED and Timer.COMPLETION in job.timers:
+            job.arm(Timer.COMPLETION, job.settings.completion_timeout)
 
 
 # ---- faults ---------------------------------------------------------------------------------------------------

@@ -3,6 +3,7 @@
 The rules of RUNNING, and of COMPLETING: the same, once the first rank has returned.
 """
 
+from ....protocol.messages.controller_agent import Activity
 from ..agents import intake
 from ..state import wording
 from ..state.job_state import JobState
@@ -97,6 +98,9 @@ def all_have_returned(job: JobState) -> bool:
 
 def some_do_not_return(job: JobState) -> bool:
     limit = job.settings.completion_timeout
+    if job.round.activities.work is Activity.DECLARED:
+        job.arm(Timer.COMPLETION, limit)
+        return False
     why = f"did not return within {limit:g} s after the first rank had (completion_timeout)"
     intake.give_up(job, job.round.to_return, why, kill=False)
     return True

@@ -17,6 +17,7 @@ from ....protocol.names import NO_ROUND, AgentName, Slot
 from ....protocol.position import Position
 from ....protocol.section_limits import LearnedLimits
 from .blame import HANGS, Blame, Finding, is_bare_death, judge
+from .long_work import Activities
 from .replicas import Dispute
 from .resume_plan import ResumePlan
 from .roster import AgentRecord, SlotRecord
@@ -97,6 +98,8 @@ class RoundState:
     """Ranks that are to tell where they are before the round is aborted; None while nobody is asked."""
     positions: dict[int, Position] = field(default_factory=dict[int, Position])
     """Where each rank was when the round hung, as far as it told."""
+    activities: Activities = field(default_factory=Activities)
+    """Which ranks wait for long work of other ranks, and which ranks do such work."""
     hang: str = ""
     """Why the round hung, for people."""
     shown: tuple[Slot, ...] = ()

@@ -5,7 +5,7 @@ import msgspec
 from ....protocol.checked_step import CheckedStep
 from ....protocol.faults import Fault, FaultKind
 from ....protocol.messages.agent_rank import Entered, Leaving, Passed, Raised, Ready, Returned
-from ....protocol.messages.controller_agent import Report, Stage
+from ....protocol.messages.controller_agent import Activity, Report, Stage
 from ....protocol.messages.log_line import LogLine
 from ....protocol.names import NO_ROUND
 from .actions import Action
@@ -75,8 +75,18 @@ def _entered(local: LocalSlot, message: Entered, step: int, judge_at: float) -> 
     local.entering = None
     local.look_at = judge_at
     local.cancelled = ()
+    local.covered, local.returned_at = False, 0.0
     # Another function may count its steps anew: those of the last round say nothing of this one.
-    local.change(stage=Stage.RUNNING, round=message.round, step=step, fault=None, port=0, passed=None, position=None)
+    local.change(
+        stage=Stage.RUNNING,
+        round=message.round,
+        step=step,
+        fault=None,
+        port=0,
+        passed=None,
+        position=None,
+        activity=Activity.NONE,
+    )
     return [Report((local.state,))]
 
 

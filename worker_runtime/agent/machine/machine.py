@@ -35,7 +35,7 @@ from ....protocol.names import NO_ROUND, AgentName, Slot, slot_name
 from ....protocol.position import Position
 from ....protocol.section_limits import LearnedLimits
 from ....protocol.settings import Settings
-from . import plain
+from . import long_work, plain
 from .actions import Action, HoldPort, KillProcess, Leave, OrderDepot, Spawn, TakeOver
 from .converging import JobTerms, converge
 from .gathering import GATHER_S, may_wait
@@ -260,7 +260,7 @@ class AgentMachine:
     def _take_limits(self) -> None:
         learned = self._learned
         self.terms.settings = self._settings if learned is None else learned.applied_to(self._settings)
-        self._limits = Limits(self.terms.settings)
+        self._limits = Limits(self.terms.settings, outside_is_set=self.directive.outside_is_set)
 
     def link_lost(self, now: float) -> list[Action]:
         if self._alone_since is None and not self._over:
@@ -278,7 +278,7 @@ class AgentMachine:
             return self._done()  # this agent has ended its ranks by itself, and there is no way back
         self._order_depot(directive.depot)
         self.directive = directive
-        if directive.phase is Phase.RUN and directive.limits != self._learned:
+        if directive.phase is Phase.RUN:
             self._learned = directive.limits
             self._take_limits()
         if not self.begun:
@@ -416,6 +416,16 @@ class AgentMachine:
 
     # ---- hangs ------------------------------------------------------------------------------------------------
 
+    @property
+    def sample_interval_s(self) -> float:
+        return long_work.sample_interval_s(self._limits)
+
+    def sampled(self, pages: Mapping[Slot, RankProgress], now: float) -> list[Action]:
+        """Take the periodic sample of all beat pages; see `long_work.py`."""
+        slots, connected = self.slots.values(), self._alone_since is None
+        self._actions += long_work.sample(slots, pages, self.directive, self._limits, now, connected=connected)
+        return self._done() if self._actions else []
+
     def _judge_all(self, pages: Mapping[Slot, RankProgress], now: float) -> None:
         judged = [s for s in self.slots.values() if s.look_at is not None and s.slot in pages]
         found = [self._judge(s, pages[s.slot], now) for s in judged if s.look_at is not None and s.look_at <= now]
@@ -430,8 +440,8 @@ class AgentMachine:
         is_told = local.interrupted >= local.state.round
         works = hangs or not is_told
         # What may take its time in a section may have done so before it was interrupted.
-        told = local.interrupted_at if not works and progress.has_own_limits else 0.0
-        progress = replace(progress, pause_until=max(progress.pause_until, self._awake_since, told))
+        told = local.interrupted_at if not works and (progress.has_own_limits or progress.is_starting) else 0.0
+        progress = replace(progress, pause_until=max(progress.pause_until, self._awake_since, told, local.waited_until))
         since = local.hangs_since if hangs and is_told else None
         verdict = judge(progress, now, self._limits, with_ping=works, hangs_since=since, share=share)
         # The rank may do something else by then, and leave a pause early.

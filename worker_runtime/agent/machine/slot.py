@@ -49,6 +49,12 @@ class LocalSlot:
     """and when."""
     hangs_since: float = 0.0
     """When it was found to hang last."""
+    covered: bool = False
+    """Whether the rank was waiting for another rank's long work at the last sample; see `long_work.py`."""
+    waited_until: float = 0.0
+    """When the rank last waited for another rank's long work. Its timeouts count from then."""
+    returned_at: float = 0.0
+    """When the rank was first seen to have returned from the function in this round; 0 before that."""
     held: int = NO_ROUND
     """The last round in which it was told to pass no further step."""
     stopped: int = NO_ROUND
