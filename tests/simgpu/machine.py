@@ -86,6 +86,14 @@ class Machine:
         """ncclCommAbort on this GPU has no effect and does not return."""
         self._set(f"abort-hangs-{gpu}", on)
 
+    def connect_holds_lock(self, on: bool = True) -> None:
+        """An abort waits for a communicator that is connecting, even for a non-blocking one.
+
+        NCCL's manual allows that abort. But in torch/csrc/distributed/c10d/NCCLUtils.cpp, `NCCLComm::waitReady` holds
+        the mutex that `NCCLComm::abort` needs.
+        """
+        self._set("connect-holds-lock", on)
+
     def pinning_fails(self, on: bool = True) -> None:
         """cudaHostRegister returns cudaErrorMemoryAllocation."""
         self._set("pinning-fails", on)

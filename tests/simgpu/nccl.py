@@ -2,7 +2,8 @@
 
 Rules (torch/csrc/distributed/c10d/ProcessGroupNCCL.cpp and .hpp):
 1. The communicator connects in the first operation, or with `device_id=` before torch registers the group. The host
-   waits for that. Rank 0 hands out its name through the store (`broadcastUniqueNCCLID`).
+   waits for that. Rank 0 hands out its name through the store (`broadcastUniqueNCCLID`). `abort` reaches
+   a communicator that is connecting only if that is non-blocking (`abortComms`); see also `Machine.connect_holds_lock`.
 2. A synchronous collective runs on the current stream and returns no Work. An asynchronous one runs on the group's
    stream, and `Work.wait` only makes the current stream wait (`collective`).
 3. After an asynchronous error or a timeout the watchdog sets the error that `get_error` returns, and sleeps for four
@@ -57,7 +58,7 @@ class Work(dist.Work):
         super().__init__()
         self._end, self._outputs, self._blocks = end, outputs, blocks
 
-    def order(self):
+    def order(self, timeout=None):
         runtime.current_stream(self._end.context.index).wait_event(self._end)
         if self._blocks:
             self._end.synchronize()
@@ -99,12 +100,15 @@ def _joined(received):
 
 
 def _operation(method):
-    """Pass CPU tensors of Python callers to the group's gloo backend. C++ callers cannot allocate device tensors."""
+    """Mark an operation, which `patches` routes through `dist.ProcessGroup` so that wrappers of that class see it.
+
+    CPU tensors of Python callers go to the group's gloo backend. C++ callers cannot allocate device tensors.
+    """
 
     @functools.wraps(method)
     def call(self, *args, **kwargs):
         on_host = not all(map(allocation_of, tensors_in(args)))
-        if on_host and _is_caller(sys._getframe(1), method.__name__):
+        if on_host and _called_by_python():
             if torch.device("cpu") not in self._host._device_types:
                 raise RuntimeError("No backend type associated with device type cpu")
             return getattr(self._host, method.__name__)(*args, **kwargs)
@@ -113,8 +117,12 @@ def _operation(method):
     return call
 
 
-def _is_caller(frame, name):
-    return frame.f_globals is vars(dist.distributed_c10d) and name in frame.f_code.co_names
+def _called_by_python():
+    """Return whether a function of torch.distributed has called the present operation, through any wrappers."""
+    frame = sys._getframe()
+    while frame is not None and not frame.f_globals.get("__name__", "").startswith("torch."):
+        frame = frame.f_back
+    return frame is not None and frame.f_globals is vars(dist.distributed_c10d)
 
 
 class ProcessGroupNCCL(dist.ProcessGroup):
@@ -182,12 +190,6 @@ class ProcessGroupNCCL(dist.ProcessGroup):
     def perform_nocolor_split(self, device):
         """The simulator connects each group by itself."""
 
-    @staticmethod
-    def _group_start():
-        """Operations are not batched."""
-
-    _group_end = _group_start
-
     # ---- its life ---------------------------------------------------------------------------------------------
 
     def eager_connect_single_device(self, device):
@@ -214,6 +216,7 @@ class ProcessGroupNCCL(dist.ProcessGroup):
 
     def abort(self):
         self._ended.set()
+        runtime.poll(lambda: self._communicator or not self._connecting or not machine.has("connect-holds-lock"))
         if communicator := self._communicator or self._connecting:
             communicator.abort()
 
@@ -262,8 +265,7 @@ class ProcessGroupNCCL(dist.ProcessGroup):
             raise dist.DistBackendError(f"NCCL communicator was aborted on rank {self.rank()}.")
         # C++ reads its own buffers without an operator that the simulator could delay.
         blocks = blocks or not all(map(allocation_of, tensors))
-        from_python = sys._getframe(3).f_globals is vars(dist.distributed_c10d)
-        synchronous = opts is not None and not getattr(opts, "asyncOp", True) and from_python
+        synchronous = opts is not None and not getattr(opts, "asyncOp", True) and _called_by_python()
         stream = current if synchronous else self._stream
         if not synchronous:
             stream.wait_stream(current)

@@ -98,6 +98,7 @@ def _patch_cuda():
         "empty_cache": _empty_cache,
         "memory_allocated": _memory(runtime.Context.allocated),
         "memory_reserved": _memory(lambda each: each.reserved),
+        "max_memory_reserved": _memory(lambda each: each.peak),
     }
     _set(
         torch.cuda,
@@ -136,6 +137,7 @@ def _patch_cuda():
         set_device_index=_set_device,
     )
     torch.cuda.nccl.version = lambda: (2, 30, 0)
+    torch._C._cuda_hasPrimaryContext = contexts.__contains__
     torch._C._get_accelerator = lambda: torch.device("cuda")
 
 
@@ -175,13 +177,25 @@ def _patch_tensors():
         record_stream=lambda tensor, stream: None,
     )
     torch._C._nn._parse_to = tensors.parse_to
+    torch._C._DisableTorchDispatch = tensors.without_modes
+
+
+def _route(base, name, simulated, method):
+    """Have the method of torch's class call the simulator's, as a virtual call in C++ would."""
+    original = getattr(base, name)
+
+    def call(self, *args, **kwargs):
+        return (method if isinstance(self, simulated) else original)(self, *args, **kwargs)
+
+    setattr(base, name, call)
 
 
 def _patch_distributed():
-    wait = dist.Work.wait
-    dist.Work.wait = lambda work, *args, **kwargs: (
-        work.order() if isinstance(work, nccl.Work) else wait(work, *args, **kwargs)
-    )
+    _route(dist.Work, "wait", nccl.Work, nccl.Work.order)
+    for name, method in list(vars(nccl.ProcessGroupNCCL).items()):
+        if hasattr(method, "__wrapped__") and callable(method) and hasattr(dist.ProcessGroup, name):
+            _route(dist.ProcessGroup, name, nccl.ProcessGroupNCCL, method)
+            delattr(nccl.ProcessGroupNCCL, name)
     for module in (dist, dist.distributed_c10d, torch._C._distributed_c10d):
         module.ProcessGroupNCCL = nccl.ProcessGroupNCCL
     dist.distributed_c10d._NCCL_AVAILABLE = True

@@ -13,6 +13,8 @@ Rules:
 6. Freed memory stays reserved until `empty_cache` (torch/cuda/memory.py). Running out of it is not sticky.
 7. During a capture, work is recorded and not run. In the default mode, "global", unsafe calls of other threads fail and
    invalidate the capture (torch/cuda/graphs.py, `capture_error_mode`; for cudaHostRegister, vLLM issue 46933).
+8. A failed call of `cudart()` leaves an error in its thread, which the next kernel launch of that thread raises
+   (c10/cuda/CUDAException.h, `C10_CUDA_KERNEL_LAUNCH_CHECK`).
 """
 
 import _signal
@@ -36,6 +38,7 @@ pinned = {}
 """Bytes of each registered range of host memory, by address."""
 _making = threading.RLock()
 _REAL_TIME = set(range(signal.SIGRTMIN, signal.SIGRTMAX + 1))
+NoDispatch = torch._C._DisableTorchDispatch
 AcceleratorError = getattr(torch, "AcceleratorError", RuntimeError)
 
 
@@ -99,7 +102,7 @@ class Context:
         self.seed, self.offset = state.seed, 0
         self.streams = weakref.WeakSet()
         self.default = Stream(self)
-        self.reserved = 0
+        self.reserved = self.peak = 0
         self._allocations = []
         self._bound = 0
         """No less than the allocated bytes."""
@@ -126,6 +129,7 @@ class Context:
             if self.allocated() + nbytes > machine.memory:
                 raise self.out_of_memory()
             self.reserved = max(self.reserved, -(-(self._bound + nbytes) >> 21) << 21)
+            self.peak = max(self.peak, self.reserved)
         allocation = Allocation(self, nbytes)
         self._allocations.append(weakref.ref(allocation))
         self._bound += nbytes
@@ -136,7 +140,7 @@ class Context:
 
 
 def _run_queue(queue, count):
-    with torch._C._DisableTorchDispatch(), torch._C._AutoDispatchBelowADInplaceOrView(), torch.no_grad():
+    with NoDispatch(), torch._C._AutoDispatchBelowADInplaceOrView(), torch.no_grad():
         while (item := queue.get()) is not None:
             _run_kernel(*item)
             del item
@@ -363,6 +367,7 @@ class Cudart:
         code = self._refusal() or 2 * machine.has("pinning-fails") or 712 * (address in pinned)
         if not code:
             pinned[address] = nbytes
+        local.last_error = self.TEXTS.get(code)
         machine.record("pin", gpu=machine.visible()[index_of()], nbytes=nbytes, code=code)
         return code
 

@@ -12,6 +12,7 @@ Rules:
 3. Each device has a generator of a seed and an offset, which the launch advances (ATen/cuda/CUDAGeneratorImpl.h).
 """
 
+import contextlib
 import functools
 import threading
 import weakref
@@ -21,7 +22,7 @@ from torch.utils import _device
 from torch.utils._python_dispatch import TorchDispatchMode
 
 from . import runtime
-from .runtime import current_stream, local, state
+from .runtime import NoDispatch, current_stream, local, state
 
 aten = torch.ops.aten
 Base = torch._C.TensorBase
@@ -31,6 +32,12 @@ _NO_KERNEL = {aten.set_, aten.resize_, aten._unsafe_view, aten.empty_like, aten.
 _ASSERTS = ("out of bounds", "out of range in self", "Expected Tensor with single nonzero value", "Assertion is failed")
 _swapping = threading.RLock()
 _pinned_storages = weakref.WeakValueDictionary()
+
+
+def without_modes():
+    """torch._C._DisableTorchDispatch. It hides operators from the trainer's modes, but not from the device."""
+    only_device = state.pid and torch._C._len_torch_dispatch_stack() == 1
+    return contextlib.nullcontext() if only_device else NoDispatch()
 
 
 def allocation_of(tensor):
@@ -69,7 +76,7 @@ def stream_for(tensors):
 
 def raw(tensor):
     """Return an alias that keeps today's memory and shape, and is unknown to autograd."""
-    with torch._C._DisableTorchDispatch(), torch._C._AutoDispatchBelowADInplaceOrView():
+    with NoDispatch(), torch._C._AutoDispatchBelowADInplaceOrView():
         return aten.alias.default(tensor)
 
 
@@ -175,6 +182,8 @@ def _kernel(stream, func, given):
     names, written, no_kernel = _describe(func)
     if no_kernel:
         return func(**given)
+    if error := vars(local).pop("last_error", None):
+        raise runtime.AcceleratorError(f"CUDA error: {error}")
     if torch.Tag.nondeterministic_seeded in func.tags and given.get("generator") is None:
         if "generator" not in names:
             if tensors_in([*given.values()]):
@@ -280,7 +289,7 @@ def to(tensor, *args, copy=False, **kwargs):
     if there is (here and here.context) or (device is not None and device.type == "meta"):
         options = {"memory_format": memory_format or torch.preserve_format, "copy": copy}
         return Base.to(tensor, None if there else device, dtype, non_blocking, **options)
-    with torch._C._DisableTorchDispatch():
+    with NoDispatch():
         moved = aten.empty_like.default(tensor, dtype=dtype, memory_format=memory_format)
     return (place(moved, there) if there else moved).copy_(tensor, non_blocking)
 
@@ -301,7 +310,7 @@ def on_host(original):
     def read(tensor, *args, **kwargs):
         if stream := stream_for([tensor]):
             stream.synchronize()
-        with torch._C._DisableTorchDispatch():
+        with NoDispatch():
             return original(tensor, *args, **kwargs)
 
     return read
