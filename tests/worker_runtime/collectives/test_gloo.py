@@ -130,14 +130,14 @@ def test_a_killed_peer_is_told_apart_from_an_own_fault() -> None:
         assert ranks[1].finish()[1] == "1.0\n"
 
 
-def test_groups_that_check_each_collective_have_the_same_limit_and_the_same_victims() -> None:
+def test_groups_that_check_each_collective_keep_their_timeout_and_have_the_same_victims() -> None:
     """With torch's own debugging each backend is hidden in another one, which has words of its own for a lost peer."""
     source = """
         @perdure.resilient
         def train(round):
             dist.init_process_group("gloo")
             whole = dist.group.WORLD._get_backend(torch.device("cpu")).wrapped_pg
-            assert whole.options._timeout == timedelta(seconds=75), whole.options._timeout
+            assert whole.options._timeout == timedelta(minutes=30), whole.options._timeout
             if round.rank == 1: raise ValueError("its own")
             dist.all_reduce(torch.ones(1))
         train()
