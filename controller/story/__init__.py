@@ -1,1 +1,1 @@
-"""The story of a job, read from its journal."""
+"""A job's history, reconstructed from its journal."""

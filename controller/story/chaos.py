@@ -1,4 +1,7 @@
-"""What came of the faults of a chaos plan, by the journal: how each was found, who was blamed, and what it cost."""
+"""The report of `perdure chaos`: how each injected fault was detected, its diagnosed root cause and its cost.
+
+The report is computed from the journal alone.
+"""
 
 from collections.abc import Iterator
 
@@ -11,11 +14,11 @@ from ..core.state import wording
 from ..core.state.blame import Finding
 from .story import Chapter, JobStory, Said
 
-STRUCK = "chaos"
-"""The event of the lines that say what is done on purpose; see `controller/core/rounds/chaos.py`."""
+INJECTION_EVENT = "chaos"
+"""Log event that records a fault injection; see `controller/core/rounds/chaos.py`."""
 
-BAD_SAVE = ("bad_save", "struck")
-"""Lines that say that a checkpoint cannot be used."""
+BAD_CHECKPOINT_EVENTS = ("bad_save", "struck")
+"""Log events that report an unusable checkpoint."""
 
 FOUND_BY = {
     FaultKind.EXCEPTION: "its own report",
@@ -33,17 +36,19 @@ FOUND_BY = {
 
 
 class Outcome(msgspec.Struct, frozen=True):
-    """What came of one fault. Times are in milliseconds from the blow; what never happened is None.
+    """The outcome of one planned fault. Times are in milliseconds after the injection, or None if never reached.
 
-    whom: the rank and its slot, the node, or the controller.
-    step: the furthest one that was known then, -1 if none.
-    missed: why it could not strike; empty if it did.
-    found: the first line of the log that tells of trouble after the blow.
-    found_by: by what the cause was known.
-    blamed: whom the job held to be the cause; of a wrong step, the verdict.
-    rightly: whether that is who was struck, or the verdict that was wanted; None if nobody was blamed.
-    back_ms: until all ranks ran again, or all agents had come back to the next controller.
-    lost_steps: that were made again.
+    The field names are the keys of `perdure chaos --json`.
+
+    whom: the target: a rank and its slot, a node, or the controller.
+    step: the highest step known at the injection, or -1.
+    missed: why the fault was not injected; empty if it was.
+    found: the detected failure, or else the first warning or error logged after the injection.
+    found_by: how the fault was detected.
+    blamed: the rank identified as the root cause or, for a corrupted step, the diagnosis.
+    rightly: whether `blamed` matches the target or the planned diagnosis; None if `blamed` is empty.
+    back_ms: time until all ranks were running again, or all agents had reconnected to the new controller.
+    lost_steps: number of steps that had to be repeated.
     """
 
     number: int
@@ -62,89 +67,93 @@ class Outcome(msgspec.Struct, frozen=True):
 
 
 def outcomes(story: JobStory) -> list[Outcome]:
-    """Of all faults of the job's last plan, in order."""
+    """Return the outcome of each fault in the job's most recent plan, in order."""
     notes = [(note, chapter) for chapter in story.chapters for note in chapter.notes]
     notes.sort(key=lambda each: each[0].at)
     plans = [place for place, (note, _) in enumerate(notes) if note.tell.event == "chaos_plan"]
-    said = notes[plans[-1] :] if plans else notes
-    blows = [number for number, (note, _) in enumerate(said) if note.tell.event == STRUCK]
+    logged = notes[plans[-1] :] if plans else notes
+    injections = [number for number, (note, _) in enumerate(logged) if note.tell.event == INJECTION_EVENT]
     found: dict[int, Outcome] = {}
-    for place, following in zip(blows, [*blows[1:], len(said)], strict=True):
-        note, chapter = said[place]
-        after = [each for each, _ in said[place + 1 : following]]
-        if note.tell.fields["kind"] == ChaosKind.BIT_FLIP:  # it waits on the disk until somebody reads it
-            after = [each for each, _ in said[place + 1 :] if each.tell.event in BAD_SAVE]
-        if note.tell.fields["kind"] in OF_STEPS:  # the verdict may come after the next one has struck
-            after = [each for each, _ in said[place + 1 :] if _is_verdict_on(note, each)] or after
+    for place, following in zip(injections, [*injections[1:], len(logged)], strict=True):
+        note, chapter = logged[place]
+        after = [each for each, _ in logged[place + 1 : following]]
+        if note.tell.fields["kind"] == ChaosKind.BIT_FLIP:  # detected only when the checkpoint is read
+            after = [each for each, _ in logged[place + 1 :] if each.tell.event in BAD_CHECKPOINT_EVENTS]
+        if note.tell.fields["kind"] in OF_STEPS:  # the diagnosis may come after the next injection
+            after = [each for each, _ in logged[place + 1 :] if _is_diagnosis_of(note, each)] or after
         outcome = _outcome(story, note, chapter, after)
-        found[outcome.number] = outcome  # a line that it was missed comes after the one that it strikes
-    over = "the job ended before it was due" if story.ended is not None else "it is not due yet"
-    found.update({f.number: Outcome(f.number, f.kind, "", missed=over) for f in story.job.state.chaos.waiting})
+        # if the injection failed, a second log line reports that and replaces the first
+        found[outcome.number] = outcome
+    reason = "the job ended before the fault was due" if story.ended is not None else "the fault is not due yet"
+    found.update({f.number: Outcome(f.number, f.kind, "", missed=reason) for f in story.job.state.chaos.waiting})
     return list(found.values())
 
 
-def _is_verdict_on(blow: Said, said: Said) -> bool:
-    what, struck = said.tell, blow.tell
-    return what.event == "result" and (what.rank, what.fields["step"]) == (struck.rank, struck.fields["step"])
+def _is_diagnosis_of(injection: Said, note: Said) -> bool:
+    line, injected = note.tell, injection.tell
+    return line.event == "result" and (line.rank, line.fields["step"]) == (injected.rank, injected.fields["step"])
 
 
-def _outcome(story: JobStory, blow: Said, chapter: Chapter, after: list[Said]) -> Outcome:
-    fields, round = blow.tell.fields, chapter.round
-    assert round is not None, "a fault strikes while a round runs"
+def _outcome(story: JobStory, injection: Said, chapter: Chapter, after: list[Said]) -> Outcome:
+    fields, round = injection.tell.fields, chapter.round
+    assert round is not None, "faults are injected only during a round"
     kind = ChaosKind(fields["kind"])
-    whom = f"rank {blow.tell.rank}" + (f" ({blow.tell.slot})" if blow.tell.slot else "")
+    whom = f"rank {injection.tell.rank}" + (f" ({injection.tell.slot})" if injection.tell.slot else "")
     if kind in OF_NODES:
         whom = f"node {fields['node']}"
     if kind is ChaosKind.CONTROLLER_LOSS:
         whom = "the controller"
     outcome = Outcome(fields["number"], kind, whom, round.index, fields["step"])
     if fields["missed"]:
-        return msgspec.structs.replace(outcome, missed=blow.tell.text.partition("did not strike: ")[2])
-    trouble = next((each for each in after if each.tell.level in ("warning", "error")), None)
-    if trouble is not None:
-        found_ms = _ms(blow.at, trouble.at)
-        outcome = msgspec.structs.replace(outcome, found=trouble.tell.text, found_ms=found_ms)
+        return msgspec.structs.replace(outcome, missed=injection.tell.text.partition("did not strike: ")[2])
+    warning = next((each for each in after if each.tell.level in ("warning", "error")), None)
+    if warning is not None:
+        found_ms = _ms(injection.at, warning.at)
+        outcome = msgspec.structs.replace(outcome, found=warning.tell.text, found_ms=found_ms)
     if kind in OF_STEPS:
-        return _with_last_verdict(outcome, blow, after)
+        return _with_diagnosis(outcome, injection, after)
     if kind in (ChaosKind.BIT_FLIP, ChaosKind.DISK_FULL, ChaosKind.DISK_FROZEN):
         return outcome
     if kind is ChaosKind.CONTROLLER_LOSS:
         back = [each.at for each in after if each.tell.event == "agent"]
         return msgspec.structs.replace(
             outcome,
-            found_by="its successor" if trouble else "",
-            back_ms=_ms(blow.at, back[-1]) if back else None,
+            found_by="its successor" if warning else "",
+            back_ms=_ms(injection.at, back[-1]) if back else None,
             lost_steps=0 if back else None,
         )
     verdict = chapter.verdict
-    if verdict is None or trouble is None:
+    if verdict is None or warning is None:
         return outcome
-    return _with_verdict(story, outcome, blow, chapter, verdict.cause)
+    return _with_root_cause(story, outcome, injection, chapter, verdict.cause)
 
 
-def _with_last_verdict(outcome: Outcome, blow: Said, after: list[Said]) -> Outcome:
-    """The step of a rank was wrong. If none of its own checks has found that, a later step may have shown it."""
-    if not after or not _is_verdict_on(blow, after[-1]):
+def _with_diagnosis(outcome: Outcome, injection: Said, after: list[Said]) -> Outcome:
+    """Add the diagnosis of a corrupted step, if the target rank's own check produced one.
+
+    Otherwise `outcome` is returned as it is. It may already name a warning about a later step.
+    """
+    if not after or not _is_diagnosis_of(injection, after[-1]):
         return outcome
     last = after[-1]
     return msgspec.structs.replace(
         outcome,
         found=last.tell.text,
         found_by="its check",
-        found_ms=_ms(blow.at, last.at),
+        found_ms=_ms(injection.at, last.at),
         blamed=last.tell.fields["verdict"],
-        rightly=last.tell.fields["verdict"] == blow.tell.fields["verdict"],
+        rightly=last.tell.fields["verdict"] == injection.tell.fields["verdict"],
     )
 
 
-def _with_verdict(story: JobStory, outcome: Outcome, blow: Said, chapter: Chapter, cause: Finding) -> Outcome:
-    """The round ended by it."""
+def _with_root_cause(story: JobStory, outcome: Outcome, injection: Said, chapter: Chapter, cause: Finding) -> Outcome:
+    """Add the root cause, recovery time and lost steps of a fault that ended its round."""
     round, following = chapter.round, story.chapter(outcome.round + 1)
     assert round is not None
     blamed = round.seats[cause.rank]
-    rightly = blamed.slot == blow.tell.slot
+    rightly = blamed.slot == injection.tell.slot
     if outcome.kind in OF_NODES:
-        rightly = blamed.agent.node == blow.tell.fields["node"]
+        rightly = blamed.agent.node == injection.tell.fields["node"]
     back = following.entered if following is not None else None
     lost = None
     if following is not None and following.round is not None:
@@ -156,7 +165,7 @@ def _with_verdict(story: JobStory, outcome: Outcome, blow: Said, chapter: Chapte
         found=wording.describe(cause.fault, cause.rank, short=True),
         blamed=f"rank {cause.rank} ({blamed.slot})",
         rightly=rightly,
-        back_ms=_ms(blow.at, back) if back is not None else None,
+        back_ms=_ms(injection.at, back) if back is not None else None,
         lost_steps=lost,
     )
 
@@ -165,35 +174,37 @@ def _ms(since: float, until: float) -> float:
     return round((until - since) * 1000, 1)
 
 
-# ---- for people -----------------------------------------------------------------------------------------------------
+# ---- text report ----------------------------------------------------------------------------------------------------
 
 
 def tell_outcomes(found: list[Outcome]) -> Iterator[str]:
-    """Two lines for each fault, and one for all."""
+    """Yield the text report: two lines per fault, then a summary line."""
     for each in found:
         place = f": {each.whom}, in round {each.round}" if each.round >= 0 else ""
         yield f"{each.number:4}  {each.kind.value}{place}" + (f" at step {each.step}" if each.step >= 0 else "")
-        yield f"      {_told(each)}"
-    struck = [each for each in found if not each.missed]
-    known = [each for each in struck if each.found]
-    blamed = [each.rightly for each in struck if each.rightly is not None]
-    lost = sum(each.lost_steps or 0 for each in struck)
+        yield f"      {_describe(each)}"
+    injected = [each for each in found if not each.missed]
+    detected = [each for each in injected if each.found]
+    blamed = [each.rightly for each in injected if each.rightly is not None]
+    lost = sum(each.lost_steps or 0 for each in injected)
     yield (
-        f"{counted(len(struck), 'fault')} struck, {len(known)} found, {sum(blamed)} of {len(blamed)} blamed rightly, "
-        f"{counted(lost, 'step')} lost"
+        f"{counted(len(injected), 'fault')} injected, {len(detected)} detected, "
+        f"{sum(blamed)} of {len(blamed)} diagnosed correctly, {counted(lost, 'step')} lost"
     )
 
 
-def _told(each: Outcome) -> str:
+def _describe(each: Outcome) -> str:
     if each.missed:
-        return f"did not strike: {each.missed}"
+        return f"not injected: {each.missed}"
     if not each.found:
-        return "not found: no fault and no verdict came of it"
-    parts = [f"found after {each.found_ms} ms" + (f" by {each.found_by}" if each.found_by else "") + f": {each.found}"]
+        return "not detected: the job reported no fault and no data corruption"
+    parts = [
+        f"detected after {each.found_ms} ms" + (f" by {each.found_by}" if each.found_by else "") + f": {each.found}"
+    ]
     if each.rightly is not None:
-        parts.append("rightly blamed" if each.rightly else f"WRONGLY blamed: {each.blamed}")
+        parts.append("diagnosed correctly" if each.rightly else f"MISDIAGNOSED as: {each.blamed}")
     if each.back_ms is not None:
-        parts.append(f"all ran again after {each.back_ms} ms")
+        parts.append(f"recovered after {each.back_ms} ms")
     if each.lost_steps is not None:
         parts.append(f"{counted(each.lost_steps, 'step')} lost")
     return "; ".join(parts)

@@ -1,4 +1,4 @@
-"""The checkpoints in a job's story: the save from which each round resumed, and those published while it ran."""
+"""Checkpoints in a job's history: the one that each round resumed from, and those committed during the round."""
 
 from collections.abc import Iterator
 from typing import Any
@@ -6,8 +6,8 @@ from typing import Any
 from ...protocol.host.text import counted
 from .story import Chapter, Said
 
-CHECKPOINTS = 6
-"""Published saves that a round's block names, if the whole story is told."""
+MAX_LISTED = 6
+"""Maximum number of checkpoints listed for one round, unless `--round` selects that round."""
 
 EVENT = "checkpoint"
 
@@ -17,27 +17,30 @@ def published(chapter: Chapter) -> list[Said]:
 
 
 def resumed_from(chapter: Chapter) -> str:
-    """`step 100 (round 2), local tier, saved by 8 ranks`; empty if the round began anew."""
+    """Describe the checkpoint that the round resumed from, or return "" if the round started from scratch.
+
+    Example: `step 100 (round 2), local tier, saved by 8 ranks`.
+    """
     plan = chapter.round.resumes_from if chapter.round is not None else None
     if plan is None:
         return ""
     resume = plan.resume
-    both = " (the durable one has it, too)" if resume.local and resume.durable else ""
+    both = " (also on the durable tier)" if resume.local and resume.durable else ""
     return f"{resume.save}, {plan.tier.value} tier{both}, saved by {counted(resume.world_size, 'rank')}"
 
 
 def lines(chapter: Chapter, *, full: bool) -> Iterator[tuple[float, str]]:
-    """Time and text for each published save; unless `full`, only for the first and the last ones."""
+    """Yield the time and log text of each committed checkpoint. Unless `full`, a long list is cut in the middle."""
     notes = published(chapter)
-    shown = notes if full or len(notes) <= CHECKPOINTS else [*notes[: CHECKPOINTS // 2], *notes[-CHECKPOINTS // 2 :]]
+    shown = notes if full or len(notes) <= MAX_LISTED else [*notes[: MAX_LISTED // 2], *notes[-MAX_LISTED // 2 :]]
     for number, note in enumerate(shown):
-        if len(shown) < len(notes) and number == CHECKPOINTS // 2:
+        if len(shown) < len(notes) and number == MAX_LISTED // 2:
             yield 0.0, f"... {len(notes) - len(shown)} more, shown with --round ..."
         yield note.at, note.tell.text
 
 
 def resume_record(chapter: Chapter) -> dict[str, Any] | None:
-    """For programs."""
+    """Return the checkpoint that the round resumed from as a JSON object, or None if there was none."""
     plan = chapter.round.resumes_from if chapter.round is not None else None
     if plan is None:
         return None

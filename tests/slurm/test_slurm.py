@@ -330,7 +330,7 @@ def test_a_real_training_loses_rank_0(submit: Callable[..., SlurmJob]) -> None:
     perdure = Path(sys.executable).with_name("perdure")
     until(job.run_dir.exists, job.story)
     broken = subprocess.run([perdure, "chaos", plan, "--run-dir", job.run_dir], capture_output=True, text=True)
-    assert "1 of 1 blamed rightly" in broken.stdout, broken.stderr
+    assert "1 of 1 diagnosed correctly" in broken.stdout, broken.stderr
     assert job.wait_end() == ("COMPLETED", "0:0"), job.story()
     output = job.output.read_text()
     assert len(job.log("recovered")) == 1

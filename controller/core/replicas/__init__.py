@@ -1,1 +1,1 @@
-"""Which ranks hold the same parameters, and whether they still do."""
+"""Detects silent data corruption by comparing the parameters of data-parallel replicas."""

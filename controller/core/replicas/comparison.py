@@ -1,11 +1,11 @@
-"""Compares the hashes of their parameters that ranks tell, and says whether all replicas agree.
+"""Compares the parameter hashes that ranks report, and detects replicas that have diverged.
 
-It is no part of the job's state, since hashes do not go into the journal. What it finds does, as an event. So after a
-controller's return it goes on with the next comparison.
+The comparison is not part of the job state, because hashes are not journaled; only its findings are, as events. After a
+controller restart it continues with the next set of hashes.
 
-Nobody declares replicas. They are ranks whose parameters were the same at the first comparison of a round, and have
-changed alike until the next one. Ranks with other shards, or that train for themselves, are the same only by chance or
-before they have learned anything.
+Replicas are inferred, not declared. They are ranks whose parameters were equal at the first comparison of a round and
+had changed to equal values by a later one. Ranks that hold different shards or train independently have equal
+parameters only by chance or before the first update.
 """
 
 from collections import Counter
@@ -20,72 +20,72 @@ from ..state.phase import IN_THE_FUNCTION
 from ..state.replicas import Dispute
 
 Hashes = dict[int, int]
-"""By rank."""
+"""Parameter hash by rank."""
 
-WAITING_MOST = 4
-"""Steps of which some ranks have not told their hashes yet. One that tells none ends no other comparison."""
+MAX_PENDING_STEPS = 4
+"""Maximum number of steps with incomplete hashes. The oldest is dropped, so missing hashes block no later step."""
 
 
 @dataclass(slots=True)
-class _Question:
-    """Two ranks that differ are to tell their parameters one by one."""
+class _DetailRequest:
+    """A request to two mismatching ranks for the hash of each parameter, to find the first parameter that differs."""
 
     step: int
     dispute: Dispute
     asked: tuple[int, int]
-    """The one that differs first."""
+    """The suspect rank, then the rank to compare it with."""
     answers: dict[int, HashedParameters] = field(default_factory=dict[int, HashedParameters])
 
 
 class ReplicaComparison:
-    """Of the present round."""
+    """Compares replicas during the current round."""
 
     def __init__(self) -> None:
         self.questions: list[tuple[AgentName, TellParameters]] = []
-        """To be sent to these agents."""
-        self._begin(NO_ROUND)
+        """Requests for per-parameter hashes, with the agent to send each to. The caller sends and clears them."""
+        self._reset(NO_ROUND)
 
-    def _begin(self, round: int) -> None:
+    def _reset(self, round: int) -> None:
         self._round = round
         self._hashes: dict[int, Hashes] = {}
-        """By step, as long as some ranks have not told theirs."""
+        """Hashes by step, for the steps that some ranks have not reported yet."""
         self._first: Hashes = {}
         self._kinds: dict[int, str] = {}
-        """Of devices, by rank."""
-        self._question: _Question | None = None
+        """Device kind by rank."""
+        self._request: _DetailRequest | None = None
 
-    def hear(self, job: JobState, name: AgentName, told: ModelHash | HashedParameters) -> ReplicasCompared | None:
-        """A rank of agent `name` tells of its parameters. Returns what has been found, if that is news."""
+    def hear(self, job: JobState, name: AgentName, message: ModelHash | HashedParameters) -> ReplicasCompared | None:
+        """Record hashes from a rank of agent `name`. Return an event if they complete a comparison with a result."""
         round, agent = job.round, job.roster.agents.get(name)
-        record = agent.slots.get(Slot(told.slot)) if agent is not None else None
-        if record is None or record.rank is None or told.round != round.index or job.phase not in IN_THE_FUNCTION:
+        record = agent.slots.get(Slot(message.slot)) if agent is not None else None
+        if record is None or record.rank is None or message.round != round.index or job.phase not in IN_THE_FUNCTION:
             return None
         if round.index != self._round:
-            self._begin(round.index)
+            self._reset(round.index)
         if round.dispute is not None or job.replicas_drift:
             return None
-        if isinstance(told, HashedParameters):
-            return self._answered(record.rank, told)
-        hashes = self._hashes.setdefault(told.step, {})
-        hashes[record.rank], self._kinds[record.rank] = told.value, told.kind
+        if isinstance(message, HashedParameters):
+            return self._record_answer(record.rank, message)
+        hashes = self._hashes.setdefault(message.step, {})
+        hashes[record.rank], self._kinds[record.rank] = message.value, message.kind
         if len(hashes) < round.size:
-            if len(self._hashes) > WAITING_MOST:
+            if len(self._hashes) > MAX_PENDING_STEPS:
                 del self._hashes[min(self._hashes)]
             return None
-        self._hashes = {step: later for step, later in self._hashes.items() if step > told.step}
-        return self._compare(job, told.step, hashes)
+        self._hashes = {step: later for step, later in self._hashes.items() if step > message.step}
+        return self._compare(job, message.step, hashes)
 
     def _compare(self, job: JobState, step: int, hashes: Hashes) -> ReplicasCompared | None:
-        if self._question is not None:  # whoever was asked has not answered since the last comparison
-            return self._conclude(self._question)
+        if self._request is not None:  # a rank did not answer the request of the previous comparison
+            return self._conclude(self._request)
         replicas = job.round.replicas
         if not replicas:
             return self._find_replicas(job, step, hashes)
-        dispute = _dispute(_groups(dict(enumerate(replicas))), hashes)
+        dispute = _find_mismatch(_groups(dict(enumerate(replicas))), hashes)
         if dispute is None:
             return ReplicasCompared(self._round, step)
-        self._question = _Question(step, dispute, (dispute.ranks[0], _other(dispute, hashes)))
-        for rank in self._question.asked:
+        self._request = _DetailRequest(step, dispute, (dispute.ranks[0], _differing_rank(dispute, hashes)))
+        for rank in self._request.asked:
             slot = job.round.seats[rank]
             self.questions.append((slot.agent.name, TellParameters(slot.slot, self._round, step)))
         return None
@@ -95,8 +95,10 @@ class ReplicaComparison:
         if not first:
             self._first = hashes
             is_restored = plan is not None and step <= plan.resume.step + 1
-            parted = _dispute(_groups(dict(enumerate(job.round.former_replicas))), hashes) if is_restored else None
-            return ReplicasCompared(self._round, step, dispute=parted) if parted is not None else None
+            diverged = (
+                _find_mismatch(_groups(dict(enumerate(job.round.former_replicas))), hashes) if is_restored else None
+            )
+            return ReplicasCompared(self._round, step, dispute=diverged) if diverged is not None else None
         changed = {
             rank: (self._kinds[rank], first[rank], value) for rank, value in hashes.items() if first[rank] != value
         }
@@ -109,45 +111,45 @@ class ReplicaComparison:
                 replicas[rank] = ranks[0]
         return ReplicasCompared(self._round, step, tuple(replicas))
 
-    def _answered(self, rank: int, told: HashedParameters) -> ReplicasCompared | None:
-        question = self._question
-        if question is None or told.step != question.step:
+    def _record_answer(self, rank: int, message: HashedParameters) -> ReplicasCompared | None:
+        request = self._request
+        if request is None or message.step != request.step:
             return None
-        question.answers[rank] = told
-        return self._conclude(question) if question.answers.keys() == set(question.asked) else None
+        request.answers[rank] = message
+        return self._conclude(request) if request.answers.keys() == set(request.asked) else None
 
-    def _conclude(self, question: _Question) -> ReplicasCompared:
-        self._question = None
-        wrong, right = (question.answers.get(rank) for rank in question.asked)
+    def _conclude(self, request: _DetailRequest) -> ReplicasCompared:
+        self._request = None
+        wrong, right = (request.answers.get(rank) for rank in request.asked)
         device = wrong.device if wrong is not None else ""
         parameter = ""
         if wrong is not None and right is not None:
             each = zip(wrong.names, wrong.values, right.values, strict=False)
             parameter = next((name for name, here, there in each if here != there), "")
-        dispute = Dispute(question.dispute.ranks, question.dispute.peers, device, parameter)
-        return ReplicasCompared(self._round, question.step, dispute=dispute)
+        dispute = Dispute(request.dispute.ranks, request.dispute.peers, device, parameter)
+        return ReplicasCompared(self._round, request.step, dispute=dispute)
 
 
 def _groups(values: Mapping[int, object]) -> list[list[int]]:
-    """Ranks with the same value, in order."""
+    """Group ranks by value, in rank order."""
     groups: dict[object, list[int]] = {}
     for rank in sorted(values):
         groups.setdefault(values[rank], []).append(rank)
     return list(groups.values())
 
 
-def _dispute(replicas: list[list[int]], hashes: Hashes) -> Dispute | None:
-    """The first one that there is."""
+def _find_mismatch(replicas: list[list[int]], hashes: Hashes) -> Dispute | None:
+    """Return the mismatch in the first group of replicas that has one, or None if all groups agree."""
     for ranks in replicas:
-        (usual, count), *others = Counter(hashes[rank] for rank in ranks).most_common()
+        (majority, count), *others = Counter(hashes[rank] for rank in ranks).most_common()
         if others and 2 * count > len(ranks):
-            differing = tuple(rank for rank in ranks if hashes[rank] != usual)
-            return Dispute(differing, tuple(rank for rank in ranks if hashes[rank] == usual))
+            differing = tuple(rank for rank in ranks if hashes[rank] != majority)
+            return Dispute(differing, tuple(rank for rank in ranks if hashes[rank] == majority))
         if others:
             return Dispute(tuple(ranks), ())
     return None
 
 
-def _other(dispute: Dispute, hashes: Hashes) -> int:
-    """A rank that differs from the first one of the dispute."""
+def _differing_rank(dispute: Dispute, hashes: Hashes) -> int:
+    """Return a rank whose hash differs from that of the first suspect rank."""
     return next(rank for rank in (*dispute.peers, *dispute.ranks) if hashes[rank] != hashes[dispute.ranks[0]])

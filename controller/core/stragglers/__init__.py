@@ -1,1 +1,1 @@
-"""Which ranks the others wait for: found from how long the steps of each took, as the heartbeats tell it."""
+"""Straggler detection: finds the ranks that delay the others, from the step times sent with heartbeats."""

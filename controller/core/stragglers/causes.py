@@ -1,20 +1,20 @@
-"""What a straggler's time goes into: the part of its work that takes so much longer than with others."""
+"""Finds the part of a step in which a straggler loses time compared with its peers."""
 
 from collections.abc import Sequence
 
 from ....protocol.step_times import StepTimes
-from .comparing import middle
+from .comparing import sorted_median
 
-HALF = 0.5
-"""A part is the cause if it explains so much of the difference."""
-PEERS_MOST = 255
-"""So many of the others are enough to know what is usual."""
+MIN_SHARE = 0.5
+"""A part of the step counts as the cause if it explains at least this fraction of the excess time."""
+MAX_PEERS = 255
+"""Maximum number of peers used to estimate the normal duration of each part."""
 
-OF_PYTHON = ("waiting for its data loader", "collecting garbage")
+BUILTIN_CAUSES = ("waiting for its data loader", "collecting garbage")
 
 
-def parts(since: StepTimes, until: StepTimes) -> list[float]:
-    """What the rank did in one step, in microseconds: data loader, garbage, and each section."""
+def time_breakdown(since: StepTimes, until: StepTimes) -> list[float]:
+    """Return the microseconds per step spent on data loading, garbage collection and each section, in that order."""
     steps = until.step - since.step
     before = (*since.sections, *(0,) * (len(until.sections) - len(since.sections)))
     sections = (now - then for now, then in zip(until.sections, before, strict=False))
@@ -25,16 +25,19 @@ def parts(since: StepTimes, until: StepTimes) -> list[float]:
     ]
 
 
-def cause(own: Sequence[float], others: Sequence[Sequence[float]], excess: float, names: Sequence[str]) -> str:
-    """The smallest part that explains the difference, for people; empty if none does.
+def find_cause(own: Sequence[float], others: Sequence[Sequence[float]], excess: float, names: Sequence[str]) -> str:
+    """Describe the shortest part of the step that explains the slowdown, or return "" if no part does.
 
-    own, others: see `parts`; excess: by how much the rank's work in one step is longer, in microseconds; names: of the
-        sections
+    own, others: the `time_breakdown` of the straggler and of its peers.
+    excess: the straggler's extra work time per step, in microseconds.
+    names: the section names.
     """
     found: list[tuple[float, str]] = []
-    for number, (part, what) in enumerate(zip(own, (*OF_PYTHON, *names), strict=False)):
-        usual = middle(sorted(each[number] if number < len(each) else 0.0 for each in others)) if others else 0.0
-        if part - usual >= HALF * excess:
-            times = f" ({part / usual:.2g}x)" if usual > 0 and number >= len(OF_PYTHON) else ""
-            found.append((part, f"in section {what}{times}" if number >= len(OF_PYTHON) else what))
+    for number, (part, name) in enumerate(zip(own, (*BUILTIN_CAUSES, *names), strict=False)):
+        baseline = (
+            sorted_median(sorted(each[number] if number < len(each) else 0.0 for each in others)) if others else 0.0
+        )
+        if part - baseline >= MIN_SHARE * excess:
+            times = f" ({part / baseline:.2g}x)" if baseline > 0 and number >= len(BUILTIN_CAUSES) else ""
+            found.append((part, f"in section {name}{times}" if number >= len(BUILTIN_CAUSES) else name))
     return min(found)[1] if found else ""

@@ -1,75 +1,77 @@
-"""By how much something takes longer than it does elsewhere, and whether that lasts. Times are compared as logarithms.
+"""Statistics for straggler detection: how much slower a rank is, and whether the slowdown persists.
 
-1. The measure is the median of the faster half of the *others*. So it is right from two ranks on, and also if half of
-   all ranks are slow, as with one slow node of two.
-2. Differences that are usual among the ranks, or from one look to the next, do not count.
-3. A difference counts when it lasts: a look adds at most 1 to the evidence, and takes away as much when the difference
-   is over (a cumulative sum, cut off at both ends). So one very long step says no more than a somewhat long one.
+Times are logarithms, so a difference of 0.06 means about 6 % slower.
+
+1. The baseline is the median of the faster half of the *other* ranks. This works with as few as two ranks, and when
+   half of all ranks are slow, such as one node of two.
+2. Normal variation between ranks, or between consecutive samples, is ignored.
+3. A slowdown must persist. Each sample adds at most 1 to the evidence, or subtracts at most 1 once the slowdown is over
+   (a cumulative sum, clamped at both ends). One very long step therefore counts no more than a fairly long one.
 """
 
 from collections.abc import Sequence
 from math import sqrt
 
-ENOUGH = 3.0
-"""So much evidence makes a straggler; it is one until there is none left."""
-LEAST = 0.06
-"""A smaller difference never counts: 6 %."""
-FULL = 0.02
-"""So much more than what is allowed, and a look counts fully."""
+EVIDENCE_THRESHOLD = 3.0
+"""A rank becomes a straggler at this much evidence, and stays one until the evidence falls to 0."""
+MIN_SLOWDOWN = 0.06
+"""Slowdowns below 6 % are always ignored."""
+FULL_WEIGHT_MARGIN = 0.02
+"""A sample adds a full unit of evidence if its slowdown exceeds the allowed one by this margin."""
 SIGMAS = 4.0
-"""So many standard deviations are allowed: of ten thousand ranks one is always far from the middle."""
-MANY = 16
-"""The differences between fewer ranks say little about what is usual."""
-OF_HALF = 2.5
-"""The standard deviation of a normal distribution, in median absolute deviations of its lower half."""
-OF_STEPS = 0.89
-"""Standard deviation of values, in mean absolute differences between one and the next."""
+"""Allowed slowdown in standard deviations. It is high because among 10,000 ranks some are outliers by chance."""
+MIN_RANKS_FOR_SPREAD = 16
+"""With fewer ranks than this, the standard deviation between ranks cannot be estimated reliably."""
+HALF_MAD_TO_SIGMA = 2.5
+"""Converts the median absolute deviation of a normal distribution's lower half to the standard deviation."""
+DELTA_TO_SIGMA = 0.89
+"""Converts the mean absolute difference between consecutive samples to their standard deviation."""
 
 
-def longer(ordered: Sequence[float]) -> list[float]:
-    """By how much each value exceeds the median of the faster half of the others; a value alone exceeds nothing.
+def slowdowns(ordered: Sequence[float]) -> list[float]:
+    """Return how far each value exceeds the median of the faster half of the other values.
 
-    ordered: in ascending order
+    `ordered` must be in ascending order. The result for a single value is 0.
     """
     if len(ordered) < 2:
         return [0.0] * len(ordered)
     half = len(ordered) // 2
     low, high = (half - 1) // 2, half // 2
-    of_most = (ordered[low] + ordered[high]) / 2  # of all that are no part of that median themselves
+    baseline = (ordered[low] + ordered[high]) / 2  # for all values above the two that form this median
     first = [
         ordered[place] - (ordered[low + (low >= place)] + ordered[high + (high >= place)]) / 2
         for place in range(high + 1)
     ]
-    return [*first, *(each - of_most for each in ordered[high + 1 :])]
+    return [*first, *(each - baseline for each in ordered[high + 1 :])]
 
 
-def middle(ordered: Sequence[float]) -> float:
-    """The median of values in ascending order."""
+def sorted_median(ordered: Sequence[float]) -> float:
+    """Return the median of values that are already in ascending order."""
     return (ordered[(len(ordered) - 1) // 2] + ordered[len(ordered) // 2]) / 2
 
 
 def spread(ordered: Sequence[float]) -> float:
-    """The standard deviation among the ranks, as their faster half has it: stragglers do not widen it."""
-    if len(ordered) < MANY:
+    """Estimate the standard deviation between ranks from the faster half, so that stragglers do not inflate it."""
+    if len(ordered) < MIN_RANKS_FOR_SPREAD:
         return 0.0
     half = ordered[: len(ordered) // 2]
-    center = middle(half)
-    return OF_HALF * middle(sorted(abs(each - center) for each in half))
+    center = sorted_median(half)
+    return HALF_MAD_TO_SIGMA * sorted_median(sorted(abs(each - center) for each in half))
 
 
-def unrest(steps: Sequence[float]) -> float:
-    """The standard deviation from one look to the next. steps: by how much each rank has changed since the last one
+def sample_noise(deltas: Sequence[float]) -> float:
+    """Estimate the standard deviation over time from each rank's change since the previous sample.
 
-    What all of them have in common is left out, if there are several.
+    With several ranks, the change that they have in common is subtracted first.
     """
-    common = middle(sorted(steps)) if len(steps) > 1 else 0.0
-    free = len(steps) * (len(steps) - 1)  # the middle of few values is near to each of them
-    return OF_STEPS * sum(abs(each - common) for each in steps) / sqrt(free or 1)
+    common = sorted_median(sorted(deltas)) if len(deltas) > 1 else 0.0
+    free = len(deltas) * (len(deltas) - 1)  # corrects the bias of measuring a few values against their own median
+    return DELTA_TO_SIGMA * sum(abs(each - common) for each in deltas) / sqrt(free or 1)
 
 
-def weigh(evidence: float, slower: float, allowed: float) -> float:
-    """The evidence after a further look. slower: by how much; allowed: how much of that is usual"""
+def update_evidence(evidence: float, slower: float, allowed: float) -> float:
+    """Return the evidence after a sample with slowdown `slower`, of which `allowed` is normal variation."""
     if not evidence and slower <= allowed:
-        return 0.0  # as nearly always
-    weight = min(max((slower - max(allowed, LEAST)) / FULL, -1.0), 1.0)
-    return min(max(evidence + weight, 0.0), ENOUGH)
+        return 0.0  # fast path for the common case
+    weight = min(max((slower - max(allowed, MIN_SLOWDOWN)) / FULL_WEIGHT_MARGIN, -1.0), 1.0)
+    return min(max(evidence + weight, 0.0), EVIDENCE_THRESHOLD)

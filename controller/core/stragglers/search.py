@@ -1,11 +1,11 @@
-"""Looks for stragglers whenever all ranks have told how long their steps took, and says which there are.
+"""Detects stragglers from the step times that agents send with their heartbeats.
 
-It is no part of the job's state, since what comes with every heartbeat does not go into the journal. What it finds
-does, as an event. So after a controller's return it begins anew, as it does with every round.
+The detector takes a *sample* each time all ranks have reported. It is not part of the job state, because heartbeats are
+not journaled; only its findings are, as events. It starts from scratch in each round and after a controller restart.
 
-A rank's *own work* is the time from ping to ping, without what it waited for others. It is compared in two ways: with
-that of its peers, and with its own in the past. Of the latter what the ranks have in common is left out: when all of
-them slow down, none is to blame.
+A rank's *work time* is the time from ping to ping, minus the time spent waiting for other ranks. It is compared with
+the work time of the rank's peers and with the rank's own history. The second comparison ignores changes that all ranks
+share: if all ranks slow down, none is a straggler.
 """
 
 from collections import deque
@@ -23,53 +23,54 @@ from ..state.events import StragglersSought
 from ..state.job_state import JobState
 from ..state.phase import JobPhase
 from ..state.stragglers import Score, Scores, Straggler
-from .causes import PEERS_MOST, cause, parts
-from .comparing import ENOUGH, SIGMAS, longer, spread, unrest, weigh
+from .causes import MAX_PEERS, find_cause, time_breakdown
+from .comparing import EVIDENCE_THRESHOLD, SIGMAS, sample_noise, slowdowns, spread, update_evidence
 
-STRAGGLERS_MOST = 64
-"""So many are told at once, the slowest ones."""
-FIRST_LOOKS = 3
-"""So many looks tell what is usual for a rank."""
-MEMORY = 50
-"""What is usual for it is then, in effect, an average over so many."""
+MAX_STRAGGLERS = 64
+"""Maximum number of stragglers in one event. Those that cost the most time are kept."""
+WARMUP_SAMPLES = 3
+"""Number of samples that establish a rank's baseline before the rank is compared with it."""
+BASELINE_WINDOW = 50
+"""Effective number of samples in the moving average that forms a rank's baseline."""
 REST_PER_RANK_S = 0.0005
-"""Two looks are at least so far apart, for each rank: so the search costs about 1 % of a core, however many ranks there
-are and however often they beat. Times are totals, so nothing is lost with those that are passed over meanwhile."""
+"""Minimum time between samples, in seconds per rank. This keeps detection at about 1 % of a core for any job size and
+heartbeat rate. Step times are cumulative, so skipped heartbeats lose no information.
+"""
 
 
 @dataclass(slots=True, eq=False)
 class Track:
-    """One rank in the present round."""
+    """The measurements of one rank in the current round. Slowdowns are differences of logarithms."""
 
     rank: int
     last: StepTimes
-    """At the last look."""
+    """The rank's step times at the previous sample."""
     newest: StepTimes
-    looks: int = 0
+    samples: int = 0
     work: float = 0.0
-    """Its own work in a step, in microseconds, between the last two looks; here and below its logarithm."""
-    usual: float = 0.0
-    step: float = 0.0
-    """How far `work` is from where it was at the look before."""
+    """Logarithm of the work time per step, in microseconds, between the last two samples."""
+    baseline: float = 0.0
+    delta: float = 0.0
+    """Change in `work` since the previous sample."""
     change: float = 0.0
-    """How far `work` is from what is usual for the rank."""
+    """`work` minus `baseline`, its moving average."""
     by_peers: float | None = None
-    """By how much it is slower than its peers; None if it has none."""
+    """Slowdown relative to the rank's peers; None if it has no peers."""
     by_past: float = 0.0
-    """By how much it is slower than it was itself."""
-    proof_by_peers: float = 0.0
-    proof_by_past: float = 0.0
-    """The evidence for both; see `comparing.py`."""
+    """Slowdown relative to the rank's own history."""
+    peer_evidence: float = 0.0
+    past_evidence: float = 0.0
+    """Accumulated evidence that `by_peers` and `by_past` are real slowdowns; see `comparing.py`."""
     since: float = 0.0
-    """Since when there is any."""
+    """Time of the last sample without any evidence of a slowdown."""
     cause: str = ""
-    """What its time goes into, as far as is known."""
+    """The part of the step that explains the slowdown; empty if unknown."""
     lost: float = 0.0
-    """What the job has lost since then, in microseconds."""
+    """Microseconds that this rank has cost the job during the current slowdown."""
     reported: float = 0.0
-    """So much of that is in a report."""
+    """The part of `lost` that is already counted for the score report."""
     slow: bool = False
-    """It is a straggler: from enough evidence on, until there is none left."""
+    """Whether the rank is a straggler: set when the evidence reaches the threshold, cleared when it falls to 0."""
 
     @property
     def steps(self) -> int:
@@ -77,115 +78,117 @@ class Track:
 
     @property
     def suspect(self) -> bool:
-        return self.proof_by_peers > 0 or self.proof_by_past > 0
+        return self.peer_evidence > 0 or self.past_evidence > 0
 
     @property
     def slower(self) -> float:
-        """By how much it is slower than it should be, by what speaks more clearly."""
-        by_peers = self.by_peers if self.proof_by_peers else None
-        return max(by_peers or 0.0, self.by_past if self.proof_by_past else 0.0)
+        """The larger of the two slowdowns, counting only those that have evidence."""
+        by_peers = self.by_peers if self.peer_evidence else None
+        return max(by_peers or 0.0, self.by_past if self.past_evidence else 0.0)
 
 
 class StragglerSearch:
-    """What is known of all ranks of the present round."""
+    """Tracks the step times of all ranks in the current round and detects stragglers."""
 
     def __init__(self) -> None:
-        self._begin(NO_ROUND, 0.0)
+        self._reset(NO_ROUND, 0.0)
 
-    def _begin(self, round: int, now: float) -> None:
+    def _reset(self, round: int, now: float) -> None:
         self._round = round
         self._tracks: dict[int, Track] = {}
-        self._heard: set[int] = set()
-        """Who has told something since the last look."""
-        self._told: set[int] = set()
-        """The stragglers at the last look."""
-        self._looked_at = self._reported_at = self._rests_until = now
+        self._updated: set[int] = set()
+        """Ranks that have reported since the previous sample."""
+        self._previous_stragglers: set[int] = set()
+        self._sampled_at = self._reported_at = self._paused_until = now
         self._lost = 0.0
-        """Since the last report, in microseconds."""
+        """Microseconds lost to stragglers since the last score report."""
         self._start_s = 0.0
-        """From the plan of the round to its first steps; after a controller's return it seems longer than it was."""
+        """Seconds from planning the round to its first steps. Overestimated after a controller restart."""
         self._noise: deque[float] = deque(maxlen=9)
-        """How much the work of a rank differs from one look to another, at the last ones."""
+        """Recent estimates of the standard deviation of work time between consecutive samples."""
 
     def wants_times(self, job: JobState, now: float) -> bool:
-        """Whether `hear` would look at them."""
-        return job.phase is JobPhase.RUNNING and (job.round.index != self._round or now >= self._rests_until)
+        """Whether `hear` would process step times now."""
+        return job.phase is JobPhase.RUNNING and (job.round.index != self._round or now >= self._paused_until)
 
     def hear(self, job: JobState, name: AgentName, times: Iterable[StepTimes], now: float) -> StragglersSought | None:
-        """An agent tells of its ranks. Returns what has been found, if there is something to tell."""
+        """Record the step times from agent `name`. Return an event if they complete a sample with news to report."""
         round, agent = job.round, job.roster.agents.get(name)
         if agent is None or not self.wants_times(job, now):
             return None
         if round.index != self._round:
-            self._begin(round.index, now)
+            self._reset(round.index, now)
         ranks = {record.index: record.rank for record in agent.slots.values()}
         for each in times:
             rank = ranks.get(each.index)
             if rank is not None and each.round == round.index:
                 self._start_s = self._start_s or now - round.times.planned
-                self._take(rank, each)
-        if len(self._heard) < round.size and now - self._rests_until < 2 * job.settings.heartbeat_interval:
+                self._record(rank, each)
+        if len(self._updated) < round.size and now - self._paused_until < 2 * job.settings.heartbeat_interval:
             return None
-        rest_s = round.size * REST_PER_RANK_S - job.settings.heartbeat_interval  # to hear all takes one interval
-        self._rests_until = now + max(rest_s, 0.0)
-        return self._look(job.settings, now)
+        rest_s = round.size * REST_PER_RANK_S - job.settings.heartbeat_interval  # collecting reports takes one interval
+        self._paused_until = now + max(rest_s, 0.0)
+        return self._sample(job.settings, now)
 
-    def _take(self, rank: int, times: StepTimes) -> None:
+    def _record(self, rank: int, times: StepTimes) -> None:
         track = self._tracks.get(rank)
-        if track is None or times.step < track.last.step:  # the trainer counts its steps anew
-            self._tracks[rank] = Track(rank, times, times, since=self._looked_at)
+        if track is None or times.step < track.last.step:  # the trainer reset its step counter
+            self._tracks[rank] = Track(rank, times, times, since=self._sampled_at)
         else:
             track.newest = times
-        self._heard.add(rank)
+        self._updated.add(rank)
 
-    def _look(self, settings: Settings, now: float) -> StragglersSought | None:
-        self._heard.clear()
-        self._looked_at = now
+    def _sample(self, settings: Settings, now: float) -> StragglersSought | None:
+        self._updated.clear()
+        self._sampled_at = now
         tracks = [track for track in self._tracks.values() if track.steps > 0]
         for track in tracks:
             _measure(track)
-        if steps := [track.step for track in tracks if track.looks > 1]:
-            self._noise.append(unrest(steps))
-        noise = SIGMAS * self._usual_noise()
+        if deltas := [track.delta for track in tracks if track.samples > 1]:
+            self._noise.append(sample_noise(deltas))
+        noise = SIGMAS * self._noise_level()
         stages: dict[int, list[Track]] = {}
         for track in tracks:
             stages.setdefault(track.newest.stage, []).append(track)
         for peers in stages.values():
             if settings.calc_relative_gpu_perf and len(peers) > 1:
                 _compare_with_peers(peers, noise)
-            _compare_with_past(peers, noise, judge=settings.calc_individual_gpu_perf)
+            _compare_with_past(peers, noise, enabled=settings.calc_individual_gpu_perf)
         self._count_losses(tracks, now)
         slow = [track for track in self._tracks.values() if track.slow and track.lost > 0]
         slow.sort(key=attrgetter("lost"), reverse=True)
-        found = tuple(_describe(track, stages, settings, now) for track in slow[:STRAGGLERS_MOST])
+        found = tuple(_describe(track, stages, settings, now) for track in slow[:MAX_STRAGGLERS])
         scores = self._report(tracks, settings, now)
-        before, self._told = self._told, {track.rank for track in slow}
+        before, self._previous_stragglers = self._previous_stragglers, {track.rank for track in slow}
         for track in tracks:
             track.last = track.newest
         return StragglersSought(self._round, found, scores, self._start_s) if found or before or scores else None
 
-    def _usual_noise(self) -> float:
-        """The greatest of the last looks but one, since a rank that becomes slow makes noise once."""
+    def _noise_level(self) -> float:
+        """Return the second largest recent noise estimate, because a rank that slows down causes one spike.
+
+        Until there are more than `WARMUP_SAMPLES` estimates, return the largest.
+        """
         known = sorted(self._noise)
-        return known[-2 if len(known) > FIRST_LOOKS else -1] if known else 0.0
+        return known[-2 if len(known) > WARMUP_SAMPLES else -1] if known else 0.0
 
     def _count_losses(self, tracks: list[Track], now: float) -> None:
-        """The others wait for a slow rank only as long as for none of themselves."""
-        anyway = max((track.work for track in tracks if not track.suspect), default=0.0)
+        """Add up the time lost to slow ranks. Only work time beyond that of the slowest healthy rank counts."""
+        slowest_healthy = max((track.work for track in tracks if not track.suspect), default=0.0)
         lost = 0.0
         for track in tracks:
             if not track.suspect:
                 track.since, track.lost, track.reported, track.slow = now, 0.0, 0.0, False
                 continue
-            excess = exp(track.work) - exp(max(track.work - track.slower, anyway))
+            excess = exp(track.work) - exp(max(track.work - track.slower, slowest_healthy))
             track.lost += max(excess, 0.0) * track.steps
-            track.slow = track.slow or ENOUGH in (track.proof_by_peers, track.proof_by_past)
-            if track.slow:  # those that are slow at the same time are waited for once
+            track.slow = track.slow or EVIDENCE_THRESHOLD in (track.peer_evidence, track.past_evidence)
+            if track.slow:  # simultaneous stragglers overlap, so only the largest loss counts
                 lost, track.reported = max(lost, track.lost - track.reported), track.lost
         self._lost += lost
 
     def _report(self, tracks: list[Track], settings: Settings, now: float) -> Scores | None:
-        """The table of scores, when it is due."""
+        """Return the performance scores if a report is due, else None."""
         seconds = now - self._reported_at
         if seconds < settings.straggler_report_time_interval or not tracks:
             return None
@@ -195,7 +198,7 @@ class StragglerSearch:
             Score(
                 track.rank,
                 None if track.by_peers is None else _score(track.by_peers),
-                _score(track.by_past) if settings.calc_individual_gpu_perf and track.looks > FIRST_LOOKS else None,
+                _score(track.by_past) if settings.calc_individual_gpu_perf and track.samples > WARMUP_SAMPLES else None,
             )
             for track in sorted(tracks, key=lambda track: max(track.by_peers or 0.0, track.by_past), reverse=True)
         ]
@@ -203,46 +206,46 @@ class StragglerSearch:
 
 
 def _measure(track: Track) -> None:
-    """How long the rank's own work took since the last look."""
+    """Update `track` with the rank's work time since the previous sample."""
     newest, last = track.newest, track.last
     took = (newest.at - last.at) - (newest.waited - last.waited)
     work = log(max(took, 1) / track.steps)
-    track.step, track.work = work - track.work, work
-    track.looks += 1
-    if track.looks == 1:
-        track.usual = track.work
-    track.change = track.work - track.usual
+    track.delta, track.work = work - track.work, work
+    track.samples += 1
+    if track.samples == 1:
+        track.baseline = track.work
+    track.change = track.work - track.baseline
 
 
 def _compare_with_peers(tracks: list[Track], noise: float) -> None:
     tracks.sort(key=attrgetter("work"))
     ordered = [track.work for track in tracks]
     allowed = max(SIGMAS * spread(ordered), noise)
-    for track, slower in zip(tracks, longer(ordered), strict=True):
+    for track, slower in zip(tracks, slowdowns(ordered), strict=True):
         track.by_peers = slower
-        track.proof_by_peers = weigh(track.proof_by_peers, slower, allowed)
+        track.peer_evidence = update_evidence(track.peer_evidence, slower, allowed)
 
 
-def _compare_with_past(tracks: list[Track], noise: float, *, judge: bool) -> None:
-    known = [track for track in tracks if track.looks > FIRST_LOOKS]
+def _compare_with_past(tracks: list[Track], noise: float, *, enabled: bool) -> None:
+    known = [track for track in tracks if track.samples > WARMUP_SAMPLES]
     known.sort(key=attrgetter("change"))
-    for track, slower in zip(known, longer([track.change for track in known]), strict=True) if judge else ():
-        # Who is as slow as before is not slow by its past, also if all others have become faster.
+    for track, slower in zip(known, slowdowns([track.change for track in known]), strict=True) if enabled else ():
+        # A rank whose speed is unchanged has not slowed down, even if all other ranks became faster.
         track.by_past = min(track.change, slower) if len(known) > 1 else track.change
-        track.proof_by_past = weigh(track.proof_by_past, track.by_past, noise)
+        track.past_evidence = update_evidence(track.past_evidence, track.by_past, noise)
     for track in tracks:
-        if not track.proof_by_past:
-            track.usual += track.change / min(track.looks, MEMORY)
+        if not track.past_evidence:
+            track.baseline += track.change / min(track.samples, BASELINE_WINDOW)
 
 
 def _describe(track: Track, stages: Mapping[int, list[Track]], settings: Settings, now: float) -> Straggler:
-    """A straggler, for people. stages: of all ranks that have made a step since the last look"""
+    """Build the report of one straggler. `stages` has the ranks that advanced in this sample, by pipeline stage."""
     if track.steps:
-        like = (each for each in stages[track.newest.stage] if not each.suspect)
-        others = [parts(each.last, each.newest) for each in islice(like, PEERS_MOST)]
+        healthy = (each for each in stages[track.newest.stage] if not each.suspect)
+        others = [time_breakdown(each.last, each.newest) for each in islice(healthy, MAX_PEERS)]
         excess = exp(track.work) - exp(track.work - track.slower)
         names = tuple(limits_of(settings.rank_section_timeouts))
-        track.cause = cause(parts(track.last, track.newest), others, excess, names)
+        track.cause = find_cause(time_breakdown(track.last, track.newest), others, excess, names)
     return Straggler(
         track.rank,
         exp(track.slower),
@@ -254,5 +257,5 @@ def _describe(track: Track, stages: Mapping[int, list[Track]], settings: Setting
 
 
 def _score(slower: float) -> float:
-    """1 is as fast as it should be, 0.5 half as fast."""
+    """Convert a slowdown to a score: 1 is full speed, 0.5 is half speed."""
     return min(exp(-slower), 1.0)

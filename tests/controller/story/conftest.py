@@ -1,4 +1,4 @@
-"""The job of which most tests of stories tell."""
+"""Fixtures for the job history tests."""
 
 from pathlib import Path
 
@@ -9,7 +9,7 @@ from .past import Past
 
 @pytest.fixture
 def past(tmp_path: Path) -> Past:
-    """A job of three ranks and no reserve that runs its round 0."""
+    """The journal of a job with three ranks and no hot spare, running round 0."""
     written = Past(tmp_path)
     written.opened()
     written.attached()

@@ -1,4 +1,4 @@
-"""Writes the journal of a job that never ran: events as agents and time would bring them, through the real journal."""
+"""Writes synthetic events to a real journal, so that tests can read a job history without running a job."""
 
 from pathlib import Path
 from typing import Any
@@ -18,11 +18,11 @@ TRACEBACK = 'Traceback (most recent call last):\n  File "train.py", line 12, in 
 
 
 class Past:
-    """One job. Each method writes one event, `after` seconds later; a slot's states count up by themselves."""
+    """The journal of one job. Methods append events `after` seconds later, and number the slot states themselves."""
 
-    def __init__(self, folder: Path, job: str = "llama", **knobs: Any) -> None:
-        self.path = folder / "journal"
-        self.settings = Settings(granularity="rank", **knobs)
+    def __init__(self, directory: Path, job: str = "llama", **settings: Any) -> None:
+        self.path = directory / "journal"
+        self.settings = Settings(granularity="rank", **settings)
         self.now = 1000.0
         self._journal = Journal.open(self.path, job, 1)
         self._job = job
@@ -30,7 +30,7 @@ class Past:
         self._incarnation = 0
 
     def write(self, event: Event, after: float = 0.0) -> int:
-        """Its offset."""
+        """Append `event` and return its offset in the journal."""
         self.now += after
         return self._journal.append(msgspec.msgpack.encode(JournalEntry(self.now, event)))
 
@@ -42,7 +42,7 @@ class Past:
         self.write(Opened(self._job, 1, self._incarnation, expected, self.settings, wall))
 
     def attached(self, agent: str = "n0", slots: int = 3, after: float = 0.5, pid: int = 100, **state: Any) -> None:
-        """An agent whose slots are at the gate."""
+        """Connect an agent whose slots are idle."""
         states = tuple(self.state(agent, index, pid=pid + index, **state) for index in range(slots))
         hello = Hello(
             PROTOCOL_VERSION, AgentName(agent), agent, agent, "127.0.0.1", 0, 1, ProcessId("boot", 7, pid), 0, states
@@ -64,22 +64,22 @@ class Past:
         self.reported(*(self.state(agent, i, Stage.GATE, round=round) for i in indices), after=after)
 
     def failed(self, round: int, index: int, after: float = 1.0, **fault: Any) -> None:
-        """A rank of n0 raises."""
-        told = Fault(
+        """Record an exception in a rank of agent n0."""
+        failure = Fault(
             Slot(f"n0/{index}"), 1, round,
             **{"kind": FaultKind.EXCEPTION, "message": "ValueError: boom", "detail": TRACEBACK,
                "error": "ValueError", "place": "/x/train.py:12",
                "step": 7, **fault},
         )  # fmt: skip
-        self.reported(self.state("n0", index, Stage.RUNNING, round=round, step=7, fault=told), after=after)
+        self.reported(self.state("n0", index, Stage.RUNNING, round=round, step=7, fault=failure), after=after)
 
     def died(self, round: int, index: int, code: int = -9, after: float = 1.0, **exit: Any) -> None:
-        """A process of n0 is dead."""
-        record = ExitRecord(code, stderr=exit.pop("stderr", "last words"), **exit)
+        """Record the exit of a rank process of agent n0."""
+        record = ExitRecord(code, stderr=exit.pop("stderr", "stderr tail"), **exit)
         self.reported(self.state("n0", index, Stage.GONE, round=round, step=8, exit=record), after=after)
 
     def saved(self, step: int, round: int, ranks: int = 3, epoch: int = 1_800_000_000) -> None:
-        """Agent n0 and its ranks save a step on the durable tier, and publish it."""
+        """Record that the ranks of agent n0 wrote a checkpoint to the durable tier and that it was committed."""
         save = SaveId(step, epoch, round)
         shards = [
             SaveReport(save, SaveEvent.WRITTEN, Tier.DURABLE, rank, "", ranks, 1000, b"d", 0.25)

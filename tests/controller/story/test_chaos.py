@@ -1,4 +1,4 @@
-"""The report of a chaos plan: made of the journal alone, whoever has written it and however often it is read."""
+"""The report of `perdure chaos`, which is computed from the journal alone."""
 
 import msgspec
 import pytest
@@ -25,7 +25,7 @@ def report(past: Past) -> list[Outcome]:
     return outcomes(read_story(past.path))
 
 
-def test_what_was_found_after_how_long_who_was_blamed_and_what_it_cost(past: Past) -> None:
+def test_report_has_detection_time_root_cause_and_cost(past: Past) -> None:
     plan(past, ChaosKind.EXCEPTION)
     past.failed(0, 1, after=0.002)
     past.gathered(0, 0, 1, 2)
@@ -35,22 +35,22 @@ def test_what_was_found_after_how_long_who_was_blamed_and_what_it_cost(past: Pas
     assert (outcome.whom, outcome.found_by, outcome.rightly) == ("rank 1 (n0/1)", "its own report", True)
     first, second, last = tell_outcomes(found)
     assert first == "   1  exception: rank 1 (n0/1), in round 0"
-    assert second.strip().startswith("found after 2.0 ms by its own report: rank 1 (n0/1): ValueError: boom")
-    assert second.endswith("; rightly blamed; all ran again after 12.0 ms; 8 steps lost")
-    assert last == "1 fault struck, 1 found, 1 of 1 blamed rightly, 8 steps lost"
+    assert second.strip().startswith("detected after 2.0 ms by its own report: rank 1 (n0/1): ValueError: boom")
+    assert second.endswith("; diagnosed correctly; recovered after 12.0 ms; 8 steps lost")
+    assert last == "1 fault injected, 1 detected, 1 of 1 diagnosed correctly, 8 steps lost"
 
 
-def test_a_wrong_verdict_is_told(past: Past) -> None:
+def test_wrong_root_cause_is_reported(past: Past) -> None:
     plan(past, ChaosKind.SIGSTOP)
     past.failed(0, 2)
     past.gathered(0, 0, 1, 2)
     past.entered(1, 0, 1, 2)
     (outcome,) = found = report(past)
     assert outcome.rightly is False
-    assert "WRONGLY blamed: rank 2 (n0/2)" in "".join(tell_outcomes(found))
+    assert "MISDIAGNOSED as: rank 2 (n0/2)" in "".join(tell_outcomes(found))
 
 
-def test_what_nobody_has_noticed_or_was_never_done_is_told(past: Past) -> None:
+def test_undetected_and_uninjected_faults_are_reported(past: Past) -> None:
     plan(past, ChaosKind.WRONG_RESULT, ChaosKind.SIGKILL, ChaosKind.EXIT)
     past.tick(0.1)
     past.write(Missed(2, "it is another process by now"))
@@ -58,10 +58,10 @@ def test_what_nobody_has_noticed_or_was_never_done_is_told(past: Past) -> None:
     found = report(past)
     assert [each.found for each in found] == ["", "", ""]
     assert [each.missed for each in found] == ["", "it is another process by now", ""]
-    assert "2 faults struck, 0 found, 0 of 0 blamed rightly" in list(tell_outcomes(found))[-1]
+    assert "2 faults injected, 0 detected, 0 of 0 diagnosed correctly" in list(tell_outcomes(found))[-1]
 
 
-def test_of_a_wrong_step_the_verdict_is_told(past: Past) -> None:
+def test_corrupted_step_reports_its_diagnosis(past: Past) -> None:
     wrong = PlannedFault(1, ChaosKind.WRONG_VALUE, step=5, rank=1, verdict=Recurrence.PERSISTENT)
     past.write(Planned(ChaosPlan("a", (wrong,))), 1.0)
     past.write(StepWronged(1, "gpu-a"), 0.0)
@@ -71,7 +71,7 @@ def test_of_a_wrong_step_the_verdict_is_told(past: Past) -> None:
     assert (outcome.step, outcome.blamed, outcome.rightly) == (5, "transient", False)
 
 
-def test_a_wrong_step_that_shows_in_a_later_one_was_found_all_the_same(past: Past) -> None:
+def test_corruption_that_shows_in_a_later_step_counts_as_detected(past: Past) -> None:
     past.write(Planned(ChaosPlan("a", (PlannedFault(1, ChaosKind.WRONG_GRADIENTS, step=5, rank=1),))), 1.0)
     past.write(StepWronged(1, "gpu-a"), 0.0)
     past.reported(past.state("n0", 0, Stage.RUNNING, round=0, checked=CheckedStep(0, 6, "gpu-b", (NAN,))))
@@ -80,9 +80,9 @@ def test_a_wrong_step_that_shows_in_a_later_one_was_found_all_the_same(past: Pas
     assert outcome.rightly is None
 
 
-def test_a_lost_controller_costs_no_step(past: Past) -> None:
+def test_controller_failover_loses_no_steps(past: Past) -> None:
     plan(past, ChaosKind.CONTROLLER_LOSS)
-    past.now = 50.0  # another clock
+    past.now = 50.0  # the new controller has a different monotonic clock
     past.write(Opened("llama", 1, 2, 1, past.settings, 1_800_000_002.0))
     past.attached(after=0.25)
     (outcome,) = report(past)

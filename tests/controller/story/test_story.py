@@ -1,4 +1,4 @@
-"""What a journal tells: every round, its cause in full, and whatever is readable of a damaged one."""
+"""The job history read from a journal: its rounds, their root causes, and the readable part of a damaged journal."""
 
 import json
 from pathlib import Path
@@ -18,13 +18,13 @@ from perdure.protocol.names import AgentName
 from .past import Past
 
 
-def told(story: JobStory, round: int | None = None) -> str:
+def render(story: JobStory, round: int | None = None) -> str:
     chapter = None if round is None else story.chapter(round)
     return "\n".join(tell(story) if chapter is None else tell_round(story, chapter))
 
 
 def recover(past: Past) -> None:
-    """Rank 1 raises in round 0, and all run again."""
+    """Record that rank 1 raises in round 0 and all ranks enter round 1."""
     past.failed(0, 1)
     past.gathered(0, 0, 1, 2)
     past.entered(1, 0, 1, 2)
@@ -38,11 +38,11 @@ def complete(past: Past, round: int) -> None:
     past.close()
 
 
-def test_a_round_is_told_with_its_cause_and_its_times(past: Past) -> None:
+def test_round_shows_its_root_cause_and_times(past: Past) -> None:
     recover(past)
     complete(past, 1)
     story = read_story(past.path)
-    text = told(story)
+    text = render(story)
     assert "job llama, attempt 1: ended with code 0 (COMPLETED)" in text
     assert "spent       2 rounds, 1 rank fault\n" in text
     assert "ROUND 0" in text
@@ -58,7 +58,7 @@ def test_a_round_is_told_with_its_cause_and_its_times(past: Past) -> None:
     assert text.rstrip().endswith("code 0 (COMPLETED): completed")
 
 
-def test_times_are_wall_times_that_each_controller_noted(past: Past) -> None:
+def test_times_use_the_wall_clock_recorded_by_each_controller(past: Past) -> None:
     recover(past)
     past.now = 5.0  # another machine's clock
     past.opened(wall=1_800_000_100.0)
@@ -66,24 +66,24 @@ def test_times_are_wall_times_that_each_controller_noted(past: Past) -> None:
     story = read_story(past.path)
     assert story.chapters[1].began == pytest.approx(1_800_000_000.5)
     assert story.last == pytest.approx(1_800_000_100.0)
-    assert "2 controllers one after the other" in told(story)
-    assert "controller incarnation 2 leads from the journal" in told(story, 1)
+    assert "2 controllers one after the other" in render(story)
+    assert "controller incarnation 2 leads from the journal" in render(story, 1)
 
 
-def test_a_node_that_was_replaced_while_there_was_no_controller(past: Past) -> None:
-    """One event ends a round and begins the next, and the new processes have the slots and generations of the old."""
+def test_node_replaced_while_no_controller_was_running(past: Past) -> None:
+    """One event ends a round and starts the next. The new processes reuse the old slots and generations."""
     past.opened()
     past.attached(pid=200)
     past.close()
     story = read_story(past.path)
-    assert "agent_lost of rank 0: slot n0/0, generation 1, pid 100," in told(story)
+    assert "agent_lost of rank 0: slot n0/0, generation 1, pid 100," in render(story)
     assert [note.tell.event for note in story.rounds[0].notes if note.tell.level == "error"] == ["agent_lost"]
 
 
-def test_a_death_tells_its_signal_and_its_last_lines(past: Past) -> None:
+def test_killed_process_shows_its_signal_and_stderr_tail(past: Past) -> None:
     past.died(0, 2, stderr="terminate called\nwithout reason")
     past.close()
-    text = told(read_story(past.path))
+    text = render(read_story(past.path))
     assert "signal of rank 2" in text
     assert "killed by SIGKILL" in text
     assert "stderr      | terminate called\n              | without reason" in text
@@ -91,23 +91,23 @@ def test_a_death_tells_its_signal_and_its_last_lines(past: Past) -> None:
     assert "no controller leads it" in text
 
 
-def test_a_kill_of_ours_says_why(past: Past) -> None:
+def test_process_killed_by_perdure_shows_the_reason(past: Past) -> None:
     past.failed(0, 1, kind=FaultKind.SOFT_HANG, message="no progress for 2 s (soft_timeout=2)", detail="", stale_s=2.0)
     past.died(0, 1, code=-15, killed_by="no progress for 4 s (hard_timeout=4)")
     past.gathered(0, 0, 2)
     past.close()
-    text = told(read_story(past.path))
+    text = render(read_story(past.path))
     assert "2.00 s without progress when judged" in text
     assert "process     killed by SIGTERM, by perdure: no progress for 4 s (hard_timeout=4)" in text
     assert "killed: rank 1 (hard_timeout=4)" in text
 
 
-def test_companions_and_victims_are_told_apart(past: Past) -> None:
+def test_concurrent_failures_and_victims_are_listed_separately(past: Past) -> None:
     past.failed(0, 0, message="RuntimeError: Connection closed by peer", peer_error=True)
     past.failed(0, 1, after=0.001)
     past.failed(0, 2, after=0.001, message="KeyError: 'k'")
     past.close()
-    text = told(read_story(past.path), 0)
+    text = render(read_story(past.path), 0)
     assert "exception of rank 1" in text
     assert "also failed" in text
     assert "rank 2 (n0/2): KeyError: 'k'" in text
@@ -115,24 +115,24 @@ def test_companions_and_victims_are_told_apart(past: Past) -> None:
     assert "rank 0 (n0/0): RuntimeError: Connection closed by peer" in text
 
 
-def test_the_same_cause_is_told_in_full_only_once_and_with_its_round_always(past: Past) -> None:
+def test_repeated_root_cause_is_abbreviated_unless_its_round_is_selected(past: Past) -> None:
     recover(past)
     past.failed(1, 1)
     past.close()
     story = read_story(past.path)
-    assert told(story).count("Traceback") == 1
-    assert "cause       the same as in round 0; exception of rank 1" in told(story)
-    assert "Traceback" in told(story, 1)
+    assert render(story).count("Traceback") == 1
+    assert "cause       the same as in round 0; exception of rank 1" in render(story)
+    assert "Traceback" in render(story, 1)
 
 
-def test_a_long_traceback_is_cut_unless_its_round_is_asked_for(past: Past) -> None:
+def test_long_traceback_is_shortened_unless_its_round_is_selected(past: Past) -> None:
     past.failed(0, 1, detail="\n".join(f"frame {number}" for number in range(100)))
     past.close()
     story = read_story(past.path)
-    assert "70 lines left out here, shown with --round" in told(story)
-    assert "frame 99" in told(story)
-    assert "frame 50" not in told(story)
-    assert "frame 50" in told(story, 0)
+    assert "70 lines left out here, shown with --round" in render(story)
+    assert "frame 99" in render(story)
+    assert "frame 50" not in render(story)
+    assert "frame 50" in render(story, 0)
 
 
 def test_budgets_are_counted_against_their_limits(tmp_path: Path) -> None:
@@ -142,7 +142,7 @@ def test_budgets_are_counted_against_their_limits(tmp_path: Path) -> None:
     past.entered(0, 0, 1, 2)
     recover(past)
     past.close()
-    text = told(read_story(past.path))
+    text = render(read_story(past.path))
     assert "spent       2 of 8 rounds (max_iterations), 1 of 5 rank faults (max_rank_faults)" in text
     assert "rank fault 1 of 5, round 2 of 8" in text
 
@@ -150,11 +150,11 @@ def test_budgets_are_counted_against_their_limits(tmp_path: Path) -> None:
 def test_text_from_ranks_cannot_control_the_terminal(past: Past) -> None:
     past.failed(0, 1, message="bad\x1b[2J", detail="a\x1b[31m\nb\x07")
     past.close()
-    text = told(read_story(past.path))
+    text = render(read_story(past.path))
     assert text.replace("\n", "").isprintable()
 
 
-def test_one_json_object_a_round_tells_everything(past: Past) -> None:
+def test_json_output_has_one_complete_object_per_round(past: Past) -> None:
     recover(past)
     complete(past, 1)
     story = read_story(past.path)
@@ -174,21 +174,21 @@ def test_one_json_object_a_round_tells_everything(past: Past) -> None:
     assert second["end"] == {"code": 0, "reason": "completed"}
 
 
-def test_a_job_that_never_ran_tells_its_end(tmp_path: Path) -> None:
+def test_job_that_never_ran_shows_its_exit_status(tmp_path: Path) -> None:
     past = Past(tmp_path)
     past.opened()
     past.write(StopAsked(143, "SIGTERM to the controller"))
     past.tick(20.0)
     past.close()
     story = read_story(past.path)
-    assert "code 143 (TERMINATED): SIGTERM to the controller" in told(story)
+    assert "code 143 (TERMINATED): SIGTERM to the controller" in render(story)
     assert json.loads(encode_round(story, story.chapters[0]))["end"]["code"] == 143
 
 
-# ---- what cannot be read ----------------------------------------------------------------------------------------
+# ---- unreadable journals ----------------------------------------------------------------------------------------
 
 
-def test_damage_ends_the_story_with_its_offset_and_what_came_before_is_told(past: Past) -> None:
+def test_damaged_record_reports_its_offset_and_keeps_the_earlier_history(past: Past) -> None:
     recover(past)
     offset = past.write(StopAsked(143, "the damaged one"))
     past.write(StopAsked(143, "behind it"))
@@ -198,21 +198,21 @@ def test_damage_ends_the_story_with_its_offset_and_what_came_before_is_told(past
     past.path.write_bytes(content)
     story = read_story(past.path)
     assert f"damaged at offset {offset}" in story.trouble
-    assert "ROUND 1" in told(story)
+    assert "ROUND 1" in render(story)
 
 
-def test_a_torn_tail_is_no_trouble(past: Past) -> None:
+def test_partial_last_record_is_not_an_error(past: Past) -> None:
     recover(past)
     past.close()
     whole = past.path.read_bytes()
     past.path.write_bytes(whole[:-3])
     story = read_story(past.path)
     assert story.trouble == ""
-    assert "ROUND 0" in told(story)
-    assert past.path.read_bytes() == whole[:-3], "reading changes nothing"
+    assert "ROUND 0" in render(story)
+    assert past.path.read_bytes() == whole[:-3], "reading must not modify the journal"
 
 
-def test_a_record_that_is_no_event_is_named(past: Past) -> None:
+def test_undecodable_record_is_reported(past: Past) -> None:
     journal = Journal.open(past.path, "llama", 1)
     offset = journal.append(msgspec.msgpack.encode(["not", "an", "event"]))
     journal.close()
@@ -220,7 +220,7 @@ def test_a_record_that_is_no_event_is_named(past: Past) -> None:
     assert f"the record at offset {offset} is no event of this version" in story.trouble
 
 
-def test_an_event_that_the_core_refuses_is_named(past: Past) -> None:
+def test_event_that_cannot_be_replayed_is_reported(past: Past) -> None:
     gone = past.state("n0", 0, Stage.GONE, round=0)  # without an exit record, which no agent ever sends
     past.reported(gone)
     past.close()
@@ -233,14 +233,14 @@ def test_an_event_that_the_core_refuses_is_named(past: Past) -> None:
     (lambda path: Journal.open(path, "llama", 1).close(), "holds no event"),
     (lambda path: path.mkdir(), "not a regular file"),
 ])  # fmt: skip
-def test_what_is_no_journal_of_a_job_is_refused(tmp_path: Path, write: object, why: str) -> None:
+def test_file_that_is_not_a_job_journal_is_rejected(tmp_path: Path, write: object, why: str) -> None:
     assert callable(write)
     write(tmp_path / "journal")
     with pytest.raises(JournalError, match=why):
         read_story(tmp_path / "journal")
 
 
-def test_a_journal_whose_first_event_opens_no_job_is_refused(tmp_path: Path) -> None:
+def test_journal_that_does_not_start_with_opened_is_rejected(tmp_path: Path) -> None:
     past = Past(tmp_path)
     past.attached()
     past.close()
@@ -266,7 +266,7 @@ def test_a_journal_is_found_in_a_run_directory_and_in_old_attempts(tmp_path: Pat
 # ---- checkpoints ----------------------------------------------------------------------------------------------
 
 
-def test_what_was_published_and_what_each_round_resumed_from_is_told(tmp_path: Path) -> None:
+def test_committed_and_resumed_checkpoints_are_listed(tmp_path: Path) -> None:
     past = Past(tmp_path, save="/saves")
     past.opened()
     past.attached()
@@ -277,12 +277,12 @@ def test_what_was_published_and_what_each_round_resumed_from_is_told(tmp_path: P
     recover(past)
     complete(past, 1)
     story = read_story(past.path)
-    text = told(story)
+    text = render(story)
     assert text.count("resumed     from step 80 (round 0), durable tier, saved by 3 ranks\n") == 1
     assert "step 10 (round 0) is published: 3 ranks, 3.0 kB; durable after 0.25 s\n" in text
     assert "... 2 more, shown with --round ..." in text
     assert "step 40 (round 0) is published" not in text
-    assert "step 40 (round 0) is published" in told(story, 0)
+    assert "step 40 (round 0) is published" in render(story, 0)
     first, second = (json.loads(encode_round(story, chapter)) for chapter in story.rounds)
     assert [each["step"] for each in first["checkpoints"]] == list(range(10, 90, 10))
     assert (first["resume"], second["checkpoints"]) == (None, [])

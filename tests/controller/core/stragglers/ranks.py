@@ -1,4 +1,4 @@
-"""Ranks that train in step with each other, as the controller hears of them: each waits for the slowest one."""
+"""Simulates the step times of synchronous training, in which every rank waits for the slowest one."""
 
 from __future__ import annotations
 
@@ -16,11 +16,16 @@ from ..harness import CoreHarness
 
 INTERVAL_S = 30.0
 STEPS = 30
-"""In one interval; a step of a rank that is as fast as it should be takes 1 s."""
+"""Steps per interval. A step of a healthy rank takes 1 s."""
 
 
 class TrainingRanks:
-    """layout: ranks of each agent; noise: standard deviation of a step's duration, as a share of it; stages: by rank"""
+    """Simulated ranks that report to a `StragglerSearch`.
+
+    layout: number of ranks on each agent.
+    noise: relative standard deviation of the step time.
+    stages: pipeline stage by rank.
+    """
 
     def __init__(
         self, *layout: int, noise: float = 0.03, seed: int = 0, stages: Mapping[int, int] | None = None, **knobs: Any
@@ -38,22 +43,23 @@ class TrainingRanks:
         self._sections = [(0.0, 0.0)] * size
 
     def train(
-        self, looks: int, slower: Mapping[int, float] | None = None, *, all_of_them: float = 1.0, loading: float = 0.0
+        self, samples: int, slower: Mapping[int, float] | None = None, *, all_ranks: float = 1.0, loading: float = 0.0
     ) -> list[StragglersSought]:
-        """Let `looks` intervals pass. slower: how many times as long as usual a step takes some ranks
+        """Train for `samples` intervals and return the events that the detector produced.
 
-        all_of_them: or all ranks; loading: how much of the surplus is the data loader's
-        Returns what was found at each look, as far as there was something to tell.
+        slower: slowdown factor by rank.
+        all_ranks: slowdown factor for every rank.
+        loading: fraction of the extra time spent in the data loader.
         """
-        told: list[StragglersSought] = []
-        for _ in range(looks):
-            told += self._pass_interval(slower or {}, all_of_them, loading)
-        self.found += told
-        return told
+        events: list[StragglersSought] = []
+        for _ in range(samples):
+            events += self._pass_interval(slower or {}, all_ranks, loading)
+        self.found += events
+        return events
 
-    def stand_still(self, looks: int) -> None:
-        """Heartbeats come, and no rank has made a step."""
-        for _ in range(looks):
+    def stall(self, samples: int) -> None:
+        """Send heartbeats while no rank advances."""
+        for _ in range(samples):
             self.core.now += INTERVAL_S
             for number in range(len(self.layout)):
                 self._beat(number)
@@ -70,8 +76,8 @@ class TrainingRanks:
             self._loaded[rank] += extra * loading
             setup, step = self._sections[rank]
             self._sections[rank] = setup, step + each - extra * loading
-        told = [self._beat(number) for number in range(len(self.layout))]
-        return [each for each in told if each is not None]
+        events = [self._beat(number) for number in range(len(self.layout))]
+        return [each for each in events if each is not None]
 
     def _beat(self, number: int) -> StragglersSought | None:
         first = sum(self.layout[:number])
@@ -90,5 +96,5 @@ class TrainingRanks:
         )
 
     def stragglers(self) -> list[int]:
-        """At the last look."""
+        """Return the stragglers at the latest sample."""
         return sorted(self.core.state.round.stragglers)

@@ -1,4 +1,4 @@
-"""Who is found to be slow, after how many looks, and who is not."""
+"""Which ranks are detected as stragglers, and after how many samples."""
 
 import pytest
 
@@ -12,8 +12,8 @@ def layout(ranks: int) -> list[int]:
 
 
 @pytest.mark.parametrize("ranks", [2, 3, 4, 8, 64])
-def test_a_rank_that_takes_a_tenth_longer_is_found_and_nobody_else(ranks: int) -> None:
-    """Those that wait for it take as long from step to step as it does."""
+def test_only_the_rank_that_is_ten_percent_slower_is_detected(ranks: int) -> None:
+    """The ranks that wait for the straggler have the same total step time as the straggler."""
     job = TrainingRanks(*layout(ranks))
     assert job.train(20) == []
     job.train(8, {1: 1.1})
@@ -22,7 +22,7 @@ def test_a_rank_that_takes_a_tenth_longer_is_found_and_nobody_else(ranks: int) -
     assert job.stragglers() == []
 
 
-def test_it_is_found_from_the_beginning_of_the_round_too() -> None:
+def test_rank_that_is_slow_from_the_start_is_detected() -> None:
     job = TrainingRanks(4)
     job.train(4, {3: 1.5})
     assert job.stragglers() == [3]
@@ -31,14 +31,14 @@ def test_it_is_found_from_the_beginning_of_the_round_too() -> None:
 
 @pytest.mark.parametrize("ranks", [2, 3, 4, 64])
 @pytest.mark.parametrize("noise", [0.03, 0.3])
-def test_noise_is_no_straggler(ranks: int, noise: float) -> None:
+def test_noise_is_ignored(ranks: int, noise: float) -> None:
     for seed in range(5):
         job = TrainingRanks(*layout(ranks), noise=noise, seed=seed)
         assert job.train(60) == [], seed
 
 
-def test_one_long_step_is_none_either() -> None:
-    """A minute once, of whatever: that is over."""
+def test_single_long_step_is_ignored() -> None:
+    """A single delay of one minute is not a persistent slowdown."""
     job = TrainingRanks(4)
     job.train(5)
     job.train(1, {2: 3.0})
@@ -46,29 +46,29 @@ def test_one_long_step_is_none_either() -> None:
     assert job.found == []
 
 
-def test_a_slow_node_of_two_is_found() -> None:
+def test_one_slow_node_of_two_is_detected() -> None:
     job = TrainingRanks(4, 4)
     job.train(4, dict.fromkeys(range(4, 8), 1.4))
     assert job.stragglers() == [4, 5, 6, 7]
 
 
-def test_who_is_alone_is_compared_with_its_past() -> None:
+def test_single_rank_is_compared_with_its_history() -> None:
     job = TrainingRanks(1)
     job.train(10)
     job.train(6, {0: 1.5})
     assert [each.by_past for each in job.core.state.round.stragglers.values()] == [True]
 
 
-def test_when_all_become_slower_nobody_is_to_blame() -> None:
-    """The sequences have become longer, say."""
+def test_slowdown_of_all_ranks_is_ignored() -> None:
+    """For example, the sequence length has increased."""
     job = TrainingRanks(8)
     job.train(10)
-    job.train(10, all_of_them=2.0)
+    job.train(10, all_ranks=2.0)
     assert job.found == []
 
 
-def test_the_cost_is_what_steps_took_longer() -> None:
-    """Two that are slow at the same time are waited for once."""
+def test_lost_time_is_the_extra_step_time() -> None:
+    """The losses of two simultaneous stragglers overlap and are not added up."""
     job = TrainingRanks(8, noise=0.0, straggler_report_time_interval=11 * INTERVAL_S)
     job.train(6)
     job.train(6, {5: 1.5, 6: 1.2})
@@ -85,16 +85,16 @@ def test_the_cost_is_what_steps_took_longer() -> None:
     assert (scores.ranks, len(scores.slowest), len(scores.fastest)) == (8, 5, 3)
 
 
-def test_a_rank_that_works_less_than_another_costs_nothing() -> None:
-    """The last stage of a pipeline has more to do than all others. A rank of another one becomes as slow as that."""
+def test_second_equally_slow_rank_is_also_detected() -> None:
+    """The last pipeline stage has more work than the others, and a rank of another stage becomes equally slow."""
     job = TrainingRanks(8, noise=0.0)
     job.train(5, {7: 1.5})
     job.train(8, {7: 1.5, 2: 1.5})
     assert job.stragglers() == [2, 7]
 
 
-def test_ranks_of_another_stage_are_no_peers() -> None:
-    """The second stage has more to do: a rank of the first one that becomes slower delays nobody."""
+def test_ranks_are_compared_only_within_their_pipeline_stage() -> None:
+    """The second stage has more work, so a slower rank in the first stage does not delay the job."""
     heavy = dict.fromkeys(range(4, 8), 1.5)
     job = TrainingRanks(4, 4, stages={rank: 1 + rank // 4 for rank in range(8)})
     job.train(10, heavy)
@@ -104,22 +104,22 @@ def test_ranks_of_another_stage_are_no_peers() -> None:
     assert job.stragglers() == [5]
 
 
-def test_a_rank_that_hangs_stays_what_it_was() -> None:
+def test_straggler_keeps_its_cause_while_the_job_hangs() -> None:
     job = TrainingRanks(4)
     job.train(5, {1: 1.5})
     (before,) = job.core.state.round.stragglers.values()
-    job.stand_still(5)
+    job.stall(5)
     assert [each.cause for each in job.core.state.round.stragglers.values()] == [before.cause]
 
 
 @pytest.mark.parametrize(("loading", "cause"), [(0.9, "waiting for its data loader"), (0.0, "in section step (1.5x)")])
-def test_what_its_time_goes_into_is_named(loading: float, cause: str) -> None:
+def test_cause_of_the_slowdown_is_reported(loading: float, cause: str) -> None:
     job = TrainingRanks(4, noise=0.0)
     job.train(4, {1: 1.5}, loading=loading)
     assert [each.cause for each in job.core.state.round.stragglers.values()] == [cause]
 
 
-def test_a_comparison_that_is_switched_off_finds_nobody() -> None:
+def test_disabled_comparison_detects_nothing() -> None:
     job = TrainingRanks(4, calc_relative_gpu_perf=False)
     job.train(10, {1: 1.5})
     assert job.found == []
@@ -130,7 +130,7 @@ def test_a_comparison_that_is_switched_off_finds_nobody() -> None:
     assert [each.by_past for each in job.core.state.round.stragglers.values()] == [False]
 
 
-def test_a_trainer_that_counts_its_steps_anew_is_followed() -> None:
+def test_detection_continues_after_a_step_counter_reset() -> None:
     job = TrainingRanks(4)
     job.train(5)
     job.step = 0
@@ -138,7 +138,7 @@ def test_a_trainer_that_counts_its_steps_anew_is_followed() -> None:
     assert job.stragglers() == [1]
 
 
-def test_a_new_round_begins_anew() -> None:
+def test_new_round_resets_the_detector() -> None:
     job = TrainingRanks(4)
     job.train(5, {1: 1.5})
     assert job.stragglers() == [1]
@@ -148,14 +148,14 @@ def test_a_new_round_begins_anew() -> None:
     assert job.train(5) == []
 
 
-def test_a_rank_that_is_not_heard_of_holds_nobody_up() -> None:
+def test_missing_reports_do_not_block_detection() -> None:
     job = TrainingRanks(4, 4)
     job.layout = (4,)
     job.train(12, {1: 1.5})
     assert job.stragglers() == [1]
 
 
-def test_many_ranks_are_looked_at_less_often_and_a_straggler_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_large_job_is_sampled_less_often_and_still_detects_a_straggler(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(search, "REST_PER_RANK_S", 3.5 * INTERVAL_S / 16)
     job = TrainingRanks(8, 8)
     job.train(15, {3: 1.5})
