@@ -1,1 +1,1 @@
-"""The sockets that carry messages, and delivery in spite of loss."""
+"""ZeroMQ sockets, and reliable message delivery on top of them."""

@@ -1,6 +1,7 @@
-"""Who may connect: libzmq asks, for every CURVE handshake, over an inproc socket (ZAP, ZeroMQ RFC 27).
+"""Client authentication with ZAP (ZeroMQ RFC 27).
 
-The job's client key is admitted and no other, whatever the address or the routing id of the peer.
+For every CURVE handshake, libzmq sends an authentication request over an inproc socket. Only the job's client key is
+accepted, regardless of the peer's address or routing id.
 """
 
 from typing import Any
@@ -15,7 +16,7 @@ DOMAIN = b"perdure"
 
 
 class Admission:
-    """Answers libzmq's questions. Must be created before the first socket with CURVE binds."""
+    """The ZAP request handler. Create it before binding the first CURVE socket."""
 
     def __init__(self, context: "zmq.Context[Any]", client_public: str) -> None:
         self._key = z85.decode(client_public.encode())
@@ -25,7 +26,7 @@ class Admission:
     async def run(self) -> None:
         while True:
             await self._socket.readable()
-            for _ in range(BATCH):  # a whole job may come at once
+            for _ in range(BATCH):  # all agents of a job may connect at once
                 if not (requests := self._socket.recv_nowait(1)):
                     break
                 self._socket.send_nowait(self._answer(requests[0]))

@@ -1,15 +1,16 @@
-"""Which peer is behind which connection of a ROUTER. No IO: callers pass in the messages and the monitor's reports.
+"""Maps the connections of a ROUTER socket to peers. No IO: the caller passes in messages and monitor events.
 
-The monitor names a connection by its file descriptor. Messages carry both descriptor and peer, and the kernel reuses
-descriptors. So a connection is (descriptor, how many have been accepted on it so far). libzmq's order makes this exact:
-it reports an acceptance before the connection's first message, and a message before the connection's end. Therefore
+libzmq's monitor identifies a connection only by its file descriptor, which the kernel reuses. A message carries both
+the descriptor and the peer's routing id. A connection is therefore identified by (descriptor, number of connections
+accepted on that descriptor so far). This is exact because libzmq reports an accept before the connection's first
+message, and delivers every message before the disconnect. To preserve that order, the caller must
 
-* the monitor's reports are read after messages were taken and before these are assigned to connections;
-* an end is reported only after a later look at the messages found none.
+* read monitor events after receiving messages, but before assigning those messages to connections;
+* report a disconnect only after a later receive has emptied the socket.
 
-One case cannot be decided: the first message of a peer is read after its connection ended *and* its descriptor was
-reused. The peer is then taken for that of the new connection. Its end is noticed when the new connection's own peer
-speaks or leaves, or when something is sent to it.
+One case is ambiguous: a peer's first message is read after its connection closed *and* its descriptor was reused. The
+peer is then assigned to the new connection. Its disconnect is detected when the real peer of that connection sends a
+message or disconnects, or when a send to the old peer fails.
 """
 
 from collections import Counter
@@ -21,10 +22,10 @@ from .wire import MonitorEvent
 _HANDSHAKE_FAILURES = {
     int(zmq.EVENT_HANDSHAKE_FAILED_AUTH): "key refused",
     int(zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL): "invalid handshake",
-    int(zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL): "left during the handshake",
+    int(zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL): "disconnected during the handshake",
 }
 _NOT_ACCEPTED = "could not be accepted"
-_SILENT = "ended without a message"
+_NO_MESSAGE = "ended without a message"
 
 EVENTS = int(zmq.EVENT_ACCEPTED | zmq.EVENT_ACCEPT_FAILED | zmq.EVENT_DISCONNECTED) | sum(_HANDSHAKE_FAILURES)
 
@@ -32,32 +33,32 @@ _Connection = tuple[int, int]
 
 
 class RouterConnections:
-    """The connections of one ROUTER."""
+    """Tracks the open and closed connections of one ROUTER socket."""
 
     def __init__(self) -> None:
         self._failures: Counter[str] = Counter()
-        self._silent = 0
+        self._closed_without_message = 0
         self._refusals: Counter[str] | None = None
-        """Kept, since every turn of the controller asks."""
+        """Cached, because the controller reads `refusals` in every loop iteration."""
         self._accepted: Counter[int] = Counter()
         self._open: set[int] = set()
         self._peer_of: dict[_Connection, bytes] = {}
         self._connection_of: dict[bytes, _Connection] = {}
         self._ended: dict[_Connection, None] = {}
         self._displaced: list[bytes] = []
-        """Peers that were taken for another one's, until that one spoke."""
+        """Disconnected peers that had been assigned to another peer's connection (the ambiguous case)."""
 
     def __len__(self) -> int:
-        """Peers that have spoken and are connected."""
+        """Return the number of connected peers that have sent a message."""
         return len(self._connection_of)
 
     @property
     def refusals(self) -> Counter[str]:
-        """How many connections were turned away, by reason. One that does not speak ZMTP ends without a message."""
+        """Counts of refused connections by reason. A non-ZMTP client counts as "ended without a message"."""
         if self._refusals is None:
             handshakes = sum(self._failures[reason] for reason in _HANDSHAKE_FAILURES.values())
-            # The sum drops what is not positive.
-            self._refusals = self._failures + Counter({_SILENT: self._silent - handshakes})
+            # Adding Counters drops counts that are not positive.
+            self._refusals = self._failures + Counter({_NO_MESSAGE: self._closed_without_message - handshakes})
         return self._refusals
 
     def refuse(self, reason: str) -> None:
@@ -66,11 +67,11 @@ class RouterConnections:
 
     @property
     def ended(self) -> int:
-        """How many ends of connections are reported and not yet taken by `take_ended`."""
+        """The number of recorded disconnects that `take_ended` has not returned yet."""
         return len(self._ended) + len(self._displaced)
 
-    def hear(self, event: MonitorEvent) -> None:
-        """Take a report of the monitor."""
+    def record_event(self, event: MonitorEvent) -> None:
+        """Process one event from the socket monitor."""
         if event.kind in _HANDSHAKE_FAILURES:
             self.refuse(_HANDSHAKE_FAILURES[event.kind])
         elif event.kind == zmq.EVENT_ACCEPT_FAILED:
@@ -78,12 +79,12 @@ class RouterConnections:
         elif event.kind == zmq.EVENT_DISCONNECTED:
             self._end(event.value)
         elif event.kind == zmq.EVENT_ACCEPTED:
-            self._end(event.value)  # when a newer connection of a peer replaces an older one, libzmq ends that silently
+            self._end(event.value)  # libzmq reports no disconnect for a connection that a newer one replaced
             self._accepted[event.value] += 1
             self._open.add(event.value)
 
-    def spoke(self, peer: bytes, descriptor: int) -> None:
-        """A message of `peer` came by `descriptor`."""
+    def record_message(self, peer: bytes, descriptor: int) -> None:
+        """Record that a message from `peer` arrived on `descriptor`."""
         connection = descriptor, self._accepted[descriptor]
         if self._connection_of.get(peer) == connection:
             return
@@ -97,14 +98,14 @@ class RouterConnections:
             self._ended[connection] = None
 
     def take_ended(self, count: int) -> list[bytes]:
-        """The peers behind the first `count` reported ends, without those that have a newer connection already."""
+        """Remove the first `count` disconnects and return their peers, except peers that have reconnected."""
         gone = self._displaced[:count]
         del self._displaced[:count]
         for connection in list(self._ended)[: count - len(gone)]:
             del self._ended[connection]
             peer = self._peer_of.pop(connection, None)
             if peer is None:
-                self._silent += 1
+                self._closed_without_message += 1
                 self._refusals = None
             elif self._connection_of.get(peer) == connection:
                 del self._connection_of[peer]

@@ -1,7 +1,7 @@
-"""An agent's socket: one DEALER to the controller, which libzmq connects again whenever the connection is lost.
+"""The agent's DEALER socket to the controller. libzmq reconnects it automatically.
 
-Nothing is queued while there is no connection: `send` returns False. So no frame of an earlier connection arrives in a
-later one.
+While disconnected, `send` returns False instead of queueing, so a frame meant for one connection is never delivered on
+a later one.
 """
 
 import contextlib
@@ -15,8 +15,8 @@ from .monitored_socket import BATCH, MonitoredSocket
 from .wire import Connected, Disconnected, HandshakeFailed, Received, parse_monitor_event, ping_peer, resolve_address
 
 _FAILURES = {
-    int(zmq.EVENT_HANDSHAKE_FAILED_AUTH): "the controller does not know our key",
-    int(zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL): "what listens there is no controller of this job",
+    int(zmq.EVENT_HANDSHAKE_FAILED_AUTH): "the controller rejected this client's key",
+    int(zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL): "the server at that address is not a controller of this job",
     int(zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL): "the connection was closed during the handshake",
 }
 _EVENTS = int(zmq.EVENT_HANDSHAKE_SUCCEEDED | zmq.EVENT_DISCONNECTED) | sum(_FAILURES)
@@ -25,19 +25,20 @@ AgentEvent = Received | Connected | Disconnected | HandshakeFailed
 
 
 class AgentSocket(MonitoredSocket[AgentEvent]):
-    """One agent's socket: `connect(address)`, then `events()` and `send()`."""
+    """An agent's connection to the controller. Call `connect`, then use `events` and `send`."""
 
     def __init__(
         self, keys: JobKeys | None, *, heartbeat_timeout_s: float, context: "zmq.Context[Any] | None" = None
     ) -> None:
         """
-        keys: of the job; None for plain text
-        heartbeat_timeout_s: after so many seconds of silence the connection counts as lost
-        context: see `MonitoredSocket`
+        Args:
+            keys: The job's keys, or None for an unencrypted connection.
+            heartbeat_timeout_s: Seconds without traffic after which the connection is considered lost.
+            context: See `MonitoredSocket`.
         """
         super().__init__(zmq.DEALER, context)
         self.routing_id = secrets.token_hex(8).encode()
-        self._heard: list[int] = []
+        self._monitor_events: list[int] = []
         self._target = ""
         self._connected = False
         raw = self._socket.raw
@@ -54,9 +55,9 @@ class AgentSocket(MonitoredSocket[AgentEvent]):
         self._start_monitor(_EVENTS)
 
     async def connect(self, address: str) -> None:
-        """Begin to connect to `tcp://host:port`, and leave the controller of an earlier call.
+        """Start connecting to `tcp://host:port`, after disconnecting from any previous address.
 
-        The event `Connected` follows when the connection is there. Raises WireError if the host is unknown.
+        A `Connected` event follows the handshake. Raises WireError if the host cannot be resolved.
         """
         target = await resolve_address(address)
         if self._target:
@@ -66,27 +67,27 @@ class AgentSocket(MonitoredSocket[AgentEvent]):
         self._socket.raw.connect(target)
 
     def send(self, frame: bytes) -> bool:
-        """True if libzmq has taken the frame; False if there is no connection, or its queue is full."""
-        # libzmq reports the end of a connection a moment before it closes its queue.
+        """Queue `frame` for sending. Return False if the socket is disconnected or its queue is full."""
+        # libzmq reports a disconnect shortly before it closes the queue, so check `_connected` too.
         return self._connected and self._socket.send_nowait((frame,))
 
-    def _hear(self) -> int:
+    def _read_monitor(self) -> int:
         messages = self._monitor.recv_nowait(1 << 20)
-        self._heard.extend(parse_monitor_event(message).kind for message in messages)
+        self._monitor_events.extend(parse_monitor_event(message).kind for message in messages)
         return len(messages)
 
     def _collect(self) -> list[AgentEvent]:
-        # The monitor first: when it reports a connection's end, all frames of that connection can be taken.
-        self._hear()
+        # Read the monitor first: once it reports a disconnect, all frames of that connection can be received.
+        self._read_monitor()
         messages = self._socket.recv_nowait(BATCH)
         batch: list[AgentEvent] = [Received(b"", message[0]) for message in messages if len(message) == 1]
         if len(messages) < BATCH:
-            heard, self._heard = self._heard, []
-            for kind in heard:
-                batch.extend(self._event(kind))
+            kinds, self._monitor_events = self._monitor_events, []
+            for kind in kinds:
+                batch.extend(self._translate_event(kind))
         return batch
 
-    def _event(self, kind: int) -> list[AgentEvent]:
+    def _translate_event(self, kind: int) -> list[AgentEvent]:
         if kind not in _FAILURES:
             ended: list[AgentEvent] = [Disconnected(b"")] if self._connected else []
             self._connected = kind == zmq.EVENT_HANDSHAKE_SUCCEEDED

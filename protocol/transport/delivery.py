@@ -1,11 +1,11 @@
-"""Delivery in spite of loss: sequence numbers, acknowledgement, resending. No IO and no clock; `now` is an argument.
+"""Reliable delivery with sequence numbers, acknowledgements and retransmission. No IO; callers pass in `now`.
 
-A message is lost only if its connection breaks or a queue is full, so resending is rare and simple: when the oldest
-unacknowledged message is overdue, all of them are sent again, in order (go-back-N), and the receiver drops duplicates.
-The wait doubles each time, up to `BACKOFF` times the first one, until something is acknowledged: so a peer that stands
-still does not find many copies when it goes on.
+A message is lost only when a connection breaks or a queue is full, so retransmission is rare and can be simple
+(go-back-N): when the oldest unacknowledged message times out, all unacknowledged messages are resent in order, and the
+receiver drops duplicates. The timeout doubles after each retransmission, up to `BACKOFF` times its initial value, and
+an acknowledgement resets it. This limits the duplicates that pile up for a suspended peer.
 
-Numbers belong to a session, which is one connection of an agent. `reset` ends it.
+Sequence numbers are per session, which is one connection of an agent. `reset` starts a new session.
 """
 
 from collections import deque
@@ -15,17 +15,17 @@ from typing import Generic, TypeVar
 T = TypeVar("T")
 
 LIMIT = 10_000
-"""Unacknowledged messages that a queue holds."""
+"""Maximum number of unacknowledged messages in a queue."""
 
 BACKOFF = 8
 
 
 class LinkFull(Exception):
-    """The queue is at its limit, since the peer has acknowledged nothing for long."""
+    """The send queue is full because the peer has stopped acknowledging messages."""
 
 
 class _Timer:
-    """When to send again. The wait doubles with each `back_off`, until `stop`."""
+    """A retransmission timer. `back_off` doubles the timeout and `stop` resets it."""
 
     def __init__(self, first_s: float) -> None:
         if first_s <= 0:
@@ -49,7 +49,7 @@ class _Timer:
 
 
 class ReliableQueue:
-    """Delivers every body once and in order, to an ordered `ReceiveWindow`."""
+    """A send queue that delivers every message once and in order. The receiver uses an ordered `ReceiveWindow`."""
 
     def __init__(self, resend_after_s: float, limit: int = LIMIT) -> None:
         self._timer = _Timer(resend_after_s)
@@ -63,7 +63,7 @@ class ReliableQueue:
         return len(self._sent) + len(self._new)
 
     def push(self, body: bytes, now: float) -> int:
-        """Add a body, to be sent at once. Returns its number. Raises LinkFull."""
+        """Queue `body` for immediate sending and return its sequence number. Raises LinkFull."""
         if len(self) >= self._limit:
             raise LinkFull(f"{self._limit} messages are unacknowledged")
         self._last_seq += 1
@@ -73,9 +73,9 @@ class ReliableQueue:
         return self._last_seq
 
     def acknowledge(self, seq: int) -> None:
-        """The peer has everything up to and including `seq`.
+        """Record that the peer has received all messages up to and including `seq`.
 
-        A number that was never sent is ignored: it is of another session, or a lie.
+        A number that was never sent is ignored, because it is invalid or belongs to another session.
         """
         if not self._sent or not self._sent[0][0] <= seq <= self._sent[-1][0]:
             return
@@ -87,7 +87,7 @@ class ReliableQueue:
             self._timer.at = restart
 
     def due(self, now: float) -> list[tuple[int, bytes]]:
-        """Numbers and bodies that are to be sent now, in order. They count as sent, even if that fails."""
+        """Return the (seq, body) pairs to send now, in order. They count as sent even if sending fails."""
         batch: list[tuple[int, bytes]] = []
         if self._timer.expired(now):
             batch.extend(self._sent)
@@ -102,19 +102,19 @@ class ReliableQueue:
         return batch
 
     def unacknowledged(self) -> list[tuple[int, bytes]]:
-        """Numbers and bodies that were sent and may be lost, in order."""
+        """Return the (seq, body) pairs that were sent but not yet acknowledged, in order."""
         return list(self._sent)
 
     def is_overdue(self, now: float) -> bool:
-        """Whether `due` would repeat them."""
+        """Whether the retransmission timeout has expired."""
         return self._timer.expired(now)
 
     def deadline(self) -> float | None:
-        """When `due` has something to return, if nothing is acknowledged before; None if never."""
+        """Return the time at which `due` next has messages to send, or None if the queue is empty."""
         return self._pushed_at if self._new else self._timer.at
 
     def reset(self) -> list[bytes]:
-        """Empty the queue for a new session, with numbers from 1. Returns the unacknowledged bodies."""
+        """Empty the queue, restart sequence numbers at 1, and return the unacknowledged bodies."""
         bodies = [body for _, body in (*self._sent, *self._new)]
         self._sent.clear()
         self._new.clear()
@@ -124,21 +124,21 @@ class ReliableQueue:
 
 
 class LatestQueue(Generic[T]):
-    """Delivers the newest order, which replaces earlier ones, to an unordered `ReceiveWindow`."""
+    """A send queue that delivers only the newest message. The receiver uses an unordered `ReceiveWindow`."""
 
     __slots__ = ("_first_s", "_wait_s", "deadline", "order", "seq")
 
     def __init__(self, resend_after_s: float) -> None:
         self._first_s = self._wait_s = resend_after_s
         self.order: T | None = None
-        """The newest one, until it is acknowledged."""
+        """The newest message, or None once it is acknowledged."""
         self.seq = 0
-        """Its number."""
+        """The sequence number of the newest message."""
         self.deadline = inf
-        """When it is to be sent again."""
+        """The time at which the message must be resent."""
 
     def sent(self, order: T, now: float) -> int:
-        """A new order is being sent. Returns its number."""
+        """Record that `order` is being sent, replacing any earlier one, and return its sequence number."""
         self.order, self._wait_s, self.deadline = order, self._first_s, now + self._first_s
         self.seq += 1
         return self.seq
@@ -153,13 +153,13 @@ class LatestQueue(Generic[T]):
 
 
 class ReceiveWindow:
-    """Decides which of the received numbers are new."""
+    """Filters out duplicate and out-of-order sequence numbers."""
 
     def __init__(self, ordered: bool) -> None:
-        """ordered: whether only the next number is new, or any higher one"""
+        """If `ordered`, accept only the next sequence number; otherwise accept any higher one."""
         self._ordered = ordered
         self.acked = 0
-        """The last number that was accepted, to be acknowledged."""
+        """The last accepted sequence number, which is the one to acknowledge."""
         self.refused = 0
 
     def accept(self, seq: int) -> bool:
@@ -171,5 +171,5 @@ class ReceiveWindow:
         return fresh
 
     def reset(self) -> None:
-        """A new session: numbers start again."""
+        """Restart sequence numbers for a new session."""
         self.acked = 0

@@ -1,10 +1,10 @@
-"""A listening socket that can pause: at its limit of open files a process must not go on accepting.
+"""A listening socket that stops accepting connections while the process is out of file descriptors.
 
-libzmq accepts by itself. When the kernel refuses it a descriptor it tries again at once, for ever, which takes a whole
-core and fills the log. It cannot be told to stop, but the socket on which it listens is ours. So at the limit a packet
-filter on that socket drops what comes from outside, and agents try to connect again by themselves. Connections that
-wait already are turned away by a process started for that, since this one has no descriptor to accept them with. When
-descriptors are free again, the filter is removed.
+libzmq calls accept() itself. When that fails for lack of descriptors, libzmq retries immediately and forever, which
+uses a whole core and floods the log. libzmq has no option to pause, but perdure owns the listening socket. At the
+limit, a packet filter on that socket drops all incoming packets, and agents keep retrying on their own. A helper
+process accepts and closes the connections already in the backlog, because this process has no descriptor left to do so.
+The filter is removed when descriptors are free again.
 """
 
 import contextlib
@@ -21,23 +21,23 @@ import trio
 
 from .wire import WireError, tcp_address
 
-RESERVE = 16
-"""Descriptors that are held from the start and closed at the limit, for this process's own files (journal, log)."""
-ROOM = 32
-"""Descriptors that must be free before connections are accepted again; a quarter of the limit, if that is less."""
-LOOK_S = 1.0
-"""While paused, seconds between two looks for free descriptors: the kernel does not report them."""
-DRAIN_S = 5.0
-"""Seconds that turning away may take."""
-MANY_DESCRIPTORS = 512
-"""For more the kernel's table is grown beforehand: each time that it doubles, libzmq's thread stands for some 10 ms."""
+RESERVED_DESCRIPTORS = 16
+"""Descriptors held from the start and released at the limit, so that the journal and the log can still be opened."""
+MIN_FREE_DESCRIPTORS = 32
+"""Additional descriptors that must be free before accepting resumes. The total is capped at a quarter of the limit."""
+POLL_INTERVAL_S = 1.0
+"""Seconds between checks for free descriptors while accepting is paused."""
+DRAIN_TIMEOUT_S = 5.0
+"""Timeout for draining the backlog."""
+PREALLOCATE_ABOVE = 512
+"""If more descriptors are needed, grow the kernel's table in advance: each doubling stalls libzmq for about 10 ms."""
 
 EXHAUSTED = frozenset({errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM})
-"""Errors of accept(2) that last until this process, or the machine, gives something back."""
+"""accept(2) errors that persist until this process or the host frees resources."""
 
 _SO_ATTACH_FILTER, _SO_DETACH_FILTER = 26, 27
 _DROP_ALL = struct.pack("HBBI", 0x06, 0, 0, 0)
-"""A classic packet filter (BPF) of one step: keep 0 bytes of everything."""
+"""A one-instruction classic BPF program that drops every packet."""
 
 _DRAIN = """
 import socket
@@ -50,27 +50,27 @@ except OSError: pass
 
 
 class Listener:
-    """The socket on which libzmq listens; it is open until `close`."""
+    """The TCP socket that libzmq accepts connections on. It stays open until `close`."""
 
     def __init__(self, host: str, port: int, backlog: int) -> None:
-        """host: a numeric address, empty for all of them. Raises OSError."""
-        self._socket = _listening(host, port, backlog)
+        """Listen on the numeric address `host`, or on all addresses if `host` is empty. Raises OSError."""
+        self._socket = _create_server(host, port, backlog)
         self._reserve: list[int] = []
         self._take_reserve()
 
     @property
     def address(self) -> str:
-        """`tcp://host:port`, as libzmq wants it."""
+        """The bound address in libzmq's format, `tcp://host:port`."""
         return tcp_address(*self._socket.getsockname()[:2])
 
     def descriptor(self) -> int:
-        """A duplicate, which belongs to the caller."""
+        """Return a duplicate of the socket's descriptor. The caller owns it."""
         return os.dup(self._socket.fileno())
 
     async def pause(self) -> bool:
-        """Accept nothing from now on. False if this kernel has no packet filters."""
+        """Stop accepting connections. Return False if the kernel does not support packet filters."""
         try:
-            filter_ = struct.pack("HP", 1, ctypes.addressof(_STEPS))
+            filter_ = struct.pack("HP", 1, ctypes.addressof(_FILTER_PROGRAM))
             self._socket.setsockopt(socket.SOL_SOCKET, _SO_ATTACH_FILTER, filter_)
         except OSError:
             return False
@@ -78,10 +78,10 @@ class Listener:
         self._free_reserve()
         return True
 
-    async def wait_for_room(self) -> None:
-        """Wait until descriptors are free again, then accept again."""
-        while not self._has_room():  # noqa: ASYNC110  # the kernel does not report free descriptors
-            await trio.sleep(LOOK_S)
+    async def resume_when_possible(self) -> None:
+        """Wait until enough descriptors are free, then resume accepting connections."""
+        while not self._has_free_descriptors():  # noqa: ASYNC110  # the kernel does not report free descriptors
+            await trio.sleep(POLL_INTERVAL_S)
         self._take_reserve()
         with contextlib.suppress(OSError):
             self._socket.setsockopt(socket.SOL_SOCKET, _SO_DETACH_FILTER, 0)
@@ -91,21 +91,21 @@ class Listener:
         self._socket.close()
 
     async def _drain(self) -> None:
-        """Turn away the connections that wait to be accepted: libzmq would try to accept them without end."""
+        """Close the connections in the backlog, which libzmq would otherwise try to accept forever."""
         actions = [(os.POSIX_SPAWN_DUP2, self._socket.fileno(), 0)]
         program = [sys.executable, "-I", "-S", "-c", _DRAIN]
         try:
-            # Unlike every other way to start a process, this one needs no descriptor.
-            pid = os.posix_spawn(sys.executable, program, {}, file_actions=actions)  # noqa: ASYNC221  # takes a moment
+            # posix_spawn is the only way to start a process that needs no free descriptor.
+            pid = os.posix_spawn(sys.executable, program, {}, file_actions=actions)  # noqa: ASYNC221  # returns quickly
         except OSError:
             return
-        with trio.move_on_after(DRAIN_S, shield=True):
+        with trio.move_on_after(DRAIN_TIMEOUT_S, shield=True):
             await trio.to_thread.run_sync(os.waitpid, pid, 0, abandon_on_cancel=True)
 
-    def _has_room(self) -> bool:
-        # Tried by opening as many as are wanted: to count the open ones would need a descriptor.
+    def _has_free_descriptors(self) -> bool:
+        # Test by opening descriptors, because counting the open ones in /proc would itself need one.
         soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
-        wanted = min(RESERVE + ROOM, max(soft // 4, 1))
+        wanted = min(RESERVED_DESCRIPTORS + MIN_FREE_DESCRIPTORS, max(soft // 4, 1))
         taken: list[int] = []
         try:
             while len(taken) < wanted:
@@ -119,7 +119,7 @@ class Listener:
 
     def _take_reserve(self) -> None:
         with contextlib.suppress(OSError):
-            while len(self._reserve) < RESERVE:
+            while len(self._reserve) < RESERVED_DESCRIPTORS:
                 self._reserve.append(os.dup(self._socket.fileno()))
 
     def _free_reserve(self) -> None:
@@ -127,10 +127,10 @@ class Listener:
             os.close(self._reserve.pop())
 
 
-_STEPS = ctypes.create_string_buffer(_DROP_ALL, len(_DROP_ALL))
+_FILTER_PROGRAM = ctypes.create_string_buffer(_DROP_ALL, len(_DROP_ALL))
 
 
-def _listening(host: str, port: int, backlog: int) -> socket.socket:
+def _create_server(host: str, port: int, backlog: int) -> socket.socket:
     if host:
         family = socket.AF_INET6 if ":" in host else socket.AF_INET
         return socket.create_server((host, port), family=family, backlog=backlog)
@@ -141,11 +141,11 @@ def _listening(host: str, port: int, backlog: int) -> socket.socket:
 
 
 def ensure_descriptors(needed: int) -> None:
-    """Raise this process's limit of open files as far as it may go. Raises WireError if that is below `needed`."""
+    """Raise the open-file limit as far as allowed. Raises WireError if it is still below `needed`."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     if soft == resource.RLIM_INFINITY:
         return
-    for wanted in (hard, max(soft, needed)):  # the kernel refuses the first one where `hard` is no number
+    for wanted in (hard, max(soft, needed)):  # the kernel rejects `hard` if it is unlimited
         with contextlib.suppress(OSError, ValueError):
             resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
             break
@@ -155,6 +155,6 @@ def ensure_descriptors(needed: int) -> None:
             f"this host allows {limit} open files per process, {needed} are needed; "
             "raise the limit (ulimit -Hn, LimitNOFILE=) or start fewer agents, each with more ranks"
         )
-    if needed > MANY_DESCRIPTORS:
+    if needed > PREALLOCATE_ABOVE:
         with contextlib.suppress(OSError), open(os.devnull, "rb") as file:
             os.close(fcntl.fcntl(file, fcntl.F_DUPFD_CLOEXEC, needed - 1))

@@ -1,7 +1,7 @@
-"""What the agents' socket and the controller's share: a ZeroMQ socket, and libzmq's monitor, which reports connections.
+"""Base class of the agent and controller sockets: a ZeroMQ socket together with its libzmq monitor.
 
-libzmq reports a connection's end by the monitor and its frames by the socket. A subclass merges the two into one stream
-of events, in which all frames of a connection stand before its end.
+Frames arrive on the socket and disconnects on the monitor. Subclasses merge both into one event stream in which all
+frames of a connection precede its disconnect.
 """
 
 import contextlib
@@ -17,18 +17,19 @@ from .trio_socket import Socket
 from .wire import end_context, new_context, set_common_options
 
 BATCH = 1000
-"""Frames that are taken at once."""
+"""Maximum number of frames received per batch."""
 
 EventT = TypeVar("EventT")
 
 
 class MonitoredSocket(ABC, Generic[EventT]):
-    """Is used inside `async with socket.running():`, or while a task runs `run()`."""
+    """A socket with connection events. Use it inside `async with socket.running():`, or while a task runs `run`."""
 
     def __init__(self, kind: int, context: "zmq.Context[Any] | None" = None) -> None:
         """
-        kind: zmq.DEALER or zmq.ROUTER
-        context: is shared with other sockets, and ended by whoever made it; without one the socket has its own
+        Args:
+            kind: `zmq.DEALER` or `zmq.ROUTER`.
+            context: A shared context, which the caller must terminate. By default the socket creates its own.
         """
         self._own_context = context is None
         self._context = context or new_context()
@@ -39,12 +40,12 @@ class MonitoredSocket(ABC, Generic[EventT]):
     def _start_monitor(self, events: int) -> None:
         address = f"inproc://monitor-{secrets.token_hex(8)}"
         self._socket.raw.monitor(address, events)
-        # libzmq waits for room in this queue, inside bind() too. So it has no limit, and is connected before bind().
+        # libzmq blocks when the monitor's queue is full, even in bind(). Make it unbounded and connect it first.
         self._monitor.raw.setsockopt(zmq.RCVHWM, 0)
         self._monitor.raw.connect(address)
 
     async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Serve the socket until cancelled; then close everything."""
+        """Run the background tasks until cancelled, then close the socket."""
         try:
             async with trio.open_nursery() as nursery:
                 for task in self._tasks():
@@ -55,13 +56,13 @@ class MonitoredSocket(ABC, Generic[EventT]):
 
     @contextlib.asynccontextmanager
     async def running(self) -> AsyncGenerator[Self]:
-        """Run in the background, and close at the end of the block. What the block raises is raised as it is."""
+        """Run the socket for the duration of the block, then close it. Exceptions propagate unwrapped."""
         failure: Exception | None = None
         async with trio.open_nursery() as nursery:
             await nursery.start(self.run)
             try:
                 yield self
-            except Exception as error:  # the nursery would raise a group with it, which no caller expects
+            except Exception as error:  # keep the nursery from wrapping it in an ExceptionGroup
                 failure = error
             finally:
                 nursery.cancel_scope.cancel()
@@ -69,7 +70,7 @@ class MonitoredSocket(ABC, Generic[EventT]):
             raise failure
 
     async def events(self) -> list[EventT]:
-        """What happened, oldest first, at least one event. For one task at a time."""
+        """Wait for at least one event and return the events, oldest first. Only one task may wait at a time."""
         await trio.lowlevel.checkpoint()
         while not (batch := self._collect()):
             await self._socket.readable()
@@ -84,19 +85,19 @@ class MonitoredSocket(ABC, Generic[EventT]):
             await end_context(self._context)
 
     def _tasks(self) -> Sequence[Callable[[], Awaitable[None]]]:
-        """What runs in the background."""
+        """Return the background tasks for `run` to start."""
         return [self._watch_monitor]
 
     async def _watch_monitor(self) -> None:
         while True:
             await self._monitor.readable()
-            if self._hear():
+            if self._read_monitor():
                 self._socket.wake()
 
     @abstractmethod
-    def _hear(self) -> int:
-        """Take what the monitor has reported; how many reports there were."""
+    def _read_monitor(self) -> int:
+        """Process pending monitor events and return their number."""
 
     @abstractmethod
     def _collect(self) -> list[EventT]:
-        """All events up to now."""
+        """Return the pending events without waiting."""

@@ -1,7 +1,7 @@
-"""What a relay does with frames: it gathers those of its members for the controller, and deals out the controller's.
+"""The relay's logic: batch its members' frames for the controller, and distribute the controller's replies.
 
-No IO and no clock; `now` is an argument. A relay promises nothing. Sequence numbers and acknowledgements are those
-between a member and the controller, and both repeat on their own connection what a relay has lost.
+No IO; callers pass in `now`. A relay does not guarantee delivery. Sequence numbers and acknowledgements are end to end
+between a member and the controller, and both sides resend lost messages over their direct connection.
 """
 
 from collections.abc import Iterator
@@ -22,37 +22,37 @@ from ..messages.controller_agent import (
 )
 
 PAUSE_S = 0.01
-"""Between two messages to the controller. So a report that comes alone does not wait at all."""
+"""Minimum seconds between two batches to the controller. A report that arrives after a longer gap is sent at once."""
 BEATS_WAIT_S = 1.0
-"""How long heartbeats wait for each other, unless the next ones would come sooner."""
+"""Maximum seconds that a heartbeat is held for batching. The heartbeat interval applies if it is shorter."""
 BODY_LIMIT = MESSAGE_LIMIT // 4
-"""Bytes. A member sends a longer message directly, and a relay gathers no further when it has so much."""
+"""Size in bytes at which a relay flushes its batch. Members send larger messages directly to the controller."""
 
 
 def is_urgent(message: Relayable) -> bool:
-    """Whether no relay must hold it up: of equal faults the first that comes is taken for the cause."""
+    """Whether `message` must bypass the relay. Among equal faults, the first to arrive counts as the root cause."""
     if isinstance(message, Report):
         return any(slot.exit is not None or (slot.fault and not slot.fault.peer_error) for slot in message.slots)
     return isinstance(message, StopRequest)
 
 
 class BeatRoute:
-    """Which heartbeats of a member may go through its relay: none whose loss could make a healthy job look silent."""
+    """Routes a member's heartbeats. Enough of them go directly that a failed relay cannot cause a heartbeat timeout."""
 
     def __init__(self, interval_s: float, timeout_s: float) -> None:
-        self._spared_s = timeout_s / 2 - interval_s
+        self._relay_window_s = timeout_s / 2 - interval_s
         self._direct_at = -inf
 
     def may_be_relayed(self, beat: Heartbeat, now: float) -> bool:
-        """If not, it counts as sent directly."""
-        if now < self._direct_at + self._spared_s and not beat.quiet_s:
+        """Whether `beat` may go through the relay. If not, record it as sent directly at `now`."""
+        if now < self._direct_at + self._relay_window_s and not beat.quiet_s:
             return True
         self._direct_at = now
         return False
 
 
 class Relay:
-    """Serves the members of one group, for one controller."""
+    """Batches and distributes the messages between one group of agents and one controller."""
 
     def __init__(self, job: str, incarnation: int, heartbeat_interval_s: float) -> None:
         self._job = job
@@ -65,18 +65,18 @@ class Relay:
         self._nbytes = 0
         self._sent_at = -inf
         self.deadline = inf
-        """When `take` is to be called; to be looked at after each call of `gather`."""
+        """The time at which to call `take`. Every call to `gather` may change it."""
 
     def gather(self, routing_id: bytes, frame: bytes, now: float) -> None:
-        """Take a frame of a member. Raises BadMessage."""
+        """Add a member's frame to the current batch. Raises BadMessage."""
         envelope = unpack(frame)
         message = decode_from_agent(envelope.body)
         if envelope.job != self._job or len(envelope.body) > BODY_LIMIT or not isinstance(message, Relayable):
-            what = f"a {type(message).__name__} of {len(frame)} bytes, of job {envelope.job[:80]!r}"
-            raise BadMessage(f"{what}, is nothing for this relay")
+            what = f"a {type(message).__name__} of {len(frame)} bytes from job {envelope.job[:80]!r}"
+            raise BadMessage(f"{what} cannot be forwarded by this relay")
         self._members[envelope.session] = routing_id
         if isinstance(message, Heartbeat):
-            self._beats[envelope.session] = message  # the newest says all that the one before it did
+            self._beats[envelope.session] = message  # a heartbeat supersedes earlier ones
             latest = now + self._beats_wait_s
         else:
             self._gathered.append(FromMember(envelope.session, envelope.seq, envelope.ack, message))
@@ -85,7 +85,7 @@ class Relay:
         self.deadline = min(self.deadline, latest if self._nbytes < BODY_LIMIT else now)
 
     def take(self, now: float) -> Relayed:
-        """All that was gathered, for the controller."""
+        """Return the current batch for the controller and start a new one."""
         gathered = Relayed(tuple(self._gathered), tuple(self._beats), encode_beats([*self._beats.values()]))
         self._beats.clear()
         self._gathered.clear()
@@ -93,7 +93,7 @@ class Relay:
         return gathered
 
     def deal_out(self, forward: Forward) -> Iterator[tuple[bytes, bytes]]:
-        """For each member its routing id, and the frame that the controller would have sent it."""
+        """Yield each member's routing id with the frame that the controller would have sent it directly."""
         for each in forward.members:
             if (routing_id := self._members.get(each.session)) is None:
                 continue

@@ -1,12 +1,11 @@
-"""The controller's socket: one ROUTER for all agents.
+"""The controller's ROUTER socket, shared by all agents.
 
-* Every TCP connection is encrypted and authenticated (CURVE) unless `keys` is None, which means plain text.
-* A newer connection of a peer replaces its older one. After a network cut an agent's end notices and reconnects while
-  ours still looks alive; without this rule libzmq would ignore the new connection silently, for as long as the old one
-  lasts. Only holders of the job's key can connect, and only the agent knows its random routing id, so nobody else can
-  replace it.
-* Sending never waits: the sender learns at once that a peer is gone or its queue is full.
-* At the limit of open files nobody is accepted until some are closed (see `listener`).
+* Every TCP connection is encrypted and authenticated with CURVE, unless `keys` is None.
+* A peer's new connection replaces its old one. After a network outage an agent may reconnect while the old connection
+  still looks alive here, and by default libzmq would silently ignore the new one until the old one closes. Other
+  clients cannot take over a connection: that needs both the job's key and the agent's random routing id.
+* Sending never blocks. The caller learns immediately that a peer is disconnected or that its queue is full.
+* At the open-file limit, no connections are accepted until descriptors are free again (see `listener`).
 """
 
 import errno
@@ -38,19 +37,19 @@ from .wire import (
 )
 
 BACKLOG = 4096
-"""Connections that the kernel holds for us; a whole job may connect at once."""
+"""Size of the listen backlog. All agents of a job may connect at once."""
 SPARE_DESCRIPTORS = 200
-"""Open files beside the agents' connections: journal, logs, libzmq's own."""
+"""Descriptors needed in addition to the agents' connections, for the journal, the logs and libzmq."""
 
 _WILDCARDS = ("*", "0.0.0.0", "::")
-_MALFORMED = "not one frame"
+_MALFORMED = "malformed message"
 _DESCRIPTOR = int(zmq.SRCFD)
 
 ControllerEvent = Received | Disconnected
 
 
 class AuthenticatedRouter(MonitoredSocket[ControllerEvent]):
-    """The controller's socket: inside `async with router.listening():`, `events()` and `send()`."""
+    """The server socket for agents. Use `events` and `send` inside `async with router.listening():`."""
 
     def __init__(
         self,
@@ -64,24 +63,25 @@ class AuthenticatedRouter(MonitoredSocket[ControllerEvent]):
         told: Callable[[str, str], None] = lambda level, text: None,
     ) -> None:
         """
-        keys: of the job; None for plain text
-        host: the address to listen on; `*` for all
-        port: the TCP port to listen on; 0 for any free one
-        advertise: the name or address under which agents reach this host; empty for the one found here
-        heartbeat_timeout_s: see `probe_peers`
-        expected_agents: for so many connections there must be open files, else WireError
-        told: gets level and text of a line for the log
+        Args:
+            keys: The job's keys, or None for unencrypted connections.
+            host: The address to listen on, or `*` for all addresses.
+            port: The TCP port to listen on, or 0 for any free port.
+            advertise: The name or address that agents use to reach this host. Detected if empty.
+            heartbeat_timeout_s: See `probe_peers`.
+            expected_agents: Raise WireError unless the open-file limit allows this many connections.
+            told: Called with the level and text of each log message.
         """
         if not 0 <= port < 65_536:
             raise WireError(f"port {port}: it must be from 0 (any free port) to 65535")
         ensure_descriptors(expected_agents + SPARE_DESCRIPTORS)
         super().__init__(zmq.ROUTER)
         self.address = ""
-        """Where agents connect, once bound: `tcp://host:port` with the real port."""
+        """The address that agents connect to, as `tcp://host:port` with the actual port. Set by `bind`."""
         self._host, self._port, self._advertise = host, port, advertise
         self._admission: Admission | None = None
         self._connections = RouterConnections()
-        self._told = told
+        self._log = told
         self._listener: Listener | None = None
         self._exhausted = trio.Event()
         raw = self._socket.raw
@@ -96,16 +96,16 @@ class AuthenticatedRouter(MonitoredSocket[ControllerEvent]):
 
     @property
     def peers(self) -> int:
-        """Peers that have spoken and are connected."""
+        """The number of connected peers that have sent a message."""
         return len(self._connections)
 
     @property
     def refusals(self) -> Counter[str]:
-        """How many connections and frames were turned away so far, by reason."""
+        """Counts of refused connections and messages, by reason."""
         return self._connections.refusals
 
     async def bind(self) -> None:
-        """Listen. Every way in which this can fail is a `WireError`."""
+        """Start listening. Raises WireError on any failure."""
         try:
             host = "" if self._host in _WILDCARDS else await resolve(self._host)
             self._bind(host)
@@ -116,22 +116,22 @@ class AuthenticatedRouter(MonitoredSocket[ControllerEvent]):
         reached = host or self._advertise or host_address()
         self.address = tcp_address(self._advertise or (self._host if host else reached), port)
         if is_loopback(reached) and reached not in (self._host, self._advertise):
-            why = f"{self._host!r} means {reached} on this host"
-            fix = "give one that they reach (--host, --advertise)"
-            self._told("warning", f"no other machine reaches this address: {why}; {fix}")
+            why = f"{self._host!r} resolves to {reached} on this host"
+            fix = "pass a reachable address with --host or --advertise"
+            self._log("warning", f"other machines cannot reach this address: {why}; {fix}")
 
     @asynccontextmanager
     async def listening(self) -> AsyncGenerator["AuthenticatedRouter"]:
-        """`bind`, then `running`."""
+        """Bind the socket and run it for the duration of the block."""
         await self.bind()
         async with self.running():
             yield self
 
     def send(self, peer: bytes, frame: bytes) -> bool:
-        """True if libzmq has taken the frame; False if the peer's queue is full.
+        """Queue `frame` for `peer`. Return False if the peer's queue is full.
 
-        Raises `UnknownPeer` (a LookupError) if it is not connected. Right after the end of a connection libzmq may
-        still take frames, and drops them.
+        Raises `UnknownPeer` (a LookupError) if the peer is not connected. Just after a disconnect, libzmq may still
+        accept frames and then drop them.
         """
         return self._socket.send_nowait((peer, frame))
 
@@ -144,7 +144,7 @@ class AuthenticatedRouter(MonitoredSocket[ControllerEvent]):
 
     def _tasks(self) -> Sequence[Callable[[], Awaitable[None]]]:
         admission = [] if self._admission is None else [self._admission.run]
-        return [self._watch_monitor, self._watch_limit, *admission]
+        return [self._watch_monitor, self._watch_file_limit, *admission]
 
     def _bind(self, host: str) -> None:
         self._start_monitor(connections.EVENTS)
@@ -153,43 +153,43 @@ class AuthenticatedRouter(MonitoredSocket[ControllerEvent]):
             self._socket.raw.setsockopt(zmq.USE_FD, self._listener.descriptor())
             self._socket.raw.bind(self._listener.address)
         except (zmq.ZMQError, OSError) as error:
-            raise WireError(self._explained(error)) from error
+            raise WireError(self._describe_bind_error(error)) from error
 
-    def _explained(self, error: zmq.ZMQError | OSError) -> str:
+    def _describe_bind_error(self, error: zmq.ZMQError | OSError) -> str:
         where = f"cannot listen on port {self._port} of {self._host!r}"
         if error.errno == errno.EADDRINUSE:
-            return f"{where}: another program has it; choose another port, or 0 for any free one"
+            return f"{where}: the port is already in use; choose another port, or 0 for any free one"
         if error.errno == errno.EACCES:
-            return f"{where}: not permitted; choose a port above 1023, or 0 for any free one"
+            return f"{where}: permission denied; choose a port above 1023, or 0 for any free one"
         if error.errno in (errno.EADDRNOTAVAIL, errno.ENODEV):
-            return f"{where}: this host has no such address; give one of its own, or '*' for all"
+            return f"{where}: this host has no such address; use one of its addresses, or '*' for all"
         return f"{where}: {error.strerror}"
 
-    async def _watch_limit(self) -> None:
-        """Accept nobody while there is no descriptor for another connection; agents try again meanwhile."""
+    async def _watch_file_limit(self) -> None:
+        """Pause accepting whenever the process runs out of descriptors. Agents keep retrying in the meantime."""
         while self._listener is not None:
             await self._exhausted.wait()
             limit, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
             pausing = await self._listener.pause()
-            how = "nobody is accepted until some are closed" if pausing else "accepting is tried again and again"
-            self._told("error", f"at the limit of {limit} open files: {how}; raise it (ulimit -Hn, LimitNOFILE=)")
+            how = "new connections must wait until files are closed" if pausing else "new connections keep failing"
+            self._log("error", f"reached the limit of {limit} open files: {how}; raise it (ulimit -Hn, LimitNOFILE=)")
             self._socket.wake()
-            await self._listener.wait_for_room()
-            while self._hear():  # reports of connections that were refused before the pause
+            await self._listener.resume_when_possible()
+            while self._read_monitor():  # drain the accept failures from before the pause
                 await trio.lowlevel.checkpoint()
             self._exhausted = trio.Event()
-            self._told("warning", "files can be opened again: connections are accepted")
+            self._log("warning", "below the open-file limit again: accepting new connections")
             self._socket.wake()
 
-    def _hear(self) -> int:
-        # All reports; only a part at the limit of open files, where they come faster than they can be taken.
+    def _read_monitor(self) -> int:
+        # Read all events, except at the open-file limit, where they arrive faster than they can be read.
         count = 0
         while True:
             messages = self._monitor.recv_nowait(BATCH)
             count += len(messages)
             for message in messages:
                 event = parse_monitor_event(message)
-                self._connections.hear(event)
+                self._connections.record_event(event)
                 if event.kind == zmq.EVENT_ACCEPT_FAILED and event.value in EXHAUSTED:
                     self._exhausted.set()
             if len(messages) < BATCH or self._exhausted.is_set():
@@ -198,13 +198,13 @@ class AuthenticatedRouter(MonitoredSocket[ControllerEvent]):
     def _collect(self) -> list[ControllerEvent]:
         batch: list[ControllerEvent] = []
         while not batch:
-            # The order of these steps is what makes the events exact; see `connections`.
-            self._hear()
+            # The order of these steps makes disconnect events exact; see `connections`.
+            self._read_monitor()
             ended = self._connections.ended
             messages = self._socket.recv_frames_nowait(BATCH)
             if not messages and not ended:
                 break
-            self._hear()
+            self._read_monitor()
             batch += filter(None, map(self._received, messages))
             if len(messages) < BATCH:
                 batch.extend(Disconnected(peer) for peer in self._connections.take_ended(ended))
@@ -215,9 +215,9 @@ class AuthenticatedRouter(MonitoredSocket[ControllerEvent]):
     def _received(self, frames: list[zmq.Frame]) -> Received | None:
         peer = frames[0].bytes
         try:
-            self._connections.spoke(peer, int(frames[-1].get(_DESCRIPTOR)))
+            self._connections.record_message(peer, int(frames[-1].get(_DESCRIPTOR)))
         except zmq.ZMQError:
-            self._connections.refuse(_MALFORMED)  # ZMTP 1, which plain text lets in, has no such property
+            self._connections.refuse(_MALFORMED)  # ZMTP 1 frames (possible without encryption) have no SRCFD
             return None
         if len(frames) != 2:
             self._connections.refuse(_MALFORMED)

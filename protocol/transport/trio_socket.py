@@ -1,13 +1,15 @@
-"""A ZeroMQ socket for trio: no thread, no background task, no lost wake-up.
+"""A ZeroMQ socket for trio that needs no thread or background task and never loses a wake-up.
 
-libzmq has one file descriptor per socket. It becomes readable when the socket's *state may have changed*. Every
-operation (send, receive, reading EVENTS) makes it unreadable again, even if another task was waiting for it. Hence:
+libzmq exposes one file descriptor per socket. It is edge-triggered: it becomes readable when the socket's state *may
+have changed*, and any operation (send, receive, reading EVENTS) clears it, even while another task is waiting on it. A
+send can therefore consume the notification that a receiver is waiting for. Three rules prevent lost wake-ups and
+messages:
 
-* After every operation the task that waits is woken if there is something for it (`_notify`).
-* No other task runs between the moment in which the socket is found empty and the wait for the descriptor.
-* The only wait is `readable`, which takes nothing: no cancellation loses a message.
+* After every operation, `_notify` wakes the waiting task if a message is available.
+* There is no trio checkpoint between finding the socket empty and waiting on the descriptor.
+* The only blocking call is `readable`, which consumes nothing, so cancellation cannot lose a message.
 
-A socket belongs to the thread that runs trio.
+Use a socket only from the trio thread.
 """
 
 import errno
@@ -22,18 +24,18 @@ from trio.lowlevel import cancel_shielded_checkpoint, checkpoint_if_cancelled, n
 T = TypeVar("T")
 
 BATCH = 512
-"""The most messages that are taken at once: other tasks must run, too."""
+"""Maximum number of messages received per call, so that other tasks get to run."""
 
 _GONE = (zmq.ENOTSOCK, zmq.ETERM)
 
-# Plain numbers: to combine pyzmq's flags, as its functions for several frames do, costs more than to send a frame.
+# Use plain ints: combining pyzmq's enum flags, as its multipart functions do, costs more than sending a frame.
 _IN, _OUT = int(zmq.POLLIN), int(zmq.POLLOUT)
 _NOW, _NOW_AND_MORE = int(zmq.DONTWAIT), int(zmq.DONTWAIT | zmq.SNDMORE)
-_send = zmq.backend.Socket.send  # without the wrapper in Python, for the same reason
+_send = zmq.backend.Socket.send  # bypass pyzmq's Python wrapper, also for speed
 
-LOOKS = 16
-"""After so many looks at EVENTS for a task that sleeps, it is woken: that costs less than a look for each of thousands
-of messages."""
+MAX_EVENT_CHECKS = 16
+"""Wake a waiting task after checking EVENTS this many times on its behalf. One spurious wake-up is cheaper than a check
+for each of thousands of messages."""
 
 
 class UnknownPeer(LookupError):
@@ -41,17 +43,14 @@ class UnknownPeer(LookupError):
 
 
 class Socket:
-    """One ZeroMQ socket.
-
-    Options are set, and bind and connect called, on `raw`; messages go through this object only.
-    """
+    """A ZeroMQ socket. Use `raw` to set options, bind and connect, but never to send or receive."""
 
     def __init__(self, context: "zmq.Context[Any]", kind: int) -> None:
         self.raw: zmq.Socket[bytes] = context.socket(kind)
         self.raw.setsockopt(zmq.LINGER, 0)
         self._fd = int(self.raw.getsockopt(zmq.FD))
         self._is_woken = False
-        self._looks = 0
+        self._event_checks = 0
         self._sleep: trio.CancelScope | None = None
 
     @property
@@ -61,24 +60,24 @@ class Socket:
     # ---- receiving ----
 
     def recv_nowait(self, limit: int = BATCH) -> list[list[bytes]]:
-        """The messages that are there, perhaps none. If there are fewer than `limit`, the socket is empty."""
+        """Return up to `limit` pending messages. Fewer than `limit` means that the socket is now empty."""
         return self._drain(lambda: [frame.bytes for frame in self._take_frames()], limit)
 
     def recv_frames_nowait(self, limit: int = BATCH) -> list[list[zmq.Frame]]:
-        """Like `recv_nowait`, but as `zmq.Frame`, which also has the connection's descriptor."""
+        """Like `recv_nowait`, but return `zmq.Frame` objects, which carry the connection's descriptor."""
         return self._drain(self._take_frames, limit)
 
     async def readable(self) -> None:
-        """Wait until a receive would find something, or until `wake`. For one task at a time."""
+        """Wait until a message is available or `wake` is called. Only one task may wait at a time."""
         await checkpoint_if_cancelled()
         if self._sleep is not None:
-            raise trio.BusyResourceError("another task waits for this ZeroMQ socket")
+            raise trio.BusyResourceError("another task is already waiting on this ZeroMQ socket")
         if self._events() & _IN:
             await cancel_shielded_checkpoint()
             return
         self._is_woken = False
         while True:
-            self._looks = 0
+            self._event_checks = 0
             try:
                 with trio.CancelScope() as self._sleep:
                     await wait_readable(self._fd)
@@ -88,7 +87,7 @@ class Socket:
                 return
 
     def wake(self) -> None:
-        """If a task is in `readable`, it returns."""
+        """Make a pending `readable` call return."""
         self._is_woken = True
         if self._sleep is not None:
             self._sleep.cancel()
@@ -96,15 +95,15 @@ class Socket:
     # ---- sending ----
 
     def send_nowait(self, frames: Sequence[bytes]) -> bool:
-        """True if libzmq has taken the frames; False if its queue is full.
+        """Queue a multipart message. Return False if libzmq's queue is full.
 
-        On a ROUTER frames[0] is the peer's routing id; raises UnknownPeer if that is not connected.
+        On a ROUTER, `frames[0]` is the peer's routing id. Raises UnknownPeer if that peer is not connected.
         """
         try:
             if self._try_send(frames):
                 return True
-            # While sending, libzmq updates its state only now and then, so the queue may have room. Reading EVENTS
-            # updates it.
+            # libzmq refreshes its state only occasionally during sends, so the queue may have space after all. Reading
+            # EVENTS forces a refresh.
             return bool(self._events() & _OUT) and self._try_send(frames)
         finally:
             self._notify()
@@ -119,13 +118,13 @@ class Socket:
         except zmq.ZMQError as error:
             if error.errno == errno.EHOSTUNREACH:
                 raise UnknownPeer(frames[0]) from None
-            raise _translated(error) from error
+            raise _translate_error(error) from error
         return True
 
-    # ---- life ----
+    # ---- closing ----
 
     def close(self) -> None:
-        """Close at once; a task that waits gets `trio.ClosedResourceError`. Unsent messages are dropped."""
+        """Close the socket and drop unsent messages. A waiting task gets `trio.ClosedResourceError`."""
         if self.raw.closed:
             return
         notify_closing(self._fd)
@@ -137,17 +136,17 @@ class Socket:
         try:
             return int(self.raw.getsockopt(zmq.EVENTS))
         except zmq.ZMQError as error:
-            raise _translated(error) from error
+            raise _translate_error(error) from error
 
     def _notify(self) -> None:
-        """To be called after every operation: after it the descriptor may not wake a waiting task any more."""
+        """Wake the waiting task if needed. Call after every operation, because each may clear the descriptor."""
         sleep = self._sleep
         if sleep is not None and not sleep.cancel_called and not self.raw.closed:  # once woken, it reads EVENTS itself
-            self._looks += 1
-            if self._looks >= LOOKS or self._events() & _IN:
+            self._event_checks += 1
+            if self._event_checks >= MAX_EVENT_CHECKS or self._events() & _IN:
                 sleep.cancel()
 
-    # ---- taking ----
+    # ---- receive helpers ----
 
     def _take_frames(self) -> list[zmq.Frame]:
         frames = [self.raw.recv(_NOW, copy=False)]
@@ -156,7 +155,7 @@ class Socket:
         return frames
 
     def _drain(self, receive: Callable[[], T], limit: int) -> list[T]:
-        # Mostly there is one message or none, and to ask costs a fraction of pyzmq's exception.
+        # Usually there is at most one message, and checking EVENTS is much cheaper than catching zmq.Again.
         messages: list[T] = []
         if not self._events() & _IN:
             return messages
@@ -168,11 +167,11 @@ class Socket:
         except zmq.Again:
             pass
         except zmq.ZMQError as error:
-            raise _translated(error) from error
+            raise _translate_error(error) from error
         finally:
             self._notify()
         return messages
 
 
-def _translated(error: zmq.ZMQError) -> Exception:
+def _translate_error(error: zmq.ZMQError) -> Exception:
     return trio.ClosedResourceError("the ZeroMQ socket is closed") if error.errno in _GONE else error

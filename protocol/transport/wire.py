@@ -1,10 +1,10 @@
-"""Events, options, addresses and errors of the controller's and the agents' sockets.
+"""Events, options, addresses and errors shared by the controller and agent sockets.
 
-* Either side learns of a dead peer process from its closed connection, within milliseconds. Of a dead or unreachable
-  machine the side that connects learns from ZMTP heartbeats (`ping_peer`), the side that listens from its kernel
-  (`probe_peers`). Neither proves that the peer makes progress.
+* Both sides detect a dead peer process within milliseconds, because its connection closes. A dead or unreachable
+  machine is detected by ZMTP heartbeats on the connecting side (`ping_peer`) and by TCP keepalive on the listening side
+  (`probe_peers`). Neither shows that the peer is making progress.
 * Closing a socket never waits for a peer.
-* A frame longer than MESSAGE_LIMIT (and what CURVE adds to it) is refused at its header, and its connection is closed.
+* A frame larger than MESSAGE_LIMIT plus CURVE overhead is rejected from its header, and its connection is closed.
 """
 
 import ipaddress
@@ -21,26 +21,26 @@ from ..host.interfaces import interface_addresses
 from ..messages.codec import MESSAGE_LIMIT
 
 QUEUE_LIMIT = 1000
-"""Frames per peer and direction in libzmq's queues."""
+"""Capacity of libzmq's queues, in frames per peer and direction."""
 
 KEEPALIVE_LIMIT_S = 32_767
-"""Linux takes no longer TCP_KEEPIDLE."""
+"""The largest TCP_KEEPIDLE that Linux accepts."""
 
 RESOLVE_TIMEOUT_S = 4.0
-"""How long a name server may take."""
+"""Timeout for a DNS lookup."""
 TERM_TIMEOUT_S = 2.0
-"""How long libzmq's threads may take to end."""
+"""Timeout for libzmq's threads to exit."""
 
 
 class WireError(Exception):
-    """A socket cannot be set up; the text names the value, the rule and the fix."""
+    """A socket cannot be set up. The message names the value, the rule and the fix."""
 
 
 class Received(NamedTuple):
-    """A frame came."""
+    """A frame was received."""
 
     peer: bytes
-    """The sender's routing id, random for each agent process; empty in an agent, whose only peer is the controller."""
+    """The sender's routing id, which is random per agent process. Empty for frames from the controller."""
     frame: bytes
 
 
@@ -49,17 +49,17 @@ class Connected(NamedTuple):
 
 
 class Disconnected(NamedTuple):
-    """The connection to `peer` is gone: the peer closed it, died, or was silent. All its frames came before this."""
+    """The connection to `peer` closed or timed out. All of its frames precede this event."""
 
     peer: bytes
 
 
 class HandshakeFailed(NamedTuple):
-    """The peer was reached and did not accept us, or is no controller. The socket goes on trying."""
+    """The peer is reachable but rejected the handshake, or is not a controller. The socket keeps retrying."""
 
     reason: str
     key_refused: bool = False
-    """The peer is the controller whose public key we have, and it does not know our key."""
+    """Whether the peer has the expected server key but rejected the client key."""
 
 
 class MonitorEvent(NamedTuple):
@@ -78,38 +78,38 @@ def new_context() -> "zmq.Context[zmq.Socket[bytes]]":
 
 
 async def end_context(context: "zmq.Context[Any]") -> None:
-    """End libzmq's threads. All sockets must be closed: libzmq waits for them, here for at most TERM_TIMEOUT_S."""
+    """Terminate `context`. libzmq blocks until all its sockets are closed; wait at most TERM_TIMEOUT_S for that."""
     with trio.move_on_after(TERM_TIMEOUT_S, shield=True):
         await trio.to_thread.run_sync(context.term, abandon_on_cancel=True)
 
 
 def set_common_options(raw: "zmq.Socket[bytes]") -> None:
     raw.setsockopt(zmq.LINGER, 0)
-    raw.setsockopt(zmq.MAXMSGSIZE, MESSAGE_LIMIT + 256)  # CURVE counts its own bytes
+    raw.setsockopt(zmq.MAXMSGSIZE, MESSAGE_LIMIT + 256)  # allow for CURVE overhead
     raw.setsockopt(zmq.SNDHWM, QUEUE_LIMIT)
     raw.setsockopt(zmq.RCVHWM, QUEUE_LIMIT)
     raw.setsockopt(zmq.IPV6, 1)
-    raw.setsockopt(zmq.HANDSHAKE_IVL, 30_000)  # a mass join of 10,000 agents takes seconds
+    raw.setsockopt(zmq.HANDSHAKE_IVL, 30_000)  # 10,000 simultaneous handshakes take seconds
 
 
 def ping_peer(raw: "zmq.Socket[bytes]", timeout_s: float) -> None:
-    """End the connection `timeout_s` and one interval after the last sign of libzmq's thread in the peer."""
+    """Enable ZMTP heartbeats: close the connection if the peer's libzmq does not answer a ping within `timeout_s`."""
     interval_s = min(timeout_s / 4, 5.0)
     raw.setsockopt(zmq.HEARTBEAT_IVL, max(1, round(interval_s * 1000)))
     raw.setsockopt(zmq.HEARTBEAT_TIMEOUT, max(1, round(timeout_s * 1000)))
 
 
 def probe_peers(raw: "zmq.Socket[bytes]", timeout_s: float) -> None:
-    """End each connection whose peer's kernel does not answer for twice `timeout_s`: silence is judged elsewhere.
+    """Enable TCP keepalive: close a connection if the peer's kernel does not respond for twice `timeout_s`.
 
-    Pings would not do for thousands: at each answer libzmq searches the timers of all connections, which took half a
-    core with 12,800.
+    This only cleans up connections; the controller enforces heartbeat timeouts itself. ZMTP pings do not scale: on each
+    reply libzmq searches the timers of all connections, which used half a core with 12,800 connections.
     """
     idle_s = min(ceil(timeout_s), KEEPALIVE_LIMIT_S)
     raw.setsockopt(zmq.TCP_KEEPALIVE, 1)
     raw.setsockopt(zmq.TCP_KEEPALIVE_IDLE, idle_s)
     raw.setsockopt(zmq.TCP_KEEPALIVE_INTVL, ceil(idle_s / 4))
-    raw.setsockopt(zmq.TCP_MAXRT, 2 * idle_s * 1000)  # TCP_USER_TIMEOUT: it bounds probes and retransmissions alike
+    raw.setsockopt(zmq.TCP_MAXRT, 2 * idle_s * 1000)  # TCP_USER_TIMEOUT: bounds both probes and retransmissions
 
 
 # ---- addresses ------------------------------------------------------------------------------------------------
@@ -120,7 +120,7 @@ def tcp_address(host: str, port: int) -> str:
 
 
 def split_address(address: str) -> tuple[str, int]:
-    """Host and port of `tcp://host:port`. Raises WireError if it is not that."""
+    """Return the host and port of `tcp://host:port`. Raises WireError if the address is malformed."""
     scheme, _, rest = address.partition("://")
     host, _, port = rest.rpartition(":")
     host = host.removeprefix("[").removesuffix("]")
@@ -130,7 +130,7 @@ def split_address(address: str) -> tuple[str, int]:
 
 
 async def resolve(host: str) -> str:
-    """The numeric address of `host`. Raises WireError if there is none, or no answer within RESOLVE_TIMEOUT_S."""
+    """Return the numeric address of `host`. Raises WireError if the lookup fails or exceeds RESOLVE_TIMEOUT_S."""
     if is_numeric(host):
         return host
     look_up = partial(socket.getaddrinfo, host, None, type=socket.SOCK_STREAM)
@@ -140,13 +140,13 @@ async def resolve(host: str) -> str:
             return str(found[0][4][0])
         except (OSError, UnicodeError) as error:
             raise WireError(
-                f"host {host!r} cannot be resolved: {error}; give a name that this host knows, or a numeric address"
+                f"host {host!r} cannot be resolved: {error}; use a name that resolves here, or a numeric address"
             ) from error
-    raise WireError(f"host {host!r}: no answer from the name server in {RESOLVE_TIMEOUT_S:g} s; give a numeric address")
+    raise WireError(f"host {host!r}: no answer from the name server in {RESOLVE_TIMEOUT_S:g} s; use a numeric address")
 
 
 async def resolve_address(address: str) -> str:
-    """`tcp://host:port` with a numeric host. Raises WireError."""
+    """Return `tcp://host:port` with the host resolved to a numeric address. Raises WireError."""
     host, port = split_address(address)
     return tcp_address(await resolve(host), port)
 
@@ -160,34 +160,36 @@ def is_numeric(host: str) -> bool:
 
 
 def is_loopback(host: str) -> bool:
-    """Whether `host` is a numeric address that every host has for itself."""
+    """Whether `host` is a numeric loopback address."""
     return is_numeric(host) and ipaddress.ip_address(host.partition("%")[0]).is_loopback
 
 
 def local_address(address: str, resolved: str) -> str:
-    """The address of this host for all who reach `address` (`tcp://host:port`). Sends nothing. Raises WireError.
+    """Return an address of this host for use by any host that can reach `address`. Sends no packets.
 
-    resolved: `address` with the numeric host that it has here
+    `resolved` is `address` (`tcp://host:port`) with its host resolved locally. Raises WireError if there is no route.
     """
     host, port = split_address(resolved)
-    source = _source_towards(host, port, address)
-    # Many a host has its own name as 127.0.1.1 in /etc/hosts. Elsewhere that name is another address.
-    is_only_here = is_loopback(source) and split_address(address)[0] not in (host, "localhost")
-    return host_address() if is_only_here else source
+    source = _source_address(host, port, address)
+    # Many hosts map their own name to 127.0.1.1 in /etc/hosts. Other hosts resolve that name differently.
+    is_loopback_alias = is_loopback(source) and split_address(address)[0] not in (host, "localhost")
+    return host_address() if is_loopback_alias else source
 
 
 def host_address() -> str:
-    """The address of this host that others most likely reach: the source of its default route, else that of its first
-    interface; loopback if there is nothing else."""
-    for beyond in ("192.0.2.1", "2001:db8::1"):  # documentation addresses: routed as any other, used by nobody
+    """Return the address at which other hosts most likely reach this one.
+
+    Prefer the source address of the default route, then the address of the first interface, then loopback.
+    """
+    for remote in ("192.0.2.1", "2001:db8::1"):  # reserved for documentation: routed normally, but never assigned
         try:
-            return _source_towards(beyond, 9, beyond)
+            return _source_address(remote, 9, remote)
         except WireError:
             continue
     return next(interface_addresses(), "127.0.0.1")
 
 
-def _source_towards(host: str, port: int, shown: str) -> str:
+def _source_address(host: str, port: int, shown: str) -> str:
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     try:
         with socket.socket(family, socket.SOCK_DGRAM) as probe:

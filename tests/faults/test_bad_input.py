@@ -107,7 +107,7 @@ def test_a_port_that_is_taken(tmp_path: Path) -> None:
             f"--run-dir={tmp_path}/r",
             command="controller",
         )
-    assert_refused(answer, f"port {port}", "another program has it")
+    assert_refused(answer, f"port {port}", "the port is already in use")
 
 
 def test_a_host_that_cannot_be_resolved(tmp_path: Path) -> None:

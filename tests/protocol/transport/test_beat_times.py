@@ -1,4 +1,4 @@
-"""Heartbeats of many agents come together, and none comes later for that."""
+"""Heartbeats of many agents are aligned, and alignment never delays one."""
 
 from hypothesis import given
 from hypothesis import strategies as st
@@ -7,7 +7,9 @@ from perdure.protocol.transport.beat_times import until_next_beat_s
 
 
 @given(st.floats(0.001, 3600), st.floats(-1e10, 1e10))
-def test_no_clock_makes_a_pause_longer_or_much_shorter(interval_s: float, wall: float) -> None:
+def test_alignment_never_lengthens_the_interval_and_shortens_it_by_at_most_a_quarter(
+    interval_s: float, wall: float
+) -> None:
     assert 0.749 * interval_s <= until_next_beat_s(interval_s, wall) <= interval_s
 
 

@@ -13,15 +13,15 @@ Frame = tuple[int, bytes]
 
 
 class Network:
-    """Carries frames and acknowledgements; until `calm` it loses, doubles and reorders them."""
+    """A simulated network that drops, duplicates and reorders frames until `reliable` is set."""
 
     def __init__(self, seed: int, loss: float) -> None:
         self._random = random.Random(seed)
         self._loss = loss
-        self.calm = False
+        self.reliable = False
 
     def carry(self, frames: list[Frame]) -> list[Frame]:
-        if self.calm:
+        if self.reliable:
             return frames
         arrived: list[Frame] = []
         for frame in frames:
@@ -33,7 +33,7 @@ class Network:
 
 
 def deliver(queue: ReliableQueue, window: ReceiveWindow, network: Network, now: float) -> list[bytes]:
-    """One exchange: what is due goes out, what is new is taken, the acknowledgement travels back."""
+    """Send the due frames, send the acknowledgement back, and return the bodies that the receiver accepted."""
     taken = [body for seq, body in network.carry(queue.due(now)) if window.accept(seq)]
     for seq, _ in network.carry([(window.acked, b"")]):
         queue.acknowledge(seq)
@@ -56,7 +56,7 @@ def test_every_body_arrives_once_and_in_order(seed: int, loss: float, pushes: li
             queue.push(sent[-1], now)
         taken += deliver(queue, window, network, now)
         now += 0.4
-    network.calm = True
+    network.reliable = True
     while (deadline := queue.deadline()) is not None:
         assert deadline <= now + BACKOFF
         now = max(now, deadline)
@@ -66,7 +66,9 @@ def test_every_body_arrives_once_and_in_order(seed: int, loss: float, pushes: li
 
 
 @given(seed=st.integers(0, 2**32), loss=st.sampled_from((0.2, 0.6, 0.95)), pushes=st.lists(st.booleans(), max_size=40))
-def test_the_newest_body_arrives_and_none_goes_back(seed: int, loss: float, pushes: list[bool]) -> None:
+def test_the_newest_body_arrives_and_is_never_followed_by_an_older_one(
+    seed: int, loss: float, pushes: list[bool]
+) -> None:
     queue, window, network = LatestQueue[bytes](resend_after_s=1.0), ReceiveWindow(ordered=False), Network(seed, loss)
     pushed = 0
     taken: list[bytes] = []
@@ -85,7 +87,7 @@ def test_the_newest_body_arrives_and_none_goes_back(seed: int, loss: float, push
         elif queue.deadline <= 0.4 * turn:
             queue.sent_again(0.4 * turn)
             exchange()
-    network.calm = True
+    network.reliable = True
     while queue.deadline < math.inf:
         exchange()
     numbers = [int(body) for body in taken]
@@ -93,7 +95,7 @@ def test_the_newest_body_arrives_and_none_goes_back(seed: int, loss: float, push
     assert pushed == (numbers[-1] if numbers else 0)
 
 
-def test_nothing_is_resent_early_and_the_wait_grows_until_there_is_progress() -> None:
+def test_nothing_is_resent_early_and_the_timeout_doubles_until_an_acknowledgement() -> None:
     queue = ReliableQueue(resend_after_s=1.0)
     assert queue.deadline() is None
     queue.push(b"a", 10.0)
@@ -117,7 +119,7 @@ def test_nothing_is_resent_early_and_the_wait_grows_until_there_is_progress() ->
 
 
 @pytest.mark.parametrize("seq", [0, -1, 3, 10**9])
-def test_an_acknowledgement_of_what_was_not_sent_changes_nothing(seq: int) -> None:
+def test_an_acknowledgement_of_an_unsent_message_is_ignored(seq: int) -> None:
     queue = ReliableQueue(resend_after_s=1.0)
     queue.push(b"a", 0.0)
     queue.push(b"b", 0.0)
@@ -127,7 +129,7 @@ def test_an_acknowledgement_of_what_was_not_sent_changes_nothing(seq: int) -> No
     assert len(queue) == 3
 
 
-def test_a_new_session_hands_back_what_is_unacknowledged() -> None:
+def test_reset_returns_the_unacknowledged_bodies() -> None:
     queue = ReliableQueue(resend_after_s=1.0)
     for body in (b"a", b"b", b"c"):
         queue.push(body, 0.0)
@@ -139,20 +141,20 @@ def test_a_new_session_hands_back_what_is_unacknowledged() -> None:
     assert queue.push(b"e", 1.0) == 1
 
 
-def test_an_acknowledgement_of_an_older_state_does_not_settle_the_newest() -> None:
+def test_acknowledging_an_older_message_keeps_the_newest_pending() -> None:
     queue = LatestQueue[str](resend_after_s=1.0)
     queue.sent("old", 0.0)
     queue.sent_again(1.0)
     assert queue.deadline == 3.0
     assert queue.sent("new", 1.5) == 2
     queue.acknowledge(1)
-    queue.acknowledge(3)  # never sent: a lie
+    queue.acknowledge(3)  # never sent
     assert (queue.order, queue.deadline) == ("new", 2.5)
     queue.acknowledge(2)
     assert (queue.order, queue.deadline) == (None, math.inf)
 
 
-def test_the_limit_is_an_error_and_keeps_what_is_there() -> None:
+def test_a_full_queue_raises_and_keeps_its_messages() -> None:
     queue = ReliableQueue(resend_after_s=1.0, limit=2)
     queue.push(b"a", 0.0)
     queue.push(b"b", 0.0)
@@ -161,7 +163,7 @@ def test_the_limit_is_an_error_and_keeps_what_is_there() -> None:
     assert queue.due(0.0) == [(1, b"a"), (2, b"b")]
 
 
-def test_windows() -> None:
+def test_ordered_and_unordered_windows_accept_only_new_sequence_numbers() -> None:
     ordered, latest = ReceiveWindow(ordered=True), ReceiveWindow(ordered=False)
     assert [ordered.accept(seq) for seq in (1, 3, 2, 2, 3, 0)] == [True, False, True, False, True, False]
     assert [latest.accept(seq) for seq in (1, 5, 3, 5, 6, 0)] == [True, True, False, False, True, False]

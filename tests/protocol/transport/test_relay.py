@@ -1,4 +1,4 @@
-"""When a relay sends what it has gathered, and which heartbeats it is trusted with."""
+"""When a relay flushes its batch, and which messages may go through a relay."""
 
 from itertools import pairwise
 from math import inf
@@ -26,7 +26,7 @@ def frame(message: FromAgent, session: int = 7, job: str = "job") -> bytes:
     return pack(job, 1, session, 3, 2, encode_body(message))
 
 
-def test_the_first_report_does_not_wait_and_those_after_it_go_together() -> None:
+def test_the_first_report_is_sent_at_once_and_later_ones_are_batched() -> None:
     relay = Relay("job", 1, 30.0)
     relay.gather(b"a", frame(Report(())), 5.0)
     assert relay.deadline <= 5.0
@@ -39,7 +39,7 @@ def test_the_first_report_does_not_wait_and_those_after_it_go_together() -> None
 
 
 @pytest.mark.parametrize(("interval_s", "wait_s"), [(30.0, 1.0), (0.25, 0.25)])
-def test_heartbeats_wait_for_each_other_and_no_report_for_them(interval_s: float, wait_s: float) -> None:
+def test_heartbeats_are_batched_without_delaying_reports(interval_s: float, wait_s: float) -> None:
     relay = Relay("job", 1, interval_s)
     for now in (5.0, 5.1):
         relay.gather(b"a", frame(Heartbeat()), now)
@@ -48,7 +48,7 @@ def test_heartbeats_wait_for_each_other_and_no_report_for_them(interval_s: float
     assert relay.deadline <= 5.2
 
 
-def test_of_heartbeats_the_controller_need_only_read_whose_they_are() -> None:
+def test_a_batch_lists_heartbeat_senders_separately_from_the_payloads() -> None:
     relay = Relay("job", 1, 30.0)
     beats = [Heartbeat((RankBeat(0, 0, step),)) for step in range(3)]
     for session, beat in zip((7, 8, 7), beats, strict=True):
@@ -58,7 +58,7 @@ def test_of_heartbeats_the_controller_need_only_read_whose_they_are() -> None:
     assert relay.take(7.0) == Relayed(())
 
 
-def test_no_more_is_gathered_than_fits_a_message() -> None:
+def test_a_batch_is_flushed_at_the_size_limit() -> None:
     relay = Relay("job", 1, 30.0)
     relay.take(5.0)
     for deadline in (5.0 + PAUSE_S, 5.0):
@@ -66,7 +66,7 @@ def test_no_more_is_gathered_than_fits_a_message() -> None:
         assert relay.deadline == deadline
 
 
-def test_one_member_cannot_spoil_the_message_of_all() -> None:
+def test_a_bad_frame_from_one_member_does_not_corrupt_the_batch() -> None:
     relay = Relay("job", 1, 30.0)
     for bad in (b"junk", frame(Relayed(())), frame(Report(()), job="other"), frame(StopRequest(1, "x" * BODY_LIMIT))):
         with pytest.raises(BadMessage):
@@ -81,13 +81,13 @@ def test_direct_heartbeats_alone_keep_an_agent_alive(interval_s: int, apart_s: i
     assert {later - earlier for earlier, later in pairwise(direct)} == {apart_s}
 
 
-def test_a_job_that_is_judged_by_its_output_beats_directly() -> None:
+def test_heartbeats_that_report_output_inactivity_are_sent_directly() -> None:
     route = BeatRoute(1.0, 60.0)
     assert not any(route.may_be_relayed(Heartbeat(quiet_s=0.5), now) for now in range(5))
 
 
 @pytest.mark.parametrize("is_victim", [False, True])
-def test_a_fault_that_may_be_the_cause_waits_for_no_relay(is_victim: bool) -> None:
+def test_a_possible_root_cause_bypasses_the_relay(is_victim: bool) -> None:
     slot = Slot("n0/0")
     fault = Fault(slot, 1, 0, FaultKind.EXCEPTION, "boom", peer_error=is_victim)
     slots = SlotState(Slot("n0/1"), 1, 1, Stage.GATE), SlotState(slot, 0, 1, Stage.RUNNING, fault=fault)

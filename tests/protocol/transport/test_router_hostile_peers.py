@@ -1,4 +1,4 @@
-"""Hostile and mistaken peers on the controller's port: refused and counted, nobody else disturbed."""
+"""Hostile and misconfigured clients are refused and counted without affecting connected agents."""
 
 import os
 import pickle
@@ -19,7 +19,7 @@ from perdure.protocol.transport.router import AuthenticatedRouter
 from perdure.protocol.transport.wire import Connected, Disconnected, HandshakeFailed, Received
 
 KEYS = new_keys()
-STRANGER = new_keys()
+OTHER_JOB_KEYS = new_keys()
 
 
 def run(test: Callable[[], Awaitable[None]], within_s: float = 20.0) -> None:
@@ -30,22 +30,22 @@ def run(test: Callable[[], Awaitable[None]], within_s: float = 20.0) -> None:
     trio.run(bounded)
 
 
-def a_controller(keys: JobKeys | None = KEYS) -> AuthenticatedRouter:
+def make_controller(keys: JobKeys | None = KEYS) -> AuthenticatedRouter:
     return AuthenticatedRouter(keys, host="127.0.0.1", heartbeat_timeout_s=4, expected_agents=10)
 
 
-def an_agent(keys: JobKeys | None = KEYS) -> AgentSocket:
+def make_agent(keys: JobKeys | None = KEYS) -> AgentSocket:
     return AgentSocket(keys, heartbeat_timeout_s=4)
 
 
 async def next_event(agent: AgentSocket) -> AgentEvent:
-    """The one thing that happens next."""
+    """Return the next event, which must be the only one in its batch."""
     (event,) = await agent.events()
     return event
 
 
 async def join(controller: AuthenticatedRouter, agent: AgentSocket) -> bytes:
-    """Connect and say hello; returns the agent's peer name."""
+    """Connect, send a first frame, and return the agent's routing id."""
     await agent.connect(controller.address)
     assert await next_event(agent) == Connected()
     assert agent.send(b"hello")
@@ -54,7 +54,7 @@ async def join(controller: AuthenticatedRouter, agent: AgentSocket) -> bytes:
 
 
 async def refusals(controller: AuthenticatedRouter, count: int) -> dict[str, int]:
-    """Let the controller work until so many refusals were counted."""
+    """Process events until `count` refusals are recorded, and return the counts."""
     while controller.refusals.total() < count:
         with trio.move_on_after(0.01):
             await controller.events()
@@ -80,15 +80,15 @@ async def attack(controller: AuthenticatedRouter, data: bytes) -> None:
         try:
             await stream.send_all(data)
         except trio.BrokenResourceError:
-            pass  # being cut while sending is what should happen
+            pass  # the controller is expected to close the connection
 
 
 @pytest.mark.parametrize("name", HOSTILE)
 @pytest.mark.parametrize("keys", [KEYS, None])
-def test_foreign_bytes_are_refused_and_counted_and_disturb_nobody(name: str, keys: JobKeys | None) -> None:
+def test_invalid_bytes_are_refused_and_counted_without_affecting_agents(name: str, keys: JobKeys | None) -> None:
     async def test() -> None:
-        async with a_controller(keys).listening() as controller:
-            agent = an_agent(keys)
+        async with make_controller(keys).listening() as controller:
+            agent = make_agent(keys)
             async with agent.running():
                 peer = await join(controller, agent)
                 for _ in range(3):
@@ -102,11 +102,11 @@ def test_foreign_bytes_are_refused_and_counted_and_disturb_nobody(name: str, key
     run(test)
 
 
-def test_a_frame_too_long_is_cut_at_its_header() -> None:
-    """Even from one who holds the keys; memory does not grow by what the header promises."""
+def test_an_oversized_frame_is_rejected_from_its_header() -> None:
+    """The limit also applies after a successful handshake, and the announced size is not allocated."""
 
     async def test() -> None:
-        async with a_controller(None).listening() as controller:
+        async with make_controller(None).listening() as controller:
             stream = await trio.open_tcp_stream("127.0.0.1", wire.split_address(controller.address)[1])
             async with stream:
                 ready = (
@@ -130,10 +130,10 @@ def test_a_frame_too_long_is_cut_at_its_header() -> None:
     run(test)
 
 
-def test_the_longest_frame_arrives_and_many_frames_in_one_message_are_refused() -> None:
+def test_the_largest_frame_arrives_and_multipart_messages_are_refused() -> None:
     async def test() -> None:
-        async with a_controller().listening() as controller:
-            agent = an_agent()
+        async with make_controller().listening() as controller:
+            agent = make_agent()
             async with agent.running():
                 peer = await join(controller, agent)
                 assert agent.send(bytes(MESSAGE_LIMIT))
@@ -141,7 +141,7 @@ def test_the_longest_frame_arrives_and_many_frames_in_one_message_are_refused() 
                 assert agent._socket.send_nowait([b"two", b"frames"])
                 assert agent.send(b"one")
                 assert await controller.events() == [Received(peer, b"one")]
-                assert controller.refusals == {"not one frame": 1}
+                assert controller.refusals == {"malformed message": 1}
 
     run(test)
 
@@ -149,19 +149,19 @@ def test_the_longest_frame_arrives_and_many_frames_in_one_message_are_refused() 
 @pytest.mark.parametrize(
     ("keys", "reasons"),
     [
-        (None, {"invalid handshake", "left during the handshake"}),
+        (None, {"invalid handshake", "disconnected during the handshake"}),
         (
-            JobKeys(KEYS.server_public, KEYS.server_secret, STRANGER.client_public, STRANGER.client_secret),
+            JobKeys(KEYS.server_public, KEYS.server_secret, OTHER_JOB_KEYS.client_public, OTHER_JOB_KEYS.client_secret),
             {"key refused"},
         ),
-        (STRANGER, {"invalid handshake", "left during the handshake"}),
+        (OTHER_JOB_KEYS, {"invalid handshake", "disconnected during the handshake"}),
     ],
     ids=["plain text", "another client key", "the keys of another job"],
 )
-def test_a_peer_with_other_keys_never_says_a_word(keys: JobKeys | None, reasons: set[str]) -> None:
+def test_a_peer_with_the_wrong_keys_cannot_send(keys: JobKeys | None, reasons: set[str]) -> None:
     async def test() -> None:
-        async with a_controller().listening() as controller:
-            agent = an_agent(keys)
+        async with make_controller().listening() as controller:
+            agent = make_agent(keys)
             async with agent.running():
                 await agent.connect(controller.address)
                 assert isinstance(await next_event(agent), HandshakeFailed)
@@ -174,13 +174,13 @@ def test_a_peer_with_other_keys_never_says_a_word(keys: JobKeys | None, reasons:
     run(test)
 
 
-def test_silent_connections_do_not_keep_agents_out() -> None:
+def test_idle_connections_do_not_block_agents() -> None:
     async def test() -> None:
-        async with a_controller().listening() as controller:
+        async with make_controller().listening() as controller:
             address = ("127.0.0.1", wire.split_address(controller.address)[1])
             silent = [socket.create_connection(address) for _ in range(200)]
             try:
-                agent = an_agent()
+                agent = make_agent()
                 async with agent.running():
                     await join(controller, agent)
             finally:
@@ -190,17 +190,17 @@ def test_silent_connections_do_not_keep_agents_out() -> None:
     run(test)
 
 
-async def until_told(controller: AuthenticatedRouter, said: list[str], lines: int) -> None:
-    """What is told is no event, so events are waited for only in turns."""
+async def wait_for_log_lines(controller: AuthenticatedRouter, logged: list[str], lines: int) -> None:
+    """Poll until `lines` messages are logged. Logging produces no event to wait for."""
     with trio.fail_after(60):
-        while len(said) < lines:
+        while len(logged) < lines:
             with trio.move_on_after(0.05):
                 await controller.events()
 
 
-def test_at_the_limit_of_open_files_accepting_pauses_and_goes_on() -> None:
-    """Those who are connected notice nothing, no processor time is burnt, and who comes later gets in in the end."""
-    said: list[str] = []
+def test_accepting_pauses_at_the_open_file_limit_and_then_resumes() -> None:
+    """Connected agents are unaffected, the process does not spin, and a late agent eventually connects."""
+    logged: list[str] = []
     refused_at: list[int] = []
 
     async def test() -> None:
@@ -210,20 +210,20 @@ def test_at_the_limit_of_open_files_accepting_pauses_and_goes_on() -> None:
             host="127.0.0.1",
             heartbeat_timeout_s=60,
             expected_agents=10,
-            told=lambda level, text: said.append(text),
+            told=lambda level, text: logged.append(text),
         )
-        async with controller.listening(), an_agent().running() as first, an_agent().running() as late:
+        async with controller.listening(), make_agent().running() as first, make_agent().running() as late:
             await join(controller, first)
-            strangers = [socket.socket() for _ in range(80)]
+            clients = [socket.socket() for _ in range(80)]
             used = len(os.listdir("/proc/self/fd"))
             try:
                 resource.setrlimit(resource.RLIMIT_NOFILE, (used + 40, hard))
-                for stranger in strangers:
-                    stranger.setblocking(False)
-                    stranger.connect_ex(("127.0.0.1", int(controller.address.rpartition(":")[2])))
+                for client in clients:
+                    client.setblocking(False)
+                    client.connect_ex(("127.0.0.1", int(controller.address.rpartition(":")[2])))
                 async with trio.open_nursery() as nursery:
                     nursery.start_soon(late.connect, controller.address)
-                    await until_told(controller, said, 1)
+                    await wait_for_log_lines(controller, logged, 1)
                     refused_at.append(controller.refusals.total())
                     for number in range(5):
                         assert first.send(b"%d" % number)
@@ -231,20 +231,20 @@ def test_at_the_limit_of_open_files_accepting_pauses_and_goes_on() -> None:
                     busy = time.process_time()
                     await trio.sleep(1.0)
                     assert time.process_time() - busy < 0.5
-                    assert len(said) == 1
-                    for stranger in strangers:
-                        stranger.close()
-                    await until_told(controller, said, 2)
-                    while await next_event(late) != Connected():  # a handshake may have been under way and cut off
+                    assert len(logged) == 1
+                    for client in clients:
+                        client.close()
+                    await wait_for_log_lines(controller, logged, 2)
+                    while await next_event(late) != Connected():  # an earlier handshake may have been interrupted
                         pass
                 assert late.send(b"hello")
                 while await controller.events() != [Received(late.routing_id, b"hello")]:
                     pass
             finally:
-                for stranger in strangers:
-                    stranger.close()
+                for client in clients:
+                    client.close()
                 resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
 
     run(test, 60.0)
-    assert "open files: nobody is accepted until some are closed" in said[0]
-    assert "connections are accepted" in said[1]
+    assert "open files: new connections must wait until files are closed" in logged[0]
+    assert "accepting new connections" in logged[1]

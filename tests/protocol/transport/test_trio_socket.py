@@ -1,4 +1,4 @@
-"""The trio ZeroMQ socket under random cancellation, concurrency and closing: no message lost, doubled or forgotten."""
+"""The trio socket never loses, duplicates or stalls a message under cancellation, concurrency and closing."""
 
 import random
 import secrets
@@ -14,8 +14,8 @@ import zmq
 from perdure.protocol.transport.trio_socket import Socket, UnknownPeer
 
 
-class Room:
-    """A context and its sockets."""
+class SocketFactory:
+    """Creates sockets in one context and closes them all at the end."""
 
     def __init__(self) -> None:
         self.context: zmq.Context[Any] = zmq.Context()
@@ -32,10 +32,10 @@ class Room:
 
 
 @pytest.fixture
-def room() -> Iterator[Room]:
-    room = Room()
-    yield room
-    room.close()
+def sockets() -> Iterator[SocketFactory]:
+    sockets = SocketFactory()
+    yield sockets
+    sockets.close()
 
 
 def run(test: Callable[[], Awaitable[None]], within_s: float = 200.0) -> None:
@@ -46,8 +46,8 @@ def run(test: Callable[[], Awaitable[None]], within_s: float = 200.0) -> None:
     trio.run(bounded)
 
 
-def a_pair(room: Room, transport: str, directory: Path, limit: int) -> tuple[Socket, Socket]:
-    bound, connected = room.socket(zmq.DEALER), room.socket(zmq.DEALER)
+def make_pair(sockets: SocketFactory, transport: str, directory: Path, limit: int) -> tuple[Socket, Socket]:
+    bound, connected = sockets.socket(zmq.DEALER), sockets.socket(zmq.DEALER)
     for side in (bound, connected):
         side.raw.setsockopt(zmq.SNDHWM, limit)
         side.raw.setsockopt(zmq.RCVHWM, limit)
@@ -60,7 +60,7 @@ def a_pair(room: Room, transport: str, directory: Path, limit: int) -> tuple[Soc
 
 
 async def send(socket: Socket, frames: list[bytes]) -> None:
-    """Each try in vain is one more operation that could swallow the wake-up of a receiver."""
+    """Retry until sent. Each failed attempt is another operation that could consume a receiver's wake-up."""
     await trio.lowlevel.checkpoint()
     while not socket.send_nowait(frames):
         await trio.lowlevel.checkpoint()
@@ -72,7 +72,7 @@ async def receive(socket: Socket, limit: int = 512) -> list[list[bytes]]:
 
 
 class Endpoint:
-    """One end of a duplex stream: sends 0..count-1 and expects the same; its operations are cancelled at random."""
+    """One end of a duplex stream. Sends and expects 0..count-1 while its operations are cancelled at random."""
 
     def __init__(self, socket: Socket, count: int, seed: int) -> None:
         self.socket = socket
@@ -80,8 +80,8 @@ class Endpoint:
         self.random = random.Random(seed)
         self.cancelled = 0
 
-    def impatience(self) -> trio.CancelScope:
-        """One operation in twenty is cancelled: before it starts, at once, or a little later."""
+    def random_cancel_scope(self) -> trio.CancelScope:
+        """Return a scope that cancels one operation in twenty: before it starts, immediately, or shortly after."""
         if self.random.random() > 0.05:
             return trio.CancelScope()
         return trio.CancelScope(deadline=trio.current_time() + self.random.choice((-1.0, 0.0, 0.0001)))
@@ -89,7 +89,7 @@ class Endpoint:
     async def send(self) -> None:
         number = 0
         while number < self.count:
-            with self.impatience() as scope:
+            with self.random_cancel_scope() as scope:
                 await send(self.socket, [b"%d" % number])
                 number += 1
             self.cancelled += scope.cancelled_caught
@@ -98,7 +98,7 @@ class Endpoint:
         expected = 0
         while expected < self.count:
             messages: list[list[bytes]] = []
-            with self.impatience() as scope:
+            with self.random_cancel_scope() as scope:
                 messages = await receive(self.socket, self.random.choice((1, 1, 1, 7, 512)))
             self.cancelled += scope.cancelled_caught
             for message in messages:
@@ -123,12 +123,12 @@ async def duplex(pair: tuple[Socket, Socket], count: int) -> int:
     [("ipc", 5, 5_000), ("tcp", 5, 20_000), ("inproc", 5, 5_000), ("tcp", 1000, 5_000)],
 )
 def test_duplex_with_random_cancellation_loses_nothing(
-    room: Room, tmp_path: Path, transport: str, limit: int, count: int
+    sockets: SocketFactory, tmp_path: Path, transport: str, limit: int, count: int
 ) -> None:
-    """`count` messages each way; with a queue of five both sides wait for room all the time."""
+    """Send `count` messages each way. With a queue size of five, both queues are almost always full."""
 
     async def test() -> None:
-        assert await duplex(a_pair(room, transport, tmp_path, limit), count) > count // 50
+        assert await duplex(make_pair(sockets, transport, tmp_path, limit), count) > count // 50
 
     run(test)
 
@@ -136,18 +136,20 @@ def test_duplex_with_random_cancellation_loses_nothing(
 @pytest.mark.soak
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize(("transport", "limit"), [("tcp", 50)])
-def test_a_hundred_thousand_messages(room: Room, tmp_path: Path, transport: str, limit: int) -> None:
+def test_a_hundred_thousand_messages(sockets: SocketFactory, tmp_path: Path, transport: str, limit: int) -> None:
     async def test() -> None:
-        assert await duplex(a_pair(room, transport, tmp_path, limit), 50_000) > 1_000
+        assert await duplex(make_pair(sockets, transport, tmp_path, limit), 50_000) > 1_000
 
     run(test, within_s=550.0)
 
 
 @pytest.mark.parametrize("transport", ["ipc", "inproc"])
-def test_sending_does_not_swallow_the_wake_up_of_a_receiver(room: Room, tmp_path: Path, transport: str) -> None:
-    """Bursts both ways, then silence: whatever was sent must have been delivered."""
+def test_sending_does_not_swallow_the_wake_up_of_a_receiver(
+    sockets: SocketFactory, tmp_path: Path, transport: str
+) -> None:
+    """After a burst in both directions, every message must arrive without further traffic to wake the receiver."""
     burst = 300
-    near, far = a_pair(room, transport, tmp_path, 1000)
+    near, far = make_pair(sockets, transport, tmp_path, 1000)
 
     async def echo() -> None:
         while True:
@@ -176,9 +178,9 @@ def test_sending_does_not_swallow_the_wake_up_of_a_receiver(room: Room, tmp_path
     run(test)
 
 
-def test_a_second_task_cannot_wait_and_the_first_is_woken_all_the_same(room: Room) -> None:
+def test_a_second_waiter_is_refused_and_the_first_can_still_be_woken(sockets: SocketFactory) -> None:
     async def test() -> None:
-        near, _ = a_pair(room, "inproc", Path(), 10)
+        near, _ = make_pair(sockets, "inproc", Path(), 10)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(near.readable)
             await trio.testing.wait_all_tasks_blocked()
@@ -189,9 +191,9 @@ def test_a_second_task_cannot_wait_and_the_first_is_woken_all_the_same(room: Roo
     run(test)
 
 
-def test_closing_wakes_who_waits_and_lets_the_context_end(room: Room) -> None:
+def test_closing_wakes_the_waiting_task_and_lets_the_context_terminate(sockets: SocketFactory) -> None:
     async def test() -> None:
-        near, far = a_pair(room, "tcp", Path(), 10)
+        near, far = make_pair(sockets, "tcp", Path(), 10)
 
         async def wait() -> None:
             with pytest.raises(trio.ClosedResourceError):
@@ -208,18 +210,18 @@ def test_closing_wakes_who_waits_and_lets_the_context_end(room: Room) -> None:
             near.send_nowait([b"x"])
         with pytest.raises(trio.ClosedResourceError):
             near.recv_nowait()
-        await send(far, [b"to nobody"])
+        await send(far, [b"to a closed peer"])
         far.close()
-        await trio.to_thread.run_sync(room.context.term)
+        await trio.to_thread.run_sync(sockets.context.term)
 
     run(test)
 
 
-def test_every_wait_lets_other_tasks_run(room: Room) -> None:
-    """Also when there is nothing to wait for, so that a flood of messages does not stop the program."""
+def test_every_wait_lets_other_tasks_run(sockets: SocketFactory) -> None:
+    """`readable` yields even if a message is ready, so that a flood of messages cannot starve other tasks."""
 
     async def test() -> None:
-        near, far = a_pair(room, "inproc", Path(), 10)
+        near, far = make_pair(sockets, "inproc", Path(), 10)
         turns = 0
 
         async def other() -> None:
@@ -239,9 +241,9 @@ def test_every_wait_lets_other_tasks_run(room: Room) -> None:
     run(test)
 
 
-def test_a_router_says_what_became_of_a_message(room: Room) -> None:
+def test_a_router_reports_unknown_peers_and_full_queues(sockets: SocketFactory) -> None:
     async def test() -> None:
-        router, dealer = room.socket(zmq.ROUTER), room.socket(zmq.DEALER)
+        router, dealer = sockets.socket(zmq.ROUTER), sockets.socket(zmq.DEALER)
         router.raw.setsockopt(zmq.ROUTER_MANDATORY, 1)
         router.raw.setsockopt(zmq.SNDHWM, 5)
         router.raw.bind("inproc://router")
@@ -257,7 +259,7 @@ def test_a_router_says_what_became_of_a_message(room: Room) -> None:
             sent += 1
         assert 5 <= sent <= 10
         assert [int(message[0]) for message in await receive(dealer)] == list(range(sent))
-        assert router.send_nowait([b"slow", b"again"])  # the room is seen at once
+        assert router.send_nowait([b"slow", b"again"])  # free queue space is detected immediately
         with pytest.raises(LookupError):
             router.send_nowait([b"stranger", b"x"])
 

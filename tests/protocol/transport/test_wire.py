@@ -1,4 +1,4 @@
-"""The controller's and the agents' sockets over real TCP: joining, dying, returning, hostile and mistaken peers."""
+"""The controller and agent sockets over real TCP: connecting, peer death, reconnecting and closing."""
 
 import ctypes
 import gc
@@ -22,11 +22,11 @@ from perdure.protocol.transport.trio_socket import UnknownPeer
 from perdure.protocol.transport.wire import Connected, Disconnected, Received
 
 KEYS = new_keys()
-STRANGER = new_keys()
+OTHER_JOB_KEYS = new_keys()
 
 SO_ATTACH_FILTER = 26
 BYTES_RECEIVED = slice(128, 136)
-"""Of TCP_INFO."""
+"""Position of `tcpi_bytes_received` in `struct tcp_info`."""
 
 CHILD = """
 import sys, trio
@@ -51,24 +51,24 @@ def run(test: Callable[[], Awaitable[None]], within_s: float = 20.0) -> None:
     trio.run(bounded)
 
 
-def a_controller(
+def make_controller(
     keys: JobKeys | None = KEYS, heartbeat_timeout_s: float = 4.0, **options: object
 ) -> AuthenticatedRouter:
     arguments: dict[str, object] = {"host": "127.0.0.1", "expected_agents": 10, **options}
     return AuthenticatedRouter(keys, heartbeat_timeout_s=heartbeat_timeout_s, **arguments)  # type: ignore[arg-type]
 
 
-def an_agent(keys: JobKeys | None = KEYS, heartbeat_timeout_s: float = 4.0) -> AgentSocket:
+def make_agent(keys: JobKeys | None = KEYS, heartbeat_timeout_s: float = 4.0) -> AgentSocket:
     return AgentSocket(keys, heartbeat_timeout_s=heartbeat_timeout_s)
 
 
-async def a_process(controller: AuthenticatedRouter) -> trio.Process:
-    """An agent in a process of its own."""
+async def start_agent_process(controller: AuthenticatedRouter) -> trio.Process:
+    """Start an agent socket in a child process."""
     return await trio.lowlevel.open_process([sys.executable, "-c", CHILD, controller.address, KEYS.text()])
 
 
 async def next_event(agent: AgentSocket) -> AgentEvent:
-    """The one thing that happens next."""
+    """Return the next event, which must be the only one in its batch."""
     (event,) = await agent.events()
     return event
 
@@ -81,7 +81,7 @@ async def until(controller: AuthenticatedRouter, wanted: Callable[[ControllerEve
 
 
 async def join(controller: AuthenticatedRouter, agent: AgentSocket) -> bytes:
-    """Connect and say hello; returns the agent's peer name."""
+    """Connect, send a first frame, and return the agent's routing id."""
     await agent.connect(controller.address)
     assert await next_event(agent) == Connected()
     assert agent.send(b"hello")
@@ -92,11 +92,11 @@ async def join(controller: AuthenticatedRouter, agent: AgentSocket) -> bytes:
 
 @pytest.mark.parametrize("keys", [KEYS, None])
 @pytest.mark.parametrize("host", ["127.0.0.1", "::1", "localhost"])
-def test_both_sides_talk_and_learn_of_the_end(keys: JobKeys | None, host: str) -> None:
+def test_both_sides_exchange_frames_and_the_disconnect_is_reported(keys: JobKeys | None, host: str) -> None:
     async def test() -> None:
-        async with a_controller(keys, host=host).listening() as controller:
+        async with make_controller(keys, host=host).listening() as controller:
             assert wire.split_address(controller.address)[0] == host
-            agent = an_agent(keys)
+            agent = make_agent(keys)
             assert agent.send(b"nowhere to go") is False
             async with agent.running():
                 peer = await join(controller, agent)
@@ -108,30 +108,30 @@ def test_both_sides_talk_and_learn_of_the_end(keys: JobKeys | None, host: str) -
                 while len(received) < 2_000:
                     received.extend(await agent.events())
                 assert received == [Received(b"", b"%d" % number) for number in range(2_000)]
-                assert agent.send(b"last words")
+                assert agent.send(b"final frame")
             events = await controller.events()
             while Disconnected(peer) not in events:
                 events += await controller.events()
-            assert events == [Received(peer, b"last words"), Disconnected(peer)]
+            assert events == [Received(peer, b"final frame"), Disconnected(peer)]
             assert controller.peers == 0
             with pytest.raises(UnknownPeer):
-                await send_on(controller, peer)
+                await keep_sending(controller, peer)
             assert not controller.refusals
 
-    async def send_on(controller: AuthenticatedRouter, peer: bytes) -> None:
-        """libzmq's thread tells of the end a moment before its socket knows."""
+    async def keep_sending(controller: AuthenticatedRouter, peer: bytes) -> None:
+        """Send until it fails. The monitor reports a disconnect shortly before the socket rejects sends."""
         while controller.send(peer, b"too late"):
             await trio.lowlevel.checkpoint()
 
     run(test)
 
 
-def test_a_long_backlog_is_delivered_before_the_end_is_told() -> None:
-    """More frames than one batch: the end must wait for the last of them."""
+def test_a_long_backlog_is_delivered_before_the_disconnect() -> None:
+    """The backlog spans several batches, and the disconnect must follow the last one."""
 
     async def test() -> None:
-        async with a_controller().listening() as controller:
-            agent = an_agent()
+        async with make_controller().listening() as controller:
+            agent = make_agent()
             async with agent.running():
                 peer = await join(controller, agent)
                 sent = 0
@@ -143,15 +143,15 @@ def test_a_long_backlog_is_delivered_before_the_end_is_told() -> None:
                 received += await controller.events()
             assert received.pop() == Disconnected(peer)
             assert received == [Received(peer, b"%d" % number) for number in range(len(received))]
-            assert len(received) > 900  # what libzmq had not yet sent when the agent closed is lost
+            assert len(received) > 900  # frames still queued when the agent closed are lost
 
     run(test)
 
 
 def test_a_killed_process_is_noticed_in_milliseconds() -> None:
     async def test() -> None:
-        async with a_controller().listening() as controller:
-            child = await a_process(controller)
+        async with make_controller().listening() as controller:
+            child = await start_agent_process(controller)
             try:
                 hello = await until(controller, lambda event: isinstance(event, Received))
                 assert child.returncode is None
@@ -167,13 +167,13 @@ def test_a_killed_process_is_noticed_in_milliseconds() -> None:
     run(test)
 
 
-@pytest.mark.parametrize("is_spoken_to", [False, True])
-def test_the_connection_to_a_machine_that_is_gone_is_cleared_away(is_spoken_to: bool) -> None:
+@pytest.mark.parametrize("has_pending_send", [False, True])
+def test_the_connection_to_an_unreachable_machine_is_closed(has_pending_send: bool) -> None:
     def received(peer: socket.socket) -> bytes:
         return peer.getsockopt(socket.SOL_TCP, socket.TCP_INFO, 256)[BYTES_RECEIVED]
 
     async def test() -> None:
-        async with a_controller(None, heartbeat_timeout_s=1).listening() as controller:
+        async with make_controller(None, heartbeat_timeout_s=1).listening() as controller:
             dealer.connect(controller.address)
             dealer.send(b"hello")
             hello = await until(controller, lambda event: isinstance(event, Received))
@@ -183,10 +183,12 @@ def test_the_connection_to_a_machine_that_is_gone_is_cleared_away(is_spoken_to: 
                 with trio.move_on_after(3.0) as quiet:
                     await controller.events()
                 assert quiet.cancelled_caught, "a peer whose kernel answers stays connected"
-                assert received(peer) == before, "pings cost libzmq a look at all connections"
+                assert received(peer) == before, (
+                    "the router must not ping: each reply makes libzmq scan all connections"
+                )
                 drop_all = ctypes.create_string_buffer(struct.pack("HBBI", 0x06, 0, 0, 0))
                 peer.setsockopt(socket.SOL_SOCKET, SO_ATTACH_FILTER, struct.pack("HP", 1, ctypes.addressof(drop_all)))
-                if is_spoken_to:
+                if has_pending_send:
                     controller.send(hello.peer, b"anybody?")
                 assert await controller.events() == [Disconnected(hello.peer)]
 
@@ -195,13 +197,13 @@ def test_the_connection_to_a_machine_that_is_gone_is_cleared_away(is_spoken_to: 
         run(test, 60.0)
 
 
-def test_an_agent_comes_back_to_a_controller_restarted_on_the_same_port() -> None:
+def test_an_agent_reconnects_to_a_controller_restarted_on_the_same_port() -> None:
     async def test() -> None:
-        agent = an_agent()
+        agent = make_agent()
         async with agent.running():
             port = 0
             for generation in range(4):
-                async with a_controller(port=port).listening() as controller:
+                async with make_controller(port=port).listening() as controller:
                     port = wire.split_address(controller.address)[1]
                     if generation == 0:
                         await agent.connect(controller.address)
@@ -218,8 +220,8 @@ def test_an_agent_comes_back_to_a_controller_restarted_on_the_same_port() -> Non
 
 def test_an_agent_moves_to_another_controller() -> None:
     async def test() -> None:
-        async with a_controller().listening() as first, a_controller().listening() as second:
-            agent = an_agent()
+        async with make_controller().listening() as first, make_controller().listening() as second:
+            agent = make_agent()
             async with agent.running():
                 await join(first, agent)
                 await agent.connect(second.address)
@@ -236,12 +238,12 @@ def test_an_agent_moves_to_another_controller() -> None:
     run(test)
 
 
-def test_a_newer_connection_of_a_peer_takes_over() -> None:
-    """After a network cut the old connection looks alive for a while; the new one must be heard at once."""
+def test_a_new_connection_of_a_peer_replaces_the_old_one() -> None:
+    """After a network outage the old connection still looks alive. The new one must work immediately."""
 
     async def test() -> None:
-        async with a_controller().listening() as controller:
-            old, new = an_agent(), an_agent()
+        async with make_controller().listening() as controller:
+            old, new = make_agent(), make_agent()
             new.routing_id = old.routing_id
             new._socket.raw.setsockopt(zmq.ROUTING_ID, old.routing_id)
             async with old.running(), new.running():
@@ -255,28 +257,28 @@ def test_a_newer_connection_of_a_peer_takes_over() -> None:
     run(test)
 
 
-def test_a_thousand_short_lived_peers_are_each_told_once() -> None:
-    """Descriptors are reused all the time; whoever said hello is reported gone exactly once, after its hello."""
+def test_short_lived_peers_are_each_reported_disconnected_once() -> None:
+    """Despite constant descriptor reuse, each peer's disconnect is reported exactly once, after its first frame."""
     rounds, width = 25, 16
 
     async def test() -> None:
-        heard: list[bytes] = []
+        greeted: list[bytes] = []
         gone: list[bytes] = []
-        async with a_controller(None).listening() as controller, trio.open_nursery() as nursery:
+        async with make_controller(None).listening() as controller, trio.open_nursery() as nursery:
             finished = trio.Event()
 
             async def watch() -> None:
                 while len(gone) < rounds * width:
                     for event in await controller.events():
                         if isinstance(event, Received):
-                            heard.append(event.peer)
+                            greeted.append(event.peer)
                             assert controller.send(event.peer, b"welcome")
                         else:
-                            assert event.peer in heard
+                            assert event.peer in greeted
                             gone.append(event.peer)
                 finished.set()
 
-            async def live(context: "zmq.Context[zmq.Socket[bytes]]") -> None:
+            async def run_agent(context: "zmq.Context[zmq.Socket[bytes]]") -> None:
                 agent = AgentSocket(None, heartbeat_timeout_s=4, context=context)
                 async with agent.running():
                     await agent.connect(controller.address)
@@ -287,12 +289,12 @@ def test_a_thousand_short_lived_peers_are_each_told_once() -> None:
             nursery.start_soon(watch)
             context = wire.new_context()
             for _ in range(rounds):
-                async with trio.open_nursery() as lives:
+                async with trio.open_nursery() as agents:
                     for _ in range(width):
-                        lives.start_soon(live, context)
+                        agents.start_soon(run_agent, context)
             await finished.wait()
             await wire.end_context(context)
-        assert sorted(gone) == sorted(set(heard))
+        assert sorted(gone) == sorted(set(greeted))
 
     run(test)
 
@@ -301,9 +303,9 @@ def test_a_thousand_short_lived_peers_are_each_told_once() -> None:
 
 
 @pytest.mark.parametrize("first", ["controller", "agent"])
-def test_closing_is_quick_in_either_order_with_frames_under_way(first: str) -> None:
+def test_closing_is_quick_in_either_order_with_frames_in_flight(first: str) -> None:
     async def test() -> None:
-        controller, agent = a_controller(), an_agent()
+        controller, agent = make_controller(), make_agent()
         await controller.bind()
         async with trio.open_nursery() as nursery:
             scopes = {"controller": trio.CancelScope(), "agent": trio.CancelScope()}
@@ -334,10 +336,10 @@ def test_closing_is_quick_in_either_order_with_frames_under_way(first: str) -> N
     run(test)
 
 
-def test_an_agent_whose_controller_was_never_there_closes_quickly() -> None:
+def test_an_agent_that_never_connected_closes_quickly() -> None:
     async def test() -> None:
         for address in ("tcp://127.0.0.1:1", "tcp://192.0.2.77:9"):
-            agent = an_agent()
+            agent = make_agent()
             async with agent.running():
                 await agent.connect(address)
                 assert agent.send(b"anybody?") is False
@@ -347,30 +349,30 @@ def test_an_agent_whose_controller_was_never_there_closes_quickly() -> None:
     run(test)
 
 
-def test_an_error_reaches_whoever_uses_the_socket_as_it_is() -> None:
+def test_an_exception_in_the_running_block_propagates_unwrapped() -> None:
     async def test() -> None:
         with pytest.raises(LookupError, match="of the block"):
-            async with an_agent().running():
+            async with make_agent().running():
                 raise LookupError("of the block")
 
     run(test)
 
 
-def test_nothing_is_left_open() -> None:
+def test_no_descriptors_or_threads_are_leaked() -> None:
     async def test() -> None:
         async def once() -> None:
-            async with a_controller().listening() as controller:
-                agent = an_agent()
+            async with make_controller().listening() as controller:
+                agent = make_agent()
                 async with agent.running():
                     await join(controller, agent)
 
         await once()
-        gc.collect()  # or it may close what earlier tests left, between the two counts
+        gc.collect()  # otherwise it may close leftovers of earlier tests between the two counts
         files, threads = len(os.listdir("/proc/self/fd")), len(os.listdir("/proc/self/task"))
         for _ in range(5):
             await once()
         assert len(os.listdir("/proc/self/fd")) == files
-        # The kernel lists a thread for a while after it was joined; idle ones of earlier tests end at any time.
+        # A joined thread stays in /proc briefly, and idle threads of earlier tests may exit at any time.
         while len(os.listdir("/proc/self/task")) > threads:  # noqa: ASYNC110
             await trio.sleep(0.002)
 

@@ -1,4 +1,4 @@
-"""Mistakes at the start are one clear error each; addresses that are told to others can be reached."""
+"""Each startup mistake gives one clear error, and advertised addresses are reachable."""
 
 import resource
 import socket
@@ -27,7 +27,7 @@ def run(test: Callable[[], Awaitable[None]], within_s: float = 8.0) -> None:
     trio.run(bounded)
 
 
-def a_controller(host: str = "127.0.0.1", port: int = 0, advertise: str = "") -> AuthenticatedRouter:
+def make_controller(host: str = "127.0.0.1", port: int = 0, advertise: str = "") -> AuthenticatedRouter:
     return AuthenticatedRouter(
         KEYS, host=host, port=port, advertise=advertise, heartbeat_timeout_s=4, expected_agents=10
     )
@@ -36,36 +36,36 @@ def a_controller(host: str = "127.0.0.1", port: int = 0, advertise: str = "") ->
 def fails_to_bind(message: str, host: str = "127.0.0.1", port: int = 0) -> None:
     async def test() -> None:
         with pytest.raises(WireError, match=message):
-            await a_controller(host, port).bind()
+            await make_controller(host, port).bind()
 
     run(test)
 
 
-def test_a_port_taken() -> None:
+def test_a_port_in_use_is_an_error() -> None:
     with socket.create_server(("127.0.0.1", 0)) as taken:
-        fails_to_bind("another program has it; choose another port", port=taken.getsockname()[1])
+        fails_to_bind("the port is already in use; choose another port", port=taken.getsockname()[1])
 
 
-def test_a_host_that_is_unknown_or_elsewhere() -> None:
+def test_an_unknown_or_non_local_host_is_an_error() -> None:
     fails_to_bind("'no-such-host.invalid' cannot be resolved", host="no-such-host.invalid")
     fails_to_bind("this host has no such address", host="198.51.100.7")
 
 
-def test_a_port_that_is_none() -> None:
+def test_a_port_out_of_range_is_an_error() -> None:
     for port in (-1, 65_536):
         with pytest.raises(WireError, match=r"0 \(any free port\) to 65535"):
-            a_controller(port=port)
+            make_controller(port=port)
 
 
 @pytest.mark.parametrize(
     "address", ["", "tcp://", "tcp://host", "tcp://host:0", "tcp://host:99999", "udp://host:1", "tcp://:5"]
 )
-def test_an_address_that_is_none(address: str) -> None:
+def test_a_malformed_address_is_an_error(address: str) -> None:
     with pytest.raises(WireError, match="tcp://host:port"):
         wire.split_address(address)
 
 
-def test_too_few_open_files_is_said_before_anything_starts() -> None:
+def test_an_insufficient_open_file_limit_is_reported_at_startup() -> None:
     _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     with pytest.raises(WireError, match=f"allows {hard} open files"):
         ensure_descriptors(hard + 1)
@@ -83,15 +83,17 @@ def test_the_soft_limit_of_open_files_is_raised_to_the_hard_one() -> None:
     assert subprocess.check_output([sys.executable, "-c", program]).strip() == str(hard).encode()
 
 
-def test_where_a_host_is_reached_from() -> None:
+def test_local_address_is_the_source_address_of_the_route() -> None:
     for address, host in (("tcp://127.0.0.1:4242", "127.0.0.1"), ("tcp://[::1]:4242", "::1")):
         assert wire.local_address(address, address) == host
         assert wire.local_address("tcp://localhost:4242", address) == host
     assert wire.is_numeric(wire.host_address())
 
 
-def test_a_name_that_is_loopback_here_is_another_address_elsewhere(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Debian's /etc/hosts gives a host's own name 127.0.1.1. MASTER_ADDR is for all hosts."""
+def test_a_host_name_that_resolves_to_loopback_is_replaced_by_a_routable_address(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """Debian's /etc/hosts maps the host's own name to 127.0.1.1, but MASTER_ADDR must work on all hosts."""
     monkeypatch.setattr(wire, "host_address", lambda: "10.0.0.5")
     assert wire.local_address("tcp://head-node:4242", "tcp://127.0.1.1:4242") == "10.0.0.5"
 
@@ -100,7 +102,7 @@ def test_a_host_without_a_default_route_has_the_address_of_an_interface(monkeypa
     def no_route(*_: object) -> str:
         raise WireError("Network is unreachable")
 
-    monkeypatch.setattr(wire, "_source_towards", no_route)
+    monkeypatch.setattr(wire, "_source_address", no_route)
     monkeypatch.setattr(wire, "interface_addresses", lambda: iter(("10.0.0.5", "172.17.0.1")))
     assert wire.host_address() == "10.0.0.5"
     monkeypatch.setattr(wire, "interface_addresses", lambda: iter(()))
@@ -111,14 +113,14 @@ def test_a_host_without_a_default_route_has_the_address_of_an_interface(monkeypa
     ("host", "advertise", "warned"),
     [("head-node", "", True), ("*", "", True), ("*", "head-node", False), ("127.0.0.1", "", False)],
 )
-def test_a_controller_that_only_its_own_host_reaches_says_so(
+def test_a_controller_reachable_only_on_loopback_logs_a_warning(
     monkeypatch: pytest.MonkeyPatch, host: str, advertise: str, warned: bool
 ) -> None:
-    """Unless it was given that address."""
+    """There is no warning if the user chose the address explicitly."""
     found = [(socket.AF_INET, socket.SOCK_STREAM, 0, "", ("127.0.1.1", 0))]
     monkeypatch.setattr(socket, "getaddrinfo", lambda *_, **__: found)
     monkeypatch.setattr(router, "host_address", lambda: "127.0.0.1")
-    said: list[str] = []
+    logged: list[str] = []
 
     async def test() -> None:
         controller = AuthenticatedRouter(
@@ -127,17 +129,17 @@ def test_a_controller_that_only_its_own_host_reaches_says_so(
             advertise=advertise,
             heartbeat_timeout_s=4,
             expected_agents=10,
-            told=lambda _, text: said.append(text),
+            told=lambda _, text: logged.append(text),
         )
         async with controller.listening():
-            assert ["no other machine reaches" in text for text in said] == [True] * warned
+            assert ["other machines cannot reach" in text for text in logged] == [True] * warned
 
     run(test)
 
 
-def test_a_controller_on_all_addresses_tells_a_real_one() -> None:
+def test_a_controller_on_all_addresses_advertises_a_concrete_one() -> None:
     async def test() -> None:
-        async with a_controller(host="*").listening() as controller:
+        async with make_controller(host="*").listening() as controller:
             host, port = wire.split_address(controller.address)
             assert wire.is_numeric(host)
             assert host not in ("0.0.0.0", "::")
@@ -146,13 +148,13 @@ def test_a_controller_on_all_addresses_tells_a_real_one() -> None:
                 async with agent.running():
                     await agent.connect(target)
                     assert await agent.events() == [Connected()]
-        async with a_controller(host="*", advertise="head-node").listening() as controller:
+        async with make_controller(host="*", advertise="head-node").listening() as controller:
             assert controller.address.startswith("tcp://head-node:")
 
     run(test)
 
 
-def test_the_table_of_open_files_has_its_size_before_agents_come() -> None:
+def test_the_descriptor_table_is_grown_before_agents_connect() -> None:
     program = (
         "from perdure.protocol.transport.listener import ensure_descriptors\n"
         "ensure_descriptors(1000)\n"
