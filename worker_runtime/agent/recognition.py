@@ -1,10 +1,9 @@
 """Whether a command runs a program that calls a function decorated with `perdure.resilient`. It is read, not run.
 
-Such a program is started before it has a seat, so that its processes are at the gate, with all imports, when they are
-needed. Any other one is a plain program: it is started into its seat (see `machine/plain.py`). A program that is taken
-for a plain one and calls a resilient function after all gets its seat there, and only its reserves come later. So the
-search may miss something, and is bounded: it follows the imports of the user's own modules, and of installed packages
-that declare to need perdure.
+Such a program is started before the first round, so that its hot spares are ready with all imports. Any other program
+is started as an unmodified script (see `machine/plain.py`), and so is one that uses `resilient` only under a condition.
+If it calls a resilient function after all, that works, and only its hot spares start later. So the search may miss a
+use, and is bounded: it follows the imports of the user's own modules, and of installed packages that require perdure.
 """
 
 import ast
@@ -64,18 +63,32 @@ def _paths(environ: Mapping[str, str], cwd: Path) -> list[Path]:
 
 
 def _is_decorated(source: str) -> bool:
-    """Whether `source` has the name `resilient` of the package perdure."""
+    """Return whether `source` uses perdure's `resilient` outside of any condition, or imports it for other modules."""
     if "perdure" not in source or "resilient" not in source:
         return False
     try:
-        nodes = list(ast.walk(ast.parse(source)))
+        tree = ast.parse(source)
     except (SyntaxError, ValueError, RecursionError):
         return False
-    imported = [node for node in nodes if isinstance(node, ast.ImportFrom) and _is_ours(node.module)]
-    if any(alias.name in ("resilient", "*") for node in imported for alias in node.names):
-        return True
-    whole = any(isinstance(node, ast.Import) and any(_is_ours(alias.name) for alias in node.names) for node in nodes)
-    return bool(whole or imported) and any(isinstance(n, ast.Attribute) and n.attr == "resilient" for n in nodes)
+    nodes = list(ast.walk(tree))
+    imports = [node for node in nodes if isinstance(node, ast.ImportFrom) and _is_ours(node.module)]
+    aliases = [alias for node in imports for alias in node.names if alias.name in ("resilient", "*")]
+    names = {alias.asname or "resilient" for alias in aliases}
+    uses: list[ast.AST] = [node for node in nodes if isinstance(node, ast.Name) and node.id in names]
+    if imports or any(isinstance(node, ast.Import) and any(_is_ours(a.name) for a in node.names) for node in nodes):
+        uses += [node for node in nodes if isinstance(node, ast.Attribute) and node.attr == "resilient"]
+    return not set[ast.AST](uses or aliases).isdisjoint(_unconditional(tree))
+
+
+def _unconditional(tree: ast.AST) -> Iterator[ast.AST]:
+    """Yield the nodes outside of all branches. The body of `if __name__ == "__main__"` counts as no branch."""
+    waiting = [tree]
+    while waiting:
+        node = waiting.pop()
+        yield node
+        is_main = isinstance(node, ast.If) and ast.unparse(node.test) == "__name__ == '__main__'"
+        if is_main or not isinstance(node, ast.If | ast.IfExp | ast.Match | ast.BoolOp | ast.ExceptHandler):
+            waiting += ast.iter_child_nodes(node)
 
 
 def _is_ours(module: str | None) -> bool:

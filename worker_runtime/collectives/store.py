@@ -18,11 +18,12 @@ BACKLOG = 4096
 class Port:
     """A TCP port of this host, on all interfaces, held for the next round."""
 
-    def __init__(self) -> None:
+    def __init__(self, preferred: int = 0) -> None:
+        """Listen on the port `preferred`, or on any free one if that is 0 or in use."""
         try:
-            held = socket.create_server(("", 0), family=socket.AF_INET6, dualstack_ipv6=True, backlog=BACKLOG)
-        except (OSError, ValueError):
-            held = socket.create_server(("", 0), family=socket.AF_INET, backlog=BACKLOG)
+            held = _listen(preferred)
+        except OSError:
+            held = _listen(0)
         self._held: socket.socket | None = held
         self.number: int = held.getsockname()[1]
 
@@ -35,6 +36,13 @@ class Port:
         if self._held is not None:
             self._held.close()
             self._held = None
+
+
+def _listen(number: int) -> socket.socket:
+    try:
+        return socket.create_server(("", number), family=socket.AF_INET6, dualstack_ipv6=True, backlog=BACKLOG)
+    except (OSError, ValueError):
+        return socket.create_server(("", number), family=socket.AF_INET, backlog=BACKLOG)
 
 
 def host_store(port: Port | None, address: str, number: int) -> Any:

@@ -13,18 +13,45 @@ If (2) finds `held` False, it came before (3). So (1) came before (4), and the a
 True, the step is not passed, and the agreement decides about it, whether (4) has counted it or not. The four are single
 loads and stores of attributes, which the interpreter's lock puts into one order. Without that lock there would have to
 be a fence between (1) and (2).
+
+A trainer may call `should_stop` again with a step that it has passed, for example in each batch of an evaluation. The
+rank then *parks*: it waits in that call and reports so. If all ranks are parked at once, the controller lowers the stop
+step to the finished one (`controller/core/rounds/parking.py`). Otherwise it lets them go on to the agreed step.
+
+Some loops call `should_stop` several times in every step and do not save after the later calls. So a rank parks only in
+a call beyond the number that every earlier step had, or in a repeated call during declared long work.
 """
 
+from collections.abc import Callable
 from math import inf
 from queue import SimpleQueue
 
 from ..shared.beat_page import STEP_MAX
 
+FIRST_USUAL_CALLS = 2
+"""How many calls count as part of an ordinary step until one step has been observed."""
+
 
 class AgreedStop:
     """The stop of one round."""
 
-    __slots__ = ("_answer", "_bell", "held", "left", "limit", "passed", "step")
+    __slots__ = (
+        "_answer",
+        "_asked",
+        "_bell",
+        "_calls",
+        "_reached",
+        "_reached_before",
+        "_usual",
+        "allowed",
+        "held",
+        "left",
+        "limit",
+        "park",
+        "passed",
+        "signalled",
+        "step",
+    )
 
     def __init__(self, limit: float = inf) -> None:
         """limit: after this step all ranks leave without being asked"""
@@ -36,6 +63,20 @@ class AgreedStop:
         """The step after which all ranks leave, once it is agreed on."""
         self.left = False
         """The trainer was told that `step` was the last one."""
+        self.signalled = False
+        """The trainer's own handler was sent the stop signal, so the trainer may leave at a step of its choice."""
+        self.allowed = 0
+        """Repeated calls up to this number do not park."""
+        self.park: Callable[[int, bool], None] | None = None
+        """Waits in a repeated call. Gets the number of the call, and whether an ordinary step has no such call."""
+        self._asked: int | None = None
+        """The step of the latest call."""
+        self._calls = 0
+        """Calls of `should_stop` with that step."""
+        self._reached = self._reached_before = 0
+        """The highest value of `_calls` in that step, after and before the latest call; see `uncount`."""
+        self._usual = inf
+        """The lowest final value of `_reached` among earlier steps."""
         self._answer: int | None = None
         # Not an Event, which is Python code: an interrupt could leave its lock taken, and the runtime thread waiting.
         self._bell: SimpleQueue[None] = SimpleQueue()
@@ -43,18 +84,35 @@ class AgreedStop:
     # ---- the trainer's thread ---------------------------------------------------------------------------------
 
     def passes(self, step: int) -> bool:
-        """Pass `step`; False if this rank is held, or at its limit."""
+        """Count a call and pass `step`. Returns False if this rank is held, or at its limit."""
+        if step != self._asked:
+            if 0 < self._reached < self._usual:
+                self._usual = self._reached
+            self._asked, self._calls, self._reached = step, 0, 0
+        self._reached_before = self._reached
+        self._reached = self._calls = self._calls + 1
         if self.held or step >= self.limit:
             return False
         self.passed = step
         return not self.held
 
+    def uncount(self) -> None:
+        """The latest call came from `due`. It shares its number with the next `should_stop`, so that both agree."""
+        self._calls -= 1
+
     def ends_with(self, step: int) -> bool:
-        """Whether all ranks leave after `step`, as was agreed on; then the trainer is told so."""
+        """Return whether all ranks leave after `step`. A repeated call may park first."""
+        repeat = self._calls - 1
+        if self.park is not None and self._reached > self._reached_before and self.parks(step, repeat):
+            self.park(repeat, repeat >= (FIRST_USUAL_CALLS if self._usual == inf else self._usual))
         if self.step is None or step < self.step:
             return False
         self.left = True
         return True
+
+    def parks(self, step: int, repeat: int) -> bool:
+        """Return whether repeated call number `repeat` with `step` has to wait for the controller's decision."""
+        return self.step == step + 1 and repeat > self.allowed
 
     def sleep(self) -> None:
         """Wait for the next `wake`."""
@@ -69,10 +127,16 @@ class AgreedStop:
             self._answer = max(-1, min(self.passed, STEP_MAX - 1))
         return self._answer
 
-    def settle(self, step: int) -> None:
-        if self.step is None:
-            self.step = step
-            self.wake()
+    @property
+    def repeats(self) -> int:
+        """How many calls with the last passed step followed the first one."""
+        return max(self._calls - 1, 0) if self._asked == self.passed else 0
+
+    def settle(self, step: int, allowed: int = 0) -> None:
+        """Take the controller's decision. A later one may lower the step, or allow more repeated calls."""
+        self.step = step if self.step is None else min(step, self.step)
+        self.allowed = max(allowed, self.allowed)
+        self.wake()
 
     def wake(self) -> None:
         self._bell.put(None)

@@ -12,7 +12,7 @@ from datetime import timedelta
 from typing import TYPE_CHECKING, Any, Protocol
 
 from ...checkpoint_io.settings import CheckpointSettings
-from ...protocol.checkpoints import NO_FAULTS, Resume, SaveId, SaveReport
+from ...protocol.checkpoints import NO_FAULTS, Resume, SaveId, SaveReport, Tier, due_tiers
 from ...protocol.messages.agent_rank import Enter
 from ..collectives.hooks import ATTEMPT_S
 from ..shared.beat_page import STEP_MAX
@@ -82,6 +82,8 @@ class Checkpoints:
         self._stop = AgreedStop()
         self._checkpointer: Checkpointer | None = None
         self._told_of: RoundOfSaves | None = None
+        self._saved_step = -1
+        """The step of the latest call of `save` in the present round."""
         self._cancelled: set[SaveId] = set()
         """Cancelled saves of the present round. The runtime thread adds to them, the main thread reads them."""
         self._handing = threading.Lock()
@@ -89,7 +91,7 @@ class Checkpoints:
 
     def begin(self, enter: Enter, round: RoundOfSaves, stop: AgreedStop) -> None:
         """A round begins. Unfinished saves of earlier rounds are dropped."""
-        self._enter, self._stop = enter, stop
+        self._enter, self._stop, self._saved_step = enter, stop, -1
         settings = CheckpointSettings.of(enter.settings, enter.node, enter.keys)
         if settings != self._settings:
             self.close()  # a new controller has other settings
@@ -117,6 +119,22 @@ class Checkpoints:
         with self._handing:
             if self._checkpointer is not None:
                 self._checkpointer.drop(saves)
+
+    def can_be_last(self, step: int) -> bool:
+        """Return whether a stop at `step` can leave a durable checkpoint of it.
+
+        A step is saved once per round. So it cannot if its save was cancelled, or went to the local tier only.
+        """
+        settings = self._settings
+        if settings is None or step != self._saved_step:
+            return True
+        tiers = due_tiers(step, settings.non_persistent_save_interval, settings.save_interval)
+        only_local = settings.local is not None and settings.save is not None and tiers == [Tier.LOCAL]
+        return not only_local and not any(save.step == step for save in tuple(self._cancelled))
+
+    def _note_save(self, step: int) -> None:
+        self._saved_step = step
+        self._called(step)
 
     def finish(self) -> None:
         """Wait until all saves are durable, for at most `save_timeout`. To be called when all ranks have returned: the
@@ -162,7 +180,7 @@ class Checkpoints:
                 atomic=round.atomic,
                 pause=lambda limit_s: round.pause(max=min(limit_s, PAUSE_LIMIT_S)),
                 cancelled=self._cancelled,
-                called=self._called,
+                called=self._note_save,
                 must_save=last.must_save,
                 is_last=last.is_known,
                 faults=enter.faults if enter is not None else NO_FAULTS,
@@ -180,7 +198,9 @@ class _LastStep:
     def must_save(self, step: int) -> bool:
         """Whether `step` is the one. A function that goes on after it, since it never asks `should_stop`, is left when
         it asks this again."""
-        if not self._round.should_stop(step):
+        stops = self._round.should_stop(step)
+        self._stop.uncount()
+        if not stops:
             return False
         if step > self._saved_after:
             raise AllLeave(f"all ranks leave after step {self._saved_after}")
@@ -188,8 +208,9 @@ class _LastStep:
         return True
 
     def is_known(self, step: int) -> bool:
-        """Whether it is agreed that all ranks leave after `step`, or have by then."""
-        return step >= self._stop.limit or (self._stop.step is not None and step >= self._stop.step)
+        """Return whether `step` may be the last one: by agreement, or because the trainer got the stop signal."""
+        stop = self._stop
+        return step >= stop.limit or stop.signalled or (stop.step is not None and step >= stop.step)
 
 
 def _section_of(round: RoundOfSaves) -> AbstractContextManager[None]:

@@ -15,13 +15,14 @@ import msgspec
 
 from ...protocol.checked_step import CheckedStep
 from ...protocol.exit_codes import ExitCode
-from ...protocol.messages.agent_rank import Enter, Finish, Leaving, Ready, Returned
+from ...protocol.messages.agent_rank import Enter, Finish, Leaving, Ready
 from ...protocol.settings import Settings
 from ..collectives.abort import Hook
 from ..collectives.store import Port
 from ..collectives.teardown import HealthChecks, await_released
 from ..shared import beat_page as beats
 from ..shared.stderr import say
+from ..shared.torchrun_variables import FIRST_PORT
 from .checkpoints import Checkpoints
 from .imports import take_notes
 from .interrupt import FunctionCall
@@ -54,7 +55,8 @@ def resilient(
 ) -> Any:
     """Run `function(round, ...)` again in every round, until it has returned on all ranks.
 
-    The call returns what the function returned, or None on a reserve that was never needed.
+    The call returns what the function returned, or None on a reserve that was never needed. If the function calls
+    `sys.exit(0)` on all ranks, the job is complete too, and the call raises SystemExit on ranks and reserves.
 
     function: a callable, but no coroutine function or generator. Its parameter that is named `round` or annotated with
         `Round`, or else its first one, gets the `Round`; the arguments of the call are for the others.
@@ -206,17 +208,22 @@ class _SupervisedCall:
             if isinstance(following, Finish):
                 self._around.checkpoints.finish()
                 round_run.end()
+                if following.code == 0 and round_run.exit is not None:
+                    raise round_run.exit
                 return round_run.value if following.code == 0 else _leave(following)
+            round_run.exit_if_asked()
             ready = round_run.come_back()
             if is_unfit(ready):
                 self._leave_unfit(ready)
             order = following or self._at_gate(ready)
+        if order.exits:
+            raise SystemExit(0)  # no rank runs the rest of the script, so a hot spare must not either
         return None if order.code == 0 else _leave(order)
 
     def _at_gate(self, ready: Ready) -> RoundRun | Finish:
         """Report that this process is at the gate, and wait for a seat or the end of the job."""
         self._close_port()
-        self._port = Port()
+        self._port = Port(int(os.environ.pop(FIRST_PORT, 0)))
         self._link.send(msgspec.structs.replace(ready, port=self._port.number))
         while True:
             order = self._link.orders.get()
@@ -226,7 +233,7 @@ class _SupervisedCall:
 
     def _returned(self, round_run: RoundRun) -> RoundRun | Finish | None:
         """The function has returned: wait for the other ranks. None if the round was ended by a fault meanwhile."""
-        self._link.send(Returned(round_run.enter.round, left=round_run.call.stop.left))
+        self._link.send(round_run.report_of_return())
         while True:
             order = self._link.orders.get()
             if isinstance(order, RoundRun | Finish):

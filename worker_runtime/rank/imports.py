@@ -1,5 +1,6 @@
 """What the program has imported until its first gate, from the notes of `startup/sitecustomize`."""
 
+import os
 import sys
 from collections.abc import Callable, Iterable
 from typing import Any
@@ -13,11 +14,16 @@ LIMIT = RANK_MESSAGE_LIMIT // 2
 
 
 def take_notes() -> Imported | None:
-    """End the taking of notes and return them; None in a forked process and in a second resilient function."""
+    """End the taking of notes and return them; None in a forked process and in a second resilient function.
+
+    Also None in a process that was started as an unmodified script, because it has sent each note already.
+    """
     watch: Any = next((finder for finder in sys.meta_path if type(finder).__name__ == "ImportWatch"), None)
     if watch is None:
         return None
     sys.meta_path.remove(watch)
+    if "PERDURE_ROUND" in os.environ:
+        return None
     imported = imported_of(watch.steps, watch.is_library, watch.changes(), tuple(watch.paths), watch.cut)
     try:
         size = len(msgspec.msgpack.encode(imported))

@@ -3,6 +3,9 @@
 An exception of the training function is judged in this order: in a forked child it goes on, since that is no rank;
 SystemExit and KeyboardInterrupt end the process; after an interrupt it counts as a consequence of that; any other one
 is a fault, which is reported before the clean-up.
+
+A SystemExit with code 0, or with any code after the trainer's handler got the stop signal, is held back: the rank waits
+for the others as after a return, and exits afterwards.
 """
 
 import os
@@ -17,7 +20,17 @@ from ...protocol.checkpoints import SaveReports
 from ...protocol.faults import Fault, FaultKind
 from ...protocol.host.text import USER_TEXT_LIMIT, shortened
 from ...protocol.knobs import limits_of
-from ...protocol.messages.agent_rank import Enter, Entered, Leaving, Raised, Ready, Signalled
+from ...protocol.messages.agent_rank import (
+    Enter,
+    Entered,
+    HoldSteps,
+    Leaving,
+    Raised,
+    Ready,
+    Returned,
+    Signalled,
+    StopAt,
+)
 from ...protocol.names import NO_ROUND
 from ..collectives.abort import Hook, RoundAbort
 from ..collectives.gloo import GlooConnections
@@ -30,6 +43,7 @@ from ..collectives.waits import Waits
 from ..shared import beat_page as beats
 from ..shared.beat_page import W_STEP, note_save
 from ..shared.stderr import say
+from ..shared.torchrun_variables import SPARE, round_variables
 from .agent_link import AgentLink
 from .checkpoints import Checkpoints
 from .data_loaders import renew_workers
@@ -37,6 +51,7 @@ from .failure import Witness, exit_status, forget
 from .interrupt import AllLeave, FunctionCall, RoundInterrupted
 from .results import Results
 from .round import Round, end_round
+from .stop_orders import StopOrders
 from .stop_signal import LOADER_SIGNALS, LoaderWorkers, StopSignal
 from .supervision import Supervision
 
@@ -81,6 +96,9 @@ class Surroundings:
         self.link.on_step_fault = self.results.faults.add
         self.stop_signal = StopSignal(self.page.words, lambda number: self.link.send(Signalled(number)))
         self._probe = WaitProbe(self.page)
+        self._stop_orders: StopOrders | None = None
+        """Of the latest round."""
+        self.link.on_stop = self._stop
         self.link.on_stamp = self._look
         self.pid = os.getpid()
         """A forked child has another one."""
@@ -90,10 +108,18 @@ class Surroundings:
     def _look(self) -> None:
         self.stop_signal.watch()
         self._probe.probe()
+        if self._stop_orders is not None:
+            self._stop_orders.signal_trainer()
         self.results.look(self.page.words[W_STEP])
 
+    def _stop(self, order: HoldSteps | StopAt) -> None:
+        if self._stop_orders is not None:
+            self._stop_orders.obey(order)
+
     def _new_round(self, enter: Enter) -> "RoundRun":
-        return RoundRun(enter, self)
+        run = RoundRun(enter, self)
+        self._stop_orders = run.stop_orders
+        return run
 
 
 class RoundRun:
@@ -105,6 +131,8 @@ class RoundRun:
         """The training function has returned, and no interrupt came."""
         self.value: Any = None
         """What it has returned."""
+        self.exit: SystemExit | None = None
+        """The exit that left the training function and is held back."""
         self.fault: Fault | None = None
         """Why it has failed, unless an interrupt was the cause."""
         self._around = around
@@ -115,6 +143,7 @@ class RoundRun:
         self.call = FunctionCall(
             enter.round, self._abort, around.link.wake, lambda: around.page.words[W_STEP], last_step_of(enter)
         )
+        self.stop_orders = StopOrders(self.call, around.page, around.stop_signal, around.checkpoints, around.link.send)
         self._store: Any = None
         self._left_at = 0.0
         self._had_gradients = True
@@ -129,6 +158,7 @@ class RoundRun:
         try:
             self._prepare(port)
             round = self._round()
+            call.stop.park = partial(self.stop_orders.park, round)
             self._around.checkpoints.begin(self.enter, round, self.call.stop)
             self._around.results.begin(self.enter, self._around.link.send)
             self._around.link.send(Entered(call.index))
@@ -138,6 +168,7 @@ class RoundRun:
                 self.returned = True
             finally:
                 end_round(round)
+                call.stop.park = None
                 self._around.results.end_round()
         except BaseException as error:
             self._left_at = monotonic()
@@ -148,13 +179,18 @@ class RoundRun:
             self.returned = False
 
     def _train(self, function: Callable[[Round], Any], round: Round) -> Any:
-        """Call the training function. If it was left because all leave, what it has saved is to last: wait for that."""
-        value = None
+        """Call the training function. During an orderly stop, wait for its checkpoints afterwards."""
+        value, stop = None, self.call.stop
         try:
             value = function(round)
         except AllLeave:
             pass
-        if self.call.stop.step is not None:
+        except SystemExit as error:
+            is_orderly = exit_status(error) == 0 or stop.signalled
+            if not is_orderly or self.call.wanted is not None or os.getpid() != self._around.pid:
+                raise
+            self.exit = error
+        if stop.step is not None or stop.signalled:
             limit_s = self.enter.settings.save_timeout
             with round.pause(max=limit_s):
                 self._around.checkpoints.finish()
@@ -167,15 +203,8 @@ class RoundRun:
         _Left.clear()
         if torch := _torch():
             self._had_gradients = torch.is_grad_enabled()
-        os.environ.update(
-            RANK=str(enter.rank),
-            WORLD_SIZE=str(enter.world_size),
-            LOCAL_RANK=str(enter.local_rank),
-            LOCAL_WORLD_SIZE=str(enter.local_world_size),
-            MASTER_ADDR=enter.master_addr,
-            MASTER_PORT=str(enter.master_port),
-            PERDURE_ROUND=str(enter.round),
-        )
+        os.environ.update(round_variables(enter))
+        os.environ.pop(SPARE, None)
         around.stop_signal.take(enter.settings)
         around.loader_workers.protects = enter.settings.exit_signal_handler_for_dataloader
         around.torch.limit(enter.settings)
@@ -244,6 +273,20 @@ class RoundRun:
 
     # ---- out of it ------------------------------------------------------------------------------------------
 
+    def report_of_return(self) -> Returned:
+        """Return the message for the agent after the function has returned, or has raised an exit that is held back."""
+        code = None if self.exit is None else exit_status(self.exit)
+        return Returned(self.enter.round, left=self.call.stop.left, exit_code=code)
+
+    def exit_if_asked(self) -> None:
+        """The round has ended without completing: carry out an exit that was held back, and report it as a fault.
+
+        An exit in answer to `should_stop` is dropped, because the rank is needed in the next round.
+        """
+        if self.exit is not None and not self.call.stop.left:
+            self._last_words(self.exit)
+            raise self.exit
+
     def come_back(self) -> Ready:
         """Clean up after the round, and run the health checks. The caller adds `port` to the result."""
         began = monotonic()
@@ -252,6 +295,10 @@ class RoundRun:
         if call.wanted_at and self._left_at:
             timings["unwind"] = self._left_at - call.wanted_at
         self.value = None
+        if self.exit is not None:
+            renew_workers(self.exit)
+            forget(self.exit)
+            self.exit = None
         self._abort.run()
         timings["abort"] = self._abort.seconds
         around.checkpoints.end_round()

@@ -2,7 +2,7 @@
 
 Slurm sends it to every process at once, others to any one of them. Its default action would kill the rank, and with it
 what the job has done since its last save. So the rank tells its agent, and the whole job stops after a common step.
-A handler of the trainer's own is left alone.
+A handler of the trainer's own is left alone, and gets the signal when the job is asked to end by any other route.
 
 The workers of a DataLoader get the signal, too, and torch has them die of it unless their own rank sends it. With
 `exit_signal_handler_for_dataloader` they do so only then.
@@ -27,7 +27,7 @@ _PID_BYTES = 4
 
 
 class StopSignal:
-    """In the main thread, but for `watch`."""
+    """`take` and `give_back` are for the main thread, the other methods for any thread."""
 
     def __init__(self, words: "memoryview[int]", tell: Callable[[int], object]) -> None:
         """
@@ -39,11 +39,14 @@ class StopSignal:
         self._pid = os.getpid()
         self._number = 0
         self._before: Any = signal.SIG_DFL
+        self._exit_signal = signal.SIGTERM
+        self._forwarded = False
 
     def take(self, settings: Settings) -> None:
         """Handle the job's signal from now on, if it handles one and the trainer does not."""
-        wanted = signal.Signals[settings.exit_signal] if settings.exit_signal_handler else 0
-        if wanted == self._number:
+        self._exit_signal = signal.Signals[settings.exit_signal]
+        wanted = self._exit_signal if settings.exit_signal_handler else 0
+        if wanted == self._number and (not wanted or signal.getsignal(wanted) is not signal.SIG_DFL):
             return
         self.give_back()
         # The agent has its ranks ignore warnings until somebody handles them.
@@ -62,9 +65,23 @@ class StopSignal:
         """Note for the agent whether SIGTERM would end this process: the trainer may have taken it since."""
         self._words[W_OUTLIVES] = self._number == signal.SIGTERM and signal.getsignal(signal.SIGTERM) == self._heard
 
+    def handled_by_trainer(self) -> int:
+        """Return `exit_signal` or else SIGTERM if the trainer has its own handler for that signal, and 0 otherwise."""
+        for number in (self._exit_signal, signal.SIGTERM):
+            handler = signal.getsignal(number)
+            if callable(handler) and handler not in (self._heard, signal.default_int_handler):
+                return number
+        return 0
+
+    def forward(self, number: int) -> None:
+        """Send signal `number` to this process, for the trainer's own handler."""
+        self._forwarded = True
+        os.kill(self._pid, number)
+
     def _heard(self, number: int, frame: FrameType | None) -> None:
         if os.getpid() == self._pid:
-            self._tell(number)
+            if not self._forwarded:  # a handler that calls the previous one must not turn a requeue into an end
+                self._tell(number)
         elif number not in WARNINGS:  # a forked child that is no worker of a DataLoader
             signal.signal(number, signal.SIG_DFL)
             os.kill(os.getpid(), number)

@@ -7,6 +7,8 @@ about it.
 
 from collections.abc import Iterable
 
+import msgspec
+
 from ....protocol.checked_step import PEER_REJECTED, REJECTED
 from ....protocol.exit_codes import POLICY_CODES
 from ....protocol.faults import DYING, Fault, FaultKind
@@ -53,6 +55,7 @@ def _take_quickly(job: JobState, agent: AgentRecord, slots: Iterable[SlotState])
             or state.change < record.state.change
             or state.step > budget.furthest_step
             or not (state.fault is None and state.position is None and state.checked is None)
+            or (state.passed is not None and state.stage is _RUNNING)
         ):
             _take_slot(job, agent, state)
         elif state.stage is _GATE and record.standing is _INSIDE:
@@ -74,10 +77,8 @@ def take(job: JobState, agent: AgentRecord, slots: Iterable[SlotState]) -> None:
 
 
 def _take_slot(job: JobState, agent: AgentRecord, state: SlotState) -> None:
-    record, budget = agent.slots.get(state.slot), job.budget
+    record, budget = _updated(job, agent, state), job.budget
     if record is None:
-        record = job.roster.add(agent, state)
-    elif not record.take(state):
         return
     if state.step > budget.furthest_step and state.round >= budget.first_rounds[-1]:
         budget.furthest_step, budget.sound = state.step, True
@@ -90,6 +91,7 @@ def _take_slot(job: JobState, agent: AgentRecord, state: SlotState) -> None:
     _pass_barriers(job.round, record)
     _take_position(job, record)
     _take_activity(job, record)
+    _take_stop_answer(job, record)
     if state.checked is not None:
         results.take(job, record, state.checked)
     if state.fault is not None:
@@ -97,6 +99,36 @@ def _take_slot(job: JobState, agent: AgentRecord, state: SlotState) -> None:
     if state.stage is Stage.GONE:
         assert state.exit is not None, "a slot that is GONE has an exit record"
         _take_exit(job, record, state.exit)
+
+
+def _updated(job: JobState, agent: AgentRecord, state: SlotState) -> SlotRecord | None:
+    """Write `state` into its slot's record. Returns the record, or None if nothing else follows from the state."""
+    record = agent.slots.get(state.slot)
+    if record is None:
+        return job.roster.add(agent, state)
+    before = record.state
+    if not record.take(state):
+        return None
+    if not before.plain or state.plain or state.generation != before.generation:
+        return record
+    if state.stage in (_GATE, _RUNNING) and job.plain is not False:
+        job.plain = False  # an agent that has only hot spares cannot see this by itself
+        job.touch_all()
+    return None if _ends_during_adoption(job, record) else record
+
+
+def _ends_during_adoption(job: JobState, record: SlotRecord) -> bool:
+    """Handle an unmodified script that ends well before its agent knows of the round; see `rounds/preview.py`."""
+    state = record.state
+    if record.rank is None or state.round != NO_ROUND:
+        return False
+    if state.stage is Stage.DYING or (state.exit is not None and state.exit.code == 0):
+        record.state = msgspec.structs.replace(state, plain=True)
+        if state.exit is not None:
+            job.round.to_enter.discard(record.rank)
+            job.round.to_return.discard(record.rank)
+        return True
+    return False
 
 
 def _pass_barriers(round: RoundState, record: SlotRecord) -> None:
@@ -110,6 +142,18 @@ def _pass_barriers(round: RoundState, record: SlotRecord) -> None:
         round.to_enter.discard(rank)
         if state.stage is Stage.RETURNED:
             round.to_return.discard(rank)
+            if state.exit_code is not None:
+                round.exited.add(rank)
+
+
+def _take_stop_answer(job: JobState, record: SlotRecord) -> None:
+    """Note what a rank reports during an orderly stop, besides its last step."""
+    stop, state = job.stop, record.state
+    if state.passed is None or record.rank is None or state.round != job.round.index:
+        return
+    stop.own_handlers = stop.own_handlers or state.own_handler
+    if state.parked > stop.repeats:
+        stop.parked.add(record.rank)
 
 
 def _take_position(job: JobState, record: SlotRecord) -> None:
@@ -303,6 +347,16 @@ def give_up(job: JobState, ranks: Iterable[int], why: str, *, kill: bool = True)
             job.touch(record.agent)
             _note_death(job, record, fault, by_itself=False)
         _note(job, round, record, fault, level=_level_of(round, fault) if job.phase in IN_THE_FUNCTION else "error")
+
+
+def blame_exits(job: JobState, others: str) -> None:
+    """Record a fault for each rank that has called `sys.exit(0)`. others: what the other ranks did instead."""
+    round = job.round
+    for rank in sorted(round.exited):
+        record = round.seats[rank]
+        state, why = record.state, f"exited with code 0 inside the training function, but {others}"
+        fault = Fault(state.slot, state.generation, round.index, FaultKind.EXIT, why, step=state.step)
+        _note(job, round, record, fault)
 
 
 def lose_agent(job: JobState, agent: AgentRecord, why: str) -> None:

@@ -3,12 +3,14 @@
 The rules of RUNNING, and of COMPLETING: the same, once the first rank has returned.
 """
 
+from ....protocol.exit_codes import ExitCode
 from ....protocol.messages.controller_agent import Activity
 from ..agents import intake
 from ..state import wording
 from ..state.job_state import JobState
 from ..state.phase import JobPhase, Timer
 from ..state.roster import Standing
+from ..state.round import RoundState
 from . import hangs, planned, stopping, story, stragglers, swapping
 
 
@@ -18,7 +20,7 @@ def a_fault_ends_the_round(job: JobState) -> bool:
     if not round.findings:
         return False
     if job.stop.request is not None:
-        return stopping.end(job)
+        return stopping.after_a_fault(job)
     round.times.fault = job.now if round.times.fault is None else round.times.fault
     if not round.broken:
         if hangs.are_being_located(job):
@@ -78,14 +80,15 @@ def all_have_returned(job: JobState) -> bool:
     round = job.round
     if round.to_return:
         return False
+    if job.stop.request is None and (further := _went_on_after_an_exit(round)):
+        intake.blame_exits(job, f"{wording.ranks(further)} went on and returned")
+        return True
     if job.stop.planned and job.stop.request is None:
         if any(record.state.left for record in round.seats.values()):
             return planned.begin(job)
         planned.forget(job)
     job.timers.pop(Timer.COMPLETION, None)
-    asked = job.stop.request is not None and round.is_plain
-    how = "is over: {} have left, as the job was asked to stop" if asked else "is complete: {} returned"
-    job.tell("complete", f"round {round.index} {how.format(wording.ranks(round.seats))}")
+    _log_outcome(job)
     if late := [record.slot for record in job.roster.slots() if record.standing is Standing.STARTING]:
         job.tell("waiting", f"reserves that still start are waited for (startup_timeout): {wording.listing(late)}")
     job.completed += 1
@@ -96,11 +99,38 @@ def all_have_returned(job: JobState) -> bool:
     return True
 
 
+def _went_on_after_an_exit(round: RoundState) -> list[int]:
+    """If some ranks have called `sys.exit(0)`, return those that returned and are not known to have the same step."""
+    if not round.exited:
+        return []
+    step = min(round.seats[rank].state.step for rank in round.exited)
+    others = (rank for rank in round.seats if rank not in round.exited)
+    return [rank for rank in others if step < 0 or round.seats[rank].state.step > step]
+
+
+def _log_outcome(job: JobState) -> None:
+    """Log how the ranks have left. A round in which the stop signal has ended a rank is not logged as complete."""
+    round = job.round
+    everyone = wording.ranks(round.seats)
+    if cut := [rank for rank in round.exited if round.seats[rank].state.exit_code not in (0, ExitCode.REQUEUE)]:
+        text = f"round {round.index} was cut short: {wording.ranks(cut)} ended by a signal or with an error"
+        job.tell("terminated", f"{text}; work after the last checkpoint is lost", level="warning")
+    elif job.stop.request is not None and (round.is_plain or job.stop.own_handlers):
+        job.tell("complete", f"round {round.index} is over: {everyone} have left, as the job was asked to stop")
+    else:
+        how = "called sys.exit(0)" if len(round.exited) == round.size else "returned"
+        job.tell("complete", f"round {round.index} is complete: {everyone} {how}")
+
+
 def some_do_not_return(job: JobState) -> bool:
-    limit = job.settings.completion_timeout
-    if job.round.activities.work is Activity.DECLARED:
+    round, limit = job.round, job.settings.completion_timeout
+    if round.activities.work is Activity.DECLARED:
         job.arm(Timer.COMPLETION, limit)
         return False
+    if round.exited:
+        late = wording.ranks(round.to_return)
+        intake.blame_exits(job, f"{late} did not finish within {limit:g} s (completion_timeout)")
+        return True
     why = f"did not return within {limit:g} s after the first rank had (completion_timeout)"
-    intake.give_up(job, job.round.to_return, why, kill=False)
+    intake.give_up(job, round.to_return, why, kill=False)
     return True

@@ -5,18 +5,19 @@ Rules:
 1. While a round runs that all its ranks have entered, the first request holds it: from here on no rank passes a
    further step (`Round.should_stop`, `Checkpointer.due`), and each answers with the last one that it has passed. So the
    greatest answer is final when the last one is in, and the step after it is the first that no rank has passed: all
-   leave there, and save it.
+   leave there, and save it. `parking.py` may lower that step by one.
 2. What is left is a round that completes as any other. The job then ends with the request's code.
 3. `preempt_time` bounds all of it: the step, the save, its publishing, and the trainers' own code after the function.
    Where no rank has ever asked, none will leave: then `termination_grace_time` does, and what is being saved is
    awaited. Afterwards, at a fault, or when the same somebody asks again, the job ends at once. No further round is
-   begun.
+   begun. A trainer with its own signal handler gets the signal, and the whole time even if a rank fails meanwhile.
 4. Requests from several sides are one wish: a scheduler tells every process, within moments, and some of them twice.
    Who wants the job to end for good outranks who wants it to be queued again.
 """
 
 from ....protocol.exit_codes import POLICY_CODES, ExitCode
 from ....protocol.host.signals import ECHO_S
+from ....protocol.messages.controller_agent import Stage
 from ..agents import links
 from ..saves import copies, orders, passing
 from ..state import wording
@@ -25,6 +26,7 @@ from ..state.job_state import STOP_GRACE_S, JobState
 from ..state.phase import ENDING, IN_THE_FUNCTION, JobPhase, Timer
 from ..state.roster import ALIVE, SlotRecord
 from ..state.round import RoundState
+from . import parking
 
 ASKED = "warning"
 """Level of an end that somebody asked for: it is no error, and yet the training is not complete."""
@@ -73,7 +75,7 @@ def lead_s(job: JobState) -> float:
 def _limit(job: JobState) -> str:
     """`lead_s` and the knob that it is from, for people; no rank has longer than its own grace if none asks."""
     settings, grace_s = job.settings, job.settings.termination_grace_time
-    if settings.lead_s == grace_s or (job.stop.step == 0 and not job.stop.saves_last):
+    if settings.lead_s == grace_s or (job.stop.step == 0 and not (job.stop.saves_last or job.stop.own_handlers)):
         return f"{grace_s:g} s (termination_grace_time)"
     return f"{settings.lead_s:g} s (preempt_time={settings.preempt_time:g})"
 
@@ -92,6 +94,18 @@ def end(job: JobState) -> bool:
     return ended
 
 
+def after_a_fault(job: JobState) -> bool:
+    """End the job, unless ranks with their own signal handler may still be saving. `Timer.GRACE` limits that wait."""
+    return not (job.stop.own_handlers and job.roster.has_any(_is_working, job.round)) and end(job)
+
+
+def _is_working(record: SlotRecord, round: RoundState) -> bool:
+    """Return whether the slot's process is in the training function of `round` and has not failed."""
+    state = record.state
+    is_inside = record.rank is not None and record.standing in ALIVE and state.round == round.index
+    return is_inside and state.stage is Stage.RUNNING and state.fault is None
+
+
 def agree(job: JobState) -> bool:
     """The rule of all phases while ranks are to leave."""
     stop = job.stop
@@ -99,6 +113,7 @@ def agree(job: JobState) -> bool:
         return False
     if stop.step < 0 and job.phase in IN_THE_FUNCTION and not job.roster.has_any(_owes_an_answer, job.round):
         _settle(job)
+    parking.decide(job, lead_s(job))
     if stop.request is None:
         return False
     if job.is_due(Timer.GRACE):
@@ -130,7 +145,9 @@ def _settle(job: JobState) -> None:
     passed = [record.state.passed for record in job.round.seats.values()]
     stop.step = max((step for step in passed if step is not None), default=-1) + 1
     text = f"all ranks leave after step {stop.step}"
-    if not stop.step:  # it counts the steps of which ranks have asked: it is not where they are
+    if not stop.step and stop.own_handlers and stop.request is not None:
+        text = f"the trainer's own signal handler gets the stop signal; ranks have {_limit(job)} to save and leave"
+    elif not stop.step:  # it counts the steps of which ranks have asked: it is not where they are
         text = "no rank has asked `round.should_stop` or `checkpointer.due` so far; each leaves when it does"
         if stop.request is not None:
             grace_s = job.settings.termination_grace_time

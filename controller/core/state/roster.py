@@ -130,6 +130,8 @@ class AgentRecord:
         self.group = hello.group
         self.program = hello.program
         self.address = hello.address
+        self.port = hello.port
+        """See `Hello.port`."""
         self.order = (hello.order, hello.agent)
         """By this agents are sorted for the initial rank order."""
         self.process: ProcessId = hello.process
@@ -291,6 +293,8 @@ class Roster:
         """How many slots they have."""
         self.version = 0
         """Grows whenever an agent comes, goes, is drained, or has its checkpoints at another address."""
+        self.wants_preview = False
+        """An agent waits for a preview of the first round before it starts its processes."""
         self.census = Census()
         self.attached: set[AgentRecord] = set()
         self.away: set[AgentRecord] = set()
@@ -385,6 +389,7 @@ class Roster:
             self._by_node.setdefault(known.node, []).append(known)
         known.attached = True
         known.address = hello.address
+        self.wants_preview = self.wants_preview or bool(hello.port)
         self.set_lost(known, lost=False)
         return known, replaced
 

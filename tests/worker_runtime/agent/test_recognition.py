@@ -22,6 +22,9 @@ FILES = {
     "with_kit.py": "from kit import run\n",
     "launch.py": "import runpy, sys\nrunpy.run_path(sys.argv[1])\n",
     "circle.py": "import circle\n",
+    "branch.py": "import perdure\nif wanted:\n    train = perdure.resilient(train)\n",
+    "choice.py": "from perdure import resilient as keep\ntrain = keep(train) if wanted else train\n",
+    "guarded.py": "import perdure\nif __name__ == '__main__':\n    perdure.resilient(train)()\n",
 }
 COMMANDS = {
     "python decorated.py --lr 3": True,
@@ -35,6 +38,9 @@ COMMANDS = {
     "python launch.py decorated.py": True,
     "python launch.py plain.py": False,
     "python circle.py": False,
+    "python branch.py": False,
+    "python choice.py": False,
+    "python guarded.py": True,
     "python missing.py": False,
     "numactl --cpunodebind=0 python decorated.py": True,
     "./binary plain": False,

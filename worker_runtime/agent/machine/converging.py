@@ -31,7 +31,7 @@ def converge(local: LocalSlot, order: Directive, terms: JobTerms) -> list[Action
     if order.phase is Phase.END:
         return [*actions, *_finish(local, order)]
     if _is_through(local, order):
-        return [*actions, *_let_through(local)]
+        return [*actions, *_let_through(local, order)]
     match order.phase:
         case Phase.RUN:
             actions += _leave_round(local, order.round - 1, "the round is over and this rank has no seat in the next")
@@ -57,10 +57,10 @@ def _is_through(local: LocalSlot, order: Directive) -> bool:
     return local.stage is Stage.GATE and local.entering is None
 
 
-def _let_through(local: LocalSlot) -> list[Action]:
+def _let_through(local: LocalSlot, order: Directive) -> list[Action]:
     local.look_at = None
     local.change(stage=Stage.OUTSIDE, functions=local.state.functions + 1)
-    return [Say(local.slot, local.generation, Finish(0, "complete")), Report((local.state,))]
+    return [Say(local.slot, local.generation, Finish(0, "complete", order.exits)), Report((local.state,))]
 
 
 def _leave_round(local: LocalSlot, last: int, cause: str) -> list[Action]:
@@ -91,16 +91,16 @@ def _take_seat(local: LocalSlot, order: Directive, terms: JobTerms) -> list[Acti
 
 
 def _stop_round(local: LocalSlot, order: Directive) -> list[Action]:
-    """An orderly stop: have the rank hold and say how far it is, then tell it after which step to leave."""
+    """An orderly stop: have the rank hold and report its last step, then send it the step after which to leave."""
     if not _runs(local, order):
         return []
     actions: list[Action] = []
-    if order.hold and local.held != order.round:
-        local.held = order.round
-        actions.append(Say(local.slot, local.generation, HoldSteps(order.round)))
-    if order.stop_step >= 0 and local.stopped != order.round:
-        local.stopped = order.round
-        actions.append(Say(local.slot, local.generation, StopAt(order.round, order.stop_step)))
+    if order.hold and local.held != (hold := HoldSteps(order.round, not order.ends)):
+        local.held = hold
+        actions.append(Say(local.slot, local.generation, hold))
+    if order.stop_step >= 0 and local.stop_at != (stop := StopAt(order.round, order.stop_step, order.stop_repeats)):
+        local.stop_at = stop
+        actions.append(Say(local.slot, local.generation, stop))
     return actions
 
 
@@ -139,6 +139,8 @@ def enter_message(local: LocalSlot, seat: Seat, order: Directive, terms: JobTerm
         doubted=order.doubted,
         chaos=tuple(fault for fault in order.chaos if fault.rank_in(order.world_size) == seat.rank),
         faults=order.faults,
+        group_rank=order.group_rank,
+        group_world_size=order.group_world_size or 1,
     )
 
 

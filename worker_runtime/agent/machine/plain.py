@@ -8,9 +8,11 @@ processes of further generations.
 
 import msgspec
 
+from ....protocol.exit_codes import ExitCode
 from ....protocol.faults import Fault, FaultKind
-from ....protocol.messages.controller_agent import Directive, ExitRecord, Phase, Report, Seat, Stage
+from ....protocol.messages.controller_agent import Directive, ExitRecord, Phase, Report, Stage
 from ....protocol.names import NO_ROUND
+from ...shared.torchrun_variables import round_variables
 from .actions import Action, HoldPort, Say, Spawn
 from .converging import JobTerms, enter_message, seat_of
 from .last_words import exception_of
@@ -62,35 +64,8 @@ def _take_seat(local: LocalSlot, order: Directive, terms: JobTerms) -> list[Acti
         return []
     local.entering = order.round
     # The first process is started by exec: what it imports is what the fork server will have.
-    return [Spawn(local.slot, local.generation, local.generation > 1, environment(seat, local, order, terms))]
-
-
-def environment(seat: Seat, local: LocalSlot, order: Directive, terms: JobTerms) -> dict[str, str]:
-    """What torchrun would tell a process in this seat. There is one role, which all ranks have."""
-    restarts = terms.settings.num_in_job_restarts
-    values: dict[str, object] = {
-        "RANK": seat.rank,
-        "LOCAL_RANK": local.state.index,
-        "WORLD_SIZE": order.world_size,
-        "LOCAL_WORLD_SIZE": order.local_world_size,
-        "GROUP_RANK": order.group_rank,
-        "GROUP_WORLD_SIZE": order.group_world_size,
-        "ROLE_NAME": "default",
-        "ROLE_RANK": seat.rank,
-        "ROLE_WORLD_SIZE": order.world_size,
-        "MASTER_ADDR": order.master_addr,
-        "MASTER_PORT": order.master_port,
-        "TORCHELASTIC_RUN_ID": terms.job,
-        "TORCHELASTIC_RESTART_COUNT": order.round,
-        "TORCHELASTIC_MAX_RESTARTS": UNLIMITED if restarts is None else restarts,
-        "PERDURE_ROUND": order.round,
-        "TORCHELASTIC_USE_AGENT_STORE": False,  # rank 0 serves the store at MASTER_PORT
-    }
-    return {name: str(value) for name, value in values.items()}
-
-
-UNLIMITED = 1_000_000
-"""TORCHELASTIC_MAX_RESTARTS where there is no limit: programs expect a number."""
+    environ = round_variables(enter_message(local, seat, order, terms))
+    return [Spawn(local.slot, local.generation, local.generation > 1, environ)]
 
 
 def _leave_round(local: LocalSlot, current: int, cause: str) -> list[Action]:
@@ -168,6 +143,22 @@ def spawned(local: LocalSlot, pid: int, judge_at: float) -> list[Action]:
     return [Report((local.state,))]
 
 
+def adopt(local: LocalSlot, order: Directive, judge_at: float, *, fits: bool) -> list[Action]:
+    """Treat a process that was started for a resilient function as an unmodified script from now on.
+
+    fits: it has a rank in this round and was started with that rank's variables. Otherwise it is replaced.
+    """
+    local.change(plain=True)
+    local.entering = order.round
+    if fits and local.state.pid:
+        return spawned(local, local.state.pid, judge_at)
+    if fits:
+        return []  # the process is being started
+    if seat_of(local, order) is None:  # a hot spare; with a rank, its end is a fault and all ranks are restarted
+        local.interrupted = order.round
+    return local.kill("the script trains without a resilient function", hangs=False, tells=False)
+
+
 def enter(local: LocalSlot, order: Directive, terms: JobTerms) -> list[Action]:
     """The program has called a resilient function after all: it may enter that for the round in which it runs."""
     local.change(plain=False)
@@ -193,7 +184,8 @@ def exited(local: LocalSlot, record: ExitRecord, order: Directive) -> list[Actio
     if order.phase is not Phase.END and round is not None:
         if local.stopped == current or (by_itself and record.code == 0):
             local.left = record if record.code >= 0 else msgspec.structs.replace(record, killed_by=local.killing)
-            local.change(stage=Stage.RETURNED, round=current, pid=0)
+            signalled = record.code < 0 or record.code == ExitCode.TERMINATED  # a shell reports SIGTERM as 143
+            local.change(stage=Stage.RETURNED, round=current, pid=0, exit_code=record.code if signalled else None)
             return [Report((local.state,))]
         if local.interrupted == current and not by_itself:
             return renew(local, current)

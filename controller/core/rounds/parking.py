@@ -1,0 +1,67 @@
+"""Lowers the step of an orderly stop to the finished one if all ranks ask about that step again, as in an evaluation.
+
+A rank that repeats `should_stop` with the step before the agreed one *parks*: it waits there and reports so. If all
+ranks are parked at once, none of them is in a collective or in the next step, and all can leave. A parked rank goes on
+only when `StopState.repeats` reaches the number of its call, so its report stays true until this module decides.
+
+Stages, counted from the first parked rank:
+1. Ranks park in whichever call comes next. That suffices if they are in the same batch, or have no collectives.
+2. A rank may have passed one more call and wait in a collective for the parked ones. So all go on to the first call
+   that no rank has passed, and park there.
+3. Some rank does not come, for example because it has left the evaluation. All go on to the agreed step.
+"""
+
+from ..state import wording
+from ..state.job_state import JobState
+from ..state.phase import JobPhase, Timer
+
+ANY_CALL, SAME_CALL, DECIDED = range(3)
+
+ANY_CALL_S = 1.0
+"""The longest duration of stage 1."""
+SHARE = 0.2
+"""Stage 2 may take this share of the time that ranks have to leave,"""
+SAME_CALL_S = 30.0
+"""and at most this long."""
+ALL_CALLS = 1 << 62
+
+
+def decide(job: JobState, lead_s: float) -> None:
+    """Move through the stages. lead_s: how long ranks have to leave, in seconds."""
+    stop, round = job.stop, job.round
+    if stop.park_stage == DECIDED or not stop.parked or job.phase is not JobPhase.RUNNING:
+        job.timers.pop(Timer.PARKED, None)
+        if stop.park_stage != DECIDED and stop.parked and job.phase is JobPhase.COMPLETING:
+            _give_up(job, "some ranks have left the function")
+    elif len(stop.parked) == round.size:
+        stop.step -= 1
+        _close(job)
+        job.tell("stop_step", f"all ranks leave after step {stop.step}, which they have finished", step=stop.step)
+    elif Timer.PARKED not in job.timers:
+        job.arm(Timer.PARKED, min(SHARE * lead_s, ANY_CALL_S if stop.park_stage == ANY_CALL else SAME_CALL_S))
+    elif not job.is_due(Timer.PARKED):
+        return
+    elif stop.park_stage == ANY_CALL:
+        stop.park_stage = SAME_CALL
+        states = [record.state for record in round.seats.values()]
+        stop.repeats = max((state.repeats for state in states if state.passed == stop.step - 1), default=0)
+        stop.parked = {rank for rank in stop.parked if round.seats[rank].state.parked > stop.repeats}
+        job.touch_all()
+        decide(job, lead_s)
+    else:
+        missing = wording.ranks(rank for rank in round.seats if rank not in stop.parked)
+        _give_up(job, f"{missing} did not call should_stop({stop.step - 1}) again")
+
+
+def _give_up(job: JobState, why: str) -> None:
+    job.stop.repeats = ALL_CALLS
+    _close(job)
+    step = job.stop.step
+    job.tell("stop_waits", f"cannot stop at step {step - 1}: {why}; all ranks go on to step {step}", level="warning")
+
+
+def _close(job: JobState) -> None:
+    job.stop.park_stage = DECIDED
+    job.stop.parked.clear()
+    job.timers.pop(Timer.PARKED, None)
+    job.touch_all()

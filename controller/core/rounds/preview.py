@@ -1,0 +1,87 @@
+"""Before any process is started: the expected ranks of the first round, so that scripts find torchrun's variables.
+
+Rules:
+1. The preview is made when all agents have joined, or when the job stops waiting for them (`elastic_wait`,
+   `forming_timeout`). It uses the placement of a real round, so the first round equals it unless processes or agents
+   come or go meanwhile. The processes then have `forming_timeout` to reach the gate.
+2. A script that opens the previewed store before any process has reached the gate trains by itself. Its processes
+   become the first round as they are, and the job goes on as that of an unmodified script.
+"""
+
+from contextlib import suppress
+from math import inf
+
+import msgspec
+
+from ....protocol.exit_codes import ExitCode
+from ....protocol.host.text import counted
+from ....protocol.messages.controller_agent import Stage
+from ....protocol.names import NO_ROUND
+from ..saves import orders
+from ..state.job_state import JobState
+from ..state.phase import Timer
+from ..state.roster import Standing
+from ..state.round import RoundState, Times
+from .placement import CannotPlace, place, world_size
+
+
+def announce(job: JobState) -> bool:
+    """Make the preview as soon as it is known which agents take part."""
+    roster, settings = job.roster, job.settings
+    if job.preview is not None or not roster.wants_preview or Timer.ATTACH in job.timers:
+        return False
+    slots, missing = roster.not_lost(), job.expected - roster.agents_not_lost()
+    if slots and missing <= 0:
+        return _announce(job)
+    if job.now >= job.timers.get(Timer.FORMING, inf):
+        who = f"{missing} of {counted(job.expected, 'agent')}" if missing > 0 else "every agent"
+        text = f"missing after {settings.forming_timeout:g} s (forming_timeout): {who}"
+        needed = max(settings.min_world_size, settings.active_world_size or 1)
+        if slots < needed:
+            text = f"{text}; ready: {counted(slots, 'rank')}, needed: at least {needed}"
+            return job.end(ExitCode.NOT_FORMED, text, retry=True)
+        job.tell("forming_late", f"starting with {counted(slots, 'rank')}; {text}", level="warning")
+        return _announce(job)
+    if slots < max(settings.min_world_size, 1) or settings.elastic_wait >= settings.forming_timeout:
+        job.timers.pop(Timer.PREVIEW, None)
+    elif Timer.PREVIEW not in job.timers:
+        job.arm(Timer.PREVIEW, settings.elastic_wait)
+    elif job.is_due(Timer.PREVIEW):
+        text = f"no more have come within {settings.elastic_wait:g} s (elastic_wait)"
+        job.tell("forming_late", f"starting with {counted(slots, 'rank')}: {text}", level="warning")
+        return _announce(job)
+    return False
+
+
+def _announce(job: JobState) -> bool:
+    settings = job.settings
+    slots = [record for record in job.roster.slots() if not record.agent.lost]
+    size = len(slots)
+    with suppress(CannotPlace):  # planning ends the job for that, unless more agents come
+        size = world_size(size, settings.active_world_size, settings.min_world_size, settings.world_size_multiple_of)
+    seats = place(slots, {}, size)
+    generations = {rank: record.state.generation for rank, record in seats.items()}
+    job.preview = RoundState(NO_ROUND, seats, generations, Times(job.now), master_port=seats[0].agent.port)
+    job.expected = min(job.expected, job.roster.agents_not_lost())  # the others are not waited for a second time
+    job.timers.pop(Timer.PREVIEW, None)
+    job.arm(Timer.FORMING, settings.forming_timeout)
+    job.touch_all()
+    return True
+
+
+def adopt_unmodified_script(job: JobState) -> bool:
+    """Count all starting processes as waiting at the gate, so that the first round is planned with them."""
+    roster = job.roster
+    if job.preview is None or not job.preview.seats[0].state.port or Timer.ATTACH in job.timers:
+        return False
+    starting = roster.census.of[Standing.STARTING]
+    if job.preview.seats[0] not in starting or len(starting) < roster.not_lost():
+        return False
+    if job.keeps_saves and (roster.without_stock or orders.publishers(job)):
+        return False  # the round could not be planned at once
+    for record in list(starting):
+        state = record.state
+        record.take(msgspec.structs.replace(state, stage=Stage.GATE, plain=True, change=state.change + 1))
+    job.plain = True
+    job.tell("program", "the script has opened its rendezvous outside a resilient function: it runs unmodified")
+    return True

@@ -1,0 +1,130 @@
+"""A script with a resilient function has torchrun's variables from its first line, corrected for each round."""
+
+import pytest
+
+from .harness import SCRIPT
+
+HEAD = """
+import os
+PREFIXES = ("RANK", "WORLD_SIZE", "LOCAL_", "GROUP_", "ROLE_", "MASTER_", "TORCHELASTIC_", "PERDURE_SPARE")
+def variables():
+    return {name: value for name, value in os.environ.items() if name.startswith(PREFIXES)}
+first = variables()
+from trainer_kit import run, tell
+tell("started", variables=first)
+"""
+RESILIENT = 'run(enter=lambda round: tell("inside", round, variables=variables()))'
+
+
+def started(job, event):
+    return job.wait_event("started", pid=event.pid).more["variables"]
+
+
+def test_the_first_line_sees_the_first_round_on_two_nodes(launch):
+    job = launch(RESILIENT, head=HEAD, nproc=2, nodes=("n0", "n1"))
+    for rank, inside in job.wait_round(0, "inside").items():
+        seen = started(job, inside)
+        assert seen == inside.more["variables"]
+        place = [seen[name] for name in ("RANK", "ROLE_RANK", "LOCAL_RANK", "GROUP_RANK", "WORLD_SIZE")]
+        assert place == [str(rank), str(rank), str(rank % 2), str(rank // 2), "4"]
+    job.kill(job.rounds()[0][3])
+    replacement = job.wait_round(1, "inside")[3]
+    before, inside = started(job, replacement), replacement.more["variables"]
+    assert before | {"MASTER_PORT": ""} == inside | {"MASTER_PORT": ""}
+    assert inside["TORCHELASTIC_RESTART_COUNT"] == "1"
+    assert job.finish() == 0
+
+
+def test_a_spare_has_a_rank_beyond_the_world_until_it_takes_over(launch):
+    job = launch(RESILIENT, head=HEAD, nproc=1, nodes=("n0", "n1", "n2"), active_world_size=2)
+    first = job.wait_round(0, "inside")
+    seen = job.wait_event("started", slot="n2/0").more["variables"]
+    assert (seen["RANK"], seen["WORLD_SIZE"], seen["PERDURE_SPARE"]) == ("2", "2", "1")
+    assert seen["MASTER_PORT"] != first[0].more["variables"]["MASTER_PORT"]
+    job.kill(first[0])
+    spare = job.wait_round(1, "inside")[0]
+    now = spare.more["variables"]
+    assert (spare.slot, now["RANK"], now["ROLE_RANK"], now["GROUP_RANK"]) == ("n2/0", "0", "0", "0")
+    assert "PERDURE_SPARE" not in now
+    assert job.finish() == 0
+
+
+def test_a_use_in_a_branch_that_is_not_taken_leaves_an_unmodified_script(launch):
+    source = """
+        import perdure
+
+        def train(round=None):
+            tell("entered")
+            wait_said("release")
+
+        if "RESILIENT" in os.environ:
+            train = perdure.resilient(train)
+        train()
+        """
+    job = launch(source, head=SCRIPT, nproc=2)
+    job.wait_log("running")
+    job.kill(job.wait_round(0)[1])
+    job.wait_round(1)
+    assert job.finish() == 0
+
+
+def test_a_use_in_a_branch_that_is_taken_gets_hot_spares_on_other_nodes(launch):
+    source = """
+        import perdure
+        tell("started")
+
+        def train(round):
+            wait_said("release")
+
+        if "RESILIENT" not in os.environ:
+            train = perdure.resilient(train)
+        train()
+        """
+    job = launch(source, head=SCRIPT, nproc=1, nodes=("n0", "n1"), active_world_size=1)
+    assert job.wait_event("started", slot="n1/0").rank == 1
+    assert job.finish() == 0
+
+
+@pytest.mark.slow
+def test_a_script_that_trains_without_calling_its_function_is_restarted_as_a_whole(launch):
+    source = """
+        import perdure, torch, torch.distributed as dist
+
+        @perdure.resilient
+        def unused(round): ...
+
+        dist.init_process_group("gloo")
+        total = torch.ones(1)
+        dist.all_reduce(total)
+        tell("entered", total=int(total))
+        wait_said("release")
+        dist.destroy_process_group()
+        """
+    job = launch(source, head=SCRIPT, nproc=3, active_world_size=2)
+    before = job.wait_round(0)
+    job.wait_log("running")
+    assert job.log("fault") == []
+    job.kill(before[1])
+    after = job.wait_round(1)
+    assert [each.more["total"] for each in (*before.values(), *after.values())] == [2] * 4
+    assert after[0].key != before[0].key
+    assert job.finish() == 0
+    job.assert_rounds(2)
+
+
+@pytest.mark.slow
+def test_a_process_group_before_the_function_does_not_prevent_restarts_in_place(launch):
+    source = """
+        import torch.distributed as dist
+
+        dist.init_process_group("gloo")
+        wait_said("go")
+        dist.barrier()
+        dist.destroy_process_group()
+        run(lambda round, step: 1 / (round.index or round.rank or step - 3), gloo=True)
+        """
+    job = launch(source, nproc=2)
+    job.wait_log("program", "rendezvous")
+    job.say("go")
+    assert job.survivors(job.wait_round(0, "connected"), job.wait_round(1, "connected")) == 2
+    assert job.finish() == 0

@@ -1,0 +1,37 @@
+"""Holds the ports for processes without a rank, and notices a script that serves the first round's store by itself."""
+
+from collections.abc import Callable
+
+import trio
+
+from .machine.early_variables import EarlyPorts
+from .processes.held_port import HeldPort
+
+LOOK_S = 0.1
+"""The pause between two checks of the port. Linux has no notification for a new listener."""
+
+
+class FirstStore:
+    """The two ports of `EarlyPorts`, from `open` until `close`."""
+
+    def __init__(self) -> None:
+        self._held: list[HeldPort] = []
+
+    def open(self) -> EarlyPorts:
+        self._held = [HeldPort(), HeldPort()]
+        return EarlyPorts(*(port.number for port in self._held))
+
+    async def is_opened_while(self, is_starting: Callable[[], bool]) -> bool:
+        """Return True as soon as the script listens on the store's port, or False when `is_starting` turns false."""
+        listened = False
+        while is_starting():
+            # Twice in a row, because the runtime also listens there, a moment before it reports from the gate.
+            before, listened = listened, self._held[0].has_listener()
+            if before and listened:
+                return True
+            await trio.sleep(LOOK_S)
+        return False
+
+    def close(self) -> None:
+        for port in self._held:
+            port.close()

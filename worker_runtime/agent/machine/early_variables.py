@@ -1,0 +1,93 @@
+"""The torchrun variables with which a process is started before it has a rank in a round. Pure.
+
+- The first processes get the controller's preview of the first round (`controller/core/rounds/preview.py`).
+- A replacement gets the rank that its slot had in the latest round.
+- A hot spare gets the world size, a RANK beyond it, and a MASTER_PORT on which no store is served. So it cannot be
+  mistaken for an active rank, and cannot join their rendezvous.
+"""
+
+from dataclasses import dataclass
+
+import msgspec
+
+from ....protocol.messages.controller_agent import Directive, Phase, Report, Seat, Stage
+from ....protocol.names import NO_ROUND, Slot
+from ...shared.torchrun_variables import FIRST_PORT, SPARE, torchrun_variables
+from . import plain
+from .actions import Action
+from .converging import JobTerms, enter_message, seat_of
+from .slot import LocalSlot
+
+
+@dataclass(frozen=True, slots=True)
+class EarlyPorts:
+    """Two ports that the agent holds as long as it runs."""
+
+    store: int
+    """For the first round's store, in case this agent has rank 0."""
+    unserved: int
+    """The MASTER_PORT of hot spares."""
+
+
+class EarlyVariables:
+    """Follows the directives of one agent."""
+
+    def __init__(self) -> None:
+        self.ports: EarlyPorts | None = None
+        """Set by the service. Without them, processes are started at once and without these variables."""
+        self._order: Directive | None = None
+        """The latest directive that had rank assignments for this agent, or would have had them."""
+        self._started_as: dict[Slot, tuple[int, int]] = {}
+        """The rank and the world size with which the latest process of each slot was started."""
+
+    @property
+    def port(self) -> int:
+        """See `Hello.port`."""
+        return 0 if self.ports is None else self.ports.store
+
+    @property
+    def are_awaited(self) -> bool:
+        """Whether processes cannot be started yet."""
+        return self.ports is not None and self._order is None
+
+    def follow(self, order: Directive) -> None:
+        if order.world_size and (self._order is None or order.phase in (Phase.HOLD, Phase.RUN)):
+            self._order = order
+
+    def for_process(self, local: LocalSlot, terms: JobTerms, slots: int) -> dict[str, str]:
+        """Return the variables for the process that is being started in `local`. slots: how many the agent has."""
+        order = self._order
+        if order is None or self.ports is None:
+            return {}
+        seat = next((seat for seat in order.seats if seat.slot == local.slot), None)
+        more = {FIRST_PORT: str(order.master_port)} if self._has_first_store(local) else {}
+        if seat is None:
+            seat, more = Seat(local.slot, local.generation, order.world_size + local.state.index), {SPARE: "1"}
+            order = msgspec.structs.replace(order, master_addr="127.0.0.1", master_port=self.ports.unserved)
+        if not order.seats:
+            order = msgspec.structs.replace(order, local_world_size=slots, group_rank=order.group_world_size)
+        self._started_as[local.slot] = seat.rank, order.world_size
+        next_round = msgspec.structs.replace(order, round=order.round + 1)
+        return torchrun_variables(enter_message(local, seat, next_round, terms)) | more
+
+    def _has_first_store(self, local: LocalSlot) -> bool:
+        order = self._order
+        is_preview = order is not None and order.round == NO_ROUND
+        return order is not None and is_preview and any((s.slot, s.rank) == (local.slot, 0) for s in order.seats)
+
+    def may_open_store(self, local: LocalSlot) -> bool:
+        """Return whether the process is the previewed rank 0, and has not reached a resilient function so far."""
+        return local.stage is Stage.STARTING and self._has_first_store(local)
+
+    def opened_store(self, local: LocalSlot) -> list[Action]:
+        """Report that the script serves the first round's store by itself."""
+        local.change(port=self.port)
+        return [Report((local.state,))]
+
+    def adopt(self, local: LocalSlot, order: Directive, judge_at: float) -> list[Action]:
+        """The program is an unmodified script after all: treat a process that has not reached the gate as one."""
+        if local.stage is not Stage.STARTING or local.state.plain or local.killing:
+            return []
+        seat = seat_of(local, order)
+        fits = seat is not None and self._started_as.get(local.slot) == (seat.rank, order.world_size)
+        return plain.adopt(local, order, judge_at, fits=fits)

@@ -1,0 +1,40 @@
+"""The environment variables by which torchrun describes a rank's place in the job."""
+
+from ...protocol.messages.agent_rank import Enter
+
+UNLIMITED = 1_000_000
+"""TORCHELASTIC_MAX_RESTARTS if there is no limit, because programs expect a number."""
+
+SPARE = "PERDURE_SPARE"
+"""Set to 1 in a process that was started without a rank, until it gets one."""
+
+FIRST_PORT = "PERDURE_FIRST_PORT"
+"""Set for the process that is to be rank 0 of the first round: the port on which it should serve that round's store."""
+
+
+def torchrun_variables(enter: Enter) -> dict[str, str]:
+    """Return what torchrun would set for this rank assignment. All ranks have the same role."""
+    restarts = enter.settings.num_in_job_restarts
+    values: dict[str, object] = {
+        "RANK": enter.rank,
+        "LOCAL_RANK": enter.local_rank,
+        "WORLD_SIZE": enter.world_size,
+        "LOCAL_WORLD_SIZE": enter.local_world_size,
+        "GROUP_RANK": enter.group_rank,
+        "GROUP_WORLD_SIZE": enter.group_world_size,
+        "ROLE_NAME": "default",
+        "ROLE_RANK": enter.rank,
+        "ROLE_WORLD_SIZE": enter.world_size,
+        "MASTER_ADDR": enter.master_addr,
+        "MASTER_PORT": enter.master_port,
+        "TORCHELASTIC_RUN_ID": enter.job,
+        "TORCHELASTIC_RESTART_COUNT": enter.round,
+        "TORCHELASTIC_MAX_RESTARTS": UNLIMITED if restarts is None else restarts,
+        "TORCHELASTIC_USE_AGENT_STORE": False,  # rank 0 serves the store at MASTER_PORT
+    }
+    return {name: str(value) for name, value in values.items()}
+
+
+def round_variables(enter: Enter) -> dict[str, str]:
+    """Return the variables of a process that takes part in a round."""
+    return {**torchrun_variables(enter), "PERDURE_ROUND": str(enter.round)}
