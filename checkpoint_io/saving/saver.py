@@ -181,7 +181,8 @@ class Saver:
         context, step = asked.context, asked.save.step
         context.called(step)
         if step in self._steps:
-            self._note("warning", f"step {step} is saved already in this round; it is not saved again")
+            level = "info" if context.is_last(step) else "warning"  # a stop may be answered with a saved step
+            self._note(level, f"step {step} is saved already in this round; it is not saved again")
             return None
         flat = flatten(unwrapped(state))
         limit_s = self._settings.save_timeout

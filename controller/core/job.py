@@ -30,6 +30,7 @@ from .rounds import (
     operating,
     planned,
     planning,
+    preview,
     released,
     replacing,
     running,
@@ -95,6 +96,8 @@ Rule = Callable[[JobState], bool]
 RULES: dict[JobPhase, tuple[tuple[Timer | None, Rule], ...]] = {
     JobPhase.FORMING: (
         (Timer.NEWCOMERS, links.tell_newcomers),
+        (None, preview.announce),
+        (None, preview.adopt_unmodified_script),
         (None, forming.some_are_missing),
         (None, forming.enough_are_there),
         (None, forming.everybody_is_there),

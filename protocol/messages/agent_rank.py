@@ -62,20 +62,33 @@ class Returned(msgspec.Struct, frozen=True, tag="returned"):
     """The training function of `round` returned.
 
     left: this rank was told to leave it after the step on which all had agreed. Without that its work is complete.
+    exit_code: the function raised SystemExit with this code; None if it returned.
     """
 
     round: int
     left: bool = False
+    exit_code: int | None = None
 
 
 class Passed(msgspec.Struct, frozen=True, tag="passed"):
     """Answer to HoldSteps.
 
     step: the last one for which `should_stop` returned False in `round`, -1 if none.
+    repeats: how many more times `should_stop` was called with that step.
+    own_handler: the trainer has installed its own handler for the stop signal.
     """
 
     round: int
     step: int
+    repeats: int = 0
+    own_handler: bool = False
+
+
+class Parked(msgspec.Struct, frozen=True, tag="parked"):
+    """The rank waits in repeated call number `repeat` of `should_stop`, ready to stop at its finished step."""
+
+    round: int
+    repeat: int
 
 
 class Located(msgspec.Struct, frozen=True, tag="located"):
@@ -171,6 +184,7 @@ class Enter(msgspec.Struct, frozen=True, tag="enter", omit_defaults=True):
     faults: how often the job has failed before.
     node: the rank's, and keys: where the job's keys.json is; both for checkpoints.
     environ: variables that a resilient function needs and that the process was not started with.
+    group_rank, group_world_size: the number of the rank's node, and how many nodes have ranks.
     """
 
     round: int
@@ -191,6 +205,8 @@ class Enter(msgspec.Struct, frozen=True, tag="enter", omit_defaults=True):
     chaos: tuple[PlannedFault, ...] = ()
     faults: FaultRate = NO_FAULTS
     environ: dict[str, str] = {}
+    group_rank: int = 0
+    group_world_size: int = 1
 
 
 class Interrupt(msgspec.Struct, frozen=True, tag="interrupt"):
@@ -201,16 +217,21 @@ class Interrupt(msgspec.Struct, frozen=True, tag="interrupt"):
 
 
 class HoldSteps(msgspec.Struct, frozen=True, tag="hold"):
-    """The job is asked to stop: pass no further step of `round`, and say which was the last."""
+    """The job is asked to stop: pass no further step of `round`, and say which was the last.
+
+    planned: another round follows. Otherwise a trainer with its own signal handler gets the stop signal.
+    """
 
     round: int
+    planned: bool = False
 
 
 class StopAt(msgspec.Struct, frozen=True, tag="stop_at"):
-    """All ranks leave the training function of `round` after `step`."""
+    """All ranks leave the training function of `round` after `step`. See `Directive.stop_repeats` for `repeats`."""
 
     round: int
     step: int
+    repeats: int = 0
 
 
 class Locate(msgspec.Struct, frozen=True, tag="locate"):
@@ -236,10 +257,11 @@ class BreakDown(msgspec.Struct, frozen=True, tag="break_down"):
 
 class Finish(msgspec.Struct, frozen=True, tag="finish"):
     """The job is over. A process whose function returned, and a reserve with code 0, return from the decorator; the
-    others exit with `code`."""
+    others exit with `code`. With `exits`, all ranks have called `sys.exit`, so a reserve exits too."""
 
     code: int
     reason: str
+    exits: bool = False
 
 
 FromRank = (
@@ -248,6 +270,7 @@ FromRank = (
     | Raised
     | Returned
     | Passed
+    | Parked
     | CheckedStep
     | ModelHash
     | HashedParameters

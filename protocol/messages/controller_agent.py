@@ -108,6 +108,10 @@ class SlotState(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True
     checked: the last step of which results were rejected, or which was in doubt.
     activity: WAITING at any time; long work only while `Directive.waiting` is set.
     change: how often its state has changed; of two states the one with the higher number is the newer.
+    exit_code: at stage RETURNED, the code of the `sys.exit` that left the function, or minus the signal that ended an
+        unmodified script during a stop; None otherwise.
+    repeats, own_handler: see `Passed`; valid when `passed` is set.
+    parked: see `Parked.repeat`; 0 if the rank has not waited in a repeated call in `round`.
     """
 
     slot: Slot
@@ -128,6 +132,10 @@ class SlotState(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True
     position: Position | None = None
     checked: CheckedStep | None = None
     activity: Activity = Activity.NONE
+    exit_code: int | None = None
+    repeats: int = 0
+    own_handler: bool = False
+    parked: int = 0
 
 
 # ---- agent -> controller --------------------------------------------------------------------------------------
@@ -157,6 +165,7 @@ class Hello(msgspec.Struct, frozen=True, tag="hello", omit_defaults=True):
         may be planned as soon as these are known.
     given: the knobs that were set for this agent; the controller's count, and it says where they differ.
     program: what its ranks run: a name for people, and a digest of the whole command.
+    port: held for the first round's store. An agent with one starts no process until it has a world size.
     """
 
     version: int
@@ -174,6 +183,7 @@ class Hello(msgspec.Struct, frozen=True, tag="hello", omit_defaults=True):
     group: str = ""
     given: tuple[Given, ...] = ()
     program: str = ""
+    port: int = 0
 
 
 class Report(msgspec.Struct, frozen=True, tag="report"):
@@ -277,7 +287,7 @@ class Phase(str, Enum):
     """What an agent should be doing."""
 
     HOLD = "hold"
-    """Keep processes at the gate."""
+    """Keep processes at the gate. Seats, if there are any, are a preview of the first round."""
     RUN = "run"
     """Seated processes run `round`."""
     ABORT = "abort"
@@ -333,6 +343,9 @@ class Directive(msgspec.Struct, frozen=True, tag="directive", omit_defaults=True
     waiting: a rank of `round` has waited long for other ranks, so agents are to report long work.
     work: the strongest kind of long work that a rank of `round` has reported.
     outside_is_set: the user has set `rank_out_of_section_timeout`, so it applies before the first section, too.
+    stop_repeats: ranks pass this many repeated calls of `should_stop(stop_step - 1)`, and wait in the next one.
+    exits: all ranks left the completed function by `sys.exit`, so reserves exit too.
+    plain: the program has turned out to call no resilient function (True), or to call one (False); None: as assumed.
     """
 
     round: int
@@ -367,6 +380,9 @@ class Directive(msgspec.Struct, frozen=True, tag="directive", omit_defaults=True
     waiting: bool = False
     work: Activity = Activity.NONE
     outside_is_set: bool = False
+    stop_repeats: int = 0
+    exits: bool = False
+    plain: bool | None = None
 
 
 class Harm(msgspec.Struct, frozen=True, tag="harm"):

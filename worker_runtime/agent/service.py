@@ -73,6 +73,7 @@ from .chaos import CannotStrike, flip_bit, lose_node, strike_rank
 from .controller_keeper import keep_controller
 from .controller_link import ControllerLink, Handlers
 from .depot_link import DepotLink, begin_of
+from .first_store import FirstStore
 from .machine.actions import (
     Action,
     HoldPort,
@@ -136,6 +137,7 @@ class Agent:
         self._machine = AgentMachine(
             options.agent, terms, options.slots, options.first_index, plain=options.plain, order=order
         )
+        self._first_store = FirstStore()
         in_slurm = "SLURM_STEP_ID" in options.environ
         self._allocation = Allocation(options.environ, options.node, self._complain) if in_slurm else None
         self._deputy_runs = False
@@ -187,6 +189,7 @@ class Agent:
     async def run(self) -> int:
         """Supervise the ranks until the job is over. Returns the exit code."""
         become_subreaper()
+        self._machine.early.ports = self._first_store.open()
         self._token_of_loop = trio.lowlevel.current_trio_token()
         async with trio.open_nursery() as guarding:
             await guarding.start(keep_guard, self._token, self._complain, lambda: self._ended_well)
@@ -215,6 +218,7 @@ class Agent:
                 nursery.cancel_scope.cancel()
             for slot in list(self._ports):
                 self._let_port_go(slot)
+            self._first_store.close()
             self._ended_well = True
             guarding.cancel_scope.cancel()
         assert self._leave is not None
@@ -313,7 +317,9 @@ class Agent:
                     await self._bell.wait()  # what the process before had started may hold a device, or a port
                 if action.spare and not action.environ:
                     await self._give_way()
-                environ = {**self._environment.base, **action.environ}
+                machine = self._machine
+                variables = machine.early.for_process(machine.slots[action.slot], machine.terms, self._options.slots)
+                environ = {**self._environment.base, **(action.environ or variables)}
                 process = await spawn(
                     command,
                     action.slot,
@@ -336,6 +342,9 @@ class Agent:
             self._do(self._machine.exited(action.slot, action.generation, record, -1, time.monotonic()))
         else:
             self._adopt(process)
+            local, early = self._machine.slots[action.slot], self._machine.early
+            if await self._first_store.is_opened_while(lambda: early.may_open_store(local)):
+                self._do(early.opened_store(local))
 
     async def _give_way(self) -> None:
         """A round that has begun without the new process gets the cores first: its ranks are connecting just now."""
@@ -547,6 +556,7 @@ class Agent:
             group=options.group,
             given=options.given,
             program=options.program,
+            port=0 if options.plain else self._machine.early.port,
         )
 
     def _welcomed(self, welcome: Welcome) -> None:

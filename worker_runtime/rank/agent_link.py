@@ -39,7 +39,6 @@ from ...protocol.messages.agent_rank import (
     Interrupt,
     Locate,
     Located,
-    Passed,
     StopAt,
     ToRank,
 )
@@ -110,6 +109,8 @@ class AgentLink(Generic[RunT]):
         """Called in the runtime thread with a fault on purpose that concerns one step of the round."""
         self.on_stamp: Callable[[], None] = lambda: None
         """Called in the runtime thread at each automatic stamp."""
+        self.on_stop: Callable[[HoldSteps | StopAt], None] = lambda order: None
+        """Called in the runtime thread with the messages of an orderly stop; it must return at once."""
         self._supervised = supervised
         self._new_run = new_run
         self._socket = socket.socket(fileno=supervised.socket_fd)
@@ -242,7 +243,7 @@ class AgentLink(Generic[RunT]):
         elif isinstance(order, Finish):
             self.interrupter.request(None, order.reason)
         elif isinstance(order, HoldSteps | StopAt):
-            self._stop(order)
+            self.on_stop(order)
             return
         elif isinstance(order, Locate):
             self._begin_to_locate(order.question)
@@ -289,14 +290,6 @@ class AgentLink(Generic[RunT]):
             self.note("warning", f"cannot tell in which operations this rank is: {type(error).__name__}: {error}")
             found = Operations()
         self.send(Located(question, found.begun, found.entered))
-
-    def _stop(self, order: HoldSteps | StopAt) -> None:
-        if isinstance(order, StopAt):
-            self.interrupter.stop_at(order.round, order.step)
-            return
-        passed = self.interrupter.hold(order.round)
-        if passed is not None:
-            self.send(Passed(order.round, passed))
 
     def _leave(self, why: str) -> None:
         if self._closing:

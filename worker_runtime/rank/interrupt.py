@@ -471,16 +471,6 @@ class Interrupter:
             self.tick()
         return True
 
-    def hold(self, index: int) -> int | None:
-        """Have round `index` pass no further step. Returns the last one that it has passed; None if it is over."""
-        call = self.call
-        return call.stop.hold() if call is not None and call.index == index else None
-
-    def stop_at(self, index: int, step: int) -> None:
-        call = self.call
-        if call is not None and call.index == index:
-            call.stop.settle(step)
-
     @property
     def due(self) -> float | None:
         """When `tick` is to be called, on the monotonic clock."""

@@ -33,7 +33,8 @@ _RUN = Phase.RUN  # Python 3.11 is slow to find a member in its enum
 def answer(job: JobState) -> list[Direct]:
     """Directives to send now: of each agent that was touched, if it was last told something else."""
     shared, saves = _shared(job), job.saves
-    seats_of = job.round.seats_of if shared.phase is Phase.RUN else {}
+    round = job.preview if shared.phase is Phase.HOLD and job.preview is not None else job.round
+    seats_of = round.seats_of if shared.phase in (Phase.RUN, Phase.HOLD) else {}
     orders = (saves.publications, saves.durable_prunes, saves.certifications, saves.local_prunes, saves.replicas)
     depots_work = any(orders) or shared.phase is Phase.END
     is_witnessed = job.phase is JobPhase.ABORTING and job.round.has_witness
@@ -43,7 +44,7 @@ def answer(job: JobState) -> list[Direct]:
             continue
         directive = shared
         if seats := seats_of.get(name):
-            directive = _with_seats(directive, job.round, agent, seats)
+            directive = _with_seats(directive, round, agent, seats)
         if agent.singled_out or job.round.shown:
             directive = _with_slot_orders(directive, job.round, agent)
         if depots_work and (depot := _for_depot(job, agent)) != NO_ORDERS:
@@ -69,6 +70,8 @@ def _shared(job: JobState) -> Directive:
     """What all agents are told."""
     phase, round = _PHASES[job.phase], job.round
     common = Directive(NO_ROUND, phase, cause=job.reason, code=job.code, completed=job.completed, epoch=job.epoch)
+    if job.preview is not None and not round.seats and phase is not Phase.END:
+        phase, round = Phase.HOLD, job.preview
     if not round.seats:
         return common if phase is Phase.END else msgspec.structs.replace(common, phase=Phase.HOLD)
     cause = (
@@ -87,7 +90,10 @@ def _shared(job: JobState) -> Directive:
         cause=cause,
         hold=(ends or bool(job.stop.planned)) and phase is not Phase.END,
         ends=ends and phase is not Phase.END,
+        plain=job.plain,
         stop_step=job.stop.step,
+        stop_repeats=job.stop.repeats,
+        exits=phase is Phase.RELEASE and len(round.exited) == round.size,
         locate=phase is Phase.RUN and round.to_locate is not None,
         cancelled=round.cancelled if phase is Phase.RUN else (),
         watched_step=job.chaos.watched_step if phase is Phase.RUN else -1,

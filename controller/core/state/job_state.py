@@ -86,6 +86,12 @@ class StopState:
     """No rank will leave by itself: the job ends as soon as the saves that are under way are done."""
     last_saves: set[int] = field(default_factory=set[int])
     """Their steps. Ranks train on meanwhile, and what they save later is not waited for."""
+    own_handlers: bool = False
+    """A trainer has its own handler for the stop signal, so ranks may leave without calling `should_stop`."""
+    parked: set[int] = field(default_factory=set[int])
+    repeats: int = 0
+    park_stage: int = 0
+    """Ranks that wait in a repeated `should_stop`, the repeated calls that do not wait, and see `rounds/parking.py`."""
 
     @property
     def holds(self) -> bool:
@@ -116,6 +122,10 @@ class JobState:
     depots: Depots = field(init=False)
     round: RoundState = field(default_factory=before_the_first)
     """The present round, or the last one."""
+    preview: RoundState | None = None
+    """The first round as it is expected to be before it begins; see `rounds/preview.py`."""
+    plain: bool | None = None
+    """See `Directive.plain`."""
     closed: RoundState | None = None
     """The round that ended last, until the next one runs and its story can be told."""
     completed: int = 0

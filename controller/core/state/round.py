@@ -90,6 +90,8 @@ class RoundState:
     """Ranks that have not returned from it yet."""
     to_settle: set[int] = field(default_factory=set[int])
     """After a fault: ranks that are not known to be out of it yet."""
+    exited: set[int] = field(default_factory=set[int])
+    """Ranks that have left the function with an exit code; see `SlotState.exit_code`."""
     broken: bool = False
     """Somebody has failed, and does not merely hang."""
     has_witness: bool = False

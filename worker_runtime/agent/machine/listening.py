@@ -4,14 +4,14 @@ import msgspec
 
 from ....protocol.checked_step import CheckedStep
 from ....protocol.faults import Fault, FaultKind
-from ....protocol.messages.agent_rank import Entered, Leaving, Passed, Raised, Ready, Returned
+from ....protocol.messages.agent_rank import Entered, Leaving, Parked, Passed, Raised, Ready, Returned
 from ....protocol.messages.controller_agent import Activity, Report, Stage
 from ....protocol.messages.log_line import LogLine
 from ....protocol.names import NO_ROUND
 from .actions import Action
 from .slot import LocalSlot, slow_phases
 
-FromLiving = Ready | Entered | Raised | Returned | Passed | CheckedStep | Leaving | LogLine
+FromLiving = Ready | Entered | Raised | Returned | Passed | Parked | CheckedStep | Leaving | LogLine
 """Messages that count only while their process lives. What became of checkpoints counts in any case."""
 
 
@@ -30,10 +30,15 @@ def hear(local: LocalSlot, message: FromLiving, step: int, judge_at: float) -> l
             return _failed(local, message.fault, step)
         case Returned():
             local.look_at = None
-            local.change(stage=Stage.RETURNED, round=message.round, step=step, left=message.left)
+            local.change(
+                stage=Stage.RETURNED, round=message.round, step=step, left=message.left, exit_code=message.exit_code
+            )
             return [Report((local.state,))]
         case Passed():
             return _passed(local, message)
+        case Parked():
+            local.change(parked=message.repeat)
+            return [Report((local.state,))]
         case CheckedStep():
             local.change(checked=message)
             return [Report((local.state,))]
@@ -86,6 +91,7 @@ def _entered(local: LocalSlot, message: Entered, step: int, judge_at: float) -> 
         passed=None,
         position=None,
         activity=Activity.NONE,
+        parked=0,
     )
     return [Report((local.state,))]
 
@@ -93,7 +99,7 @@ def _entered(local: LocalSlot, message: Entered, step: int, judge_at: float) -> 
 def _passed(local: LocalSlot, message: Passed) -> list[Action]:
     if message.round != local.state.round or local.state.passed is not None:
         return []
-    local.change(passed=message.step)
+    local.change(passed=message.step, repeats=message.repeats, own_handler=message.own_handler)
     return [Report((local.state,))]
 
 

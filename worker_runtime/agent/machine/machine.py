@@ -38,6 +38,7 @@ from ....protocol.settings import Settings
 from . import long_work, plain
 from .actions import Action, HoldPort, KillProcess, Leave, OrderDepot, Spawn, TakeOver
 from .converging import JobTerms, converge
+from .early_variables import EarlyVariables
 from .gathering import GATHER_S, may_wait
 from .hang import NEARLY, Limits, RankProgress, judge
 from .lingering import deadline, follow, hear_lingering, judge_lingering
@@ -84,6 +85,8 @@ class AgentMachine:
         self.directive = Directive(NO_ROUND, Phase.HOLD)
         self.slots: dict[Slot, LocalSlot] = {}
         self.plain = plain
+        self.early = EarlyVariables()
+        self._is_known_resilient = False
         self._indices = range(first_index, first_index + slots)
         self._actions: list[Action] = []
         self._gathers_until: float | None = None
@@ -278,6 +281,8 @@ class AgentMachine:
             return self._done()  # this agent has ended its ranks by itself, and there is no way back
         self._order_depot(directive.depot)
         self.directive = directive
+        self.early.follow(directive)
+        self._take_kind_of_program(now)
         if directive.phase is Phase.RUN:
             self._learned = directive.limits
             self._take_limits()
@@ -496,6 +501,8 @@ class AgentMachine:
             else:
                 self._end_alone(int(ExitCode.USAGE), self._objection, now)
             return
+        if self.early.are_awaited and not self.plain:
+            return
         self.begun = True
         for local in self.slots.values():
             local.spawned = now
@@ -508,14 +515,26 @@ class AgentMachine:
         else:
             self._actions.append(Spawn(local.slot, local.generation, spare))
 
+    def _take_kind_of_program(self, now: float) -> None:
+        """Follow `Directive.plain`. A program that has called a resilient function is never unmodified again."""
+        if self.directive.plain is None or self._is_known_resilient or self._over:
+            return
+        self.plain = self.directive.plain
+        for local in self.slots.values():
+            if not self.begun:
+                local.change(plain=self.plain)
+            elif self.plain:
+                self._actions += self.early.adopt(local, self.directive, now + self._limits.shortest_s)
+
     def _is_resilient(self, local: LocalSlot, now: float) -> None:
         """The program was taken for a plain one, and calls a resilient function: the process has its seat already."""
         self._actions += plain.enter(local, self.directive, self.terms)
+        self._is_known_resilient = True
         if not self.plain:
             return
         self.plain = False
         text = "the program calls a resilient function, which was not seen before: its reserves are started only now"
-        self._actions.append(LogLine("program", f"{text}; --no-plain says so from the start", "warning"))
+        self._actions.append(LogLine("program", f"{text}; --no-plain says so from the start"))
         for other in list(self.slots.values()):
             self._converge(other, now)
 

@@ -7,6 +7,7 @@ from typing import Any
 import msgspec
 
 from ....protocol.checkpoints import SaveId
+from ....protocol.messages.agent_rank import HoldSteps, StopAt
 from ....protocol.messages.controller_agent import ExitRecord, SlotState, Stage
 from ....protocol.names import NO_ROUND, Slot
 from .actions import Action, KillProcess
@@ -55,10 +56,11 @@ class LocalSlot:
     """When the rank last waited for another rank's long work. Its timeouts count from then."""
     returned_at: float = 0.0
     """When the rank was first seen to have returned from the function in this round; 0 before that."""
-    held: int = NO_ROUND
-    """The last round in which it was told to pass no further step."""
+    held: HoldSteps | None = None
+    stop_at: StopAt | None = None
+    """The last message of each of these kinds that the process was sent."""
     stopped: int = NO_ROUND
-    """The last round in which it was told after which step to leave."""
+    """The last round in which an unmodified script was sent SIGTERM for an orderly stop."""
     located: int = NO_ROUND
     """The last round in which it was to be located."""
     stacks: str = ""
