@@ -2,10 +2,11 @@
 
 from perdure.controller.core.state.events import Opened
 from perdure.controller.core.state.phase import JobPhase
-from perdure.protocol.faults import Fault, FaultKind
-from perdure.protocol.messages.controller_agent import Activity
+from perdure.protocol.faults import DYING, Fault, FaultKind
+from perdure.protocol.messages.controller_agent import Activity, Stage
 from perdure.protocol.names import Slot
 from perdure.protocol.position import Operation, Position
+from perdure.protocol.settings import Settings
 
 from ..harness import CoreHarness
 
@@ -56,3 +57,13 @@ def test_a_rank_that_loops_in_setup_is_blamed_with_the_timeout_and_the_wait_is_n
     assert (cause.rank, cause.fault.stale_s) == (0, 600.0)
     assert cause.fault.message.endswith(f"rank 1 timed out: {message}")
     assert core.told("hang")[0].endswith(f"rank 1 timed out: {message}")
+
+
+def test_a_hang_that_ends_the_job_stays_the_cause_when_the_ranks_exit():
+    core = CoreHarness((2,), Settings(max_iterations=1)).form()
+    core.fault("n0/0", FaultKind.SOFT_HANG)
+    core.locate()
+    core.gate("n0/0", "n0/1")
+    assert core.phase is JobPhase.STOPPING
+    core.report("n0/1", stage=Stage.DYING, fault=Fault(Slot("n0/1"), 1, core.index, FaultKind.SIGNAL, DYING))
+    assert core.state.round.judge().cause.rank == 0
