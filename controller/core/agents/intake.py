@@ -186,6 +186,8 @@ def _take_fault(job: JobState, record: SlotRecord, fault: Fault) -> None:
     round, rank, stage = job.round, record.rank, record.state.stage
     if rank is None or fault.generation != record.state.generation:
         return
+    if job.phase in ENDING and job.closed is round and is_bare_death(fault):
+        return  # the rank exits because the job ends, which must not replace the root cause of the last round
     if stage is Stage.DYING and rank in round.to_enter and fault.round < round.index:
         # The process dies on its way into the round, so the fault is of the round before: an exception, perhaps.
         fault = Fault(
