@@ -18,6 +18,11 @@ checkpoint."""
 DYING = "is dying; the kernel is still freeing its memory"
 """The message of a death whose signal or exit code is not known yet."""
 
+RECOVERY_FAILED = "RecoveryFailed"
+"""`Fault.error` of a rank whose abort or teardown has failed or blocked."""
+DEVICE_FAULT = "DeviceFault"
+"""`Fault.error` of a health check that has found the rank's GPU broken."""
+
 
 class FaultKind(str, Enum):
     """Every kind of fault. The value is what logs, metrics and the journal say."""
@@ -53,6 +58,7 @@ class Fault(msgspec.Struct, frozen=True, omit_defaults=True):
     stale_s: for hangs, seconds without progress at the time of judging.
     interpreter_runs: for hangs, only the work stood still, while the main thread ran Python: it did not wait in C for
         somebody else.
+    reused: the process had been in an earlier round.
     """
 
     slot: Slot
@@ -70,6 +76,7 @@ class Fault(msgspec.Struct, frozen=True, omit_defaults=True):
     in_collective: bool = False
     stale_s: float = 0.0
     interpreter_runs: bool = False
+    reused: bool = False
 
     @property
     def signature(self) -> str:

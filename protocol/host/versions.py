@@ -1,10 +1,11 @@
-"""Versions of torch: how they are compared, and with which of them perdure was tested."""
+"""Version numbers, and the versions of torch and Python with which perdure was tested."""
 
 import re
 from functools import cache
 
 TESTED_TORCH = ((2, 13), (2, 14), (2, 15))
-"""2.13 and 2.15 with the whole suite, 2.14 with parts of it. A newer torch runs, too, and the log names it."""
+"""2.13 and 2.15 with the whole suite, 2.14 with parts of it. Other versions run too, with a warning in the log."""
+TESTED_PYTHON = ((3, 11), (3, 12), (3, 13))
 
 
 @cache
@@ -16,3 +17,20 @@ def numbers(version: str) -> tuple[int, ...]:
 
 def is_tested(torch: str) -> bool:
     return numbers(torch)[:2] in TESTED_TORCH
+
+
+def untested_torch(version: str) -> str:
+    """Return a warning if perdure was not tested with this version of torch, else an empty string."""
+    return _untested("torch", version, TESTED_TORCH)
+
+
+def untested_python(version: str) -> str:
+    """Return a warning if perdure was not tested with this version of Python, else an empty string."""
+    return _untested("Python", version, TESTED_PYTHON)
+
+
+def _untested(name: str, version: str, tested: tuple[tuple[int, int], ...]) -> str:
+    if not version or numbers(version)[:2] in tested:
+        return ""
+    oldest, newest = (".".join(map(str, each)) for each in (tested[0], tested[-1]))
+    return f"perdure was tested with {name} {oldest} to {newest}, and not with {name} {version}"

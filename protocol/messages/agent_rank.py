@@ -33,7 +33,6 @@ class Ready(msgspec.Struct, frozen=True, tag="ready", omit_defaults=True):
     in_collective: whether that was in a collective.
     swallowed: `file:line`s that caught the interrupt and went on.
     timings: seconds spent in abort, unwind, finalize, health.
-    torch: its version, if it is imported in this process.
     """
 
     round: int = NO_ROUND
@@ -43,7 +42,6 @@ class Ready(msgspec.Struct, frozen=True, tag="ready", omit_defaults=True):
     in_collective: bool = False
     swallowed: tuple[str, ...] = ()
     timings: dict[str, float] = {}
-    torch: str = ""
 
 
 class Entered(msgspec.Struct, frozen=True, tag="entered"):
@@ -92,6 +90,19 @@ class Leaving(msgspec.Struct, frozen=True, tag="leaving"):
 
     code: int
     fault: Fault | None = None
+
+
+class Recovering(msgspec.Struct, frozen=True, tag="recovering", omit_defaults=True):
+    """The step of an in-process recovery that the rank is in. The agent replaces a process whose step is overdue.
+
+    step: its description for the log; empty if no step is under way any more.
+    elapsed_s: how long it has taken so far.
+    failed: it has failed, `step` says how, and the process is to be replaced at once.
+    """
+
+    step: str
+    elapsed_s: float = 0.0
+    failed: bool = False
 
 
 class Exiting(msgspec.Struct, frozen=True, tag="exiting"):
@@ -253,6 +264,7 @@ FromRank = (
     | HashedParameters
     | Located
     | Leaving
+    | Recovering
     | Exiting
     | Lingers
     | SaveReports

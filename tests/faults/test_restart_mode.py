@@ -1,10 +1,20 @@
 """Jobs that restart their processes, by setting or because in-process recovery fails."""
 
+import pytest
+
 RAISES = """
 def fault(round, step):
     if round.rank == 1 and round.index < 2 and step == 3:
         raise ValueError("boom")
 run(fault)
+"""
+
+DEAF = """
+import contextlib, ctypes
+
+def block(library=ctypes.CDLL):
+    signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals() - {signal.SIGTERM})
+    library(None).sleep(1000)
 """
 
 
@@ -15,3 +25,105 @@ def test_process_mode_gives_every_round_new_processes(launch):
     assert [len(seats) for seats in rounds] == [3, 3, 3]
     assert len({each.key for seats in rounds for each in seats.values()}) == 9
     assert {line["rank"] for line in job.log("fault")} == {1}
+
+
+def test_a_blocked_rank_is_replaced_and_the_job_falls_back_if_that_repeats(launch):
+    source = """
+def fault(round, step):
+    if round.index < 3 and round.rank == 0:
+        say(f"blocked-{round.index}")
+        block()
+    if round.index < 3 and round.rank == 1:
+        wait_said(f"blocked-{round.index}", round)
+        raise ValueError("boom")
+run(fault)
+"""
+    job = launch(DEAF + source, recovery_timeout=1, soft_timeout=70, hard_timeout=80, max_rank_faults=3)
+    rounds = [job.wait_round(index, deadline_s=60) for index in range(4)]
+    assert job.finish() == 0
+    kept = [{rank for rank in range(3) if rounds[i][rank].key == rounds[i + 1][rank].key} for i in range(3)]
+    assert kept == [{1, 2}, set(), set()]
+    assert [line["rank"] for line in job.log("recovered")] == [1, 1, 1]
+    assert all("(recovery_timeout)" in line["text"] for line in job.log("killed"))
+    (line,) = job.log("restart_mode")
+    assert "falling back to restarting processes" in line["text"]
+
+
+def test_ranks_that_may_be_slow_to_leave_keep_their_processes(launch):
+    """Each is in one native call for three times recovery_timeout."""
+    source = """
+import ctypes
+
+def slow():
+    mask = signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
+    say(f"slow-{os.environ['RANK']}")
+    wait_said("raised")
+    ctypes.CDLL(None).sleep(3)
+    signal.pthread_sigmask(signal.SIG_SETMASK, mask)
+
+@perdure.resilient(finalize=[lambda: os.environ["RANK"] == "3" and slow()])
+def train(round):
+    tell("entered", round)
+    meet(round)
+    if round.index > 0:
+        return wait_said("release", round)
+    if round.rank == 3:
+        for rank in range(3):
+            wait_said(f"slow-{rank}", round)
+        say("raised")
+        raise ValueError("boom")
+    with (round.atomic, lambda: round.section("setup"), lambda: round.pause(max=60))[round.rank]():
+        slow()
+    wait_said("never", round)
+train()
+"""
+    job = launch(source, nproc=4, recovery_timeout=1)
+    assert job.survivors(job.wait_round(0), job.wait_round(1)) == 4
+    assert job.finish() == 0
+
+
+def test_an_unfit_process_that_does_not_exit_is_killed(launch):
+    source = """
+import atexit
+
+def check():
+    if os.environ["RANK"] == "1":
+        atexit.register(block, ctypes.PyDLL)
+        return False
+
+@perdure.resilient(health_check=[check])
+def train(round):
+    tell("entered", round)
+    meet(round)
+    if (round.index, round.rank) == (0, 0):
+        raise ValueError("boom")
+    wait_said("release", round)
+train()
+"""
+    job = launch(DEAF + source, nproc=2, recovery_timeout=1)
+    assert job.survivors(job.wait_round(0), job.wait_round(1, deadline_s=60), dead={1}) == 1
+    assert job.finish() == 0
+    assert "its exit after a failed health check did not finish within 1 s" in job.log("kill")[0]["text"]
+
+
+@pytest.mark.parametrize(("faults", "ending"), [(1, "restarting all processes once"), (2, "falling back")])
+def test_processes_that_a_round_has_spoilt_are_replaced(launch, faults, ending):
+    source = f"""
+rounds = []
+
+def enter(round):
+    rounds.append(round.index)
+    if len(rounds) > 1:
+        raise OSError("the last round has left something behind")
+
+def fault(round, step):
+    if round.rank == 0 and round.index < {3 * faults}:
+        raise ValueError("boom")
+
+run(fault, enter=enter)
+"""
+    job = launch(source, nproc=2)
+    job.wait_round(3 * faults)
+    assert job.finish() == 0
+    assert len(job.log("restart_mode")) == faults
+    assert ending in job.log("restart_mode")[-1]["text"]

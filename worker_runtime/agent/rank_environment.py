@@ -7,9 +7,12 @@ enough because torch reads the NCCL variables when it creates a process group.
 """
 
 from ...protocol.messages.log_line import LogLine
-from ...protocol.settings import Settings
+from ...protocol.settings import KNOBS, Settings
 from ..shared.environment_rules import TORCHRUN_DEFAULTS, describe_defaults, nccl_defaults, too_few_gpus
 from .options import AgentOptions
+
+HEALTH_CHECK = KNOBS["gpu_health_check"].variable
+"""The one setting that a rank needs before its first rank assignment."""
 
 
 class RankEnvironment:
@@ -29,6 +32,9 @@ class RankEnvironment:
         """Compute `base` from the job's settings, before the first process starts. Returns the lines to log."""
         options = self._options
         self.base = {**(TORCHRUN_DEFAULTS if options.plain else self._defaults(settings)), **self._common}
+        self.base.pop(HEALTH_CHECK, None)
+        if not settings.gpu_health_check:
+            self.base[HEALTH_CHECK] = "false"
         lines = [] if options.plain else self.announce(settings)
         if "OMP_NUM_THREADS" in self.base.keys() - options.environ.keys():
             text = "each rank has one thread for its work on the CPU (OMP_NUM_THREADS=1); set it to have more"

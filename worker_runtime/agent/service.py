@@ -65,7 +65,7 @@ from ...protocol.signal_task import hear_signals
 from ...protocol.step_times import StepTimes
 from ...protocol.transport.beat_times import until_next_beat_s
 from ..shared.beat_page import W_AUTO, W_GROUP_TIMEOUT
-from ..shared.environment_rules import judge, untested
+from ..shared.environment_rules import judge
 from ..shared.section_times import seen_times
 from ..shared.step_times import step_times
 from .allocation import Allocation
@@ -169,8 +169,6 @@ class Agent:
         self._token_of_loop: trio.lowlevel.TrioToken | None = None
         self._times = SlowestTimes()
         self._forks = Forks(self._environment.base, options.command, self._complain)
-        self._torch = ""
-        """The version of torch that the ranks have."""
         self._interval_changed = trio.Event()
         self._watched = (NO_ROUND, -1)
         """The round and the step of it for which a chaos plan waits."""
@@ -475,7 +473,6 @@ class Agent:
                 self._link.deliver(message)
                 return
             case Ready():
-                self._look_at_torch(message.torch)
                 self._tell_times(process, returned=False)
             case Returned():
                 self._tell_times(process, returned=True)
@@ -491,12 +488,6 @@ class Agent:
             news = self._times.add(world_size, seen, process.beats.words[W_GROUP_TIMEOUT] / 1e9)
             if news is not None:
                 self._link.deliver(news)
-
-    def _look_at_torch(self, version: str) -> None:
-        """Log, once in a job, that perdure was not tested with this version of torch."""
-        if version and not self._torch and self._options.order == 0 and (text := untested(version)):
-            self._complain(text)
-        self._torch = self._torch or version
 
     async def _reap(self, process: RankProcess) -> None:
         """Wait for the end of a process and report it; then end everything that it had started."""

@@ -8,7 +8,8 @@ left a survivor in `UnboundBuffer::waitSend`). gloo has a function that ends suc
 So the buffer is found by its waiter. The kernel shows on which futex each of our threads sleeps. That is at a known
 place in a condition variable, which is at a known place in the buffer. The buffer counts only if it begins with the
 address of its class's table of virtual functions, and only if the same thread sleeps there in two looks. With another
-libc or gloo, where the places differ, nothing is done.
+libc or gloo, where the places differ, nothing is done, and the process is replaced after
+`recovery_timeout`.
 """
 
 import ctypes
@@ -29,6 +30,12 @@ address and size, the context (16 bytes), a spare byte (8) and the mutex (40).
 """
 
 _CLASS = "N4gloo9transport3tcp13UnboundBuffer"
+SYMBOLS = _TABLE, _ABORT_SEND, _ABORT_RECEIVE = (
+    f"_ZTV{_CLASS}E",
+    f"_Z{_CLASS}13abortWaitSendEv",
+    f"_Z{_CLASS}13abortWaitRecvEv",
+)
+"""What torch's library has to export."""
 _TABLE_HEADER = 16
 """An object points behind the first two words of its class's table."""
 
@@ -57,10 +64,14 @@ class LostWaits:
         if self._library is None:
             file: str | None = getattr(sys.modules.get("torch"), "__file__", None)
             if file is not None:
-                path = os.path.join(os.path.dirname(file), "lib", "libtorch_cpu.so")
                 with suppress(OSError):
-                    self._library = ctypes.CDLL(path, mode=os.RTLD_NOLOAD | os.RTLD_LAZY)
+                    self._library = ctypes.CDLL(library_path(file), mode=os.RTLD_NOLOAD | os.RTLD_LAZY)
         return self._library
+
+
+def library_path(torch_file: str) -> str:
+    """Return the path of the library that contains gloo, given `torch.__file__`."""
+    return os.path.join(os.path.dirname(torch_file), "lib", "libtorch_cpu.so")
 
 
 def _sleepers() -> Iterator[Sleeper]:
@@ -75,10 +86,10 @@ def _sleepers() -> Iterator[Sleeper]:
 def _wake(library: Any, address: int) -> bool:
     """End the wait on the futex at `address`, if it is that of a buffer of gloo."""
     try:
-        table = ctypes.addressof(ctypes.c_char.in_dll(library, f"_ZTV{_CLASS}E")) + _TABLE_HEADER
+        table = ctypes.addressof(ctypes.c_char.in_dll(library, _TABLE)) + _TABLE_HEADER
         ways = (
-            (SEND_CONDITION, getattr(library, f"_Z{_CLASS}13abortWaitSendEv")),
-            (RECEIVE_CONDITION, getattr(library, f"_Z{_CLASS}13abortWaitRecvEv")),
+            (SEND_CONDITION, getattr(library, _ABORT_SEND)),
+            (RECEIVE_CONDITION, getattr(library, _ABORT_RECEIVE)),
         )
     except (AttributeError, ValueError):
         return False

@@ -1,21 +1,20 @@
-"""Between two rounds: destroys the process groups, runs the finalize hooks and the health checks.
+"""Between two rounds: destroys the process groups, runs the finalize hooks and releases cached GPU memory.
 
 After a failure here (`Unfit`) the process exits: in the next round it would fail again, and all ranks with it.
 """
 
 import gc
-import os
 import sys
 import threading
 import weakref
-from collections.abc import Callable, Sequence
-from contextlib import suppress
-from importlib import import_module
+from collections.abc import Sequence
+from contextlib import nullcontext, suppress
 from time import monotonic
 from typing import Any
 
-from ..shared.stderr import say
+from ...protocol.faults import RECOVERY_FAILED
 from .abort import Hook, bounded, name_of
+from .deadlines import StepDeadlines
 from .gloo_waits import LostWaits
 
 GROUP_TABLES = (
@@ -32,11 +31,9 @@ GROUP_TABLES = (
 """Where torch.distributed keeps its groups; destroy_process_group empties the same ones."""
 
 DESTROY_LIMIT_S = 30.0
-"""How long the destruction of all process groups may take,"""
-CHECK_LIMIT_S = 60.0
-"""and one health check,"""
+"""How long a garbage collection may take, or the destruction of the groups that an earlier function has left."""
 RELEASE_LIMIT_S = 5.0
-"""and gloo's destructors at the end of a resilient function."""
+"""How long gloo's destructors may take at the end of a resilient function."""
 RELEASE_LOOK_S = 0.1
 STALE_LIMIT = 3
 """Rounds whose process groups may wait for the garbage collector, which walks through all objects of the process."""
@@ -45,8 +42,17 @@ STALE_LIMIT = 3
 class Unfit(Exception):
     """This process must not take part in another round."""
 
+    error = ""
+    """The `error` of the fault that is reported."""
 
-def destroy_groups() -> None:
+
+class TeardownFailed(Unfit):
+    """The process groups could not be destroyed."""
+
+    error = RECOVERY_FAILED
+
+
+def destroy_groups(limit_s: float = DESTROY_LIMIT_S) -> None:
     """Destroy every process group. They were aborted before, so no other rank is waited for. Raises Unfit."""
     distributed: Any = sys.modules.get("torch.distributed")
     c10d: Any = sys.modules.get("torch.distributed.distributed_c10d")
@@ -75,9 +81,9 @@ def destroy_groups() -> None:
 
     try:
         # It waits for gloo's threads, and one of them may be in a wait that gloo has forgotten.
-        bounded(destroy, DESTROY_LIMIT_S, "destroy_process_group", LostWaits().end, afterwards=last.clear)
+        bounded(destroy, limit_s, "destroy_process_group", LostWaits().end, afterwards=last.clear)
     except Exception as error:
-        raise Unfit(f"process groups cannot be destroyed: {type(error).__name__}: {error}") from error
+        raise TeardownFailed(f"process groups cannot be destroyed: {type(error).__name__}: {error}") from error
 
 
 _stale: list[weakref.WeakSet[object]] = [weakref.WeakSet()]
@@ -136,81 +142,22 @@ def _restore_excepthook() -> None:
     sys.excepthook = hook
 
 
-def run_finalize(hooks: Sequence[Hook], *, empty_cache: bool) -> None:
-    """Run the user's hooks in the main thread, then give back cached device memory if `empty_cache`. Raises Unfit.
-
-    There is no limit here: the controller gives up a rank that is not back at the gate after `barrier_timeout`.
-    """
+def run_finalize(hooks: Sequence[Hook]) -> None:
+    """Run the user's hooks in the main thread. `recovery_timeout` does not limit them. Raises Unfit."""
     for hook in hooks:
         try:
             hook()
         except Exception as error:
             raise Unfit(f"finalize hook {name_of(hook)} failed: {type(error).__name__}: {error}") from error
-    torch = sys.modules.get("torch")
-    if torch is not None and empty_cache and torch.cuda.is_initialized():
+
+
+def release_gpu_memory(devices: Sequence[int], deadlines: StepDeadlines) -> None:
+    """Collect garbage and empty CUDA's caching allocator. `devices` is the result of `used_devices()`."""
+    if not devices:
+        return
+    cuda: Any = sys.modules["torch.cuda"]
+    with deadlines.step("the release of its GPU memory"):
         gc.collect()
-        torch.cuda.empty_cache()
-
-
-class HealthChecks:
-    """The user's checks, and on a GPU those of CUDA and nvidia-resiliency-ext. One that raises or returns False has
-    failed."""
-
-    def __init__(self, users: Sequence[Callable[[], object]]) -> None:
-        self._users = users
-        self._built_in: list[tuple[str, Callable[[], object]]] | None = None
-
-    def run(self) -> None:
-        for hook in self._users:
-            _check(name_of(hook), hook)
-        torch = sys.modules.get("torch")
-        if torch is None or not torch.cuda.is_initialized():
-            return
-        if self._built_in is None:
-            self._built_in = _device_checks(torch)
-        for name, check in self._built_in:
-            _check(name, check)
-
-
-def _check(name: str, check: Callable[[], object]) -> None:
-    try:
-        healthy = bounded(check, CHECK_LIMIT_S, f"health check {name}")
-    except Exception as error:
-        raise Unfit(f"health check {name} failed: {type(error).__name__}: {error}") from error
-    if healthy is False:
-        raise Unfit(f"health check {name} failed")
-
-
-def _device_checks(torch: Any) -> list[tuple[str, Callable[[], object]]]:
-    """The checks for GPUs. stderr gets a line about those of nvidia-resiliency-ext that cannot be used."""
-    device = torch.cuda.current_device()
-    checks: list[tuple[str, Callable[[], object]]] = [("cuda", lambda: torch.cuda.synchronize(device))]
-    try:
-        theirs: Any = import_module("nvidia_resiliency_ext.shared_utils.health_check")
-    except Exception as error:
-        say(f"GPU, NVLink and NIC are not checked between rounds: {_no_extension(error)}")
-        return checks
-    # The check of a NIC compares its link counter with the first reading, which is taken here.
-    for name, make in (("GPUHealthCheck", _plain), ("NVLHealthCheck", _plain), ("NicHealthCheck", _nic)):
-        try:
-            checks.append((name, make(getattr(theirs, name))))
-        except Exception as error:  # another version: the classes and their arguments differ between them
-            say(f"{name} of nvidia-resiliency-ext is left out between rounds: {type(error).__name__}: {error}")
-    return checks
-
-
-def _no_extension(error: Exception) -> str:
-    if isinstance(error, ModuleNotFoundError) and (error.name or "").startswith("nvidia_resiliency_ext"):
-        return "nvidia-resiliency-ext is not there, or has moved them (pip install perdure[nvidia])"
-    return f"nvidia-resiliency-ext cannot be used: {type(error).__name__}: {error}"
-
-
-def _plain(kind: Any) -> Callable[[], object]:
-    return kind()
-
-
-def _nic(kind: Any) -> Callable[[], object]:
-    check = kind()
-    check.set_nic_device(int(os.environ["LOCAL_RANK"]))
-    check()
-    return check
+        # This empties the caches of all devices, but should not touch a current device that is another rank's.
+        with nullcontext() if cuda.current_device() == devices[0] else cuda.device(devices[0]):
+            cuda.empty_cache()

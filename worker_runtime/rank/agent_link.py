@@ -52,6 +52,7 @@ from ..shared.beat_page import W_AUTO, W_LISTENS, W_STACKS_FILE
 from ..shared.environment_rules import add_missing
 from ..shared.stacks import print_now
 from ..shared.stderr import say
+from .blocked import BlockedWatch
 from .chaos import suffer
 from .interrupt import FunctionCall, Interrupter
 from .supervision import Supervision
@@ -110,6 +111,8 @@ class AgentLink(Generic[RunT]):
         """Called in the runtime thread with a fault on purpose that concerns one step of the round."""
         self.on_stamp: Callable[[], None] = lambda: None
         """Called in the runtime thread at each automatic stamp."""
+        self.blocked_watch: BlockedWatch | None = None
+        """That of the latest round."""
         self._supervised = supervised
         self._new_run = new_run
         self._socket = socket.socket(fileno=supervised.socket_fd)
@@ -180,6 +183,10 @@ class AgentLink(Generic[RunT]):
         except OSError:
             say(text)
 
+    def warn_once(self, text: str) -> None:
+        """Log a warning that every rank may have. The job's log gets it once."""
+        self.send(LogLine("compatibility", clean(text)[:NOTE_LIMIT], "warning", once=True))
+
     # ---- the runtime thread ---------------------------------------------------------------------------------
 
     def _run(self) -> None:
@@ -213,8 +220,10 @@ class AgentLink(Generic[RunT]):
     def _stamp(self) -> None:
         self._page.words[W_LISTENS] = monotonic_ns()
         self.on_stamp()
-        if _queue_call():
+        if ran_python := _queue_call():
             self._page.words[W_AUTO] = monotonic_ns()
+        if self.blocked_watch is not None:
+            self.blocked_watch.look(ran_python=ran_python)
 
     def _receive(self) -> None:
         while True:

@@ -13,7 +13,7 @@ from collections.abc import Callable, Mapping, MutableMapping
 import msgspec
 
 from ...protocol.host.text import counted
-from ...protocol.host.versions import TESTED_TORCH, numbers
+from ...protocol.host.versions import numbers
 from ...protocol.knobs import show
 from ...protocol.settings import OFF, Settings
 from ...protocol.settings_rules import Violation
@@ -224,14 +224,6 @@ def judge_versions(stack: Stack) -> list[Violation]:
             rule = f"{name} is {wanted} or newer: perdure does not abort the communicators of older ones"
             found.append(Violation((), rule, f"install {name} {wanted} or newer", f"{name} {text}"))
     return found
-
-
-def untested(torch: str) -> str:
-    """A line for the log about a torch that is newer than those tested; else empty."""
-    newest = TESTED_TORCH[-1]
-    if numbers(torch)[:2] <= newest:
-        return ""
-    return f"torch {torch} is newer than {'.'.join(map(str, newest))}, the newest that perdure was tested with"
 
 
 def too_few_gpus(slots: int, gpus: int) -> str:

@@ -34,6 +34,9 @@ def all_have_left(job: JobState) -> bool:
         story.tell_running(job)  # the round ends before all had entered it: how it came to be is told now
     job.closed = round
     if not _close(job, round):
+        has_steps = job.budget.furthest_step >= 0
+        if text := job.budget.recovery.close(round.index, round.judge().cause, job.settings, has_steps=has_steps):
+            job.tell("restart_mode", text, level="warning")
         planning.await_ranks(job)
         job.move(JobPhase.PLANNING)
     return True

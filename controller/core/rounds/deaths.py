@@ -6,7 +6,7 @@ heard of first: policy before anything else, in the order of `POLICY_CODES`, the
 """
 
 from ....protocol.exit_codes import POLICY_CODES, ExitCode
-from ....protocol.faults import FaultKind
+from ....protocol.faults import DEVICE_FAULT, FaultKind
 from ....protocol.names import NO_ROUND
 from ..state import wording
 from ..state.budget import is_hopeless
@@ -50,7 +50,7 @@ def _end(job: JobState, claim: Claim) -> bool:
 
 def _claim_of(job: JobState, death: Death) -> Claim | None:
     record, fault = death.record, death.fault
-    if not death.by_itself:
+    if not death.by_itself or _device_fault(death):
         return None
     if fault.kind is FaultKind.EXIT and fault.code in POLICY_CODES:
         place = POLICY_CODES.index(ExitCode(fault.code))
@@ -61,6 +61,13 @@ def _claim_of(job: JobState, death: Death) -> Claim | None:
         hint = "; with --plain a program has its rank from the start" if lacks_place else ""
         return Claim(_AFTER_POLICY, record.slot, fault.code or ExitCode.FAILED, wording.hopeless(fault, hint=hint))
     return None
+
+
+def _device_fault(death: Death) -> str:
+    """Return what the process found wrong with its GPU, or an empty string."""
+    reported = death.record.state.fault
+    is_device = reported is not None and reported.kind is FaultKind.HEALTH_CHECK and reported.error == DEVICE_FAULT
+    return reported.message if reported is not None and is_device else ""
 
 
 def _replace(job: JobState, death: Death) -> None:
@@ -76,8 +83,9 @@ def _replace(job: JobState, death: Death) -> None:
         return  # no further round is begun
     if fault.round == NO_ROUND and fault.kind is FaultKind.EXIT and fault.code == 0:
         return  # a script that never calls a resilient function; see `forming.py`
-    if record.failed_starts > START_FAILURES_LIMIT:
-        why = f"{record.failed_starts} processes in a row died before they had a part in a round"
+    why = _device_fault(death)
+    if why or record.failed_starts > START_FAILURES_LIMIT:
+        why = why or f"{record.failed_starts} processes in a row died before they had a part in a round"
         if record.served and job.settings.granularity == "node":
             why += f"; so node {record.agent.node} is left out of the next round (granularity=node)"
         job.tell("slot_empty", f"{record.slot} stays empty: {why}", level="error", slot=record.slot)

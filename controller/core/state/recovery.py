@@ -1,16 +1,71 @@
-"""Whether the job recovers in process or restarts its processes."""
+"""Whether the job recovers in process or restarts its processes.
 
+In-process recovery is an optimisation, and it can fail in two ways:
+
+- *Visibly*: the abort or the teardown fails or blocks on a rank. After FAILURES_LIMIT such recoveries in a row the job
+  falls back to restarting its processes for good.
+- *Afterwards*: a process that has trained before fails again before its first step, perhaps because of something that
+  the last round left behind. After FAILURES_LIMIT such rounds the processes are replaced once, because a bad checkpoint
+  or a file server looks the same. If that is needed a second time, the job falls back for good.
+"""
+
+from ....protocol.faults import RECOVERY_FAILED, Fault, FaultKind
 from ....protocol.names import NO_ROUND
 from ....protocol.settings import Settings
+from .blame import HANGS, Finding
+
+FAILURES_LIMIT = 2
 
 
 class RecoveryHistory:
     """How the job's recoveries went."""
 
     def __init__(self) -> None:
+        self.fell_back = False
         self.renewed_after = NO_ROUND
         """The last round after which processes were replaced on purpose."""
+        self._renew_after: int | None = None
+        self._failed: dict[int, str] = {}
+        """Ranks of the current round that could not recover, and why. Two are enough: one is not the cause."""
+        self._failures = 0
+
+    def restarts_processes(self, settings: Settings) -> bool:
+        """Return whether every restart replaces the processes."""
+        return settings.restart_mode == "process" or (self.fell_back and settings.respawn)
 
     def needs_new_processes(self, round: int, settings: Settings) -> bool:
         """Return whether the processes of `round`, which is over, still have to be replaced."""
-        return self.renewed_after != round and settings.restart_mode == "process"
+        return self.renewed_after != round and (self._renew_after == round or self.restarts_processes(settings))
+
+    def note(self, fault: Fault, rank: int) -> None:
+        """Take a fault of the current round."""
+        if fault.error == RECOVERY_FAILED and len(self._failed) < 2:
+            self._failed[rank] = fault.message
+
+    def close(self, round: int, cause: Finding, settings: Settings, *, has_steps: bool) -> str:
+        """Judge the recovery when all ranks have left `round`.
+
+        Args:
+            round: The round's index.
+            cause: What ended the round.
+            settings: The job's settings.
+            has_steps: Whether the training function has ever reported a step.
+
+        Returns:
+            A line for the log if the job changes how it restarts, else an empty string.
+        """
+        failed, self._failed, fault = self._failed, {}, cause.fault
+        if fault.kind in HANGS or "CUDA error" in fault.message:
+            failed.pop(cause.rank, None)  # no abort could have saved that process
+        failed_at_once = fault.reused and fault.step < 0 and has_steps and fault.kind in HANGS | {FaultKind.EXCEPTION}
+        self._failures = self._failures + 1 if failed or failed_at_once else 0
+        if self._failures < FAILURES_LIMIT or self.restarts_processes(settings) or not settings.respawn:
+            return ""
+        self._failures = 0
+        self.fell_back = bool(failed) or self._renew_after is not None
+        self._renew_after = round
+        last = next((f"rank {rank} {why}" for rank, why in failed.items()), "a reused process made no step")
+        text = f"in-process recovery has failed {FAILURES_LIMIT} times in a row (last: {last})"
+        if not self.fell_back:
+            return f"{text}: restarting all processes once"
+        return f"{text}: falling back to restarting processes; restart_mode=process does so from the start"

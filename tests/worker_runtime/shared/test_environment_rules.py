@@ -2,7 +2,6 @@
 
 import pytest
 
-from perdure.protocol.host.versions import TESTED_TORCH
 from perdure.protocol.settings import OFF, Settings
 from perdure.worker_runtime.shared.environment_rules import (
     Stack,
@@ -13,7 +12,6 @@ from perdure.worker_runtime.shared.environment_rules import (
     nccl_defaults,
     observe,
     too_few_gpus,
-    untested,
 )
 
 GOOD = {"TORCH_NCCL_ASYNC_ERROR_HANDLING": "0", "TORCH_NCCL_RETHROW_CUDA_ERRORS": "0", "NCCL_NVLS_ENABLE": "0"}
@@ -193,11 +191,3 @@ def test_whether_a_rank_can_see_a_gpu(environ: dict[str, str], devices: list[str
     stack = observe(environ, lambda: devices)
     assert stack.cuda is cuda
     assert stack.torch is not None
-
-
-def test_a_newer_torch_than_was_tested_is_named() -> None:
-    major, minor = TESTED_TORCH[-1]
-    for known in ("", "2.8.0", "2.13.0+cpu", f"{major}.{minor}.3+cu132"):
-        assert untested(known) == ""
-    for newer in (f"{major}.{minor + 1}.0a0+git1", f"{major + 1}.0.0"):
-        assert untested(newer).startswith(f"torch {newer} is newer than {major}.{minor}, ")

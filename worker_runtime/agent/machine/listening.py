@@ -73,6 +73,7 @@ def _entered(local: LocalSlot, message: Entered, step: int, judge_at: float) -> 
     if local.entering != message.round:
         return []
     local.entering = None
+    local.rounds += 1
     local.look_at = judge_at
     local.cancelled = ()
     local.covered, local.returned_at = False, 0.0
@@ -103,5 +104,6 @@ def _failed(local: LocalSlot, fault: Fault | None, step: int) -> list[Action]:
     # That of the round before is still there if the process fails on its way into the function.
     if fault is None or (known is not None and known.round >= fault.round):
         return []
+    fault = msgspec.structs.replace(fault, reused=local.rounds > 1)
     local.change(fault=fault, step=max(step, local.state.step))
     return [Report((local.state,))]

@@ -20,7 +20,7 @@ from ....protocol.checkpoints import NO_ORDERS, DepotOrders, SaveReports
 from ....protocol.exit_codes import ExitCode
 from ....protocol.faults import DYING, Fault, FaultKind
 from ....protocol.host.signals import ECHO_S
-from ....protocol.messages.agent_rank import Exiting, Lingers, Ready
+from ....protocol.messages.agent_rank import Exiting, Lingers, Ready, Recovering
 from ....protocol.messages.controller_agent import (
     Directive,
     ExitRecord,
@@ -43,6 +43,7 @@ from .hang import NEARLY, Limits, RankProgress, judge
 from .lingering import deadline, follow, hear_lingering, judge_lingering
 from .listening import FromLiving, hear
 from .positions import tell_position
+from .recovery import hear_step, judge_step, step_deadline, step_limit_s
 from .slot import LocalSlot
 from .taking_over import Takeover
 
@@ -148,7 +149,12 @@ class AgentMachine:
         return self._done()
 
     def rank_said(
-        self, slot: Slot, generation: int, message: FromLiving | Exiting | Lingers | SaveReports, step: int, now: float
+        self,
+        slot: Slot,
+        generation: int,
+        message: FromLiving | Exiting | Lingers | Recovering | SaveReports,
+        step: int,
+        now: float,
     ) -> list[Action]:
         """A rank's message came. step: the last that it has pinged."""
         if isinstance(message, SaveReports):
@@ -159,6 +165,11 @@ class AgentMachine:
         if isinstance(message, Exiting | Lingers):
             hear_lingering(local, message, now, self.settings.exit_timeout)
             return []
+        if isinstance(message, Recovering):
+            hear_step(local, message, now)
+            return self._judge_step(local, now)
+        if isinstance(message, Ready) and message.fault is not None and message.fault.kind is FaultKind.HEALTH_CHECK:
+            hear_step(local, Recovering("its exit after a failed health check"), now)
         if isinstance(message, Ready) and local.killing:
             return []  # it came out too late, and must get no seat
         if local.state.plain and isinstance(message, Ready):
@@ -291,6 +302,7 @@ class AgentMachine:
             self._stop_deadline = None
         for local in self.slots.values():
             self._converge(local, now)
+            self._actions += self._judge_step(local, now)  # the limit may be shorter now
         self._leave_if_over()
         self._leave_if_drained(now)
         return self._done()
@@ -350,6 +362,7 @@ class AgentMachine:
                 self._actions += local.kill(
                     f"not at the gate within {self.settings.startup_timeout:g} s (startup_timeout)"
                 )
+            self._actions += self._judge_step(local, now)
             limit, observes = self.settings.exit_timeout, self.settings.observe_only
             self._actions += judge_lingering(local, now, limit, observe_only=observes)
         if self._takeover.is_due(now):
@@ -363,6 +376,10 @@ class AgentMachine:
             self._kill_at = None
             self._kill_the_rest()
         return self._done()
+
+    def _judge_step(self, local: LocalSlot, now: float) -> list[Action]:
+        limit_s = step_limit_s(self.settings, self.directive)
+        return judge_step(local, now, limit_s, observe_only=self.settings.observe_only)
 
     def _kill_the_rest(self) -> None:
         """The job is over, and its grace."""
@@ -384,6 +401,7 @@ class AgentMachine:
                 local.spawned += gap_s
             if local.lingers is not None:
                 local.lingers.since += gap_s
+            local.recovering_since += gap_s
         if self._alone_since is not None:
             self._alone_since += gap_s
         self._takeover.excuse(gap_s)
@@ -412,6 +430,8 @@ class AgentMachine:
         wanted += [at for at in timers if at is not None]
         late = (deadline(local, self.settings.exit_timeout) for local in self.slots.values() if local.alive)
         wanted += [at for at in late if at is not None]
+        steps = (step_deadline(local, step_limit_s(self.settings, self.directive)) for local in self.slots.values())
+        wanted += [at for at in steps if at is not None]
         return min(wanted, default=None)
 
     # ---- hangs ------------------------------------------------------------------------------------------------
@@ -468,9 +488,8 @@ class AgentMachine:
 
     def _fault(self, local: LocalSlot, kind: FaultKind, message: str) -> Fault:
         state = local.state
-        return Fault(
-            state.slot, state.generation, state.round, kind, message, step=state.step, entered=state.round != NO_ROUND
-        )
+        fault = Fault(state.slot, state.generation, state.round, kind, message, step=state.step)
+        return msgspec.structs.replace(fault, entered=state.round != NO_ROUND, reused=local.rounds > 1)
 
     def _startup_deadline(self, local: LocalSlot) -> float:
         return local.spawned + self.settings.startup_timeout

@@ -7,6 +7,7 @@ from typing import Any
 import msgspec
 
 from ....protocol.checkpoints import SaveId
+from ....protocol.messages.agent_rank import Recovering
 from ....protocol.messages.controller_agent import ExitRecord, SlotState, Stage
 from ....protocol.names import NO_ROUND, Slot
 from .actions import Action, KillProcess
@@ -77,6 +78,12 @@ class LocalSlot:
     """When its progress is judged next; None while it is not judged."""
     lingers: Lingering | None = None
     """Set while it is outside of any function."""
+
+    recovering: Recovering | None = None
+    """The step of an in-process recovery that it is in; see `recovery.py`."""
+    recovering_since: float = 0.0
+    rounds: int = 0
+    """How many rounds it has entered."""
 
     left: ExitRecord | None = None
     """How the process of a plain program ended that was done, or asked to stop."""

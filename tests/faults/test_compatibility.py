@@ -1,0 +1,66 @@
+"""A torch or Python that perdure's patches do not fit is named in the log and by the doctor."""
+
+import dis
+import os
+import platform
+
+import pytest
+
+from perdure.bin.torch_check import torch_problems
+from perdure.protocol.host.versions import untested_python, untested_torch
+from perdure.worker_runtime.collectives import compatibility
+
+OTHER_TORCH = """
+import torch, torch.distributed
+torch.__version__ = "2.99.0"
+del sys.modules["torch.distributed.rendezvous"]._create_c10d_store
+"""
+
+
+def test_each_problem_is_logged_once_in_a_job(launch):
+    job = launch(f"{OTHER_TORCH}\nrun()", nproc=2, nodes=("n0", "n1"))
+    job.kill(job.wait_round(0)[1])
+    job.wait_round(1)
+    assert job.finish() == 0
+    patch, version = sorted(line["text"] for line in job.log("compatibility") if "Python" not in line["text"])
+    assert patch.startswith("cannot patch torch.distributed.rendezvous._create_c10d_store")
+    assert version.endswith("and not with torch 2.99.0")
+
+
+def test_the_doctor_finds_these_problems_and_no_others(tmp_path):
+    (tmp_path / "sitecustomize.py").write_text(f"import sys\n{OTHER_TORCH}")
+    found = [text for text in torch_problems({**os.environ, "PYTHONPATH": str(tmp_path)}) if "Python" not in text]
+    assert len(found) == 2
+    assert "_create_c10d_store" in str(found)
+    assert "2.99.0" in str(found)
+
+
+def test_the_doctor_names_a_torch_that_cannot_be_imported(tmp_path):
+    (tmp_path / "torch.py").write_text("raise ImportError('libcudart.so is missing')")
+    (text,) = torch_problems({**os.environ, "PYTHONPATH": str(tmp_path)})
+    assert text.endswith("not checked: ImportError: libcudart.so is missing")
+
+
+@pytest.mark.parametrize(("version", "warns"), [("2.8.0", True), ("2.13.0+cpu", False), ("3.0.0a0", True), ("", False)])
+def test_older_and_newer_versions_are_untested(version, warns):
+    assert bool(untested_torch(version)) is warns
+
+
+def test_a_python_without_exception_tables(monkeypatch):
+    monkeypatch.setattr(platform, "python_version", lambda: "3.99.0")
+    monkeypatch.setattr(dis, "Bytecode", lambda function: object())
+    found = []
+    compatibility.Compatibility(found.append).check_python()
+    assert found[0] == untested_python("3.99.0") != ""
+    assert "exception tables" in found[1]
+
+
+def test_a_torch_without_gloos_symbols_or_group_tables(monkeypatch):
+    from torch.distributed import distributed_c10d
+
+    monkeypatch.setattr(compatibility, "SYMBOLS", ("no_such_symbol",))
+    monkeypatch.delattr(distributed_c10d, "_world")
+    found = []
+    compatibility.Compatibility(found.append).watchers[compatibility.C10D](distributed_c10d)
+    assert "has no _world.pg_map" in found[0]
+    assert "torch does not export no_such_symbol" in found[1]

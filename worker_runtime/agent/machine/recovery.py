@@ -1,0 +1,56 @@
+"""Replaces a process whose in-process recovery has failed or is overdue. Pure.
+
+The rank reports the step that it is in (`collectives/deadlines.py`), and the agent keeps the time. The fault that the
+controller gets ranks below the one that ended the round, so a rank that is replaced here is not blamed for that.
+"""
+
+import msgspec
+
+from ....protocol.faults import RECOVERY_FAILED, Fault, FaultKind
+from ....protocol.messages.agent_rank import Recovering
+from ....protocol.messages.controller_agent import Directive, Report
+from ....protocol.messages.log_line import LogLine
+from ....protocol.settings import Settings
+from .actions import Action
+from .slot import LocalSlot
+
+BEFORE_RESTART_S = 2.0
+"""The limit of a step if the process is going to be replaced anyway."""
+
+
+def step_limit_s(settings: Settings, directive: Directive) -> float:
+    """Return how long one step may take."""
+    limit = settings.recovery_timeout
+    return min(limit, BEFORE_RESTART_S) if directive.restarts_processes else limit
+
+
+def hear_step(local: LocalSlot, message: Recovering, now: float) -> None:
+    """Record the step that the process is in. A failure stands until the process is replaced."""
+    if local.recovering is None or not local.recovering.failed:
+        local.recovering = message if message.step else None
+        local.recovering_since = now - message.elapsed_s
+
+
+def step_deadline(local: LocalSlot, limit: float) -> float | None:
+    """Return when `judge_step` has to be called."""
+    if local.recovering is None or local.killing or not local.alive:
+        return None
+    return local.recovering_since + (0.0 if local.recovering.failed else limit)
+
+
+def judge_step(local: LocalSlot, now: float, limit: float, *, observe_only: bool) -> list[Action]:
+    """Kill the process if its step has failed or is overdue."""
+    step, due = local.recovering, step_deadline(local, limit)
+    if step is None or due is None or now < due:
+        return []
+    local.recovering = None
+    why = step.step if step.failed else f"{step.step} did not finish within {limit:g} s (recovery_timeout)"
+    if observe_only and not step.failed:
+        return [LogLine("observed", f"{why}; only observed (observe_only)", "warning", local.slot)]
+    state = local.state
+    if state.fault is not None and state.fault.kind is FaultKind.HEALTH_CHECK:
+        return local.kill(why)
+    message = f"cannot recover in process and is replaced: {why}"
+    fault = Fault(state.slot, state.generation, state.round, FaultKind.BARRIER_LATE, message, step=state.step)
+    local.change(fault=msgspec.structs.replace(fault, error=RECOVERY_FAILED, in_collective=True))
+    return [Report((local.state,)), *local.kill(why, tells=False)]

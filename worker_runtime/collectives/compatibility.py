@@ -1,0 +1,86 @@
+"""Reports where perdure's use of the internals of torch and CPython does not fit the installed versions.
+
+Without these checks a protection would be lost silently. A rank logs each problem once for the whole job.
+`bin/torch_check.py` runs the same checks for `perdure doctor`. This module never imports torch.
+"""
+
+import ctypes
+import dis
+import os
+import platform
+import sys
+from collections.abc import Callable, Mapping
+from types import ModuleType
+from typing import Any
+
+from ...protocol.host import futex
+from ...protocol.host.versions import untested_python, untested_torch
+from .gloo_waits import SYMBOLS, library_path
+
+C10D = "torch.distributed.distributed_c10d"
+
+PRIVATE_NAMES = ("_world.pg_map", "_world.pg_names", "_world.group_count", "ProcessGroup._get_backend")
+"""What the abort and the teardown need of C10D."""
+
+EFFECTS = {
+    "_new_process_group_helper": "an abort may miss connections, and NCCL groups are not checked",
+    "_create_c10d_store": "a rank that connects to the store cannot be interrupted",
+    "DistributedDataParallel.__init__": "freeing a DDP model may deadlock",
+    "CUDAGraph.capture_begin": "CUDA graphs block the abort, so that their processes are replaced",
+}
+"""What is lost without each patch. The patches that are not listed measure waits."""
+
+
+class Compatibility:
+    """The checks of one process. `warn` gets each problem as a line for the log."""
+
+    def __init__(self, warn: Callable[[str], None]) -> None:
+        self._warn = warn
+        self.watchers: Mapping[str, Callable[[ModuleType], None]] = {"torch": self._check_torch, C10D: self._check_c10d}
+        """For `TorchHooks`, which calls each one with its module once that is imported."""
+
+    def check_python(self) -> None:
+        if text := untested_python(platform.python_version()):
+            self._warn(text)
+        if not getattr(dis.Bytecode(_has_attribute), "exception_entries", None):
+            effect = "an interrupt may arrive between taking a lock and the block that releases it"
+            self._warn(f"cannot read the exception tables of Python {platform.python_version()}: {effect}")
+
+    def patch_missing(self, module: str, name: str) -> None:
+        """Report that `TorchHooks` did not find a function that it replaces."""
+        effect = EFFECTS.get(name, "waits are not measured there, so stragglers may be missed")
+        self._warn(f"cannot patch {module}.{name}, which this torch does not have: {effect}")
+
+    def _check_torch(self, torch: ModuleType) -> None:
+        if text := untested_torch(str(getattr(torch, "__version__", ""))):
+            self._warn(text)
+
+    def _check_c10d(self, c10d: Any) -> None:
+        if missing := [name for name in PRIVATE_NAMES if not _has_attribute(c10d, name)]:
+            effect = "process groups cannot be aborted or destroyed; set restart_mode=process"
+            self._warn(f"{C10D} has no {', '.join(missing)}: {effect}")
+        if c10d.is_gloo_available() and (why := _why_gloo_waits_stay()):
+            effect = "a gloo rank that is left waiting after its peer has died is replaced instead"
+            self._warn(f"cannot end gloo's lost waits, because {why}: {effect}")
+
+
+def _has_attribute(owner: object, path: str) -> bool:
+    try:
+        for name in path.split("."):
+            owner = getattr(owner, name)
+    except AttributeError:
+        return False
+    return True
+
+
+def _why_gloo_waits_stay() -> str:
+    """Return why `gloo_waits.py` cannot work in this process, or an empty string."""
+    if futex.NUMBER is None:
+        return f"the futex system call of {platform.machine()} is unknown"
+    if not os.access("/proc/self/syscall", os.R_OK):
+        return "/proc/self/syscall cannot be read"
+    try:
+        library = ctypes.CDLL(library_path(sys.modules["torch"].__file__ or ""), mode=os.RTLD_NOLOAD | os.RTLD_LAZY)
+    except OSError:
+        return "torch has not loaded libtorch_cpu.so"
+    return next((f"torch does not export {name}" for name in SYMBOLS if not hasattr(library, name)), "")

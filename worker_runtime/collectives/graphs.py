@@ -1,0 +1,52 @@
+"""Destroys the CUDA graphs of a round that is over.
+
+NCCL's abort does not return while a graph that has captured one of the communicator's operations exists
+(`commDestroySync` in NCCL's init.cc). Tracebacks, reference cycles and `torch.compile` keep graphs alive, so waiting
+for the garbage collector is not enough. Whether a graph contains a collective is not visible, so every graph counts
+that was captured while the process had a communicator.
+"""
+
+import functools
+import sys
+import weakref
+from collections.abc import Callable, Mapping
+from typing import Any
+
+from .backends import backends
+from .hooks import Maker
+
+CAPTURE = ("torch.cuda", "CUDAGraph.capture_begin")
+COMPILED = "torch._inductor.cudagraph_trees"
+"""The module that keeps the graphs of `torch.compile(mode="reduce-overhead")`."""
+
+
+class CapturedGraphs:
+    """The graphs that may refer to the communicators of the current round."""
+
+    def __init__(self) -> None:
+        self._graphs: weakref.WeakSet[Any] = weakref.WeakSet()
+        self._any_destroyed = False
+        self.makers: Mapping[tuple[str, str], Maker] = {CAPTURE: self._around_capture}
+        """For `TorchHooks`."""
+
+    def _around_capture(self, original: Callable[..., Any]) -> Callable[..., Any]:
+        @functools.wraps(original)
+        def capture_begin(graph: Any, *args: Any, **kwargs: Any) -> Any:
+            if backends():
+                self._graphs.add(graph)
+            return original(graph, *args, **kwargs)
+
+        return capture_begin
+
+    def destroy(self) -> None:
+        """Reset the graphs, after the main thread has left the training function. A later replay raises an error."""
+        while self._graphs:
+            self._any_destroyed = True
+            self._graphs.pop().reset()
+
+    def forget_compiled(self) -> None:
+        """Make `torch.compile` capture its graphs again, if any were destroyed. Call this after the abort."""
+        destroyed, self._any_destroyed = self._any_destroyed, False
+        if destroyed and COMPILED in sys.modules:
+            sys.modules["torch._dynamo"].reset()
+            sys.modules[COMPILED].reset_cudagraph_trees()

@@ -1,0 +1,109 @@
+"""The health checks of a rank: before its first rank assignment, and after every round.
+
+A failure raises `Unfit`, and the process is replaced. `DeviceFault` means that a new process would not help either, so
+the controller leaves the slot empty.
+"""
+
+import os
+import sys
+from collections.abc import Callable, Sequence
+from importlib import import_module
+from typing import Any
+
+from ...protocol.faults import DEVICE_FAULT
+from ...protocol.settings import KNOBS
+from .abort import Hook, bounded, name_of
+from .deadlines import StepDeadlines
+from .gpu_health import GpuMonitor
+from .teardown import Unfit
+
+CHECK_LIMIT_S = 60.0
+"""How long one health check may take, or the initialisation of NVML."""
+
+
+class DeviceFault(Unfit):
+    """The rank's GPU is broken."""
+
+    error = DEVICE_FAULT
+
+
+class HealthChecks:
+    """The user's checks, which fail by raising or returning False, and the built-in ones for GPUs."""
+
+    def __init__(self, users: Sequence[Hook]) -> None:
+        self._users = users
+        self._monitor: GpuMonitor | None = None
+        self._opened = False
+
+    def run_first(self, local_rank: int, warn: Callable[[str], None]) -> None:
+        """Take the baselines, and check the GPU that a process with `local_rank` is expected to use.
+
+        Does nothing unless the script has imported a torch that sees a GPU. Does not initialise CUDA.
+
+        Raises:
+            DeviceFault: If that GPU is broken.
+        """
+        cuda: Any = sys.modules.get("torch.cuda")
+        # The job's settings arrive with the first rank assignment, so the agent passes this one in the environment.
+        if cuda is None or os.environ.get(KNOBS["gpu_health_check"].variable) == "false":
+            return
+        count: int = cuda.device_count()
+        monitor = self._open(warn) if count else None
+        if monitor is not None:
+            # With one visible GPU the scheduler has bound this task to it.
+            gpu = monitor.expected_gpu(local_rank if count > 1 else 0, os.environ)
+            if problem := _call("gpu", lambda: monitor.gpu_problem(gpu)):
+                raise DeviceFault(f"{problem}; a job that uses no GPU can set gpu_health_check=false")
+
+    def run_users(self) -> None:
+        """Run the user's checks. Raises Unfit."""
+        for hook in self._users:
+            if _call(name_of(hook), hook) is False:
+                raise Unfit(f"health check {name_of(hook)} failed")
+
+    def run_devices(
+        self, devices: Sequence[int], deadlines: StepDeadlines, warn: Callable[[str], None], *, nvml: bool
+    ) -> None:
+        """Check `used_devices()` for a sticky CUDA error, and the first of them with NVML if `nvml`. Raises Unfit."""
+        if not devices:
+            return
+        cuda: Any = sys.modules["torch.cuda"]
+        monitor = self._open(warn) if nvml else None
+        with deadlines.step("the health check of its GPU"):
+            if monitor is not None:
+                gpu = _uuid(cuda, devices[0]) or monitor.expected_gpu(devices[0], os.environ)
+                if problem := _call("gpu", lambda: monitor.gpu_problem(gpu)):
+                    raise DeviceFault(str(problem))
+                if problem := _call("nic", lambda: monitor.nic_problem(gpu)):
+                    raise Unfit(str(problem))
+            _call("cuda", lambda: [cuda.synchronize(device) for device in devices])
+
+    def _open(self, warn: Callable[[str], None]) -> GpuMonitor | None:
+        """Initialise NVML at the first call. If that fails, warn and go on without it."""
+
+        def initialise() -> None:
+            self._monitor = GpuMonitor(import_module("pynvml"))
+
+        if not self._opened:
+            self._opened = True
+            try:
+                bounded(initialise, CHECK_LIMIT_S, "nvmlInit")
+            except Exception as error:
+                fix = "; pip install nvidia-ml-py" if isinstance(error, ImportError) else ""
+                warn(f"GPUs, NVLinks and NICs are not checked: {type(error).__name__}: {error}{fix}")
+        return self._monitor
+
+
+def _uuid(cuda: Any, device: int) -> str:
+    """Return the UUID of a CUDA device in NVML's notation, or an empty string if torch cannot tell."""
+    try:
+        return f"GPU-{str(cuda.get_device_properties(device).uuid).removeprefix('GPU-')}"
+    except Exception:  # the CUDA check that follows decides whether the device works
+        return ""
+
+
+def _call(name: str, check: Hook) -> object:
+    try:
+        return bounded(check, CHECK_LIMIT_S, f"health check {name}")
+    except Exception as error:
+        raise Unfit(f"health check {name} failed: {type(error).__name__}: {error}") from error
