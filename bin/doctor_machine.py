@@ -19,8 +19,9 @@ from ..protocol.host.text import size
 from ..protocol.settings import Settings
 from ..protocol.transport.wire import host_address
 from ..worker_runtime.agent import requirements
-from ..worker_runtime.shared.environment_rules import judge, observe, untested
+from ..worker_runtime.shared.environment_rules import judge, observe, too_few_gpus
 from .doctor_report import Diagnosis, diagnoses_of
+from .torch_check import torch_problems
 from .torchrun_options import visible_gpus
 
 SHARED_MEMORY = 1 << 30
@@ -59,8 +60,8 @@ def check(environ: Mapping[str, str], settings: Settings, nproc: int) -> Iterato
     yield from (Diagnosis(text) for text in (requirements.missing(), requirements.too_few_files(nproc)) if text)
     stack = observe(environ)
     yield from diagnoses_of(judge(environ, stack, settings))
-    if text := untested(stack.torch or ""):
-        yield Diagnosis(text, is_error=False)
+    warnings = [*torch_problems(environ), too_few_gpus(nproc, visible_gpus(environ, os.listdir("/dev")))]
+    yield from (Diagnosis(text, is_error=False) for text in warnings if text)
     yield from check_memory(os.statvfs("/dev/shm"), resource.getrlimit(resource.RLIMIT_MEMLOCK)[0])
     yield from check_interfaces(environ, {name for _, name in socket.if_nameindex()})
     yield from check_names()

@@ -243,6 +243,12 @@ class Settings(msgspec.Struct, frozen=True):
             needs={"respawn": "every restart needs new processes"},
         ),
     ] = "auto"
+    recovery_timeout: Annotated[
+        float, Knob("a process that is blocked for so long in an abort or teardown is replaced")
+    ] = 10.0
+    gpu_health_check: Annotated[bool, Knob("check each rank's GPU, NVLinks and NIC at the start and after faults")] = (
+        True
+    )
     preload: Annotated[
         str | None,
         Knob("what a new process has imported already, besides torch", kind=KnobKind.MODULES, off="torch alone"),
@@ -360,7 +366,7 @@ REFUSED: dict[str, str] = {
     "monitor_process_interval": "the kernel tells the agent of an exit at once; no process polls for it",
     "progress_watchdog_interval": "progress is stamped where it happens; no watchdog polls for it",
     "monitor_process_logfile": "there is one file for each rank: name their folder, with monitor_process_logdir",
-    "cuda_health_check_timeout": "a health check that hangs is ended by barrier_timeout",
+    "cuda_health_check_timeout": "it is recovery_timeout here",
     "check_for_nan_in_loss": CHECKED,
     "check_for_spiky_loss": CHECKED,
     "spiky_loss_factor": CHECKED,

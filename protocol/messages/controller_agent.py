@@ -336,6 +336,7 @@ class Directive(msgspec.Struct, frozen=True, tag="directive", omit_defaults=True
     depot: what the agent's depot is to do.
     cancelled: saves of `round` that cannot be complete any more: ranks give up what they have not written of them.
     watched_step: a heartbeat is to come as soon as a rank has reached this step of `round`, -1 if none is waited for.
+    restarts_processes: the processes of `round` will be replaced, so a slow abort is not worth waiting for.
     doubted: steps whose results were rejected before: ranks of `round` say so when they accept them.
     chaos: faults of steps that the ranks of `round` do to themselves.
     limits: of sections and heartbeats that earlier runs have learned, for the ranks of `round`.
@@ -365,6 +366,7 @@ class Directive(msgspec.Struct, frozen=True, tag="directive", omit_defaults=True
     hold: bool = False
     ends: bool = False
     drained: bool = False
+    restarts_processes: bool = False
     stop_step: int = -1
     locate: bool = False
     show: tuple[Slot, ...] = ()

@@ -10,6 +10,7 @@ from collections.abc import Callable, Sequence
 from time import monotonic
 
 from .backends import BackendAborts, backends
+from .deadlines import StepDeadlines
 from .gloo import GlooConnections
 from .gloo_waits import LostWaits
 
@@ -64,11 +65,14 @@ def bounded(
 class RoundAbort:
     """The abort of one round."""
 
-    def __init__(self, steps: Sequence[Hook], connections: GlooConnections, note: Note) -> None:
+    def __init__(
+        self, steps: Sequence[Hook], connections: GlooConnections, note: Note, deadlines: StepDeadlines | None = None
+    ) -> None:
         self._steps = steps
         self._connections = connections
         self._waits = LostWaits()
-        self._backends = BackendAborts(lambda text: note("error", f"abort: {text}"))
+        self._backends = BackendAborts(lambda text: self._fail(f"abort: {text}"))
+        self._deadlines = deadlines or StepDeadlines(lambda message: None, STEP_LIMIT_S)
         self._note = note
         self._lock = threading.Lock()
         self._done = False
@@ -87,8 +91,10 @@ class RoundAbort:
             began = monotonic()
             for step in self._steps:
                 self._attempt(step)
-            self._break_off()
-            self._backends.wait(STEP_LIMIT_S)
+            with self._deadlines.step("the abort of its communicators"):
+                self._break_off()
+                self._backends.wait(self._deadlines.backstop_s)
+            self._deadlines.aborted = True
             self.seconds = monotonic() - began
             self._done = True
 
@@ -105,11 +111,15 @@ class RoundAbort:
         try:
             self._backends.begin()
         except Exception as error:
-            self._note("error", f"abort of communicators failed: {type(error).__name__}: {error}")
+            self._fail(f"abort of communicators failed: {type(error).__name__}: {error}")
         try:
             self._connections.shut_down()
         except Exception as error:
             self._note("error", f"abort of gloo failed: {type(error).__name__}: {error}")
+
+    def _fail(self, text: str) -> None:
+        self._note("error", text)
+        self._deadlines.fail("the abort of its communicators failed")
 
     def _attempt(self, step: Hook) -> None:
         name = f"abort step {name_of(step)}"

@@ -80,6 +80,8 @@ class TorchHooks:
         self._note_nccl = note_nccl
         self._note_stage = note_stage
         self._hard_s = math.inf
+        self.on_missing: Callable[[str, str], None] = lambda module, name: None
+        """Called with each function that cannot be replaced because this version of torch lacks it."""
         self.store_port = 0
         """The port of the round's store."""
         self.hosts_store = False
@@ -140,6 +142,8 @@ class TorchHooks:
                 ours = maker(original)
                 self._wrapped[key] = original, ours
                 setattr(owner, last, ours)
+            else:
+                self.on_missing(*key)
         if module.__name__ in self._watchers and self in sys.meta_path:
             self._watchers[module.__name__](module)
 
@@ -239,9 +243,7 @@ def check_nccl_group(made: Any, hard_s: float) -> float:
     if name not in LEGACY_BACKENDS | NCCL2_BACKENDS:
         return 0.0
     timeout_s: float = backend.options._timeout.total_seconds()
-    if not math.isinf(hard_s) and (
-        wrong := judge_process_group(name, timeout_s, os.environ, Settings(hard_timeout=hard_s))
-    ):
+    if wrong := judge_process_group(name, timeout_s, os.environ, Settings(hard_timeout=hard_s)):
         raise ConfigurationError(wrong)
     return timeout_s
 

@@ -18,8 +18,9 @@ from ...protocol.exit_codes import ExitCode
 from ...protocol.messages.agent_rank import Enter, Finish, Leaving, Ready
 from ...protocol.settings import Settings
 from ..collectives.abort import Hook
+from ..collectives.health import HealthChecks
 from ..collectives.store import Port
-from ..collectives.teardown import HealthChecks, await_released
+from ..collectives.teardown import await_released
 from ..shared import beat_page as beats
 from ..shared.stderr import say
 from ..shared.torchrun_variables import FIRST_PORT
@@ -28,7 +29,7 @@ from .imports import take_notes
 from .interrupt import FunctionCall
 from .results import Results
 from .round import Round, end_round
-from .round_run import Hooks, RoundRun, Surroundings, first_ready, is_unfit
+from .round_run import Hooks, RoundRun, Surroundings, is_unfit
 from .supervision import NotSupervised, Supervision, refuse_thread, supervision, tell_early_exit
 from .training_function import TrainingFunction
 
@@ -198,7 +199,10 @@ class _SupervisedCall:
                 around.memories.unwatch()
 
     def _rounds(self, function: Callable[[Round], Any]) -> Any:
-        order = self._at_gate(first_ready())
+        ready = self._around.first_ready()
+        if is_unfit(ready):
+            self._leave_unfit(ready)
+        order = self._at_gate(ready)
         while isinstance(order, RoundRun):
             round_run = order
             round_run.run(function, self._port)

@@ -16,6 +16,8 @@ from math import inf
 from time import monotonic
 from typing import Any, NamedTuple
 
+import msgspec
+
 from ...protocol.checkpoints import SaveReports
 from ...protocol.faults import Fault, FaultKind
 from ...protocol.host.text import USER_TEXT_LIMIT, shortened
@@ -33,11 +35,16 @@ from ...protocol.messages.agent_rank import (
 )
 from ...protocol.names import NO_ROUND
 from ..collectives.abort import Hook, RoundAbort
+from ..collectives.compatibility import Compatibility
+from ..collectives.deadlines import StepDeadlines
+from ..collectives.devices import used_devices
 from ..collectives.gloo import GlooConnections
+from ..collectives.graphs import CapturedGraphs
+from ..collectives.health import HealthChecks
 from ..collectives.hooks import TorchHooks
 from ..collectives.memories import MESH_MODULE, Memories
 from ..collectives.store import Port, host_store
-from ..collectives.teardown import HealthChecks, Unfit, destroy_groups, run_finalize
+from ..collectives.teardown import Unfit, destroy_groups, release_gpu_memory, run_finalize
 from ..collectives.wait_probe import WaitProbe
 from ..collectives.waits import Waits
 from ..shared import beat_page as beats
@@ -45,6 +52,7 @@ from ..shared.beat_page import W_STEP, note_save
 from ..shared.stderr import say
 from ..shared.torchrun_variables import SPARE, round_variables
 from .agent_link import AgentLink
+from .blocked import BlockedWatch
 from .checkpoints import Checkpoints
 from .data_loaders import renew_workers
 from .failure import Witness, exit_status, forget
@@ -83,7 +91,13 @@ class Surroundings:
         self.memories = Memories.of_process(self.link.note)
         self.waits = Waits(self.page)
         watchers = {MESH_MODULE: self.memories.watch, LOADER_SIGNALS: self.loader_workers.watch}
-        self.torch = TorchHooks(watchers, self.page.note_group, self.waits.makers, self.page.note_stage)
+        self._local_rank = int(supervised.slot.rpartition("/")[2])
+        self._compatibility, self.graphs = Compatibility(self.link.warn_once), CapturedGraphs()
+        makers = {**self.waits.makers, **self.graphs.makers}
+        self.torch = TorchHooks(
+            {**watchers, **self._compatibility.watchers}, self.page.note_group, makers, self.page.note_stage
+        )
+        self.torch.on_missing = self._compatibility.patch_missing
         self.checkpoints = Checkpoints(
             lambda report: self.link.send(SaveReports((report,))),
             self.link.note,
@@ -104,6 +118,21 @@ class Surroundings:
         """A forked child has another one."""
         self.shown = ""
         """The traceback that was shown last."""
+
+    def first_ready(self) -> Ready:
+        """Run the checks that precede the first rank assignment, and return the report for the agent."""
+        self._compatibility.check_python()
+        try:
+            self.hooks.health.run_first(self._local_rank, self.link.warn_once)
+        except Unfit as error:
+            return Ready(fault=self.unfit(error, NO_ROUND))
+        return Ready()
+
+    def unfit(self, error: Exception, round: int) -> Fault:
+        """Return the fault of a process whose teardown or health check has raised `error`."""
+        text, kind = (str(error), error.error) if isinstance(error, Unfit) else (f"{type(error).__name__}: {error}", "")
+        fault = self.witness.unhealthy(text, str(error.__cause__ or ""), round, self.page.words[W_STEP])
+        return msgspec.structs.replace(fault, error=kind)
 
     def _look(self) -> None:
         self.stop_signal.watch()
@@ -139,11 +168,13 @@ class RoundRun:
         self._sections = tuple(limits_of(enter.settings.rank_section_timeouts))
         """The names of those that may be opened."""
         self._connections = GlooConnections(enter.master_port, enter.world_size)
-        self._abort = RoundAbort(around.hooks.abort, self._connections, around.link.note)
+        self._deadlines = StepDeadlines(around.link.send, enter.settings.recovery_timeout)
+        self._abort = RoundAbort(around.hooks.abort, self._connections, around.link.note, self._deadlines)
         self.call = FunctionCall(
             enter.round, self._abort, around.link.wake, lambda: around.page.words[W_STEP], last_step_of(enter)
         )
         self.stop_orders = StopOrders(self.call, around.page, around.stop_signal, around.checkpoints, around.link.send)
+        around.link.blocked_watch = BlockedWatch(self.call, self._deadlines, around.page, enter.settings)
         self._store: Any = None
         self._left_at = 0.0
         self._had_gradients = True
@@ -247,6 +278,7 @@ class RoundRun:
             self._around.page.last_words(beats.RAISED, 0)
         elif not isinstance(error, RoundInterrupted) and not self.call.where:
             self.call.where = self._around.witness.exception(error, self.enter.round, self._step).place
+        self._around.graphs.destroy()
         self._abort.run()
         if self.fault is not None and not self.fault.peer_error:
             self._say_failure(self.fault)
@@ -299,6 +331,7 @@ class RoundRun:
             renew_workers(self.exit)
             forget(self.exit)
             self.exit = None
+        self._around.graphs.destroy()
         self._abort.run()
         timings["abort"] = self._abort.seconds
         around.checkpoints.end_round()
@@ -309,16 +342,22 @@ class RoundRun:
         mark = monotonic()
         fault = self.fault
         try:
-            destroy_groups()
-            around.memories.forget()
-            self._store = None
-            run_finalize(around.hooks.finalize, empty_cache=self.enter.settings.empty_cuda_cache)
+            with self._deadlines.step("the teardown of its process groups"):
+                devices = used_devices()
+                destroy_groups(self._deadlines.backstop_s)
+                around.graphs.forget_compiled()
+                around.memories.forget()
+                self._store = None
+            run_finalize(around.hooks.finalize)
             timings["finalize"] = monotonic() - mark
-            mark = monotonic()
-            around.hooks.health.run()
+            mark, settings, health = monotonic(), self.enter.settings, around.hooks.health
+            health.run_devices(devices, self._deadlines, around.link.warn_once, nvml=settings.gpu_health_check)
+            if settings.empty_cuda_cache:
+                release_gpu_memory(devices, self._deadlines)
+            health.run_users()
             timings["health"] = monotonic() - mark
         except Exception as error:
-            fault = self._unfit(error)
+            fault = around.unfit(error, self.enter.round)
         timings["total"] = monotonic() - began
         return Ready(
             round=self.enter.round,
@@ -328,11 +367,6 @@ class RoundRun:
             swallowed=tuple(call.swallowed),
             timings=timings,
         )
-
-    def _unfit(self, error: Exception) -> Fault:
-        detail = str(error.__cause__ or "")
-        text = str(error) if isinstance(error, Unfit) else f"{type(error).__name__}: {error}"
-        return self._around.witness.unhealthy(text, detail, self.enter.round, self._step)
 
     def end(self) -> None:
         """The function has returned on all ranks. Its process groups are left to the rest of the script."""
@@ -371,7 +405,3 @@ def _torch() -> Any:
 
 def is_unfit(ready: Ready) -> bool:
     return ready.fault is not None and ready.fault.kind is FaultKind.HEALTH_CHECK
-
-
-def first_ready() -> Ready:
-    return Ready(round=NO_ROUND, torch=str(getattr(sys.modules.get("torch"), "__version__", "")))

@@ -87,6 +87,7 @@ def _shared(job: JobState) -> Directive:
         group_world_size=len(round.groups),
         master_addr=round.seats[0].agent.address,
         master_port=round.master_port,
+        restarts_processes=job.budget.recovery.restarts_processes(job.settings),
         cause=cause,
         hold=(ends or bool(job.stop.planned)) and phase is not Phase.END,
         ends=ends and phase is not Phase.END,

@@ -198,6 +198,7 @@ def _take_fault(job: JobState, record: SlotRecord, fault: Fault) -> None:
         # hear first that all others have, and complete the round.
         round.has_witness = True
     if fault.round == round.index:
+        job.budget.recovery.note(fault, rank)
         _note(job, round, record, fault, answered=stage is Stage.GATE, level=_level_of(round, fault))
 
 
