@@ -20,6 +20,7 @@ from functools import partial
 from itertools import chain, groupby, pairwise
 from operator import attrgetter
 from pathlib import Path
+from typing import Any
 
 import msgspec
 import numpy as np
@@ -94,9 +95,16 @@ class ShardReader:
         return found
 
     def read_chunks(self, shard: FoundShard, chunks: Iterable[ChunkRead]) -> None:
-        """Fill tensors from the shard. Raises BadShard; these parts of them are worth nothing then."""
+        """Fill tensors from the shard. Raises BadShard, which leaves these parts of the tensors undefined."""
         in_order = sorted(chunks, key=attrgetter("item.file", "item.at"))
+        # The pool's threads copy on each GPU's default stream, which is unordered against the caller's stream.
+        devices = {each.need.target.device for each in in_order if each.need.target.is_cuda}
+        streams: list[Any] = [(torch.cuda.default_stream(each), torch.cuda.current_stream(each)) for each in devices]
+        for default, callers in streams:
+            default.wait_stream(callers)
         self._read(shard, chain.from_iterable(map(_ranges_of_chunk, in_order)))
+        for default, callers in streams:
+            callers.wait_stream(default)
 
     def _read(self, shard: FoundShard, ranges: Iterable[Range]) -> None:
         """Read all ranges, which come in the order of the shard's files.

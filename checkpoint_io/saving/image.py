@@ -21,14 +21,13 @@ from ...protocol.host.forking import no_fork
 from ...protocol.host.memory import room
 from ..state.layout import PAGE, Layout
 from .copying import as_plain_data, copy_all, copying
+from .pinning import Pinning
 
 _MADV_POPULATE_WRITE = 23
 _STRIDE = 64 << 20
 """Allocated, and touched, at once; in between it is looked whether somebody wants to stop, and what is left."""
 _SPARED = 128 << 20
 """Bytes that are not taken: the kernel would have to kill somebody before the last one is."""
-_PORTABLE = 1
-"""cudaHostRegisterPortable: the memory counts as pinned for every device."""
 
 _libc = ctypes.CDLL(None, use_errno=True)
 _libc.madvise.argtypes = (ctypes.c_void_p, ctypes.c_size_t, ctypes.c_int)
@@ -55,7 +54,7 @@ class Image:
         self._views: list[Tensor] = []
         self._shapes: list[torch.Size] = []
         self._dtypes: list[torch.dtype] = []
-        self._pinned = 0
+        self.pinning = Pinning()
         self._streams: dict[torch.device, Any] = {}
 
     def reserve(self, layout: Layout) -> None:
@@ -74,8 +73,6 @@ class Image:
 
     @no_fork()
     def _make_views(self, layout: Layout) -> None:
-        if layout.device is not None and not self._pinned:
-            self._pin(layout.device)
         if (whole := self._bytes) is not None:
             _write_frames(whole, layout)
             for item, dtype in zip(layout.items, layout.dtypes, strict=True):
@@ -133,36 +130,17 @@ class Image:
                 with no_fork():
                     part[::PAGE].bitwise_or_(0)
 
-    def _pin(self, device: torch.device) -> None:
-        """So that a GPU copies into it directly. Written from CUDA's documentation; never run on a GPU."""
-        whole = self._bytes
-        if whole is None:
-            return
-        # Any thread that has not set its device would make a context on the first one.
-        torch.cuda.set_device(device)
-        runtime = cast("Any", torch.cuda.cudart())
-        result = int(runtime.cudaHostRegister(whole.data_ptr(), self._capacity, _PORTABLE))
-        if result == 0:
-            self._pinned = whole.data_ptr()
-
     def _unmap(self) -> None:
-        """Views go first: memory that is exported cannot be unmapped."""
+        """Drop the views and the mapping. A pinned mapping lasts until `pinning` drops its tensor."""
         self._views, self._shapes, self._dtypes = [], [], []
-        if self._pinned:
-            runtime = cast("Any", torch.cuda.cudart())
-            runtime.cudaHostUnregister(self._pinned)
-            self._pinned = 0
         self._bytes = None
-        if self._map is not None:
+        if self._map is not None and self.pinning.memory is None:
             self._map.close()
-            self._map = None
+        self._map = None
         self._capacity = 0
 
     def fill(self, sources: Sequence[Tensor]) -> None:
-        """Copy the state into the image: `layout.sources(flat)`. All of it is there on return.
-
-        With GPU tensors: never run on a GPU.
-        """
+        """Copy `layout.sources(flat)` into the image, and wait for the copy. The first copy from a GPU pins it."""
         # A copy would broadcast or convert without a word.
         if [source.shape for source in sources] != self._shapes or [each.dtype for each in sources] != self._dtypes:
             raise StagingError("the tensors to copy are not those of the image's layout: lay it out again")
@@ -181,12 +159,15 @@ class Image:
             if device.type != "cuda":
                 copy_all(views, sources)
                 continue
+            if self._bytes is not None:
+                self.pinning.pin(self._bytes, device)
             if device not in self._streams:
                 self._streams[device] = torch.cuda.Stream(device)
             stream: Any = self._streams[device]
             # What the trainer has queued so far is what is to be saved.
             stream.wait_stream(torch.cuda.current_stream(device))
-            with torch.cuda.stream(stream):
+            # `torch.cuda.stream` alone would also use the current device, which the trainer may not have set.
+            with torch.cuda.device(device), torch.cuda.stream(stream):
                 copy_all(views, sources, non_blocking=True)
             busy.append(stream)
         for stream in busy:
@@ -195,6 +176,7 @@ class Image:
     def close(self) -> None:
         if self.fd >= 0:
             self.layout = None
+            self.pinning.release()
             self._unmap()
             os.close(self.fd)
             self.fd = -1

@@ -20,6 +20,7 @@ from typing import Any, NamedTuple, SupportsIndex
 import msgspec
 
 from ...protocol.checkpoints import GIVEN_UP, SaveEvent, SaveId, SaveReport, Tier, due_tiers
+from ..collective_errors import check_collectives
 from ..folder.differing import named
 from ..settings import CheckpointSettings
 from ..state.agreement import await_tries
@@ -107,6 +108,7 @@ class Saver:
         self._steps: set[int] = set()
         """Saved in this round."""
         self._told_foreign: set[str] = set()
+        self._warned_unpinned = False
 
     # ---- for a training function ------------------------------------------------------------------------------
 
@@ -209,12 +211,14 @@ class Saver:
                 image.fill(sources)
                 values, foreign = dump_each(flat.values, prepared.layout.values)
                 checks = checks_of(flat.tensors, prepared.layout.checked, step)
+                check_collectives()
                 order = self._order(asked, flat, prepared, _Copied(image, values, foreign, checks))
             except BaseException:
                 prepared.staging.release(image.index)
                 raise
             saving = self._follow(asked)
             self._writer.write(order)
+        self._warn_if_unpinned(image)
         if asked.save in context.cancelled:  # since a moment ago; `drop` may have found nothing to drop
             self._writer.drop((asked.save,))
         if not self._settings.async_save:
@@ -223,6 +227,15 @@ class Saver:
             if not saving.done:
                 self._note("error", f"step {step} is not durable after {limit_s:g} s")
         return saving
+
+    def _warn_if_unpinned(self, image: Image) -> None:
+        if image.pinning.failure and not self._warned_unpinned:
+            self._warned_unpinned = True
+            self._note(
+                "warning",
+                f"checkpoints: cannot pin {image.size:,} bytes of staging memory ({image.pinning.failure}), so copies"
+                " from the GPU are slower; check the node's free memory and `ulimit -l`",
+            )
 
     def _follow(self, asked: _SaveAsked) -> Saving:
         """What is to be known of a save from now on."""

@@ -4,6 +4,9 @@ Such are `ProcessGroupNCCL`, `ProcessGroupNCCL2` (since torch 2.15 the one that 
 register. Backends are not chosen by their class: the ranks of an unknown class would wait for dead peers until they are
 killed. Each abort runs in a thread of its own, since one may wait for another, and there is one limit for all.
 
+With `device_id=`, torch connects a backend before it registers the group. Such a backend is found in the main thread's
+stack, and is aborted repeatedly, because an abort has no effect on a communicator that is created after it.
+
 gloo has only torch's empty `abort`. It is aborted through its sockets (see `gloo`).
 """
 
@@ -11,6 +14,7 @@ import sys
 import threading
 from collections.abc import Callable, Iterator
 from time import monotonic
+from types import FrameType
 from typing import Any, NamedTuple
 
 OTHERWISE_ABORTED = frozenset({"gloo", "fake"})
@@ -30,6 +34,8 @@ class Backend(NamedTuple):
     backend: Any
     text: str
     """Its description for the log."""
+    connecting: bool = False
+    """Whether torch has yet to register its group."""
 
 
 def backends() -> list[Backend]:
@@ -41,13 +47,25 @@ def backends() -> list[Backend]:
         return []
     found: list[Backend] = []
     seen: set[int] = set()
-    for group, name in list(c10d._world.pg_names.items()):
+    registered = dict(c10d._world.pg_names)
+    for group, name in (_unregistered(c10d) | registered).items():
         for device, backend in _of_group(group):
             if id(backend) not in seen and _name(backend) not in OTHERWISE_ABORTED:
                 seen.add(id(backend))
                 text = f"{_name(backend)} ({type(backend).__name__}) of group {str(name)!r} for {device}"
-                found.append(Backend((str(name), device), backend, text))
+                found.append(Backend((str(name), device), backend, text, group not in registered))
     return found
+
+
+def _unregistered(c10d: Any) -> dict[Any, str]:
+    """Return the group that the main thread is creating, if its backends exist already, with its name."""
+    frame: FrameType | None = sys._current_frames().get(threading.main_thread().ident or 0)  # pyright: ignore[reportPrivateUsage]
+    while frame is not None:
+        if frame.f_code.co_name == "_new_process_group_helper" and frame.f_globals is vars(c10d):
+            variables = frame.f_locals
+            return {variables["pg"]: variables["group_name"]} if "eager_backend" in variables else {}
+        frame = frame.f_back
+    return {}
 
 
 def _of_group(group: Any) -> Iterator[tuple[str, Any]]:
@@ -96,9 +114,11 @@ class BackendAborts:
         self._told = False
 
     def begin(self) -> None:
-        """Begin to abort the backends that are new since the last call. Does not wait."""
+        """Start to abort the backends that are new since the last call or still connecting. Does not wait."""
         for each in backends():
-            if each.key in self._begun:
+            previous = self._threads.get(each.key)
+            again = each.connecting and previous is not None and not previous.is_alive()
+            if each.key in self._begun and (not again or each.key in self._failed):
                 continue
             self._begun[each.key] = each.text
             if not can_abort(each.backend):

@@ -1,7 +1,8 @@
-"""For how long a GPU waits for other ranks: the time between two CUDA events around a wait, read when both have passed.
+"""Measures how long a GPU waits for other ranks, as the time between two CUDA events around each wait.
 
-A wait for an NCCL collective returns to Python at once, and makes the device's current stream wait. So an event is put
-into that stream before it, and one behind it. Nobody waits for events: each later call looks which of them have passed.
+A wait for an NCCL collective returns to Python at once and blocks a stream instead. Only waits of the compute stream
+count, because communication on other streams overlaps with the rank's own work. The host never waits for an event: each
+later call collects the pairs that have completed.
 """
 
 import sys
@@ -9,40 +10,66 @@ from collections import deque
 from collections.abc import Callable
 from typing import Any
 
+from .devices import devices_with_context
+
 PAIRS_MOST = 1000
-"""Waits whose events have not passed yet; while there are more, further ones are not measured."""
+"""The limit of pairs that have not completed. Further waits are not measured while it is exceeded."""
 
 
 class DeviceWaits:
-    """add: gets the nanoseconds of each wait, some steps later"""
+    """The waits of the GPU that holds most of this process's memory.
+
+    Args:
+        add: Called with the nanoseconds of each wait, some steps later.
+    """
 
     def __init__(self, add: Callable[[int], None]) -> None:
         self._add = add
         self._pairs: deque[tuple[Any, Any]] = deque()
         self._free: list[Any] = []
+        self._stream: Any = None
+        """The compute stream: the one that was current at the last backward pass, or else the default stream."""
         self._broken = False
 
-    def begin(self) -> Any:
-        """An event before a wait; None if this process uses no device, or if its work is being recorded in a graph."""
-        torch: Any = sys.modules.get("torch")
-        if self._broken or torch is None or not torch.cuda.is_initialized() or len(self._pairs) > PAIRS_MOST:
+    @property
+    def in_use(self) -> bool:
+        """Whether this process has allocated memory on a GPU."""
+        if self._stream is None and (devices := devices_with_context()):
+            cuda = _cuda()
+            device = max(devices, key=cuda.max_memory_reserved)
+            self._stream = cuda.default_stream(device) if cuda.max_memory_reserved(device) else None
+        return self._stream is not None
+
+    def note_compute_stream(self) -> None:
+        """Take the calling thread's current stream as the compute stream, unless it is capturing a graph."""
+        if self.in_use and not _cuda().is_current_stream_capturing():
+            self._stream = _cuda().current_stream(self._stream.device)
+
+    def begin(self, stream: Any = None) -> Any:
+        """Record an event before a wait of `stream`, by default the current one. None: the wait is not measured."""
+        if not self.in_use or self._broken or len(self._pairs) > PAIRS_MOST or _cuda().is_current_stream_capturing():
             return None
-        return None if torch.cuda.is_current_stream_capturing() else self._record(torch.cuda)
+        waiting = _cuda().current_stream(self._stream.device) if stream is None else stream
+        return self._record() if waiting == self._stream else None
 
     def end(self, began: Any) -> None:
-        """The wait is over for Python. began: the result of `begin`, an event"""
-        self._pairs.append((began, self._record(sys.modules["torch"].cuda)))
+        """Record an event after the wait, and collect completed pairs. `began` is the event from `begin`."""
         try:
+            self._pairs.append((began, self._record()))
             while self._pairs and self._pairs[0][1].query():
                 pair = self._pairs.popleft()
                 self._add(int(1e6 * pair[0].elapsed_time(pair[1])))
                 self._free += pair
         except RuntimeError:
-            # The device has failed, which the trainer's own next call says better.
+            # The device has failed. The trainer's next CUDA call reports that at a more useful place.
             self._pairs.clear()
             self._broken = True
 
-    def _record(self, cuda: Any) -> Any:
-        event = self._free.pop() if self._free else cuda.Event(enable_timing=True)
-        event.record()
+    def _record(self) -> Any:
+        event = self._free.pop() if self._free else _cuda().Event(enable_timing=True)
+        event.record(self._stream)
         return event
+
+
+def _cuda() -> Any:
+    return sys.modules["torch"].cuda

@@ -1,8 +1,11 @@
 """In which operations of torch.distributed this process is, and how far it is in each group.
 
-torch's Flight Recorder notes every collective of gloo and of NCCL anyway (`TORCH_FR_BUFFER_SIZE`, 2,000 by default), so
-this costs the training nothing. It leaves out gloo's `send` and `recv`; and it may be off. Then the frames of the main
-thread tell which function of torch.distributed it has called, and torch's own counter how many there were.
+torch's Flight Recorder records every collective anyway (`TORCH_FR_BUFFER_SIZE`, 2,000 by default), so this costs the
+training nothing. gloo and NCCL have separate recorders, and separate sequence numbers even within one group.
+
+The recorder leaves out gloo's `send` and `recv`, and it may be off. Then the main thread's frames show which function
+of torch.distributed it has called, and the group's sequence number how many calls there were. A host that waits for its
+GPU is in no such function, so it is taken to be in the last collective of each NCCL group.
 
 Ranks that make a process group wait for each other, too, which only the frames tell. All ranks make groups in the same
 order, so these are the operations of one more group, which has no name.
@@ -13,12 +16,15 @@ import re
 import sys
 import threading
 from collections.abc import Iterator
+from contextlib import suppress
 from types import FrameType
 from typing import Any, NamedTuple
 
 import msgspec
 
 from ...protocol.position import BEGUN_MOST, ENTERED_MOST, NAME_LIMIT, Operation, Run, runs_of
+from .backends import backends
+from .devices import has_queued_work
 
 _MODULE = "torch.distributed.distributed_c10d"
 _PARTNERS = {"send": "dst", "isend": "dst", "recv": "src", "irecv": "src"}
@@ -69,16 +75,18 @@ class KnownGroup(NamedTuple):
         return runs_of(sorted(self.ranks))
 
 
-def operations(since_ns: int) -> Operations:
-    """Those of groups that exist now.
+def operations(since_ns: int, *, ask_device: bool = False) -> Operations:
+    """Return the operations of the groups that exist now.
 
-    since_ns: wall time at which the round began; a group of the round before may have had the same name
+    Args:
+        since_ns: The wall time at which the round began. A group of an earlier round may have had the same name.
+        ask_device: Whether a GPU may be queried, which would invalidate the capture of a CUDA graph.
     """
     c10d: Any = sys.modules.get(_MODULE)
     if not hasattr(c10d, "_world"):
         return Operations()
     making, made = _making(c10d), int(c10d._world.group_count)
-    of_groups = _of_groups(c10d, since_ns)
+    of_groups = _of_groups(c10d, since_ns, ask_device)
     return Operations(
         (*making, *of_groups.begun)[:BEGUN_MOST],
         (*([("", made)] if made else []), *of_groups.entered)[:ENTERED_MOST],
@@ -100,15 +108,23 @@ def _making(c10d: Any) -> tuple[Operation, ...]:
     return ()
 
 
-def _of_groups(c10d: Any, since_ns: int) -> Operations:
+def _of_groups(c10d: Any, since_ns: int, ask_device: bool) -> Operations:
     groups = {each.name: each for each in _groups(c10d)}
     if not groups:
         return Operations()
+    on_gpu = {each.key[0] for each in backends() if each.key[1] == "cuda"}
     entries = [each for each in _entries() if each.time_created_ns >= since_ns and each.process_group[0] in groups]
     called = _called(c10d, groups)
     if not entries:
-        entered = ((name[:NAME_LIMIT], _count(group)) for name, group in groups.items())
-        return Operations(called, tuple((name, count) for name, count in entered if count)[:ENTERED_MOST])
+        counts = {name: count for name, group in groups.items() if (count := _count(group))}
+        if not called and ask_device and on_gpu and has_queued_work():
+            called = tuple(_last_collective(groups[name], counts[name]) for name in counts if name in on_gpu)
+        return Operations(called, tuple((name[:NAME_LIMIT], count) for name, count in counts.items())[:ENTERED_MOST])
+    for entry in entries:
+        name, description = entry.process_group
+        if name in on_gpu and entry.profiling_name.startswith("gloo:"):
+            entry.process_group = f"cpu:{name}", description
+            groups[f"cpu:{name}"] = groups[name]._replace(name=f"cpu:{name}")
     last: dict[str, int] = {}
     for entry in reversed(entries):
         if not entry.is_p2p:
@@ -130,12 +146,22 @@ def _groups(c10d: Any) -> Iterator[KnownGroup]:
         yield KnownGroup(str(name), label[:NAME_LIMIT], tuple(rank for rank, _ in ranks), handle)
 
 
+def _last_collective(group: KnownGroup, number: int) -> Operation:
+    return Operation(group.name[:NAME_LIMIT], group.label, "collective", number, group.runs)
+
+
 def _entries() -> list[Entry]:
-    torch: Any = sys.modules["torch"]
-    dump = getattr(torch._C._distributed_c10d, "_dump_fr_trace_json", None)
-    if dump is None:
-        return []
-    return msgspec.json.decode(dump(includeCollectives=True, onlyActive=False), type=Record).entries
+    """Return the entries of all recorders, those of each one in order."""
+    bindings: Any = sys.modules["torch"]._C._distributed_c10d
+    # From torch 2.15 on, a backend without a recorder of its own, such as nccl2, gets one under its name.
+    names = {str(each.backend.name()) for each in backends() if hasattr(each.backend, "name")} - {"nccl"}
+    dumps = [("_dump_fr_trace_json", {}), ("_dump_nccl_trace_json", {})]
+    entries: list[Entry] = []
+    for function, options in [*dumps, *(("_dump_fr_trace_json", {"backend": name}) for name in sorted(names))]:
+        with suppress(AttributeError, TypeError, RuntimeError):  # not in this torch, or the device has failed
+            dump = getattr(bindings, function)(includeCollectives=True, onlyActive=False, **options)
+            entries += msgspec.json.decode(dump, type=Record).entries
+    return entries
 
 
 def _operation(entry: Entry, groups: dict[str, KnownGroup]) -> Operation:

@@ -1,22 +1,23 @@
-"""Notes in the beat page how long the main thread waits for other ranks, and what else may hold it up.
+"""Records in the beat page how long the main thread waits for other ranks, for data, and for the garbage collector.
 
-Some functions of torch are replaced, each by one that also reads the clock:
+These functions of torch are wrapped to measure that:
 
-- `Work.wait`: every collective that Python calls ends there, and so does each `send` and `recv`;
-- `_broadcast_coalesced`: DistributedDataParallel begins each step with it if the model has buffers, and waits in C++;
-- `AsyncCollectiveTensor`: the collectives of DTensors are waited for when somebody uses their result;
+- `Work.wait`: gloo's collectives end there, as do asynchronous ones of NCCL, and each `send` and `recv`.
+- The collectives of `ProcessGroup`: NCCL runs a synchronous one on the current stream and returns no `Work`.
+- `Stream.wait_event` and `Stream.wait_stream`, when FSDP calls them: it communicates on streams of its own.
+- `_broadcast_coalesced`: DistributedDataParallel begins each step with it if the model has buffers, and waits in C++.
+- `AsyncCollectiveTensor`: a collective of DTensors is waited for at the first use of its result.
 - `_engine_run_backward`: DistributedDataParallel waits in C++ for its last buckets, in a callback that autograd runs
-  when all gradients are computed. A callback of ours is queued before, and says when that was;
-- the data loader's `__next__`.
+  when all gradients are computed. A callback of ours is queued before it and records that time.
+- The data loader's `__next__`.
 
-Python itself tells when it collects garbage.
-
-With NCCL all but the last return before the device is done: there it is the device that waits (`device_waits.py`).
+On a GPU it is the device that waits for other ranks, not the host (`device_waits.py`).
 """
 
 import gc
 import sys
 from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 from threading import get_ident, main_thread
 from time import monotonic_ns
 from typing import Any
@@ -28,6 +29,15 @@ from .hooks import Maker
 C10D = "torch.distributed.distributed_c10d"
 FUNCTIONAL = "torch.distributed._functional_collectives"
 COMPILED_AUTOGRAD = "torch._dynamo.compiled_autograd"
+FSDP = "torch.distributed.fsdp."
+
+COLLECTIVES = (
+    *("allreduce", "allreduce_coalesced", "broadcast", "reduce", "gather", "scatter", "alltoall", "barrier"),
+    *("allgather", "_allgather_base", "allgather_into_tensor_coalesced", "all_gather_single"),
+    *("reduce_scatter", "_reduce_scatter_base", "reduce_scatter_tensor_coalesced", "reduce_scatter_single"),
+    *("all_gather_single_coalesced", "reduce_scatter_single_coalesced", "alltoall_base", "all_to_all_single"),
+)
+"""Methods of `ProcessGroup`. Each version of torch has only some of these names."""
 
 
 class Waits:
@@ -42,6 +52,9 @@ class Waits:
         self._device = DeviceWaits(self._device_has_waited)
         self.makers: Mapping[tuple[str, str], Maker] = {
             (C10D, "Work.wait"): self._around_wait,
+            **{(C10D, f"ProcessGroup.{name}"): partial(self._around_collective, name) for name in COLLECTIVES},
+            ("torch.cuda", "Stream.wait_event"): self._around_stream_wait,
+            ("torch.cuda", "Stream.wait_stream"): self._around_stream_wait,
             ("torch.distributed", "_broadcast_coalesced"): self._around_wait,
             (FUNCTIONAL, "AsyncCollectiveTensor.wait"): self._around_wait,
             (FUNCTIONAL, "AsyncCollectiveTensor.trigger_wait"): self._around_first_use,
@@ -64,7 +77,7 @@ class Waits:
 
     def _around_wait(self, original: Callable[..., Any]) -> Callable[..., Any]:
         def wait(*args: Any, **kwargs: Any) -> Any:
-            if get_ident() != self._main or self._autograd_ends:
+            if not self._is_measured():
                 return original(*args, **kwargs)
             event, began = self._device.begin(), monotonic_ns()
             value = original(*args, **kwargs)
@@ -72,6 +85,37 @@ class Waits:
             return value
 
         return _untraced(wait, original)
+
+    def _is_measured(self) -> bool:
+        """Return whether a wait of the calling thread counts. On a GPU the backward pass runs in autograd's thread."""
+        if self._autograd_ends:
+            return False
+        return get_ident() == self._main or sys.modules["torch"]._C._current_graph_task_id() != -1
+
+    def _around_collective(self, name: str, original: Callable[..., Any]) -> Callable[..., Any]:
+        def collective(group: Any, *args: Any, **kwargs: Any) -> Any:
+            options = kwargs.get("opts", args[-1] if args else None)
+            synchronous = not getattr(options, "asyncOp", True)
+            event = self._device.begin() if synchronous and self._is_measured() else None
+            value = original(group, *args, **kwargs)
+            if event is not None:
+                self._device.end(event)
+            return value
+
+        # For a subclass in Python, pybind11 calls the Python method again unless the calling frame has its name.
+        collective.__code__ = collective.__code__.replace(co_name=name)
+        return _untraced(collective, original)
+
+    def _around_stream_wait(self, original: Callable[..., Any]) -> Callable[..., Any]:
+        def stream_wait(stream: Any, *args: Any, **kwargs: Any) -> Any:
+            caller: str = sys._getframe(1).f_globals.get("__name__", "")  # pyright: ignore[reportPrivateUsage]
+            event = self._device.begin(stream) if caller.startswith(FSDP) and self._is_measured() else None
+            value = original(stream, *args, **kwargs)
+            if event is not None:
+                self._device.end(event)
+            return value
+
+        return _untraced(stream_wait, original)
 
     def _around_first_use(self, original: Callable[..., Any]) -> Callable[..., Any]:
         """Each use of the tensor calls it, and only the first one waits."""
@@ -96,6 +140,7 @@ class Waits:
             node = next((each.grad_fn for each in outputs if getattr(each, "grad_fn", None) is not None), None)
             if node is None or self._autograd_ends or get_ident() != self._main or not _waits_at_the_end():
                 return original(outputs, *args, **kwargs)
+            self._device.note_compute_stream()
             event, computed = None, 0
 
             def note() -> None:
@@ -117,7 +162,7 @@ class Waits:
         return _untraced(backward, original)
 
     def _waited(self, event: Any, began: int) -> None:
-        """event: where the device was before, if there is one; began: when that was"""
+        """End a wait: on the device if `event` was recorded before it, or else on the host, from the time `began`."""
         if event is None:
             self._add(W_WAITED, began)
         else:

@@ -2,7 +2,10 @@
 
 - `RoundInterrupted` is raised only in the main thread, only in the function, never inside `Round.atomic()`. The handler
   of a real-time signal raises it, which also ends sleeps and waits for locks.
-- Communicators are aborted before the signal is sent: a thread that is blocked in a collective runs no Python.
+- With gloo, communicators are aborted before the signal is sent: a thread in a collective runs no Python.
+  With other backends the signal comes first. An aborted NCCL collective raises no error and leaves incomplete data, on
+  which the trainer would run until the abort has returned.
+- The abort waits for `atomic()`, so `atomic()` first waits for the GPU, whose queued collectives only an abort may end.
 - At some places no code could clean up after the exception (see `safe_points`). There the handler has itself called
   again as soon as possible, which is right after such a place, and the runtime thread repeats the signal.
 - `finally`, `except` and `__exit__` blocks that are at work on an exception have some seconds to end.
@@ -22,6 +25,9 @@ from time import monotonic, sleep
 from types import CodeType, FrameType, TracebackType
 from typing import Protocol, TypeVar
 
+from ...checkpoint_io.collective_errors import check_collectives
+from ..collectives.backends import backends
+from ..collectives.devices import await_queued_work
 from .agreed_stop import AgreedStop
 from .failure import frame_in_collective, user_place
 from .safe_points import HoldReason, codes_of_handlers, finishes, hold, imported
@@ -100,6 +106,8 @@ class FunctionCall:
         """Whether the main thread is in the training function. Written by the main thread only."""
         self.depth = 0
         """How many `atomic()` sections are open. Written by the main thread only."""
+        self.aborts_backends = False
+        """Whether the abort of backends other than gloo has begun. Written by the runtime thread only."""
         self.stop = AgreedStop(last_step)
         self.where = ""
         """Where the main thread was when the interrupt was wanted: `file:line` of user code."""
@@ -173,6 +181,11 @@ class FunctionCall:
             return self.wanted
 
     def enter_atomic(self) -> None:
+        """Open an atomic section. On a GPU, first wait for queued work and refuse if its results may be incomplete."""
+        if not self.depth and await_queued_work():
+            if self.aborts_backends:  # even in an `except` or `finally` block, which might save those results
+                raise RoundInterrupted(self.wanted)
+            check_collectives()
         self.depth += 1
         if self.wanted is not None and self.depth == 1 and not self._cleans_up(currentframe()):
             self.depth = 0
@@ -384,6 +397,8 @@ class Interrupter:
         self._next: float | None = None
         self._repeat_s = FIRST_REPEAT_S
         self._aborting: FunctionCall | None = None
+        self._aborted: FunctionCall | None = None
+        """The last call whose abort has returned."""
         self._told = 0
         self._remarks_told = 0
         self._kicked_at = 0.0
@@ -514,6 +529,11 @@ class Interrupter:
             if call.abort.quick:
                 self._abort(call)
                 return
+            if backends():
+                call.aborts_backends = True
+                self._kick(call)
+                self._repeat_s = FIRST_REPEAT_S
+                self._next = monotonic() + FIRST_REPEAT_S
             # In a thread of its own, since the abort may take seconds and the runtime thread has to listen.
             threading.Thread(target=self._abort, args=(call,), name="perdure-abort", daemon=True).start()
 
@@ -521,6 +541,7 @@ class Interrupter:
         call.abort.run()
         self._kick(call)
         if self.call is call:
+            self._aborted = call
             self._repeat_s = FIRST_REPEAT_S
             self._next = monotonic() + FIRST_REPEAT_S
             self._wake()
@@ -532,7 +553,8 @@ class Interrupter:
             if look is not None and now >= look:
                 self._kick(call)
             return
-        call.abort.again()
+        if self._aborted is call:
+            call.abort.again()
         self._kick(call)
         self._tell(call)
         if now - call.wanted_at > EAGER_S:

@@ -1,9 +1,11 @@
 """How torch, gloo and NCCL say that the other side is gone: a rank that fails with such an error is a victim."""
 
+from collections.abc import Collection
+
 from ...protocol.checked_step import PEER_REJECTED
 
-PEER_TYPES = frozenset({"DistBackendError", "DistStoreError", "DistNetworkError", PEER_REJECTED})
-"""Exception types that torch raises only for communication, and ours of a rank that others have stopped."""
+PEER_TYPES = frozenset({"DistStoreError", "DistNetworkError", PEER_REJECTED})
+"""Exception types that torch raises only for a lost connection, and ours for a rank that others have stopped."""
 
 # They count only in a RuntimeError, as torch raises it: a trainer's OSError about a broken pipe to its logger is its
 # own fault.
@@ -16,6 +18,7 @@ _PEER_WORDS = (
     "socket timeout",
     "application timeout caused pair closure",
     "remote process exited",
+    "closed by remote peer",
     "ncclremoteerror",
     "ncclsystemerror",
     "unhandled system error",
@@ -26,7 +29,23 @@ _PEER_WORDS = (
 )
 
 
-def blames_a_peer(message: str) -> bool:
-    """Whether a RuntimeError with this message says that another rank is gone."""
+_OWN_WORDS = (
+    *("ncclunhandledcudaerror", "unhandled cuda error", "ncclinvalidusage", "invalid usage"),
+    *("ncclinvalidargument", "invalid argument (run with", "ncclinternalerror", "internal error - please report"),
+    *("cuda error", "out of memory"),
+)
+"""NCCL's errors that are the rank's own, by name and by the text of `ncclGetErrorString`, and CUDA's."""
+
+
+def blames_a_peer(types: Collection[str], message: str) -> bool:
+    """Return whether an exception means that another rank is gone.
+
+    Args:
+        types: The names of the exception's class and, as far as they are known, of its base classes.
+        message: The exception's text.
+    """
     text = message.lower()
-    return any(words in text for words in _PEER_WORDS)
+    names_a_peer = any(words in text for words in _PEER_WORDS)
+    if "DistBackendError" in types:
+        return names_a_peer or not any(words in text for words in _OWN_WORDS)
+    return not PEER_TYPES.isdisjoint(types) or ("RuntimeError" in types and names_a_peer)

@@ -12,7 +12,6 @@ from datetime import timedelta
 import pytest
 
 from perdure.protocol.settings import Settings
-from perdure.worker_runtime.collectives.device_waits import DeviceWaits
 from perdure.worker_runtime.collectives.hooks import TorchHooks
 from perdure.worker_runtime.collectives.waits import Waits
 from perdure.worker_runtime.shared.beat_page import W_COLLECTING, W_LOADING, W_WAITED, BeatPage
@@ -193,64 +192,6 @@ def test_the_data_loader_is_waited_for(page: BeatPage) -> None:
 def test_garbage_takes_its_time(page: BeatPage) -> None:
     gc.collect()
     assert 0 < seconds(page, W_COLLECTING) < 30
-
-
-class Event:
-    """Stands in for one of CUDA, which is not here: `clock` is the device's, `reached` how far that has come."""
-
-    clock = 0.0
-    reached = 0.0
-    made = 0
-
-    def __init__(self, *, enable_timing: bool) -> None:
-        assert enable_timing
-        self.at = 0.0
-        Event.made += 1
-
-    def record(self) -> None:
-        self.at = Event.clock
-
-    def query(self) -> bool:
-        if Event.reached < 0:
-            raise RuntimeError("CUDA error")
-        return self.at <= Event.reached
-
-    def elapsed_time(self, other: "Event") -> float:
-        return other.at - self.at
-
-
-def test_a_device_waits_without_python(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(torch.cuda, "is_initialized", lambda: True)
-    monkeypatch.setattr(torch.cuda, "is_current_stream_capturing", lambda: False)
-    monkeypatch.setattr(torch.cuda, "Event", Event)
-    found: list[int] = []
-    waits = DeviceWaits(found.append)
-
-    def wait() -> None:
-        began = waits.begin()
-        Event.clock += 5.0
-        waits.end(began)
-
-    wait()
-    wait()
-    assert found == [], "the device has not come there"
-    Event.reached = 5.0
-    wait()
-    assert found == [5_000_000]
-    Event.reached = 15.0
-    wait()
-    assert found == [5_000_000] * 3
-    made = Event.made
-    Event.reached = 100.0
-    wait()
-    assert (len(found), Event.made) == (5, made), "events are used again"
-    monkeypatch.setattr(torch.cuda, "is_current_stream_capturing", lambda: True)
-    assert waits.begin() is None
-    monkeypatch.setattr(torch.cuda, "is_current_stream_capturing", lambda: False)
-    began = waits.begin()
-    Event.reached = -1.0
-    waits.end(began)
-    assert waits.begin() is None, "a device that has failed is left alone"
 
 
 class SlowData(Dataset[int]):

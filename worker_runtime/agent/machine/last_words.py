@@ -3,7 +3,7 @@
 import re
 from typing import NamedTuple
 
-from ...shared.peer_errors import PEER_TYPES, blames_a_peer
+from ...shared.peer_errors import blames_a_peer
 
 _PREFIX = re.compile(r"^\[(?:\w+ )?rank ?\d+\]:? ?", re.MULTILINE)
 """torch puts `[rank3]: ` before each line of a traceback once there is a process group."""
@@ -55,5 +55,5 @@ def exception_of(stderr: str) -> LastException | None:
     name, said = error["name"].rpartition(".")[2], error["text"] or ""
     # What led to it stands before it, if it was raised while that was handled.
     errors = [(each["name"].rpartition(".")[2], each["text"] or "") for each in _ERROR.finditer(text, text.find(_HEAD))]
-    peer_error = any(kind in PEER_TYPES or (kind == "RuntimeError" and blames_a_peer(what)) for kind, what in errors)
+    peer_error = any(blames_a_peer((kind,), what) for kind, what in errors)
     return LastException(name, f"{name}: {said}" if said else name, place, peer_error)
