@@ -155,7 +155,7 @@ def _entries() -> list[Entry]:
     bindings: Any = sys.modules["torch"]._C._distributed_c10d
     # From torch 2.15 on, a backend without a recorder of its own, such as nccl2, gets one under its name.
     names = {str(each.backend.name()) for each in backends() if hasattr(each.backend, "name")} - {"nccl"}
-    dumps = [("_dump_fr_trace_json", {}), ("_dump_nccl_trace_json", {})]
+    dumps: list[tuple[str, dict[str, str]]] = [("_dump_fr_trace_json", {}), ("_dump_nccl_trace_json", {})]
     entries: list[Entry] = []
     for function, options in [*dumps, *(("_dump_fr_trace_json", {"backend": name}) for name in sorted(names))]:
         with suppress(AttributeError, TypeError, RuntimeError):  # not in this torch, or the device has failed

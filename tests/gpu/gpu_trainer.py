@@ -1,0 +1,145 @@
+"""An ordinary trainer for cuda and NCCL, with one planned fault in each round. Ranks import it; tests do not.
+
+Each round restores the last checkpoint, trains two steps, saves, and then meets its fault. The round after the last
+fault trains again from the first step, without checkpoints, and reports the weights of both runs.
+"""
+
+import os
+import signal
+import sys
+import threading
+import time
+import traceback
+
+import torch
+import torch.distributed as dist
+from torch import nn
+from trainer_kit import say, tell, wait_said
+
+import perdure
+
+OWN_NCCL_ERROR = (
+    "NCCL error in: NCCLUtils.cpp:94, unhandled cuda error (run with NCCL_DEBUG=INFO for details)\n"
+    "ncclUnhandledCudaError: Call to CUDA function failed.\nLast error:\nCuda failure 2 'out of memory'"
+)
+
+
+class Training:
+    """A model with dropout under DistributedDataParallel."""
+
+    def __init__(self, round, device):
+        torch.manual_seed(0)
+        self.round, self.device = round, device
+        self.model = nn.Sequential(nn.Linear(4, 4), nn.Dropout(0.2), nn.Linear(4, 1)).to(device)
+        self.parallel = nn.parallel.DistributedDataParallel(self.model, device_ids=[device.index])
+        self.optimizer = torch.optim.SGD(self.model.parameters(), lr=0.01)
+        self.state = {"model": self.model}
+
+    def step(self, step):
+        """Queue one step, and return without waiting for the GPU."""
+        torch.manual_seed(step * 100 + self.round.rank)
+        loss = self.parallel(torch.randn(8, 4, device=self.device)).square().mean()
+        self.optimizer.zero_grad()
+        loss.backward()
+        self.optimizer.step()
+        return loss.detach()
+
+    def weights(self):
+        return [each.flatten().tolist() for each in self.model.parameters()]
+
+
+def strike(round, fault, device):
+    """Fail in the way that `fault` names."""
+    tell("strikes", round)
+    if fault == "exception":
+        raise ValueError(f"planned for round {round.index}")
+    if fault == "nccl":
+        raise dist.DistBackendError(OWN_NCCL_ERROR)
+    if fault == "sigkill":
+        os.kill(os.getpid(), signal.SIGKILL)
+    if fault == "memory":
+        torch.empty(1 << 40, device=device)
+    if fault == "sticky":
+        torch._assert_async(torch.zeros(1, device=device))
+        torch.cuda.synchronize(device)
+    with round.section("stall"):
+        time.sleep(1000)
+
+
+def announce_when_blocked(round, function):
+    """Let the culprit go on once the main thread waits in this function of the simulator."""
+
+    def watch():
+        functions = []
+        while not round.over and function not in functions:
+            time.sleep(0.01)
+            stack = traceback.walk_stack(sys._current_frames()[threading.main_thread().ident])
+            functions = [frame.f_code.co_name for frame, _ in stack]
+            del stack
+        tell("blocked", round, functions=functions)
+        say(f"blocked-{round.index}-{round.rank}")
+
+    threading.Thread(target=watch, daemon=True).start()
+
+
+def meet_fault(round, plan, device, function):
+    """The culprit fails when all other ranks are blocked. The others return."""
+    fault, _, culprit = plan
+    if round.rank != culprit:
+        announce_when_blocked(round, function)
+        return
+    for rank in set(range(round.world_size)) - {culprit}:
+        wait_said(f"blocked-{round.index}-{rank}")
+    strike(round, fault, device)
+
+
+def wait_for_culprit(training, place, step):
+    """Queue a step that cannot end without the culprit, and wait for it at `place`."""
+    round = training.round
+    if place == "collective":
+        dist.barrier(device_ids=[training.device.index])
+    loss = training.step(step)
+    if place == "item":
+        (loss + next(training.model.parameters()).sum()).item()
+    elif place == "save":
+        round.checkpointer.save(step, training.state)
+    elif place == "atomic":
+        with round.atomic():
+            torch.save(training.model.state_dict(), f"own-{round.index}-{round.rank}.pt")
+    elif place == "finally":
+        try:
+            training.weights()
+        finally:
+            round.checkpointer.save(step, training.state)
+    tell("went on", round)
+
+
+def run(plans, *, set_device=True):
+    """plans: for each round (fault, where the other ranks wait, the rank that fails)."""
+
+    @perdure.resilient
+    def train(round):
+        tell("entered", round, resume=round.resume and round.resume.step)
+        plan = plans[round.index] if round.index < len(plans) else (None, None, None)
+        place, device = plan[1], torch.device("cuda", round.local_rank)
+        if set_device:
+            torch.cuda.set_device(device)
+        if place in ("eager init", "lazy init"):
+            meet_fault(round, plan, device, "connect")
+        dist.init_process_group("nccl", device_id=None if place == "lazy init" else device)
+        training = Training(round, device)
+        step = (round.checkpointer.restore(training.state) or 0) + 2
+        training.step(step - 1)  # in its second step, DistributedDataParallel waits for the GPU
+        training.step(step)
+        round.ping(step)
+        round.checkpointer.save(step, training.state)
+        wait_said(f"published-{step}")
+        if place is not None:
+            meet_fault(round, plan, device, "synchronize")
+            wait_for_culprit(training, place, step + 1)
+        reference = Training(round, device)
+        for each in range(1, step + 1):
+            reference.step(each)
+        tell("finished", round, step=step, weights=training.weights(), reference=reference.weights())
+
+    train()

@@ -1,0 +1,95 @@
+"""Faults on simulated GPUs: healthy ranks keep their processes, the right rank is blamed, and the weights are exact."""
+
+import re
+from pathlib import Path
+
+import pytest
+
+pytestmark = pytest.mark.fault
+
+WAITS = {"soft_timeout": 70, "hard_timeout": 80}
+"""Far longer than any recovery: a rank that waits for one of these fails its test."""
+
+BLOCKED_IN = {
+    "collective": "barrier",
+    "item": "_kernel",
+    "save": "save",
+    "atomic": "enter_atomic",
+    "finally": "weights",
+    "eager init": "init_process_group",
+    "lazy init": "_verify_param_shape_across_processes",
+}
+"""For each place, a function that is on the stack of the waiting ranks."""
+
+
+def run_plans(launch, machine, plans, *, nproc=3, env=(), set_device=True, **settings):
+    """Run gpu_trainer.py to its end, check its weights, and return the job."""
+    job = launch(
+        f"import gpu_trainer; gpu_trainer.run({plans!r}, set_device={set_device})",
+        nproc=nproc,
+        torch=True,
+        env=machine.environment(Path(__file__).parent) | dict(env),
+        save=machine.directory.with_name("checkpoints"),
+        rank_section_timeouts="stall=0.5,checkpointing=100",
+        num_in_job_restarts=20,
+        section_warmup_timeout=0,
+        **WAITS | settings,
+    )
+    steps = 2 + sum(2 for _, place, _ in plans if "init" not in place)
+    for step in range(2, steps + 1, 2):
+        job.wait_log("checkpoint", f"step {step} (")
+        job.say(f"published-{step}")
+    assert job.wait_end() == 0, job.output()
+    job.assert_rounds(len(plans) + 1)
+    assert job.events("went on") == []
+    for each in job.events("blocked"):
+        assert BLOCKED_IN[plans[each.round][1]] in each.more["functions"], each
+    finished = [each.more for each in job.events("finished")]
+    assert [(each["step"], each["weights"]) for each in finished] == [(steps, finished[0]["reference"])] * nproc
+    return job
+
+
+def replaced(job):
+    """Return, for each fault, the ranks whose process was replaced."""
+    rounds = job.rounds()
+    return [
+        [rank for rank, each in sorted(rounds[index].items()) if each.key != rounds[index + 1][rank].key]
+        for index in range(len(rounds) - 1)
+    ]
+
+
+def blamed(job):
+    return [line["rank"] for line in job.log("recovered")]
+
+
+@pytest.mark.parametrize("fault", ["exception", "sigkill", "hang"])
+def test_survivors_keep_their_processes_wherever_they_wait(launch, machine, fault):
+    places = [("collective", 1), ("eager init", 2), ("item", 0), ("lazy init", 1), ("save", 2), ("atomic", 0)]
+    job = run_plans(launch, machine, [(fault, place, culprit) for place, culprit in places])
+    culprits = [culprit for _, culprit in places]
+    assert blamed(job) == culprits
+    assert replaced(job) == [[culprit] if fault == "sigkill" else [] for culprit in culprits]
+    assert list(job.folder.glob("own-*.pt")) == [], "the trainer has saved the result of an aborted collective"
+    if fault == "hang":
+        named = re.findall(r"never entered (\w+)", " ".join(line["text"] for line in job.log("hang")))
+        # A lazy connect precedes the first recorded collective.
+        assert named == ["all_reduce_barrier", "init_process_group", *["all_reduce"] * 3]
+
+
+def test_errors_of_cuda_and_nccl_are_the_ranks_own(launch, machine):
+    """Only a sticky error costs a process. The trainer never sets its device, and saves in a `finally` block."""
+    plans = [("memory", "item", 2), ("nccl", "finally", 1), ("sticky", "save", 2)]
+    job = run_plans(launch, machine, plans, set_device=False)
+    assert blamed(job) == [2, 1, 2]
+    assert replaced(job) == [[], [], [2]]
+    assert "Cuda failure 2 'out of memory'" in job.output()
+    assert "rank 1 failed in round 1:\nTraceback" in job.output()
+    slots = {each.pid: int(each.slot.rpartition("/")[2]) for each in job.events("entered")}
+    contexts = [call for call in machine.calls("context") if "health" not in call["thread"]]
+    assert {(call["pid"], call["gpu"]) for call in contexts} == set(slots.items())
+
+
+def test_a_hang_is_explained_without_the_flight_recorder(launch, machine):
+    job = run_plans(launch, machine, [("hang", "item", 1)], nproc=2, env={"TORCH_FR_BUFFER_SIZE": "0"})
+    assert "never entered collective" in job.log("hang")[0]["text"]
+    assert (blamed(job), replaced(job)) == ([1], [[]])
