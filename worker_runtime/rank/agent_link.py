@@ -294,7 +294,7 @@ class AgentLink(Generic[RunT]):
 
     def _locate(self, question: int) -> None:
         try:
-            found = operations(self._began_ns)
+            found = operations(self._began_ns, ask_device=True)
         except Exception as error:  # another version of torch, say
             self.note("warning", f"cannot tell in which operations this rank is: {type(error).__name__}: {error}")
             found = Operations()

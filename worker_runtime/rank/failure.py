@@ -9,7 +9,7 @@ from types import CodeType, FrameType
 from ...protocol.faults import DETAIL_LIMIT, NO_RESTORE, Fault, FaultKind
 from ...protocol.host.text import USER_TEXT_LIMIT, clean, clip
 from ...protocol.names import Slot
-from ..shared.peer_errors import PEER_TYPES, blames_a_peer
+from ..shared.peer_errors import blames_a_peer
 
 CHAIN_LIMIT = 32
 
@@ -91,12 +91,7 @@ def is_peer_error(error: BaseException) -> bool:
 
 
 def _is_peer_error(error: BaseException) -> bool:
-    kind = type(error)
-    if any(base.__name__ in PEER_TYPES for base in kind.__mro__):
-        return True
-    if not isinstance(error, RuntimeError):
-        return False
-    return blames_a_peer(_message(error))
+    return blames_a_peer([base.__name__ for base in type(error).__mro__], _message(error))
 
 
 def _message(error: BaseException) -> str:
