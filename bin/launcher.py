@@ -10,7 +10,9 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
+from ..protocol.host.urls import URL_RULE, url_fix
 from ..protocol.names import AgentName
+from ..protocol.settings_rules import ConfigurationError, Violation
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,8 +64,15 @@ def find_job(environ: Mapping[str, str], job: str | None) -> str:
 
 
 def find_run_dir(environ: Mapping[str, str], given: str | None, job: str) -> Path:
-    """The run directory, from the command line or PERDURE_RUN_DIR, or `perdure-runs/JOB` in the current one."""
-    return Path(given or environ.get("PERDURE_RUN_DIR") or os.path.join("perdure-runs", job)).absolute()
+    """The run directory, from the command line or PERDURE_RUN_DIR, or `perdure-runs/JOB` in the current one.
+
+    Raises:
+        ConfigurationError: If it is a URL.
+    """
+    named = given or environ.get("PERDURE_RUN_DIR") or os.path.join("perdure-runs", job)
+    if fix := url_fix(named):
+        raise ConfigurationError([Violation((), URL_RULE, fix, f"run directory {named}")])
+    return Path(named).absolute()
 
 
 def is_job_named(environ: Mapping[str, str], job: str | None, run_dir: str | None) -> bool:

@@ -14,6 +14,8 @@ from typing import Any, cast, get_args
 
 import msgspec
 
+from .host.urls import URL_RULE, url_fix
+
 Value = str | int | float | bool | None
 
 OFF = math.inf
@@ -164,13 +166,22 @@ def value_of(knob: Knob, given: object, *, text: bool) -> Value:
         case KnobKind.CHOICE:
             return given if isinstance(given, str) and given in knob.choices else None
         case KnobKind.FOLDER:
-            return given if isinstance(given, str) and given.startswith("/") and "\0" not in given else None
+            return directory_of(given)
         case KnobKind.MODULES:
             return modules_of(knob, given)
         case KnobKind.LIMITS:
             return changed_limits(knob, given)
         case KnobKind.SHARE:
             return share_of(given)
+
+
+def directory_of(given: object) -> str | None:
+    """Return `given` if it is an absolute path, else None. Raises Unusable for a URL."""
+    if not isinstance(given, str):
+        return None
+    if fix := url_fix(given):
+        raise Unusable(URL_RULE, fix)
+    return given if given.startswith("/") and "\0" not in given else None
 
 
 def seconds_of(given: object) -> float | None:

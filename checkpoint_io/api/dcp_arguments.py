@@ -14,6 +14,8 @@ from torch.distributed import distributed_c10d
 from torch.distributed.checkpoint.default_planner import DefaultLoadPlanner, DefaultSavePlanner
 from torch.distributed.checkpoint.filesystem import FileSystemReader, FileSystemWriter
 
+from ...protocol.host.urls import local_path
+
 _store_of: Any = vars(distributed_c10d)["_get_process_group_store"]
 
 
@@ -78,8 +80,10 @@ def folder_to_load(checkpoint_id: str | os.PathLike[str] | None, storage_reader:
 def _folder(checkpoint_id: str | os.PathLike[str] | None, storage: Any, else_: str) -> Path:
     if checkpoint_id is None and storage is None:
         raise ValueError(f"no folder is named: give checkpoint_id=PATH, or {else_}")
-    # torch, too, has the storage begin anew with the id if both are given.
-    return Path(os.path.abspath(storage.path if checkpoint_id is None else checkpoint_id))
+    if checkpoint_id is None:
+        return Path(os.path.abspath(local_path(storage.path, f"the path of {type(storage).__name__}")))
+    # As in torch, checkpoint_id overrides the path of the storage.
+    return Path(os.path.abspath(local_path(checkpoint_id, "checkpoint_id")))
 
 
 def check_save_planner(planner: Any) -> None:
