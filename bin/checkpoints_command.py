@@ -1,7 +1,7 @@
 """`perdure checkpoints`: lists, verifies, deletes and copies checkpoints.
 
-It needs no job and no controller, only the folders. So it does not know whether a job is writing there: an unfinished
-save that has changed within the last hour counts as one under way, and is not touched.
+It needs only the directories, no controller. Reading is always allowed. Without --force it does not change a directory
+that a running job owns. An unfinished checkpoint that has changed within the last hour is never deleted.
 """
 
 import argparse
@@ -17,9 +17,11 @@ from typing import NoReturn
 import msgspec
 from tqdm import tqdm
 
+from ..checkpoint_io.folder.claim import live_owner
 from ..checkpoint_io.format.names import published_name
 from ..protocol.exit_codes import ExitCode
 from ..protocol.host.signals import ENDING
+from ..protocol.host.urls import local_path
 from ..protocol.settings_rules import ConfigurationError
 from . import configuration
 from .checkpoint_copy import CopyError, PublishedSource, copy, take_key
@@ -74,7 +76,9 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     which.add_argument("--step", type=int, metavar="N", help="delete this step, and nothing else")
     made["prune"].add_argument("--yes", action="store_true", help="do it; without, only say what would be deleted")
     made["copy"].add_argument("--step", type=int, metavar="N", required=True, help="which one")
-    made["copy"].add_argument("to", type=Path, metavar="TO", help="the folder that will have the copy in it")
+    made["copy"].add_argument("to", metavar="TO", help="the folder that will have the copy in it")
+    for name in ("prune", "copy"):
+        made[name].add_argument("--force", action="store_true", help="change a directory even if a running job owns it")
 
 
 def add_folders(parser: argparse.ArgumentParser) -> None:
@@ -98,7 +102,12 @@ def whole_number(text: str) -> int:
 
 
 def main(args: argparse.Namespace) -> int:
-    """Carry out the command. Returns 0; 1 if a checkpoint is bad or there was an error; 78 if no folder is known."""
+    """Carry out the command.
+
+    Returns:
+        0 on success, 1 if a checkpoint is bad or an error occurred, 78 for a wrong or missing directory, and 96 if a
+        running job owns a directory that would be changed.
+    """
     try:
         folders = find_folders(args)
         return int(DOES[args.action or "list"](args, folders))
@@ -128,6 +137,14 @@ def find_folders(args: argparse.Namespace) -> TierFolders:
     return folders
 
 
+def directory(given: str) -> Path:
+    """Return the absolute path of a directory on the command line. Raises Failure for a URL."""
+    try:
+        return local_path(given, "the directory").absolute()
+    except ValueError as error:
+        raise Failure(str(error), ExitCode.USAGE) from None
+
+
 def there(folder: str | None, named: bool) -> Path | None:
     """The folder; None if it is configured and not here, since this may be another machine than the job's.
 
@@ -135,7 +152,7 @@ def there(folder: str | None, named: bool) -> Path | None:
     """
     if folder is None:
         return None
-    path = Path(folder).absolute()
+    path = directory(folder)
     if path.is_dir():
         return path
     if named:
@@ -173,6 +190,8 @@ def do_prune(args: argparse.Namespace, folders: TierFolders) -> ExitCode:
         doomed, why = chosen_for_step(rows, args.step)
         if not doomed:
             raise Failure(why)
+    if args.yes and not args.force:
+        refuse_owned({folder.parent for row in doomed for folder in row.folders}, "stop the job first")
     problems: list[str] = []
     for row in tqdm(doomed, unit="save", disable=None if args.yes else True, leave=False):
         verb = "deleting" if args.yes else "would delete"
@@ -188,20 +207,31 @@ def do_prune(args: argparse.Namespace, folders: TierFolders) -> ExitCode:
 
 
 def do_copy(args: argparse.Namespace, folders: TierFolders) -> ExitCode:
+    to = directory(args.to)
     if folders.save is None:
         raise Failure("only a published checkpoint can be copied; name the durable tier's folder with --save")
     folder = folders.save / published_name(args.step)
     if not folder.exists():
         raise Failure(f"step {args.step} is not published; {steps_of(read_rows(folders.save, None))}")
     source = PublishedSource(folder)
+    if not args.force:
+        refuse_owned([to], "copy to another directory")
     bar = tqdm(total=source.manifest.nbytes, unit="B", unit_scale=True, disable=None, leave=False)
     with signals_raise(), bar:
-        final = copy(source, args.to.absolute(), bar.update)
-        without_key = take_key(source, args.to.absolute())
+        final = copy(source, to, bar.update)
+        without_key = take_key(source, to)
     tell(f"copied step {args.step}, {size(source.manifest.nbytes)}, every byte verified: {final}")
     if without_key:
         print(f"perdure checkpoints: {without_key}", file=sys.stderr)
     return ExitCode.COMPLETED
+
+
+def refuse_owned(directories: Iterable[Path], fix: str) -> None:
+    """Raise Failure if a running job owns one of the directories."""
+    for path in sorted(directories):
+        if owner := live_owner(path):
+            text = f"{path} is in use by {owner}, which would not notice the change; nothing was changed"
+            raise Failure(f"{text}: {fix}, or add --force", ExitCode.DIRECTORY_IN_USE)
 
 
 DOES: dict[str, Callable[[argparse.Namespace, TierFolders], ExitCode]] = {

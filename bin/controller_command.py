@@ -17,6 +17,7 @@ import trio
 
 from ..controller.core.state.retries import Past
 from ..controller.journal.format import JournalError
+from ..controller.journal.identity import job_identity
 from ..controller.journal.lease import Lease, LeaseError, LeaseHeld, local_locks
 from ..controller.journal.limits_file import LimitsFile
 from ..controller.journal.replay import ReplayedJob, past_of
@@ -185,6 +186,7 @@ def _lead(
         if chosen.settings.calc_ft_timeouts:
             folder = Path(chosen.settings.ft_state_dir or directory.path)
             file = LimitsFile(folder, functools.partial(logbook.line, "limits", level="warning"))
+        keeps_saves = chosen.settings.save or chosen.settings.non_persistent_local_ckpt_dir
         options = ControllerOptions(
             job,
             attempt,
@@ -198,6 +200,7 @@ def _lead(
             limits_file=file,
             limits=file.read() if file is not None and not memory.recovered else (),
             node=find_node(os.environ),
+            identity=job_identity(directory, job, failover=args.deputy) if keeps_saves else None,
         )
         gc.set_threshold(COLLECT_AFTER)
         try:

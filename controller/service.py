@@ -26,6 +26,7 @@ from dataclasses import dataclass, field
 import trio
 
 from ..protocol.chaos import ChaosPlan
+from ..protocol.checkpoints import JobIdentity
 from ..protocol.endpoint import Endpoint, EndpointError
 from ..protocol.exit_codes import code_of_signal
 from ..protocol.host.process_id import this_process
@@ -74,6 +75,7 @@ from .core.replicas.comparison import ReplicaComparison
 from .core.state import wording
 from .core.state.commands import Accept, Answer, Command, Direct, Finished, KeepLimits, Log, Refuse, Strike, need_sync
 from .core.state.events import (
+    REVISION,
     Attached,
     Event,
     LinkLost,
@@ -149,6 +151,8 @@ class ControllerOptions:
     """What was in it."""
     node: str = ""
     """This machine, as its agent calls it."""
+    identity: JobIdentity | None = None
+    """Under which identity the job owns its checkpoint directories; None if it has none."""
 
 
 Item = Received | Disconnected | StopAsked | Orphaned | Missed
@@ -308,6 +312,7 @@ class Controller:
             options.past,
             options.limits,
             options.node,
+            REVISION,
         )
         await self._decide([opened])
         state = self._memory.job.state
@@ -647,7 +652,8 @@ class Controller:
         peer = self._peers.newcomer(agent)
         if peer is not None:
             self._peers.accept(peer)
-            self._send(peer, 0, encode_body(Welcome(self._incarnation, self._memory.job.state.settings)))
+            welcome = Welcome(self._incarnation, self._memory.job.state.settings, self._options.identity)
+            self._send(peer, 0, encode_body(welcome))
 
     def _refuse(self, agent: AgentName, reason: str) -> None:
         self._log.line("refused", reason, level="error")

@@ -98,6 +98,7 @@ class SaveReport(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     seconds: how long it took, from the call of `save`.
     function: which of its job's resilient functions (0, 1, ...) made it; told of what was found in a folder.
     alone: the save goes to no other tier; told by ranks of their own shards.
+    unconfirmed: the shard was found in a local directory in which no checkpoint has been complete yet.
     """
 
     save: SaveId
@@ -112,6 +113,7 @@ class SaveReport(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     why: str = ""
     function: int = 0
     alone: bool = False
+    unconfirmed: bool = False
 
 
 class SaveReports(msgspec.Struct, frozen=True, tag="save_reports"):
@@ -121,13 +123,27 @@ class SaveReports(msgspec.Struct, frozen=True, tag="save_reports"):
 
 
 class BadFolder(msgspec.Struct, frozen=True, array_like=True):
-    """The folder of a tier cannot be written on a node.
+    """A node cannot use the directory of a tier.
 
-    why: what cannot be done, and what the system says.
+    why: the operation that failed and its error, or the job that owns the directory.
+    in_use: another job owns the directory.
     """
 
     tier: Tier
     why: str
+    in_use: bool = False
+
+
+class JobIdentity(msgspec.Struct, frozen=True):
+    """Identifies a job as the owner of checkpoint directories.
+
+    token: random, and stored in the run directory. All controllers and attempts that use this run directory share it.
+    name, run_dir: for error messages.
+    """
+
+    token: str
+    name: str
+    run_dir: str
 
 
 class ShardPlace(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -262,6 +278,7 @@ class DepotOrders(msgspec.Struct, frozen=True, omit_defaults=True):
     """All that one agent's depot should have done; an order stands until a report says that it is done.
 
     sweep: what is to be done last, when the agent's ranks have left; no report tells of it.
+    confirmed: a local checkpoint has been complete; see `checkpoint_io/folder/unconfirmed.py`.
     """
 
     publish: tuple[Publish, ...] = ()
@@ -269,6 +286,7 @@ class DepotOrders(msgspec.Struct, frozen=True, omit_defaults=True):
     certify: tuple[Certify, ...] = ()
     replicate: tuple[Replicate, ...] = ()
     sweep: tuple[Sweep, ...] = ()
+    confirmed: bool = False
 
 
 NO_ORDERS = DepotOrders()

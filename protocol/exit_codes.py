@@ -35,7 +35,9 @@ class ExitCode(IntEnum):
     CONTROLLER_LOST = 94
     """An agent was without a controller for `controller_timeout`."""
     CHECKPOINTS_SPENT = 95
-    """Every checkpoint that can be reached is bad, or was resumed from in vain."""
+    """Every reachable checkpoint is bad, made the training fail, or lacks shards of the local tier."""
+    DIRECTORY_IN_USE = 96
+    """Another running job owns a checkpoint directory of this job, or has taken it over."""
     STATE_MISMATCH = 97
     """The state that the trainer gives to `restore` does not fit the checkpoint, holds values that need trust, or
     lacks the place of its data; or the trainer begins anew without `restore`."""

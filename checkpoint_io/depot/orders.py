@@ -11,6 +11,7 @@ Rules.
    At the end of the job nothing is tried again.
 3. Publishing comes one after the other, oldest first, as given; so does pruning. A few replicas are fetched at once.
 4. Nothing here raises: whatever goes wrong is reported, or a line in the log.
+5. Ownership of the directory is checked before every order, so a job that has lost it commits and deletes nothing.
 """
 
 import os
@@ -23,6 +24,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
+import msgspec
 import trio
 
 from ...protocol.checkpoints import (
@@ -53,9 +55,11 @@ from ..folder.catalog import (
     scan_durable,
     scan_local,
 )
+from ..folder.claim import DirectoryInUse
 from ..folder.differing import differing_lines
 from ..folder.prune import prune, sweep
 from ..folder.publish import PublishFailed, publish
+from ..folder.unconfirmed import is_unconfirmed
 from ..format.names import local_name, local_save, saving_save
 from ..format.save_index import Differing
 from ..format.sidecar import BadFormat
@@ -110,9 +114,20 @@ class _Lane:
 
 
 class Work:
-    """All orders of one depot. Runs its tasks in `nursery`; `tell` and `log` must return at once."""
+    """All orders of one depot. Runs its tasks in `nursery`; `tell` and `log` must return at once.
 
-    def __init__(self, begin: Begin, nursery: trio.Nursery, tell: Tell, log: Log) -> None:
+    check_owner: called in a worker thread before a tier is changed; see `Ownership.check`.
+    """
+
+    def __init__(
+        self,
+        begin: Begin,
+        nursery: trio.Nursery,
+        tell: Tell,
+        log: Log,
+        check_owner: Callable[[Tier], None] = lambda tier: None,
+    ) -> None:
+        self._check_owner = check_owner
         self._begin = begin
         self._nursery = nursery
         self._tell = tell
@@ -157,8 +172,13 @@ class Work:
         self._tell_news()
         await self._until_done(Publish, Prune, Certify)
         for order in self._sweeps:
-            await trio.to_thread.run_sync(carry_out_sweep, order, self._begin, abandon_on_cancel=True)
+            await trio.to_thread.run_sync(self._sweep, order, abandon_on_cancel=True)
         await self._until_done(Replicate)  # a copy that is given up removes its files
+
+    def _sweep(self, order: Sweep) -> None:
+        with suppress(DirectoryInUse, OSError):
+            self._check_owner(order.tier)
+            carry_out_sweep(order, self._begin)
 
     async def _until_done(self, *kinds: type[AnOrder]) -> None:
         while any(isinstance(order, kinds) for order in self._pending):
@@ -233,8 +253,9 @@ class Work:
     def _run(self, call: _Call, token: trio.lowlevel.TrioToken) -> None:
         """In the thread."""
         try:
+            self._check_owner(_tier_of(call.order))
             call.reports = carry_out(call.order, self._begin, call.differing.append, call.warnings.append, self._over)
-        except (OrderFailed, PublishFailed, FetchError, BadFormat, OSError) as error:
+        except (OrderFailed, DirectoryInUse, PublishFailed, FetchError, BadFormat, OSError) as error:
             call.why = str(error)
             call.error = (error.errno or 0) if isinstance(error, OSError) else 0
         except Exception as error:
@@ -270,6 +291,12 @@ class Work:
 
 
 # ---- the work itself, in threads ------------------------------------------------------------------------------
+
+
+def _tier_of(order: AnOrder) -> Tier:
+    if isinstance(order, Prune):
+        return order.tier
+    return Tier.LOCAL if isinstance(order, Replicate) else Tier.DURABLE
 
 
 def carry_out(
@@ -384,7 +411,10 @@ def local_stock(begin: Begin) -> FolderStock:
     os.makedirs(home, exist_ok=True)
     sweep(home)
     sweep_fetches(home)
-    return FolderStock(reports_of(scan_local(Path(begin.local), begin.node)))
+    reports = reports_of(scan_local(Path(begin.local), begin.node))
+    if is_unconfirmed(home):
+        reports = tuple(msgspec.structs.replace(report, unconfirmed=True) for report in reports)
+    return FolderStock(reports)
 
 
 def durable_stock(begin: Begin) -> FolderStock:

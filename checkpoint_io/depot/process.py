@@ -3,6 +3,7 @@
     main ── run ─┬─ _listen     orders of the agent, over their socket
                  ├─ _speak      what became of them, and what is here
                  ├─ DepotServer serves this node's shards, if there is a local tier
+                 ├─ Ownership   refreshes this job's claims on the directories
                  ├─ Work        a thread for each order
                  └─ _take_stock what is here, for each new session of the agent with a controller
 
@@ -40,7 +41,9 @@ from ...protocol.messages.agent_depot import (
 )
 from ...protocol.messages.log_line import LogLine
 from ...protocol.transport.wire import WireError
+from ..folder.unconfirmed import UnconfirmedMarker
 from .orders import FolderStock, Work, durable_stock, local_stock
+from .ownership import RELEASE_S, Ownership
 from .server import DepotServer
 from .stream import Frames, send_frame
 
@@ -85,6 +88,9 @@ class Depot:
         self._tried = trio.Event()
         self._tried.set()
         self._lookers = trio.CapacityLimiter(LOOKERS)
+        self._marker: UnconfirmedMarker | None = None
+        """Of the local directory, once this job owns it."""
+        self._is_confirmed = False
 
     async def run(self) -> None:
         with trio.fail_after(BEGIN_S):
@@ -97,10 +103,15 @@ class Depot:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._speak)
             await self._start_server(begin, nursery)
-            work = Work(begin, nursery, self._done, self._log)
-            within_s = await self._listen(begin, work, nursery)
+            ownership = Ownership(begin, lambda conflict: self._say(Tried((conflict,))), self._log)
+            nursery.start_soon(ownership.keep)
+            work = Work(begin, nursery, self._done, self._log, ownership.check)
+            within_s = await self._listen(begin, work, ownership, nursery)
             with trio.move_on_after(within_s):
                 await work.finish()
+            async with trio.open_nursery() as leaving:
+                leaving.start_soon(self._settle_marker)
+                leaving.start_soon(ownership.release)
             with trio.move_on_after(FLUSH_S):
                 await self._flushed.wait()
                 await self._tried.wait()  # its file would stay until the next job
@@ -119,7 +130,7 @@ class Depot:
         nursery.start_soon(server.serve)
         self._address = server.wire.address
 
-    async def _listen(self, begin: Begin, work: Work, nursery: trio.Nursery) -> float:
+    async def _listen(self, begin: Begin, work: Work, ownership: Ownership, nursery: trio.Nursery) -> float:
         """Obey until the agent says that the job is over, or is gone; how long the end may take."""
         while (frame := await self._frames.next()) is not None:
             message = decode_to_depot(frame)
@@ -128,16 +139,40 @@ class Depot:
             if isinstance(message, Order):
                 if message.session != self._session:
                     self._session = message.session
-                    nursery.start_soon(self._take_stock, begin)
+                    nursery.start_soon(self._take_stock, begin, ownership)
+                if message.orders.confirmed and not self._is_confirmed:
+                    self._is_confirmed = True
+                    nursery.start_soon(self._update_marker)
                 work.order(message.session, message.orders)
         return ORPHAN_S
 
-    async def _take_stock(self, begin: Begin) -> None:
-        """Tell what is here. Not before the durable tier has been looked through: a job that is told of nothing begins
-        anew. A node's own disk is not waited for so long: what it holds may be told later, or be elsewhere too."""
+    async def _update_marker(self) -> None:
+        if self._marker is not None:
+            update = self._marker.confirm if self._is_confirmed else self._marker.create_if_empty
+            await trio.to_thread.run_sync(update, abandon_on_cancel=True)
+
+    async def _settle_marker(self) -> None:
+        """At the end of the job, keep the marker only beside shards that are unconfirmed."""
+        if self._marker is not None:
+            settle = self._marker.confirm if self._is_confirmed else self._marker.remove_if_empty
+            with trio.move_on_after(RELEASE_S):
+                await trio.to_thread.run_sync(settle, abandon_on_cancel=True)
+
+    async def _take_stock(self, begin: Begin, ownership: Ownership) -> None:
+        """Claim the directories and report the checkpoints in them. Report none if another job owns a directory.
+
+        The report waits for the scan of the durable tier, because an empty report would start the job from step 0. It
+        waits only LOOK_S for the local disk, whose checkpoints may follow later or have replicas on other nodes.
+        """
         self._looking.cancel()
         with trio.CancelScope() as self._looking:
-            await self._try_folders(begin)
+            unwritable = await self._try_folders(begin)
+            if not await ownership.acquire(unwritable):
+                return
+            if begin.local is not None and begin.job is not None and Tier.LOCAL not in unwritable:
+                self._marker = self._marker or UnconfirmedMarker(Path(begin.local) / begin.node)
+                with trio.move_on_after(FLUSH_S):
+                    await self._update_marker()
             async with trio.open_nursery() as nursery:
                 local, durable = _Look(begin.local, local_stock), _Look(begin.save, durable_stock)
                 nursery.start_soon(self._look, local, begin)
@@ -152,8 +187,8 @@ class Depot:
                     await local.done.wait()
                     self._found(local.stock.reports)
 
-    async def _try_folders(self, begin: Begin) -> None:
-        """Whether saves can be written here is to be known before the first one."""
+    async def _try_folders(self, begin: Begin) -> set[Tier]:
+        """Report and return the tiers that this node cannot write, so that this is known before the first save."""
         local = None if begin.local is None else f"{begin.local}/{begin.node}"
         self._tried = trio.Event()
         bad: list[BadFolder] = []
@@ -170,6 +205,7 @@ class Depot:
         self._tried.set()
         if bad:
             self._say(Tried(tuple(bad)))
+        return {folder.tier for folder in bad}
 
     async def _look(self, look: "_Look", begin: Begin) -> None:
         """Until it succeeds: an error may be gone a little later, and a file system that stands still may go on."""

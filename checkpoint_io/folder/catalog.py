@@ -431,6 +431,8 @@ def scan_local(local_dir: Path, node: str) -> list[FoundSave]:
 
 
 def _look_local(folder: Path, node: str) -> list[FoundSave]:
+    if folder.name.startswith(".perdure-"):
+        return []  # keys, claims and markers
     save = local_save(folder.name)
     if save is None:
         why = "is being deleted" if folder.name.startswith(TRASH) else "its name is none of perdure's"

@@ -16,6 +16,7 @@ from ..checkpoints import (
     BadFolder,
     Certify,
     DepotOrders,
+    JobIdentity,
     Prune,
     Publish,
     Replicate,
@@ -25,6 +26,7 @@ from ..checkpoints import (
     SaveReports,
     Tier,
 )
+from ..host.process_id import ProcessId
 from ..host.text import clean
 from ..keys import JobKeys
 from .log_line import LogLine
@@ -62,6 +64,7 @@ class Begin(msgspec.Struct, frozen=True, tag="begin"):
     host: where others reach this node.
     keys: None if the job runs in plain text.
     durable: this depot is one of those that look through the durable tier.
+    job, agent: in whose name the depot claims the directories; without them it claims nothing.
     """
 
     node: str
@@ -71,6 +74,8 @@ class Begin(msgspec.Struct, frozen=True, tag="begin"):
     limit_s: float
     keys: JobKeys | None
     durable: bool
+    job: JobIdentity | None = None
+    agent: ProcessId | None = None
 
 
 class Order(msgspec.Struct, frozen=True, tag="order"):
@@ -102,7 +107,7 @@ class FoundSaves(msgspec.Struct, frozen=True, tag="found"):
 
 
 class Tried(msgspec.Struct, frozen=True, tag="tried"):
-    """Folders that cannot be written on this node. Comes before what was found, and only if there is one."""
+    """Directories that this node cannot write, or that another job owns. Precedes the inventory."""
 
     bad: tuple[BadFolder, ...]
 
@@ -197,6 +202,8 @@ def _cleaned(message: Any) -> Any:
     if isinstance(message, FoundSaves | SaveReports):
         reports = tuple(msgspec.structs.replace(report, why=clean(report.why)) for report in message.reports)
         return msgspec.structs.replace(message, reports=reports)
+    if isinstance(message, Tried):
+        return Tried(tuple(msgspec.structs.replace(folder, why=clean(folder.why)) for folder in message.bad))
     texts = {name: getattr(message, name) for name in ("why", "text") if hasattr(message, name)}
     return msgspec.structs.replace(message, **{name: clean(text) for name, text in texts.items()})
 

@@ -21,6 +21,7 @@ from ..checkpoints import (
     BadFolder,
     DepotOrders,
     FaultRate,
+    JobIdentity,
     Resume,
     SaveId,
     SaveReport,
@@ -240,7 +241,7 @@ class Stock(msgspec.Struct, frozen=True, tag="stock"):
 
 
 class Unwritable(msgspec.Struct, frozen=True, tag="unwritable"):
-    """Folders of checkpoints that were tried on this agent's node and cannot be written. Told before the stock."""
+    """Checkpoint directories that this agent's node cannot write, or that another job owns. Sent before the stock."""
 
     folders: tuple[BadFolder, ...]
 
@@ -381,10 +382,14 @@ class Harm(msgspec.Struct, frozen=True, tag="harm"):
 
 
 class Welcome(msgspec.Struct, frozen=True, tag="welcome"):
-    """The controller accepts the agent. `settings` are the job's: they count, whatever the agent was given."""
+    """The controller accepts the agent. `settings` are the job's: they count, whatever the agent was given.
+
+    job: under which identity the agent's checkpoint daemon claims the directories; None without checkpoints.
+    """
 
     incarnation: int
     settings: Settings
+    job: JobIdentity | None = None
 
 
 class Refused(msgspec.Struct, frozen=True, tag="refused"):

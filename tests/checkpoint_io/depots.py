@@ -10,7 +10,8 @@ import time
 from pathlib import Path
 from typing import TypeVar
 
-from perdure.protocol.checkpoints import NO_ORDERS, DepotOrders, SaveReport
+from perdure.protocol.checkpoints import NO_ORDERS, DepotOrders, JobIdentity, SaveReport
+from perdure.protocol.host.process_id import this_process
 from perdure.protocol.keys import JobKeys
 from perdure.protocol.messages.agent_depot import (
     Begin,
@@ -44,6 +45,7 @@ class DepotProcess:
         local: Path | None = None,
         limit_s: float = 20.0,
         durable: bool = True,
+        job: JobIdentity | None = None,
     ) -> None:
         ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_STREAM)
         self.sock = ours
@@ -58,7 +60,7 @@ class DepotProcess:
         self._address = ""
         self._waiting: list[FromDepot] = []
         folders = (None if save is None else str(save), None if local is None else str(local))
-        self.tell(Begin(node, "127.0.0.1", *folders, limit_s, keys, durable))
+        self.tell(Begin(node, "127.0.0.1", *folders, limit_s, keys, durable, job, this_process()))
 
     def __enter__(self) -> "DepotProcess":
         return self

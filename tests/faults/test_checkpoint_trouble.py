@@ -12,6 +12,8 @@ from textwrap import dedent
 
 import pytest
 
+from perdure.checkpoint_io.folder.claim import CLAIM
+
 from .cluster import freeze, pids, stamp, wait_new
 from .harness import Job
 from .processes import Usage, command_of, descendants_of, processes_with, state_of
@@ -67,9 +69,11 @@ def wait_next(job: Job, folder: Path, *, after: int | None = None) -> int:
 
 
 def unfinished(folder: Path) -> list[str]:
-    """Whatever is neither published nor the tracker, of files and folders."""
+    """Whatever is not published, the tracker or a claim, of files and folders."""
     whole = {"latest_checkpointed_iteration.txt", *(f"iter_{step:07d}" for step in published(folder))}
-    strange = [name for name in os.listdir(folder) if name not in whole and name != "filler"]
+    strange = [
+        name for name in os.listdir(folder) if name not in whole and name != "filler" and not name.startswith(CLAIM)
+    ]
     for name in whole & set(os.listdir(folder)):
         if name.startswith("iter_"):
             strange += [

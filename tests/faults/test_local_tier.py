@@ -16,6 +16,8 @@ from typing import Any
 
 import pytest
 
+from perdure.checkpoint_io.folder.claim import CLAIM
+
 from .cluster import core_of, freeze, lose_node, of_node, pids, ranks_of, reserves, wait_gone
 from .harness import Event, Job, Seats
 
@@ -110,7 +112,8 @@ def local_folder(folder: Path, node: str, step: int) -> Path:
 
 
 def names_of(folder: Path, node: str) -> list[str]:
-    return sorted(path.name for path in (folder / "local" / node).iterdir())
+    """Everything in the node's directory, apart from the claims of a running job."""
+    return sorted(path.name for path in (folder / "local" / node).iterdir() if not path.name.startswith(CLAIM))
 
 
 def steps_of(folder: Path, node: str) -> list[int]:

@@ -8,7 +8,17 @@ import msgspec
 
 from perdure.controller.core.job import Job
 from perdure.controller.core.state.commands import Accept, Command, Direct, Finished, Log, Refuse, need_sync
-from perdure.controller.core.state.events import Attached, Event, JournalEntry, LinkLost, Opened, Silent, Tick, event_of
+from perdure.controller.core.state.events import (
+    REVISION,
+    Attached,
+    Event,
+    JournalEntry,
+    LinkLost,
+    Opened,
+    Silent,
+    Tick,
+    event_of,
+)
 from perdure.controller.peers import Peer, Peers
 from perdure.protocol.messages.codec import decode_from_agent, encode_body, pack, unpack
 from perdure.protocol.messages.controller_agent import Acknowledge, Hello, Refused, Welcome
@@ -65,7 +75,10 @@ class SimController:
         incarnation = self.job.state.incarnation + 1
         self.clock.say("controller", f"incarnation {incarnation}")
         wall = 1_000_000.0 + self.clock.now
-        self.decide(Opened("job", 1, incarnation, self.world.expected, self.world.settings, wall, past=self.world.past))
+        world = self.world
+        self.decide(
+            Opened("job", 1, incarnation, world.expected, world.settings, wall, past=world.past, revision=REVISION)
+        )
         self._look_for_silence(incarnation)
 
     def crash(self) -> None:

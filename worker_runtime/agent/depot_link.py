@@ -20,8 +20,18 @@ from collections.abc import Callable, Mapping
 import trio
 
 from ...checkpoint_io.depot.stream import Frames, send_frame
-from ...protocol.checkpoints import NO_ORDERS, DepotOrders, Publish, Replicate, SaveEvent, SaveReport, SaveReports
+from ...protocol.checkpoints import (
+    NO_ORDERS,
+    DepotOrders,
+    JobIdentity,
+    Publish,
+    Replicate,
+    SaveEvent,
+    SaveReport,
+    SaveReports,
+)
 from ...protocol.host.children import RestartLimiter, exit_code, start
+from ...protocol.host.process_id import this_process
 from ...protocol.keys import JobKeys
 from ...protocol.messages.agent_depot import (
     BadFrame,
@@ -269,14 +279,19 @@ class DepotLink:
         self._deliver(SaveReports(reports))
 
 
-def begin_of(options: AgentOptions, settings: Settings, host: str, keys: JobKeys | None) -> Begin | None:
+def begin_of(
+    options: AgentOptions, settings: Settings, host: str, keys: JobKeys | None, job: JobIdentity | None = None
+) -> Begin | None:
     """The first message to a depot of this agent; None if the job keeps no checkpoints.
 
     host: this host's address, as other nodes reach it
     keys: of the present connection to the controller; None for plain text
+    job: the identity under which the depot claims the directories
     """
     save, local = settings.save, settings.non_persistent_local_ckpt_dir
     if save is None and local is None:
         return None
     durable = options.order < STOCKTAKERS
-    return Begin(options.node, host, save, local, settings.save_timeout, keys, durable)
+    return Begin(
+        options.node, host, save, local, settings.save_timeout, keys, durable, job, this_process() if job else None
+    )

@@ -28,6 +28,7 @@ _PHASES: dict[JobPhase, Phase] = {
 }
 
 _RUN = Phase.RUN  # Python 3.11 is slow to find a member in its enum
+_CONFIRMED = DepotOrders(confirmed=True)
 
 
 def answer(job: JobState) -> list[Direct]:
@@ -46,7 +47,7 @@ def answer(job: JobState) -> list[Direct]:
             directive = _with_seats(directive, job.round, agent, seats)
         if agent.singled_out or job.round.shown:
             directive = _with_slot_orders(directive, job.round, agent)
-        if depots_work and (depot := _for_depot(job, agent)) != NO_ORDERS:
+        if depots_work and (depot := _for_depot(job, agent, shared.depot)) != shared.depot:
             directive = msgspec.structs.replace(directive, depot=depot)
         if (before := job.sent.get(name)) != directive:
             job.sent[name] = directive
@@ -68,7 +69,10 @@ def _only_aborts(before: Directive | None, abort: Directive) -> bool:
 def _shared(job: JobState) -> Directive:
     """What all agents are told."""
     phase, round = _PHASES[job.phase], job.round
-    common = Directive(NO_ROUND, phase, cause=job.reason, code=job.code, completed=job.completed, epoch=job.epoch)
+    depot = _CONFIRMED if job.revision and job.saves.last_local is not None else NO_ORDERS
+    common = Directive(
+        NO_ROUND, phase, cause=job.reason, code=job.code, completed=job.completed, epoch=job.epoch, depot=depot
+    )
     if not round.seats:
         return common if phase is Phase.END else msgspec.structs.replace(common, phase=Phase.HOLD)
     cause = (
@@ -125,8 +129,8 @@ def _with_slot_orders(directive: Directive, round: RoundState, agent: AgentRecor
     return msgspec.structs.replace(directive, kill=kill, generations=generations, show=show, drained=drained)
 
 
-def _for_depot(job: JobState, agent: AgentRecord) -> DepotOrders:
-    """All that the depot of `agent` is to do."""
+def _for_depot(job: JobState, agent: AgentRecord, shared: DepotOrders) -> DepotOrders:
+    """Return the orders for the depot of `agent`, including the `shared` ones that all depots get."""
     saves, name, node = job.saves, agent.name, agent.node
     publish = tuple(each.order for each in saves.publications.values() if each.agent == name)
     prune = [Prune(save, Tier.DURABLE) for save, whose in saves.durable_prunes.items() if whose == name]
@@ -136,7 +140,7 @@ def _for_depot(job: JobState, agent: AgentRecord) -> DepotOrders:
         prune += [Prune(save, Tier.LOCAL) for save in saves.local_prunes.get(node, ())]
         replicate = tuple(saves.replicas.get(node, {}).values())
     sweep = _sweeps(job, agent) if job.phase in ENDING else ()
-    return DepotOrders(publish, tuple(prune), certify, replicate, sweep=sweep)
+    return DepotOrders(publish, tuple(prune), certify, replicate, sweep, shared.confirmed)
 
 
 def _sweeps(job: JobState, agent: AgentRecord) -> tuple[Sweep, ...]:

@@ -7,13 +7,11 @@ from ....protocol.host.text import counted
 from ..agents.intake import exit_status
 from ..agents.links import tell_newcomers
 from ..saves import folders, orders
+from ..saves.resume_wait import STOCK_TIMEOUT_S, give_up_inventories
 from ..state import wording
 from ..state.job_state import JobState
 from ..state.phase import JobPhase, Timer
 from ..state.roster import COMING, LEAVING, SlotRecord, Standing
-
-STOCK_TIMEOUT_S = 30.0
-"""How long the first round waits for the agents to say which checkpoints they have found."""
 
 
 def _is_complete(job: JobState) -> bool:
@@ -138,12 +136,11 @@ def _has_taken_stock(job: JobState) -> bool:
     if not job.is_due(Timer.STOCK) and not job.is_due(Timer.FORMING):
         return False
     if missing:
-        who = wording.listing(agent.name for agent in job.roster.agents.values() if agent in missing)
-        text = f"starting without the checkpoints of {who}: not told within {STOCK_TIMEOUT_S:g} s what is there"
+        give_up_inventories(job)
     else:
         saves = wording.listing(map(str, job.saves.publications))
         text = f"starting without {saves}, of an earlier job: not published within {STOCK_TIMEOUT_S:g} s"
-    job.tell("stock_late", text, level="warning")
+        job.tell("stock_late", text, level="warning")
     return True
 
 

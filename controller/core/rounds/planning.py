@@ -2,7 +2,7 @@
 
 from ....protocol.exit_codes import ExitCode
 from ..agents.intake import exit_status
-from ..saves import fault_rate, orders, retention
+from ..saves import fault_rate, orders, resume_wait, retention
 from ..saves.choose import NoCheckpoint, choose, tell_if_too_wide, tell_out_of_reach
 from ..state import wording
 from ..state.job_state import JobState, StopState
@@ -21,8 +21,9 @@ def begin_the_next_round(job: JobState) -> bool:
     roster, function, respawn = job.roster, job.completed, job.settings.respawn
     target = job.settings.active_world_size or roster.size
     may_wait = Timer.RESPAWN in job.timers and not job.is_due(Timer.RESPAWN)
-    # What was saved while there was no controller is published first, or all of it would be trained again.
-    if Timer.ATTACH in job.timers or (may_wait and job.round.untimed and orders.is_publishing(job)):
+    # Before revision 1 a round waited for a commit only after a controller restart.
+    is_old_wait = not job.revision and may_wait and job.round.untimed and orders.is_publishing(job)
+    if Timer.ATTACH in job.timers or resume_wait.continues(job) or is_old_wait:
         return False
     # Thousands of reports may come while the job waits: candidates are sought only when that may change something.
     wanted = min(target, roster.not_lost()) if may_wait else 0
@@ -36,10 +37,17 @@ def begin_the_next_round(job: JobState) -> bool:
         job.closed.times.manned = job.now
     if is_held_back:
         return False
-    job.timers.pop(Timer.RESPAWN, None)
     index = job.round.index + 1
     if refusal := _refusal(job, index):
         return job.end(ExitCode.BUDGET_SPENT, refusal)
+    if resume_wait.begin(job):
+        return False
+    return _plan(job, index, ready, target)
+
+
+def _plan(job: JobState, index: int, ready: list[SlotRecord], target: int) -> bool:
+    """Assign the ranks, choose the checkpoint and open round `index`; or end the job if that is impossible."""
+    job.timers.pop(Timer.RESPAWN, None)
     minimum, multiple = job.settings.min_world_size, job.settings.world_size_multiple_of
     try:
         seats = place(ready, job.round.seats, world_size(len(ready), target, minimum, multiple))
@@ -47,7 +55,7 @@ def begin_the_next_round(job: JobState) -> bool:
     except CannotPlace as error:
         return _are_too_few(job, ready, error)
     except NoCheckpoint as error:
-        return job.end(error.code, f"{error}{_lastly(job)}")
+        return job.end(error.code, f"{error}{_lastly(job)}", fix=error.fix)
     if plan is None and index == 0 and job.keeps_saves:
         job.tell("no_resume", f"{NO_CHECKPOINT}; what the trainer loads by itself is not known here")
     _tell_what_was_left(job, plan, index)

@@ -94,24 +94,26 @@ def phase_times(old: RoundState, new: RoundState) -> dict[str, float | None]:
     if old.untimed or new.untimed:
         return {}
     manned = old.times.quiesced if old.times.manned is None else old.times.manned
+    waited = old.times.resume_wait
     return {
         "abort_ms": wording.milliseconds(old.times.fault, old.times.quiesced),
         "respawn_ms": wording.milliseconds(old.times.quiesced, manned),
-        "backoff_ms": wording.milliseconds(manned, new.times.planned),
+        "backoff_ms": wording.milliseconds(manned, new.times.planned if waited is None else waited),
+        **({} if waited is None else {"checkpoint_ms": wording.milliseconds(waited, new.times.planned)}),
         "enter_ms": wording.milliseconds(new.times.planned, new.times.entered),
         "total_ms": wording.milliseconds(old.times.fault, new.times.entered),
     }
 
 
 def timing(phases: dict[str, float | None]) -> str:
-    """`9.0 ms (abort 6.2, enter 2.8)`. respawn: until the processes of the next round were there. backoff: idle, on
-    purpose. Both are said only where there was such a wait.
+    """`9.0 ms (abort 6.2, enter 2.8)`. Three further phases appear only if there was such a wait: respawn (for new
+    processes), backoff (idle on purpose) and checkpoint (for a commit or an inventory).
     """
     if not phases:
         return "not timed: a controller died meanwhile"
-    names = {"abort_ms": "abort", "respawn_ms": "respawn", "backoff_ms": "backoff", "enter_ms": "enter"}
+    names = {f"{word}_ms": word for word in ("abort", "respawn", "backoff", "checkpoint", "enter")}
     always = ("abort_ms", "enter_ms")
-    told = ", ".join(f"{word} {phases[key]}" for key, word in names.items() if phases[key] or key in always)
+    told = ", ".join(f"{word} {phases[key]}" for key, word in names.items() if phases.get(key) or key in always)
     if phases["total_ms"] is None:
         return f"ended before all ranks had entered ({told.removesuffix(', enter None')} ms)"
     return f"{phases['total_ms']} ms ({told})"

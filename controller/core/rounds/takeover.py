@@ -12,7 +12,7 @@ from . import chaos, ending, hangs, planning, running, stopping
 def opened(job: JobState, event: Opened) -> None:
     first = job.incarnation == 0
     configuration.opened(job, event.settings, event.sources, first=first)
-    job.incarnation = event.incarnation
+    job.incarnation, job.revision = event.incarnation, max(job.revision, event.revision)
     former, job.node = job.node, event.node
     job.expected = event.expected or job.expected
     job.timers.clear()

@@ -22,6 +22,7 @@ from ..state.depots import Depots
 from ..state.job_state import JobState
 from ..state.resume_plan import PLACES_LIMIT, ResumePlan
 from ..state.saves import SaveRecord, age_of
+from . import partial
 
 PLACES_BYTES = 100_000
 """Of all places in what a rank is told, which is a packet of 128 KiB. A save that needs more, some 20,000 ranks in
@@ -32,10 +33,10 @@ _TOO_WIDE = f"the list of the nodes that have the shards takes more than the {PL
 
 
 class NoCheckpoint(Exception):
-    """There is none to resume from, and the job must not begin without. code: what it ends with."""
+    """No checkpoint is usable, and the job must not start without one. It ends with `code`; `fix` is for the user."""
 
-    def __init__(self, code: ExitCode, text: str) -> None:
-        self.code = code
+    def __init__(self, code: ExitCode, text: str, fix: str = "") -> None:
+        self.code, self.fix = code, fix
         super().__init__(text)
 
 
@@ -45,7 +46,7 @@ def choose(job: JobState, *, first: bool) -> ResumePlan | None:
     first: it is the first round of the job.
 
     Raises:
-        NoCheckpoint: `ckpt_step` is not there, or all that is there has been found bad.
+        NoCheckpoint: `ckpt_step` does not exist, or every checkpoint is bad or lacks local shards.
     """
     if job.completed and job.round.index + 1 == job.budget.first_round:
         _note_result(job)
@@ -53,9 +54,7 @@ def choose(job: JobState, *, first: bool) -> ResumePlan | None:
     wanted, reachable = job.settings.ckpt_step, job.depots.reachable()
     on_local = {record.save for record in allowed if record.local_is_good(reachable)}
     good = [record for record in allowed if record.durable_is_good or record.save in on_local]
-    were_good = (record.save for record in allowed if record.durable.complete or record.local.complete or record.spent)
-    left = left_behind(were_good, youngest=job.epoch)
-    for record in sorted(good, key=lambda record: (record.save not in left, record.step, *record.age), reverse=True):
+    for record in _best_first(job, good, allowed):
         plan = _on_local(record, job.depots, reachable) if record.save in on_local else None
         if plan is not None:
             return plan
@@ -73,11 +72,42 @@ def choose(job: JobState, *, first: bool) -> ResumePlan | None:
             f"every checkpoint that can be reached is bad, or was resumed from in vain: {which}; "
             "none was deleted. Look at them with `perdure checkpoints`; with another `save` folder none of them counts",
         )
+    if refusal := partial.refusal(job, allowed):
+        raise NoCheckpoint(ExitCode.CHECKPOINTS_SPENT, refusal, partial.FIX)
     return None
 
 
+def _best_first(job: JobState, records: Iterable[SaveRecord], allowed: list[SaveRecord]) -> list[SaveRecord]:
+    """Sort `records` by preference: the present branch first, then by step, then the youngest."""
+    were_good = (record.save for record in allowed if record.durable.complete or record.local.complete or record.spent)
+    left = left_behind(were_good, youngest=job.epoch)
+    return sorted(records, key=lambda record: (record.save not in left, record.step, *record.age), reverse=True)
+
+
+def better_if_committed(job: JobState) -> SaveRecord | None:
+    """Return the checkpoint whose pending commit would let the next round resume from a later step, if there is one."""
+    allowed, reachable = _allowed(job, first=False), job.depots.reachable()
+    pending: SaveRecord | None = None
+    for record in _best_first(job, allowed, allowed):
+        if pending is not None and record.step != pending.step:
+            break
+        if record.durable_is_good or (record.local_is_good(reachable) and _on_local(record, job.depots, reachable)):
+            return None
+        publication = job.saves.publications.get(record.save)
+        if pending is None and publication is not None and not publication.is_late and record.durable.sound:
+            pending = record
+    return pending
+
+
+def lacks_local_shards(job: JobState) -> bool:
+    """Return whether the best checkpoint that was complete is unusable only because local shards are out of reach."""
+    allowed = _allowed(job, first=False)
+    complete = _best_first(job, (each for each in allowed if each.durable_is_good or each.local.sound), allowed)
+    return bool(complete) and not (complete[0].durable_is_good or complete[0].local_is_good(job.depots.reachable()))
+
+
 def tell_out_of_reach(job: JobState, plan: ResumePlan | None, *, first: bool) -> None:
-    """Say so if steps are lost with the nodes that had their shards. What is bad has been told as such."""
+    """Log the newest local checkpoint that is later than `plan` and lacks shards. Bad ones are logged elsewhere."""
     step = -1 if plan is None else plan.resume.step
     later = [r for r in _allowed(job, first=first) if r.step > step and not r.spent]
     # Of an earlier job's save nobody knows whether it ever was complete.
@@ -85,8 +115,14 @@ def tell_out_of_reach(job: JobState, plan: ResumePlan | None, *, first: bool) ->
     record = max(whole, key=lambda record: record.age, default=None)
     if record is None:
         return
-    reachable, holders = job.depots.reachable(), record.local.usable_holders
-    if missing := [rank for rank in range(record.world_size) if reachable.isdisjoint(holders(rank))]:
+    reachable = job.depots.reachable()
+    for each in whole:
+        each.is_partial = not each.local_is_good(reachable)
+    if not any(partial.may_have_been_complete(job, each) for each in whole):
+        text = f"step {record.step} of the local tier was never finished by the job that saved it, and is ignored"
+        job.tell("save_unfinished", text, step=record.step)
+        return
+    if missing := partial.missing_ranks(record, reachable):
         text = f"step {record.step} of the local tier is lost: no node here has what {wording.ranks(missing)} saved"
     elif record.local.sound and _on_local(record, job.depots, reachable) is None:
         text = f"step {record.step} of the local tier cannot be used: {_TOO_WIDE}"

@@ -4,13 +4,17 @@ Every agent's depot tries both tiers before it takes stock. A durable tier that 
 save while that node's ranks run, so a job that has not begun does not begin. A node's own folder is needed only by the
 local tier: as long as there is a durable one, and some node whose own folder can be written, the job begins with a
 warning. A node that joins later is told of, and changes nothing.
+
+A directory that another job owns ends this job, at its start or later. The exception is the local directory of a node
+that has no rank in a running job: that node is left out.
 """
 
-from ....protocol.checkpoints import Tier
+from ....protocol.checkpoints import BadFolder, Tier
 from ....protocol.exit_codes import ExitCode
 from ....protocol.settings import LOCAL, SAVE
 from ..state.events import FoldersUnwritable
 from ..state.job_state import JobState
+from ..state.roster import AgentRecord
 
 KNOB = {Tier.DURABLE: SAVE, Tier.LOCAL: LOCAL}
 
@@ -20,6 +24,9 @@ def unwritable(job: JobState, event: FoldersUnwritable) -> None:
     if agent is None or agent.lost:
         return
     for folder in event.folders:
+        if folder.in_use:
+            _in_use(job, agent, folder)
+            continue
         text = f"{KNOB[folder.tier]} on node {agent.node}: {folder.why}"
         if folder.tier is Tier.LOCAL:
             agent.bad_folder = text
@@ -28,6 +35,18 @@ def unwritable(job: JobState, event: FoldersUnwritable) -> None:
             return
         text = f"{text}; while its ranks run no save is complete on the {folder.tier.value} tier"
         job.tell("unwritable", text, level="warning", host=agent.host)
+
+
+def _in_use(job: JobState, agent: AgentRecord, folder: BadFolder) -> None:
+    setting = KNOB[folder.tier]
+    text = f"{folder.why} ({setting} on node {agent.node})"
+    if folder.tier is Tier.LOCAL and job.round.seats and agent.node not in job.round.ranks_on:
+        job.leave_out(agent.slots.values(), text)
+        return
+    rule = "two jobs in one checkpoint directory would delete and resume from each other's checkpoints"
+    fix = f"{rule}: give this job its own directory with {setting}, or stop the other job first"
+    if not job.end(ExitCode.DIRECTORY_IN_USE, text, fix=fix) and job.code in (ExitCode.COMPLETED, ExitCode.REQUEUE):
+        job.end_otherwise(ExitCode.DIRECTORY_IN_USE, f"{text}; {fix}")  # its last checkpoints cannot be committed
 
 
 def refuse_useless_tier(job: JobState) -> bool:

@@ -112,6 +112,7 @@ def _written(job: JobState, report: SaveReport, agent: AgentRecord, *, stock: bo
         tier.nbytes += report.nbytes
         tier.seconds = max(tier.seconds, report.seconds)
     if report.tier is Tier.LOCAL:
+        record.confirmed = record.confirmed or (stock and not report.unconfirmed)
         _held(job, record, report)
     if not tier.complete and len(tier.digests) == record.world_size:
         _complete(job, record, report.tier, round, agent)
@@ -172,6 +173,8 @@ def _complete(job: JobState, record: SaveRecord, tier: Tier, round: RoundState |
         record.digest = digest_of_save(digests[rank] for rank in range(record.world_size))
         _publish_if_wanted(job, record, agent)
         return
+    if job.saves.last_local is None:
+        job.touch_all()  # for `DepotOrders.confirmed`
     if job.saves.last_local is None or record.age > job.saves.last_local.age:
         job.saves.last_local = record
     if record.ours:

@@ -13,7 +13,7 @@ than two only while a copy is under way.
 from ....protocol.checkpoints import SaveId, SaveReport, Tier
 from ..state.job_state import JobState
 from ..state.saves import OnTier, SaveRecord
-from . import copies, orders
+from . import copies, orders, partial
 
 LOCAL_KEPT = 2
 """Complete saves that stay on the local tier: the newest one may turn out to be bad."""
@@ -87,6 +87,8 @@ def drop_surplus(job: JobState, tier: Tier) -> None:
     for record in _local_surplus(job) if tier is Tier.LOCAL else _durable_surplus(job):
         if tier is Tier.LOCAL:
             copies.tell_lag(job, record)
+            if record.is_partial:
+                partial.log_deletion(job, record)
         drop(job, record, tier)
 
 

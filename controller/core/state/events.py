@@ -14,6 +14,10 @@ from .replicas import Dispute
 from .retries import Past
 from .stragglers import Scores, Straggler
 
+REVISION = 1
+"""The revision of the core's rules. A journal is replayed with the rules that its controller had, or the replay would
+reach other decisions than the ranks did. Revision 1 waits for commits and stops at partial local checkpoints."""
+
 
 class Opened(msgspec.Struct, frozen=True, tag="opened"):
     """A controller starts to lead: the first one, or one that has replayed the journal of those before it.
@@ -25,6 +29,7 @@ class Opened(msgspec.Struct, frozen=True, tag="opened"):
     past: of the attempts before this one, if it is their retry.
     limits: that earlier runs have learned.
     node: the machine of this controller, as agents call it.
+    revision: of the rules by which this controller decides; see `REVISION`.
     """
 
     job: str
@@ -37,6 +42,7 @@ class Opened(msgspec.Struct, frozen=True, tag="opened"):
     past: Past = Past()
     limits: tuple[LearnedLimits, ...] = ()
     node: str = ""
+    revision: int = 0
 
 
 class Attached(msgspec.Struct, frozen=True, tag="attached"):
@@ -111,7 +117,7 @@ class Stocked(msgspec.Struct, frozen=True, tag="stocked"):
 
 
 class FoldersUnwritable(msgspec.Struct, frozen=True, tag="unwritable"):
-    """An agent's node cannot write folders of checkpoints."""
+    """An agent's node cannot write checkpoint directories, or another job owns them."""
 
     agent: AgentName
     folders: tuple[BadFolder, ...]

@@ -104,6 +104,8 @@ class JobState:
     phase: JobPhase = JobPhase.FORMING
     incarnation: int = 0
     """The number of the controller that leads, from 1 on."""
+    revision: int = 0
+    """Which rules apply; see `events.REVISION`."""
     node: str = ""
     """The machine of the controller that leads."""
     epoch: int = 0
@@ -219,11 +221,12 @@ class JobState:
         self.phase = phase
         self.touch_all()
 
-    def end(self, code: int, reason: str, *, level: str = "", retry: bool = False) -> bool:
+    def end(self, code: int, reason: str, *, level: str = "", retry: bool = False, fix: str = "") -> bool:
         """Begin to stop. Returns whether that is news.
 
         level: of the log; an error unless the code is 0.
         retry: another attempt may be spared this failure: the code is REQUEUE instead, as often as is allowed.
+        fix: what the user can do. It follows the reason, and has its own log line because a long reason is cut.
         """
         if self.phase in ENDING:
             return False
@@ -231,6 +234,9 @@ class JobState:
             again, said = self.retries.ask(self.settings.num_job_retries_on_failure, self._reached)
             code, reason = ExitCode.REQUEUE if again else code, reason + said
         self._set_end(code, reason, level or ("error" if code else "info"))
+        if fix:
+            self.reason = f"{reason}; {fix}"
+            self.tell("fix", fix, level=self.level)
         self.timers = {timer: at for timer, at in self.timers.items() if timer is Timer.ATTACH}
         self.arm(Timer.STOP, self.settings.termination_grace_time + STOP_GRACE_S)
         self.move(JobPhase.STOPPING)

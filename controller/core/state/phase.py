@@ -63,6 +63,8 @@ class Timer(str, Enum):
     """Ranks that are to leave the function after a fault."""
     RESPAWN = "respawn"
     """Processes that are to take empty seats."""
+    RESUME = "resume"
+    """The commit or the inventories on which the choice of the next round's checkpoint depends."""
     BACKOFF = "backoff"
     """Nothing: the next round is held back on purpose."""
     REGATHER = "regather"

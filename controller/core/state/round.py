@@ -37,6 +37,8 @@ class Times:
     """When every rank was known to be out of the training function."""
     manned: float | None = None
     """When all processes of the next round were there."""
+    resume_wait: float | None = None
+    """When the next round began to wait for its checkpoint; None if it did not have to."""
 
 
 @dataclass(slots=True)

@@ -10,6 +10,7 @@ from dataclasses import dataclass, field
 
 from ....protocol.checkpoints import Publish, Replicate, SaveId, Tier
 from ....protocol.names import AgentName
+from .roster import AgentRecord
 
 Age = tuple[bool, int, int, int]
 """Of a save: greater is younger. What this job has saved is the youngest, whatever the clocks that epochs are from say.
@@ -98,6 +99,10 @@ class SaveRecord:
     """Of all sidecars on the durable tier, once they are all written."""
     certified: bool = False
     """Replicas agreed after it, and training went on well."""
+    confirmed: bool = False
+    """A shard was found in a local directory that has held a complete checkpoint, so this may have been complete."""
+    is_partial: bool = False
+    """A round could not resume from it because local shards were missing. Its deletion is logged."""
     alone: Tier | None = None
     """The only tier that it goes to; None: it goes to each that there is."""
     reported_at: float | None = None
@@ -166,6 +171,8 @@ class Publication:
     """Who is to do it now; NOBODY while nobody is there."""
     tried: set[AgentName] = field(default_factory=set[AgentName])
     """Who has failed for good."""
+    is_late: bool = False
+    """A round has waited for it until the limit. No further round waits."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -215,6 +222,10 @@ class Saves:
     nothing."""
     suspicions: Suspicions = field(default_factory=Suspicions)
     publications: dict[SaveId, Publication] = field(default_factory=dict[SaveId, Publication])
+    awaited_commit: SaveId | None = None
+    """While `Timer.RESUME` runs: the commit that the next round waits for; None if it waits for inventories."""
+    late_agents: set[AgentRecord] = field(default_factory=set[AgentRecord])
+    """Agents whose checkpoint inventory did not arrive in time. No further round waits for them."""
     certifications: dict[SaveId, AgentName] = field(default_factory=dict[SaveId, AgentName])
     """What is to be marked as certified on the durable tier, and by whom."""
     doubted: bool = False

@@ -9,7 +9,17 @@ import msgspec
 from perdure.controller.core.job import Job
 from perdure.controller.core.state.blame import HANGS
 from perdure.controller.core.state.commands import Command, Direct, Finished, Log, Refuse
-from perdure.controller.core.state.events import Attached, Event, LinkLost, Opened, Reported, Silent, StopAsked, Tick
+from perdure.controller.core.state.events import (
+    REVISION,
+    Attached,
+    Event,
+    LinkLost,
+    Opened,
+    Reported,
+    Silent,
+    StopAsked,
+    Tick,
+)
 from perdure.controller.core.state.phase import JobPhase
 from perdure.controller.core.state.retries import Past
 from perdure.protocol.faults import Fault, FaultKind
@@ -62,7 +72,7 @@ class CoreHarness:
                 slot = slot_name(name, index)
                 self.states[slot] = SlotState(slot, index, 1, Stage.STARTING)
         agents = len(layout) if expected is None else expected
-        self.do(Opened("job", 1, 1, agents, settings, past=past or Past()))
+        self.do(Opened("job", 1, 1, agents, settings, past=past or Past(), revision=REVISION))
 
     # ---- events -----------------------------------------------------------------------------------------------
 

@@ -107,9 +107,9 @@ def test_what_a_new_process_of_a_node_has_not_found_is_not_there() -> None:
     core.do(Attached(core.hello("n1", process=ProcessId("boot2", 99, 9))))
     core.take_stock("n1")
     core.gate(*core.states)
-    core.enter(*core.seats)
-    assert core.resumed is None
-    assert "perdure has no complete checkpoint" in core.told("recovered")[-1]
+    code, reason = core.ending
+    assert code == 95
+    assert "step 100 lacks the shards of ranks 2-3" in reason
 
 
 def test_a_job_goes_on_where_the_last_one_ended() -> None:

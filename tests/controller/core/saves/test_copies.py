@@ -288,6 +288,7 @@ def test_ranks_that_train_on_are_drained_when_any_new_save_has_its_copies() -> N
 
 def test_steps_that_are_lost_with_a_node_are_named() -> None:
     core = behind()
+    core.state.settings = msgspec.structs.replace(core.state.settings, on_partial_checkpoint="start_over")
     lose(core, "n1")
     lose(core, "n2")
     assert core.told("save_lost") == [
@@ -299,7 +300,7 @@ def test_steps_that_are_lost_with_a_node_are_named() -> None:
 
 def test_a_job_that_finds_only_a_part_of_a_save_says_so() -> None:
     core = SavingHarness((1, 1))
-    core.stock["n0"] = [core.found(90, event=SaveEvent.WRITTEN, tier=LOCAL, rank=0, node="host0")]
+    core.stock["n0"] = [core.found(80), core.found(90, event=SaveEvent.WRITTEN, tier=LOCAL, rank=0, node="host0")]
     assert core.open().told("save_lost")[0].startswith("step 90 of the local tier is lost")
 
 

@@ -7,7 +7,7 @@ from perdure.controller.core.job import Job
 from perdure.controller.core.rounds.forming import STOCK_TIMEOUT_S
 from perdure.controller.core.state.events import Opened, Stocked
 from perdure.controller.core.state.phase import JobPhase
-from perdure.protocol.checkpoints import NO_ORDERS, Publish, SaveEvent, SaveId, SaveReport, digest_of_save
+from perdure.protocol.checkpoints import NO_ORDERS, DepotOrders, Publish, SaveEvent, SaveId, SaveReport, digest_of_save
 from perdure.protocol.exit_codes import ExitCode
 from perdure.protocol.messages.controller_agent import Phase, Stage
 from perdure.protocol.names import AgentName
@@ -73,9 +73,11 @@ def test_what_is_complete_before_the_next_plan_is_published_though_its_round_is_
     assert core.phase is JobPhase.ABORTING
     save = core.written(100, DURABLE)
     core.settle()
+    core.wait()
+    core.enter(*core.seats)
     assert core.index == 1
     assert [order.save for order in core.orders("n0").publish] == [save]
-    assert core.resumed is None, "it is not published yet, and nobody waits for that"
+    assert core.resumed is None, "the wait for the commit has timed out"
     core.say("n0", core.save_report(save, SaveEvent.PUBLISHED, DURABLE))
     core.restart()
     assert core.resumed == (100, "durable")
@@ -169,6 +171,8 @@ def test_a_second_save_of_a_step_waits_for_the_first_and_takes_its_place_if_that
     core = SavingHarness((2,)).open()
     first = core.written(100, DURABLE)
     core.restart("n0/1")
+    core.wait()  # for the commit, until the limit
+    core.enter(*core.seats)
     second = core.written(100, DURABLE)
     assert [order.save for order in core.orders("n0").publish] == [first]
     core.say("n0", core.save_report(first, SaveEvent.UNPUBLISHED, DURABLE, why="EIO"))
@@ -486,7 +490,7 @@ def test_each_shard_is_copied_to_another_group_and_all_nodes_bear_the_same() -> 
         assert order.place.address == f"tcp://{source}"
     (order,) = copies["n0"]
     core.say("n0", core.save_report(save, SaveEvent.WRITTEN, LOCAL, order.place.rank, core.nodes["n0"]))
-    assert core.orders("n0") == NO_ORDERS
+    assert core.orders("n0") == DepotOrders(confirmed=True)
 
 
 def test_more_copies_than_other_nodes_is_one_each() -> None:
@@ -500,7 +504,7 @@ def test_a_copy_that_fails_is_told_and_not_ordered_for_ever() -> None:
     save = core.written(100, LOCAL)
     for _ in range(2):
         core.say("n1", core.save_report(save, SaveEvent.FAILED, LOCAL, 0, "host1", world_size=0, why="refused"))
-    assert core.orders("n1") == NO_ORDERS
+    assert core.orders("n1") == DepotOrders(confirmed=True)
     assert len(core.told("save_failed")) == 1
 
 
@@ -554,7 +558,7 @@ def test_a_lost_rank_is_known_to_have_been_where_it_saved_last() -> None:
     """What it told of itself was told when it entered, or at its last fault."""
     core = SavingHarness().open()
     core.report("n1/0", step=68)
-    core.written(180, DURABLE)
+    core.published(180)
     core.link_lost("n1")
     core.wait()
     core.settle()

@@ -66,6 +66,8 @@ def test_what_is_read_stays_until_the_round_has_saved_something() -> None:
     core.fault("n1/0")
     late = core.written(200, DURABLE)
     core.settle()
+    core.wait()  # for the commit, until the limit
+    core.enter(*core.seats)
     assert core.resumed == (100, "durable")
     core.say("n0", core.save_report(late, SaveEvent.PUBLISHED, DURABLE))
     assert core.pruned("n0", DURABLE) == [], "ranks are reading step 100"

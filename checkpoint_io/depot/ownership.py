@@ -1,0 +1,114 @@
+"""Keeps a checkpoint daemon's claims on the directories of both tiers (see `folder/claim.py`).
+
+The daemon claims its node's local directory at the start. It claims the durable directory at the start if it scans that
+tier, and otherwise before it first changes something there. A conflict is reported to the controller, and is final:
+the daemon then neither reports the checkpoints in that directory nor changes it.
+"""
+
+from collections.abc import Callable, Collection
+from contextlib import suppress
+from pathlib import Path
+
+import trio
+
+from ...protocol.checkpoints import BadFolder, Tier
+from ...protocol.messages.agent_depot import Begin
+from ..folder.claim import EXPIRY_S, REFRESH_S, DirectoryClaim, DirectoryInUse
+
+ACQUIRE_S = EXPIRY_S + 5.0
+"""How long the start waits for the local directory, whose disk may hang. The durable one has no such limit."""
+RETRY_S = 2.0
+RELEASE_S = 0.5
+
+
+class Ownership:
+    """The claims of one checkpoint daemon.
+
+    Args:
+        begin: The daemon's configuration. Without `begin.job` nothing is claimed.
+        report: Receives each conflict, in the trio thread.
+        log: Receives the level and the text of a log line, in the trio thread.
+    """
+
+    def __init__(self, begin: Begin, report: Callable[[BadFolder], None], log: Callable[[str, str], None]) -> None:
+        self._scans_durable = begin.durable
+        self._report = report
+        self._log = log
+        self._token = trio.lowlevel.current_trio_token()
+        self._conflicts: dict[Tier, BadFolder] = {}
+        self._claims: dict[Tier, DirectoryClaim] = {}
+        if begin.job is not None and begin.agent is not None:
+            if begin.save is not None:
+                self._claims[Tier.DURABLE] = DirectoryClaim(Path(begin.save), begin.job, begin.agent)
+            if begin.local is not None:
+                self._claims[Tier.LOCAL] = DirectoryClaim(Path(begin.local) / begin.node, begin.job, begin.agent)
+
+    def check(self, tier: Tier) -> None:
+        """Make sure that this job owns the directory of `tier`. Blocks, so call it from a worker thread.
+
+        Raises:
+            DirectoryInUse: If another job owns the directory. The conflict is reported.
+            OSError: If the claim cannot be written.
+        """
+        try:
+            if tier in self._claims:
+                self._claims[tier].hold()
+        except DirectoryInUse as error:
+            with suppress(trio.RunFinishedError):
+                self._token.run_sync_soon(self._note_conflict, tier, error)
+            raise
+
+    async def acquire(self, unwritable: Collection[Tier]) -> bool:
+        """Claim the directories for a new controller session. Return False if another job owns one of them."""
+        for conflict in self._conflicts.values():
+            self._report(conflict)  # this may be a new controller
+        async with trio.open_nursery() as nursery:
+            for tier, claim in self._claims.items():
+                claim.is_wanted = claim.is_wanted or tier is Tier.LOCAL or self._scans_durable
+                if claim.is_wanted and tier not in unwritable:  # else `keep` tries until the directory works again
+                    nursery.start_soon(self._acquire, tier)
+        return not self._conflicts
+
+    async def _acquire(self, tier: Tier) -> None:
+        with trio.move_on_after(ACQUIRE_S if tier is Tier.LOCAL else float("inf")):
+            while error := await self._hold(tier):
+                self._log("error", f"depot: cannot claim {self._claims[tier].directory}: {error}; retrying")
+                await trio.sleep(RETRY_S)
+
+    async def keep(self) -> None:
+        """Refresh the claims until cancelled. A file system that hangs does not delay the other tier."""
+        async with trio.open_nursery() as nursery:
+            for tier in self._claims:
+                nursery.start_soon(self._keep, tier)
+
+    async def _keep(self, tier: Tier) -> None:
+        while tier not in self._conflicts:
+            await trio.sleep(REFRESH_S)
+            if self._claims[tier].is_wanted:
+                await self._hold(tier)  # an IO error is logged by the save or the order that it breaks
+
+    async def _hold(self, tier: Tier) -> OSError | None:
+        try:
+            await trio.to_thread.run_sync(self._claims[tier].hold, abandon_on_cancel=True)
+        except DirectoryInUse as error:
+            self._note_conflict(tier, error)
+        except OSError as error:
+            return error
+        return None
+
+    def _note_conflict(self, tier: Tier, error: DirectoryInUse) -> None:
+        if tier not in self._conflicts:
+            self._conflicts[tier] = BadFolder(tier, str(error), in_use=True)
+            self._report(self._conflicts[tier])
+
+    async def release(self) -> None:
+        """Remove the claims. One that is left behind expires."""
+        with trio.move_on_after(RELEASE_S):
+            async with trio.open_nursery() as nursery:
+                for claim in self._claims.values():
+                    if claim.is_wanted:
+                        nursery.start_soon(_release, claim)
+
+
+async def _release(claim: DirectoryClaim) -> None:
+    await trio.to_thread.run_sync(claim.release, abandon_on_cancel=True)

@@ -1,0 +1,84 @@
+"""Delays the next round while a better checkpoint than the best available one is about to become usable.
+
+The round waits for two things, each with a limit, and for nothing when neither is pending:
+
+* the commit of a checkpoint that all ranks have written, unless the local tier has the same step;
+* the checkpoint inventory of restarted agents, if the newest local checkpoint may be on their nodes, or if the whole
+  job was restarted and has yet to claim its directories.
+
+Before the first round `rounds/forming.py` waits for both.
+"""
+
+from ....protocol.checkpoints import SaveId
+from ..state import wording
+from ..state.job_state import JobState
+from ..state.phase import Timer
+from . import choose, orders
+
+STOCK_TIMEOUT_S = 30.0
+"""How long a round waits for the checkpoint inventories of agents."""
+
+
+def begin(job: JobState) -> bool:
+    """Start to wait if necessary, and return whether the round must wait. Everything else is ready for the round."""
+    saves, roster = job.saves, job.roster
+    if not job.revision or not job.keeps_saves or not job.round.seats:
+        return False
+    if saves.publications and orders.publishers(job) and (record := choose.better_if_committed(job)):
+        limit_s, setting = _commit_limit(job)
+        text = f"waiting up to {limit_s:g} s ({setting}) for the commit of {record.save}, which all ranks have written"
+        job.tell("commit_wait", text, step=record.step)
+        return _wait(job, record.save, limit_s)
+    if roster.without_stock <= saves.late_agents:
+        return False
+    if len(roster.without_stock) < roster.agents_not_lost() and not choose.lacks_local_shards(job):
+        return False
+    job.tell("stock_wait", f"waiting up to {STOCK_TIMEOUT_S:g} s for the checkpoint inventory of {_without_stock(job)}")
+    return _wait(job, None, STOCK_TIMEOUT_S)
+
+
+def _wait(job: JobState, commit: SaveId | None, limit_s: float) -> bool:
+    job.saves.awaited_commit = commit
+    job.arm(Timer.RESUME, limit_s)
+    if Timer.RESPAWN in job.timers:  # a process that dies during the wait gets the usual time to be replaced
+        job.arm(Timer.RESPAWN, limit_s + job.settings.barrier_timeout)
+    if job.round.times.resume_wait is None:
+        job.round.times.resume_wait = job.now
+    return True
+
+
+def continues(job: JobState) -> bool:
+    """Return whether a wait is still in progress. Takes constant time, because it runs after every event."""
+    if Timer.RESUME not in job.timers:
+        return False
+    commit = job.saves.awaited_commit
+    if not (job.roster.without_stock if commit is None else commit in job.saves.publications):
+        del job.timers[Timer.RESUME]
+        return False
+    if not job.is_due(Timer.RESUME):
+        return True
+    if commit is None:
+        give_up_inventories(job)
+        return False
+    limit_s, setting = _commit_limit(job)
+    agent = job.saves.publications[commit].agent
+    text = f"agent {agent} did not commit {commit} within {limit_s:g} s ({setting}); continuing without that checkpoint"
+    job.tell("commit_late", text, level="warning", step=commit.step)
+    for publication in job.saves.publications.values():
+        publication.is_late = True
+    return False
+
+
+def give_up_inventories(job: JobState) -> None:
+    """Stop waiting for the agents that have not reported their checkpoints, in later rounds too."""
+    job.saves.late_agents = set(job.roster.without_stock)
+    text = f"starting without the checkpoints of {_without_stock(job)}: not reported within {STOCK_TIMEOUT_S:g} s"
+    job.tell("stock_late", text, level="warning")
+
+
+def _commit_limit(job: JobState) -> tuple[float, str]:
+    return min((job.settings.barrier_timeout, "barrier_timeout"), (job.settings.save_timeout, "save_timeout"))
+
+
+def _without_stock(job: JobState) -> str:
+    return wording.listing(agent.name for agent in job.roster.agents.values() if agent in job.roster.without_stock)

@@ -1,0 +1,42 @@
+"""A real checkpoint daemon that has lost its directory commits and deletes nothing."""
+
+import os
+
+from perdure.checkpoint_io.folder.claim import CLAIM, EVICTED
+from perdure.checkpoint_io.format.names import saving_name
+from perdure.protocol.checkpoints import DepotOrders, JobIdentity, Prune, SaveEvent, SaveId, Sweep, Tier
+from perdure.protocol.messages.agent_depot import FoundSaves, Tried
+
+from ..depots import DepotProcess
+from ..made_saves import written_save
+
+JOB = JobIdentity("first", "train", "/runs/first")
+
+
+def test_an_evicted_daemon_reports_the_conflict_and_changes_nothing(tmp_path):
+    old, new = SaveId(10, 7, 0), SaveId(20, 7, 0)
+    with DepotProcess("n0", None, save=tmp_path, job=JOB) as depot:
+        depot.order()
+        depot.hear(FoundSaves)
+        written_save(tmp_path, old, 2)
+        commit = written_save(tmp_path, new, 2)
+        (claim,) = tmp_path.glob(f"{CLAIM}*")
+        claim.rename(f"{claim}{EVICTED}")
+        depot.order(DepotOrders((commit,), (Prune(old, Tier.DURABLE),), sweep=(Sweep(7, Tier.DURABLE),)))
+        (conflict,) = depot.hear(Tried).bad
+        assert (conflict.tier, conflict.in_use) == (Tier.DURABLE, True)
+        assert [report.event for report in depot.reports()] == [SaveEvent.UNPUBLISHED]
+        depot.order(DepotOrders(sweep=(Sweep(7, Tier.DURABLE),)), session=2)
+        assert depot.hear(Tried).bad == (conflict,), "a new controller learns of it too"
+        assert depot.finish(20) == 0
+    assert sorted(name for name in os.listdir(tmp_path) if name[0] != ".") == [saving_name(old), saving_name(new)]
+
+
+def test_a_daemon_that_does_not_scan_the_durable_tier_claims_it_before_its_first_commit(tmp_path):
+    with DepotProcess("n9", None, save=tmp_path, durable=False, job=JOB) as depot:
+        depot.order()
+        depot.hear(FoundSaves)
+        assert list(tmp_path.glob(f"{CLAIM}*")) == []
+        depot.order(DepotOrders((written_save(tmp_path, SaveId(10, 7, 0), 2),)))
+        assert [report.event for report in depot.reports()] == [SaveEvent.PUBLISHED]
+        assert len(list(tmp_path.glob(f"{CLAIM}*"))) == 1
