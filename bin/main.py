@@ -100,7 +100,13 @@ def _run(argv: Sequence[str] | None) -> int:
     args, unknown = parser.parse_known_args(words)
     if unknown:
         (parsers[chosen] if chosen else parser).refuse(unknown, words)
-    return load(args.command).main(args)
+    from ..protocol.settings_rules import ConfigurationError  # not before the signal handlers are installed
+
+    try:
+        return load(args.command).main(args)
+    except ConfigurationError as error:
+        print(f"perdure {args.command}: {error}", file=sys.stderr)
+        return int(ExitCode.USAGE)
 
 
 def _instead_of(word: str) -> str:

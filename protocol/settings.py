@@ -341,6 +341,13 @@ class Settings(msgspec.Struct, frozen=True):
             foreign={"true": "write replication = 1, the number of other nodes", "false": "write replication = 0"},
         ),
     ] = 0
+    on_partial_checkpoint: Annotated[
+        Literal["stop", "start_over"],
+        Knob(
+            "what the job does if shards of its local checkpoints are missing and no other checkpoint exists",
+            needs={LOCAL: "only a local checkpoint can lose some of its shards with a node"},
+        ),
+    ] = "stop"
 
     @property
     def lead_s(self) -> float:

@@ -17,6 +17,7 @@ import torch
 import torch.distributed as dist
 
 from ...protocol.checkpoints import Resume
+from ...protocol.host.urls import local_path
 from ..folder.catalog import newest_usable, read_manifest
 from ..format.names import MANIFEST, published_name, published_step
 from ..format.sidecar import BadFormat
@@ -40,7 +41,7 @@ def load(
     Raises FileNotFoundError, BadFormat, StateMismatch, RestoreError, NotTrusted.
     """
     rank, world_size = (dist.get_rank(), dist.get_world_size()) if _in_group() else (0, 1)
-    return load_from(_folder(Path(path), step), state, rank, world_size, trust=trust)
+    return load_from(_folder(local_path(path, "path"), step), state, rank, world_size, trust=trust)
 
 
 def load_from(
@@ -70,7 +71,7 @@ def read_back(path: str | os.PathLike[str], *, trust: bool = False, step: int | 
 
     Arguments and errors are those of `load`.
     """
-    folder = _folder(Path(path), step)
+    folder = _folder(local_path(path, "path"), step)
     if not (folder / MANIFEST).exists() and is_foreign(folder):
         return read_foreign(folder, trust=trust)
     resume, where = _resume_from(folder), Where(named=folder)

@@ -561,7 +561,7 @@ class Agent:
         if settings.heartbeat_interval != former.heartbeat_interval or not self._machine.begun:
             self._interval_changed.set()
         self._depot.begin_session()
-        begin = begin_of(self._options, settings, self._link.address, self._link.keys)
+        begin = begin_of(self._options, settings, self._link.address, self._link.keys, welcome.job)
         if begin is not None and self._depot.begun:
             self._depot.change(begin)
         elif begin is not None:
