@@ -8,12 +8,30 @@ import sys
 from typing import Any
 
 
-def devices_with_context() -> list[int]:
-    """Return the indices of the CUDA devices on which this process has a context."""
-    torch: Any = sys.modules.get("torch")
-    # A torch that is still being imported has no `cuda` yet.
-    if not hasattr(torch, "cuda") or not torch.cuda.is_initialized():
+def uses_cuda() -> bool:
+    """Return whether this process has initialised CUDA."""
+    is_initialized = getattr(sys.modules.get("torch.cuda"), "is_initialized", None)
+    return is_initialized is not None and bool(is_initialized())
+
+
+def used_devices() -> list[int]:
+    """Return the devices on which torch holds memory, the one with the most first; none if CUDA is not initialised.
+
+    The current device is only the fallback.
+    """
+    if not uses_cuda():
         return []
+    cuda: Any = sys.modules["torch.cuda"]
+    reserved: dict[int, int] = {device: cuda.memory_reserved(device) for device in range(cuda.device_count())}
+    used = [device for device, nbytes in reserved.items() if nbytes]
+    return sorted(used, key=lambda device: -reserved[device]) or [cuda.current_device()]
+
+
+def devices_with_context() -> list[int]:
+    """Return the devices on which this process has a context. This is much cheaper than `used_devices`."""
+    if not uses_cuda():
+        return []
+    torch: Any = sys.modules["torch"]
     return [index for index in range(torch.cuda.device_count()) if torch._C._cuda_hasPrimaryContext(index)]
 
 
