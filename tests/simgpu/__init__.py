@@ -10,8 +10,8 @@ Switch it on for any process, and for all its children, through the environment:
 From a shell: `SIMGPU_DIR=$(mktemp -d) PYTHONPATH=tests/simgpu/site perdure run ...` (8 GPUs, or SIMGPU_GPUS).
 
 The trainer is ordinary code for `cuda` and `"nccl"`: `torch.cuda.set_device`, `model.to(device)`,
-`DistributedDataParallel`, collectives, streams, events, graphs. It must import torch at the top of its script. These
-calls of torch's own API produce the usual faults:
+`DistributedDataParallel`, `fully_shard`, collectives, streams, events, graphs. It must import torch at the top of its
+script. These calls of torch's own API produce the usual faults:
 
     torch.cuda._sleep(10**8)                                   # a kernel of 0.1 s
     torch._assert_async(torch.zeros(1, device="cuda"))         # a sticky error; so is an index that is out of range
@@ -27,8 +27,8 @@ The modules list the rules that they model, each with its source:
 - `nccl`: ProcessGroupNCCL, its watchdog and its Flight Recorder. `communicator`: NCCL itself.
 - `patches`: puts these in the place of `torch.cuda` and of torch's NCCL backend.
 
-Not modelled: speed, CUDA's numerics, autocast, torch.compile, DTensor and FSDP, `split_group`, the heartbeat monitor of
-ProcessGroupNCCL, and ProcessGroupNCCL2. A kernel that mixes devices is not refused. With two backends, name the CPU's
+Not modelled: speed, CUDA's numerics, autocast, torch.compile, tensor parallelism, `split_group`, the heartbeat monitor
+of ProcessGroupNCCL, and ProcessGroupNCCL2. A kernel that mixes devices is not refused. With two backends, name the CPU's
 first: "cpu:gloo,cuda:nccl". The simulator has only the behaviour that somebody has read in the sources.
 """
 

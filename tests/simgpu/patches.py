@@ -142,8 +142,16 @@ def _patch_cuda():
 
 
 def _device_of(tensor):
-    allocation = allocation_of(tensor)
+    allocation = allocation_of(getattr(tensor, "_local_tensor", tensor))  # a DTensor has no memory of its own
     return allocation.context.device if allocation else Base.device.__get__(tensor)
+
+
+def _resize(storage, nbytes, _original=torch.UntypedStorage.resize_):
+    """FSDP frees parameters in this way. CUDA's allocator would keep the memory for the queued kernels."""
+    if allocation := getattr(storage, "allocation", None):
+        current_stream(allocation.context.index).synchronize()
+        storage.allocation = allocation.context.allocate(nbytes)
+    return _original(storage, nbytes)
 
 
 def _deepcopy(tensor, memo, _original=torch.Tensor.__deepcopy__):
@@ -159,8 +167,8 @@ def _patch_tensors():
     _set(
         torch.Tensor,
         device=property(_device_of),
-        is_cuda=property(lambda tensor: allocation_of(tensor) is not None),
-        is_cpu=property(lambda tensor: allocation_of(tensor) is None and Base.is_cpu.__get__(tensor)),
+        is_cuda=property(lambda tensor: _device_of(tensor).type == "cuda"),
+        is_cpu=property(lambda tensor: _device_of(tensor).type == "cpu"),
         get_device=lambda tensor: tensor.device.index if tensor.is_cuda else -1,
         to=tensors.to,
         cpu=lambda tensor, **options: tensors.to(tensor, "cpu", **options),
@@ -176,6 +184,7 @@ def _patch_tensors():
         is_pinned=tensors.is_pinned,
         record_stream=lambda tensor, stream: None,
     )
+    torch.UntypedStorage.resize_ = _resize
     torch._C._nn._parse_to = tensors.parse_to
     torch._C._DisableTorchDispatch = tensors.without_modes
 

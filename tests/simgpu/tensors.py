@@ -202,7 +202,7 @@ def _kernel(stream, func, given):
 def _waits(func, given):
     if func is aten.index.Tensor:
         return any(each.dtype == torch.bool for each in tensors_in(given["indices"]))
-    return func in _HIDDEN_WRITES or not _WAITING.isdisjoint(func.tags)
+    return func.namespace != "aten" or func in _HIDDEN_WRITES or not _WAITING.isdisjoint(func.tags)
 
 
 class Device(TorchDispatchMode):
@@ -214,9 +214,11 @@ class Device(TorchDispatchMode):
 
     def __torch_dispatch__(self, func, types, args=(), kwargs=None):
         kwargs = kwargs or {}
+        if torch._C._get_dispatch_mode(torch._C._TorchDispatchModeKey.FAKE):
+            return func(*args, **kwargs)
         if any(kind.__torch_dispatch__ is not torch.Tensor.__torch_dispatch__ for kind in types):
             return NotImplemented
-        if not state.pid or func.namespace != "aten" or func.is_view:
+        if not state.pid or func.namespace not in ("aten", "fsdp") or func.is_view:
             return func(*args, **kwargs)
         if func is aten.copy_.default:
             return _copy(*args, **kwargs)
@@ -284,7 +286,7 @@ def to(tensor, *args, copy=False, **kwargs):
     if args and isinstance(args[0], torch.Tensor):
         args = (args[0].device, args[0].dtype, *args[1:])
     device, dtype, non_blocking, memory_format = parse_to(*args, **kwargs)
-    here = allocation_of(tensor)
+    here = allocation_of(getattr(tensor, "_local_tensor", tensor))
     there = cuda_context(device) if device is not None else here and here.context
     if there is (here and here.context) or (device is not None and device.type == "meta"):
         options = {"memory_format": memory_format or torch.preserve_format, "copy": copy}
