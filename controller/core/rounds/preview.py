@@ -74,8 +74,10 @@ def adopt_unmodified_script(job: JobState) -> bool:
     roster = job.roster
     if job.preview is None or not job.preview.seats[0].state.port or Timer.ATTACH in job.timers:
         return False
-    starting = roster.census.of[Standing.STARTING]
-    if job.preview.seats[0] not in starting or len(starting) < roster.not_lost():
+    starting, dead = roster.census.of[Standing.STARTING], roster.census.of[Standing.DEAD]
+    if len(starting) + len(dead) < roster.not_lost() or not job.preview.rank_of.keys().isdisjoint(dead):
+        return False  # only a hot spare may be missing
+    if job.preview.seats[0] not in starting:
         return False
     if job.keeps_saves and (roster.without_stock or orders.publishers(job)):
         return False  # the round could not be planned at once
