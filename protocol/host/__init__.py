@@ -1,1 +1,1 @@
-"""Functions around Linux: files, processes, memory, signals. They know nothing of jobs, and need no torch or trio."""
+"""Linux utilities for files, processes, memory and signals. They do not depend on job state, torch or trio."""

@@ -1,6 +1,6 @@
-"""Child processes: how one is started, how it ended, and when the next may be started in its place.
+"""Starting, reaping and rate-limiting the restarts of child processes.
 
-A child is named by its pidfd. How it ended is one number everywhere: its exit code, or minus the signal that killed it.
+A child is identified by its pidfd. Its exit status is one integer: the exit code, or the negated signal number.
 """
 
 import os
@@ -26,18 +26,19 @@ def start(
     ignoring: Iterable[int] = (),
     blocking: Iterable[int] = (),
 ) -> int:
-    """Start `command` and return its pid; the arguments are those of `subprocess.Popen`. Raises OSError.
+    """Start `command` and return its pid. Raises OSError. Reap the child with `exit_code` or `collect`.
 
-    ignoring: signals that it ignores until it handles them, though this process does; for its main thread. One that
-        comes to this process in the milliseconds of the start is lost to it.
-    blocking: signals that are kept from it until it unblocks them, and from this thread during the start.
+    Arguments that are not listed are passed to `subprocess.Popen`.
 
-    The caller has to collect the child, by `exit_code` or `collect`.
+    Args:
+        ignoring: Signals that the child ignores until it installs handlers. Requires the main thread. This process also
+            ignores them for the few milliseconds of the call, so it may miss one.
+        blocking: Signals that are blocked in the child until it unblocks them, and in this thread during the call.
     """
     handlers = {number: signal.signal(number, signal.SIG_IGN) for number in ignoring}
     mask = signal.pthread_sigmask(signal.SIG_BLOCK, ())
     try:
-        signal.pthread_sigmask(signal.SIG_BLOCK, blocking)  # in here: a handler may raise when the mask is set already
+        signal.pthread_sigmask(signal.SIG_BLOCK, blocking)  # inside `try`: a handler may raise after the mask is set
         process = subprocess.Popen(
             command,
             env=env,
@@ -48,7 +49,7 @@ def start(
             pass_fds=pass_fds,
             start_new_session=own_session,
         )
-        # Popen's destructor collects a child whose exit code it does not know, and so would take it from the caller.
+        # Without a return code, Popen's destructor would reap the child and the caller would lose its exit status.
         process.returncode = 0
     finally:
         for number, handler in handlers.items():
@@ -58,10 +59,9 @@ def start(
 
 
 def exit_code(pidfd: int, options: int = 0) -> int | None:
-    """Collect a child that has ended: its exit code, or minus its signal; None if it lives.
+    """Reap the child and return its exit code or negated signal number. Return None if it is still running.
 
-    options: os.WNOWAIT leaves it a zombie, to be collected later.
-    Raises ChildProcessError if it was collected before.
+    Pass `os.WNOWAIT` in `options` to leave the child a zombie. Raises ChildProcessError if it was already reaped.
     """
     result = os.waitid(os.P_PIDFD, pidfd, os.WEXITED | os.WNOHANG | options)
     if result is None:
@@ -70,25 +70,25 @@ def exit_code(pidfd: int, options: int = 0) -> int | None:
 
 
 def collect(pidfd: int) -> str:
-    """Collect a child that has ended, and say how, in words; empty if it lives."""
+    """Reap the child and describe how it ended. Return an empty string if it is still running."""
     try:
         code = exit_code(pidfd)
     except ChildProcessError:
-        return "ended"  # other code in this process waits for any child, and has taken the exit code
+        return "ended"  # other code in this process waited for any child and reaped this one
     if code is None:
         return ""
     return f"ended with exit code {code}" if code >= 0 else f"was killed by {signal_name(-code)}"
 
 
 def has_ended(pidfd: int, within_s: float = 0.0) -> bool:
-    """Whether the process has ended, or does so within `within_s` seconds."""
+    """Whether the process has exited, waiting up to `within_s` seconds."""
     waiter = select.poll()
     waiter.register(pidfd, select.POLLIN)
     return bool(waiter.poll(max(within_s, 0.0) * 1000))
 
 
 def kill(pidfd: int) -> None:
-    """Send SIGKILL. Does nothing if the process is gone, or may not be signalled."""
+    """Send SIGKILL. Do nothing if the process is gone or may not be signalled."""
     try:
         signal.pidfd_send_signal(pidfd, signal.SIGKILL)
     except OSError:
@@ -96,15 +96,16 @@ def kill(pidfd: int) -> None:
 
 
 class RestartLimiter:
-    """When a process that died may be started again: at once, unless it dies too often."""
+    """Restart backoff: a process that died is restarted immediately, unless it dies too often."""
 
     def __init__(
         self, free: int, window_s: float = inf, first_pause_s: float = inf, longest_pause_s: float = inf
     ) -> None:
         """
-        free: so many deaths within `window_s` are followed by a start at once
-        first_pause_s: the pause after the next death; it doubles with each further one. By default it never ends.
-        longest_pause_s: where the doubling ends
+        Args:
+            free: The number of deaths within `window_s` seconds that are followed by an immediate restart.
+            first_pause_s: The delay after the next death. Each further death doubles it. The default means no restart.
+            longest_pause_s: The upper bound of the delay.
         """
         self._free = free
         self._window_s = window_s
@@ -116,22 +117,22 @@ class RestartLimiter:
 
     @property
     def deaths(self) -> int:
-        """Deaths within the window and since the last success."""
+        """The number of deaths within the window and since the last success."""
         return len(self._deaths)
 
     def died(self, now: float) -> None:
         self._deaths = [at for at in self._deaths if now - at < self._window_s] + [now]
-        beyond = self.deaths - self._free
-        if beyond <= 0:
+        excess = self.deaths - self._free
+        if excess <= 0:
             self._pause_s = 0.0
         else:
-            self._pause_s = self._first_pause_s if beyond == 1 else min(self._pause_s * 2, self._longest_pause_s)
+            self._pause_s = self._first_pause_s if excess == 1 else min(self._pause_s * 2, self._longest_pause_s)
         self._next = now + self._pause_s
 
     def succeeded(self) -> None:
-        """The process has done its work: earlier deaths no longer count."""
+        """Record that the process completed its work, which resets the count of deaths."""
         self._deaths.clear()
 
     def pause_s(self, now: float) -> float:
-        """Seconds until the next start; infinite if there will be none."""
+        """Return the seconds until the next start is allowed, or infinity if it never is."""
         return max(self._next - now, 0.0)

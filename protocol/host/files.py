@@ -1,8 +1,8 @@
-"""Changes files and folders so that a crash at any moment leaves either the old state or the new one.
+"""Crash-safe file operations: a crash at any moment leaves either the old state or the new one.
 
-A file is written as a draft, synced, and renamed. A folder is renamed to a name that marks it as deleted, and emptied
-afterwards. A new name is durable once its folder is synced. What a killed process leaves behind has a name that begins
-with `NEW` or `TRASH`.
+A file is written under a temporary name, synced and renamed. A directory is deleted by first renaming it to a trash
+name and then emptying it. A new name is durable once its parent directory is synced. Leftovers of a killed process have
+names that start with `NEW` or `TRASH`, and a later cleanup of the directory removes them.
 """
 
 import ctypes
@@ -18,21 +18,21 @@ from typing import BinaryIO
 from .mounts import mount_of
 
 NEW = ".new-"
-"""How the names of drafts begin."""
+"""Name prefix of temporary files that are being written."""
 TRASH = ".trash-"
-"""How the names of what is being deleted begin."""
+"""Name prefix of files and directories that are being deleted."""
 
-SWEPT_TRIES = 5
-"""How often a draft is written anew, if it is swept away."""
+WRITE_ATTEMPTS = 5
+"""Maximum attempts to write a file whose temporary file is deleted by a concurrent cleanup."""
 
 FULL = frozenset({errno.ENOSPC, errno.EDQUOT})
-"""Error numbers that mean 'no room': the file system's, or the user's quota."""
+"""Error numbers for a full file system or an exhausted quota."""
 
 TRANSIENT = FULL | {errno.EIO, errno.ESTALE, errno.EROFS, errno.ETIMEDOUT}
-"""Error numbers of a file system that may work again a little later."""
+"""Error numbers from which a file system may recover."""
 
-_NO_SUCH_CALL = frozenset({errno.EOPNOTSUPP, errno.ENOSYS, errno.EINVAL})
-"""Error numbers with which a file system says that it does not have a system call."""
+_UNSUPPORTED = frozenset({errno.EOPNOTSUPP, errno.ENOSYS, errno.EINVAL})
+"""Error numbers for a system call that the file system does not support."""
 
 
 # ---- files ----------------------------------------------------------------------------------------------------
@@ -40,97 +40,98 @@ _NO_SUCH_CALL = frozenset({errno.EOPNOTSUPP, errno.ENOSYS, errno.EINVAL})
 
 @contextmanager
 def new_file(path: Path, mode: int = 0o644, *, replace: bool = True, alone: bool = False) -> Generator[BinaryIO]:
-    """A file to write into, which appears as `path` at the end of the block: with all its bytes on disk, or not at all.
+    """Yield a file that becomes `path` at the end of the block, either complete and synced or not at all.
 
-    mode: its permissions
-    replace: whether it may replace another file; else FileExistsError is raised if there is one
-    alone: no other process writes this file at the same time. All drafts of it then have the same name, so that
-        writers that are killed leave one draft behind at most.
+    Args:
+        mode: The file's permissions.
+        replace: Whether to replace an existing file. If False, an existing file raises FileExistsError.
+        alone: Whether the caller is the only writer of `path`. The temporary name is then fixed, so killed writers
+            leave at most one temporary file behind.
     """
-    draft = path.with_name(f".{path.name}.tmp" if alone else f"{NEW}{secrets.token_hex(4)}-{path.name}")
+    temporary = path.with_name(f".{path.name}.tmp" if alone else f"{NEW}{secrets.token_hex(4)}-{path.name}")
     if alone:
-        remove_file(draft)
+        remove_file(temporary)
     try:
-        with open(os.open(draft, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, mode), "wb") as file:
+        with open(os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, mode), "wb") as file:
             yield file
             file.flush()
             os.fsync(file.fileno())
         if replace:
-            os.rename(draft, path)
+            os.rename(temporary, path)
         else:
-            _link(draft, path)
+            _link(temporary, path)
     except BaseException:
-        remove_file(draft)
+        remove_file(temporary)
         raise
 
 
-def _link(draft: Path, path: Path) -> None:
-    """Give a draft its name, without replacing a file that another process has just made."""
+def _link(temporary: Path, path: Path) -> None:
+    """Move `temporary` to `path` without replacing a file that another process has just created."""
     try:
-        os.link(draft, path)
+        os.link(temporary, path)
     except FileExistsError:
         raise
     except OSError:
-        # This file system has no links. If two processes come here at once, the later one replaces the other's file.
+        # No hard links on this file system. If two processes race here, the later one replaces the other's file.
         if path.exists():
             raise FileExistsError(errno.EEXIST, os.strerror(errno.EEXIST), str(path)) from None
-        os.rename(draft, path)
+        os.rename(temporary, path)
     else:
-        remove_file(draft)
+        remove_file(temporary)
 
 
 def write_atomic(path: Path, data: bytes, mode: int = 0o644, *, replace: bool = True, alone: bool = False) -> None:
-    """Replace the content of `path` at once, or not at all. The arguments are those of `new_file`."""
-    for tries_left in reversed(range(SWEPT_TRIES)):
+    """Atomically write `data` to `path`. The other arguments are those of `new_file`."""
+    for tries_left in reversed(range(WRITE_ATTEMPTS)):
         try:
             with new_file(path, mode, replace=replace, alone=alone) as file:
                 file.write(data)
             return
         except FileNotFoundError:
-            # Another process that swept the folder took the draft for one that was left behind.
+            # Another process's cleanup mistook the temporary file for a leftover.
             if not tries_left or not path.parent.is_dir():
                 raise
 
 
 def write_all(descriptor: int, data: bytes | memoryview) -> None:
-    """Write all of `data`: one os.write may take less than it was given."""
+    """Write all of `data`, continuing after short writes."""
     rest = memoryview(data)
     while rest:
         rest = rest[os.write(descriptor, rest) :]
 
 
 def remove_file(path: Path) -> None:
-    """Remove `path` if that can be done; else the next sweep of the folder does it."""
+    """Remove `path`, ignoring errors. The next cleanup of the directory removes leftovers."""
     try:
         os.unlink(path)
     except OSError:
         pass
 
 
-# ---- folders --------------------------------------------------------------------------------------------------
+# ---- directories ----------------------------------------------------------------------------------------------
 
 
 def sync_folder(path: str | Path) -> None:
-    """Make durable what was made, renamed or deleted in the folder `path`. Raises OSError."""
+    """Fsync the directory `path`, making creations, renames and deletions in it durable. Raises OSError."""
     folder = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
         os.fsync(folder)
     except OSError as error:
-        # Some network file systems have no fsync for folders, and need none.
-        if error.errno not in _NO_SUCH_CALL:
+        # Some network file systems neither support nor need fsync on directories.
+        if error.errno not in _UNSUPPORTED:
             raise
     finally:
         os.close(folder)
 
 
 def rename_durably(old: Path, new: Path) -> None:
-    """Rename a file or folder, and make the new name durable. Raises OSError."""
+    """Rename a file or directory and make the new name durable. Raises OSError."""
     os.rename(old, new)
     sync_folder(new.parent)
 
 
 def delete_tree(path: Path) -> list[str]:
-    """Delete a folder or a file. Its name is gone at once, even if the content is not. Returns the errors, in words."""
+    """Delete a directory or file and return any error messages. The name disappears atomically, before the contents."""
     trash = path
     if not path.name.startswith(TRASH):
         trash = path.with_name(f"{TRASH}{secrets.token_hex(4)}-{path.name}")
@@ -156,7 +157,7 @@ def _remove(path: Path, problems: list[str]) -> None:
             _remove(path / name, problems)
         os.rmdir(path)
     except FileNotFoundError:
-        pass  # another process deletes the same tree
+        pass  # another process is deleting the same tree
     except OSError as error:
         problems.append(f"{path} cannot be deleted: {error}")
 
@@ -166,21 +167,20 @@ def _remove(path: Path, problems: list[str]) -> None:
 _KEEP_SIZE = 1
 """FALLOC_FL_KEEP_SIZE of <linux/falloc.h>."""
 
-# Not os.posix_fallocate: it has no flags, and writes to every block of a file system that cannot reserve.
+# os.posix_fallocate takes no flags, and falls back to writing every block if preallocation is unsupported.
 _fallocate = ctypes.CDLL(None, use_errno=True).fallocate
 _fallocate.argtypes = (ctypes.c_int, ctypes.c_int, ctypes.c_int64, ctypes.c_int64)
 _fallocate.restype = ctypes.c_int
 
 
 def reserve(fd: int, offset: int, length: int, *, grow: bool = False) -> bool:
-    """Reserve disk space for `length` bytes at `offset`. False if this file system cannot (NFS before 4.2, FAT).
+    """Preallocate `length` bytes at `offset`. Return False if the file system cannot (NFS before 4.2, FAT).
 
-    grow: whether the file's size includes the new bytes from now on
-    Raises OSError if there is no room.
+    If `grow` is true, the file size is extended to include the range. Raises OSError if there is not enough space.
     """
     while _fallocate(fd, 0 if grow else _KEEP_SIZE, offset, length) != 0:
         code = ctypes.get_errno()
-        if code in _NO_SUCH_CALL:
+        if code in _UNSUPPORTED:
             return False
         if code != errno.EINTR:
             raise OSError(code, os.strerror(code))
@@ -194,12 +194,12 @@ _START_WRITING = 2
 
 
 def start_writing(fd: int, offset: int = 0, length: int = 0) -> None:
-    """Hand these bytes to the disk, by default all, so that little is left for fsync. Only that reports errors."""
+    """Start writeback of a range (default: the whole file) to shorten a later fsync. Only fsync reports errors."""
     _sync_file_range(fd, offset, length, _START_WRITING)
 
 
 def describe_space(path: Path) -> str:
-    """The file system of `path` and what is free on it, for an error message."""
+    """Describe the file system of `path` and its free space, for an error message."""
     mount = mount_of(path.resolve())
     try:
         free = os.statvfs(mount.at if mount else path)

@@ -1,4 +1,4 @@
-"""Tries whether a folder can be written to: permission bits and free space do not tell it reliably."""
+"""Checks that a directory is writable by writing to it, because permission bits and free space are unreliable."""
 
 import os
 import secrets
@@ -9,70 +9,70 @@ from pathlib import Path
 from .files import TRASH, remove_file, sync_folder, write_all
 
 TRIAL = f"{TRASH}trial-"
-"""How the names of a trial's files begin. Sweeps of the folder delete them if the trial was killed."""
+"""Name prefix of the test files. If a check is killed, the next cleanup of the directory deletes them."""
 TRIAL_BYTES = 4096
-TRIALS = 10
-"""Tries, of which each may fail because a sweep deletes its file."""
+MAX_ATTEMPTS = 10
+"""An attempt is repeated if a concurrent cleanup deletes its file."""
 TRIAL_S = 20.0
-"""How long a file system may take for a trial."""
+"""Timeout for checking one directory."""
 
 _running: set[threading.Thread] = set()
-"""Threads of `within` that are waited for."""
+"""Threads that `within` is currently waiting for."""
 
 
 def try_folder(folder: Path) -> str:
-    """Make `folder`, and do in it all that a save does: write, sync, read back, rename, delete.
+    """Create `folder` and test the operations that a checkpoint needs: write, sync, read back, rename and delete.
 
-    Returns what cannot be done, and why; empty if all can. Blocks as long as the file system does: see `within`.
+    Return an error message, or an empty string on success. Blocks if the file system hangs; use `within` for a timeout.
     """
-    for _ in range(TRIALS):
-        said = _try_once(folder)
-        if said is not None:
-            return said
-    return f"cannot keep a file in {folder}: something else deletes it"
+    for _ in range(MAX_ATTEMPTS):
+        result = _try_once(folder)
+        if result is not None:
+            return result
+    return f"cannot keep a file in {folder}: another process keeps deleting it"
 
 
 def _try_once(folder: Path) -> str | None:
-    """As `try_folder`; None if the file has vanished, probably by another node's sweep."""
+    """Make one attempt of `try_folder`. Return None if the file vanished, probably in another node's cleanup."""
     content = secrets.token_bytes(TRIAL_BYTES)
     first, second = (folder / f"{TRIAL}{secrets.token_hex(8)}" for _ in range(2))
-    doing, written = f"make {folder}", False
+    operation, written = f"make {folder}", False
     try:
         folder.mkdir(parents=True, exist_ok=True)
-        doing = f"write into {folder}"
+        operation = f"write into {folder}"
         with open(os.open(first, os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600), "r+b", 0) as file:
             write_all(file.fileno(), content)
             os.fsync(file.fileno())
             file.seek(0)
             if file.read(TRIAL_BYTES + 1) != content:
-                return f"what is written into {folder} does not come back as it was"
-        doing, written = f"rename in {folder}", True
+                return f"a test file in {folder} read back differently from what was written"
+        operation, written = f"rename in {folder}", True
         os.rename(first, second)
         sync_folder(folder)
-        doing = f"delete from {folder}"
+        operation = f"delete from {folder}"
         os.unlink(second)
     except OSError as error:
-        for left in (first, second):
-            remove_file(left)
+        for leftover in (first, second):
+            remove_file(leftover)
         if written and isinstance(error, FileNotFoundError):
             return None
-        return f"cannot {doing}: {error.strerror or error}"
+        return f"cannot {operation}: {error.strerror or error}"
     return ""
 
 
 def within(seconds: float, trial: Callable[[], str], late: str) -> str:
-    """What `trial` returns; `late` if it takes longer than so many seconds (its thread then goes on by itself)."""
-    said: list[str] = []
-    thread = threading.Thread(target=lambda: said.append(trial()), name="perdure-trial", daemon=True)
+    """Run `trial` in a thread and return its result. After `seconds`, abandon the thread and return `late`."""
+    result: list[str] = []
+    thread = threading.Thread(target=lambda: result.append(trial()), name="perdure-trial", daemon=True)
     _running.add(thread)
     thread.start()
     thread.join(seconds)
     _running.discard(thread)
-    return said[0] if said else late
+    return result[0] if result else late
 
 
 def let_trials_finish(seconds: float = 1.0) -> None:
-    """Wait at most so long for what `within` has begun, so that a process that ends now leaves none of its files."""
+    """Wait up to `seconds` for each running check, so that an exiting process leaves no test files behind."""
     for thread in tuple(_running):
         if thread.is_alive():
             thread.join(seconds)

@@ -1,8 +1,8 @@
-"""Has a fork of the trainer's wait while a thread of ours is in torch's C++.
+"""Delays a fork by the training script while one of perdure's threads is inside torch's C++ code.
 
-A child inherits the locks that other threads hold, and nobody gives them back there. torch takes some of libc's
-whenever it does something for the first time. So the worker of a DataLoader, which is forked right after `restore` has
-begun to lay out buffers, would now and then hang for ever.
+A forked child inherits the locks that other threads hold, but not the threads that would release them. torch takes libc
+locks whenever it initializes something lazily. Without this module, a DataLoader worker that is forked just after
+`restore` starts allocating buffers would occasionally deadlock.
 """
 
 import os
@@ -12,21 +12,21 @@ from contextlib import contextmanager
 from time import monotonic
 from typing import Any
 
-LIMIT_S = 5.0
-"""A block that has lasted so long holds up no fork any more: it waits for something else."""
+MAX_FORK_DELAY_S = 5.0
+"""A `no_fork` block stops delaying forks after this long, because it must be waiting for something else."""
 
 _forking = threading.RLock()
 _blocks: dict[threading.Event, float] = {}
-"""The end of each block that is open, and until when it is waited for."""
+"""The completion event and deadline of each open `no_fork` block."""
 
 
 @contextmanager
 def no_fork() -> Generator[None]:
-    """For short work of a background thread. Not to be nested."""
+    """Delay forks until the block exits. Use it for short work in a background thread, and do not nest it."""
     done = threading.Event()
     try:
         with _forking:
-            _blocks[done] = monotonic() + LIMIT_S
+            _blocks[done] = monotonic() + MAX_FORK_DELAY_S
         yield
     finally:
         _blocks.pop(done, None)
@@ -34,7 +34,7 @@ def no_fork() -> Generator[None]:
 
 
 class BetweenForks:
-    """Stands for an object that is made, and each of whose methods is called, inside `no_fork`."""
+    """A proxy that runs the construction of an object, and every method call on it, inside `no_fork`."""
 
     def __init__(self, make: Callable[[], object]) -> None:
         with no_fork():
@@ -45,11 +45,12 @@ class BetweenForks:
 
 
 def wait_for_blocks() -> None:
-    """Before each fork."""
+    """Wait until every open `no_fork` block has exited or timed out. Runs before each fork."""
     for done, until in _blocks.copy().items():
         done.wait(max(until - monotonic(), 0.0))
 
 
-# The later one is called first. The lock's own methods, which leave no place for an interrupt once it is taken.
+# `before` hooks run in reverse order, so the lock is taken first. Registering the lock's own C methods leaves no point
+# at which an interrupt could be raised between acquiring the lock and returning.
 os.register_at_fork(before=wait_for_blocks, after_in_child=_blocks.clear)
 os.register_at_fork(before=_forking.acquire, after_in_parent=_forking.release, after_in_child=_forking.release)

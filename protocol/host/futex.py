@@ -1,10 +1,10 @@
-"""The futex system call, which the C library does not export: sleep until a word in memory has changed."""
+"""The futex system call, for which libc has no wrapper: sleep until a 32-bit word in memory changes."""
 
 import ctypes
 import os
 
 NUMBER = {"x86_64": 202, "aarch64": 98}.get(os.uname().machine)
-"""The system call's number on this machine; None where it is not known: then nothing here may be called."""
+"""The system call number, or None on an unknown architecture, where this module's functions must not be called."""
 
 _WAIT = 0
 _WAKE = 1
@@ -13,7 +13,7 @@ _libc = ctypes.CDLL(None, use_errno=True)
 
 
 def wait(address: int, value: int) -> None:
-    """Sleep until `wake(address)`, if the word there is `value`. May return sooner: the caller reads the word again."""
+    """If the word at `address` equals `value`, sleep until `wake`. Wake-ups may be spurious, so recheck the word."""
     _call(address, _WAIT, value)
 
 

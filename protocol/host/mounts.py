@@ -1,4 +1,4 @@
-"""The file system that a path is on, and how it is mounted."""
+"""Finds the file system and mount options of a path."""
 
 from dataclasses import dataclass
 from pathlib import Path
@@ -12,16 +12,16 @@ class Mount:
 
     at: Path
     kind: str
-    """`nfs4`, `ext4`"""
+    """The file system type, such as `nfs4` or `ext4`."""
     options: frozenset[str]
 
 
 def mount_of(path: Path, table: Path = MOUNTS) -> Mount | None:
-    """The mount that `path` is below; None if the table has none. Does not ask its file system anything."""
+    """Return the mount that contains `path`, or None. Reads only `table`, so a hung file system cannot block it."""
     found: Mount | None = None
     for row in table.read_text(encoding="utf-8", errors="surrogateescape").splitlines():
         fields = row.split()
-        # A blank in a mount point is written as \040. The last row of a mount point is the one on top.
+        # A space in a mount point is escaped as \040. If mounts are stacked, the last row is the visible one.
         at = Path(fields[1].replace("\\040", " "))
         if path.is_relative_to(at) and (found is None or len(at.parts) >= len(found.at.parts)):
             found = Mount(at, fields[2], frozenset(fields[3].split(",")))

@@ -1,4 +1,4 @@
-"""Threads that only make work faster: it is done without them, too."""
+"""A thread pool for work that also runs correctly, only more slowly, without threads."""
 
 import threading
 from collections.abc import Callable
@@ -10,14 +10,16 @@ T = TypeVar("T")
 
 
 class ThreadsIfAny(ThreadPoolExecutor):
-    """Where no thread can be had, the caller does the task at once. So it is as soon as a script has reached its end,
-    when its last save may be under way still."""
+    """Runs a task in the calling thread if no worker thread can be started.
+
+    That happens during interpreter shutdown, when the script's last checkpoint may still be in progress.
+    """
 
     def submit(self, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
         done, taken = Future[T](), threading.Lock()
 
         def run() -> None:
-            # A task whose thread could not be started is in the queue all the same.
+            # The task stays queued even if its thread failed to start, so make sure that it runs only once.
             if taken.acquire(blocking=False) and done.set_running_or_notify_cancel():
                 try:
                     done.set_result(fn(*args, **kwargs))

@@ -1,4 +1,4 @@
-"""Children: how they ended is one number, and one that dies too often is not started at once."""
+"""Exit statuses of child processes, and restart backoff."""
 
 import gc
 import os
@@ -20,7 +20,7 @@ from perdure.protocol.host.children import RestartLimiter, collect, exit_code, h
         ("kill -40 $$", -40, "was killed by signal 40"),
     ],
 )
-def test_how_a_child_ended(script: str, code: int, text: str) -> None:
+def test_the_exit_status_of_a_child_is_reported(script: str, code: int, text: str) -> None:
     pidfd = os.pidfd_open(start(["/bin/sh", "-c", script]))
     try:
         gc.collect()
@@ -29,12 +29,12 @@ def test_how_a_child_ended(script: str, code: int, text: str) -> None:
         assert collect(pidfd) == text
         with pytest.raises(ChildProcessError):
             exit_code(pidfd)
-        assert collect(pidfd) == "ended", "somebody else has collected it"
+        assert collect(pidfd) == "ended", "the child was already reaped"
     finally:
         os.close(pidfd)
 
 
-def test_a_child_that_lives_is_killed() -> None:
+def test_a_running_child_can_be_killed() -> None:
     pid = start(["sleep", "60"], stdout=subprocess.DEVNULL, own_session=True)
     pidfd = os.pidfd_open(pid)
     assert os.getsid(pid) == pid
@@ -48,7 +48,7 @@ def test_a_child_that_lives_is_killed() -> None:
     os.close(pidfd)
 
 
-def test_so_many_deaths_within_a_window_are_free() -> None:
+def test_restarts_are_immediate_up_to_the_limit_within_the_window() -> None:
     restarts = RestartLimiter(2, window_s=60)
     for now in (0, 50, 70):
         restarts.died(now)
@@ -58,7 +58,7 @@ def test_so_many_deaths_within_a_window_are_free() -> None:
     assert restarts.pause_s(71) == inf
 
 
-def test_each_death_too_many_doubles_the_pause_until_a_success() -> None:
+def test_each_death_over_the_limit_doubles_the_delay_until_a_success() -> None:
     restarts = RestartLimiter(1, first_pause_s=10, longest_pause_s=30)
     pauses: list[float] = []
     for _ in range(5):
@@ -72,8 +72,8 @@ def test_each_death_too_many_doubles_the_pause_until_a_success() -> None:
     assert (restarts.deaths, restarts.pause_s(200)) == (1, 0)
 
 
-def test_an_interrupt_when_signals_are_just_blocked_leaves_the_mask_as_it_was(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Python runs the handlers of signals that have come at the end of the call that blocks them."""
+def test_an_interrupt_right_after_blocking_signals_restores_the_mask(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Python runs pending signal handlers at the end of pthread_sigmask, after the mask has changed."""
     set_mask = signal.pthread_sigmask
 
     def interrupted(how: int, numbers: set[int]) -> object:

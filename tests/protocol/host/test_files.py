@@ -1,4 +1,4 @@
-"""Files that appear as a whole, folders that are synced, on file systems that can and on those that say they cannot."""
+"""Atomic writes, directory syncs and preallocation, including on file systems that lack the system calls."""
 
 import errno
 import os
@@ -10,8 +10,8 @@ from perdure.checkpoint_io.folder.prune import sweep
 from perdure.protocol.host.files import delete_tree, new_file, remove_file, reserve, sync_folder, write_atomic
 
 
-class Answer:
-    """In the place of fsync: remembers what was synced, or fails."""
+class FakeFsync:
+    """Replaces os.fsync. Records the synced paths, or fails with the error number `code`."""
 
     def __init__(self, code: int = 0) -> None:
         self.code = code
@@ -23,26 +23,24 @@ class Answer:
         self.synced.append(os.readlink(f"/proc/self/fd/{fd}"))
 
 
-def test_a_folder_is_synced(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    answer = Answer()
-    monkeypatch.setattr(os, "fsync", answer)
+def test_a_directory_is_synced(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    fake_fsync = FakeFsync()
+    monkeypatch.setattr(os, "fsync", fake_fsync)
     sync_folder(tmp_path)
     sync_folder(str(tmp_path))
-    assert answer.synced == [str(tmp_path)] * 2
+    assert fake_fsync.synced == [str(tmp_path)] * 2
     with pytest.raises(FileNotFoundError):
         sync_folder(tmp_path / "none")
 
 
 @pytest.mark.parametrize("code", [errno.EINVAL, errno.EOPNOTSUPP, errno.ENOSYS])
-def test_a_file_system_that_has_no_such_call_is_taken_as_it_is(
-    code: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(os, "fsync", Answer(code))
+def test_unsupported_directory_fsync_is_ignored(code: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(os, "fsync", FakeFsync(code))
     sync_folder(tmp_path)
 
 
 def test_a_failing_disk_is_an_error(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(os, "fsync", Answer(errno.EIO))
+    monkeypatch.setattr(os, "fsync", FakeFsync(errno.EIO))
     before = os.listdir("/proc/self/fd")
     with pytest.raises(OSError, match="Input/output"):
         sync_folder(tmp_path)
@@ -61,7 +59,7 @@ def test_a_file_is_written_whole_or_not_at_all(tmp_path: Path) -> None:
     assert (tmp_path / "f").read_bytes() == b"new" * 1000
 
 
-def test_a_block_that_fails_leaves_what_was_there(tmp_path: Path) -> None:
+def test_an_exception_in_the_block_keeps_the_old_file(tmp_path: Path) -> None:
     path = tmp_path / "f"
     write_atomic(path, b"old")
     with pytest.raises(TypeError), new_file(path) as file:
@@ -71,7 +69,7 @@ def test_a_block_that_fails_leaves_what_was_there(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("has_links", [True, False])
-def test_a_file_that_must_not_be_replaced(has_links: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_replace_false_keeps_an_existing_file(has_links: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def refuse(*_: object) -> None:
         raise PermissionError(errno.EPERM, "this file system has no links")
 
@@ -85,17 +83,17 @@ def test_a_file_that_must_not_be_replaced(has_links: bool, tmp_path: Path, monke
     assert os.listdir(tmp_path) == ["f"]
 
 
-def test_the_only_writer_clears_the_draft_of_one_that_was_killed(tmp_path: Path) -> None:
-    draft = tmp_path / ".f.tmp"
-    draft.write_bytes(b"half of the fi")
+def test_a_sole_writer_replaces_the_temporary_file_of_a_killed_writer(tmp_path: Path) -> None:
+    temporary = tmp_path / ".f.tmp"
+    temporary.write_bytes(b"half of the fi")
     with new_file(tmp_path / "f", alone=True) as file:
-        assert draft.read_bytes() == b""
+        assert temporary.read_bytes() == b""
         file.write(b"whole")
     assert (tmp_path / "f").read_bytes() == b"whole"
     assert os.listdir(tmp_path) == ["f"]
 
 
-def test_a_tree_is_deleted_and_what_is_not_there_is_no_problem(tmp_path: Path) -> None:
+def test_a_tree_is_deleted_and_a_missing_path_is_ignored(tmp_path: Path) -> None:
     (tmp_path / "a" / "b").mkdir(parents=True)
     (tmp_path / "a" / "b" / "f").write_bytes(b"")
     (tmp_path / "a" / "link").symlink_to(tmp_path)
@@ -105,18 +103,20 @@ def test_a_tree_is_deleted_and_what_is_not_there_is_no_problem(tmp_path: Path) -
 
 
 @pytest.mark.parametrize("grow", [True, False])
-def test_space_is_reserved_within_the_size_or_beyond_it(grow: bool, tmp_path: Path) -> None:
+def test_space_is_preallocated_with_or_without_growing_the_file(grow: bool, tmp_path: Path) -> None:
     with open(tmp_path / "f", "wb") as file:
         if not reserve(file.fileno(), 0, 1 << 20, grow=grow):
             pytest.skip("this file system cannot reserve")
         status = os.fstat(file.fileno())
         assert status.st_size == (1 << 20 if grow else 0)
         assert status.st_blocks * 512 >= 1 << 20
-        assert not reserve(file.fileno(), 0, 0), "nothing is no error"
+        assert not reserve(file.fileno(), 0, 0), "an empty range does not raise"
 
 
-def test_a_draft_that_is_swept_away_is_written_anew(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Another node's depot looks through the same folder."""
+def test_the_write_is_retried_if_a_cleanup_deletes_the_temporary_file(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Another node's checkpoint daemon cleans up the same directory."""
     sync, swept = os.fsync, [False, False]
 
     def sync_and_sweep(fd: int) -> None:

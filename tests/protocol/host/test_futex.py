@@ -10,10 +10,10 @@ from perdure.protocol.host import futex
 
 
 @pytest.mark.skipif(futex.NUMBER is None, reason="the number of the system call is not known for this machine")
-def test_who_sleeps_is_woken() -> None:
+def test_a_sleeping_thread_is_woken() -> None:
     word = ctypes.c_uint32(7)
     address = ctypes.addressof(word)
-    futex.wait(address, 8)  # The word is another one: nobody sleeps.
+    futex.wait(address, 8)  # returns immediately, because the value differs
 
     def sleep() -> None:
         while word.value == 7:

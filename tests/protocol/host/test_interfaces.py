@@ -1,4 +1,4 @@
-"""Interfaces, in a network namespace of the test's own."""
+"""Interface addresses, tested in a private network namespace."""
 
 import subprocess
 import sys
@@ -19,15 +19,15 @@ exec "$@"
 
 
 @pytest.mark.netns
-def test_only_what_others_may_reach_is_an_address_of_this_host() -> None:
-    """Not loopback, nor an interface that is down or has only an address of its link. There is no default route."""
+def test_only_externally_reachable_addresses_are_listed() -> None:
+    """Loopback, down and link-local-only interfaces are skipped. The namespace has no default route."""
     if subprocess.run(["unshare", "--net", "true"], check=False).returncode:
-        pytest.skip("no network namespaces can be made here")
+        pytest.skip("cannot create network namespaces")
     program = (
         "from perdure.protocol.host.interfaces import interface_addresses as found; print(*found())\n"
         "from perdure.protocol.transport.wire import host_address; print(host_address())"
     )
     command = ["unshare", "--net", "sh", "-ec", LINKS, "sh", sys.executable, "-c", program]
     addresses, chosen = subprocess.check_output(command, text=True).splitlines()
-    assert addresses in ("10.9.2.1 fd00:9::1", "10.9.2.1"), "the latter where there is no IPv6"
+    assert addresses in ("10.9.2.1 fd00:9::1", "10.9.2.1"), "the IPv6 address is missing if IPv6 is disabled"
     assert chosen == "10.9.2.1"

@@ -1,4 +1,4 @@
-"""How much memory may be taken: the machine's, and that of control groups of either version."""
+"""Available memory on the machine and in cgroups v1 and v2."""
 
 from pathlib import Path
 
@@ -12,13 +12,13 @@ MOUNTS = """\
 """
 
 
-def group(folder: Path, **files: object) -> None:
+def write_cgroup(folder: Path, **files: object) -> None:
     folder.mkdir(parents=True, exist_ok=True)
     for name, content in files.items():
         (folder / name.replace("__", ".")).write_text(f"{content}\n")
 
 
-def machine(root: Path, cgroup: str) -> Path:
+def write_proc(root: Path, cgroup: str) -> Path:
     (root / "proc/self").mkdir(parents=True)
     (root / "proc/meminfo").write_text("MemTotal: 9000 kB\nMemAvailable:    8000 kB\n")
     (root / "proc/self/cgroup").write_text(cgroup)
@@ -26,38 +26,40 @@ def machine(root: Path, cgroup: str) -> Path:
     return root
 
 
-def test_room_is_that_of_the_machine_or_of_the_tightest_group(tmp_path: Path) -> None:
-    assert room(machine(tmp_path / "bare", "")) == Room(8000 << 10, "the machine (MemAvailable)")
+def test_available_memory_is_the_minimum_of_the_machine_and_its_cgroups(tmp_path: Path) -> None:
+    assert room(write_proc(tmp_path / "bare", "")) == Room(8000 << 10, "the machine (MemAvailable)")
 
-    root = machine(tmp_path / "v2", "0::/job/rank\n")
+    root = write_proc(tmp_path / "v2", "0::/job/rank\n")
     top = root / "sys/fs/cgroup"
-    group(top / "job", memory__max=1_000_000, memory__current=700_000, memory__stat="anon 1\ninactive_file 100000")
-    group(top / "job/rank", memory__max="max", memory__current=5, memory__stat="inactive_file 0")
+    write_cgroup(
+        top / "job", memory__max=1_000_000, memory__current=700_000, memory__stat="anon 1\ninactive_file 100000"
+    )
+    write_cgroup(top / "job/rank", memory__max="max", memory__current=5, memory__stat="inactive_file 0")
     found = room(root)
     assert found.nbytes == 400_000
     assert "job (limit 1,000,000 bytes)" in found.where
 
-    root = machine(tmp_path / "v1", "4:memory:/job\n3:cpu:/job\n0::/\n")
+    root = write_proc(tmp_path / "v1", "4:memory:/job\n3:cpu:/job\n0::/\n")
     stat = "inactive_file 7\ntotal_inactive_file 50"
     top = root / "sys/fs/cgroup/memory"
-    group(top, memory__limit_in_bytes=9223372036854771712, memory__usage_in_bytes=1, memory__stat=stat)
-    group(top / "job", memory__limit_in_bytes=2000, memory__usage_in_bytes=1900, memory__stat=stat)
+    write_cgroup(top, memory__limit_in_bytes=9223372036854771712, memory__usage_in_bytes=1, memory__stat=stat)
+    write_cgroup(top / "job", memory__limit_in_bytes=2000, memory__usage_in_bytes=1900, memory__stat=stat)
     assert room(root).nbytes == 150
 
-    # In a container: the path is the host's, and the group is mounted at the top.
-    root = machine(tmp_path / "container", "0::/kubepods/pod7/c3\n")
-    group(root / "sys/fs/cgroup", memory__max=3000, memory__current=4000, memory__stat="inactive_file 0")
+    # In a container: the cgroup path is the host's, and the cgroup itself is mounted as the root.
+    root = write_proc(tmp_path / "container", "0::/kubepods/pod7/c3\n")
+    write_cgroup(root / "sys/fs/cgroup", memory__max=3000, memory__current=4000, memory__stat="inactive_file 0")
     assert room(root).nbytes == 0
 
 
-def test_room_here() -> None:
+def test_this_machine_has_available_memory() -> None:
     assert room().nbytes > 0
 
 
 def test_a_container_sees_its_own_part_of_the_hierarchy(tmp_path: Path) -> None:
-    root = machine(tmp_path, "0::/kubepods/pod7/c3/rank\n")
+    root = write_proc(tmp_path, "0::/kubepods/pod7/c3/rank\n")
     top = root / "sys/fs/cgroup"
     (root / "proc/self/mountinfo").write_text("42 32 0:39 /kubepods/pod7/c3 /sys/fs/cgroup rw - cgroup2 cgroup2 rw\n")
-    group(top / "rank")
+    write_cgroup(top / "rank")
     assert memory_group(root=root) == MemoryGroup(2, top / "rank", top)
     assert memory_group(1, root) is None, "there is no such process"

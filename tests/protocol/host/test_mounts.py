@@ -1,4 +1,4 @@
-"""Which mount a path is below, from tables as the kernel writes them."""
+"""Looking up the mount of a path in a table in the kernel's format."""
 
 from pathlib import Path
 
@@ -24,12 +24,12 @@ tmpfs /scratch/over tmpfs rw 0 0
         ("/scratch/over/run", "/scratch/over", "xfs"),
     ],
 )
-def test_the_innermost_mount_counts_and_the_last_one_there(path: str, at: str, kind: str, tmp_path: Path) -> None:
+def test_the_innermost_and_most_recent_mount_wins(path: str, at: str, kind: str, tmp_path: Path) -> None:
     (tmp_path / "mounts").write_text(TABLE)
     found = mount_of(Path(path), tmp_path / "mounts")
     assert found is not None
     assert (found.at, found.kind) == (Path(at), kind)
 
 
-def test_this_machine_has_a_table(tmp_path: Path) -> None:
+def test_the_real_mount_table_is_parsed(tmp_path: Path) -> None:
     assert isinstance(mount_of(tmp_path), Mount)

@@ -1,4 +1,4 @@
-"""A process is known by boot, pid and start time."""
+"""A process is identified by boot id, pid and start time."""
 
 import os
 import signal
@@ -9,7 +9,7 @@ import msgspec
 from perdure.protocol.host.process_id import identify, is_alive, start_time, state_of, this_process
 
 
-def test_this_process_lives_and_others_with_its_pid_do_not() -> None:
+def test_this_process_is_alive_and_others_with_the_same_pid_are_not() -> None:
     me = this_process()
     assert me == identify(os.getpid())
     assert is_alive(me)
@@ -19,7 +19,7 @@ def test_this_process_lives_and_others_with_its_pid_do_not() -> None:
         assert state_of(other) == ""
 
 
-def test_a_zombie_is_dead_and_what_is_reaped_is_gone() -> None:
+def test_a_zombie_is_dead_and_a_reaped_process_is_gone() -> None:
     with subprocess.Popen(["sleep", "60"]) as process:
         child = identify(process.pid)
         os.kill(process.pid, signal.SIGSTOP)

@@ -1,11 +1,11 @@
-"""Which signals ask this process to end."""
+"""Which signals request termination."""
 
 import signal
 
 from perdure.protocol.host.signals import ENDING, ending_signals
 
 
-def test_a_hangup_that_nohup_has_ignored_ends_nothing() -> None:
+def test_sighup_is_not_a_termination_signal_under_nohup() -> None:
     before = signal.signal(signal.SIGHUP, signal.SIG_DFL)
     try:
         assert ending_signals() == list(ENDING)

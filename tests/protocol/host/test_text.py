@@ -1,4 +1,4 @@
-"""Numbers and texts in words."""
+"""Formatting of numbers and text for messages."""
 
 import signal
 
@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 from perdure.protocol.host.text import clean, clip, counted, shortened, signal_name, size, spans
 
 
-def test_numbers_of_things() -> None:
+def test_counted_pluralizes_the_noun() -> None:
     assert [counted(number, "rank") for number in (0, 1, 2)] == ["0 ranks", "1 rank", "2 ranks"]
 
 
@@ -32,7 +32,7 @@ def test_sizes(nbytes: int, text: str) -> None:
     assert size(nbytes) == text
 
 
-def test_runs_of_numbers() -> None:
+def test_spans_groups_consecutive_numbers() -> None:
     assert spans([]) == []
     assert spans([0, 1, 2, 7, 9, 10]) == [(0, 2), (7, 7), (9, 10)]
 
@@ -59,12 +59,12 @@ def test_long_texts_keep_both_ends() -> None:
     assert "[908 characters cut]" in cut
 
 
-def test_a_number_is_not_cut_to_another_one() -> None:
+def test_shortening_never_splits_a_number() -> None:
     cuts = {shortened("step 100 of 1,024.5 steps", limit) for limit in range(8, 24)}
     assert cuts == {"step...", "step 100...", "step 100 o...", "step 100 of...", "step 100 of 1,024.5..."}
 
 
-def test_one_line_in_so_many_columns() -> None:
+def test_shortened_returns_one_line_within_the_column_limit() -> None:
     assert shortened("a line\n", 6) == "a line"
     assert shortened("a line\nand more", 9) == "a line..."
     assert shortened("a longer line", 9) == "a long..."

@@ -1,14 +1,14 @@
-"""A task is done once, with a thread or without."""
+"""A task runs exactly once, whether or not a thread can be started."""
 
 import threading
 
 from perdure.protocol.host.threads import ThreadsIfAny
 
 
-def test_a_task_that_got_no_thread_is_not_done_again_by_a_later_one() -> None:
+def test_a_task_that_ran_inline_is_not_run_again_by_a_later_thread() -> None:
     done_by: list[threading.Thread] = []
     with ThreadsIfAny(1) as threads:
-        usual = threading.stack_size(1 << 60)  # no machine has room for that
+        usual = threading.stack_size(1 << 60)  # too large, so starting a thread fails
         try:
             threads.submit(lambda: done_by.append(threading.current_thread())).result(0)
         finally:
