@@ -1,1 +1,1 @@
-"""What outlives a controller: the journal of a job, the lease that allows one writer, and the run directory."""
+"""State that outlives a controller: the journal (a write-ahead log), the single-writer lease, and the run directory."""

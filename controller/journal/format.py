@@ -1,18 +1,18 @@
-"""The journal's file format, and what a bad record in it means.
+"""The journal's file format, and how invalid records are handled.
 
     file   = header record, record, record, ...
     record = length u32 | crc32 u32 | payload       (little endian; 1 to RECORD_LIMIT bytes of payload)
 
-The checksum covers the record's offset, its length and its payload. So it also fails for a block that the disk has put
-in the wrong place, and for a record that is quoted inside another one.
+The checksum covers the record's offset, its length and its payload. It therefore also rejects a block that the disk
+wrote to the wrong place, and a record that is embedded in the payload of another.
 
-A bad record is one of two things:
+An invalid record has one of two causes:
 
-- A *torn tail*: the last write did not finish. It is cut; nothing that was synced is lost.
-- *Damage*: a record that had been written is gone. Nothing is cut, since good records may follow.
+- A *torn tail*: the last write did not finish. It is truncated, which loses nothing that was synced.
+- *Damage*: a completely written record is corrupt. The file is left unchanged, because valid records may follow.
 
-It is a torn tail only if no whole record begins anywhere behind it, and if it runs to the end of the file or only zeros
-follow: after a power cut some file systems have the new size and not the data.
+An invalid record is a torn tail only if no valid record starts anywhere after it, and it either extends to the end of
+the file or is followed only by zeros. After a power failure, some file systems keep the new size but lose the data.
 """
 
 import os
@@ -28,38 +28,38 @@ MAGIC = b"perdure journal\n"
 FORMAT = 1
 
 RECORD_LIMIT = (16 << 20) - 1
-"""Bytes of the largest payload. So the highest byte of a length is always zero, which `_holds_record` uses."""
+"""Maximum payload size in bytes. `_contains_record` relies on the high byte of a length being zero."""
 
 PREFIX = struct.Struct("<II")
-_PLACE = struct.Struct("<QI")
+_OFFSET_AND_LENGTH = struct.Struct("<QI")
 
 _SEARCH_LIMIT = 256 << 20
-"""The most bytes that are checksummed in search of records behind a bad one."""
+"""Maximum bytes to checksum when searching for valid records after an invalid one. Exceeding it counts as damage."""
 
 
 class JournalError(Exception):
-    """The journal cannot be used. The text names the file, the reason and the fix."""
+    """The journal cannot be used. The message names the file, the reason and the fix."""
 
 
 class JournalHeader(msgspec.Struct, frozen=True, array_like=True):
-    """The first record's payload, behind MAGIC."""
+    """The payload of the first record, after MAGIC."""
 
     format: int
     job: str
     attempt: int
     created: float
-    """Wall time."""
+    """Creation time as a Unix timestamp."""
 
 
 def frame(offset: int, payload: bytes) -> bytes:
-    """`payload` as the record that stands at `offset`."""
+    """Encode `payload` as a record to be written at `offset`."""
     if not 0 < len(payload) <= RECORD_LIMIT:
         raise JournalError(f"a journal record must have 1 to {RECORD_LIMIT} bytes, this one has {len(payload)}")
     return PREFIX.pack(len(payload), _checksum(offset, payload)) + payload
 
 
 def _checksum(offset: int, payload: bytes | memoryview) -> int:
-    return zlib.crc32(payload, zlib.crc32(_PLACE.pack(offset, len(payload))))
+    return zlib.crc32(payload, zlib.crc32(_OFFSET_AND_LENGTH.pack(offset, len(payload))))
 
 
 def encode_header(header: JournalHeader) -> bytes:
@@ -67,20 +67,17 @@ def encode_header(header: JournalHeader) -> bytes:
 
 
 class RecordReader:
-    """Iterates over the records of an open file behind its header: offset and payload of each.
-
-    Raises JournalError where the file is damaged.
-    """
+    """Iterates over the (offset, payload) pairs that follow the header. Raises JournalError if the file is damaged."""
 
     def __init__(self, file: BinaryIO, path: Path) -> None:
         self._file = file
         self._path = path
-        # A live journal grows meanwhile: later records are left out.
+        # The journal may be in use. Ignore records that are appended after this point.
         self._size = os.fstat(file.fileno()).st_size
         self.end = 0
-        """The offset behind the last record that was read."""
+        """The offset just past the last record read."""
         self.torn = 0
-        """Bytes of a torn tail there, once all records are read."""
+        """The size in bytes of the torn tail at `end`. Valid once iteration has finished."""
         self.header = self._read_header()
 
     def __iter__(self) -> Iterator[tuple[int, bytes]]:
@@ -94,7 +91,7 @@ class RecordReader:
             yield offset, payload
 
     def _read_record(self) -> bytes | None:
-        """The record at `end`, which then moves behind it; None if the record is bad."""
+        """Return the payload at `end` and advance past it, or return None if the record is invalid."""
         self._file.seek(self.end)
         prefix = self._file.read(PREFIX.size)
         if len(prefix) < PREFIX.size:
@@ -113,20 +110,20 @@ class RecordReader:
         if payload is None or not payload.startswith(MAGIC):
             raise JournalError(
                 f"{self._path} is not a perdure journal, or its header at offset 0 is damaged ({self._size} bytes); "
-                "nothing was changed; move the file away, or name another run directory"
+                "the file was not changed; move it away, or use another run directory"
             )
         try:
-            # The format number is read alone first: the rest of a later format cannot be decoded.
+            # Decode the format number first, because the other fields of a newer format may not be decodable.
             fields = msgspec.msgpack.decode(payload[len(MAGIC) :], type=list[msgspec.Raw])
             number = msgspec.msgpack.decode(fields[0], type=int)
             if number != FORMAT:
                 raise JournalError(f"{self._path} has journal format {number}; this perdure reads format {FORMAT}")
             return msgspec.msgpack.decode(payload[len(MAGIC) :], type=JournalHeader)
         except (msgspec.MsgspecError, IndexError) as error:
-            raise JournalError(f"{self._path}: the header at offset 0 cannot be understood: {error}") from error
+            raise JournalError(f"{self._path}: the header at offset 0 cannot be decoded: {error}") from error
 
     def _require_torn(self, offset: int) -> None:
-        """Return if the bad record at `offset` is a torn tail, else raise."""
+        """Raise JournalError unless the invalid record at `offset` is a torn tail."""
         count = self._size - offset
         if count <= PREFIX.size + RECORD_LIMIT:
             self._file.seek(offset)
@@ -134,14 +131,14 @@ class RecordReader:
                 return
         raise JournalError(
             f"{self._path} is damaged at offset {offset} of {self._size}: the record there fails its checksum and "
-            "is not the last one; nothing was cut. Restore the file from a copy, or move it away to start the job "
-            "without its past"
+            "is not the last one; the file was not changed. Restore it from a backup, or move it away to start the "
+            "job without its history"
         )
 
 
 def _is_torn(tail: bytes, offset: int) -> bool:
-    """Whether `tail`, which begins with a bad record and stands at `offset`, is a write that did not finish."""
-    if _holds_record(tail, offset):
+    """Whether `tail`, which starts with the invalid record at `offset`, is an unfinished write."""
+    if _contains_record(tail, offset):
         return False
     if len(tail) < PREFIX.size:
         return True
@@ -151,11 +148,11 @@ def _is_torn(tail: bytes, offset: int) -> bool:
     return not tail[PREFIX.size + length :].strip(b"\0")
 
 
-def _holds_record(tail: bytes, offset: int) -> bool:
-    """Whether a whole record begins anywhere in `tail` behind its first byte."""
+def _contains_record(tail: bytes, offset: int) -> bool:
+    """Whether a valid record starts anywhere in `tail` after its first byte."""
     view = memoryview(tail)
     budget = _SEARCH_LIMIT
-    # The highest byte of a length is zero: only places where it is are looked at.
+    # The high byte of a length is always zero, so only zero bytes mark candidate positions.
     high = tail.find(0, 4)
     while high != -1:
         start = high - 3

@@ -1,15 +1,14 @@
-"""The journal: every event of a job, on disk before it has an effect. A new controller continues from it.
+"""The journal, a write-ahead log: a job's events are stored before they take effect, and a new controller replays them.
 
-- `append` writes a record, which then survives the death of this process. `sync` makes all records survive that of the
-  machine, too. The controller syncs before it sends any command.
-- A record stays in memory until `fdatasync` has returned. If that fails the kernel may have dropped the data, and a
-  second `fdatasync` would succeed without them: the records are written again.
-- If the disk is full, fails or hangs, the job goes on. Records wait in memory, and every `append` and `sync` tries
-  again. At MEMORY_LIMIT `append` raises an error.
-- While a `sync` is under way, `append` only keeps the record in memory; the thread that syncs writes it afterwards.
-- A write that stopped half-way is overwritten by the next one. A crash before that leaves a torn tail, which the next
-  `open` cuts.
-- There must be one writer at a time, for which the lease provides (`lease.py`).
+- A record written by `append` survives a crash of this process. After `sync` it also survives a crash of the machine.
+  The controller syncs before it sends commands.
+- A record stays in memory until `fdatasync` succeeds. After a failed `fdatasync` the kernel may have dropped the data,
+  and a second call would succeed without it, so the records are written again.
+- If the disk is full, fails or hangs, the job continues. Records are buffered in memory, and every `append` and `sync`
+  retries. `append` raises once the buffer would exceed MEMORY_LIMIT.
+- During a `sync`, `append` only buffers the record. The syncing thread writes it afterwards.
+- A partial write is completed by the next write. A crash before then leaves a torn tail, which `open` truncates.
+- The lease (`lease.py`) ensures that there is only one writer at a time.
 """
 
 import contextlib
@@ -27,39 +26,39 @@ from .format import FORMAT, JournalError, JournalHeader, RecordReader, encode_he
 __all__ = ["MEMORY_LIMIT", "Journal", "JournalError", "JournalHeader", "read_header", "read_records"]
 
 MEMORY_LIMIT = 64 << 20
-"""Bytes that may wait for the disk."""
+"""Maximum bytes of unsynced records buffered in memory."""
 
 _RESERVE_STEP = 1 << 20
-"""Bytes of disk space that are reserved at once."""
-_RESERVE_LEAST = 64 << 10
-"""Free bytes without which a journal is not opened."""
+"""Disk space is preallocated in steps of this many bytes."""
+_RESERVE_MINIMUM = 64 << 10
+"""Free bytes required to open a journal."""
 
 _WRITE_CHUNK = 1 << 20
 
 
 class Journal:
-    """An open journal. `sync` is for a thread of its own, everything else for the controller's loop."""
+    """An open journal. Call `sync` from a worker thread, and everything else from the controller's event loop."""
 
     def __init__(self, path: Path, fd: int, header: JournalHeader, end: int, cut: int) -> None:
         self.path = path
         self.job = header.job
         self.attempt = header.attempt
         self.cut = cut
-        """Bytes of a torn tail that were cut when it was opened."""
+        """The size in bytes of the torn tail that `open` truncated."""
         self.trouble = ""
-        """Why records are not on disk; empty if the last write and sync have succeeded."""
+        """The last write or sync error. Empty after a successful sync."""
         self._fd = fd
         self._closed = False
-        # The bytes from offset _synced to _end are in _tail. Those before _written are written, but not synced.
+        # `_tail` holds the bytes from offset `_synced` to `_end`. Those before `_written` are written but not synced.
         self._synced = self._written = self._end = self._reserved = end
         self._can_reserve = True
         self._tail = bytearray()
-        self._memory = threading.Lock()  # held for moments, never during a system call
-        self._disk = threading.Lock()  # held by the thread that writes or syncs
+        self._buffer_lock = threading.Lock()  # held briefly, never during a system call
+        self._disk_lock = threading.Lock()  # held by the thread that writes or syncs
 
     @classmethod
     def open(cls, path: Path, job: str, attempt: int) -> "Journal":
-        """Open the journal of `job`, or create it. An existing one keeps its own `attempt`. Raises JournalError."""
+        """Open or create the journal of `job`. An existing journal keeps its stored `attempt`. Raises JournalError."""
         try:
             if not path.exists() or (path.is_file() and path.stat().st_size == 0):
                 _create(path, JournalHeader(FORMAT, job, attempt, time.time()))
@@ -84,42 +83,42 @@ class Journal:
             if reader.header.job != job:
                 raise JournalError(
                     f"{path} is the journal of job {reader.header.job!r}, and this is job {job!r}; "
-                    "give each job a run directory of its own, or move that one away"
+                    "give each job its own run directory, or move the existing one away"
                 )
             for _ in reader:
                 pass
         if reader.torn:
             os.ftruncate(fd, reader.end)
-        # A controller that crashed may have written records without a sync.
+        # A crashed controller may have left unsynced records.
         os.fsync(fd)
         return cls(path, fd, reader.header, reader.end, reader.torn)
 
     @property
     def behind(self) -> int:
-        """Appended bytes that are not known to be on disk."""
+        """The number of appended bytes that are not yet synced."""
         return self._end - self._synced
 
     @property
     def busy(self) -> bool:
-        """Whether a thread writes or syncs now. A further `sync` would wait for it."""
-        return self._disk.locked()
+        """Whether a thread is writing or syncing, in which case `sync` would block."""
+        return self._disk_lock.locked()
 
     @property
     def end(self) -> int:
-        """The offset at which the next record will stand."""
+        """The offset of the next record."""
         return self._end
 
     def append(self, *payloads: bytes) -> int:
-        """Add records, with one write. Returns the offset of the first. Raises JournalError at MEMORY_LIMIT."""
-        with self._memory:
+        """Append records in one write and return the offset of the first. Raises JournalError at MEMORY_LIMIT."""
+        with self._buffer_lock:
             self._require_open()
             offset = self._end
             for payload in payloads:
                 record = frame(self._end, payload)
                 if len(self._tail) + len(record) > MEMORY_LIMIT:
                     raise JournalError(
-                        f"{self.path}: {len(self._tail)} bytes wait for the disk and the limit is {MEMORY_LIMIT}; "
-                        f"the record was refused. The disk: {self.trouble or 'no sync has finished'}"
+                        f"{self.path}: {len(self._tail)} bytes are not synced and the limit is {MEMORY_LIMIT}; "
+                        f"the record was not stored. Cause: {self.trouble or 'no sync has finished'}"
                     )
                 self._tail += record
                 self._end += len(record)
@@ -127,11 +126,11 @@ class Journal:
         return offset
 
     def sync(self) -> bool:
-        """Bring all records to the disk. False if that fails: `trouble` says why, and the next call tries again.
+        """Write and sync all records. On failure, set `trouble` and return False; the next call retries.
 
-        Blocks as long as the disk does. For one thread at a time.
+        Blocks for as long as the disk does. Call it from one thread at a time.
         """
-        with self._disk:
+        with self._disk_lock:
             self._require_open()
             if not self._sync_locked():
                 return False
@@ -139,11 +138,11 @@ class Journal:
         return True
 
     def close(self) -> None:
-        """Sync, give back reserved space, and close. Blocks like `sync`. May be called twice."""
-        with self._disk:
+        """Sync, release preallocated space, and close the file. Blocks like `sync`. Idempotent."""
+        with self._disk_lock:
             if self._closed:
                 return
-            with self._memory:
+            with self._buffer_lock:
                 self._closed = True
             if self._sync_locked():
                 with contextlib.suppress(OSError):
@@ -155,12 +154,12 @@ class Journal:
             raise JournalError(f"{self.path} is closed")
 
     def _write_unless_busy(self) -> None:
-        # Look again after each release: a record may have been appended just before it.
-        while not self._closed and self._written < self._end and self._disk.acquire(blocking=False):
+        # Check again after releasing the lock, because a record may have been appended just before.
+        while not self._closed and self._written < self._end and self._disk_lock.acquire(blocking=False):
             try:
                 done = self._closed or self._write_out()
             finally:
-                self._disk.release()
+                self._disk_lock.release()
             if not done:
                 return
 
@@ -172,16 +171,16 @@ class Journal:
             os.fdatasync(self._fd)
         except OSError as error:
             self._written = self._synced  # the kernel may have dropped the data: write it again
-            self.trouble = self._explain(error)
+            self.trouble = self._describe_error(error)
             return False
-        with self._memory:
+        with self._buffer_lock:
             del self._tail[: mark - self._synced]
             self._synced = mark
         self.trouble = ""
         return True
 
     def _write_out(self) -> bool:
-        """Write all that is not written yet. The caller holds `_disk`."""
+        """Write all unwritten bytes and return whether that succeeded. The caller must hold `_disk_lock`."""
         try:
             while chunk := self._next_chunk():
                 self._reserve_for(len(chunk))
@@ -190,17 +189,17 @@ class Journal:
                     raise OSError(errno.EIO, "nothing was written")
                 self._written += count
         except OSError as error:
-            self.trouble = self._explain(error)
+            self.trouble = self._describe_error(error)
             return False
         return True
 
     def _next_chunk(self) -> bytes:
-        with self._memory:
+        with self._buffer_lock:
             start = self._written - self._synced
             return bytes(self._tail[start : start + _WRITE_CHUNK])
 
     def _reserve_for(self, count: int) -> None:
-        """Keep at least half a step reserved behind the next `count` bytes, as long as the file system has it."""
+        """Keep at least half of _RESERVE_STEP preallocated beyond the next `count` bytes, if there is space."""
         wanted = self._written + count + _RESERVE_STEP // 2
         if not self._can_reserve or wanted <= self._reserved:
             return
@@ -209,29 +208,29 @@ class Journal:
         try:
             self._can_reserve = reserve(self._fd, start, length)
         except OSError:
-            return  # the disk is full; writes go on in the reserved space, and fail when that is used up
+            return  # the disk is full; writes succeed until the preallocated space is used up
         self._reserved = start + length
 
     def _reserve_at_open(self) -> None:
-        """Reserve _RESERVE_LEAST, or raise OSError; then a whole step, if there is room."""
-        self._can_reserve = reserve(self._fd, self._end, _RESERVE_LEAST)
-        self._reserved = self._end + _RESERVE_LEAST
+        """Preallocate _RESERVE_MINIMUM bytes or raise OSError, then a whole step if there is space."""
+        self._can_reserve = reserve(self._fd, self._end, _RESERVE_MINIMUM)
+        self._reserved = self._end + _RESERVE_MINIMUM
         self._reserve_for(0)
 
-    def _explain(self, error: OSError) -> str:
+    def _describe_error(self, error: OSError) -> str:
         if error.errno in FULL:
             return f"{error.strerror}: {describe_space(self.path)}"
         return f"{error.strerror} on {self.path}"
 
 
 def read_header(path: Path) -> JournalHeader:
-    """The header of a journal. Raises JournalError."""
+    """Return the header of the journal at `path`. Raises JournalError."""
     with _reading(path) as reader:
         return reader.header
 
 
 def read_records(path: Path) -> Iterator[tuple[int, bytes]]:
-    """Offset and payload of every record, without a torn tail; the journal may be in use. Raises JournalError."""
+    """Yield each record's (offset, payload), ignoring a torn tail. The journal may be in use. Raises JournalError."""
     with _reading(path) as reader:
         yield from reader
 
@@ -247,12 +246,12 @@ def _reading(path: Path) -> Generator[RecordReader]:
 
 
 def _open_regular(path: Path, flags: int) -> int:
-    # O_NONBLOCK: opening a FIFO must not wait for its other end. It has no effect on a regular file.
+    # O_NONBLOCK keeps open() from blocking on a FIFO. It has no effect on a regular file.
     fd = os.open(path, flags | os.O_CLOEXEC | os.O_NONBLOCK)
     if stat.S_ISREG(os.fstat(fd).st_mode):
         return fd
     os.close(fd)
-    raise JournalError(f"{path} is not a regular file; a journal must be one")
+    raise JournalError(f"{path} cannot be used as a journal: it is not a regular file")
 
 
 def _create(path: Path, header: JournalHeader) -> None:
@@ -263,7 +262,7 @@ def _create(path: Path, header: JournalHeader) -> None:
 def _cannot_open(path: Path, error: OSError) -> JournalError:
     if error.errno in FULL:
         return JournalError(
-            f"no room for the journal {path}: {error.strerror}; {describe_space(path.parent)}, and "
-            f"{_RESERVE_LEAST} bytes are needed to start. Free some, or name a run directory on another file system"
+            f"not enough space for the journal {path}: {error.strerror}; {describe_space(path.parent)}, and "
+            f"{_RESERVE_MINIMUM} bytes are needed to start. Free space, or use a run directory on another file system"
         )
-    return JournalError(f"cannot open the journal {path}: {error.strerror}; its directory must exist and be yours")
+    return JournalError(f"cannot open the journal {path}: {error.strerror}; its directory must exist and belong to you")

@@ -1,8 +1,8 @@
-"""`ft_state.json`: the limits of sections that runs have learned for those after them.
+"""`ft_state.json`, which stores the section timeouts that earlier runs learned.
 
-People may read it, change it and delete it. A file that cannot be understood is set aside with a warning, and the run
-begins with the limits that were set. Trainers written for nvidia-resiliency-ext keep a file of the same name beside
-their checkpoints: that one is theirs, and stays as it is.
+Users may read, edit or delete the file. An invalid file is renamed with a warning, and the run uses the configured
+timeouts. Trainers written for nvidia-resiliency-ext keep a file of the same name next to their checkpoints; perdure
+recognizes that file and leaves it unchanged.
 """
 
 import time
@@ -15,59 +15,59 @@ from ...protocol.host.files import rename_durably, sync_folder, write_atomic
 from ...protocol.section_limits import LearnedLimits
 
 NAME = "ft_state.json"
-KEPT = 32
-"""The file has the limits of so many kinds of runs, the newest ones."""
+MAX_ENTRIES = 32
+"""Number of run configurations that the file keeps. The oldest are dropped."""
 SIZE_LIMIT = 1 << 20
-"""Bytes of the largest file that is read."""
+"""Maximum number of bytes read from the file."""
 
 
 class _Content(msgspec.Struct, frozen=True):
-    """What the file says, the newest last."""
+    """The file's content, with the newest entry last."""
 
     learned_limits: tuple[LearnedLimits, ...]
 
 
-class _Foreign(msgspec.Struct, frozen=True):
-    """The same file of another package."""
+class _NvrxContent(msgspec.Struct, frozen=True):
+    """The content of nvidia-resiliency-ext's file of the same name."""
 
     current_timeouts: msgspec.Raw
 
 
 class LimitsFile:
-    """The file in `folder`. warn: gets a line for the log."""
+    """Reads and updates `ft_state.json` in `folder`. Problems are passed to `warn` as log messages."""
 
     def __init__(self, folder: Path, warn: Callable[[str], None]) -> None:
         self.path = folder / NAME
         self._warn = warn
 
     def read(self) -> tuple[LearnedLimits, ...]:
-        """The limits in the file; none if there is no usable one."""
+        """Return the stored entries, or an empty tuple if there is no usable file."""
         found = self._read()
         return () if found is None else found
 
     def keep(self, limits: tuple[LearnedLimits, ...]) -> None:
-        """Put `limits` in place of those for the same runs."""
-        found = self._read()  # again: other jobs may use the same file
+        """Store `limits`, replacing the entries for the same run configurations."""
+        found = self._read()  # reread, because other jobs may share the file
         if found is None:
             return
         now = time.strftime("%Y-%m-%d %H:%M:%S")
         others = [old for old in found if not any(old.is_for(new) for new in limits)]
-        content = _Content((*others, *(msgspec.structs.replace(new, learned=now) for new in limits))[-KEPT:])
+        content = _Content((*others, *(msgspec.structs.replace(new, learned=now) for new in limits))[-MAX_ENTRIES:])
         try:
             write_atomic(self.path, msgspec.json.format(msgspec.json.encode(content)) + b"\n")
             sync_folder(self.path.parent)
         except OSError as error:
-            self._warn(f"the learned limits are lost: cannot write {self.path}: {error.strerror}")
+            self._warn(f"the learned timeouts were not saved: cannot write {self.path}: {error.strerror}")
 
     def _read(self) -> tuple[LearnedLimits, ...] | None:
-        """None: the file is not to be touched."""
+        """Return the stored entries, or None if the file must not be modified."""
         try:
             with self.path.open("rb") as file:
                 text = file.read(SIZE_LIMIT + 1)
         except FileNotFoundError:
             return ()
         except OSError as error:
-            self._warn(f"limits are not learned: cannot read {self.path}: {error.strerror}")
+            self._warn(f"not learning timeouts: cannot read {self.path}: {error.strerror}")
             return None
         try:
             content = msgspec.json.decode(text, type=_Content)
@@ -79,17 +79,17 @@ class LimitsFile:
 
     def _set_aside(self, text: bytes, why: str) -> tuple[LearnedLimits, ...] | None:
         try:
-            msgspec.json.decode(text, type=_Foreign)
+            msgspec.json.decode(text, type=_NvrxContent)
         except msgspec.MsgspecError:
             pass
         else:
-            self._warn(f"limits are not learned: {self.path} is the trainer's own; name another folder (ft_state_dir)")
+            self._warn(f"not learning timeouts: {self.path} is the trainer's; set ft_state_dir to another directory")
             return None
         aside = self.path.with_name(f"{NAME}.bad-{time.strftime('%Y%m%d-%H%M%S')}")
         try:
             rename_durably(self.path, aside)
         except OSError as error:
-            self._warn(f"limits are not learned: {self.path} is damaged ({why}) and stays: {error.strerror}")
+            self._warn(f"not learning timeouts: {self.path} is damaged ({why}) and cannot be renamed: {error.strerror}")
             return None
-        self._warn(f"{self.path} is damaged ({why}): the limits that were set count; it is {aside.name} now")
+        self._warn(f"{self.path} is damaged ({why}); renamed it to {aside.name} and using the configured timeouts")
         return ()

@@ -1,4 +1,4 @@
-"""Every way in which a file can be broken: a torn tail is cut, and damage is named and left alone."""
+"""Corrupt journals: a torn tail is truncated, and any other damage is reported and left unchanged."""
 
 from pathlib import Path
 
@@ -13,7 +13,7 @@ PAYLOADS = [b"first", b"second record", b"\0\0\0\0third\0"]
 
 
 def write_journal(path: Path, payloads: list[bytes]) -> list[int]:
-    """A journal with these records; the offsets at which they stand, and the end."""
+    """Write a journal with these records. Return their offsets, followed by the end offset."""
     journal = Journal.open(path, "llama", 1)
     offsets = [journal.append(payload) for payload in payloads]
     offsets.append(journal.end)
@@ -33,7 +33,7 @@ def damage_of(path: Path) -> str:
     return ""
 
 
-def test_truncated_anywhere_it_keeps_every_whole_record(tmp_path: Path) -> None:
+def test_truncation_at_any_offset_keeps_every_complete_record(tmp_path: Path) -> None:
     offsets = write_journal(tmp_path / "whole", PAYLOADS)
     whole = (tmp_path / "whole").read_bytes()
     path = tmp_path / "journal"
@@ -59,7 +59,7 @@ def test_an_empty_file_becomes_a_journal(tmp_path: Path) -> None:
     assert payloads_in(tmp_path / "journal") == PAYLOADS
 
 
-def test_a_flipped_bit_is_a_torn_tail_in_the_last_record_and_an_error_that_names_the_offset_elsewhere(
+def test_a_flipped_bit_is_a_torn_tail_in_the_last_record_and_an_error_elsewhere(
     tmp_path: Path,
 ) -> None:
     offsets = write_journal(tmp_path / "whole", PAYLOADS)
@@ -82,8 +82,8 @@ def test_a_flipped_bit_is_a_torn_tail_in_the_last_record_and_an_error_that_names
                 assert payloads_in(path) == PAYLOADS[:-1]
 
 
-def test_zeros_behind_the_last_record_are_cut(tmp_path: Path) -> None:
-    """Some file systems keep the new size and lose the data when the power goes."""
+def test_zeros_after_the_last_record_are_truncated(tmp_path: Path) -> None:
+    """After a power failure, some file systems keep the new size but lose the data."""
     path = tmp_path / "journal"
     end = write_journal(path, PAYLOADS)[-1]
     half = frame(end, b"x" * 100)[:50]
@@ -95,7 +95,7 @@ def test_zeros_behind_the_last_record_are_cut(tmp_path: Path) -> None:
         assert payloads_in(path) == PAYLOADS
 
 
-def test_garbage_behind_the_last_record_is_damage_if_it_is_more_than_one_record(tmp_path: Path) -> None:
+def test_trailing_garbage_longer_than_one_record_is_damage(tmp_path: Path) -> None:
     path = tmp_path / "journal"
     end = write_journal(path, PAYLOADS)[-1]
     path.write_bytes(path.read_bytes() + PREFIX.pack(4, 1) + b"abcd" + b"more")
@@ -103,17 +103,17 @@ def test_garbage_behind_the_last_record_is_damage_if_it_is_more_than_one_record(
         Journal.open(path, "llama", 1)
 
 
-def test_a_long_record_whose_length_is_damaged_does_not_swallow_those_behind_it(tmp_path: Path) -> None:
+def test_a_corrupt_length_does_not_hide_the_following_records(tmp_path: Path) -> None:
     path = tmp_path / "journal"
     offsets = write_journal(path, [b"a" * 100, b"b" * 70_000, b"c"])
     content = bytearray(path.read_bytes())
     content[offsets[0] + 2] = 0x7F
     path.write_bytes(content)
-    with pytest.raises(JournalError, match=f"offset {offsets[0]} .*nothing was cut"):
+    with pytest.raises(JournalError, match=f"offset {offsets[0]} .*the file was not changed"):
         Journal.open(path, "llama", 1)
 
 
-def test_a_record_quoted_in_a_torn_one_does_not_pass_for_a_record(tmp_path: Path) -> None:
+def test_a_record_embedded_in_a_torn_record_is_not_valid(tmp_path: Path) -> None:
     path = tmp_path / "journal"
     offsets = write_journal(path, [b"quoted"])
     quote = path.read_bytes()[offsets[0] : offsets[1]]
@@ -124,7 +124,7 @@ def test_a_record_quoted_in_a_torn_one_does_not_pass_for_a_record(tmp_path: Path
     journal.close()
 
 
-def test_a_later_format_is_named(tmp_path: Path) -> None:
+def test_a_newer_format_is_refused_with_its_number(tmp_path: Path) -> None:
     later = MAGIC + msgspec.msgpack.encode([journal_format.FORMAT + 1, {"anything": 1}])
     (tmp_path / "journal").write_bytes(frame(0, later))
     with pytest.raises(JournalError, match="journal format 2; this perdure reads format 1"):
@@ -140,7 +140,7 @@ def test_a_foreign_file_is_refused_and_left_alone(tmp_path: Path, content: bytes
     assert path.read_bytes() == content
 
 
-def test_the_header_is_what_it_says(tmp_path: Path) -> None:
+def test_the_header_round_trips(tmp_path: Path) -> None:
     header = JournalHeader(1, "llama", 3, 5.0)
     (tmp_path / "journal").write_bytes(frame(0, encode_header(header)))
     assert read_header(tmp_path / "journal") == header

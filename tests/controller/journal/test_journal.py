@@ -1,4 +1,4 @@
-"""The journal gives back what was appended, or says exactly what it cannot give back."""
+"""The journal returns what was appended, or reports exactly why it cannot."""
 
 import errno
 import os
@@ -20,7 +20,7 @@ PAYLOADS = [b"first", b"second record", b"\0\0\0\0third\0"]
 
 
 def write_journal(path: Path, payloads: list[bytes]) -> list[int]:
-    """A journal with these records; the offsets at which they stand, and the end."""
+    """Write a journal with these records. Return their offsets, followed by the end offset."""
     journal = Journal.open(path, "llama", 1)
     offsets = [journal.append(payload) for payload in payloads]
     offsets.append(journal.end)
@@ -32,7 +32,7 @@ def payloads_in(path: Path) -> list[bytes]:
     return [payload for _, payload in read_records(path)]
 
 
-def test_gives_back_what_was_appended_and_goes_on_after_reopening(tmp_path: Path) -> None:
+def test_records_round_trip_and_appending_continues_after_reopening(tmp_path: Path) -> None:
     path = tmp_path / "journal"
     offsets = write_journal(path, PAYLOADS)
     assert list(read_records(path)) == list(zip(offsets, PAYLOADS, strict=False))
@@ -47,7 +47,7 @@ def test_gives_back_what_was_appended_and_goes_on_after_reopening(tmp_path: Path
     assert os.listdir(tmp_path) == ["journal"]
 
 
-def test_appended_is_behind_until_synced_but_a_reader_sees_it(tmp_path: Path) -> None:
+def test_an_appended_record_is_readable_before_it_is_synced(tmp_path: Path) -> None:
     journal = Journal.open(tmp_path / "journal", "llama", 1)
     journal.append(b"fault")
     assert journal.behind == PREFIX.size + len(b"fault")
@@ -61,13 +61,13 @@ def test_the_journal_of_another_job_is_refused_and_left_alone(tmp_path: Path) ->
     path = tmp_path / "journal"
     write_journal(path, PAYLOADS)
     before = path.read_bytes()
-    with pytest.raises(JournalError, match=r"job 'llama'.*this is job 'gpt'.*run directory of its own"):
+    with pytest.raises(JournalError, match=r"job 'llama'.*this is job 'gpt'.*its own run directory"):
         Journal.open(path, "gpt", 1)
     assert path.read_bytes() == before
     assert read_header(path).job == "llama"
 
 
-def test_what_is_no_file_is_refused(tmp_path: Path) -> None:
+def test_a_path_that_is_not_a_regular_file_is_refused(tmp_path: Path) -> None:
     os.mkfifo(tmp_path / "fifo")
     with pytest.raises(JournalError, match="not a regular file"):
         Journal.open(tmp_path / "fifo", "llama", 1)
@@ -79,7 +79,7 @@ def test_what_is_no_file_is_refused(tmp_path: Path) -> None:
         read_header(tmp_path / "nowhere")
 
 
-def test_records_have_bounds(tmp_path: Path) -> None:
+def test_record_sizes_are_limited_and_a_closed_journal_refuses_writes(tmp_path: Path) -> None:
     journal = Journal.open(tmp_path / "journal", "llama", 1)
     for payload in (b"", b"x" * (RECORD_LIMIT + 1)):
         with pytest.raises(JournalError, match="must have 1 to"):
@@ -94,8 +94,8 @@ def test_records_have_bounds(tmp_path: Path) -> None:
     assert [len(payload) for payload in payloads_in(tmp_path / "journal")] == [RECORD_LIMIT]
 
 
-def write_until_killed(path: Path, told: int) -> None:
-    """Append numbered records of changing sizes for ever; tell the count after each sync."""
+def write_until_killed(path: Path, report_fd: int) -> None:
+    """Append numbered records of varying size forever. Write the count to `report_fd` after each sync."""
     journal = Journal.open(path, "llama", 1)
     count = len(payloads_in(path))
     while True:
@@ -103,24 +103,24 @@ def write_until_killed(path: Path, told: int) -> None:
             journal.append(b"%d:" % count + b"x" * (count * 37 % 9000))
             count += 1
         assert journal.sync()
-        os.write(told, b"%10d" % count)
+        os.write(report_fd, b"%10d" % count)
 
 
 @pytest.mark.slow
-def test_killed_at_any_point_it_has_a_prefix_of_what_was_appended_and_all_that_was_synced(tmp_path: Path) -> None:
+def test_a_kill_at_any_point_leaves_a_prefix_that_includes_all_synced_records(tmp_path: Path) -> None:
     path = tmp_path / "journal"
-    dice = random.Random(20261130)
+    rng = random.Random(20261130)
     for _ in range(50):
-        reading, told = os.pipe()
+        reading, report_fd = os.pipe()
         pid = os.fork()
         if pid == 0:
             try:
-                write_until_killed(path, told)
+                write_until_killed(path, report_fd)
             finally:
                 os._exit(1)
-        os.close(told)
+        os.close(report_fd)
         assert select.select([reading], [], [], 20.0)[0], "the writer has not synced anything for 20 s"
-        select.select([], [], [], dice.random() * 0.01)  # the random point
+        select.select([], [], [], rng.random() * 0.01)  # kill at a random time
         os.kill(pid, signal.SIGKILL)
         assert os.waitpid(pid, 0)[1] == signal.SIGKILL
         synced = int(os.read(reading, 1 << 20)[-10:])
@@ -142,7 +142,7 @@ def test_a_full_disk_loses_nothing(small_disk: Path, fill: Fill, grow: Grow) -> 
             journal.append(appended[-1])
 
     append(10)
-    assert journal.sync(), "the space reserved ahead takes the next faults"
+    assert journal.sync(), "the preallocated space holds the next records"
     append(500)
     assert not journal.sync()
     assert journal.behind > 0
@@ -150,7 +150,7 @@ def test_a_full_disk_loses_nothing(small_disk: Path, fill: Fill, grow: Grow) -> 
     assert f"tmpfs at {small_disk}" in journal.trouble
     assert payloads_in(small_disk / "journal") == appended[: len(payloads_in(small_disk / "journal"))]
     filler.unlink()
-    assert not journal.sync(), "5 MB do not fit into 2 MiB even so"
+    assert not journal.sync(), "5 MB still do not fit into 2 MiB"
     grow(small_disk)
     append(1)
     assert journal.sync()
@@ -165,7 +165,7 @@ def test_a_crash_on_a_full_disk_leaves_a_torn_tail_at_most(small_disk: Path, fil
     fill(small_disk)
     for _ in range(300):
         journal.append(b"z" * 9_000)
-    # As after a crash: what is on disk is all there is.
+    # Simulate a crash: use only what is on disk.
     whole = payloads_in(path)
     assert 50 < len(whole) < 300
     assert set(whole) == {b"z" * 9_000}
@@ -178,8 +178,8 @@ def test_a_crash_on_a_full_disk_leaves_a_torn_tail_at_most(small_disk: Path, fil
     journal.close()
 
 
-def test_a_controller_that_crashed_on_a_full_disk_comes_back(small_disk: Path, fill: Fill) -> None:
-    """The space that its predecessor reserved is still there."""
+def test_a_journal_can_be_reopened_after_a_crash_on_a_full_disk(small_disk: Path, fill: Fill) -> None:
+    """The space that the crashed controller preallocated is still available."""
     path = small_disk / "journal"
     pid = os.fork()
     if pid == 0:
@@ -188,7 +188,7 @@ def test_a_controller_that_crashed_on_a_full_disk_comes_back(small_disk: Path, f
             journal.append(b"a fault")
             fill(small_disk)
         finally:
-            os._exit(0)  # without closing: as killed
+            os._exit(0)  # exit without closing, as if killed
     os.waitpid(pid, 0)
     journal = Journal.open(path, "llama", 1)
     journal.append(b"another fault")
@@ -197,14 +197,16 @@ def test_a_controller_that_crashed_on_a_full_disk_comes_back(small_disk: Path, f
     assert payloads_in(path) == [b"a fault", b"another fault"]
 
 
-def test_a_file_system_that_cannot_reserve_will_do(ram_disk: Path) -> None:
+def test_a_file_system_without_preallocation_works(ram_disk: Path) -> None:
     write_journal(ram_disk / "journal", PAYLOADS)
     assert payloads_in(ram_disk / "journal") == PAYLOADS
 
 
 def test_a_disk_full_at_the_start_is_an_error_that_names_it(small_disk: Path, fill: Fill) -> None:
     fill(small_disk)
-    with pytest.raises(JournalError, match=rf"no room for the journal.*tmpfs at {small_disk}: 0 bytes.*[Ff]ree some"):
+    with pytest.raises(
+        JournalError, match=rf"not enough space for the journal.*tmpfs at {small_disk}: 0 bytes.*Free space"
+    ):
         Journal.open(small_disk / "journal", "llama", 1)
     assert os.listdir(small_disk) == ["filler"]
 
@@ -214,20 +216,20 @@ def test_a_read_only_disk_is_an_error(read_only_disk: Path) -> None:
         Journal.open(read_only_disk / "journal", "llama", 1)
 
 
-def test_more_than_the_limit_waiting_is_refused_not_dropped(small_disk: Path) -> None:
+def test_append_raises_when_the_memory_limit_is_reached(small_disk: Path) -> None:
     journal = Journal.open(small_disk / "journal", "llama", 1)
     big = b"b" * (8 << 20)
     for _ in range(MEMORY_LIMIT // len(big) - 1):
         journal.append(big)
-    with pytest.raises(JournalError, match=r"wait for the disk and the limit is.*No space left"):
+    with pytest.raises(JournalError, match=r"are not synced and the limit is.*No space left"):
         journal.append(big)
     assert journal.append(b"a small one still fits")
     journal.close()
     assert journal.behind > 0
 
 
-def test_what_failed_to_sync_is_written_again(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """After a failed fdatasync the kernel may drop the data and answer 'fine' to the next one."""
+def test_records_are_rewritten_after_a_failed_sync(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """After a failed fdatasync the kernel may drop the data and report success for the next call."""
     path = tmp_path / "journal"
     journal = Journal.open(path, "llama", 1)
     journal.append(b"safe")
@@ -274,7 +276,7 @@ def test_append_does_not_wait_for_a_frozen_disk(tmp_path: Path, monkeypatch: pyt
     assert journal.behind == 0
 
 
-def test_appending_and_syncing_at_once_keeps_the_order(tmp_path: Path) -> None:
+def test_concurrent_append_and_sync_keep_the_order(tmp_path: Path) -> None:
     journal = Journal.open(tmp_path / "journal", "llama", 1)
     done = threading.Event()
 
@@ -293,7 +295,7 @@ def test_appending_and_syncing_at_once_keeps_the_order(tmp_path: Path) -> None:
     assert payloads_in(tmp_path / "journal") == payloads
 
 
-def test_closing_gives_reserved_space_back(tmp_path: Path) -> None:
+def test_close_releases_preallocated_space(tmp_path: Path) -> None:
     journal = Journal.open(tmp_path / "journal", "llama", 1)
     journal.append(b"x")
     journal.sync()

@@ -1,4 +1,4 @@
-"""Only one holder, for as long as it lives and not a moment longer."""
+"""The lease has one holder, and is released as soon as that holder dies."""
 
 import os
 import signal
@@ -31,16 +31,16 @@ child = subprocess.Popen(["sleep", "60"], stdin=subprocess.DEVNULL, stdout=subpr
 
 FORK = """
 import os, signal
-told, telling = os.pipe()
+reading, writing = os.pipe()
 child = os.fork()
 if child == 0:
-    os.write(telling, b"x")
+    os.write(writing, b"x")
     signal.pause()
-os.read(told, 1)
+os.read(reading, 1)
 """
 
 
-class Holding:
+class HolderProcess:
     """A real process that holds the lease."""
 
     def __init__(self, path: Path, then: str = "") -> None:
@@ -69,10 +69,10 @@ def path(tmp_path: Path) -> Path:
 
 
 @pytest.fixture
-def holding(path: Path) -> Iterator[Holding]:
-    holding = Holding(path)
-    yield holding
-    holding.close()
+def holder_process(path: Path) -> Iterator[HolderProcess]:
+    holder_process = HolderProcess(path)
+    yield holder_process
+    holder_process.close()
 
 
 def refusal(path: Path) -> LeaseHeld:
@@ -81,53 +81,53 @@ def refusal(path: Path) -> LeaseHeld:
     return caught.value
 
 
-def test_the_refusal_says_who_leads(path: Path, holding: Holding) -> None:
+def test_the_refusal_names_the_holder(path: Path, holder_process: HolderProcess) -> None:
     held = refusal(path)
     assert held.holder is not None
-    assert held.holder.process == ProcessId(boot_id(), holding.pid, start_time(holding.pid) or 0)
+    assert held.holder.process == ProcessId(boot_id(), holder_process.pid, start_time(holder_process.pid) or 0)
     assert held.condition is Condition.ALIVE
-    assert f"controller 1 of job llama, pid {holding.pid} on {os.uname().nodename}, since 20" in str(held)
+    assert f"controller 1 of job llama, pid {holder_process.pid} on {os.uname().nodename}, since 20" in str(held)
     assert "it is running" in str(held)
 
 
-def test_a_killed_holder_gives_way_at_once(path: Path, holding: Holding) -> None:
-    os.kill(holding.pid, signal.SIGKILL)
-    os.waitid(os.P_PID, holding.pid, os.WEXITED | os.WNOWAIT)  # dead, and not even reaped
+def test_the_lease_of_a_killed_holder_is_free_immediately(path: Path, holder_process: HolderProcess) -> None:
+    os.kill(holder_process.pid, signal.SIGKILL)
+    os.waitid(os.P_PID, holder_process.pid, os.WEXITED | os.WNOWAIT)  # dead, but not yet reaped
     with Lease.acquire(path, "second"):
         holder = read_holder(path)
         assert holder is not None
         assert (holder.who, holder.process) == ("second", this_process())
 
 
-def test_a_stopped_holder_still_leads_and_is_called_stopped(path: Path, holding: Holding) -> None:
-    os.kill(holding.pid, signal.SIGSTOP)
-    os.waitid(os.P_PID, holding.pid, os.WSTOPPED | os.WNOWAIT)
+def test_a_stopped_holder_keeps_the_lease_and_is_reported_as_stopped(path: Path, holder_process: HolderProcess) -> None:
+    os.kill(holder_process.pid, signal.SIGSTOP)
+    os.waitid(os.P_PID, holder_process.pid, os.WSTOPPED | os.WNOWAIT)
     held = refusal(path)
     assert held.condition is Condition.STOPPED
     assert "SIGSTOP" in str(held)
     assert "kill -CONT" in str(held)
-    os.kill(holding.pid, signal.SIGCONT)
-    os.waitid(os.P_PID, holding.pid, os.WCONTINUED | os.WNOWAIT)
+    os.kill(holder_process.pid, signal.SIGCONT)
+    os.waitid(os.P_PID, holder_process.pid, os.WCONTINUED | os.WNOWAIT)
     assert refusal(path).condition is Condition.ALIVE
-    holding.kill()
+    holder_process.kill()
     Lease.acquire(path, "second").release()
 
 
 @pytest.mark.parametrize("then", [SPAWN, FORK], ids=["program", "fork"])
 def test_a_child_does_not_keep_the_lease_of_a_killed_holder(path: Path, then: str) -> None:
-    holding = Holding(path, then)
-    assert holding.process.stdout is not None
-    child = int(holding.process.stdout.readline())
+    holder_process = HolderProcess(path, then)
+    assert holder_process.process.stdout is not None
+    child = int(holder_process.process.stdout.readline())
     try:
-        holding.kill()
+        holder_process.kill()
         assert start_time(child) is not None, "the child outlives the holder"
         Lease.acquire(path, "second").release()
     finally:
         os.kill(child, signal.SIGKILL)
-        holding.close()
+        holder_process.close()
 
 
-def test_release_gives_way_and_forgets_the_name(path: Path) -> None:
+def test_release_frees_the_lease_and_clears_the_holder(path: Path) -> None:
     lease = Lease.acquire(path, "first")
     lease.release()
     lease.release()
@@ -136,7 +136,7 @@ def test_release_gives_way_and_forgets_the_name(path: Path) -> None:
     assert path.exists()
 
 
-def test_the_same_process_cannot_take_it_twice_nor_lose_it_by_reading(path: Path) -> None:
+def test_the_holder_cannot_acquire_twice_and_keeps_the_lease_after_reading_the_file(path: Path) -> None:
     with Lease.acquire(path, "first"):
         assert path.read_bytes()
         assert refusal(path).condition is Condition.ALIVE
@@ -146,7 +146,7 @@ def test_the_same_process_cannot_take_it_twice_nor_lose_it_by_reading(path: Path
         assert "LeaseHeld" in done.stderr
 
 
-def test_conditions(path: Path) -> None:
+def test_the_condition_of_a_holder_follows_its_process_state(path: Path) -> None:
     child = subprocess.Popen(["true"])
     os.waitid(os.P_PID, child.pid, os.WEXITED | os.WNOWAIT)
     zombie = ProcessId(boot_id(), child.pid, start_time(child.pid) or 0)
@@ -161,7 +161,7 @@ def test_conditions(path: Path) -> None:
     )
 
 
-def test_a_holder_that_wrote_nothing_readable_still_holds(path: Path) -> None:
+def test_the_lease_is_held_even_if_its_file_is_unreadable(path: Path) -> None:
     with Lease.acquire(path, "first"):
         path.write_bytes(b"\xff garbage")
         held = refusal(path)
@@ -169,7 +169,7 @@ def test_a_holder_that_wrote_nothing_readable_still_holds(path: Path) -> None:
         assert "has not said who it is" in str(held)
 
 
-def test_unusable_places_are_named(tmp_path: Path) -> None:
+def test_an_unusable_path_is_an_error(tmp_path: Path) -> None:
     with pytest.raises(LeaseError, match=r"cannot open the lease .*No such file or directory"):
         Lease.acquire(tmp_path / "nowhere" / "lock", "first")
     os.mkfifo(tmp_path / "lock")
@@ -177,7 +177,7 @@ def test_unusable_places_are_named(tmp_path: Path) -> None:
         Lease.acquire(tmp_path / "lock", "first")
 
 
-def test_a_full_disk_does_not_keep_the_lease_from_being_taken(small_disk: Path, fill: Callable[[Path], Path]) -> None:
+def test_the_lease_can_be_acquired_on_a_full_disk(small_disk: Path, fill: Callable[[Path], Path]) -> None:
     (small_disk / "lock").touch()
     fill(small_disk)
     with Lease.acquire(small_disk / "lock", "first"):

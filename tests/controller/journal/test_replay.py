@@ -1,4 +1,4 @@
-"""The core with its journal: whether what was decided is on the disk, before anybody acts on it."""
+"""Replaying a journal, and tracking whether its events are on disk before commands are sent."""
 
 import io
 from collections.abc import Callable
@@ -17,31 +17,33 @@ from perdure.controller.log.logbook import Logbook
 from perdure.protocol.settings import Settings
 
 
-def test_it_is_known_whether_the_journal_is_on_the_disk(
+def test_is_safe_tracks_whether_the_journal_is_synced(
     small_disk: Path, tmp_path: Path, fill: Callable[[Path], Path], grow: Callable[[Path], None]
 ) -> None:
-    """Faults on purpose wait for that: the next controller would not know of them, and strike again."""
+    """Fault injection waits for `is_safe`. Otherwise the next controller would inject the same fault again."""
     (tmp_path / "log").mkdir()
     logbook = Logbook(tmp_path / "log", "llama", "host", io.StringIO())
-    memory = ReplayedJob(RunDirectory(small_disk / "run"), "llama", 1, logbook)
-    memory.take([Opened("llama", 1, 1, 1, Settings())], 0.0)
-    trio.run(memory.make_safe)
-    assert memory.is_safe
+    replayed = ReplayedJob(RunDirectory(small_disk / "run"), "llama", 1, logbook)
+    replayed.take([Opened("llama", 1, 1, 1, Settings())], 0.0)
+    trio.run(replayed.make_safe)
+    assert replayed.is_safe
     fill(small_disk)
     for number in range(500):
-        memory.take([StopAsked(143, f"{number} " + "y" * 10_000)], 1.0)
-    trio.run(memory.make_safe)
-    assert not memory.is_safe
+        replayed.take([StopAsked(143, f"{number} " + "y" * 10_000)], 1.0)
+    trio.run(replayed.make_safe)
+    assert not replayed.is_safe
     grow(small_disk)
-    trio.run(memory.make_safe)
-    assert memory.is_safe
-    memory.journal.close()
+    trio.run(replayed.make_safe)
+    assert replayed.is_safe
+    replayed.journal.close()
     logbook.close()
 
 
-def test_a_journal_of_another_version_is_refused_with_the_way_out(tmp_path: Path) -> None:
+def test_a_journal_of_another_version_is_refused_with_a_fix(tmp_path: Path) -> None:
     journal = Journal.open(tmp_path / "journal", "llama", 1)
     journal.append(msgspec.msgpack.encode([0.0, {"slot": "n0/0"}]))
     journal.close()
-    with pytest.raises(JournalError, match=r"no event of this version.*the perdure that wrote it, or move it away"):
+    with pytest.raises(
+        JournalError, match=r"cannot be decoded by this version.*the version that wrote the journal, or move"
+    ):
         replay(journal.path, Job())

@@ -1,4 +1,4 @@
-"""The run directory holds what the present attempt wrote, whole, and nothing else."""
+"""The run directory contains only the current attempt's files, each written atomically."""
 
 import os
 import select
@@ -26,7 +26,7 @@ def run_an_attempt(path: Path, number: int) -> RunDirectory:
     return run
 
 
-def test_it_is_made_for_its_owner_only(tmp_path: Path) -> None:
+def test_the_directory_is_created_with_owner_only_permissions(tmp_path: Path) -> None:
     run = RunDirectory(tmp_path / "runs" / "llama")
     assert run.path.stat().st_mode & 0o7777 == 0o700
     assert os.listdir(run.path) == []
@@ -35,7 +35,7 @@ def test_it_is_made_for_its_owner_only(tmp_path: Path) -> None:
     assert {path.name for path in paths} == FILES
 
 
-def test_what_is_no_directory_is_refused(tmp_path: Path) -> None:
+def test_a_path_that_is_not_a_directory_is_refused(tmp_path: Path) -> None:
     (tmp_path / "file").touch()
     with pytest.raises(RunDirectoryError, match=r"/file is no directory"):
         RunDirectory(tmp_path / "file")
@@ -51,7 +51,7 @@ def test_a_directory_that_others_may_write_into_is_refused(tmp_path: Path) -> No
     RunDirectory(tmp_path)
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="giving a directory away needs root")
+@pytest.mark.skipif(os.geteuid() != 0, reason="chown needs root")
 def test_the_directory_of_another_user_is_refused(tmp_path: Path) -> None:
     (tmp_path / "run").mkdir(mode=0o700)
     os.chown(tmp_path / "run", 12345, -1)
@@ -68,18 +68,18 @@ def test_a_read_only_file_system_is_refused(read_only_disk: Path) -> None:
 
 @pytest.fixture
 def open_path() -> Iterator[Path]:
-    """A temporary directory that other users may look into, which pytest's own are not."""
+    """A temporary directory that other users can enter, unlike pytest's."""
     with tempfile.TemporaryDirectory() as name:
         os.chmod(name, 0o755)
         yield Path(name)
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="becoming another user needs root")
-def test_no_permission_is_said(open_path: Path) -> None:
+def test_a_permission_error_is_reported(open_path: Path) -> None:
     place = open_path / "closed"
     place.mkdir(mode=0o500)
     os.chown(place, 12345, -1)
-    reading, told = os.pipe()
+    reading, writing = os.pipe()
     pid = os.fork()
     if pid == 0:
         try:
@@ -88,10 +88,10 @@ def test_no_permission_is_said(open_path: Path) -> None:
                 try:
                     RunDirectory(path)
                 except RunDirectoryError as error:
-                    os.write(told, f"{error}\n".encode())
+                    os.write(writing, f"{error}\n".encode())
         finally:
             os._exit(0)
-    os.close(told)
+    os.close(writing)
     os.waitpid(pid, 0)
     with open(reading) as answers:
         lines = answers.read().splitlines()
@@ -99,7 +99,7 @@ def test_no_permission_is_said(open_path: Path) -> None:
     assert all("Permission denied" in line and "name another one" in line for line in lines)
 
 
-def test_a_verdict_is_read_as_written(tmp_path: Path) -> None:
+def test_the_exit_status_round_trips(tmp_path: Path) -> None:
     run = RunDirectory(tmp_path / "run")
     assert JobEnd.read(run.verdict) is None
     written = run.write_verdict(90, "max_iterations=3 used up", "rank 3 (n2/1):\nkilled by SIGKILL")
@@ -110,21 +110,21 @@ def test_a_verdict_is_read_as_written(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_killed_at_any_point_the_verdict_is_whole(tmp_path: Path) -> None:
+def test_a_kill_at_any_point_leaves_no_partial_exit_status(tmp_path: Path) -> None:
     run = RunDirectory(tmp_path / "run")
     for turn in range(50):
-        reading, told = os.pipe()
+        reading, writing = os.pipe()
         pid = os.fork()
         if pid == 0:
             try:
-                os.write(told, b"x")
+                os.write(writing, b"x")
                 for count in range(100_000):
                     run.write_verdict(turn, f"reason {count}", "c" * (count * 977 % 50_000))
             finally:
                 os._exit(1)
-        os.close(told)
+        os.close(writing)
         assert os.read(reading, 1) == b"x"
-        select.select([], [], [], turn * 0.0003)  # another point each time
+        select.select([], [], [], turn * 0.0003)  # kill at a different time in each iteration
         os.kill(pid, signal.SIGKILL)
         os.waitpid(pid, 0)
         os.close(reading)
@@ -143,11 +143,11 @@ def test_a_full_disk_keeps_the_older_file(small_disk: Path, fill: Callable[[Path
     assert set(os.listdir(small_disk)) == {"verdict.json", "filler"}
 
 
-def test_the_first_attempt_has_nothing_to_put_away(tmp_path: Path) -> None:
+def test_the_first_attempt_has_nothing_to_archive(tmp_path: Path) -> None:
     assert RunDirectory(tmp_path / "run").rotate_finished() == 1
 
 
-def test_a_finished_attempt_is_put_away(tmp_path: Path) -> None:
+def test_a_finished_attempt_is_archived(tmp_path: Path) -> None:
     for number in (1, 2, 3):
         run = RunDirectory(tmp_path / "run")
         assert run.rotate_finished() == number
@@ -164,15 +164,15 @@ def test_a_finished_attempt_is_put_away(tmp_path: Path) -> None:
     assert verdict.code == 2
 
 
-def test_an_attempt_is_put_away_under_the_number_in_its_journal(tmp_path: Path) -> None:
-    """A scheduler counts the attempts that never came as far as a run directory."""
+def test_an_attempt_is_archived_under_the_number_in_its_journal(tmp_path: Path) -> None:
+    """A scheduler also counts attempts that ended before they created a run directory."""
     run = run_an_attempt(tmp_path / "run", 4)
     run.write_verdict(75, "preempted")
     assert run.rotate_finished() == 5
     assert read_header(run.path / "attempt-4" / "journal").attempt == 4
 
 
-def test_what_a_controller_left_that_was_killed_while_it_tried_the_folder_is_deleted(tmp_path: Path) -> None:
+def test_leftovers_of_a_killed_write_check_are_deleted(tmp_path: Path) -> None:
     run = RunDirectory(tmp_path)
     (tmp_path / f"{TRIAL}1").write_bytes(b"")
     (tmp_path / "notes.txt").write_text("the user's")
@@ -188,7 +188,7 @@ def test_the_journal_of_a_crashed_controller_stays(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("crash_at", range(7))
-def test_putting_away_can_be_interrupted_anywhere(
+def test_archiving_can_be_interrupted_at_any_point(
     tmp_path: Path, crash_at: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     run = run_an_attempt(tmp_path / "run", 1)

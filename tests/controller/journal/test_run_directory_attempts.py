@@ -1,4 +1,4 @@
-"""Which attempt of a job a controller leads: the run directory counts, and a scheduler that starts the job again."""
+"""Attempt numbers, derived from the run directory and the scheduler's restart count."""
 
 import io
 from pathlib import Path
@@ -20,8 +20,8 @@ from perdure.protocol.verdict import JobEnd
 from ..core.harness import RANK, CoreHarness
 
 
-def a_run(path: Path, attempt: int = 0) -> RunDirectory:
-    """A run directory, with the journal of an attempt that has not ended."""
+def make_run_directory(path: Path, attempt: int = 0) -> RunDirectory:
+    """Create a run directory. If `attempt` is given, add the journal of that unfinished attempt."""
     run = RunDirectory(path / "run")
     if attempt:
         Journal.open(run.journal, "llama", attempt).close()
@@ -33,27 +33,27 @@ def restarted(count: int) -> dict[str, str]:
 
 
 def test_the_first_attempt(tmp_path: Path) -> None:
-    assert attempt_number(a_run(tmp_path), restarted(0).get) == 1
+    assert attempt_number(make_run_directory(tmp_path), restarted(0).get) == 1
 
 
-def test_a_controller_that_comes_back_leads_the_attempt_that_is_there(tmp_path: Path) -> None:
+def test_a_restarted_controller_continues_the_current_attempt(tmp_path: Path) -> None:
     for count in (0, 1):
-        run = a_run(tmp_path / str(count), attempt=count + 1)
+        run = make_run_directory(tmp_path / str(count), attempt=count + 1)
         (run.path / "attempt-1").mkdir()
         assert attempt_number(run, restarted(count).get) == 2
         assert run.journal.exists()
 
 
-def test_a_finished_attempt_is_put_away(tmp_path: Path) -> None:
-    run = a_run(tmp_path, attempt=1)
+def test_a_finished_attempt_is_archived(tmp_path: Path) -> None:
+    run = make_run_directory(tmp_path, attempt=1)
     run.write_verdict(75, "preempted")
     assert attempt_number(run, restarted(1).get) == 2
     assert not run.journal.exists()
 
 
-def test_a_job_that_is_started_again_does_not_go_on_with_the_old_journal(tmp_path: Path) -> None:
-    """Everything was killed at once, before any controller could write a verdict."""
-    run = a_run(tmp_path, attempt=1)
+def test_a_requeued_job_does_not_continue_the_old_journal(tmp_path: Path) -> None:
+    """All processes were killed before a controller could write the exit status."""
+    run = make_run_directory(tmp_path, attempt=1)
     run.write_file(run.endpoint, b"{}")
     assert attempt_number(run, restarted(1).get) == 2
     assert not run.journal.exists()
@@ -66,19 +66,19 @@ def test_a_job_that_is_started_again_does_not_go_on_with_the_old_journal(tmp_pat
     assert verdict.reason == ("attempt 1 ended without a verdict: the scheduler has started attempt 2 of the job")
 
 
-def test_attempts_that_left_nothing_count_all_the_same(tmp_path: Path) -> None:
-    assert attempt_number(a_run(tmp_path), restarted(3).get) == 4
-    run = a_run(tmp_path, attempt=4)
+def test_attempts_that_left_no_files_are_counted(tmp_path: Path) -> None:
+    assert attempt_number(make_run_directory(tmp_path), restarted(3).get) == 4
+    run = make_run_directory(tmp_path, attempt=4)
     assert attempt_number(run, restarted(3).get) == 4
     assert run.journal.exists()
 
 
-# ---- what an attempt hands on -------------------------------------------------------------------------------------
+# ---- state inherited between attempts -----------------------------------------------------------------------------
 
 
 def past_after(path: Path, code: int | None) -> Past:
-    """What the second attempt is told of a first one that reached step 7, failed and ended with `code`."""
-    run = a_run(path)
+    """Return what attempt 2 inherits from an attempt that reached step 7, failed and exited with `code`."""
+    run = make_run_directory(path)
     logbook = Logbook(run.path, "llama", "host", io.StringIO())
     core = CoreHarness((2,), msgspec.structs.replace(RANK, num_in_job_restarts=0, num_job_retries_on_failure=2)).form()
     core.report("n0/0", step=7)
@@ -97,18 +97,18 @@ def past_after(path: Path, code: int | None) -> Past:
         logbook.close()
 
 
-def test_an_attempt_that_was_to_be_queued_again_hands_on_its_count(tmp_path: Path) -> None:
+def test_a_requeued_attempt_passes_on_its_retry_count(tmp_path: Path) -> None:
     assert past_after(tmp_path / "asked", ExitCode.REQUEUE) == Past(retries=1, step=7, failed_at=7)
     assert past_after(tmp_path / "killed", None) == Past(retries=1, step=7, failed_at=7)
 
 
-def test_after_a_final_end_the_count_begins_anew(tmp_path: Path) -> None:
-    """Somebody has mended what was wrong, and starts the job in the same run directory."""
+def test_the_retry_count_is_reset_after_a_final_exit(tmp_path: Path) -> None:
+    """The user fixed the problem and started the job again in the same run directory."""
     assert past_after(tmp_path, ExitCode.NO_PROGRESS) == Past()
 
 
-def test_a_journal_that_has_ended_its_controller_does_not_end_the_next_attempt_s(tmp_path: Path) -> None:
-    run = a_run(tmp_path)
+def test_a_journal_that_crashed_its_controller_does_not_crash_the_next_attempt(tmp_path: Path) -> None:
+    run = make_run_directory(tmp_path)
     logbook = Logbook(run.path, "llama", "host", io.StringIO())
     core = CoreHarness((2,)).form()
     first = ReplayedJob(run, "llama", 1, logbook)
@@ -123,13 +123,13 @@ def test_a_journal_that_has_ended_its_controller_does_not_end_the_next_attempt_s
     logbook.close()
 
 
-def test_a_damaged_journal_of_the_attempt_before_is_told_and_stops_nobody(tmp_path: Path) -> None:
-    run = a_run(tmp_path, attempt=1)
+def test_a_damaged_journal_of_the_previous_attempt_only_resets_the_retry_count(tmp_path: Path) -> None:
+    run = make_run_directory(tmp_path, attempt=1)
     run.write_verdict(ExitCode.REQUEUE, "it failed")
     assert attempt_number(run, restarted(1).get) == 2
     (run.path / "attempt-1" / "journal").write_bytes(b"x" * 100)
-    said = io.StringIO()
-    logbook = Logbook(run.path, "llama", "host", said)
+    output = io.StringIO()
+    logbook = Logbook(run.path, "llama", "host", output)
     assert past_of(run, logbook) == Past()
     logbook.close()
-    assert "retries are counted anew" in said.getvalue()
+    assert "the retry count is reset" in output.getvalue()
