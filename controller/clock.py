@@ -1,28 +1,28 @@
-"""The controller's clock: monotonic seconds that do not run while the controller itself is frozen.
+"""The controller's monotonic clock, which excludes time during which the controller was suspended.
 
-When a controller that was stopped (SIGSTOP, a paused virtual machine) goes on, every deadline has passed, although no
-agent was late. So the time in which it stood still is left out.
+Otherwise every deadline would expire when a suspended controller (SIGSTOP, a paused virtual machine) resumes, although
+no agent was late.
 """
 
 import time
 
 LAG_LIMIT_S = 2.0
-"""A loop that wakes later than this stood still: its own work takes milliseconds."""
+"""A longer lag in the event loop means that the process was suspended. The loop's own work takes milliseconds."""
 
 
 class Clock:
-    """`now()` is the time of every decision; `woke_late` is called after every wait and after the work between two."""
+    """The time source for all decisions. Call `woke_late` after every wait and after the work between waits."""
 
     def __init__(self) -> None:
-        self._left_out = 0.0
+        self._suspended_s = 0.0
 
     def now(self) -> float:
-        return time.monotonic() - self._left_out
+        return time.monotonic() - self._suspended_s
 
     def woke_late(self, expected: float) -> float:
-        """A wait or a piece of work was to end at `expected` and ends now. Returns the seconds left out, mostly 0.0."""
+        """Exclude the time since `expected` if it exceeds LAG_LIMIT_S. Return the seconds excluded, normally 0.0."""
         lag = self.now() - expected
         if lag <= LAG_LIMIT_S:
             return 0.0
-        self._left_out += lag
+        self._suspended_s += lag
         return lag

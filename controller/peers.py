@@ -1,7 +1,7 @@
-"""The agents' sessions: sequence numbers, acknowledgements, and when each was last heard.
+"""The controller's sessions with agents: sequence numbers, acknowledgements and liveness.
 
-A *peer* is one session of one agent process, which begins with a Hello. Of the orders to a peer only the newest is
-repeated until it is acknowledged. Reports of a peer are taken once and in order.
+A *peer* is one session of one agent process, and begins with a Hello. Only the newest order (`Directive`, the desired
+state) is resent to a peer until it is acknowledged. A peer's reports are accepted exactly once and in order.
 """
 
 from collections import deque
@@ -13,14 +13,15 @@ from ..protocol.names import AgentName
 from ..protocol.transport.delivery import LatestQueue, ReceiveWindow
 
 RESEND_AFTER_S = 1.0
-"""An order that is not acknowledged for so long is sent again."""
+"""Seconds after which an unacknowledged order is resent."""
 BEAT_SLACK = 1.2
-"""A heartbeat is missed after so many intervals."""
+"""A heartbeat counts as missed after this many intervals."""
 ACKNOWLEDGE_WITHIN_S = 0.1
-"""The next order to an agent acknowledges its reports. After so long without one, the acknowledgement goes alone."""
+"""Acknowledgements are piggybacked on the next order, or sent separately after this many seconds without one."""
 ACKNOWLEDGE_MANY_WITHIN_S = 0.5
-MANY = 256
-"""The same where so many agents wait: their next order takes longer, and acknowledgements would hold it up further."""
+MANY_PEERS = 256
+"""When this many peers await an acknowledgement, ACKNOWLEDGE_MANY_WITHIN_S applies. Their next order takes longer to
+produce, and separate acknowledgements would delay it further."""
 
 
 @dataclass(slots=True, eq=False)
@@ -28,26 +29,26 @@ class Peer:
     """One session of an agent."""
 
     routing_id: bytes
-    """Names its connection."""
+    """Identifies the peer's connection."""
     session: int
     agent: AgentName
     heard_at: float
-    """When the last message came, on the controller's clock."""
+    """When the last message arrived, on the controller's clock."""
     orders: LatestQueue[Directive] = field(default_factory=lambda: LatestQueue[Directive](RESEND_AFTER_S))
     reports: ReceiveWindow = field(default_factory=lambda: ReceiveWindow(ordered=True))
     owes_ack: bool = False
-    """A report came since the last message to it."""
+    """Whether a report has arrived since the last message was sent to this peer."""
     relay: "Peer | None" = None
-    """Through which its last report or acknowledgement came, so that answers take that way; None: directly."""
+    """The relay that carried the peer's last report or acknowledgement. Replies take the same route; None is direct."""
     is_member: bool = False
-    """It was given a relay: only one heartbeat in each half of the timeout is sure to come."""
-    who: ProcessId | None = None
-    """The agent's process."""
+    """Whether the peer was assigned a relay. If so, only one heartbeat per half timeout is sure to arrive."""
+    identity: ProcessId | None = None
+    """The agent's process, as given in its Hello."""
     process: ProcessId | None = None
-    """The same if it was seen alive on this machine (in this pid namespace), where its death can be seen, too."""
+    """Equal to `identity` if the process was seen alive in this pid namespace, so that its death is detectable."""
 
     def look_for(self, process: ProcessId) -> None:
-        self.who = process
+        self.identity = process
         self.process = process if is_alive(process) else None
 
 
@@ -57,25 +58,26 @@ class Peers:
     def __init__(self) -> None:
         self._by_id: dict[bytes, Peer] = {}
         self._by_agent: dict[AgentName, Peer] = {}
-        self._asking: dict[AgentName, deque[Peer]] = {}
-        """By name, the peers whose Hello has no answer yet, in order: one batch may bring several."""
+        self._pending_hellos: dict[AgentName, deque[Peer]] = {}
+        """Peers with an unanswered Hello, by agent name and in arrival order. One batch may contain several per
+        name."""
         self._claims: dict[AgentName, tuple[ProcessId, float]] = {}
-        """A process that said Hello under the name of another one, and when it did first."""
-        self._owing: dict[bytes, Peer] = {}
-        """Peers that wait for an acknowledgement."""
-        self._owing_since = 0.0
-        self._expecting: dict[bytes, Peer] = {}
-        """Peers that have an order to acknowledge."""
-        self._look_at: float | None = None
-        """When the first of them is late."""
+        """For each contested agent name: the second process that claims it, and the time of its first Hello."""
+        self._acks_owed: dict[bytes, Peer] = {}
+        """Peers whose reports the controller has not acknowledged yet."""
+        self._acks_owed_since = 0.0
+        self._awaiting_ack: dict[bytes, Peer] = {}
+        """Peers that have not acknowledged their order yet."""
+        self._next_resend_at: float | None = None
+        """The earliest resend deadline in `_awaiting_ack`."""
         self.version = 0
-        """Grows whenever a peer is accepted or dropped."""
+        """Incremented whenever a peer is accepted or dropped."""
 
     def __len__(self) -> int:
         return len(self._by_agent)
 
     def all(self) -> list[Peer]:
-        """The accepted peers."""
+        """Return the accepted peers."""
         return list(self._by_agent.values())
 
     def of(self, routing_id: bytes, session: int) -> Peer | None:
@@ -86,22 +88,28 @@ class Peers:
         return self._by_agent.get(name)
 
     def greeted(self, routing_id: bytes, session: int, agent: AgentName, now: float) -> Peer:
-        """Take a Hello, of a known session or a new one. Returns its peer, which is not yet accepted."""
+        """Record a Hello from a new or known session and return its peer. This does not accept the peer."""
         peer = self.of(routing_id, session)
         if peer is None or peer.agent != agent:
             peer = self._by_id[routing_id] = Peer(routing_id, session, agent, now)
         peer.heard_at = now
-        self._asking.setdefault(agent, deque()).append(peer)
+        self._pending_hellos.setdefault(agent, deque()).append(peer)
         return peer
 
     def must_wait(self, agent: AgentName, process: ProcessId, now: float) -> bool:
-        """Whether `process` gets no answer yet, because another process has the name `agent` and may still live.
+        """Whether to defer the Hello of `process`, because another process that may be alive has the name `agent`.
 
-        On the same machine that is known at once. On another machine (a pod was started again elsewhere, say) the other
-        process shows that it lives by a message after the first Hello of `process`, else `take_silent` drops it.
+        If both are on the same machine, liveness is known immediately. Otherwise (a pod was rescheduled, for example),
+        wait until the old process either sends a message after the first Hello of `process`, or is dropped by
+        `take_silent`.
         """
         former = self._by_agent.get(agent)
-        if former is None or former.who is None or former.who == process or former.who.boot == process.boot:
+        if (
+            former is None
+            or former.identity is None
+            or former.identity == process
+            or former.identity.boot == process.boot
+        ):
             self._claims.pop(agent, None)
             return False
         claimant, since = self._claims.get(agent, (process, now))
@@ -111,20 +119,20 @@ class Peers:
         return former.heard_at <= since
 
     def is_replaced(self, agent: AgentName, process: ProcessId) -> bytes | None:
-        """The routing id of another process that had this agent's name, if it is known to be dead."""
+        """Return the routing id of a different process that has the name `agent` and is known to be dead, or None."""
         former = self._by_agent.get(agent)
-        if former is None or former.who == process or not self.is_dead(former.routing_id):
+        if former is None or former.identity == process or not self.is_dead(former.routing_id):
             return None
         return former.routing_id
 
     def newcomer(self, agent: AgentName) -> Peer | None:
-        """The peer whose Hello as `agent` is to be answered next; None if its session is over by now."""
-        waiting = self._asking.get(agent)
+        """Remove and return the next peer with an unanswered Hello as `agent`, or None if its session has ended."""
+        waiting = self._pending_hellos.get(agent)
         if not waiting:
             return None
         peer = waiting.popleft()
         if not waiting:
-            del self._asking[agent]
+            del self._pending_hellos[agent]
         return peer if self.of(peer.routing_id, peer.session) is peer else None
 
     def is_accepted(self, peer: Peer) -> bool:
@@ -138,27 +146,27 @@ class Peers:
         self.version += 1
 
     def take_silent(self, now: float, interval_s: float, timeout_s: float) -> list[Peer]:
-        """Drop the peers that were not heard for `timeout_s`, and return them, the longest silence first.
+        """Drop and return the peers that have sent nothing for `timeout_s`, longest silence first.
 
-        Perhaps it is this controller that hears nothing. So a peer counts as silent only if another one was heard after
-        the beat of this one was due, or if all are overdue.
+        The controller itself may be the one that is cut off. A peer is therefore dropped only if a message from another
+        peer arrived after its heartbeat was due, or if all peers have timed out.
         """
         latest = max((peer.heard_at for peer in self._by_agent.values()), default=now)
         overdue = [peer for peer in self._by_agent.values() if now - peer.heard_at >= timeout_s]
         if len(overdue) < len(self._by_agent):
-            apart_s = {False: interval_s, True: max(interval_s, timeout_s / 2)}
-            overdue = [peer for peer in overdue if peer.heard_at + apart_s[peer.is_member] * BEAT_SLACK < latest]
+            max_gap_s = {False: interval_s, True: max(interval_s, timeout_s / 2)}
+            overdue = [peer for peer in overdue if peer.heard_at + max_gap_s[peer.is_member] * BEAT_SLACK < latest]
         for peer in overdue:
             self.drop(peer.routing_id)
         return sorted(overdue, key=lambda peer: peer.heard_at)
 
     def is_dead(self, routing_id: bytes) -> bool:
-        """Whether the agent behind this connection is known to be dead, so that it will not come back."""
+        """Whether the agent process on this connection is known to be dead, and so will not reconnect."""
         peer = self._by_id.get(routing_id)
         return peer is not None and peer.process is not None and not is_alive(peer.process)
 
     def drop(self, routing_id: bytes) -> AgentName | None:
-        """A connection has ended. Returns the agent's name if this was its accepted session."""
+        """Remove the peer of a closed connection. Return the agent's name if this was its accepted session."""
         peer = self._by_id.pop(routing_id, None)
         if peer is None or self._by_agent.get(peer.agent) is not peer:
             return None
@@ -166,43 +174,45 @@ class Peers:
         self.version += 1
         return peer.agent
 
-    # ---- what is due ------------------------------------------------------------------------------------------
-    # There may be thousands of peers: each turn of the loop looks only at those for which something is due.
+    # ---- timers -----------------------------------------------------------------------------------------------
+    # There may be thousands of peers, so each loop iteration visits only those with an expired timer.
 
     def deadline(self) -> float | None:
-        """When `owed` or `overdue` has something to return."""
-        acknowledge = self._acknowledge_at() if self._owing else None
-        return min((at for at in (acknowledge, self._look_at) if at is not None), default=None)
+        """Return the time at which to call `owed` and `overdue` next, or None if nothing is pending."""
+        acknowledge = self._acknowledge_at() if self._acks_owed else None
+        return min((at for at in (acknowledge, self._next_resend_at) if at is not None), default=None)
 
     def _acknowledge_at(self) -> float:
-        return self._owing_since + (ACKNOWLEDGE_WITHIN_S if len(self._owing) < MANY else ACKNOWLEDGE_MANY_WITHIN_S)
+        return self._acks_owed_since + (
+            ACKNOWLEDGE_WITHIN_S if len(self._acks_owed) < MANY_PEERS else ACKNOWLEDGE_MANY_WITHIN_S
+        )
 
     def owe(self, peer: Peer, now: float) -> None:
-        """`peer` has sent a report, which must be acknowledged."""
-        if not self._owing:
-            self._owing_since = now
+        """Record that a report from `peer` must be acknowledged."""
+        if not self._acks_owed:
+            self._acks_owed_since = now
         peer.owes_ack = True
-        self._owing[peer.routing_id] = peer
+        self._acks_owed[peer.routing_id] = peer
 
     def owed(self, now: float) -> list[Peer]:
-        """Peers whose reports must be acknowledged now."""
-        if not self._owing or now < self._acknowledge_at():
+        """Remove and return the peers whose reports must be acknowledged now."""
+        if not self._acks_owed or now < self._acknowledge_at():
             return []
-        owing, self._owing = self._owing, {}
+        owing, self._acks_owed = self._acks_owed, {}
         return [peer for peer in owing.values() if peer.owes_ack and self.of(peer.routing_id, peer.session) is peer]
 
     def expect(self, peer: Peer) -> None:
-        """An order was sent to `peer`, which has to acknowledge it."""
-        self._expecting[peer.routing_id] = peer
-        if self._look_at is None or peer.orders.deadline < self._look_at:
-            self._look_at = peer.orders.deadline
+        """Start waiting for `peer` to acknowledge the order that was just sent."""
+        self._awaiting_ack[peer.routing_id] = peer
+        if self._next_resend_at is None or peer.orders.deadline < self._next_resend_at:
+            self._next_resend_at = peer.orders.deadline
 
     def overdue(self, now: float) -> list[Peer]:
-        """Peers that have not acknowledged their order in time: it is to be sent again."""
-        if self._look_at is None or now < self._look_at:
+        """Remove and return the peers whose order must be resent now."""
+        if self._next_resend_at is None or now < self._next_resend_at:
             return []
-        self._look_at = None
-        waiting, self._expecting = list(self._expecting.values()), {}
+        self._next_resend_at = None
+        waiting, self._awaiting_ack = list(self._awaiting_ack.values()), {}
         late: list[Peer] = []
         for peer in waiting:
             if peer.orders.order is None or self.of(peer.routing_id, peer.session) is not peer:

@@ -1,7 +1,7 @@
-"""What ends a job by the clock: the end of its Slurm allocation, and `exit_duration_in_mins`.
+"""Stops a job at a time limit: the end of its Slurm allocation, or `exit_duration_in_mins`.
 
-Slurm ends a job at its time limit whatever it is doing. So ranks save and leave `preempt_time` before, and the job asks
-to be queued again. Slurm is asked for that time again when it has come: the limit of a running job can be changed.
+Slurm kills a job at its time limit. `preempt_time` seconds earlier, the ranks therefore save a checkpoint and exit, and
+the job asks to be requeued. The end time is queried again just before that, because a running job's limit can change.
 """
 
 import os
@@ -16,64 +16,61 @@ from ..protocol.settings import Settings
 from .core.state.events import StopAsked
 
 CLOCK = "clock"
-"""Who asks. Each further controller of the job asks again, which is no second request."""
+"""The sender name in these stop requests. A later controller's repeat of one does not count as a second request."""
 
-ANSWER_S = 30.0
-"""How long squeue may take."""
+SQUEUE_TIMEOUT_S = 30.0
 
-Ask = Callable[[StopAsked], None]
-Say = Callable[[str], None]
+RequestStop = Callable[[StopAsked], None]
+Warn = Callable[[str], None]
 
 
-async def leave_in_time(settings: Settings, began: float, ask: Ask, say: Say) -> None:
-    """Ask for the end of the job when its time is nearly over.
-
-    began: wall time at which the job did
-    say: logs a warning
-    """
+async def leave_in_time(settings: Settings, began: float, stop: RequestStop, warn: Warn) -> None:
+    """Call `stop` when the job reaches a time limit. `began` is the job's start as a Unix timestamp."""
     async with trio.open_nursery() as nursery:
         if settings.exit_duration_in_mins is not None:
-            nursery.start_soon(_after, began + settings.exit_duration_in_mins * 60, settings.exit_duration_in_mins, ask)
+            nursery.start_soon(
+                _stop_at, began + settings.exit_duration_in_mins * 60, settings.exit_duration_in_mins, stop
+            )
         if settings.exit_signal_handler and "SLURM_JOB_ID" in os.environ:
-            nursery.start_soon(_before_the_end, settings, began, ask, say)
+            nursery.start_soon(_stop_before_allocation_ends, settings, began, stop, warn)
 
 
-async def _after(at: float, minutes: int, ask: Ask) -> None:
+async def _stop_at(at: float, minutes: int, stop: RequestStop) -> None:
     await trio.sleep(max(at - time.time(), 0.0))
-    ask(StopAsked(int(ExitCode.COMPLETED), f"it has run for {minutes} min (exit_duration_in_mins)", CLOCK))
+    stop(StopAsked(int(ExitCode.COMPLETED), f"the job has run for {minutes} min (exit_duration_in_mins)", CLOCK))
 
 
-async def _before_the_end(settings: Settings, began: float, ask: Ask, say: Say) -> None:
+async def _stop_before_allocation_ends(settings: Settings, began: float, stop: RequestStop, warn: Warn) -> None:
     lead_s = settings.preempt_time
     end = await end_of_allocation(os.environ)
     if end is not None and end - began < 2 * lead_s:
-        # Else it would save, be queued again, and save, and never train.
+        # Otherwise the job would save a checkpoint and be requeued forever, without training.
         text = (
             f"the allocation ends {end - began:.0f} s after it began, which is less than twice preempt_time={lead_s:g}"
         )
-        say(f"{text}: ranks are not told to leave before; give the job more time, or lower preempt_time")
+        warn(f"{text}: the job will not checkpoint and exit early; raise the time limit or lower preempt_time")
         return
     while end is not None:
         await trio.sleep(max(end - lead_s - time.time(), 0.0))
         end = await end_of_allocation(os.environ)
         if end is not None and time.time() >= end - lead_s:
             text = f"the allocation ends at {datetime.fromtimestamp(end):%H:%M:%S}"
-            ask(StopAsked(int(ExitCode.REQUEUE), text, CLOCK))
+            stop(StopAsked(int(ExitCode.REQUEUE), text, CLOCK))
             return
 
 
 async def end_of_allocation(environ: Mapping[str, str]) -> float | None:
-    """When Slurm ends this job, as wall time; None if never, or if nobody says."""
-    said = ""
+    """Return the end of the Slurm allocation as a Unix timestamp, or None if it is unlimited or unknown."""
+    output = ""
     command = ["squeue", "--noheader", f"--jobs={environ['SLURM_JOB_ID']}", "--format=%e"]
-    with trio.move_on_after(ANSWER_S):
+    with trio.move_on_after(SQUEUE_TIMEOUT_S):
         try:
             done = await trio.run_process(command, capture_stdout=True, capture_stderr=True, check=False)
-            said = done.stdout.decode(errors="replace").strip()
+            output = done.stdout.decode(errors="replace").strip()
         except OSError:
-            pass  # there is no squeue where the controller runs
+            pass  # squeue is not available on this host
     try:
-        return datetime.fromisoformat(said).timestamp()
+        return datetime.fromisoformat(output).timestamp()
     except ValueError:
         known = environ.get("SLURM_JOB_END_TIME", "")
         return float(known) if known.isdecimal() else None

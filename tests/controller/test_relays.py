@@ -1,4 +1,4 @@
-"""Who relays for whom, and that a member gets through its relay what it would have got directly."""
+"""How relay groups are formed, and that a member receives the same frames through a relay as directly."""
 
 from msgspec.structs import replace
 
@@ -23,12 +23,12 @@ def sizes(relays: Relays, appointed: list[Peer]) -> dict[str, int]:
     return {relay.agent: len(relays.members_of(relay)) for relay in appointed}
 
 
-def test_a_small_job_has_none() -> None:
+def test_a_small_job_has_no_relays() -> None:
     for min_agents in (101, None):
         assert joined(100, min_agents)[1].appoint(1000.0) == []
 
 
-def test_groups_wait_for_new_agents_but_not_for_one_that_comes_and_goes() -> None:
+def test_grouping_is_postponed_by_a_new_agent_but_not_by_a_reconnect() -> None:
     peers, relays = joined(10, 2)
     for now in (1.0, 2.0):
         peers.accept(peers.greeted(b"new", 99, AgentName("new"), now))
@@ -38,7 +38,7 @@ def test_groups_wait_for_new_agents_but_not_for_one_that_comes_and_goes() -> Non
     assert relays.deadline == 1.0 + SETTLE_S
 
 
-def test_the_members_of_a_lost_relay_get_another_and_other_groups_stay() -> None:
+def test_the_members_of_a_lost_relay_are_regrouped_and_other_groups_are_unchanged() -> None:
     peers, relays = joined(129, 100)
     assert relays.appoint(SETTLE_S / 2) == []
     appointed = relays.appoint(SETTLE_S)
@@ -53,7 +53,7 @@ def test_the_members_of_a_lost_relay_get_another_and_other_groups_stay() -> None
     assert relays.deadline is None
 
 
-def test_what_members_share_is_sent_once_and_each_gets_its_own_frame() -> None:
+def test_a_shared_directive_is_sent_once_and_each_member_gets_its_own_frame() -> None:
     peers, relays = joined(6, 2)
     (chosen,) = relays.appoint(SETTLE_S)
     relay, wanted = Relay("job", 4, 30.0), list[tuple[bytes, bytes]]()
@@ -62,9 +62,9 @@ def test_what_members_share_is_sent_once_and_each_gets_its_own_frame() -> None:
         member.reports.acked = 20 + number
         slot = slot_name(member.agent, 0)
         plan = Directive(3, Phase.RUN, (Seat(slot, 1, number),), world_size=5, group_rank=number)
-        told = {0: None, 4: replace(plan, generations={slot: 2})}.get(number, plan)
-        relays.add(chosen, member, number, told)
-        body = encode_body(told or Acknowledge())
+        directive = {0: None, 4: replace(plan, generations={slot: 2})}.get(number, plan)
+        relays.add(chosen, member, number, directive)
+        body = encode_body(directive or Acknowledge())
         wanted.append((member.routing_id, pack("job", 4, member.session, number, 20 + number, body)))
     [(to, forward)] = relays.take()
     assert (to, len(forward.directives)) == (chosen, 2)
@@ -72,7 +72,7 @@ def test_what_members_share_is_sent_once_and_each_gets_its_own_frame() -> None:
     assert relays.take() == []
 
 
-def test_members_are_not_silent_for_beats_that_a_stuck_relay_had_when_the_controller_was_cut_off() -> None:
+def test_members_do_not_time_out_if_a_stuck_relay_held_their_heartbeats_when_the_controller_was_cut_off() -> None:
     peers, relays = joined(3, 2)
     (relay,) = relays.appoint(SETTLE_S)
     relay.heard_at = 3.9
