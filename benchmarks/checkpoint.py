@@ -1,17 +1,19 @@
-"""Checkpoints of a running training loop: perdure, torch and nvidia-resiliency-ext, and what the machine could do.
+"""Compare checkpointing in a training loop: perdure, PyTorch, nvidia-resiliency-ext and the hardware limits.
 
-Each peer is compared in a block of its own: fresh jobs of both sides, whose saves alternate - ours, peer, peer, ours -
-with the limits measured before each pair. Files go below TMPDIR; what was written is read back from the page cache.
-- stall: what the training thread waits in the call; also as a multiple of one copy of the same bytes, measured beside.
-- lost: the stall, and what the loop loses until the save is done, against steps timed just before and after it.
-- durable: from the call until everything is synced. For a peer that does not sync, the time of an fsync of its files
-  is added. Done is asked for once a step, so all methods are seen up to one step late.
-- restore: the state back in tensors that exist, every element compared: a tensor is torn if it has what the loop wrote
-  after the call. A method that tears says so in its name, and is not among the best.
-- commit: what a save of 10,240 simulated ranks costs the controller; the other side is the same with fewer ranks.
+Each peer (competing method) is measured in its own block, with fresh jobs for both sides. Checkpoints alternate in the
+order ours, peer, peer, ours, and the hardware limits are measured before each pair. Files are written under TMPDIR and
+read back from the page cache.
 
-`torch_checkpointing` is among the peers where it can be imported. So that pip leaves torch alone, install it with
-`pip install --no-deps --target DIR torch_checkpointing==0.1.1 safetensors`, and name DIR in PYTHONPATH.
+- stall: time that the save call blocks the training thread, also given as a multiple of one in-memory copy.
+- lost: the stall plus the slowdown of the loop until the checkpoint is done, relative to steps before and after it.
+- durable: time from the call until all data is synced. If a peer does not sync, an fsync of its files is added.
+  Completion is polled once per step, so every method is measured up to one step late.
+- restore: time to load the state into existing tensors. Every element is then checked. A tensor is *torn* if it has
+  values written after the save call. A method that tears tensors is labelled and cannot be the best peer.
+- commit: the controller's cost for one checkpoint of 10,240 simulated ranks, compared with a smaller job.
+
+`torch_checkpointing` is included if it can be imported. To keep pip from replacing torch, install it with `pip install
+--no-deps --target DIR torch_checkpointing==0.1.1 safetensors` and add DIR to PYTHONPATH.
 """
 
 import statistics
@@ -23,8 +25,8 @@ from importlib.util import find_spec
 from typing import Any, NamedTuple
 
 from checkpoint_commit import commit_rows
-from checkpoint_methods import LIMITS, METHODS, OURS, Case, Crew, Limits, Turn
-from harness import BenchmarkFailed, Row, argument_parser, digits, middle, parse_options, report, say
+from checkpoint_methods import LIMITS, METHODS, OURS, Case, Limits, MethodJob, Turn
+from harness import BenchmarkFailed, Row, argument_parser, digits, middle, parse_options, progress, report
 
 PARTS = ("stall", "lost", "durable", "restore")
 COMMIT = "commit"
@@ -39,7 +41,7 @@ QUICK = {
 
 
 class Pair(NamedTuple):
-    """The limits and both sides' saves of one repetition. Without ours where it could not be measured."""
+    """One repetition: the hardware limits and one checkpoint per side. `ours` is None if our side failed."""
 
     limits: Limits
     ours: Turn | None
@@ -47,7 +49,7 @@ class Pair(NamedTuple):
 
 
 class Block(NamedTuple):
-    """All repetitions of one peer; the first save of a job is not among them."""
+    """All repetitions for one peer. The job's first checkpoint is in `first`, not in `pairs`."""
 
     method: str
     first: Pair
@@ -67,16 +69,16 @@ class Block(NamedTuple):
 
 
 failures: list[str] = []
-"""Methods that failed or hung. They are reported, and the others go on."""
+"""Methods that failed or hung. They are reported at the end, and the other methods still run."""
 
 
 def try_to(what: str, action: Callable[[], Any]) -> Any:
-    """The result of `action`; None if the benchmark cannot have it."""
+    """Return the result of `action`. If it fails, record the failure and return None."""
     try:
         return action()
     except BenchmarkFailed as failure:
         failures.append(f"{what}: {failure}")
-        say(failures[-1])
+        progress(failures[-1])
         return None
 
 
@@ -84,7 +86,7 @@ def try_to(what: str, action: Callable[[], Any]) -> Any:
 
 
 class Comparison:
-    """One case: a crew that measures the limits, and our side and a peer in turns, peer by peer."""
+    """Measures one case: perdure alternates with each peer in turn, and a third job measures the hardware limits."""
 
     def __init__(self, case: Case, saves: int) -> None:
         self.case, self.saves = case, saves
@@ -94,18 +96,18 @@ class Comparison:
         self.nbytes = 0
 
     def run(self, methods: Sequence[str]) -> None:
-        with Crew(LIMITS, self.case) as limits:
+        with MethodJob(LIMITS, self.case) as limits:
             self.nbytes = limits.nbytes
             for method in methods:
                 block = try_to(f"{self.case} {method}", partial(self.block, limits, method))
                 if block is not None:
                     self.blocks.append(block)
-                    say(f"{self.case} {block.name}: {summary(block)}")
+                    progress(f"{self.case} {block.name}: {summary(block)}")
 
-    def block(self, limits: Crew, method: str) -> Block:
+    def block(self, limits: MethodJob, method: str) -> Block:
         pairs: list[Pair] = []
         with ExitStack() as stack:
-            ours = self.our_crew(stack)
+            ours = self.start_ours(stack)
             peer = self.enter(stack, method)
             for save in range(1, self.saves + 2):
                 measured = limits.limits()
@@ -115,22 +117,22 @@ class Comparison:
                 pairs.append(Pair(measured, turn, first or peer.turn(save)))
         return Block(method, pairs[0], pairs[1:])
 
-    def our_crew(self, stack: ExitStack) -> Crew | None:
-        """If it cannot start once, it is not tried again: that is said once."""
+    def start_ours(self, stack: ExitStack) -> MethodJob | None:
+        """Start our job. After one failure, return None without retrying, so that the failure is reported once."""
         if not self.ours_works:
             return None
-        crew = try_to(f"{self.case} {OURS}", partial(self.enter, stack, self.case.ours))
-        self.ours_works = crew is not None
-        return crew
+        job = try_to(f"{self.case} {OURS}", partial(self.enter, stack, self.case.ours))
+        self.ours_works = job is not None
+        return job
 
-    def enter(self, stack: ExitStack, method: str) -> Crew:
-        crew = stack.enter_context(Crew(method, self.case))
-        self.prepared.setdefault(OURS if method == self.case.ours else method, []).append(crew.prepared_s)
-        return crew
+    def enter(self, stack: ExitStack, method: str) -> MethodJob:
+        job = stack.enter_context(MethodJob(method, self.case))
+        self.prepared.setdefault(OURS if method == self.case.ours else method, []).append(job.prepared_s)
+        return job
 
 
 def summary(block: Block) -> str:
-    """For the person who waits."""
+    """Return a one-line summary for the progress output."""
     sides = {"peer": [pair.peer for pair in block.pairs], OURS: [pair.ours for pair in block.pairs if pair.ours]}
     return "; ".join(
         f"{side} " + ", ".join(f"{part} {middle([getattr(turn, part) for turn in turns])} s" for part in PARTS)
@@ -151,7 +153,7 @@ def peer_of(pairs: Sequence[Pair], part: str) -> list[float]:
 
 
 def rows_of_block(case: str, block: Block, part: str) -> list[Row]:
-    """One peer against ours: the seconds, and what multiple of the machine's limit they are."""
+    """Return rows that compare one peer with perdure, in seconds and as multiples of the hardware limit."""
     first, pairs = [block.first], block.pairs
     rows = [Row(case, part, "s", ours_of(pairs, part), peer_of(pairs, part), block.name)]
     limit = LIMIT_OF.get(part)
@@ -166,7 +168,7 @@ def rows_of_block(case: str, block: Block, part: str) -> list[Row]:
 
 
 def row_of_limit(case: str, blocks: Sequence[Block], part: str) -> list[Row]:
-    """Ours against the machine itself, over all blocks."""
+    """Return the row that compares perdure with the hardware limit, over all blocks."""
     limit = LIMIT_OF.get(part)
     if limit is None:
         return []
@@ -175,7 +177,10 @@ def row_of_limit(case: str, blocks: Sequence[Block], part: str) -> list[Row]:
 
 
 def row_of_best(case: str, blocks: Sequence[Block], part: str) -> list[Row]:
-    """The peer that does not tear and is best next to ours; each in its own block, as the machine drifts."""
+    """Return the row of the best peer without torn tensors.
+
+    Peers are ranked relative to perdure in the same block, because the machine's speed drifts between blocks.
+    """
     whole = [block for block in blocks if not block.torn]
     if not whole:
         return []
@@ -206,7 +211,7 @@ def rows_of(comparison: Comparison, parts: Sequence[str]) -> list[Row]:
 
 
 def details_of(comparison: Comparison) -> list[dict[str, Any]]:
-    """What explains the rows: how slow the loop was meanwhile, what was left to sync, what set-up took."""
+    """Return supporting figures: the loop's slowdown while saving, the time left to sync, and the setup time."""
     sides = {block.method: [pair.peer for pair in block.pairs] for block in comparison.blocks}
     ours = [pair.ours for block in comparison.blocks for pair in block.pairs if pair.ours is not None]
     return [
@@ -230,14 +235,14 @@ def main() -> int:
     installed = [method for method in METHODS if method != "torch_checkpointing" or find_spec(method)]
     parser = argument_parser(__doc__.partition("\n")[0])
     parser.add_argument("--ranks", type=int, nargs="+", default=[1, 2])
-    parser.add_argument("--size-mb", type=int, nargs="+", default=[256, 1024], help="MiB of state over all ranks")
-    parser.add_argument("--saves", type=int, default=5, help="of each side and peer, after the first")
-    parser.add_argument("--tier", choices=("durable", "local"), default="durable", help="which of ours is compared")
+    parser.add_argument("--size-mb", type=int, nargs="+", default=[256, 1024], help="total state size in MiB")
+    parser.add_argument("--saves", type=int, default=5, help="checkpoints per method, not counting the first")
+    parser.add_argument("--tier", choices=("durable", "local"), default="durable", help="perdure tier to measure")
     parser.add_argument("--methods", nargs="+", choices=METHODS, default=installed, metavar="METHOD")
     parser.add_argument("--parts", nargs="+", choices=[*PARTS, COMMIT], default=[*PARTS, COMMIT])
     options = parse_options(parser, **QUICK)
     if missing := [method for method in options.methods if method not in installed]:
-        parser.error(f"{missing[0]} cannot be imported: docs/performance.md says how to install it")
+        parser.error(f"{missing[0]} cannot be imported; see docs/performance.md for how to install it")
     parts = [part for part in PARTS if part in options.parts]
     cases = [Case(ranks, size, options.tier) for size in options.size_mb for ranks in options.ranks] if parts else []
     comparisons = [Comparison(case, options.saves) for case in cases]
@@ -248,7 +253,7 @@ def main() -> int:
         for comparison in comparisons:
             try_to(str(comparison.case), partial(comparison.run, options.methods))
     except KeyboardInterrupt:
-        failures.append("interrupted: the rows are of what was finished")
+        failures.append("interrupted: only finished measurements are shown")
     rows = [row for comparison in comparisons for row in rows_of(comparison, parts)] + commits
     details = [detail for comparison in comparisons for detail in details_of(comparison)]
     report("checkpoint", rows, options.json, failures=failures, details=details)

@@ -1,14 +1,13 @@
-"""What committing one save of thousands of ranks costs the controller, and how long it takes: see `scale.py`.
+"""Measure the controller's latency and CPU time to commit one checkpoint of thousands of ranks; see `scale.py`.
 
-All agents report their ranks' shards at the same moment, which is the worst case; what is timed ends when the agent
-that is to publish has the order.
+All agents report their shards at once, which is the worst case. Timing ends when an agent receives the commit order.
 """
 
 import time
 from pathlib import Path
 from typing import NamedTuple
 
-from harness import Job, Row, say
+from harness import Job, Row, progress
 from scale import JOIN_S, ROUND_S, SMALL, Cluster
 
 RANKS = 10_240
@@ -17,7 +16,7 @@ SETTLE_S = 2.0
 
 
 class Commit(NamedTuple):
-    """whole_ms: from the first report to the order. last_ms: from the last report to the order."""
+    """Time until the commit order from the first report (`whole_ms`) and the last (`last_ms`), and CPU time."""
 
     whole_ms: float
     last_ms: float
@@ -25,7 +24,7 @@ class Commit(NamedTuple):
 
 
 def cpu_ms(pid: int) -> float:
-    """CPU time of all threads so far; finer than the ticks that `stat` counts."""
+    """Return the CPU time of all threads of `pid`. `schedstat` is more precise than the ticks in `stat`."""
     spent = [int(path.read_text().split()[0]) for path in Path(f"/proc/{pid}/task").glob("*/schedstat")]
     return sum(spent) / 1e6
 
@@ -37,11 +36,11 @@ class SavingCluster(Cluster):
         before = cpu_ms(self.controller.pid)
         for crowd in self.crowds:
             self.command(crowd, f"save:{step}")
-        self.job.wait_for(f"order to publish step {step}", lambda: bool(self.job.events("ordered", step=step)), ROUND_S)
+        self.job.wait_for(f"order to commit step {step}", lambda: bool(self.job.events("ordered", step=step)), ROUND_S)
         ordered = self.job.events("ordered", step=step)[0]["t"]
         first = self.job.events("saving", step=step)[0]["t"]
         last = self.job.events("saved", step=step)[-1]["t"]
-        time.sleep(SETTLE_S)  # its own answers to all those reports are work of this save as well
+        time.sleep(SETTLE_S)  # the controller's acknowledgements also count towards this checkpoint
         spent = cpu_ms(self.controller.pid) - before
         return Commit((ordered - first) * 1e3, (ordered - last) * 1e3, spent)
 
@@ -49,14 +48,14 @@ class SavingCluster(Cluster):
 def measure(ranks: int, saves: int) -> list[Commit]:
     with Job() as job:
         cluster = SavingCluster(job, ranks, RANKS_PER_AGENT)
-        cluster.wait_told("run", 0, JOIN_S)
+        cluster.wait_received("run", 0, JOIN_S)
         for crowd in cluster.crowds:
             cluster.command(crowd, "calm")
-        time.sleep(SETTLE_S)  # what was said under the old interval
+        time.sleep(SETTLE_S)  # drain heartbeats sent at the old interval
         found: list[Commit] = []
         for step in range(1, saves + 1):
             found.append(cluster.save(step))
-            say(f"ranks={ranks}: ordered after {found[-1].whole_ms:.0f} ms, {found[-1].cpu_ms:.0f} ms of CPU")
+            progress(f"ranks={ranks}: ordered after {found[-1].whole_ms:.0f} ms, {found[-1].cpu_ms:.0f} ms of CPU")
         return found
 
 

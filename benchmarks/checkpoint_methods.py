@@ -1,6 +1,6 @@
-"""The methods that `checkpoint.py` compares, each as a crew: the ranks of one job, which measure a save when told to.
+"""Runs each method that `checkpoint.py` compares as a job whose ranks measure one checkpoint on command.
 
-A crew that waits for its turn uses no processor: its ranks are blocked in a read.
+An idle job uses no CPU, because its ranks are blocked reading standard input.
 """
 
 import contextlib
@@ -29,7 +29,7 @@ METHODS = (
     "nvrx_local",
     "torch_checkpointing",
 )
-"""The peers. What each is, `peers/checkpoint_torch.py`, `checkpoint_nvrx.py` and `checkpoint_meta.py` say."""
+"""The peer methods, implemented in `peers/checkpoint_torch.py`, `checkpoint_nvrx.py` and `checkpoint_meta.py`."""
 
 START_S = 120.0
 TURN_S = 60.0
@@ -39,7 +39,7 @@ SHM = "/dev/shm/"
 
 
 class Case(NamedTuple):
-    """tier: which of perdure's own is measured; a peer has but one."""
+    """One configuration to measure. `tier` selects perdure's tier; peers have only one."""
 
     ranks: int
     mib: int
@@ -58,17 +58,19 @@ class Case(NamedTuple):
         return self.mib << 20
 
     @property
-    def patience_s(self) -> float:
-        """For one turn. Whoever takes longer is reported as hanging."""
+    def timeout_s(self) -> float:
+        """Timeout for measuring one checkpoint. A method that takes longer is reported as hung."""
         return TURN_S + TURN_S_PER_GIB * self.mib / 1024
 
 
 class Turn(NamedTuple):
-    """One save, in seconds, of the rank that was slowest in each respect.
+    """The measurements of one checkpoint. Times are in seconds, each the maximum over all ranks.
 
-    lost: the stall and what the loop lost until the save was done. left: of `durable`, the syncing that the method
-    itself had not done. base: of a training step without a save. flight: of the loop while the save was written, in
-    `steps` steps. torn: tensors that did not come back as they were when the save was called, over all ranks.
+    lost: the stall plus the slowdown of the loop until the checkpoint was done.
+    left: the part of `durable` spent syncing data that the method had left unsynced.
+    base: duration of a training step without a checkpoint.
+    flight: duration of the `steps` steps that ran while the checkpoint was written.
+    torn: number of tensors, over all ranks, whose restored values differ from those at the save call.
     """
 
     stall: float
@@ -84,7 +86,7 @@ class Turn(NamedTuple):
 
 
 class Limits(NamedTuple):
-    """What the machine needs for the same bytes, in seconds."""
+    """Hardware limits: seconds to copy, write and read the same number of bytes."""
 
     copy: float
     disk: float
@@ -92,13 +94,13 @@ class Limits(NamedTuple):
 
 
 def shared_memory_of(job: Job) -> set[Path]:
-    """What its processes have in /dev/shm: semaphores of multiprocessing, which outlive those who are killed."""
+    """Return the job's files in /dev/shm: multiprocessing semaphores, which remain after a process is killed."""
     found: set[Path] = set()
     for pid in job.members():
         try:
             lines = Path(f"/proc/{pid}/maps").read_text().splitlines()
         except OSError:
-            continue  # it ended meanwhile
+            continue  # the process has exited
         found |= {Path(line[line.index(SHM) :]) for line in lines if SHM in line and not line.endswith("(deleted)")}
     return found
 
@@ -107,8 +109,8 @@ def largest(events: Sequence[Event], name: str) -> float:
     return max(event[name] for event in events)
 
 
-class Crew:
-    """The ranks of one job that saves by one method; none of it is left at the end, even if it hangs."""
+class MethodJob:
+    """A job that checkpoints with one method. Leaving the context kills its processes, even if they hang."""
 
     def __init__(self, method: str, case: Case) -> None:
         self.method, self.case = method, case
@@ -117,7 +119,7 @@ class Crew:
         self.nbytes = 0
         self.turns = 0
 
-    def __enter__(self) -> "Crew":
+    def __enter__(self) -> "MethodJob":
         self.job.__enter__()
         try:
             self.start()
@@ -146,12 +148,12 @@ class Crew:
         for rank in range(self.case.ranks):
             self.job.start(worker, commands=True, RANK=str(rank), LOCAL_RANK=str(rank), **place)
         self.job.essential = self.job.processes
-        ready = self.told("ready", START_S)
+        ready = self.wait_for_events("ready", START_S)
         self.prepared_s = largest(ready, "prepare")
         self.nbytes = sum(event["nbytes"] for event in ready)
 
-    def told(self, kind: str, timeout_s: float, **wanted: int) -> list[Event]:
-        """What all ranks said of it."""
+    def wait_for_events(self, kind: str, timeout_s: float, **wanted: int) -> list[Event]:
+        """Wait until every rank has emitted a matching event, and return those events."""
         what = f"{self.method}: {kind} {wanted or ''}"
         self.job.wait_for(what, lambda: len(self.job.events(kind, **wanted)) == self.case.ranks, timeout_s)
         return self.job.events(kind, **wanted)
@@ -160,34 +162,33 @@ class Crew:
         for process in self.job.processes:
             assert process.stdin is not None
             try:
-                os.write(
-                    process.stdin.fileno(), text.encode() + b"\n"
-                )  # past its buffer, which nobody could empty then
+                # Bypass the buffer, which could not be flushed if the rank has exited.
+                os.write(process.stdin.fileno(), text.encode() + b"\n")
             except BrokenPipeError as error:
-                raise BenchmarkFailed(f"{self.method}: a rank is gone\n{self.job.tail()}") from error
+                raise BenchmarkFailed(f"{self.method}: a rank has exited\n{self.job.tail()}") from error
 
     def ask(self, save: int) -> list[Event]:
         self.command(f"turn {save}")
-        return self.told("turn", self.case.patience_s, save=save)
+        return self.wait_for_events("turn", self.case.timeout_s, save=save)
 
     def turn(self, save: int) -> Turn:
-        said = self.ask(save)
-        slowest = {name: largest(said, name) for name in ("stall", "lost", "restore", "base", "flight", "left")}
+        events = self.ask(save)
+        slowest = {name: largest(events, name) for name in ("stall", "lost", "restore", "base", "flight", "left")}
         return Turn(
             **slowest,
-            durable=largest(said, "durable") + slowest["left"],
-            steps=max(event["steps"] for event in said),
-            torn=sum(event["torn"] for event in said),
-            tensors=sum(event["tensors"] for event in said),
+            durable=largest(events, "durable") + slowest["left"],
+            steps=max(event["steps"] for event in events),
+            torn=sum(event["torn"] for event in events),
+            tensors=sum(event["tensors"] for event in events),
         )
 
     def limits(self) -> Limits:
         self.turns += 1
-        said = self.ask(self.turns)
-        return Limits(largest(said, "copy"), largest(said, "disk"), largest(said, "read"))
+        events = self.ask(self.turns)
+        return Limits(largest(events, "copy"), largest(events, "disk"), largest(events, "read"))
 
     def end(self) -> None:
-        """Let the method close. One that does not in time is killed with the rest: its figures are there already."""
+        """Let the method shut down. A timeout is not a failure, because the measurements are already complete."""
         self.job.essential = []
         with contextlib.suppress(BenchmarkFailed):
             self.command("end")

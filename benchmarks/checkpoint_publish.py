@@ -1,8 +1,8 @@
-"""What publishing one save of thousands of ranks costs the depot: seconds, CPU time and the peak of its memory.
+"""Measure the checkpoint daemon's time, CPU time and peak memory to commit a checkpoint of thousands of ranks.
 
-Every rank has some rows of each tensor of a transformer, as with FSDP. Sidecars are real and in the page cache; data
-files are holes of the right size, since a publisher reads none. Each run is a new process, without torch as a depot is.
-The other side is the limit: a process that only reads, verifies and decodes the sidecars.
+As with FSDP, every rank holds some rows of each tensor of a transformer. The sidecars are real and in the page cache.
+The data files are sparse, because a commit does not read them. Each run is a new process that, like the daemon, does
+not import torch. The baseline is a process that only reads, verifies and decodes the sidecars.
 """
 
 import math
@@ -24,13 +24,13 @@ from perdure.protocol.checkpoints import Publish, SaveId, digest_of_save
 
 SAVE = SaveId(100, 1, 0)
 FRAME = 4096
-"""Bytes around the numbers of a chunk in its file."""
+"""Bytes of framing around each chunk in a data file."""
 RUN_S = 600.0
 METRICS = (("publish", "s"), ("publish: CPU", "s"), ("publish: peak memory", "MiB"))
 
 
 def write_shard(folder: Path, rank: int, ranks: int, tensors: int, shapes: int) -> bytes:
-    """Returns the digest of its sidecar."""
+    """Write one rank's shard and return the digest of its sidecar."""
     items: list[Item] = []
     at = 0
     for number in range(tensors):
@@ -57,7 +57,7 @@ def limit(root: Path, order: Publish) -> None:
 
 
 def timed(side: Callable[[Path, Publish], None], root: Path, order: Publish) -> tuple[float, float, float]:
-    """The figures of METRICS."""
+    """Run `side` and return the values listed in `METRICS`."""
     began, cpu = time.perf_counter(), time.process_time()
     side(root, order)
     peak_mib = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss / 1024
@@ -90,8 +90,8 @@ def measure(ranks: int, tensors: int, shapes: int, runs: int) -> list[Row]:
 def main() -> None:
     parser = argument_parser(__doc__.partition("\n")[0])
     parser.add_argument("--ranks", type=int, nargs="+", default=[1024, 10_240])
-    parser.add_argument("--items", type=int, default=300, help="tensors, of each of which every rank has a chunk")
-    parser.add_argument("--shapes", type=int, default=10, help="different shapes among these tensors")
+    parser.add_argument("--items", type=int, default=300, help="number of tensors; every rank has a chunk of each")
+    parser.add_argument("--shapes", type=int, default=10, help="number of distinct tensor shapes")
     parser.add_argument("--runs", type=int, default=3)
     options = parse_options(parser, ranks=[64], runs=1)
     rows = [row for ranks in options.ranks for row in measure(ranks, options.items, options.shapes, options.runs)]

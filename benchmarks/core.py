@@ -1,7 +1,8 @@
-"""What one restart round costs the controller in CPU: the pure core alone, as decided in one process.
+"""Measure the CPU time that the controller's pure core spends on one restart.
 
-Counted are the calls of `Job.on`: a fault is reported, every agent reports that its ranks have left the function, the
-next round is planned, and all its directives are there. Messages are made before; nothing is sent, written or encoded.
+Only calls of `Job.on` are timed: a fault is reported, every agent reports that its ranks have left the training
+function, and the core plans the next round and produces each agent's desired state. Events are built in advance, and
+nothing is sent, written or encoded.
 """
 
 import gc
@@ -10,16 +11,16 @@ import time
 from typing import Any
 
 from crowd import Crowd
-from harness import Row, argument_parser, parse_options, report, say
+from harness import Row, argument_parser, parse_options, progress, report
 
 from perdure.bin.controller_command import COLLECT_AFTER
 
 AIM_MS, AIM_RANKS = 15.0, 10_240
-"""For other sizes in proportion."""
+"""The target time and the job size that it applies to. The target scales linearly with the size."""
 
 
 def main() -> int:
-    parser = argument_parser("CPU time in which the controller's core decides one restart round.")
+    parser = argument_parser("Measure the CPU time that the controller's core spends on one restart.")
     parser.add_argument("--ranks", type=int, nargs="+", default=[1_024, 10_240])
     parser.add_argument("--ranks-per-agent", type=int, default=8)
     parser.add_argument("--runs", type=int, default=20)
@@ -32,7 +33,7 @@ def main() -> int:
 
 
 def measure(ranks: int, per_agent: int, runs: int) -> list[Row]:
-    say(f"{ranks} ranks")
+    progress(f"{ranks} ranks")
     crowd = Crowd(ranks // per_agent, per_agent)
     costs: dict[str, list[float]] = {"exception": [], "node lost": []}
     crowd.form()
@@ -51,7 +52,7 @@ def measure(ranks: int, per_agent: int, runs: int) -> list[Row]:
 
 
 def spent(crowd: Crowd, events: list[Any]) -> float:
-    """Seconds of CPU for these events."""
+    """Return the CPU seconds that the core spends on `events`."""
     began = time.process_time()
     crowd.take(events)
     return time.process_time() - began

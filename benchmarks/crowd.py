@@ -1,4 +1,4 @@
-"""All agents of a large job, as events for the core: as many ranks as wanted, and none of them there."""
+"""Generates the events that the agents of a large job would send to the core, without starting any process."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from perdure.protocol.settings import Settings
 
 
 class Crowd:
-    """agents x per_agent ranks. Methods named after what happens return its events; `take` hands them in."""
+    """A job of `agents` x `per_agent` ranks. Most methods return events, which `take` passes to the core."""
 
     def __init__(self, agents: int, per_agent: int, settings: Settings | None = None) -> None:
         self.job = Job()
@@ -38,7 +38,7 @@ class Crowd:
                     self.directed.append(command)
 
     def join(self) -> None:
-        """All agents come, with processes that still start."""
+        """Connect all agents while their rank processes are still starting."""
         self.take(self.greet())
 
     def greet(self) -> list[Event]:
@@ -48,7 +48,7 @@ class Crowd:
         return [self._hello(number, name) for number, name in enumerate(self.agents)]
 
     def form(self) -> None:
-        """Everybody joins and enters round 0."""
+        """Connect all agents and enter round 0."""
         self.join()
         self.take(self.change(stage=Stage.GATE, port=9000))
         self.take(self.enter())
@@ -60,7 +60,7 @@ class Crowd:
         )
 
     def change(self, **changes: object) -> list[Event]:
-        """One report of each agent in which all its slots change alike."""
+        """Apply `changes` to every slot, and return one report per connected agent."""
         events: list[Event] = []
         for name in self.agents:
             if name in self.lost:
@@ -72,7 +72,7 @@ class Crowd:
         return events
 
     def fault(self, number: int) -> list[Event]:
-        """Some rank raises."""
+        """Return the report of an exception in one rank."""
         name = self.agents[number % len(self.agents)]
         state = self.states[name][-1]
         index = self.job.state.round.index
@@ -83,7 +83,7 @@ class Crowd:
         return [Reported(name, (state,))]
 
     def lose_node(self) -> list[Event]:
-        """The node of rank 0 is gone."""
+        """Disconnect the node of rank 0, and return the tick at which the core gives up on that node."""
         name = self.job.state.round.seats[0].agent.name
         self.lost.add(name)
         self.take([LinkLost(name)])
@@ -95,20 +95,20 @@ class Crowd:
         return [Tick()]
 
     def settle(self) -> list[Event]:
-        """Everybody has left the function."""
+        """Return reports that all ranks have left the training function."""
         return self.change(stage=Stage.GATE, round=self.job.state.round.index, port=9000)
 
     def enter(self, **changes: object) -> list[Event]:
         return self.change(stage=Stage.RUNNING, round=self.job.state.round.index, port=0, fault=None, **changes)
 
     def decided(self, index: int) -> bool:
-        """Whether round `index` runs and every agent that is there was told its seats."""
+        """Whether round `index` is running and every connected agent was sent its rank assignments."""
         round = self.job.state.round
-        seated = {each.agent for each in self.directed if each.directive.phase is Phase.RUN and each.directive.seats}
-        there = [name for name in self.agents if name not in self.lost]
+        assigned = {each.agent for each in self.directed if each.directive.phase is Phase.RUN and each.directive.seats}
+        connected = [name for name in self.agents if name not in self.lost]
         return (
             round.index == index
             and self.job.state.phase is JobPhase.RUNNING
-            and sorted(round.seats) == list(range(sum(len(self.states[name]) for name in there)))
-            and seated == set(there)
+            and sorted(round.seats) == list(range(sum(len(self.states[name]) for name in connected)))
+            and assigned == set(connected)
         )

@@ -1,7 +1,7 @@
-"""What the benchmarks share: jobs of processes that leave nothing behind, rows of a comparison, and their printing.
+"""Shared benchmark code: jobs that clean up after themselves, comparison rows, and their output.
 
-Two rules make a figure comparable: both sides run in turns within one call, so that whatever else the machine does hits
-both, and only medians and their ratio are compared. Stamps are CLOCK_MONOTONIC, which all processes of a machine share.
+Two rules make results comparable. Both sides alternate within one invocation, so that background load affects them
+equally, and only medians and their ratio are compared. Timestamps use CLOCK_MONOTONIC, which all processes share.
 """
 
 import argparse
@@ -31,7 +31,7 @@ Event = dict[str, Any]
 
 
 class BenchmarkFailed(Exception):
-    """A job did not do what it was started for; the message has the end of its output."""
+    """A benchmark job failed or timed out. The message includes the end of its output."""
 
 
 # ---- measurements ---------------------------------------------------------------------------------------------
@@ -64,7 +64,7 @@ class Row(NamedTuple):
 
 
 def digits(value: float) -> float:
-    """`value` to four significant digits."""
+    """Round `value` to four significant digits."""
     return float(f"{value:.4g}")
 
 
@@ -77,7 +77,7 @@ def spread(values: Sequence[float]) -> list[float]:
 
 
 def machine() -> dict[str, Any]:
-    """What the figures were measured on."""
+    """Describe the machine and the package versions."""
     packages: dict[str, str] = {}
     for name in ("perdure", "torch", "pyzmq", "trio", "nvidia-resiliency-ext", "torch_checkpointing"):
         try:
@@ -113,14 +113,14 @@ def argument_parser(description: str) -> argparse.ArgumentParser:
 
 
 def parse_options(parser: argparse.ArgumentParser, **quick: object) -> argparse.Namespace:
-    """quick: the defaults under `--quick`; what the command line says counts all the same."""
+    """Parse the command line. With `--quick`, `quick` replaces the defaults; explicit options still take precedence."""
     if parser.parse_args().quick:
         parser.set_defaults(**quick)
     return parser.parse_args()
 
 
-def say(text: str) -> None:
-    """Progress, for the person who waits; stdout is for the result."""
+def progress(text: str) -> None:
+    """Print progress to stderr, because stdout is reserved for the result."""
     print(text, file=sys.stderr, flush=True)
 
 
@@ -130,7 +130,7 @@ def report(benchmark: str, rows: Sequence[Row], as_json: bool, **more: Any) -> N
     if as_json:
         print(json.dumps({"benchmark": benchmark, "machine": machine(), "rows": found, **more}))
         return
-    table = [("case", "what", "runs", "median", "least to most", "compared with", "median", "that / ours")]
+    table = [("case", "metric", "runs", "median", "min to max", "compared with", "median", "peer / ours")]
     table += map(_cells, found)
     widths = [max(map(len, column)) for column in zip(*table, strict=True)]
     for line in table:
@@ -147,7 +147,7 @@ def _cells(row: dict[str, Any]) -> tuple[str, str, str, str, str, str, str, str]
 
 
 def _print_field(name: str, value: Any) -> None:
-    """A line for it, or for each of its entries if it is a list."""
+    """Print one line for `value`, or one per entry if it is a list."""
     for each in cast("list[Any]", value) if isinstance(value, list) else [value]:
         pairs = cast("dict[str, Any]", each).items() if isinstance(each, dict) else ()
         print(f"{name}: {', '.join(f'{key} {entry}' for key, entry in pairs) or each}")
@@ -162,10 +162,10 @@ ENVIRONMENT = {
     "CUDA_VISIBLE_DEVICES": "",
     "TORCH_CPP_LOG_LEVEL": "fatal",
     "PYTHONWARNINGS": "ignore",
-    # torch's store client asks for the name of 127.0.0.1; a lost UDP answer costs 5 s, and on either side.
+    # torch's store client does a reverse DNS lookup of 127.0.0.1. Use TCP, because a lost UDP reply costs 5 s.
     "RES_OPTIONS": "use-vc",
 }
-"""Every process of a job has it, whichever side it is on."""
+"""Environment of every process on both sides."""
 
 
 def free_port() -> int:
@@ -175,10 +175,9 @@ def free_port() -> int:
 
 
 class Job:
-    """Processes started together, with a folder for what they write; at the end they are dead, and the folder is gone.
+    """A group of processes with a temporary directory. Leaving the context kills them and deletes the directory.
 
-    Every process that descends from them is found by a word in its environment: some peers fork daemons into
-    sessions of their own.
+    Descendants are found by a marker in their environment, because some peers fork daemons into new sessions.
     """
 
     def __init__(self) -> None:
@@ -190,10 +189,10 @@ class Job:
         self.mark = f"BENCHMARK_JOB={uuid.uuid4().hex}"
         self.processes: list[subprocess.Popen[bytes]] = []
         self.essential: list[subprocess.Popen[bytes]] = []
-        """Those that must not fail; the others may be killed on purpose."""
+        """Processes whose failure fails the benchmark. The others may be killed by fault injection."""
 
     def __enter__(self) -> "Job":
-        signal.signal(signal.SIGTERM, signal.default_int_handler)  # a benchmark that is stopped cleans up as well
+        signal.signal(signal.SIGTERM, signal.default_int_handler)  # also clean up after SIGTERM
         return self
 
     def __exit__(
@@ -218,8 +217,8 @@ class Job:
         return process
 
     def events(self, kind: str | None = None, after: float = 0.0, **wanted: Any) -> list[Event]:
-        """The events so far, in order of time; a line that is being written does not count yet."""
-        if self.events_file.stat().st_size > self._bytes_read:  # whoever waits must not take a core from the job
+        """Return the matching events so far in time order, ignoring a partly written last line."""
+        if self.events_file.stat().st_size > self._bytes_read:  # keep polling cheap for the job's sake
             *lines, _ = self.events_file.read_bytes()[self._bytes_read :].split(b"\n")
             self._events += map(json.loads, lines)
             self._bytes_read += sum(len(line) + 1 for line in lines)
@@ -230,7 +229,7 @@ class Job:
         return sorted(found, key=lambda event: event["t"])
 
     def wait_for(self, what: str, condition: Callable[[], bool], timeout_s: float) -> None:
-        """Wait until `condition` holds. What is measured are stamps of the workers: looking now and then is enough."""
+        """Poll until `condition` is true. The polling interval does not affect results, which use worker timestamps."""
         deadline = time.monotonic() + timeout_s
         while not condition():
             if any(process.poll() for process in self.essential):
@@ -243,7 +242,7 @@ class Job:
         self.wait_for("end of the job", lambda: all(each.poll() is not None for each in self.processes), timeout_s)
 
     def tail(self) -> str:
-        """The end of each process's output."""
+        """Return the end of each process's output."""
         logs = sorted(self.folder.glob("*.log"))
         return "\n".join(f"--- {log.name}\n{log.read_text(errors='replace')[-1500:]}" for log in logs)
 
@@ -261,7 +260,7 @@ class Job:
         for process in self.processes:
             process.wait(timeout=10)
             if process.stdin is not None:
-                with contextlib.suppress(BrokenPipeError):  # a command that it did not live to read
+                with contextlib.suppress(BrokenPipeError):  # the process exited with unread commands
                     process.stdin.close()
 
     def members(self) -> list[int]:
@@ -272,5 +271,5 @@ class Job:
                 if entry.name.isdecimal() and mark in Path(entry.path, "environ").read_bytes():
                     found.append(int(entry.name))
             except OSError:
-                continue  # it ended meanwhile, or is another user's
+                continue  # the process has exited or belongs to another user
         return found

@@ -1,6 +1,6 @@
-"""What being watched costs the training thread: perdure's ping and sections against nvidia-resiliency-ext's.
+"""Compare the overhead of pings and sections on the training thread: perdure and nvidia-resiliency-ext.
 
-Both watch the same process: a rank under `perdure run`, which nvidia-resiliency-ext's rank monitor serves besides.
+Both monitor the same process: a rank under `perdure run` that also connects to nvidia-resiliency-ext's rank monitor.
 """
 
 import json
@@ -14,7 +14,7 @@ STEP_CASE = "step"
 
 
 def start_rank_monitor(job: Job) -> Path:
-    """The peer's monitor process, which one of its launchers would start for each rank; returns its socket."""
+    """Start the monitor process that the peer's launcher would start for each rank, and return its socket path."""
     path = job.folder / "rank-monitor.socket"
     job.start([sys.executable, str(PEERS / "nvrx_monitor.py"), f"--socket={path}"])
     job.wait_for("rank monitor", path.exists, 60.0)
@@ -33,14 +33,14 @@ def measure(blocks: int, calls: int) -> dict[str, dict[str, list[float]]]:
         job.essential.append(rank)
         job.wait_for("end of the measurement", lambda: rank.poll() is not None, 300.0)
         if not out.exists():
-            raise BenchmarkFailed(f"the worker left no figures\n{job.tail()}")
+            raise BenchmarkFailed(f"the worker wrote no results\n{job.tail()}")
         return json.loads(out.read_text())
 
 
 def main() -> int:
-    parser = argument_parser("Costs of being watched: perdure and nvidia-resiliency-ext in one process.")
+    parser = argument_parser("Compare the monitoring overhead of perdure and nvidia-resiliency-ext in one process.")
     parser.add_argument("--blocks", type=int, default=10)
-    parser.add_argument("--calls", type=int, default=400, help="of each action in a block")
+    parser.add_argument("--calls", type=int, default=400, help="calls of each action per block")
     options = parse_options(parser, blocks=3, calls=200)
     figures = measure(options.blocks, options.calls)
     step = figures.pop(STEP_CASE)

@@ -1,6 +1,6 @@
-"""From a fault to the training function again: perdure and another system, in turns.
+"""Compare the time from a fault until the training function runs again, for perdure and another system.
 
-Each job of both sides runs the same worker (`peers/workload.py`) and is broken in the same way.
+Both sides alternate, run the same workload (`peers/workload.py`) and get the same injected fault.
 """
 
 import argparse
@@ -10,7 +10,7 @@ from functools import partial
 from pathlib import Path
 
 import systems
-from harness import BenchmarkFailed, Row, argument_parser, in_turns, parse_options, report, say
+from harness import BenchmarkFailed, Row, argument_parser, in_turns, parse_options, progress, report
 from systems import Recovery, Scenario, System
 
 PEERS: dict[str, System] = {
@@ -20,19 +20,19 @@ PEERS: dict[str, System] = {
     "torchft": systems.torchft,
 }
 FAULTS_IN_ONE_JOB = {"exception": 5, "hang": 3, "sigkill": 1}
-"""Where a fault consumes a reserve there is one in a job."""
+"""Faults per job, by kind. SIGKILL uses up the hot spare, so it is injected only once."""
 
 QUIET_WITHOUT_RESERVE_S = 5.0
-"""Our fork server begins to import torch when the first round runs; a fault in the first seconds finds it unready."""
+"""Delay before a fault, so that perdure's fork server, which starts with the first round, has imported torch."""
 
 QUIET_UNMODIFIED_S = 10.0
-"""It begins 2 s after an unmodified script has imported something last."""
+"""The same delay for an unmodified script, where the fork server starts 2 s after the script's last import."""
 
 SOFT_TIMEOUT_MS = {"fast": 1_000.0, "default": 60_000.0}
 
 
 failures: list[str] = []
-"""Jobs that did not recover. They are reported, and the others go on."""
+"""Jobs that did not recover. They are reported at the end, and the other jobs still run."""
 
 
 def scenario_of(peer: str, ranks: int, fault: str, profile: str) -> Scenario:
@@ -41,7 +41,7 @@ def scenario_of(peer: str, ranks: int, fault: str, profile: str) -> Scenario:
 
 
 def side(system: System, scenario: Scenario, name: str, into: list[Recovery]) -> Callable[[], None]:
-    """One job of a system, whose recoveries go into a list."""
+    """Return a function that runs one job of `system` and appends its recoveries to `into`."""
     case = f"{scenario.fault} ranks={scenario.ranks} {scenario.profile} {name}"
 
     def job() -> None:
@@ -49,16 +49,16 @@ def side(system: System, scenario: Scenario, name: str, into: list[Recovery]) ->
             got = system(scenario)
         except BenchmarkFailed as failure:
             failures.append(f"{case}: {failure}")
-            say(failures[-1])
+            progress(failures[-1])
             return
         into.extend(got)
-        say(f"{case}: {', '.join(f'{recovery.enter_ms:.1f}' for recovery in got)} ms")
+        progress(f"{case}: {', '.join(f'{recovery.enter_ms:.1f}' for recovery in got)} ms")
 
     return job
 
 
 def measure(ours: System, peer: System, scenario: Scenario, jobs: int) -> tuple[list[Recovery], list[Recovery]]:
-    """Both systems in turns, `jobs` jobs each."""
+    """Run `jobs` jobs of each system, alternating, and return their recoveries."""
     found: tuple[list[Recovery], list[Recovery]] = ([], [])
     in_turns([side(ours, scenario, "perdure", found[0]), side(peer, scenario, "peer", found[1])], jobs)
     return found
@@ -89,8 +89,11 @@ def compare_nvrx(options: argparse.Namespace) -> list[Row]:
 
 
 def compare_launcher(options: argparse.Namespace) -> list[Row]:
-    """SIGKILL, on our side with one reserve; without, so that a new process takes the seat; and with the peer's own
-    script, unmodified, of which all processes are new."""
+    """Compare recovery from SIGKILL with a launcher that restarts all processes.
+
+    perdure runs in three ways: with one hot spare; without one, so that a new process replaces the dead rank; and with
+    the peer's unmodified script, where all processes are restarted.
+    """
     rows: list[Row] = []
     unmodified = partial(systems.perdure, worker="elastic_worker.py")
     for ranks in options.ranks:
@@ -111,7 +114,7 @@ def compare_launcher(options: argparse.Namespace) -> list[Row]:
 
 
 def compare_torchft(options: argparse.Namespace) -> list[Row]:
-    """Neither side replaces the dead rank: how soon have the survivors finished a collective without it?"""
+    """Compare the time until the surviving ranks finish a collective. Neither side replaces the dead rank."""
     rows: list[Row] = []
     for profile in options.profiles:
         for ranks in options.ranks:
@@ -125,22 +128,22 @@ def compare_torchft(options: argparse.Namespace) -> list[Row]:
 
 
 def main() -> int:
-    parser = argument_parser("From a fault to the training function again: perdure and another system, in turns.")
+    parser = argument_parser("Compare the restart latency of perdure and another system.")
     parser.add_argument("--peer", choices=list(PEERS), default="nvrx")
     parser.add_argument("--ranks", type=int, nargs="+", default=[2, 4])
     parser.add_argument("--faults", nargs="+", choices=list(FAULTS_IN_ONE_JOB), default=list(FAULTS_IN_ONE_JOB))
     parser.add_argument("--profiles", nargs="+", choices=["fast", "default"], default=["fast", "default"])
-    parser.add_argument("--jobs", type=int, default=3, help="jobs of each side; one for hangs")
+    parser.add_argument("--jobs", type=int, default=3, help="jobs per system; hangs always use one job")
     parser.add_argument(
         "--age",
         type=float,
         default=QUIET_WITHOUT_RESERVE_S,
-        help="against nvrx: seconds that both sides train before a fault; with 0 our fork server still imports torch",
+        help="with --peer=nvrx: seconds of training before the first fault; at 0 our fork server is not ready yet",
     )
-    parser.add_argument("--torchft-python", default=sys.executable, help="interpreter that has torchft")
+    parser.add_argument("--torchft-python", default=sys.executable, help="Python interpreter with torchft installed")
     options = parse_options(parser, ranks=[2], faults=["exception", "sigkill"], profiles=["fast"], jobs=1)
     if options.peer == "torchft" and not Path(options.torchft_python).with_name("torchft_lighthouse").exists():
-        parser.error(f"{options.torchft_python} has no torchft: install it, or name another with --torchft-python")
+        parser.error(f"{options.torchft_python} has no torchft: install it, or set --torchft-python to another Python")
     compare = {"nvrx": compare_nvrx, "torchft": compare_torchft}.get(options.peer, compare_launcher)
     rows = compare(options)
     report("restart", rows, options.json, failures=failures)

@@ -1,14 +1,13 @@
-"""One controller and the agents of thousands of ranks, on loopback: from a fault until the last agent has the new plan.
+"""Measure the time from a fault until every agent has the new plan, with thousands of ranks on loopback.
 
-The controller is the real one, with encryption; the agents are real on the wire and have no ranks behind them. They
-share this machine's cores, so a controller on a machine of its own is faster. The size of `--ranks` runs without and
-with relays; these take work from the controller, but here not from its cores.
+The controller is real and uses encryption. The agents speak the real protocol but run no ranks. They share this
+machine's cores with the controller, so a dedicated controller would be faster. The `--ranks` job runs with and without
+relays. Relays offload the controller, but here they compete for the same cores.
 
-With `--ranks 102400` that takes 13,000 open files, and two cores are mostly busy with the agents.
-
-So larger jobs are also simulated (`peers/scale_simulated.py`): the same controller without its socket. What socket and
-encryption cost for a message is the difference between the two at `--ranks`, and is added. The time until the plan is
-then that of a controller with one core, whose agents, network and disk take no time.
+`--ranks 102400` needs 13,000 open files, and its agents keep two cores mostly busy. Larger jobs are therefore also
+simulated (`peers/scale_simulated.py`) with the same controller but no socket. The cost of socket and encryption per
+message is estimated from the difference between the real and the simulated job at `--ranks`, and added. The projected
+time is that of a single-core controller whose agents, network and disk take no time.
 """
 
 import json
@@ -20,24 +19,24 @@ from pathlib import Path
 from typing import NamedTuple
 
 import numpy as np
-from harness import PEERS, PERDURE, BenchmarkFailed, Job, Row, argument_parser, digits, parse_options, report, say
+from harness import PEERS, PERDURE, BenchmarkFailed, Job, Row, argument_parser, digits, parse_options, progress, report
 
 AGENTS_PER_PROCESS = 320
 FULL_PACE = 10_240
-"""Ranks up to which agents beat each second. With more, that and every pause take longer in proportion."""
+"""Up to this many ranks, agents send a heartbeat every second. Above it, the interval and all pauses scale up."""
 SETTLED_BEATS = 5
-"""After the first plan: all have answered it, and have found their relays."""
+"""Heartbeat intervals to wait after the first plan, until all agents have answered and connected to their relays."""
 JOIN_S = 180.0
 ROUND_S = 60.0
 SMALL = 1_024
-"""Ranks of the size that growth is measured from."""
+"""Number of ranks in the baseline job."""
 AIM_MS = 150.0
-"""From a fault until all have the plan."""
+"""Target time from a fault until all agents have the new plan."""
 SIMULATION_S = 600.0
 
 
 class Usage(NamedTuple):
-    """Of a process: CPU seconds so far, and resident MiB."""
+    """A process's total CPU seconds and resident memory."""
 
     cpu_s: float
     resident_mib: float
@@ -66,13 +65,13 @@ def share_of_core(pid: int, seconds: float) -> float:
 
 
 def libzmq_cpu_s(pid: int) -> float:
-    """Seconds so far of the threads that have the connections and encrypt them."""
+    """Return the total CPU seconds of libzmq's threads, which do the network IO and encryption."""
     threads = [each for each in Path(f"/proc/{pid}/task").iterdir() if (each / "comm").read_text().startswith("ZMQ")]
     return sum(int((each / "schedstat").read_text().split()[0]) for each in threads) / 1e9
 
 
 class Cluster:
-    """A controller and its crowd of agents, inside one job."""
+    """A real controller and the processes that simulate its agents."""
 
     crowd_program = "scale_agents.py"
 
@@ -84,7 +83,7 @@ class Cluster:
         where = [f"--run-dir={self.run_dir}", f"--agents={self.agents}", "--host=127.0.0.1"]
         where += [f"--relay-min-agents={2 if relays else 'off'}"]
         self.controller = job.start([*PERDURE, "controller", *where, f"--heartbeat-interval={self.beat_interval_s}"])
-        job.essential = job.processes  # all of them, as they come
+        job.essential = job.processes  # the same list, so later processes are included
         job.wait_for("controller", (self.run_dir / "endpoint.json").exists, 30.0)
         self.crowds = [self.start_crowd(first, ranks_per_agent) for first in range(0, self.agents, AGENTS_PER_PROCESS)]
         job.wait_for("agents", lambda: len(job.events("ready")) == len(self.crowds), JOIN_S)
@@ -99,29 +98,29 @@ class Cluster:
         command += [f"--ranks-per-agent={ranks_per_agent}", f"--beat-interval={self.beat_interval_s}"]
         return self.job.start([*command, "--apart"] if self.apart else command, commands=True)
 
-    def told(self, phase: str, round: int) -> float | None:
-        """When the last agent got this order; None if some have not."""
+    def received_at(self, phase: str, round: int) -> float | None:
+        """Return when the last agent received this phase and round, or None if some have not yet."""
         events = self.job.events("told", phase=phase, round=round)
         if sum(event["agents"] for event in events) < self.agents:
             return None
         return max(event["t"] for event in events)
 
-    def wait_told(self, phase: str, round: int, timeout_s: float) -> float:
-        self.job.wait_for(f"{phase} of round {round}", lambda: self.told(phase, round) is not None, timeout_s)
-        told = self.told(phase, round)
-        assert told is not None
-        return told
+    def wait_received(self, phase: str, round: int, timeout_s: float) -> float:
+        self.job.wait_for(f"{phase} of round {round}", lambda: self.received_at(phase, round) is not None, timeout_s)
+        at = self.received_at(phase, round)
+        assert at is not None
+        return at
 
     def command(self, crowd: subprocess.Popen[bytes], word: str) -> None:
         assert crowd.stdin is not None
         crowd.stdin.write(word.encode() + b"\n")
         crowd.stdin.flush()
 
-    def break_round(self, round: int) -> tuple[float, float]:
-        """One fault; milliseconds until the last agent was told to abort, and until it was told the new plan."""
+    def inject_fault(self, round: int) -> tuple[float, float]:
+        """Inject a fault. Return the milliseconds until the last agent received the abort, and the new plan."""
         self.command(self.crowds[0], "fault")
-        planned = self.wait_told("run", round + 1, ROUND_S)
-        aborted = self.wait_told("abort", round, ROUND_S)
+        planned = self.wait_received("run", round + 1, ROUND_S)
+        aborted = self.wait_received("abort", round, ROUND_S)
         fault = self.job.events("fault", round=round)[0]["t"]
         return (aborted - fault) * 1e3, (planned - fault) * 1e3
 
@@ -130,30 +129,30 @@ def measure(ranks: int, ranks_per_agent: int, rounds: int, apart: bool, relays: 
     case = f"ranks={ranks} {'relayed' if relays else 'direct'}"
     with Job() as job:
         cluster = Cluster(job, ranks, ranks_per_agent, apart, relays)
-        joined = cluster.wait_told("run", 0, JOIN_S) - cluster.started
+        joined = cluster.wait_received("run", 0, JOIN_S) - cluster.started
         wire_s = sum(libzmq_cpu_s(each.pid) for each in (cluster.controller, *cluster.crowds))
-        say(f"{case}: {cluster.agents} agents joined in {joined:.2f} s; libzmq took {wire_s:.1f} s of CPU")
+        progress(f"{case}: {cluster.agents} agents joined in {joined:.2f} s; libzmq took {wire_s:.1f} s of CPU")
         time.sleep(SETTLED_BEATS * cluster.beat_interval_s)
         steady = share_of_core(cluster.controller.pid, steady_s)
 
         for crowd in cluster.crowds:
             cluster.command(crowd, "calm")
-        time.sleep(2 * cluster.beat_interval_s)  # what was said under the old interval
+        time.sleep(2 * cluster.beat_interval_s)  # drain heartbeats sent at the old interval
         found: list[tuple[float, float]] = []
         idle = share_of_core(cluster.controller.pid, steady_s)
         before, began = usage(cluster.controller.pid), time.monotonic()
         for round in range(rounds):
-            found.append(cluster.break_round(round))
-            say(f"{case}: abort {found[-1][0]:.0f} ms, new plan {found[-1][1]:.0f} ms")
+            found.append(cluster.inject_fault(round))
+            progress(f"{case}: abort {found[-1][0]:.0f} ms, new plan {found[-1][1]:.0f} ms")
             time.sleep(cluster.beat_interval_s)
         after = usage(cluster.controller.pid)
-        anyway_s = idle * (time.monotonic() - began)  # for the heartbeats between the rounds
+        heartbeats_s = idle * (time.monotonic() - began)  # for the heartbeats between the rounds
         if "refused a message" in (cluster.run_dir / "perdure.log").read_text():
-            raise BenchmarkFailed(f"the controller has refused what the agents send\n{job.tail()}")
+            raise BenchmarkFailed(f"the controller rejected a message from the simulated agents\n{job.tail()}")
         return Figures(
             recovery_ms=[planned for _, planned in found],
             abort_ms=[aborted for aborted, _ in found],
-            cpu_per_round_ms=(after.cpu_s - before.cpu_s - anyway_s) / rounds * 1e3,
+            cpu_per_round_ms=(after.cpu_s - before.cpu_s - heartbeats_s) / rounds * 1e3,
             steady_cpu_percent=100 * steady,
             resident_mib=after.resident_mib,
             join_s=joined,
@@ -161,7 +160,7 @@ def measure(ranks: int, ranks_per_agent: int, rounds: int, apart: bool, relays: 
 
 
 def simulate(ranks: int, ranks_per_agent: int, rounds: int, apart: bool, relays: bool = False) -> dict[str, float]:
-    say(f"ranks={ranks}: simulated")
+    progress(f"ranks={ranks}: simulated")
     command = [sys.executable, str(PEERS / "scale_simulated.py"), f"--agents={ranks // ranks_per_agent}"]
     command += [f"--ranks-per-agent={ranks_per_agent}", f"--rounds={rounds}", *(["--apart"] if apart else [])]
     command += ["--relays"] if relays else []
@@ -169,7 +168,7 @@ def simulate(ranks: int, ranks_per_agent: int, rounds: int, apart: bool, relays:
 
 
 def projection(simulated: dict[int, dict[str, float]], ranks: int, real: Figures, how: str) -> dict[str, object]:
-    """The costs of a round by size, with those of the socket as they were in the real job of `ranks`."""
+    """Project the cost of a round for each size, adding the socket cost measured in the real job of `ranks` ranks."""
     socket_ms = max(real.cpu_per_round_ms - simulated[ranks]["cpu_ms"], 0.0) / simulated[ranks]["messages"]
     table = {
         f"simulated_round_of_{size}_ranks": {
@@ -203,10 +202,10 @@ def main() -> int:
     parser = argument_parser(__doc__.partition("\n")[0])
     parser.add_argument("--ranks", type=int, default=10_240)
     parser.add_argument("--ranks-per-agent", type=int, default=8)
-    parser.add_argument("--rounds", type=int, default=10, help="faults, one after the other")
+    parser.add_argument("--rounds", type=int, default=10, help="number of consecutive faults")
     parser.add_argument("--simulate", type=int, nargs="*", default=[20_480, 102_400], metavar="RANKS")
-    parser.add_argument("--apart", action="store_true", help="ranks obey far apart in time: a report for each")
-    parser.add_argument("--steady", type=float, default=10.0, help="seconds in which heartbeats are measured")
+    parser.add_argument("--apart", action="store_true", help="send one report per rank instead of one per agent")
+    parser.add_argument("--steady", type=float, default=10.0, help="seconds for which to measure heartbeat CPU load")
     options = parse_options(parser, ranks=2_048, rounds=3, simulate=[10_240], steady=2.0)
     small = measure(SMALL, options.ranks_per_agent, options.rounds, options.apart, False, options.steady)
     rows: list[Row] = []

@@ -1,8 +1,8 @@
-"""What the controller's core spends when all agents of a large job have something to say at once.
+"""Measure the CPU time of the controller's core when all agents of a large job report at once.
 
-A *storm* is such a moment: a save, a hang, a switch that fails. Its cost must grow with the number of ranks, and not
-with its square, as it does if any rule looks at everybody after each event. `tests/controller/core/test_job_scale.py`
-holds every storm to that.
+A *storm* is such a burst of events, caused for example by a checkpoint, a hang or a switch failure. Its cost must be
+linear in the number of ranks. It becomes quadratic if any rule scans all ranks after each event.
+`tests/controller/core/test_job_scale.py` checks this for every storm.
 """
 
 import gc
@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterator
 from typing import Any
 
 from crowd import Crowd
-from harness import Row, argument_parser, parse_options, report, say
+from harness import Row, argument_parser, parse_options, progress, report
 from msgspec.structs import replace
 
 from perdure.bin.controller_command import COLLECT_AFTER
@@ -38,26 +38,26 @@ PER_AGENT = 8
 SAVING: dict[str, Any] = {"save": "/save", "non_persistent_local_ckpt_dir": "/local", "replication": 1}
 
 Storm = Iterator[tuple[Crowd, list[Event]]]
-"""Waves of events. Who gets one hands it to its crowd, and may measure that."""
+"""Batches of events. The consumer passes each batch to `Crowd.take`, and may time that call."""
 
 
-# ---- what storms are made of ----------------------------------------------------------------------------------
+# ---- building blocks ----------------------------------------------------------------------------------
 
 
-def running(agents: int, **knobs: Any) -> Crowd:
-    crowd = Crowd(agents, PER_AGENT, Settings(**knobs))
+def running(agents: int, **settings: Any) -> Crowd:
+    crowd = Crowd(agents, PER_AGENT, Settings(**settings))
     crowd.join()
-    crowd.take([*stocks(crowd), *crowd.change(stage=Stage.GATE, port=9000)])
+    crowd.take([*inventories(crowd), *crowd.change(stage=Stage.GATE, port=9000)])
     crowd.take(crowd.enter())
     return crowd
 
 
-def stocks(crowd: Crowd) -> list[Event]:
+def inventories(crowd: Crowd) -> list[Event]:
     return [Stocked(name, f"tcp://{name}", ()) for name in crowd.agents]
 
 
 def shards(crowd: Crowd, step: int, tier: Tier) -> list[SavesReported]:
-    """Of each agent that its ranks have written."""
+    """Return each agent's report that its ranks have written their shards."""
     round = crowd.job.state.round
     one = SaveReport(SaveId(step, 0, round.index), SaveEvent.WRITTEN, tier, world_size=round.size, digest=b"x" * 16)
     return [
@@ -66,8 +66,8 @@ def shards(crowd: Crowd, step: int, tier: Tier) -> list[SavesReported]:
     ]
 
 
-def depots_obey(crowd: Crowd) -> list[Event]:
-    """All that is ordered on the local tier is done."""
+def daemons_finish(crowd: Crowd) -> list[Event]:
+    """Return reports that the checkpoint daemons have completed all replication and pruning on the local tier."""
     events: list[Event] = []
     for name, directive in crowd.job.state.sent.items():
         done = [(each.save, SaveEvent.WRITTEN, each.place.rank) for each in directive.depot.replicate]
@@ -77,7 +77,7 @@ def depots_obey(crowd: Crowd) -> list[Event]:
 
 
 def faults(crowd: Crowd, kind: FaultKind, *, peer_error: bool = False) -> list[Event]:
-    """Every rank that is there fails."""
+    """Return reports of a fault in every connected rank."""
     for name, states in crowd.states.items():
         crowd.states[name] = tuple(
             replace(each, fault=Fault(each.slot, 1, 0, kind, "it failed", peer_error=peer_error)) for each in states
@@ -90,7 +90,7 @@ def faults(crowd: Crowd, kind: FaultKind, *, peer_error: bool = False) -> list[E
 
 def start_with_slow_disks(agents: int) -> Storm:
     crowd = Crowd(agents, PER_AGENT, Settings(**SAVING))
-    yield crowd, [*crowd.greet(), *crowd.change(stage=Stage.GATE, port=9000), *stocks(crowd)]
+    yield crowd, [*crowd.greet(), *crowd.change(stage=Stage.GATE, port=9000), *inventories(crowd)]
     assert crowd.decided(0)
 
 
@@ -111,10 +111,10 @@ def local_save_with_copies(agents: int) -> Storm:
     crowd = running(agents, **SAVING)
     for step in (1, 2):
         crowd.take([*shards(crowd, step, Tier.LOCAL)])
-        crowd.take(depots_obey(crowd))
+        crowd.take(daemons_finish(crowd))
     yield crowd, [*shards(crowd, 3, Tier.LOCAL)]
     assert len(crowd.job.state.saves.local_prunes) == len(crowd.job.state.saves.replicas) == agents
-    yield crowd, depots_obey(crowd)
+    yield crowd, daemons_finish(crowd)
 
 
 def save_of_one_node_only(agents: int) -> Storm:
@@ -134,7 +134,7 @@ def heartbeats_of_a_plain_program(agents: int) -> Storm:
 
 
 def hang(agents: int) -> Storm:
-    """A tenth of the ranks never come to a collective."""
+    """A tenth of the ranks never enter a collective."""
     crowd = running(agents)
     late = crowd.lost = set(crowd.agents[::10])
     yield crowd, faults(crowd, FaultKind.SOFT_HANG)
@@ -158,7 +158,7 @@ def all_ranks_die(agents: int) -> Storm:
 
 
 def switch_fails_and_comes_back(agents: int) -> Storm:
-    """It has a tenth of the nodes, copies are under way, and the job is being stopped when it is back."""
+    """A switch with a tenth of the nodes fails during replication, and recovers while the job is stopping."""
     crowd = running(agents, **SAVING)
     crowd.take([*shards(crowd, 1, Tier.LOCAL)])
     behind = crowd.agents[::10]
@@ -181,7 +181,7 @@ def controller_is_cut_off(agents: int) -> Storm:
 
 
 def another_controller(agents: int) -> Storm:
-    """Ranks have saved while there was none."""
+    """A new controller takes over, and the ranks wrote a checkpoint while no controller was running."""
     crowd = running(agents, **SAVING)
     saved = shards(crowd, 1, Tier.LOCAL)
     hellos = [replace(hello, saves=each.reports) for hello, each in zip(crowd.hellos(), saved, strict=True)]
@@ -194,7 +194,7 @@ def end_with_a_last_save(agents: int) -> Storm:
     crowd = running(agents, **SAVING)
     yield crowd, [*shards(crowd, 1, Tier.LOCAL), *crowd.change(stage=Stage.RETURNED)]
     yield crowd, [*crowd.change(stage=Stage.OUTSIDE, functions=1), *crowd.change(stage=Stage.GONE, exit=ExitRecord(0))]
-    yield crowd, depots_obey(crowd)
+    yield crowd, daemons_finish(crowd)
     assert crowd.job.state.phase is JobPhase.ENDED
 
 
@@ -226,13 +226,13 @@ def spent_s(storm: Storm) -> float:
 
 def main() -> int:
     parser = argument_parser(__doc__.partition("\n")[0])
-    parser.add_argument("--ranks", type=int, default=102_400, help="compared with ten times the cost of a tenth")
+    parser.add_argument("--ranks", type=int, default=102_400, help="job size; the baseline is a tenth of it, scaled up")
     options = parse_options(parser, ranks=10_240)
     agents = options.ranks // PER_AGENT
     gc.set_threshold(COLLECT_AFTER)  # as in a controller
     rows: list[Row] = []
     for storm in STORMS:
-        say(name := storm.__name__.replace("_", " "))
+        progress(name := storm.__name__.replace("_", " "))
         large, small = spent_s(storm(agents)), spent_s(storm(agents // 10))
         rows.append(Row(name, f"CPU, {agents * PER_AGENT} ranks", "s", [large], [10 * small], "if linear"))
     report("storms", rows, options.json)

@@ -1,10 +1,9 @@
-"""How small a slowdown is found, how soon, and how often nobody was slow: perdure's search, and the scores of
-nvidia-resiliency-ext.
+"""Compare the sensitivity, latency and false alarm rate of straggler detection: perdure and nvidia-resiliency-ext.
 
-Both judge the same made-up traces: how long each rank's own work takes in each step, about 1 s. perdure hears of it
-every 30 s, by heartbeats; the other one makes a report every 300 s, as Megatron Bridge has it, from the medians that
-its detector would take from the kernels of a device. What it costs a training loop is measured with real collectives of
-one rank.
+Both evaluate the same synthetic traces of each rank's work time per step, about 1 s. perdure receives the times with
+heartbeats every 30 s. The peer reports every 300 s, as configured in Megatron Bridge, from the medians that its
+detector would take from GPU kernel times. The overhead on a training loop is measured with real single-rank
+collectives.
 """
 
 import math
@@ -18,7 +17,7 @@ from typing import Any, NamedTuple
 import numpy as np
 import systems
 from crowd import Crowd
-from harness import Row, argument_parser, parse_options, report, say
+from harness import Row, argument_parser, parse_options, progress, report
 
 from perdure.controller.core.stragglers.search import StragglerSearch
 from perdure.protocol.settings import Settings
@@ -28,16 +27,16 @@ from perdure.worker_runtime.collectives.waits import Waits
 from perdure.worker_runtime.shared.beat_page import BeatPage
 
 Trace = Any
-"""An array of seconds: steps x ranks."""
+"""An array of work times in seconds, with shape (steps, ranks)."""
 
-LOOK, REPORT = 30, 300
-"""Steps between two heartbeats, and between two reports of the other side."""
+HEARTBEAT, REPORT = 30, 300
+"""Steps between perdure's heartbeats, and between the peer's reports."""
 STEPS = 2 * REPORT
 SLOWDOWNS = (1.05, 1.06, 1.07, 1.08, 1.1, 1.12, 1.15, 1.2, 1.25, 1.3, 1.35, 1.4, 1.5, 2.0)
 
 
 class Alarm(NamedTuple):
-    """A rank was named after `step` steps."""
+    """A rank was reported as a straggler after `step` steps."""
 
     step: int
     rank: int
@@ -50,7 +49,7 @@ def perdure_alarms(trace: Trace) -> Iterator[Alarm]:
     crowd.form()
     search, known = StragglerSearch(), set[int]()
     at, own = np.cumsum(trace.max(axis=1)), np.cumsum(trace, axis=0)
-    for step in range(LOOK - 1, steps, LOOK):
+    for step in range(HEARTBEAT - 1, steps, HEARTBEAT):
         for number, name in enumerate(crowd.agents):
             times = [
                 StepTimes(
@@ -96,12 +95,12 @@ def noisy(ranks: int, steps: int, seed: int, noise: float = 0.03) -> Trace:
 
 
 def uneven(ranks: int, steps: int, seed: int) -> Trace:
-    """Sequences of any length: in each step some rank has twice or three times the work of another one."""
+    """Simulate variable sequence lengths: in each step, some ranks have two or three times the work of others."""
     return np.random.default_rng(seed).lognormal(0.0, 0.4, (steps, ranks))
 
 
 def found_after(side: Side, ranks: int, slowdown: float, seed: int) -> int | None:
-    """After how many steps the slow rank was named; None if it was not, or if another one was."""
+    """Return the steps until the slow rank was detected, or None if it was missed or there was a false alarm."""
     trace = noisy(ranks, 2 * STEPS, seed)
     trace[STEPS:, ranks // 2] *= slowdown
     alarms = list(side(trace))
@@ -110,22 +109,24 @@ def found_after(side: Side, ranks: int, slowdown: float, seed: int) -> int | Non
 
 
 def smallest(side: Side, ranks: int, runs: int) -> float:
-    """The smallest slowdown that is found in every run, in percent."""
+    """Return the smallest slowdown, in percent, that is detected in every run."""
     for slowdown in SLOWDOWNS:
         if all(found_after(side, ranks, slowdown, seed) for seed in range(runs)):
             return round(100 * (slowdown - 1), 1)
-    raise SystemExit(f"not even a rank that takes {SLOWDOWNS[-1]:g}x as long is found")
+    raise SystemExit(f"even a {SLOWDOWNS[-1]:g}x slowdown was not detected")
 
 
 def false_alarms(side: Side, interval: int, make: Callable[[int, int, int], Trace], reports: int) -> float:
-    """Per 1,000 reports, with 8 ranks."""
+    """Return the false alarms per 1,000 reports, with 8 ranks."""
     alarms = sum(1 for _ in side(make(8, reports * interval, 7)))
     return 1000 * alarms / reports
 
 
 def cost_of_a_step(runs: int) -> tuple[list[float], list[float]]:
-    """How much more CPU one backward and one all_reduce take, and how much they take without that, in microseconds:
-    medians of blocks with and without, in turns."""
+    """Return the CPU microseconds that wait timing adds to a backward pass plus an all_reduce, and the time without it.
+
+    Each value comes from the medians of alternating blocks with and without the hooks.
+    """
     with warnings.catch_warnings():
         warnings.simplefilter("ignore")
         import torch
@@ -157,14 +158,14 @@ def cost_of_a_step(runs: int) -> tuple[list[float], list[float]]:
 
 
 def main() -> int:
-    parser = argument_parser("How small a slowdown of one rank is found, how soon, and at what price.")
+    parser = argument_parser("Measure the sensitivity, latency and overhead of straggler detection.")
     parser.add_argument("--ranks", type=int, nargs="+", default=[2, 8, 64, 1024])
     parser.add_argument("--runs", type=int, default=10)
     options = parse_options(parser, ranks=[2, 8], runs=3)
     ranks, runs = options.ranks, options.runs
     name, rows = systems.peer_name("nvrx"), list[Row]()
     for size in ranks:
-        say(f"{size} ranks")
+        progress(f"{size} ranks")
         ours, peer = smallest(perdure_alarms, size, runs), smallest(nvrx_alarms, size, runs)
         rows.append(Row(f"ranks={size}", "smallest slowdown found", "%", [ours], [peer], name))
         after = [
@@ -174,8 +175,11 @@ def main() -> int:
         rows.append(Row(f"ranks={size} 50 % slower", "found after", "steps", *after, name))
     reports = 200 if options.quick else 5000
     for case, make in (("3 % noise", noisy), ("uneven data", uneven)):
-        say(case)
-        ours, peer = false_alarms(perdure_alarms, LOOK, make, reports), false_alarms(nvrx_alarms, REPORT, make, reports)
+        progress(case)
+        ours, peer = (
+            false_alarms(perdure_alarms, HEARTBEAT, make, reports),
+            false_alarms(nvrx_alarms, REPORT, make, reports),
+        )
         rows.append(Row(f"{case} ranks=8", "false alarms in 1,000", "", [ours], [peer], name))
     rows.append(Row("all_reduce and backward", "CPU added", "us", *cost_of_a_step(3 * runs), "all of it"))
     report("stragglers", rows, options.json)

@@ -1,6 +1,7 @@
-"""The systems that `restart.py` compares: how each is started with the workload, and how its recoveries are read.
+"""Starts the workload under each system that `restart.py` compares, and measures its recoveries.
 
-A recovery is the time from the fault (its stamp is the failing rank's last act) until the last rank of the next round
+A recovery is timed from the fault, which the failing rank timestamps just before it fails, until the last rank of the
+next round
 - `enter`: is in the training function again,
 - `collective`: has joined the new process group and finished one all-reduce.
 """
@@ -25,10 +26,11 @@ class Recovery(NamedTuple):
 
 
 class Scenario(NamedTuple):
-    """What happens to a job.
+    """A job and the faults to inject into it.
 
-    reserves: warm processes that may take a dead rank's place. quiet_s: before a fault, and up to twice that.
-    age_s: before the first fault, besides.
+    reserves: number of hot spares.
+    quiet_s: minimum training time before each fault; the actual time is up to twice as long.
+    age_s: additional training time before the first fault.
     """
 
     ranks: int
@@ -44,8 +46,8 @@ class Scenario(NamedTuple):
         return 1
 
     @property
-    def patience_s(self) -> float:
-        """For one recovery. A hang under default settings is noticed after a minute."""
+    def timeout_s(self) -> float:
+        """Timeout for one recovery. With default settings, detecting a hang takes a minute."""
         return 180.0 if self.profile == "default" and self.fault == "hang" else 60.0
 
     def workload_arguments(self, job: Job) -> list[str]:
@@ -63,7 +65,7 @@ System = Callable[[Scenario], list[Recovery]]
 
 
 def next_round(job: Job, fault: Event) -> tuple[list[Event], list[Event]] | None:
-    """The `enter` and `collective` events of the first round after `fault` that all its ranks have joined."""
+    """Return the `enter` and `collective` events of the first round after `fault` that all its ranks joined."""
     for index in sorted({event["round"] for event in job.events("enter", after=fault["t"])} - {fault["round"]}):
         entered = job.events("enter", round=index)
         joined = job.events("collective", round=index)
@@ -73,13 +75,13 @@ def next_round(job: Job, fault: Event) -> tuple[list[Event], list[Event]] | None
 
 
 def recoveries(job: Job, scenario: Scenario) -> list[Recovery]:
-    """Follow the job through its faults."""
+    """Wait for each fault and its recovery, and return the recovery times."""
     found: list[Recovery] = []
     job.wait_for("first fault", lambda: bool(job.events("fault")), START_S)
     for number in range(scenario.faults):
         job.wait_for(f"fault {number + 1}", lambda n=number: len(job.events("fault")) > n, END_S)
         fault = job.events("fault")[number]
-        job.wait_for("next round", lambda fault=fault: next_round(job, fault) is not None, scenario.patience_s)
+        job.wait_for("next round", lambda fault=fault: next_round(job, fault) is not None, scenario.timeout_s)
         rounds = next_round(job, fault)
         assert rounds is not None
         enter, collective = (max(event["t"] for event in events) - fault["t"] for events in rounds)
@@ -93,7 +95,7 @@ def recoveries(job: Job, scenario: Scenario) -> list[Recovery]:
 def perdure(
     scenario: Scenario, respawn: bool = True, worker: str = "perdure_worker.py", **environment: str
 ) -> list[Recovery]:
-    """worker: `elastic_worker.py`, which is written for torchrun, runs as it is."""
+    """Run the scenario under perdure. `worker` may also be `elastic_worker.py`, an unmodified torchrun script."""
     with Job() as job:
         options = [
             f"--nproc={scenario.ranks + scenario.reserves}",
@@ -103,7 +105,7 @@ def perdure(
             "--respawn" if respawn else "--no-respawn",
         ]
         if scenario.profile == "fast" and scenario.fault == "hang":
-            options += ["--soft-timeout=1", "--hard-timeout=3"]  # a hang cannot be known sooner than the limit says
+            options += ["--soft-timeout=1", "--hard-timeout=3"]  # a hang is detected only after the timeout
         command = [sys.executable, str(PEERS / worker), *scenario.workload_arguments(job)]
         job.essential.append(job.start([*PERDURE, "run", *options, "--", *command], **environment))
         found = recoveries(job, scenario)
@@ -139,7 +141,7 @@ def elastic(scenario: Scenario, launcher: str, options: list[str], worker_option
         worker = [str(PEERS / "elastic_worker.py"), *scenario.workload_arguments(job), *worker_options]
         rendezvous = ["--rdzv-backend=c10d", f"--rdzv-endpoint=127.0.0.1:{free_port()}", "--local-addr=127.0.0.1"]
         size = ["--nnodes=1", f"--nproc-per-node={scenario.ranks}", "--max-restarts=20", "--monitor-interval=0.1"]
-        # With the store shared between restarts, the default, every second recovery hangs here.
+        # With the default of sharing the store between restarts, every second recovery hangs here.
         environment = {"TORCH_DISABLE_SHARE_RDZV_TCP_STORE": "1", "GROUP_RANK": "0"}
         program = str(Path(sys.executable).with_name(launcher))
         launched = job.start([sys.executable, program, *rendezvous, *size, *options, *worker], **environment)
@@ -168,12 +170,12 @@ LIGHTHOUSE = {
 
 
 def torchft(scenario: Scenario, python: str = sys.executable) -> list[Recovery]:
-    """The survivors go on without the dead replica; there is no function to enter, so both figures are their commit."""
+    """Run the scenario under torchft. It has no rounds, so both times end at the survivors' next commit."""
     with Job() as job:
         address = f"127.0.0.1:{free_port()}"
-        knobs = [f"--{name}={value}" for name, value in LIGHTHOUSE[scenario.profile].items()]
+        flags = [f"--{name}={value}" for name, value in LIGHTHOUSE[scenario.profile].items()]
         lighthouse = str(Path(python).with_name("torchft_lighthouse"))
-        job.start([python, lighthouse, f"--bind={address}", "--min_replicas=1", *knobs])
+        job.start([python, lighthouse, f"--bind={address}", "--min_replicas=1", *flags])
         for replica in range(scenario.ranks):
             command = [python, str(PEERS / "torchft_worker.py"), f"--events={job.events_file}"]
             command += [f"--replica={replica}", f"--replicas={scenario.ranks}"]
@@ -188,7 +190,7 @@ def torchft(scenario: Scenario, python: str = sys.executable) -> list[Recovery]:
 
         job.wait_for("fault", lambda: bool(job.events("fault")), START_S)
         fault = job.events("fault")[0]
-        job.wait_for("commit of all survivors", lambda: len(commits(fault)) == scenario.ranks - 1, scenario.patience_s)
+        job.wait_for("commit of all survivors", lambda: len(commits(fault)) == scenario.ranks - 1, scenario.timeout_s)
         recovery_ms = (max(commits(fault).values()) - fault["t"]) * 1e3
         return [Recovery(recovery_ms, recovery_ms, fault["t"])]
 

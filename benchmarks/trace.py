@@ -1,6 +1,6 @@
-"""Where the milliseconds of one recovery go: every hop of every process, from the fault to the first collective.
+"""Trace one recovery: what each process does between the fault and the first collective.
 
-The job is that of `restart.py`. Of several, the one with the median time is shown. `peers/tracing` has the hops.
+The job is the one of `restart.py`. The run with the median time is shown. `peers/tracing` lists the traced functions.
 """
 
 import sys
@@ -14,12 +14,12 @@ from restart import QUIET_WITHOUT_RESERVE_S
 from systems import Recovery, Scenario
 
 LABELS, BARS, LINE = 260, 640, 18
-"""Pixels of the picture: two widths and a height."""
+"""SVG layout in pixels: label width, bar area width and line height."""
 COLOURS = {"controller": "#b45309", "agent": "#047857"}
 
 
 class Hop(NamedTuple):
-    """Times count from the fault."""
+    """One call of a traced function. Times are relative to the fault."""
 
     began_ms: float
     ended_ms: float
@@ -40,7 +40,7 @@ def trace(scenario: Scenario) -> tuple[Recovery, list[Hop]]:
 
 
 def picture(recovery: Recovery, hops: list[Hop]) -> str:
-    """As SVG: a line for each thing that a process does, and a bar for each time that it does so."""
+    """Render an SVG timeline with one row per process and activity, and one bar per call."""
     lines = sorted(dict.fromkeys((hop.who, hop.what) for hop in hops), key=lambda line: line[0])
     height, scale = LINE * (len(lines) + 3), BARS / recovery.collective_ms
     parts = ['<rect width="100%" height="100%" fill="white"/>']
@@ -58,12 +58,12 @@ def picture(recovery: Recovery, hops: list[Hop]) -> str:
 
 
 def main() -> int:
-    parser = argument_parser("Where the milliseconds of one recovery go.")
+    parser = argument_parser("Show a timeline of one recovery.")
     parser.add_argument("--fault", choices=["exception", "sigkill"], default="sigkill")
     parser.add_argument("--ranks", type=int, default=2)
     parser.add_argument("--reserves", type=int, default=1)
     parser.add_argument("--jobs", type=int, default=5)
-    parser.add_argument("--svg", type=Path, help="file for a picture")
+    parser.add_argument("--svg", type=Path, help="also write the timeline to this SVG file")
     options = parse_options(parser, jobs=1)
     scenario = Scenario(options.ranks, options.fault, 1, options.reserves, "default")
     if not options.quick:
@@ -78,7 +78,7 @@ def main() -> int:
     if options.json:
         report("trace", rows, True, hops=[hop._asdict() for hop in hops])
         return 0
-    print("since fault   takes  who        what")
+    print("since fault    time  process    activity")
     for hop in hops:
         print(f"{hop.began_ms:8.2f} ms {hop.ended_ms - hop.began_ms:+7.2f}  {hop.who:<11}{hop.what}")
     report("trace", rows, False)

@@ -1,10 +1,10 @@
-"""What it costs to have each step's results checked, and how soon a wrong one has its verdict.
+"""Measure the overhead of checking each step for silent data corruption, and the time to diagnose a corrupted result.
 
-The first part runs perdure and Megatron-LM's rerun state machine in turns, in the same two ranks, with nothing wrong.
-For the other side: `pip install --no-deps --target FOLDER megatron-core`, and `--megatron FOLDER`.
-The second part has results of one rank wrong in a job with reserves, and compares with two steps and a plain restart.
-The third one hashes the parameters of a model, as every `replica_check_interval` steps, and compares with one hash of
-as many bytes.
+1. Overhead: perdure and Megatron-LM's rerun state machine alternate in the same two healthy ranks. To include Megatron,
+   run `pip install --no-deps --target DIR megatron-core` and pass `--megatron DIR`.
+2. Diagnosis: results of one rank are corrupted in a job with hot spares. The baseline is two steps plus a restart.
+3. Replica check: a model's parameters are hashed, as happens every `replica_check_interval` steps. The baseline is a
+   single hash of the same number of bytes.
 """
 
 import json
@@ -15,18 +15,18 @@ from datetime import datetime
 from importlib.metadata import distributions
 from pathlib import Path
 
-from harness import PEERS, PERDURE, BenchmarkFailed, Job, Row, argument_parser, parse_options, report, say
+from harness import PEERS, PERDURE, BenchmarkFailed, Job, Row, argument_parser, parse_options, progress, report
 
 STEP_US = 100_000
-"""Of a training, for the share that the checks take."""
+"""Assumed duration of a training step, used to express the overhead as a percentage."""
 SHARE = 0.5
-"""Percent of it that they may take at most."""
-VERDICTS = {"transient": 6, "persistent": 9, "correct": 12}
-"""By the step that is wrong in `peers/verdict_worker.py`."""
+"""Maximum acceptable overhead, in percent of a step."""
+DIAGNOSES = {"transient": 6, "persistent": 9, "correct": 12}
+"""The corrupted step in `peers/verdict_worker.py`, by expected diagnosis."""
 
 
 def costs(blocks: int, calls: int, megatron: str) -> dict[str, list[tuple[float, float]]]:
-    """Microseconds of a step, and of processor time, by the side."""
+    """Return each side's wall time and CPU time per step, in microseconds, for each block."""
     with Job() as job:
         out = job.folder / "figures.json"
         worker = [str(PEERS / "validation_worker.py"), f"--out={out}", f"--blocks={blocks}", f"--calls={calls}"]
@@ -38,28 +38,28 @@ def costs(blocks: int, calls: int, megatron: str) -> dict[str, list[tuple[float,
         return {side: [block[side] for block in found] for side in found[0]}
 
 
-def verdicts() -> tuple[dict[str, float], float]:
-    """Milliseconds from the first wrong value to each verdict, and what two steps and a plain restart take."""
+def diagnosis_times() -> tuple[dict[str, float], float]:
+    """Return the milliseconds from the first corrupted value to each diagnosis, and the baseline."""
     with Job() as job:
         options = ["--nproc=4", "--active-world-size=2", "--granularity=rank", f"--run-dir={job.folder / 'run'}"]
         command = [sys.executable, str(PEERS / "verdict_worker.py"), f"--events={job.events_file}"]
         agent = job.start([*PERDURE, "run", *options, "--", *command])
         job.wait_for("end of the job", lambda: agent.poll() is not None, 120.0)
         lines = [json.loads(line) for line in (job.folder / "run" / "perdure.jsonl").read_text().splitlines()]
-        told = {(line["verdict"], line["step"]): line["time"] for line in lines if line["event"] == "result"}
+        logged = {(line["verdict"], line["step"]): line["time"] for line in lines if line["event"] == "result"}
         found: dict[str, float] = {}
-        for verdict, step in VERDICTS.items():
-            if (verdict, step) not in told:
-                raise BenchmarkFailed(f"step {step} is not {verdict}: {sorted(told)}\n{job.tail()}")
-            at = datetime.fromisoformat(told[verdict, step]).timestamp()
-            found[verdict] = 1e3 * (at - job.events("wrong", step=step)[0]["wall"])
+        for diagnosis, step in DIAGNOSES.items():
+            if (diagnosis, step) not in logged:
+                raise BenchmarkFailed(f"step {step} was not diagnosed as {diagnosis}: {sorted(logged)}\n{job.tail()}")
+            at = datetime.fromisoformat(logged[diagnosis, step]).timestamp()
+            found[diagnosis] = 1e3 * (at - job.events("wrong", step=step)[0]["wall"])
         began = {(each["round"], each["step"]): each["t"] for each in job.events("step", rank=1)}
         step_s, restart_s = began[0, 2] - began[0, 1], began[1, 4] - began[0, 3]
         return found, 1e3 * (2 * step_s + restart_s)
 
 
 def hashes(mib: int, runs: int) -> tuple[list[float], list[float]]:
-    """Milliseconds of processor time to hash the parameters of a model of `mib` MiB, and to hash its bytes at once."""
+    """Return the CPU milliseconds to hash a model of `mib` MiB by parameter, and as a single buffer."""
     import torch
     from xxhash import xxh3_64_intdigest
 
@@ -79,15 +79,17 @@ def hashes(mib: int, runs: int) -> tuple[list[float], list[float]]:
 
 
 def main() -> int:
-    parser = argument_parser("Costs of checked results, and the time until a wrong one has its verdict.")
+    parser = argument_parser("Measure the overhead and the diagnosis time of silent data corruption checks.")
     parser.add_argument("--blocks", type=int, default=20)
-    parser.add_argument("--calls", type=int, default=200, help="steps of each side in a block")
-    parser.add_argument("--jobs", type=int, default=5, help="with wrong results")
-    parser.add_argument("--megatron", default="", help="folder that has megatron-core; without it that is left out")
+    parser.add_argument("--calls", type=int, default=200, help="steps per side in each block")
+    parser.add_argument("--jobs", type=int, default=5, help="number of jobs with injected corruption")
+    parser.add_argument("--megatron", default="", help="directory with megatron-core (default: skip Megatron)")
     options = parse_options(parser, blocks=4, calls=50, jobs=1)
     blocks, calls, jobs = options.blocks, options.calls, options.jobs
     if not options.megatron:
-        say("without Megatron: pip install --no-deps --target FOLDER megatron-core, then --megatron FOLDER")
+        progress(
+            "skipping Megatron; to include it: pip install --no-deps --target DIR megatron-core, then --megatron DIR"
+        )
     found = costs(blocks, calls, str(Path(options.megatron).resolve()) if options.megatron else "")
     rows: list[Row] = []
     for side in ("replayable", "drop-in"):
@@ -100,11 +102,11 @@ def main() -> int:
             rows.append(Row(case, "CPU of a step", "us", cpu_us, peer_cpu_us, name))
         shares = [100 * each / STEP_US for each in time_us]
         rows.append(Row(case, "share of a 100 ms step", "%", shares, [SHARE], f"limit {SHARE:g} %"))
-    measured = [verdicts() for _ in range(jobs)]
+    measured = [diagnosis_times() for _ in range(jobs)]
     limits = [limit for _, limit in measured]
-    for verdict in VERDICTS:
-        times = [found[verdict] for found, _ in measured]
-        rows.append(Row(verdict, "wrong value to verdict", "ms", times, limits, "two steps and a restart"))
+    for diagnosis in DIAGNOSES:
+        times = [found[diagnosis] for found, _ in measured]
+        rows.append(Row(diagnosis, "wrong value to verdict", "ms", times, limits, "two steps and a restart"))
     mib = 64 if options.quick else 1024
     rows.append(Row(f"parameters MiB={mib}", "CPU of a comparison", "ms", *hashes(mib, jobs + 5), "xxhash alone"))
     report("validation", rows, options.json)

@@ -1,7 +1,7 @@
-"""The crowd of `scale_agents.py`, whose ranks also save: for the commit part of `checkpoint.py`.
+"""Extends the simulated agents of `scale_agents.py` with checkpoints, for the commit part of `checkpoint.py`.
 
-A further command, `save:N`: every agent reports that the shards of its ranks of step N are durable, all in one message.
-The agent that is ordered to publish says at once that it has.
+On the additional command `save:N`, every agent reports in one message that its ranks' shards of step N are durable. The
+agent that receives the commit order reports success immediately.
 """
 
 import time
@@ -19,7 +19,7 @@ class SavingAgent(Agent):
     def save(self, step: int) -> None:
         directive = self.directive
         save = SaveId(step, directive.epoch, directive.round)
-        news = [
+        reports = [
             SaveReport(
                 *(save, SaveEvent.WRITTEN, Tier.DURABLE, seat.rank),
                 world_size=directive.world_size,
@@ -29,11 +29,11 @@ class SavingAgent(Agent):
             )
             for seat in directive.seats
         ]
-        self.tell(news)
+        self.send_save_reports(reports)
 
-    def obey(self, directive: Directive) -> None:
-        super().obey(directive)
-        self.tell(
+    def reconcile(self, directive: Directive) -> None:
+        super().reconcile(directive)
+        self.send_save_reports(
             [
                 SaveReport(
                     order.save, SaveEvent.PUBLISHED, Tier.DURABLE, world_size=order.world_size, digest=order.digest
@@ -42,18 +42,18 @@ class SavingAgent(Agent):
             ]
         )
 
-    def tell(self, news: list[SaveReport]) -> None:
-        if news:
-            self.reports.push(encode_body(SaveReports(tuple(news))), time.monotonic())
+    def send_save_reports(self, reports: list[SaveReport]) -> None:
+        if reports:
+            self.reports.push(encode_body(SaveReports(tuple(reports))), time.monotonic())
 
 
 class SavingCrowd(Crowd):
     agent_type = SavingAgent
 
-    def obey(self, command: str) -> None:
+    def run_command(self, command: str) -> None:
         name, _, step = command.partition(":")
         if name != "save":
-            super().obey(command)
+            super().run_command(command)
             return
         self.events.emit("saving", step=int(step))
         for agent in self.agents:

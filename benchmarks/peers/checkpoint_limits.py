@@ -1,4 +1,4 @@
-"""What the machine itself can do with the same bytes, measured by all ranks at once: the limits methods are held to."""
+"""Measures the hardware limits for the checkpoint's size, on all ranks at once, as a baseline for the methods."""
 
 import os
 import statistics
@@ -14,7 +14,7 @@ CHUNK = 16 << 20
 
 
 class Limits(Method):
-    """Copies between two buffers that are both touched; a buffered write, synced; a read of what was just written."""
+    """Times a copy between two already touched buffers, a buffered write with fsync, and a read of that file."""
 
     def prepare(self, state: State) -> None:
         size = sum(tensor.numel() for tensor in state.values())

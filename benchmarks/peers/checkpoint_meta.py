@@ -1,4 +1,4 @@
-"""Meta's `torch_checkpointing` on a CPU: a copy into shared memory, and a process that writes."""
+"""Meta's `torch_checkpointing` on a CPU: it copies the state to shared memory, and another process writes it."""
 
 from concurrent.futures import Future
 from typing import Any
@@ -9,20 +9,20 @@ from torch_checkpointing.storage.filesystem import LocalFileSystemStorageConfig
 
 
 class TorchCheckpointing(Method):
-    """The state is one item: it writes a file for each item and rank."""
+    """Saves the state as a single item, because the library writes one file per item and rank."""
 
     def prepare(self, state: State) -> None:
         super().prepare(state)
-        # With O_DIRECT, its default, version 0.1.1 ends with EINVAL where a file system wants aligned writes.
+        # With its default of O_DIRECT, version 0.1.1 fails with EINVAL on file systems that require aligned writes.
         storage = LocalFileSystemStorageConfig(use_direct_io=False)
         self.manager = CheckpointManager.Config(storage_config=storage).build()
         self.manager.prewarm_staging({"model": state})
         self.written: Future[Any] | None = None
 
     def save(self, step: int) -> None:
-        self.written = self.manager.save(str(self.folder_of(step)), {"model": self.state})
-        # A thread copies, and whoever changes the state has to wait for it by this lock. The loop does so at once; a
-        # trainer could run its next forward and backward pass before.
+        self.written = self.manager.save(str(self.directory_of(step)), {"model": self.state})
+        # A thread copies the state under this lock, which must be taken before modifying the state. This loop waits
+        # immediately; a real trainer could first run its next forward and backward pass.
         with self.manager.lock():
             pass
 
@@ -34,7 +34,7 @@ class TorchCheckpointing(Method):
         return True
 
     def load(self, step: int, into: State) -> None:
-        self.manager.load(self.folder_of(step), into={"model": into})
+        self.manager.load(self.directory_of(step), into={"model": into})
 
     def close(self) -> None:
         self.manager.close()

@@ -1,6 +1,6 @@
-"""What every way of checkpointing looks like to the worker: prepare, save, done, load, forget, close.
+"""The interface between the benchmark worker and a checkpointing method.
 
-A method sees the state as a flat dictionary of tensors whose names differ between ranks: each rank has its own part.
+The state is a flat dictionary of tensors. Each rank has its own part, with names that no other rank uses.
 """
 
 import os
@@ -14,7 +14,7 @@ State = dict[str, torch.Tensor]
 
 
 class Place(NamedTuple):
-    """Where a method works. group: a gloo group of its own, beside the one the training loop uses."""
+    """A method's rank and directory. `group` is a gloo group separate from that of the training loop."""
 
     rank: int
     world_size: int
@@ -23,54 +23,54 @@ class Place(NamedTuple):
 
 
 class Method:
-    """Base of all: each save goes to a folder of its own, and is done when the call returns."""
+    """Base class. By default each checkpoint has its own directory and is complete when `save` returns."""
 
     def __init__(self, place: Place) -> None:
         self.place = place
         self.state: State = {}
 
-    def folder_of(self, step: int) -> Path:
+    def directory_of(self, step: int) -> Path:
         return self.place.folder / f"iter_{step:07d}"
 
     def prepare(self, state: State) -> None:
-        """Whatever a job does once, before its first save."""
+        """Do one-time setup before the first checkpoint."""
         self.state = state
 
     def save(self, step: int) -> None:
-        """What the training thread waits for."""
+        """Start a checkpoint. The training thread is blocked until this returns."""
         raise NotImplementedError
 
     def done(self, step: int) -> bool:
-        """Asked once per training step; false while the save is being written. Raises if it failed."""
+        """Whether the checkpoint is complete. Polled once per training step; raises if the checkpoint failed."""
         return True
 
     def load(self, step: int, into: State) -> None:
-        """Read a save back into tensors that exist already, as a restart has them."""
+        """Load a checkpoint into existing tensors, as after a restart."""
         raise NotImplementedError
 
-    def forget(self, step: int) -> None:
-        """Delete a save; called by rank 0 alone."""
-        shutil.rmtree(self.folder_of(step), ignore_errors=True)
+    def delete(self, step: int) -> None:
+        """Delete a checkpoint. Called only on rank 0."""
+        shutil.rmtree(self.directory_of(step), ignore_errors=True)
 
     def close(self) -> None:
         pass
 
 
-def settle(folder: Path) -> None:
-    """Make all that lies under `folder` durable."""
+def fsync_tree(folder: Path) -> None:
+    """Fsync every file and directory under `folder`."""
     for parent, _, files in os.walk(folder):
         for name in [*files, "."]:
             try:
                 descriptor = os.open(os.path.join(parent, name), os.O_RDONLY)
             except FileNotFoundError:
-                continue  # a method that deletes old saves in the background has just done so
+                continue  # the method has just deleted an old checkpoint in the background
             try:
                 os.fsync(descriptor)
             finally:
                 os.close(descriptor)
 
 
-def take_over(found: State, into: State) -> None:
-    """For loaders that return new tensors: what a restart does with them."""
+def copy_into(found: State, into: State) -> None:
+    """Copy loaded tensors into the existing ones, for loaders that return new tensors."""
     for name, tensor in into.items():
         tensor.copy_(found[name])

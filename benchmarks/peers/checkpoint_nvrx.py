@@ -1,7 +1,7 @@
-"""nvidia-resiliency-ext's ways of checkpointing, as a job on CPUs can use them.
+"""The checkpointing methods of nvidia-resiliency-ext, adapted to a CPU-only job.
 
-"Temporal" writers are forked for each save, "persistent" ones are spawned once. Of version 0.4.1 all of them call
-torch.cuda; `checkpoint_worker.py` makes those calls harmless in every process.
+"Temporal" writers are forked for each checkpoint, and "persistent" ones are spawned once. In version 0.4.1 all of them
+call torch.cuda, so `checkpoint_worker.py` stubs those calls in every process.
 """
 
 from functools import partial
@@ -10,7 +10,7 @@ from typing import Any
 import torch
 import torch.distributed as dist
 import torch.distributed.checkpoint as dcp
-from checkpoint_method import Method, Place, State, take_over
+from checkpoint_method import Method, Place, State, copy_into
 from nvidia_resiliency_ext.checkpointing.async_ckpt import state_dict_saver as planning
 from nvidia_resiliency_ext.checkpointing.async_ckpt.core import AsyncCallsQueue, AsyncRequest
 from nvidia_resiliency_ext.checkpointing.async_ckpt.filesystem_async import FileSystemWriterAsync
@@ -31,7 +31,7 @@ class TorchAsync(Method):
         self.saver = TorchAsyncCheckpoint(persistent_queue=self.persistent)
 
     def save(self, step: int) -> None:
-        folder = self.folder_of(step)
+        folder = self.directory_of(step)
         folder.mkdir(parents=True, exist_ok=True)
         self.saver.async_save(self.state, str(folder / f"{self.place.rank}.pt"))
 
@@ -40,7 +40,7 @@ class TorchAsync(Method):
         return self.saver._async_calls_queue.get_num_unfinalized_calls() == 0
 
     def load(self, step: int, into: State) -> None:
-        take_over(torch.load(self.folder_of(step) / f"{self.place.rank}.pt", weights_only=True), into)
+        copy_into(torch.load(self.directory_of(step) / f"{self.place.rank}.pt", weights_only=True), into)
 
     def close(self) -> None:
         self.saver.finalize_async_save(blocking=True, no_dist=True, terminate=True)
@@ -51,7 +51,7 @@ class TorchAsyncPersistent(TorchAsync):
 
 
 class Queued(Method):
-    """Those that hand requests to a queue, which all ranks ask together whether they are done."""
+    """Base for methods that use an `AsyncCallsQueue`, which all ranks poll collectively for completion."""
 
     persistent = False
 
@@ -68,14 +68,14 @@ class Queued(Method):
 
 
 class FileSystem(Queued):
-    """`FileSystemWriterAsync`, with its plan cache on, which is its fastest way."""
+    """`FileSystemWriterAsync` in its fastest configuration, with the plan cache enabled."""
 
     def prepare(self, state: State) -> None:
         super().prepare(state)
         planning.init_checkpoint_metadata_cache()
 
     def save(self, step: int) -> None:
-        folder = self.folder_of(step)
+        folder = self.directory_of(step)
         folder.mkdir(parents=True, exist_ok=True)
         writer = FileSystemWriterAsync(str(folder), thread_count=WRITER_THREADS)
         planner = dcp.DefaultSavePlanner()
@@ -88,10 +88,10 @@ class FileSystem(Queued):
 
     def finish(self, plan: tuple[Any, ...]) -> None:
         planning.save_state_dict_async_finalize(*plan)
-        dist.barrier(group=self.place.group)  # the coordinator has written the metadata: done for all
+        dist.barrier(group=self.place.group)  # wait until the coordinator has written the metadata
 
     def load(self, step: int, into: State) -> None:
-        dcp.load(into, checkpoint_id=self.folder_of(step), process_group=self.place.group)
+        dcp.load(into, checkpoint_id=self.directory_of(step), process_group=self.place.group)
 
 
 class FileSystemPersistent(FileSystem):
@@ -99,7 +99,7 @@ class FileSystemPersistent(FileSystem):
 
 
 class HostState(BasicTensorAwareStateDict):
-    """The peer's state dictionary takes CUDA tensors only. A clone is what its copy to the host is to a CPU tensor."""
+    """Accepts CPU tensors, unlike its base class. A clone stands in for the device-to-host copy."""
 
     def __init__(self, state: State) -> None:
         self.state_dict = dict(state)
@@ -113,7 +113,7 @@ class HostState(BasicTensorAwareStateDict):
 
 
 class Local(Queued):
-    """`LocalCheckpointManager` without replication. It syncs nothing, and keeps one save."""
+    """`LocalCheckpointManager` without replication. It syncs nothing, and keeps one checkpoint."""
 
     def __init__(self, place: Place) -> None:
         super().__init__(place)
@@ -127,10 +127,10 @@ class Local(Queued):
     def load(self, step: int, into: State) -> None:
         latest = self.manager.find_latest()
         assert latest == step, f"the newest local checkpoint is of step {latest}, step {step} was saved last"
-        take_over(self.manager.load()[0].state_dict, into)
+        copy_into(self.manager.load()[0].state_dict, into)
 
-    def forget(self, step: int) -> None:
-        pass  # the manager deletes the save before the newest by itself, and checks that the newest is there
+    def delete(self, step: int) -> None:
+        pass  # the manager deletes the previous checkpoint itself, and requires the newest to exist
 
 
 METHODS: dict[str, type[Method]] = {

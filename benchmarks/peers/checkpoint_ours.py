@@ -1,7 +1,7 @@
-"""perdure's way of checkpointing, in a job without controller and agents.
+"""perdure's checkpointing, in a job without a controller or agents.
 
-What the two do to a save is done by `checkpoint_publisher.py`, a process as free of torch as the agent's is: it hears
-from each rank that its shard is durable, and publishes. A save counts as done once it is published.
+`checkpoint_publisher.py` stands in for both. Like an agent, it does not import torch. It commits a checkpoint when
+every rank has reported that its shard is durable, and only then does the checkpoint count as done.
 """
 
 import json
@@ -27,39 +27,41 @@ from perdure.protocol.checkpoints import Resume, SaveEvent, SaveId, SaveReport
 
 EPOCH, ROUND = 1, 0
 PREPARE_S = 60.0
-LAYING_OUT = ("perdure-layout", "perdure-staging")
-"""The saver's threads that make buffers; the first one starts the second."""
+STAGING_THREADS = ("perdure-layout", "perdure-staging")
+"""The saver's threads that allocate staging buffers. The first starts the second."""
 
 
 class Ours(Method):
-    """The durable tier alone: the same disk as the peers', written once."""
+    """Writes only to the durable tier, on the same disk as the peers."""
 
-    KNOB = "save"
-    """Of CheckpointSettings and of Where: which tier's folder is given."""
+    SETTING = "save"
+    """The field of `CheckpointSettings` and `Where` that receives the checkpoint directory."""
 
     def prepare(self, state: State) -> None:
         super().prepare(state)
         rank, world_size = self.place.rank, self.place.world_size
         self.published = self.place.folder.parent / "published"
         self.saving: Saving | None = None
-        pipe = self.place.folder.parent / "told"
+        pipe = self.place.folder.parent / "reports"
         if rank == 0:
             self.place.folder.mkdir(parents=True, exist_ok=True)
             self.published.mkdir()
             os.mkfifo(pipe)
-            folder = self.place.folder if self.KNOB == "save" else None
+            folder = self.place.folder if self.SETTING == "save" else None
             self.publisher = start_publisher(pipe, folder, self.published, world_size)
         dist.barrier(group=self.place.group)
-        self.pipe = os.open(pipe, os.O_RDWR)  # for reading as well: then opening it waits for nobody
-        self.saver = Saver(CheckpointSettings(node="here", **{self.KNOB: str(self.place.folder)}), self.tell, note)
+        self.pipe = os.open(pipe, os.O_RDWR)  # O_RDWR, so that opening does not block
+        self.saver = Saver(
+            CheckpointSettings(node="here", **{self.SETTING: str(self.place.folder)}), self.on_report, note
+        )
         port = int(os.environ["MASTER_PORT"])
         store = partial(dist.TCPStore, "127.0.0.1", port, None, False)
         self.saver.begin(RoundContext(rank, world_size, EPOCH, ROUND, store=store))
         self.saver.prepare(state)
         wait_ready()
 
-    def tell(self, report: SaveReport) -> None:
-        """In a thread of the saver's: the rank's part of a save is durable, or is not going to be."""
+    def on_report(self, report: SaveReport) -> None:
+        """Notify the commit process when this rank's shard is durable. Called in a thread of the saver."""
         if report.event is SaveEvent.WRITTEN:
             line = json.dumps({"step": report.save.step, "rank": report.rank, "digest": report.digest.hex()})
             os.write(self.pipe, line.encode() + b"\n")
@@ -77,9 +79,9 @@ class Ours(Method):
     def load(self, step: int, into: State) -> None:
         digest = bytes.fromhex((self.published / str(step)).read_text())
         save, folder = SaveId(step, EPOCH, ROUND), self.place.folder
-        durable = self.KNOB == "save"
+        durable = self.SETTING == "save"
         resume = Resume(save, self.place.world_size, digest, durable=durable, local=not durable)
-        where = Where(rank=self.place.rank, world_size=self.place.world_size, **{self.KNOB: folder})
+        where = Where(rank=self.place.rank, world_size=self.place.world_size, **{self.SETTING: folder})
         restore(into, resume, where)
 
     def close(self) -> None:
@@ -90,11 +92,11 @@ class Ours(Method):
 
 
 class OursLocal(Ours):
-    """The node-local tier alone. Nothing is published: a save is done when all its shards are on the disk."""
+    """Writes only to the node-local tier, which has no commit: a checkpoint is done when all shards are on disk."""
 
-    KNOB = "local"
+    SETTING = "local"
 
-    def forget(self, step: int) -> None:
+    def delete(self, step: int) -> None:
         shutil.rmtree(self.place.folder / local_name(SaveId(step, EPOCH, ROUND)), ignore_errors=True)
 
 
@@ -103,17 +105,17 @@ def note(level: str, text: str) -> None:
 
 
 def wait_ready() -> None:
-    """A job trains for a while before its first save. Here that would be too short a while: wait for the buffers."""
+    """Wait for the staging buffers. A real job trains long enough before its first checkpoint; this one does not."""
     deadline = monotonic() + PREPARE_S
-    for name in LAYING_OUT:
+    for name in STAGING_THREADS:
         for thread in [each for each in threading.enumerate() if each.name == name]:
             thread.join(deadline - monotonic())
             if thread.is_alive():
-                raise RuntimeError(f"no buffers within {PREPARE_S:.0f} s: {name} is at it still")
+                raise RuntimeError(f"staging buffers not ready within {PREPARE_S:.0f} s: {name} is still running")
 
 
 def start_publisher(pipe: Path, folder: Path | None, published: Path, world_size: int) -> subprocess.Popen[bytes]:
-    """folder: where to publish, if anything is."""
+    """Start the commit process. With `folder` None, it only announces complete checkpoints."""
     program = Path(__file__).with_name("checkpoint_publisher.py")
     where = [f"--pipe={pipe}", f"--published={published}", f"--world-size={world_size}"]
     where += [f"--folder={folder}"] if folder is not None else []

@@ -1,7 +1,7 @@
-"""What controller and depot do to a save, for `checkpoint_ours.py`: publish it when all shards are durable.
+"""Commits a checkpoint once all shards are durable, in place of controller and daemon; see `checkpoint_ours.py`.
 
-Each rank writes a JSON line into a pipe for a shard of its own; when a save is published, a file of its step's name
-appears, with the digest of the save. On the local tier, where nothing is published, when it is complete.
+Each rank writes one JSON line per shard to a pipe. After the commit, this process creates a file named after the step
+that contains the checkpoint's digest. The local tier has no commit, so there the file appears after the last shard.
 """
 
 import argparse
@@ -24,17 +24,17 @@ def announce(folder: Path, step: int, digest: bytes) -> None:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--pipe", type=Path, required=True)
-    parser.add_argument("--folder", type=Path, help="of the checkpoints; without it nothing is published")
-    parser.add_argument("--published", type=Path, required=True, help="where to say what is published")
+    parser.add_argument("--folder", type=Path, help="checkpoint directory; without it, nothing is committed")
+    parser.add_argument("--published", type=Path, required=True, help="directory for the completion files")
     parser.add_argument("--world-size", type=int, required=True)
     parser.add_argument("--epoch", type=int, required=True)
     parser.add_argument("--round", type=int, required=True)
     options = parser.parse_args()
-    told: dict[int, dict[int, bytes]] = {}
+    digests: dict[int, dict[int, bytes]] = {}
     with os.fdopen(os.open(options.pipe, os.O_RDWR), "rb", buffering=0) as pipe:
         while line := pipe.readline():
             report = json.loads(line)
-            shards = told.setdefault(report["step"], {})
+            shards = digests.setdefault(report["step"], {})
             shards[report["rank"]] = bytes.fromhex(report["digest"])
             if len(shards) < options.world_size:
                 continue

@@ -1,4 +1,4 @@
-"""torch's own ways of checkpointing: `torch.save`, and `torch.distributed.checkpoint` in its five variants."""
+"""PyTorch's checkpointing methods: `torch.save` and five variants of `torch.distributed.checkpoint`."""
 
 import os
 from concurrent.futures import Future
@@ -6,16 +6,16 @@ from typing import Any
 
 import torch
 import torch.distributed.checkpoint as dcp
-from checkpoint_method import Method, State, take_over
+from checkpoint_method import Method, State, copy_into
 from torch.distributed.checkpoint.staging import DefaultStager, StagingOptions
 from torch.distributed.checkpoint.state_dict_saver import AsyncCheckpointerType
 
 
 class TorchSave(Method):
-    """One file per rank, synced inside the call: nobody else would do it later."""
+    """Writes one file per rank and syncs it within the call, because nothing would sync it later."""
 
     def save(self, step: int) -> None:
-        folder = self.folder_of(step)
+        folder = self.directory_of(step)
         folder.mkdir(parents=True, exist_ok=True)
         with open(folder / f"{self.place.rank}.pt", "wb") as file:
             torch.save(self.state, file)
@@ -23,19 +23,19 @@ class TorchSave(Method):
             os.fsync(file.fileno())
 
     def load(self, step: int, into: State) -> None:
-        take_over(torch.load(self.folder_of(step) / f"{self.place.rank}.pt", weights_only=True), into)
+        copy_into(torch.load(self.directory_of(step) / f"{self.place.rank}.pt", weights_only=True), into)
 
 
 class DcpSave(Method):
     def save(self, step: int) -> None:
-        dcp.save(self.state, checkpoint_id=self.folder_of(step), process_group=self.place.group)
+        dcp.save(self.state, checkpoint_id=self.directory_of(step), process_group=self.place.group)
 
     def load(self, step: int, into: State) -> None:
-        dcp.load(into, checkpoint_id=self.folder_of(step), process_group=self.place.group)
+        dcp.load(into, checkpoint_id=self.directory_of(step), process_group=self.place.group)
 
 
 class DcpAsync(DcpSave):
-    """Without a stager of our own, one is made and thrown away by every call."""
+    """`dcp.async_save`. If `options` is None, every call creates and discards its own stager."""
 
     writer = AsyncCheckpointerType.THREAD
     options: StagingOptions | None = None
@@ -48,12 +48,12 @@ class DcpAsync(DcpSave):
     def save(self, step: int) -> None:
         found = dcp.async_save(
             self.state,
-            checkpoint_id=self.folder_of(step),
+            checkpoint_id=self.directory_of(step),
             process_group=self.place.group,
             async_checkpointer_type=self.writer,
             async_stager=self.stager,
         )
-        assert isinstance(found, Future), "a stager that stages in the call itself answers with one future"
+        assert isinstance(found, Future), "synchronous staging returns a single future"
         self.written = found
 
     def done(self, step: int) -> bool:
@@ -69,7 +69,7 @@ class DcpAsync(DcpSave):
 
 
 def staging(shared_memory: bool) -> StagingOptions:
-    """The rest of what a stager can do needs CUDA."""
+    """Return staging options for a CPU. The other staging features need CUDA."""
     return StagingOptions(
         use_pinned_memory=False,
         use_shared_memory=shared_memory,

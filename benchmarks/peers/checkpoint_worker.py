@@ -1,10 +1,10 @@
-"""One rank of a job that trains and saves, for `checkpoint.py`: the loop is the same for all methods of saving.
+"""One rank of a job for `checkpoint.py`. The training loop is the same for all checkpointing methods.
 
-Commands come by standard input: `turn N` measures save N, `end` ends the process. What was found goes to the events.
+Commands arrive on standard input: `turn N` measures checkpoint N, and `end` exits. Results go to the events file.
 
-A turn: some training steps for the base, stamp the state, save, overwrite parts of the state at once, train until the
-save is done, sync what the method left unsynced, some more steps for the base, read the save back and compare every
-element with the stamp. All ranks are at the same point of a turn.
+In a turn, all ranks together: time some baseline steps, fill the state with known values, save, immediately overwrite
+parts of the state, train until the checkpoint is done, sync any unsynced files, time more baseline steps, and finally
+load the checkpoint and compare every element with the known values.
 """
 
 import argparse
@@ -21,35 +21,36 @@ from typing import Any
 import torch
 import torch.distributed as dist
 from checkpoint_limits import Limits
-from checkpoint_method import Method, Place, State, settle
+from checkpoint_method import Method, Place, State, fsync_tree
 from events import Events
 
 BLOCKS = 84
-"""Of eight tensors each, over all ranks: some hundred tensors whatever the size."""
+"""Transformer blocks over all ranks. Each has eight tensors, so every state size has 672 tensors."""
 
 PARTS = 7
-"""A training step updates one in so many tensors. Not 8: each step would get one kind of tensor, and another length."""
+"""Each step updates every 7th tensor. With 8, each step would update one kind of tensor and take a different time."""
 
 BASE_STEPS = 21
-"""Timed before a save, and again after it."""
+"""Baseline steps timed before each checkpoint, and again after it."""
 
 WARM_STEPS = 7
-"""Not timed, before those. The first steps after a pause are slow, and in the base they would be credited to each step
-of a save: the longer it lasts, the less it would seem to cost."""
+"""Untimed steps before the baseline steps. Steps after a pause are slow. Including them would inflate the baseline, so
+that a checkpoint would seem cheaper the longer it takes.
+"""
 
 MODULES = {"limits": "checkpoint_limits", "ours": "checkpoint_ours", "torch": "checkpoint_torch"}
 MODULES |= {"dcp": "checkpoint_torch", "nvrx": "checkpoint_nvrx", "torch_checkpointing": "checkpoint_meta"}
-"""By a method's name, or its first word."""
+"""The module of each method, by the method's name or its first word."""
 
 if not torch.cuda.is_available():
-    # nvidia-resiliency-ext calls these whatever the tensors are. Here, and not in `main`: its spawned writers import
-    # this file under another name.
+    # nvidia-resiliency-ext calls these even for CPU tensors. They are stubbed here and not in `main`, because its
+    # spawned writers import this file under another name.
     torch.cuda.synchronize = lambda *_, **__: None
     torch.cuda.current_device = lambda: "cpu"  # type: ignore[assignment]
 
 
 def make_state(size: int, rank: int, world_size: int) -> State:
-    """This rank's share of `size` bytes in float32: weights and vectors as transformer blocks have them."""
+    """Return this rank's share of `size` bytes of float32 tensors, shaped like those of transformer blocks."""
     width = max(8, 8 * round(math.sqrt(size / BLOCKS / 48) / 8))
     shapes: dict[str, tuple[int, ...]] = {
         "attention.in": (3 * width, width),
@@ -66,7 +67,7 @@ def make_state(size: int, rank: int, world_size: int) -> State:
 
 
 class Loop:
-    """A training loop: matrix products, updates in place of a part of the state, and one collective per step."""
+    """A training loop with matrix products, in-place updates of part of the state, and one collective per step."""
 
     def __init__(self, state: State, world_size: int) -> None:
         self.tensors = list(state.values())
@@ -75,7 +76,7 @@ class Loop:
         self.matrix = torch.rand(512, 512) / 256
 
     def step(self, done: bool = True) -> bool:
-        """One step; whether all ranks said `done`. The collective is there in steps that measure the base as well."""
+        """Run one step and return whether all ranks passed `done`. Baseline steps run the same collective."""
         product = self.matrix
         for _ in range(4):
             product = torch.mm(self.matrix, product)
@@ -97,7 +98,7 @@ class Loop:
 
 
 def stamp_of(save: int, index: int) -> float:
-    """What all elements of a tensor have in a save: another value for each tensor and each save, exact in float32."""
+    """Return a fill value that is unique to the checkpoint and the tensor, and exact in float32."""
     return float(save * 1000 + index)
 
 
@@ -120,7 +121,7 @@ class Worker:
         self.barrier()
         began = perf_counter()
         if self.place.rank == 0:
-            settle(self.place.folder)
+            fsync_tree(self.place.folder)
         left = perf_counter() - began
         self.barrier()
 
@@ -129,12 +130,12 @@ class Worker:
         found |= {"left": left, "base": base, **self.restore(save)}
         self.barrier()
         if self.place.rank == 0:
-            self.method.forget(save)
+            self.method.delete(save)
         self.barrier()
         return found
 
     def save(self, save: int) -> tuple[dict[str, Any], list[float]]:
-        """Save and train on until all ranks are done; the times of what the training thread did meanwhile."""
+        """Save, then train until all ranks are done. Return the measurements and the duration of each step."""
         called = perf_counter()
         self.method.save(save)
         stall = perf_counter() - called
@@ -195,8 +196,8 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--events", type=Path, required=True)
     parser.add_argument("--method", required=True)
-    parser.add_argument("--size", type=int, required=True, help="bytes of state over all ranks")
-    parser.add_argument("--folder", type=Path, required=True, help="for checkpoints")
+    parser.add_argument("--size", type=int, required=True, help="total state size in bytes")
+    parser.add_argument("--folder", type=Path, required=True, help="checkpoint directory")
     options = parser.parse_args()
     logging.disable(logging.WARNING)
     torch.set_num_threads(1)

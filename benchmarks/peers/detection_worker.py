@@ -1,7 +1,7 @@
-"""A rank that hangs, once for the peer and once for perdure in each round, in one way after the other.
+"""Worker for `detection.py`: in each round, rank 1 hangs once for the peer and once for perdure.
 
-Both watch it all the time. What the peer is to find happens in a section that perdure gives an hour, and ends by
-itself; what perdure is to find lasts until it ends the round. Rank 0 waits in a collective, as in training.
+Both systems monitor the rank throughout. The hang for the peer happens in a section whose perdure timeout is an hour,
+and ends by itself. The hang for perdure lasts until perdure ends the round. Rank 0 waits in a collective.
 """
 
 import argparse
@@ -20,16 +20,16 @@ from nvidia_resiliency_ext.fault_tolerance import RankMonitorClient
 import perdure
 
 LONG = "peer"
-"""The section with an hour."""
+"""The section with a one-hour timeout."""
 NONE = "none"
-"""Outside of sections."""
+"""Marks a hang outside of any section."""
 UNNOTICED_S = 3.0
-"""How long a rank hangs in the given way. Afterwards it can be interrupted, so that it need not be killed."""
+"""Duration of the requested kind of hang. The rank then sleeps, so that it can be interrupted instead of killed."""
 
 
 @cache
 def monitor_client() -> RankMonitorClient:
-    """The peer's, connected for all rounds."""
+    """Return the peer's monitor client, which stays connected across rounds."""
     client = RankMonitorClient()
     client.init_workload_monitoring()
     return client
@@ -102,7 +102,7 @@ def end_of_work(seconds: float) -> float:
 
 @perdure.resilient
 def works(round: perdure.Round, options: argparse.Namespace, events: Events) -> None:
-    """Short steps until the time is over; one that has really taken longer than the limit is told."""
+    """Run short steps for `--work` seconds, and emit an event for each step that really exceeds the timeout."""
     client, step = monitor_client(), 0
     client.end_all_sections()
     events.emit("works")
@@ -123,10 +123,10 @@ def works(round: perdure.Round, options: argparse.Namespace, events: Events) -> 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--events", type=Path, required=True)
-    parser.add_argument("--cases", nargs="*", default=[], help="SECTION:WAY, one for each round")
-    parser.add_argument("--peer-seconds", type=float, default=0.0, help="how long the peer has to notice")
-    parser.add_argument("--work", type=float, default=0.0, help="seconds for which to work without a hang")
-    parser.add_argument("--limit", type=float, default=0.0, help="seconds of a section")
+    parser.add_argument("--cases", nargs="*", default=[], help="kind of hang for each round, as SECTION:WAY")
+    parser.add_argument("--peer-seconds", type=float, default=0.0, help="duration of the hang for the peer")
+    parser.add_argument("--work", type=float, default=0.0, help="train for this many seconds without hanging")
+    parser.add_argument("--limit", type=float, default=0.0, help="section timeout in seconds")
     options = parser.parse_args()
     torch.set_num_threads(1)
     events = Events(options.events)

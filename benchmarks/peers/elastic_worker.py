@@ -1,4 +1,4 @@
-"""The workload under torchrun and ft_launcher, which restart whole processes: each life of them is one round."""
+"""The workload under torchrun and ft_launcher. They restart processes, so each process runs one round."""
 
 import argparse
 import os
@@ -9,7 +9,7 @@ from events import Events
 
 
 def heartbeat_sender() -> "workload.Ping":
-    """Connects to ft_launcher's monitor of this rank."""
+    """Connect to ft_launcher's monitor of this rank, and return the function that sends a heartbeat."""
     from nvidia_resiliency_ext.fault_tolerance import RankMonitorClient
 
     client = RankMonitorClient()

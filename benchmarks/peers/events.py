@@ -1,4 +1,4 @@
-"""How a worker tells the benchmark what happened and when: one JSON line per event, appended whole."""
+"""Timestamped events from workers to the benchmark: one JSON line per event, appended in a single write."""
 
 import json
 import os
@@ -12,6 +12,6 @@ class Events:
         self.file = os.open(path, os.O_WRONLY | os.O_APPEND)
 
     def emit(self, kind: str, **fields: Any) -> None:
-        """Stamp first, then write."""
+        """Append an event. The timestamp is taken before the write."""
         line = {"t": time.monotonic(), "kind": kind, "pid": os.getpid(), **fields}
         os.write(self.file, json.dumps(line).encode() + b"\n")

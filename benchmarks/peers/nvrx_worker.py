@@ -1,7 +1,7 @@
 """The workload under nvidia-resiliency-ext's in-process restart.
 
-Profiles: `default` leaves every interval and timeout as the library has it; `fast` polls every 10 ms and waits no
-longer than a clear fault needs. At 1 ms it kills healthy ranks when cores are short, so there is no faster profile.
+The `default` profile keeps the library's intervals and timeouts. The `fast` profile polls every 10 ms and uses short
+timeouts. There is no faster profile, because at 1 ms the library kills healthy ranks when CPUs are scarce.
 """
 
 import argparse
@@ -54,7 +54,7 @@ def main() -> None:
     parser.add_argument("--profile", choices=list(PROFILES), required=True)
     parser.add_argument("--active", type=int, required=True)
     parser.add_argument("--reserves", type=int, required=True)
-    parser.add_argument("--store-port", type=int, required=True, help="of the trainer's own store")
+    parser.add_argument("--store-port", type=int, required=True, help="port of the trainer's TCPStore")
     options = parser.parse_args()
     torch.set_num_threads(1)
     events = Events(options.events)

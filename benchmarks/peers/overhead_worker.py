@@ -1,6 +1,6 @@
-"""What watching costs the training thread: perdure's calls and nvidia-resiliency-ext's in turns, in one process.
+"""Worker for `overhead.py`: alternates the monitoring calls of perdure and nvidia-resiliency-ext in one process.
 
-Every figure is the median of one block of measurements, in nanoseconds, less what reading the clock costs.
+Each result is the median of one block of measurements in nanoseconds, minus the cost of reading the clock.
 """
 
 import argparse
@@ -18,7 +18,7 @@ from nvidia_resiliency_ext.fault_tolerance import RankMonitorClient
 import perdure
 
 PAUSE_S = 0.0005
-"""Between two calls, as in training: what a call touches has left the caches meanwhile."""
+"""Pause between calls, so that they run with cold CPU caches, as in training."""
 
 Action = Callable[[], None]
 Figures = dict[str, dict[str, list[float]]]
@@ -35,7 +35,7 @@ def nothing() -> None:
 
 
 def apart(actions: dict[str, Action], calls: int) -> dict[str, float]:
-    """Median cost of each action, called in turns with a pause before each."""
+    """Return the median cost of each action. The actions alternate, with a pause before each call."""
     samples: dict[str, list[int]] = {name: [] for name in [*actions, ""]}
     for _ in range(calls):
         for name, action in [*actions.items(), ("", nothing)]:
@@ -46,7 +46,7 @@ def apart(actions: dict[str, Action], calls: int) -> dict[str, float]:
 
 
 def back_to_back(actions: dict[str, Action], calls: int) -> dict[str, float]:
-    """Cost of each action in a loop of its own, less that of an empty loop."""
+    """Return the cost of each action in a tight loop, minus the cost of an empty loop."""
 
     def loop(action: Action) -> float:
         start = perf_counter_ns()
@@ -59,7 +59,7 @@ def back_to_back(actions: dict[str, Action], calls: int) -> dict[str, float]:
 
 
 def added_to_a_step(actions: dict[str, Callable[[Action], None]], steps: int) -> dict[str, float]:
-    """Median of what each way of watching adds to the same bare step, the three in random order each time."""
+    """Return the median time that each action adds to an unmonitored step. The order is shuffled for each step."""
     left, right = torch.rand(256, 256), torch.rand(256, 256)
 
     def step() -> None:
@@ -68,10 +68,10 @@ def added_to_a_step(actions: dict[str, Callable[[Action], None]], steps: int) ->
 
     ways: dict[str, Action] = {name: (lambda watch=watch: watch(step)) for name, watch in actions.items()}
     ways[""] = step
-    dice = random.Random(0)
+    rng = random.Random(0)
     samples: dict[str, list[int]] = {name: [] for name in ways}
     for _ in range(steps):
-        for name in dice.sample(list(ways), len(ways)):
+        for name in rng.sample(list(ways), len(ways)):
             samples[name].append(elapsed_ns(ways[name]))
     bare = samples.pop("")
     added = {
@@ -133,7 +133,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--out", type=Path, required=True)
     parser.add_argument("--blocks", type=int, required=True)
-    parser.add_argument("--calls", type=int, required=True, help="of each action in a block")
+    parser.add_argument("--calls", type=int, required=True, help="calls of each action per block")
     options = parser.parse_args()
     torch.set_num_threads(1)
     train(options)

@@ -1,10 +1,11 @@
-"""Many agents in one process, for `scale.py`: real sockets, encryption, sequence numbers and messages, but no ranks.
+"""Simulates many agents in one process for `scale.py`, with real sockets, encryption and messages, but no ranks.
 
-Each agent says what a real one says for ranks that obey at once (`worker_runtime/agent/machine/gathering.py`). Its
-ranks are at the gate when it joins. Real agents have a machine each, and these take the cores from the controller: so
-they share one libzmq context and one bare loop.
-Commands come by standard input: `join` connects the agents, `fault` makes a rank of the first agent raise, `calm` slows
-the heartbeats down to their default interval. The process ends with its input.
+Each agent sends what a real one would for ranks that respond instantly (`worker_runtime/agent/machine/gathering.py`).
+Its ranks are idle when it joins. The agents share one libzmq context and one minimal event loop, because they compete
+with the controller for this machine's cores.
+
+Commands arrive on standard input: `join` connects the agents, `fault` reports an exception in a rank of the first
+agent, and `calm` slows heartbeats to the default interval. The process exits at the end of its input.
 """
 
 import argparse
@@ -59,7 +60,7 @@ from perdure.protocol.transport.relay import BeatRoute, Relay
 from perdure.protocol.transport.wire import new_context, ping_peer, probe_peers, set_common_options
 
 PORT = 29_500
-"""Any number will do: nobody opens a store there."""
+"""An arbitrary port; no store is ever opened on it."""
 
 RESEND_AFTER_S = 1.0
 CALM_S = 30.0
@@ -72,7 +73,7 @@ Send = Callable[[bytes], object]
 
 
 class Wires(Protocol):
-    """Connects agents. What comes by a connection goes to `Agent.take`, or in a relay to `Relay.gather`."""
+    """The agents' transport. Received frames go to `Agent.take` or, in a relay, to `Relay.gather`."""
 
     def to_controller(self, agent: "Agent") -> Send: ...
     def to_relay(self, agent: "Agent", address: str) -> Send: ...
@@ -84,13 +85,13 @@ class Agent:
     """One agent as the controller sees it."""
 
     def __init__(self, number: int, ranks: int, job: str, wires: Wires, apart: bool = False) -> None:
-        """apart: its ranks obey at such different times that each is told of in a report of its own"""
+        """With `apart`, send one report per rank, as if the ranks responded at very different times."""
         self.name = AgentName(f"node{number:05d}")
         self.number, self.job, self.wires, self.apart = number, job, wires, apart
         self.direct = self.routed = wires.to_controller(self)
         self.relay: Relay | None = None
         self.beat_route = BeatRoute(1.0, HEARTBEAT_TIMEOUT_S)
-        # As in a job that has run for a while: the direct heartbeats do not all come at once.
+        # Stagger the direct heartbeats, as in a job that has been running for a while.
         self.beat_route.may_be_relayed(Heartbeat(), time.monotonic() - number % (HEARTBEAT_TIMEOUT_S / 2))
         self.session = secrets.randbits(63)
         self.incarnation = 0
@@ -109,7 +110,7 @@ class Agent:
         self.send(0, Hello(PROTOCOL_VERSION, *who, expected, process, self.incarnation, tuple(self.slots)))
 
     def take(self, frame: bytes) -> bool:
-        """Read a frame of the controller; whether it has brought a new directive."""
+        """Process a frame from the controller, and return whether it contained a new desired state."""
         envelope = unpack(frame)
         self.incarnation = envelope.incarnation
         self.reports.acknowledge(envelope.ack)
@@ -130,17 +131,17 @@ class Agent:
         return False
 
     def pass_on(self, now: float) -> None:
-        """As a relay, send what is due."""
+        """If this agent is a relay, forward the messages that are due."""
         if self.relay is not None and now >= self.relay.deadline:
             self.send(0, self.relay.take(time.monotonic()))
 
     def answer(self) -> None:
-        """Obey the newest directive, and say so."""
-        self.obey(self.directive)
+        """Apply the newest desired state, and report the changes or acknowledge it."""
+        self.reconcile(self.directive)
         if not self.flush():
             self.send(0, Acknowledge())
 
-    def obey(self, directive: Directive) -> None:
+    def reconcile(self, directive: Directive) -> None:
         gate, running, round = Stage.GATE, Stage.RUNNING, directive.round
         if directive.phase is Phase.RUN:
             seated = {seat.slot for seat in directive.seats}
@@ -152,12 +153,12 @@ class Agent:
                 ]
             )
         elif directive.phase is Phase.ABORT:
-            self.step += 1  # equal failures without progress would end the job
+            self.step += 1  # repeated failures without progress would end the job
             inside = [s for s in self.slots if s.stage is running]
             self.report([replace(s, stage=gate, port=PORT, step=self.step, change=s.change + 1) for s in inside])
 
     def fail(self) -> None:
-        """Rank 0 of this agent raises."""
+        """Report an exception in this agent's first rank."""
         slot = self.slots[0]
         fault = Fault(slot.slot, slot.generation, slot.round, FaultKind.EXCEPTION, "injected", error="RuntimeError")
         self.report([replace(slot, fault=fault, step=self.step, change=slot.change + 1)])
@@ -172,14 +173,14 @@ class Agent:
             self.reports.push(encode_body(Report(together)), time.monotonic())
 
     def flush(self) -> bool:
-        """Send what is due; whether anything was."""
+        """Send the reports that are due, and return whether there were any."""
         due = self.reports.due(time.monotonic())
         for seq, body in due:
             self.routed(self.frame(seq, body))
         return bool(due)
 
     def beat(self) -> None:
-        """The heartbeat of ranks that have made a further step, have often saved, and are searched for stragglers."""
+        """Advance one step and send a full-size heartbeat, with checkpoint history and step times."""
         self.step += 1
         step, at = self.step, self.step * STEP_US
         saves = tuple((100 * number, 100 * number) for number in range(SAVES_REMEMBERED))
@@ -198,7 +199,7 @@ class Agent:
 
 
 def new_socket(context: zmq.Context, keys: JobKeys) -> zmq.Socket:
-    """On the wire it is an `AgentSocket`."""
+    """Create a socket with the same wire behaviour as an `AgentSocket`."""
     socket = context.socket(zmq.DEALER)
     set_common_options(socket)
     ping_peer(socket, HEARTBEAT_TIMEOUT_S)
@@ -210,13 +211,13 @@ def new_socket(context: zmq.Context, keys: JobKeys) -> zmq.Socket:
 
 
 class Crowd:
-    """All agents of this process, and what they have in common."""
+    """The agents of this process, with their sockets and event loop."""
 
     agent_type = Agent
 
     def __init__(self, options: argparse.Namespace, events: Events) -> None:
         self.options, self.events = options, events
-        self.told: Counter[tuple[Phase, int]] = Counter()
+        self.received: Counter[tuple[Phase, int]] = Counter()
         endpoint = Endpoint.read(options.run_dir / "endpoint.json")
         assert endpoint is not None, "the controller listens before the agents start"
         self.address = endpoint.address
@@ -225,7 +226,7 @@ class Crowd:
         self.by_descriptor: dict[int, zmq.Socket] = {}
         self.owners: dict[zmq.Socket, Agent] = {}
         self.unread: dict[zmq.Socket, None] = {}
-        """Sockets whose descriptor was readable, or which have sent: it may not tell of what has come, then."""
+        """Sockets to read: those with a readable descriptor, and those that just sent, which can clear that signal."""
         self.routers: dict[Agent, zmq.Socket] = {}
         self.agents = [
             self.agent_type(number, options.ranks_per_agent, endpoint.job, self, options.apart)
@@ -274,7 +275,7 @@ class Crowd:
                 if not (words := os.read(commands, 4096).decode().split()):
                     return
                 for word in words:
-                    self.obey(word)
+                    self.run_command(word)
             self.unread |= dict.fromkeys(self.by_descriptor[descriptor] for descriptor in ready)
             self.serve()
             for agent in self.routers:
@@ -283,7 +284,7 @@ class Crowd:
             self.serve()
 
     def beat_every(self, interval_s: float) -> None:
-        """As if the agents had joined one by one, within one interval."""
+        """Set the heartbeat interval, and stagger heartbeats as if the agents had joined within one interval."""
         self.beat_interval_s = interval_s
         now, wall, apart_s = time.monotonic(), time.time(), interval_s / len(self.agents)
         self.beats = sorted(
@@ -300,14 +301,14 @@ class Crowd:
                 agent.flush()
 
     def serve(self) -> None:
-        """Read and answer."""
+        """Read all pending frames and answer new desired states."""
         while self.unread:
             sockets, self.unread = self.unread, {}
             for agent in [self.owners[socket] for socket in sockets if self.read(socket)]:
                 agent.answer()
 
     def read(self, socket: zmq.Socket) -> bool:
-        """Whether there is a new directive."""
+        """Read all frames from `socket`, and return whether one contained a new desired state."""
         agent, fresh = self.owners[socket], False
         while socket.get(zmq.EVENTS) & READABLE:
             if agent.relay is not None and socket is self.routers[agent]:
@@ -318,13 +319,13 @@ class Crowd:
         return fresh
 
     def count(self, directive: Directive) -> None:
-        """Tell the benchmark when the last agent of this process has got an order."""
+        """Emit an event once every agent of this process has received this phase and round."""
         order = (directive.phase, directive.round)
-        self.told[order] += 1
-        if self.told[order] == len(self.agents):
+        self.received[order] += 1
+        if self.received[order] == len(self.agents):
             self.events.emit("told", phase=directive.phase.value, round=directive.round, agents=len(self.agents))
 
-    def obey(self, command: str) -> None:
+    def run_command(self, command: str) -> None:
         if command == "join":
             for socket, agent in self.owners.items():
                 socket.connect(self.address)
@@ -340,15 +341,15 @@ def main(crowd: type[Crowd] = Crowd) -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--events", type=Path, required=True)
     parser.add_argument("--run-dir", type=Path, required=True)
-    parser.add_argument("--first", type=int, required=True, help="number of this process's first agent")
-    parser.add_argument("--agents", type=int, required=True, help="in this process")
-    parser.add_argument("--expected", type=int, required=True, help="agents in all")
+    parser.add_argument("--first", type=int, required=True, help="index of this process's first agent")
+    parser.add_argument("--agents", type=int, required=True, help="number of agents in this process")
+    parser.add_argument("--expected", type=int, required=True, help="number of agents in the whole job")
     parser.add_argument("--ranks-per-agent", type=int, required=True)
     parser.add_argument("--beat-interval", type=float, required=True)
-    parser.add_argument("--apart", action="store_true", help="a report for each rank")
+    parser.add_argument("--apart", action="store_true", help="send one report per rank")
     options = parser.parse_args()
     ensure_descriptors(8 * options.agents)
-    gc.disable()  # a collection would stop hundreds of agents at once
+    gc.disable()  # a garbage collection would pause hundreds of agents at once
     crowd(options, Events(options.events)).run()
 
 

@@ -1,8 +1,8 @@
-"""What a round costs the controller where its agents do not fit on this machine: for `scale.py`, as one line of JSON.
+"""Measure the controller's cost per round for jobs too large for this machine. Prints one JSON line for `scale.py`.
 
-The controller is the real one, with its codec, sessions, journal and log; the agents are those of `scale_agents.py`.
-Simulated are the socket, which is two queues, and the clock, which stands while anybody works. Agents and controller
-take turns, so the CPU time of the controller is known. A relay has all reports of its group at the same moment.
+The controller is real, including its codec, sessions, journal and log. The agents are those of `scale_agents.py`. The
+socket is replaced by two queues, and the clock advances only between turns. Agents and controller alternate, so the
+controller's CPU time can be measured alone. A relay receives all reports of its group at once.
 """
 
 import argparse
@@ -44,16 +44,16 @@ class SetClock(Clock):
 
 
 class Network:
-    """To the controller it is its `AuthenticatedRouter`."""
+    """Replaces the controller's `AuthenticatedRouter`."""
 
     address = "tcp://127.0.0.1:1"
 
     def __init__(self, agents: int, ranks_per_agent: int, apart: bool) -> None:
         self.refusals: Counter[str] = Counter()
         self.costs: Counter[str] = Counter()
-        everybody = (Agent(number, ranks_per_agent, JOB, self, apart) for number in range(agents))
-        self.agents = {agent.name.encode(): agent for agent in everybody}
-        self._said: list[Received] = []
+        created = (Agent(number, ranks_per_agent, JOB, self, apart) for number in range(agents))
+        self.agents = {agent.name.encode(): agent for agent in created}
+        self._inbox: list[Received] = []
         self._sent: list[tuple[bytes, bytes]] = []
         self._has_sent = trio.Event()
         self._batches, self._unread = trio.open_memory_channel[list[Received]](0)
@@ -72,7 +72,7 @@ class Network:
         self._has_sent.set()
 
     def to_controller(self, agent: Agent) -> Send:
-        return lambda frame: self._said.append(Received(agent.name.encode(), frame))
+        return lambda frame: self._inbox.append(Received(agent.name.encode(), frame))
 
     def to_relay(self, agent: Agent, address: str) -> Send:
         relay = self.agents[address.encode()].relay
@@ -90,19 +90,19 @@ class Network:
             self.agents[peer].answer()
 
     async def turn(self, *, answered: bool = True) -> None:
-        """The controller reads what agents have said; then they read and obey what it has sent."""
+        """Let the controller process the agents' messages, then let the agents process its replies."""
         for agent in self.agents.values():
             agent.pass_on(time.monotonic() + PAUSE_S)
-        said, self._said, self._has_sent = self._said, [], trio.Event()
+        inbox, self._inbox, self._has_sent = self._inbox, [], trio.Event()
         began = time.process_time()
         with trio.fail_after(TURN_S):
-            for first in range(0, len(said) or 1, BATCH):  # an empty batch wakes it
-                await self._batches.send(said[first : first + BATCH])
+            for first in range(0, len(inbox) or 1, BATCH):  # an empty batch wakes the controller
+                await self._batches.send(inbox[first : first + BATCH])
             await (self._has_sent.wait() if answered else trio.testing.wait_all_tasks_blocked())
         self.costs["cpu_ms"] += 1e3 * (time.process_time() - began)
         sent, self._sent = self._sent, []
-        self.costs["messages"] += len(said) + len(sent)
-        self.costs["bytes"] += sum(len(frame) for _, frame in (*said, *sent))
+        self.costs["messages"] += len(inbox) + len(sent)
+        self.costs["bytes"] += sum(len(frame) for _, frame in (*inbox, *sent))
         for peer, frame in sent:
             self._deliver(peer, frame)
 
@@ -111,7 +111,7 @@ class Network:
 
 
 async def play(network: Network, clock: SetClock, rounds: int) -> list[dict[str, float]]:
-    """The costs of each round: in all, and from the fault until the plan has left."""
+    """Return the costs of each round, in total and from the fault until the plan is sent."""
 
     async def enter() -> None:
         await network.turn(answered=False)
@@ -124,7 +124,7 @@ async def play(network: Network, clock: SetClock, rounds: int) -> list[dict[str,
     while not network.runs(0):
         await network.turn()
     await enter()
-    for _ in range(4):  # relays are appointed, open, and are used
+    for _ in range(4):  # time for relays to be assigned, opened and used
         clock.at += SETTLE_S / 2
         await network.turn(answered=False)
     found: list[dict[str, float]] = []
@@ -160,10 +160,10 @@ def main() -> None:
     parser.add_argument("--agents", type=int, required=True)
     parser.add_argument("--ranks-per-agent", type=int, required=True)
     parser.add_argument("--rounds", type=int, required=True)
-    parser.add_argument("--apart", action="store_true", help="a report for each rank")
+    parser.add_argument("--apart", action="store_true", help="send one report per rank")
     parser.add_argument("--relays", action="store_true")
     options = parser.parse_args()
-    gc.disable()  # it would walk through the agents at the controller's expense
+    gc.disable()  # collecting the agents' objects would count as controller CPU time
     with tempfile.TemporaryDirectory(prefix="perdure-scale-") as folder:
         print(json.dumps(trio.run(simulate, options, Path(folder))))
 

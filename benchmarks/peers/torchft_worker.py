@@ -1,7 +1,7 @@
-"""One replica group of one process under torchft: an all-reduce of gradients, and a commit, every 20 ms.
+"""A single-process replica group under torchft that all-reduces gradients and commits every 20 ms.
 
-torchft has no rounds. The last replica dies after its first second of commits; what is measured is the survivors' next
-commit without it.
+torchft has no rounds. The last replica is killed after one second of commits. The benchmark measures the time until the
+survivors' next commit without it.
 """
 
 import argparse

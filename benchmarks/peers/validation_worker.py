@@ -1,9 +1,8 @@
-"""What it costs a training loop to have its results checked while nothing is wrong: perdure and Megatron-LM's rerun
-state machine in turns, in the same processes.
+"""Worker for `validation.py`: alternates the result checks of perdure and Megatron-LM in a healthy job.
 
-Steps are empty but for their checks, so what they take is that cost: the states that are kept to run a step again, the
-checks of each microbatch, and the ranks' agreement. Figures are those of rank 0, in microseconds: the median time of a
-step in each block, and the processor time of a step, which other processes on the machine hardly change.
+Steps contain only the checks, so their duration is the overhead: saving the state for a rerun, checking each
+microbatch, and agreeing between ranks. Rank 0 reports, in microseconds per step and for each block, the median wall
+time and the CPU time, which is barely affected by other processes.
 """
 
 import argparse
@@ -30,7 +29,7 @@ Step = Callable[[], None]
 
 
 class Layer(nn.Module):
-    """With the parameters and the buffer of a transformer's, in small: their size costs nothing here."""
+    """Has the parameters and buffer of a transformer layer, but tiny, because their size does not affect the checks."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -52,8 +51,8 @@ def replayable(round: perdure.Round) -> Step:
     return step
 
 
-def loop_like_megatron_s(module: Any) -> Step:
-    """As its `train_step` and `loss_func` call it: each loss is checked for NaN and for infinity."""
+def megatron_style_step(module: Any) -> Step:
+    """Return a step that checks each loss for NaN and infinity, like Megatron's `train_step` and `loss_func`."""
     module.initialize_rerun_state_machine(mode=module.RerunMode.VALIDATE_RESULTS)
     machine = module.get_rerun_state_machine()
     data, loss = module.RerunDataIterator(iter(count())), torch.tensor(2.0)
@@ -70,7 +69,7 @@ def loop_like_megatron_s(module: Any) -> Step:
 
 
 def import_megatron(folder: str) -> Any:
-    """Its module, on processors: its tensors go to the CPU, and there are no random numbers of a device to be kept."""
+    """Import Megatron's rerun state machine, patched to use CPU tensors and no CUDA RNG state."""
     sys.path.insert(0, folder)
     from megatron.core import rerun_state_machine as megatron
 
@@ -88,7 +87,7 @@ def import_megatron(folder: str) -> Any:
 
 
 def measure(steps: dict[str, Step], blocks: int, calls: int) -> Iterator[dict[str, tuple[float, float]]]:
-    """Time and processor time of a step, by the side."""
+    """Yield each side's wall time and CPU time per step, for each block."""
     for block in range(blocks + 1):
         found: dict[str, tuple[float, float]] = {}
         for name, step in steps.items():
@@ -99,16 +98,16 @@ def measure(steps: dict[str, Step], blocks: int, calls: int) -> Iterator[dict[st
                 step()
                 spent.append(perf_counter_ns() - began)
             found[name] = statistics.median(spent) / 1000, (process_time_ns() - worked) / calls / 1000
-        if block:  # the first one warms up
+        if block:  # the first block is a warm-up
             yield found
 
 
 @perdure.resilient
 def train(round: perdure.Round, options: argparse.Namespace) -> None:
     dist.init_process_group("gloo")
-    steps = {"replayable": replayable(round), "drop-in": loop_like_megatron_s(ours_for_megatron)}
+    steps = {"replayable": replayable(round), "drop-in": megatron_style_step(ours_for_megatron)}
     if options.megatron:
-        steps["megatron"] = loop_like_megatron_s(import_megatron(options.megatron))
+        steps["megatron"] = megatron_style_step(import_megatron(options.megatron))
     found = list(measure(steps, options.blocks, options.calls))
     if round.rank == 0:
         options.out.write_text(json.dumps(found))
@@ -119,8 +118,8 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--out", type=Path, required=True)
     parser.add_argument("--blocks", type=int, required=True)
-    parser.add_argument("--calls", type=int, required=True, help="steps of each side in a block")
-    parser.add_argument("--megatron", default="", help="folder that has megatron-core")
+    parser.add_argument("--calls", type=int, required=True, help="steps per side in each block")
+    parser.add_argument("--megatron", default="", help="directory with megatron-core")
     options = parser.parse_args()
     torch.set_num_threads(1)
     train(options)

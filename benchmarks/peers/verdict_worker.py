@@ -1,6 +1,7 @@
-"""Three results of rank 1 are wrong: once, on one device, and everywhere. Before that a rank fails in the plain way.
+"""Worker for `validation.py`: after an ordinary fault, rank 1 produces three corrupted results.
 
-Each round begins with the step at which the last one ended, as if there were a checkpoint of every step.
+The first occurs once, the second on one device, and the third on every device. Each round resumes at the step where the
+previous one ended, as if every step were checkpointed.
 """
 
 import argparse
@@ -16,7 +17,7 @@ import perdure
 
 STEP_S = 0.1
 FAILS, ONCE, ON_ONE_DEVICE, EVERYWHERE = 3, 6, 9, 12
-"""Steps."""
+"""The step of each injected fault."""
 
 
 def is_wrong(step: int, runs: int, slot: str) -> bool:
@@ -28,7 +29,7 @@ def train(round: perdure.Round, events: Events, begin: dict[str, int]) -> None:
     slot = os.environ["PERDURE_SLOT"].rpartition("/")[2]
     dist.init_process_group("gloo")
     furthest = torch.tensor(begin["step"])
-    dist.all_reduce(furthest, op=dist.ReduceOp.MAX)  # a reserve has not seen any
+    dist.all_reduce(furthest, op=dist.ReduceOp.MAX)  # a hot spare does not know the current step
     data = iter(range(1_000_000))
     for step in range(int(furthest), 2 * EVERYWHERE):
         begin["step"] = step
@@ -36,7 +37,7 @@ def train(round: perdure.Round, events: Events, begin: dict[str, int]) -> None:
         if step == FAILS and round.index == 0:
             begin["step"] += 1
             if round.rank == 1:
-                raise OSError("as any other fault")
+                raise OSError("ordinary fault")
         for runs, _ in enumerate(round.replayable(step, data, torch.nn.Module()), 1):
             time.sleep(STEP_S)
             wrong = round.rank == 1 and is_wrong(step, runs, slot)

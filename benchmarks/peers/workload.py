@@ -1,4 +1,4 @@
-"""The training function that every system with rounds is measured with, so that they differ in nothing else."""
+"""The training function shared by all systems that have rounds, so that the systems differ in nothing else."""
 
 import argparse
 import os
@@ -19,7 +19,7 @@ Ping = Callable[[], None]
 
 
 class Place(NamedTuple):
-    """Where a worker stands in a round."""
+    """A worker's round, rank and world size."""
 
     round: int
     rank: int
@@ -30,13 +30,13 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--events", type=Path, required=True)
     parser.add_argument("--fault", choices=["exception", "sigkill", "hang"], required=True)
     parser.add_argument("--fault-rank", type=int, required=True)
-    parser.add_argument("--faults", type=int, required=True, help="rounds that end with a fault; the next one returns")
-    parser.add_argument("--quiet", type=float, required=True, help="seconds before a fault, and up to twice that")
-    parser.add_argument("--age", type=float, required=True, help="further seconds before the first fault")
+    parser.add_argument("--faults", type=int, required=True, help="number of rounds that end with a fault")
+    parser.add_argument("--quiet", type=float, required=True, help="train for 1 to 2 times this many seconds per round")
+    parser.add_argument("--age", type=float, required=True, help="additional seconds before the first fault")
 
 
 def work(place: Place, options: argparse.Namespace, events: Events, ping: Ping, store: dist.Store | None) -> None:
-    """One round: join, do one collective, and train until a fault ends it; or return, if no fault is left."""
+    """Run one round: join, run one collective, and train until the fault. Return if no faults are left."""
     stamp = {"round": place.round, "rank": place.rank, "world_size": place.world_size}
     events.emit("enter", **stamp)
     if store is None:
@@ -52,7 +52,7 @@ def work(place: Place, options: argparse.Namespace, events: Events, ping: Ping, 
         events.emit("return", **stamp)
         return
 
-    # Every rank must be past the collective before one fails; the random part meets a poll at any phase.
+    # Let every rank finish the collective first. The random delay avoids a fixed phase relative to polling loops.
     quiet_until = time.monotonic() + options.quiet * (1.0 + random.Random(place.round).random())
     quiet_until += options.age if place.round == 0 else 0.0
     failing = place.rank == options.fault_rank
@@ -69,5 +69,5 @@ def fail(fault: str) -> None:
         raise RuntimeError("injected")
     if fault == "sigkill":
         os.kill(os.getpid(), signal.SIGKILL)
-    while True:  # a hang: the interpreter runs on, nothing reports progress
+    while True:  # hang: the interpreter keeps running but reports no progress
         time.sleep(0.005)

@@ -1,4 +1,4 @@
-"""The benchmarks run, and say what they found in the agreed form. How fast anything is, is not tested."""
+"""The benchmarks run and produce output in the expected format. Speed is not tested."""
 
 import importlib.util
 import json
@@ -41,24 +41,24 @@ def check_result(output: str, benchmark: str) -> list[dict[str, Any]]:
     return result["rows"]
 
 
-@pytest.mark.parametrize(("options", "speakers"), [((), 300), (("--relays",), 2 * 5)])
-def test_a_round_costs_five_messages_for_each_agent(options: tuple[str, ...], speakers: int) -> None:
-    """Abort, left, plan, entered and its acknowledgement; and the fault. A relay counts for itself and its group."""
+@pytest.mark.parametrize(("options", "senders"), [((), 300), (("--relays",), 2 * 5)])
+def test_a_round_costs_five_messages_for_each_agent(options: tuple[str, ...], senders: int) -> None:
+    """Abort, idle report, plan, entry report and acknowledgement, plus one fault report. A relay counts twice."""
     done = run("peers/scale_simulated.py", "--agents=300", "--ranks-per-agent=8", "--rounds=2", *options)
     assert done.returncode == 0, done.stderr
     costs = json.loads(done.stdout)
-    assert (costs["messages"], costs["messages_to_plan"]) == (5 * speakers + 1, 3 * speakers + 1)
+    assert (costs["messages"], costs["messages_to_plan"]) == (5 * senders + 1, 3 * senders + 1)
 
 
 @pytest.mark.parametrize("script", SCRIPTS)
-def test_every_benchmark_explains_itself(script: str) -> None:
+def test_every_benchmark_has_help(script: str) -> None:
     shown = run(script, "--help")
     assert shown.returncode == 0
     assert "--json" in shown.stdout
     assert "--quick" in shown.stdout
 
 
-def test_quick_changes_defaults_and_nothing_that_was_asked_for(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_quick_changes_defaults_but_not_explicit_options(monkeypatch: pytest.MonkeyPatch) -> None:
     parser = harness().argument_parser("")
     parser.add_argument("--runs", type=int, default=20)
     parser.add_argument("--ranks", type=int, default=1024)
@@ -67,7 +67,7 @@ def test_quick_changes_defaults_and_nothing_that_was_asked_for(monkeypatch: pyte
     assert (options.runs, options.ranks) == (1, 8)
 
 
-def test_a_ratio_says_how_many_times_better_ours_is() -> None:
+def test_ratio_is_the_peer_median_divided_by_ours() -> None:
     row = harness().Row("exception ranks=2", "restart", "ms", [10.0, 20.0, 30.0], [400.0, 100.0], "peer 1.0").as_dict()
     assert row["ours"] == 20.0
     assert row["peer"] == 250.0
@@ -89,7 +89,7 @@ def test_a_job_leaves_neither_processes_nor_files() -> None:
 
 
 def test_a_recovery_is_measured_hop_by_hop(tmp_path: Path) -> None:
-    """One job on our side, without a peer: the workers' events add up to a recovery."""
+    """Runs one perdure job without a peer and checks the order of the traced calls."""
     done = run("trace.py", "--quick", "--json", "--reserves=0", f"--svg={tmp_path / 'trace.svg'}")
     assert done.returncode == 0, done.stderr
     (row,) = check_result(done.stdout, "trace")

@@ -1,4 +1,4 @@
-"""The checkpoint benchmark runs small, and says what it found in the agreed form. Speed is not tested."""
+"""The checkpoint benchmark runs at a small size and produces output in the expected format. Speed is not tested."""
 
 import json
 import os
@@ -14,7 +14,7 @@ ROW_FIELDS = {"case", "metric", "unit", "ours", "peer", "peer_name", "ratio", "r
 CASE = "ranks=1 8 MiB"
 
 
-pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("benchmark")]  # one run for all of them
+pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("benchmark")]  # the tests share one run
 
 
 def run(tmp_path: Path, *arguments: str, program: str = "checkpoint.py") -> subprocess.CompletedProcess[str]:
@@ -33,21 +33,21 @@ def result(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Any]:
     return json.loads(done.stdout)
 
 
-def test_it_explains_itself(tmp_path: Path) -> None:
+def test_help_lists_all_options(tmp_path: Path) -> None:
     shown = run(tmp_path, "--help")
     assert shown.returncode == 0
     for option in ("--json", "--quick", "--ranks", "--size-mb", "--saves", "--methods", "--parts", "--tier"):
         assert option in shown.stdout
 
 
-def test_publishing_is_measured(tmp_path: Path) -> None:
+def test_commit_is_measured(tmp_path: Path) -> None:
     done = run(tmp_path, "--json", "--ranks", "12", "--runs", "2", program="checkpoint_publish.py")
     assert done.returncode == 0, done.stderr
     assert list(tmp_path.iterdir()) == [], "the benchmark left files"
     assert [(row["unit"], row["runs"]) for row in json.loads(done.stdout)["rows"]] == [("s", 2), ("s", 2), ("MiB", 2)]
 
 
-def test_nothing_fails_and_all_rows_have_the_agreed_form(result: dict[str, Any]) -> None:
+def test_no_method_fails_and_all_rows_have_the_expected_fields(result: dict[str, Any]) -> None:
     assert result["benchmark"] == "checkpoint"
     assert result["failures"] == []
     assert {"cpus", "python", "packages"} <= set(result["machine"])
@@ -55,7 +55,7 @@ def test_nothing_fails_and_all_rows_have_the_agreed_form(result: dict[str, Any])
         assert set(row) >= ROW_FIELDS
         assert row["case"] == CASE
         assert len(row["ours_spread"]) == len(row["peer_spread"]) == 2
-        assert row["ours"] > 0 or row["metric"] == "lost"  # an excess over a base that drifts
+        assert row["ours"] > 0 or row["metric"] == "lost"  # `lost` can be negative because the baseline drifts
 
 
 def test_every_part_is_compared_with_the_machine_with_each_peer_and_with_the_best(result: dict[str, Any]) -> None:

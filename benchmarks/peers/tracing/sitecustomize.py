@@ -1,6 +1,6 @@
-"""Stamps the hops of a recovery for `trace.py`, in every Python of a job that has this folder in its PYTHONPATH.
+"""Times the steps of a recovery for `trace.py`, in every Python process with this directory on its PYTHONPATH.
 
-The functions are wrapped when their modules are imported, so perdure itself has no stamps and pays for none.
+Functions are wrapped when their modules are imported, so perdure itself has no tracing code or overhead.
 """
 
 import functools
@@ -41,7 +41,7 @@ HOPS = {
         "all_reduce": "all_reduce",
     },
 }
-"""What a function does, by its module and name."""
+"""The label of each traced function, by module and qualified name."""
 
 _file = os.open(os.environ["TRACE_FILE"], os.O_WRONLY | os.O_APPEND)
 
@@ -69,7 +69,7 @@ def stamped(function: Callable[..., Any], hop: str) -> Callable[..., Any]:
 
 
 class Stamper:
-    """A finder of modules."""
+    """An import hook that wraps the functions in `HOPS`."""
 
     def find_spec(self, name: str, path: Sequence[str] | None, target: ModuleType | None = None) -> ModuleSpec | None:
         spec = PathFinder.find_spec(name, path, target) if name in HOPS else None

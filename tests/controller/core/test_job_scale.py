@@ -201,12 +201,12 @@ def test_the_end_waits_for_copies_that_a_lost_reserve_had_though_they_are_sought
     storms = benchmark("storms")
     crowd = storms.running(126, active_world_size=1_000, **storms.SAVING)
     crowd.take(storms.shards(crowd, 1, Tier.LOCAL))
-    crowd.take([*storms.depots_obey(crowd), LinkLost(crowd.agents[-1], dead=True)])
+    crowd.take([*storms.daemons_finish(crowd), LinkLost(crowd.agents[-1], dead=True)])
     crowd.take([*crowd.change(stage=Stage.RETURNED), *crowd.change(stage=Stage.GONE, exit=ExitRecord(0))])
     assert (crowd.job.state.phase, crowd.job.state.saves.copying.total()) == (JobPhase.RELEASED, 0)
     crowd.take(crowd.wait(1.0))
     assert crowd.job.state.saves.copying.total() == 8
-    crowd.take(storms.depots_obey(crowd))
+    crowd.take(storms.daemons_finish(crowd))
     assert crowd.job.state.phase is JobPhase.ENDED
 
 
@@ -220,9 +220,9 @@ def test_a_drain_waits_for_copies_that_were_put_off_whoever_stays_away(away: int
     saved = zip(crowd.hellos(), storms.shards(crowd, 1, Tier.LOCAL), strict=False)
     crowd.take([Opened("job", 1, 2, 100 + away, crowd.settings)])
     crowd.take([Attached(msgspec.structs.replace(hello, saves=each.reports)) for hello, each in saved])
-    crowd.take(storms.depots_obey(crowd))
+    crowd.take(storms.daemons_finish(crowd))
     assert job.phase is JobPhase.COMPLETING
     crowd.take(crowd.wait(1.0))
-    crowd.take(storms.depots_obey(crowd))
+    crowd.take(storms.daemons_finish(crowd))
     assert job.phase is JobPhase.PLANNING
     assert all(len(set(nodes) - {"n0003"}) >= 2 for nodes in job.saves.last_local.local.holders.values())
