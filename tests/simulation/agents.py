@@ -1,4 +1,4 @@
-"""A simulated agent: the real agent machine, its processes, and the session logic of its link."""
+"""A simulated agent: the real `AgentMachine` with simulated rank processes and a simulated controller connection."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ HELLO_AGAIN_S = 1.0
 
 
 class SimAgent:
-    """One agent process and its trainers."""
+    """One agent process and its ranks."""
 
     def __init__(self, world: World, name: AgentName, node: str, slots: int, number: int) -> None:
         self.world = world
@@ -65,7 +65,7 @@ class SimAgent:
         self.machine = AgentMachine(name, JobTerms("job", world.settings), slots, plain=world.plain)
         self.ranks: dict[Slot, SimRank] = {}
         self._starting: dict[Slot, Spawn] = {}
-        """Programs on their way; one that is killed now is never started."""
+        """Unmodified scripts that are about to start. Killing one at this point cancels its start."""
         self.alive = True
         self.left: Leave | None = None
         self.parted = False
@@ -165,7 +165,7 @@ class SimAgent:
             )
 
     def _located(self, action: LocateRank) -> None:
-        """Stacks are printed also by a rank that is stuck; one that is frozen prints none."""
+        """Report the rank's stacks. A rank stuck in a C call still prints them; a suspended one does not."""
         rank = self.ranks[action.slot]
         if self.alive and rank.alive and rank.generation == action.generation:
             place = Position(trouble="is stopped") if rank.hang is Hang.FROZEN else Position("train.py:7", "step")
@@ -207,7 +207,7 @@ class SimAgent:
             self._do(self.machine.stop(code, reason, self.clock.now))
 
     def die(self) -> None:
-        """The agent process ends, and its guard ends what it had started."""
+        """End the agent process. Its guard process kills the ranks."""
         self.alive = False
         self.disconnect()
         for rank in self.ranks.values():
@@ -240,7 +240,7 @@ class SimAgent:
         self._say_hello(self.session)
 
     def disconnect(self) -> None:
-        """This end learns that the connection is gone."""
+        """Handle the loss of the connection on the agent's side."""
         if self.connection is None:
             return
         self.connection.open = False

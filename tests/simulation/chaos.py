@@ -1,4 +1,4 @@
-"""A world and its misfortunes, drawn from one seed."""
+"""Generates a simulated job and a sequence of faults from one seed."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ END_WITHIN_S = 400.0
 
 
 def draw_world(seed: int, *, plain: bool = False, tracing: bool = False) -> World:
-    """A small job: one to four nodes, with or without reserves, budgets, respawn, a second function."""
+    """Return a random job of up to three nodes, varying hot spares, budgets, respawn and the number of functions."""
     world_seed = seed * 7919 + 1
     chance = Random(world_seed)
     per_node = chance.choice((1, 1, 2))
@@ -51,7 +51,7 @@ def draw_world(seed: int, *, plain: bool = False, tracing: bool = False) -> Worl
 
 
 def draw_checkpoints(seed: int) -> dict[str, object]:
-    """Every second job has checkpoints, on both tiers."""
+    """Return checkpoint settings: both tiers for half of the seeds, and no checkpoints for the rest."""
     chance = Random(-seed)
     if chance.random() < 0.5:
         return {}
@@ -67,7 +67,7 @@ def draw_checkpoints(seed: int) -> dict[str, object]:
 
 
 def misfortune(world: World) -> None:
-    """One thing goes wrong."""
+    """Inject one random fault."""
     chance = world.clock.chance
     ranks, agents = world.ranks(), world.living()
     if not ranks or not agents or world.over:
@@ -105,12 +105,12 @@ def slow_down(world: World, rank: SimRank) -> None:
 
 
 def stop(agent: SimAgent) -> None:
-    """SIGTERM."""
+    """Send SIGTERM to the agent."""
     agent.stop(143, f"SIGTERM to {agent.name}")
 
 
 def operate(world: World, rank: SimRank) -> None:
-    """Its owner asks something of the job."""
+    """Send a random operator request to the controller."""
     chance, controller = world.clock.chance, world.controller
     if controller.up and controller.finished is None:
         action = chance.choice((Action.DRAIN, Action.RELOAD, Action.GROW))
@@ -133,11 +133,11 @@ MISFORTUNES: list[tuple[Callable[[World, SimRank, SimAgent], None], float]] = [
     (lambda world, rank, agent: stop(agent), 0.5),
     (lambda world, rank, agent: operate(world, rank), 1.5),
 ]
-"""What may go wrong, and how often compared with the others."""
+"""The possible faults and their relative weights."""
 
 
 def run_in_vain(seed: int) -> World:
-    """A job that never gets beyond step 30, and in which something goes wrong in every round."""
+    """Run a job that never passes step 30 and has a fault in every round."""
     chance = Random(seed)
     layout = [chance.randint(1, 3)] * chance.randint(1, 4)
     reserves = chance.choice((None, max(1, sum(layout) - layout[0])))
@@ -169,7 +169,7 @@ IN_VAIN: list[Callable[[World, SimRank, SimAgent], None]] = [
 
 
 def run_seed(seed: int, *, plain: bool = False, power_cuts: bool = False, tracing: bool = False) -> World:
-    """The whole life of one job. Raises AssertionError if an invariant breaks."""
+    """Run one job from start to end. Raises AssertionError if an invariant is violated."""
     world = draw_world(seed, plain=plain, tracing=tracing)
     world.power_cuts = 0.7 if power_cuts else 0.0
     chance = world.clock.chance
@@ -185,10 +185,10 @@ def run_seed(seed: int, *, plain: bool = False, power_cuts: bool = False, tracin
             world.run(chance.choice((0.0, 0.001, 0.05, 0.5, 3.0, 8.0)))
         if world.living() and chance.random() < 0.3:
             stop(chance.choice(world.living()))
-        world.run(chance.choice((0.0, 60.0)))  # the end itself may fall into bad times, too
+        world.run(chance.choice((0.0, 60.0)))  # the job may also end while faults continue
         world.run_to_the_end(END_WITHIN_S)
     except AssertionError as error:
         options = " --plain" * plain + " --power-cuts" * power_cuts
         command = f"python -m tests.simulation.run_seed{options} {seed}"
-        raise AssertionError(f"seed {seed}: {error}\nto see the whole story: {command}\n{world.script()}") from error
+        raise AssertionError(f"seed {seed}: {error}\nto see the full trace: {command}\n{world.script()}") from error
     return world

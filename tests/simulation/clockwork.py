@@ -1,15 +1,15 @@
-"""Simulated time: a heap of things to do, and one source of chance. The same seed gives the same world, to the bit."""
+"""Simulated time: a heap of scheduled actions and one random generator. A seed fully determines a run."""
 
 import heapq
 from collections.abc import Callable
 from random import Random
 
 EVENT_LIMIT = 400_000
-"""A world that takes more steps than this runs in circles."""
+"""A simulation that takes more steps than this is assumed to be in a livelock."""
 
 
 class Clockwork:
-    """now: seconds since the world began. trace: what happened, if anybody wants to read it."""
+    """The scheduler. `now` is in seconds since the start; `trace` logs the events if tracing is enabled."""
 
     def __init__(self, seed: int, *, tracing: bool = False) -> None:
         self.now = 0.0
@@ -28,13 +28,13 @@ class Clockwork:
         heapq.heappush(self._heap, (max(when, self.now), self._count, action))
 
     def step(self, until: float) -> bool:
-        """Do the next thing; False if there is none before `until`."""
+        """Run the next action. Return False if there is none before `until`."""
         if not self._heap or self._heap[0][0] > until:
             self.now = max(self.now, until)
             return False
         self.now, _, action = heapq.heappop(self._heap)
         self.steps += 1
-        assert self.steps < EVENT_LIMIT, f"more than {EVENT_LIMIT} steps: something runs in circles"
+        assert self.steps < EVENT_LIMIT, f"more than {EVENT_LIMIT} steps: livelock"
         action()
         return True
 
@@ -44,7 +44,7 @@ class Clockwork:
 
 
 class Alarm:
-    """One pending call that can be moved: the way in which a sans-IO machine is served with `deadline` and `tick`."""
+    """A timer that can be rescheduled, used to drive a sans-IO state machine through `deadline` and `tick`."""
 
     def __init__(self, clock: Clockwork, action: Callable[[], None]) -> None:
         self._clock = clock

@@ -1,4 +1,4 @@
-"""What must hold after every event, whatever happened. The simulation knows the truth; the supervisors only guess."""
+"""Invariants checked after every event, against the simulation's true state, which controller and agents cannot see."""
 
 from __future__ import annotations
 
@@ -15,11 +15,11 @@ if TYPE_CHECKING:
     from .world import World
 
 WAITING = frozenset({JobPhase.FORMING, JobPhase.PLANNING, JobPhase.COMPLETING, JobPhase.ABORTING, JobPhase.STOPPING})
-"""Phases that end by themselves or by a timer."""
+"""Phases that wait for something, and so must have a timeout."""
 
 
 def check_job(world: World) -> None:
-    """Called by the controller after every event."""
+    """Check all job invariants. The simulated controller calls this after every event."""
     job, deadline = world.controller.job.state, world.controller.job.deadline()
     may_take_its_time = world.plain and job.phase is JobPhase.COMPLETING
     if job.phase in WAITING and not may_take_its_time:
@@ -40,7 +40,7 @@ def check_job(world: World) -> None:
 
 
 def check_plan(world: World) -> None:
-    """A new round: ranks are 0..n-1, nobody sits twice, and it is the next one."""
+    """Check a new round: it has the next index, its ranks are 0..n-1, and no process has two ranks."""
     round = world.controller.job.state.round
     assert sorted(round.seats) == list(range(round.size))
     assert len(
@@ -66,7 +66,7 @@ def check_plan(world: World) -> None:
 
 
 def check_indexes(world: World) -> None:
-    """What is kept up to spare a look at everybody is what that look would find."""
+    """Check that the incrementally maintained indexes match a full scan."""
     job = world.controller.job.state
     roster, slots = job.roster, list(job.roster.slots())
     counted = {(record, standing) for standing, records in roster.census.of.items() for record in records}
@@ -80,7 +80,7 @@ def check_indexes(world: World) -> None:
 
 
 def check_budget(world: World) -> None:
-    """Counts never go down, whoever leads, and a job does not go on beyond them."""
+    """Check that fault counts never decrease, even across a failover, and that the job stays within its budgets."""
     job = world.controller.job.state
     count = job.budget.rank_faults
     assert count >= world.rank_faults, f"{count} rank faults after {world.rank_faults}"
@@ -94,7 +94,7 @@ def check_budget(world: World) -> None:
 
 
 def check_entered(world: World, entering: SimRank) -> None:
-    """A process runs the function: in the present round, as everybody else, but for who is out of reach."""
+    """Check that a rank enters the current round, and that no rank that the controller relies on runs an older one."""
     job = world.controller.job.state
     if stands_by_the_job(world, entering.agent, entering):
         assert entering.round == job.round.index, f"{entering} runs round {entering.round}, the job {job.round.index}"
@@ -108,7 +108,7 @@ def check_entered(world: World, entering: SimRank) -> None:
 
 
 def check_stopped(world: World, leaving: SimRank, passed: int | None) -> None:
-    """All ranks that leave because the job is to stop leave after the same step, which none has passed before."""
+    """Check that in a graceful stop all ranks leave after the same step, which none had passed when it was held."""
     step = world.stops.setdefault(leaving.round, leaving.step)
     assert leaving.step == step, f"{leaving} leaves after step {leaving.step}, another one after {step}"
     assert passed is not None, f"{leaving} left, and was never held"
@@ -116,7 +116,7 @@ def check_stopped(world: World, leaving: SimRank, passed: int | None) -> None:
 
 
 def stands_by_the_job(world: World, agent: SimAgent, rank: SimRank) -> bool:
-    """Whether the controller counts on this process: it has never given up its agent, nor condemned it."""
+    """Whether the controller relies on this process: its agent was never declared lost and its slot counts as alive."""
     record = world.controller.job.state.roster.agents.get(agent.name)
     if record is None or record.process != agent.process or record.lost or was_lost(world, agent):
         return False
@@ -125,7 +125,7 @@ def stands_by_the_job(world: World, agent: SimAgent, rank: SimRank) -> bool:
 
 
 def was_lost(world: World, agent: SimAgent) -> bool:
-    """Its agent was given up at some time, so it may still have to hear of what came after."""
+    """Whether the agent was ever declared lost, in which case it may not know about later rounds yet."""
     return any(
         said.event in ("agent_lost", "node_lost") and f"agent {agent.name} " in said.text
         for said in world.controller.log
@@ -133,7 +133,7 @@ def was_lost(world: World, agent: SimAgent) -> bool:
 
 
 def may_be_killed(world: World, agent: SimAgent, rank: SimRank, why: str) -> None:
-    """Nobody healthy is killed before the job is over."""
+    """Check that no healthy rank is killed before the job ends, unless an operator asked for it."""
     over = agent.machine.directive.phase is Phase.END
     wanted = "by ada" in why or why == "a new process is to take its place"
     assert over or rank.sick or wanted, f"{rank} is healthy ({rank.place.value}) and is killed: {why}"

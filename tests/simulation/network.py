@@ -1,7 +1,7 @@
-"""A network between agents and the controller that loses, doubles, reorders, delays, breaks and parts.
+"""A simulated network that drops, duplicates, reorders and delays frames, breaks connections and partitions.
 
-As with TCP, nothing of an earlier connection arrives in a later one. Within a connection everything may happen to a
-frame: that is harsher than TCP, but a full queue does lose frames, and what is above must not count on more.
+As with TCP, no frame of an earlier connection arrives on a later one. Within a connection this network is less reliable
+than TCP, because a full ZeroMQ queue does drop frames and the protocol must not assume more.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from .clockwork import Clockwork
 
 @dataclass
 class Weather:
-    """Chances per frame. All zero: a calm network."""
+    """Probabilities per frame. All zero means a reliable network."""
 
     lost: float = 0.0
     doubled: float = 0.0
@@ -22,7 +22,7 @@ class Weather:
 
 
 class Connection:
-    """One connect of one agent. Either end may be told of its end later than the other."""
+    """One connection of one agent. Its two ends may detect a disconnect at different times."""
 
     def __init__(self, clock: Clockwork, weather: Weather) -> None:
         self.open = True
@@ -32,7 +32,7 @@ class Connection:
         self._free = {"up": 0.0, "down": 0.0}
 
     def carry(self, way: str, frame: bytes, deliver: Callable[[bytes], None]) -> None:
-        """Deliver `frame` later, or never, or twice."""
+        """Deliver `frame` after a delay, or drop or duplicate it."""
         chance, weather = self._clock.chance, self._weather
         if not self.open or self.parted or chance.random() < weather.lost:
             return
@@ -40,7 +40,7 @@ class Connection:
         for _ in range(copies):
             delay = chance.uniform(0.0002, 0.002)
             if chance.random() < weather.late:
-                delay += chance.uniform(0.01, 3.0)  # and others overtake it
+                delay += chance.uniform(0.01, 3.0)  # later frames overtake this one
                 when = self._clock.now + delay
             else:
                 when = self._free[way] = max(self._free[way], self._clock.now + delay)

@@ -1,4 +1,4 @@
-"""A simulated program without a resilient function: it runs from its start on, in one round, and its end tells all."""
+"""A simulated unmodified script: each process runs a single round and reports only through its exit."""
 
 from __future__ import annotations
 
@@ -14,11 +14,11 @@ if TYPE_CHECKING:
 
 TRACEBACK = 'Traceback (most recent call last):\n  File "/me/train.py", line 7, in <module>\n'
 ENDS_AFTER_SIGTERM = (-15, 0, 143, 1)
-"""It has no handler, saves and leaves, or fails while it does so."""
+"""Exit codes after SIGTERM: no handler, a clean exit after saving (0 or 143), or a failure while saving."""
 
 
 class SimProgram(SimRank):
-    """One process of such a program."""
+    """One process of an unmodified script."""
 
     def __init__(self, agent: SimAgent, slot: Slot, generation: int, environ: dict[str, str]) -> None:
         super().__init__(agent, slot, generation)
@@ -29,7 +29,7 @@ class SimProgram(SimRank):
         self._schedule_return()
 
     def _started(self) -> None:
-        """It comes to no gate."""
+        """Do nothing, because an unmodified script never waits at the restart barrier."""
 
     def progress(self) -> RankProgress:
         return RankProgress(None, None, 0.0)
@@ -37,7 +37,7 @@ class SimProgram(SimRank):
     def _return(self, index: int) -> None:
         if self.place is Place.INSIDE and self.hang is None:
             self.walk()
-            self.place = Place.RETURNED  # its end breaks nobody's round
+            self.place = Place.RETURNED  # so that the exit causes no peer errors
             self.die(0)
 
     def raise_error(self, error: str = "ValueError", *, peer_error: bool = False) -> None:
@@ -53,9 +53,9 @@ class SimProgram(SimRank):
             self.die(code)
 
     def hang_up(self, kind: Hang) -> None:
-        """Nobody could see it: a program that gives no sign is not judged."""
+        """Do nothing, because hangs of a script that reports no progress cannot be detected."""
 
     def terminated(self) -> None:
-        """It got SIGTERM, and after its grace SIGKILL."""
+        """Exit after SIGTERM, within the grace period."""
         self.place = Place.RETURNED if self.place is Place.INSIDE else self.place
         self.die(self.clock.chance.choice(ENDS_AFTER_SIGTERM))

@@ -1,5 +1,7 @@
-"""A simulated trainer process: start-up, gate, function, and every way to break. It obeys what its agent says, as the
-worker runtime does, and knows the truth about itself, against which the supervisors' verdicts are checked.
+"""A simulated rank process: startup, restart barrier, training function and every kind of failure.
+
+It follows its agent's commands as the worker runtime does. The decisions of controller and agents are checked against
+its true state.
 """
 
 from __future__ import annotations
@@ -45,7 +47,12 @@ class Place(Enum):
 
 
 class Hang(Enum):
-    """livelock: Python runs, no ping; comes when interrupted. stuck: a C call, does not come. frozen: SIGSTOP."""
+    """Kinds of hang.
+
+    livelock: Python keeps running but does not ping; the rank can be interrupted.
+    stuck: blocked in a C call; the rank cannot be interrupted.
+    frozen: suspended by SIGSTOP.
+    """
 
     LIVELOCK = "livelock"
     STUCK = "stuck"
@@ -53,7 +60,7 @@ class Hang(Enum):
 
 
 class SimRank:
-    """One process. `sick`: it may rightly be killed. `slow_s`: how long it takes to leave the function."""
+    """One rank process. `sick` means that killing it is justified; `slow_s` is its time to leave the function."""
 
     def __init__(self, agent: SimAgent, slot: Slot, generation: int) -> None:
         self.agent = agent
@@ -90,13 +97,13 @@ class SimRank:
 
     @property
     def trains(self) -> bool:
-        """Inside the function, and getting on."""
+        """Whether the rank is in the training function and making progress."""
         return self.place is Place.INSIDE and self._left is None and self.hang is None and self._passed is None
 
     # ---- the socket pair --------------------------------------------------------------------------------------
 
     def say(self, message: FromRank) -> None:
-        """Packets arrive in order, each a moment later."""
+        """Send a message to the agent. Messages arrive in order, after a short delay."""
         self._channel_free = max(self._channel_free, self.clock.now + self.clock.chance.uniform(0.0001, 0.001))
         step = self.step
         self.clock.at(self._channel_free, lambda: self.agent.rank_said(self, message, step))
@@ -125,7 +132,7 @@ class SimRank:
             case Finish():
                 self._finish(message.code)
 
-    # ---- life -------------------------------------------------------------------------------------------------
+    # ---- lifecycle --------------------------------------------------------------------------------------------
 
     def _started(self) -> None:
         if not self.alive:
@@ -161,7 +168,7 @@ class SimRank:
             self.say(Returned(index))
 
     def walk(self) -> None:
-        """Bring `step` up to now."""
+        """Advance `step` to the current time."""
         if self.place is Place.INSIDE and self.hang is None:
             step = self._first_step + int((self.clock.now - self._entered_at) * STEPS_PER_S)
             step = min(step, self.agent.world.last_step)
@@ -169,7 +176,7 @@ class SimRank:
             self.agent.world.furthest_step = max(self.agent.world.furthest_step, self.step)
 
     def progress(self) -> RankProgress:
-        """What the beat page says."""
+        """Return the contents of the heartbeat page."""
         now = self.clock.now
         moved = self.hung_at if self.hang else now
         auto = now if self.hang is Hang.LIVELOCK else moved
@@ -178,7 +185,7 @@ class SimRank:
     # ---- an orderly stop --------------------------------------------------------------------------------------
 
     def _hold(self, index: int) -> None:
-        """As if it asked in every step; held, it does one step more and waits there. A stuck one answers nothing."""
+        """Hold the rank after one more step, as if it called `should_stop` every step. A stuck rank does not answer."""
         if self.round != index or self.hang is Hang.STUCK or self.place not in (Place.INSIDE, Place.RETURNED):
             return
         self.walk()
@@ -194,7 +201,7 @@ class SimRank:
         self.clock.after(max(steps, 0) / STEPS_PER_S + self.clock.chance.uniform(0.0, 0.05), lambda: self._stop(order))
 
     def _stop(self, order: StopAt) -> None:
-        """`should_stop` is True."""
+        """Return from the training function because `should_stop` is True."""
         if self.place is Place.INSIDE and self.round == order.round and self.hang is None and self._left is None:
             self.step = order.step
             self.place = Place.RETURNED
@@ -202,7 +209,7 @@ class SimRank:
             self.say(Returned(order.round, left=True))
 
     def _drop(self, order: CancelSaves) -> None:
-        """The runtime thread hears it, wherever the main thread is."""
+        """Cancel checkpoints. The runtime thread does this, whatever the main thread is doing."""
         assert all(save.round == self.round for save in order.saves), f"{self}, in round {self.round}, is told {order}"
         if self._saver is not None:
             self._saver.drop(order.saves, self.agent.machine.directive.world_size)
@@ -236,7 +243,7 @@ class SimRank:
             self.clock.after(0.05, lambda: self.die(code))
 
     def _own_code(self) -> None:
-        """What the trainer does after the decorator returned: another resilient function, or the end."""
+        """Continue after the decorated function has returned: call another resilient function, or exit."""
         self.functions -= 1
         self.done += 1
         if not self.alive:
@@ -247,10 +254,10 @@ class SimRank:
         else:
             self.die(0)
 
-    # ---- breaking ---------------------------------------------------------------------------------------------
+    # ---- failures ---------------------------------------------------------------------------------------------
 
     def raise_error(self, error: str = "ValueError", *, peer_error: bool = False) -> None:
-        """The function raises, and the process comes to the gate."""
+        """Raise in the training function, then return to the restart barrier."""
         if self.place is not Place.INSIDE or self._left is not None or self.hang is not None:
             return
         self.walk()
@@ -264,7 +271,7 @@ class SimRank:
         self.agent.world.broken(self)
 
     def leave(self, code: int) -> None:
-        """sys.exit in the function."""
+        """Call `sys.exit` in the training function."""
         if self.place is not Place.INSIDE or self._left is not None or self.hang is not None:
             return
         self.walk()
@@ -282,7 +289,7 @@ class SimRank:
             self.hang, self.hung_at, self.sick = kind, self.clock.now, True
 
     def die(self, code: int) -> None:
-        """The process ends now; the kernel tells a little later."""
+        """End the process now. The agent is notified after a short delay."""
         if not self.alive:
             return
         self.walk()

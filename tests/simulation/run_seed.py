@@ -1,9 +1,9 @@
-"""Runs one seed of the simulation and prints its story; with two numbers, every seed from the first to the second.
+"""Runs one simulation seed and prints its trace, or runs a range of seeds and lists those that fail.
 
 python -m tests.simulation.run_seed 17
 python -m tests.simulation.run_seed 0 1000
-python -m tests.simulation.run_seed --plain 17      of a program without a resilient function
-python -m tests.simulation.run_seed --power-cuts 17     the controller's machine is lost with what is not synced
+python -m tests.simulation.run_seed --plain 17       # an unmodified script
+python -m tests.simulation.run_seed --power-cuts 17  # the controller's machine fails and loses unsynced records
 """
 
 import sys

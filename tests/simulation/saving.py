@@ -1,4 +1,4 @@
-"""How a simulated rank saves and restores: at certain steps, with writers that are slow, fail, or outlive the round."""
+"""Checkpointing of a simulated rank, with writers that can be slow, fail or outlive their round."""
 
 from __future__ import annotations
 
@@ -15,22 +15,22 @@ if TYPE_CHECKING:
     from .storage import Storage
 
 SAVE_EVERY = 20
-"""Steps between two saves; every second one goes to the durable tier, too."""
+"""Steps between checkpoints. Every second checkpoint also goes to the durable tier."""
 BUFFERS = 2
 
 
 class Saver:
-    """One rank's. The writer is another process, so a save may end long after its round has."""
+    """One rank's saver. The writer is a separate process, so a checkpoint may finish long after its round ended."""
 
     def __init__(self, rank: SimRank, storage: Storage) -> None:
         self._rank = rank
         self._storage = storage
         self._writing: dict[SaveId, list[Tier]] = {}
-        """Saves that use a buffer, and the tiers of which nothing has been said."""
+        """Checkpoints that hold a staging buffer, with the tiers whose result is not reported yet."""
         self._vain: set[SaveId] = set()
 
     def enter(self, directive: Directive) -> int:
-        """The round begins: restore. Returns the step from which it goes on."""
+        """Restore at the start of a round, and return the step to resume from."""
         self._vain.clear()
         resume, chance = directive.resume, self._storage.chance
         if resume is None:
@@ -89,7 +89,7 @@ class Saver:
             self._rank.clock.after(seconds, self._write(save, tier, self._rank.rank, directive.world_size))
 
     def drop(self, saves: Iterable[SaveId], world_size: int) -> None:
-        """Another rank did not save these: what is not written is given up, and what is not begun never is."""
+        """Cancel checkpoints that another rank skipped: abandon unfinished writes and do not start new ones."""
         self._vain.update(saves)
         for save in saves:
             self._storage.drops += 1

@@ -1,6 +1,6 @@
-"""What truly lies on all disks of a simulated job, the depots that work on it, and what must hold whatever happens.
+"""The true contents of a simulated job's disks, the checkpoint daemons that change them, and their invariants.
 
-It has a source of chance of its own, so that a world without checkpoints is the same as ever.
+Storage has its own random generator, so that it does not change the runs of jobs without checkpoints.
 """
 
 from __future__ import annotations
@@ -39,8 +39,13 @@ def digest_of(save: SaveId, rank: int) -> bytes:
 
 
 class Storage:
-    """saving: unpublished saves on the durable tier. published: by step. local: node -> saves. written: all that was
-    ever written on the durable tier. poisoned: whoever trains from these fails.
+    """The checkpoints on all disks.
+
+    saving: uncommitted checkpoints on the durable tier.
+    published: committed checkpoints by step.
+    local: checkpoints on the local tier, by node.
+    written: every shard ever written to the durable tier.
+    poisoned: checkpoints that make training fail after a resume.
     """
 
     def __init__(self, world: World, seed: int) -> None:
@@ -55,14 +60,14 @@ class Storage:
         self.publishes: list[SaveId] = []
         self.resumes: list[Resume | None] = []
         self.drops = 0
-        """How often a rank was told to give up a save."""
+        """Number of checkpoint cancellations that ranks received."""
         self.troubled = False
-        """Whether writers and depots are slow, fail, and write nonsense."""
+        """Whether writers and daemons are randomly slow, fail or write bad data."""
         self._seen_orders: set[SaveId] = set()
         self._seen_prunes: set[SaveId] = set()
 
     def trouble(self) -> None:
-        """From here on, all that can go wrong does now and then. Maybe a job before this one has left a save."""
+        """Enable random storage faults, and sometimes add a checkpoint left by an earlier job."""
         self.troubled = True
         if self.chance.random() < 0.3:
             save = self.published[50] = SaveId(50, 77, 0)
@@ -83,7 +88,7 @@ class Storage:
         return SaveReport(save, SaveEvent.WRITTEN, tier, rank, where, world_size, 1000, digest_of(save, rank), 0.1)
 
     def relaunched(self, agent: SimAgent) -> None:
-        """A node comes back: sometimes with empty disks."""
+        """Bring a node back, sometimes with empty disks."""
         alone = not any(other.alive and other.node == agent.node for other in self.world.agents)
         if alone and self.bad_luck(0.3):
             self.local.pop(agent.node, None)
@@ -99,10 +104,10 @@ class Storage:
         ]
         return (*local, *durable)
 
-    # ---- what must hold ---------------------------------------------------------------------------------------
+    # ---- invariants -------------------------------------------------------------------------------------------
 
     def check_orders(self) -> None:
-        """After every event."""
+        """Check the controller's commit, prune and replication orders. Called after every event."""
         saves = self.world.controller.job.state.saves
         publications = saves.publications
         assert len({save.step for save in publications}) == len(publications), f"one step twice: {publications}"
@@ -126,14 +131,14 @@ class Storage:
     def _check_publish(self, order: Publish) -> None:
         save = order.save
         job = self.world.controller.job.state
-        # An agent that comes back may complete a save, and by the same message begin the next round.
+        # One message from a reconnecting agent may both complete a checkpoint and start the next round.
         assert save.epoch == job.epoch, f"{save} is another job's"
         assert save.round in (job.round.index, job.round.index - 1), f"{save} is committed in {job.round.index}"
         assert self.written[save] == set(range(order.world_size)), f"{save} has only {self.written[save]}"
         assert order.digest == digest_of_save(digest_of(save, rank) for rank in range(order.world_size))
 
     def check_resume(self) -> None:
-        """A round is planned: what it resumes from is there, for every rank."""
+        """Check that every rank of a newly planned round can read the checkpoint that the round resumes from."""
         job = self.world.controller.job.state
         choice = job.round.resumes_from
         self.resumes.append(None if choice is None else choice.resume)
@@ -160,14 +165,14 @@ class Storage:
         assert place.rank in there or not self._known_alive(place.node), f"{place} of {save} has only {there}"
 
     def _known_alive(self, node: str) -> bool:
-        """Whether the controller's agents of the node are those that truly live there: else it cannot know."""
+        """Whether all agents that the controller believes to be on `node` are alive, so its view can be trusted."""
         agents = [a for a in self.world.controller.job.state.roster.agents.values() if a.node == node and a.attached]
         living = {a.process for a in self.world.living()}
         return all(agent.process in living for agent in agents)
 
 
 class SimDepot:
-    """One agent's depot: takes stock, and does what stands in its orders, each in its own time."""
+    """One agent's checkpoint daemon. It reports its inventory and executes each order after a separate delay."""
 
     def __init__(self, storage: Storage, agent: SimAgent) -> None:
         self._storage = storage

@@ -1,4 +1,4 @@
-"""Many whole jobs, each with misfortunes drawn from its seed. A seed that fails prints its story and its command."""
+"""Many complete jobs with faults generated from a seed. A failing seed prints its trace and a command to rerun it."""
 
 import os
 from pathlib import Path
@@ -17,24 +17,24 @@ from .chaos import run_in_vain, run_seed
 
 FIRST = int(os.environ.get("PERDURE_SIMULATION_SEED", "0"))
 QUICK, BLOCKS, SEEDS = 3, 10, 100
-"""1,000 jobs in all, of which 300 are quick enough for everyday work; another PERDURE_SIMULATION_SEED gives others."""
+"""1,000 jobs, of which 300 are not marked slow. Set PERDURE_SIMULATION_SEED to run different ones."""
 
 
 @pytest.mark.parametrize(
     "block", [*range(QUICK), *(pytest.param(n, marks=pytest.mark.slow) for n in range(QUICK, BLOCKS))]
 )
-def test_jobs_end_well_whatever_happens(block: int) -> None:
+def test_jobs_terminate_and_keep_invariants_under_random_faults(block: int) -> None:
     for seed in range(FIRST + block * SEEDS, FIRST + (block + 1) * SEEDS):
         try:
             run_seed(seed)
         except AssertionError:
-            run_seed(seed, tracing=True)  # the same again, with its story
+            run_seed(seed, tracing=True)  # rerun to get the trace
             raise
 
 
 @pytest.mark.slow
-def test_a_job_that_gets_nowhere_ends_whatever_goes_wrong_in_it() -> None:
-    """No mixture of errors, deaths, hangs, lost agents and lost controllers keeps it alive."""
+def test_job_without_progress_always_ends() -> None:
+    """No combination of exceptions, kills, hangs, lost agents and lost controllers keeps such a job running."""
     ends: set[int] = set()
     for seed in range(FIRST, FIRST + 60):
         world = run_in_vain(seed)
@@ -45,7 +45,7 @@ def test_a_job_that_gets_nowhere_ends_whatever_goes_wrong_in_it() -> None:
     assert 93 in ends
 
 
-def test_programs_without_a_resilient_function_end_well_too() -> None:
+def test_unmodified_scripts_keep_invariants() -> None:
     worlds = [run_seed(seed, plain=True) for seed in range(FIRST, FIRST + 2 * SEEDS)]
     assert {0, 75, 90, 143} <= {world.controller.job.state.code for world in worlds}
     assert sum(world.last_round >= 2 for world in worlds) > 10
@@ -53,7 +53,7 @@ def test_programs_without_a_resilient_function_end_well_too() -> None:
 
 
 @pytest.mark.slow
-def test_jobs_end_well_if_agents_gather_reports_as_in_a_large_job(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_invariants_hold_when_agents_batch_reports(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(gathering, "GATHER_FROM", 0)
     for seed in range(FIRST, FIRST + SEEDS):
         run_seed(seed)
@@ -61,13 +61,13 @@ def test_jobs_end_well_if_agents_gather_reports_as_in_a_large_job(monkeypatch: p
 
 @pytest.mark.slow
 @pytest.mark.parametrize("plain", [False, True])
-def test_jobs_end_well_if_the_journal_loses_the_reason_of_an_abort(plain: bool) -> None:
+def test_invariants_hold_when_the_journal_loses_the_reason_for_an_abort(plain: bool) -> None:
     worlds = [run_seed(seed, plain=plain, power_cuts=True) for seed in range(FIRST, FIRST + 3 * SEEDS)]
     assert plain or sum(len(world.forgotten) for world in worlds) > 50
 
 
 @pytest.mark.slow
-def test_inspect_tells_every_round_of_every_job() -> None:
+def test_inspect_shows_every_round_of_every_job() -> None:
     for seed in range(FIRST, FIRST + SEEDS):
         world, story = run_seed(seed), JobStory(Path("journal"), JournalHeader(1, "job", 1, 0.0))
         for record in world.controller.journal:
@@ -79,21 +79,20 @@ def test_inspect_tells_every_round_of_every_job() -> None:
             assert encode_round(story, chapter)
 
 
-def test_the_short_way_of_usual_reports_changes_no_story(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_fast_path_for_reports_does_not_change_the_trace(monkeypatch: pytest.MonkeyPatch) -> None:
     seeds = range(FIRST, FIRST + 30)
     stories = [run_seed(seed, tracing=True).script() for seed in seeds]
     monkeypatch.setattr(intake, "_take_quickly", intake.take)
     assert [run_seed(seed, tracing=True).script() for seed in seeds] == stories
 
 
-def test_a_seed_is_a_script() -> None:
-    """The same seed gives the same story, to the last line."""
+def test_same_seed_gives_the_same_trace() -> None:
     assert run_seed(11, tracing=True).script() == run_seed(11, tracing=True).script()
 
 
 @pytest.mark.slow
-def test_the_seeds_are_worth_their_time() -> None:
-    """They must reach what they are meant to prove: restarts, budgets, shrunk worlds, lost controllers, checkpoints."""
+def test_seeds_cover_the_important_cases() -> None:
+    """The seeds must reach restarts, exhausted budgets, smaller world sizes, failovers and checkpoints."""
     worlds = [run_seed(seed) for seed in range(250)]
     ends = {world.controller.job.state.code for world in worlds}
     assert {0, 75, 90} <= ends

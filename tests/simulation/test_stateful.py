@@ -1,4 +1,4 @@
-"""Hypothesis plays fate: it chooses what goes wrong and when, and shrinks what breaks the job to the fewest steps."""
+"""Stateful test: Hypothesis chooses the faults and their timing, and shrinks a failure to the fewest steps."""
 
 import os
 
@@ -13,11 +13,11 @@ from .ranks import Hang, SimRank
 from .world import World, settings_with
 
 numbers = st.integers(0, 100)
-"""Picks one of whatever is there."""
+"""Selects a rank or an agent, modulo their number."""
 
 
-class Fate(RuleBasedStateMachine):
-    """One job. After every rule time passes; at the end faults stop, and the job must come to its end."""
+class RandomFaults(RuleBasedStateMachine):
+    """One job, with rules that inject faults or advance time. In teardown the faults stop, and the job must end."""
 
     world: World
 
@@ -47,7 +47,7 @@ class Fate(RuleBasedStateMachine):
         bad_weather: bool,
     ) -> None:
         active = sum(layout) - spares if 0 < spares < sum(layout) else None
-        knobs = settings_with(
+        job_settings = settings_with(
             granularity=granularity,
             respawn=respawn,
             active_world_size=active,
@@ -55,7 +55,7 @@ class Fate(RuleBasedStateMachine):
             termination_grace_time=grace_s,
             **draw_checkpoints(seed),
         )
-        self.world = World(seed, layout, knobs, per_node=per_node, functions=functions)
+        self.world = World(seed, layout, job_settings, per_node=per_node, functions=functions)
         if self.world.storage is not None:
             self.world.storage.trouble()
         if bad_weather:
@@ -103,7 +103,7 @@ class Fate(RuleBasedStateMachine):
 
     @precondition(alive)
     @rule(number=numbers, seconds=st.sampled_from((0.5, 4.0, 9.0, 30.0)))
-    def the_network_parts(self, number: int, seconds: float) -> None:
+    def the_network_partitions(self, number: int, seconds: float) -> None:
         agents = self.world.living()
         self.world.part(agents[number % len(agents)], seconds)
 
@@ -126,7 +126,7 @@ class Fate(RuleBasedStateMachine):
 
     @precondition(alive)
     @rule()
-    def the_controller_crashes_between_journal_and_deeds(self) -> None:
+    def the_controller_crashes_between_journaling_and_acting(self) -> None:
         self.world.crash_chance = 1.0
         self.world.run(1.0)
         self.world.crash_chance = 0.0
@@ -152,8 +152,8 @@ class Fate(RuleBasedStateMachine):
             self.world.run_to_the_end(END_WITHIN_S)
 
 
-TestFate = pytest.mark.slow(Fate.TestCase)
-TestFate.settings = settings(
+TestRandomFaults = pytest.mark.slow(RandomFaults.TestCase)
+TestRandomFaults.settings = settings(
     max_examples=int(os.environ.get("PERDURE_SIMULATION_EXAMPLES", "150")),
     stateful_step_count=25,
     deadline=None,

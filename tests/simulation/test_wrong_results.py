@@ -1,4 +1,4 @@
-"""Wrong results whose truth is known, each in a job that is started three times. More of them: `wrong_results.py`."""
+"""Silent data corruption with a known cause, in jobs that are launched three times. `wrong_results.py` runs more."""
 
 import os
 
@@ -12,12 +12,12 @@ QUICK, ALL = 10, 40
 
 @pytest.mark.parametrize("kind", Kind)
 @pytest.mark.parametrize("seeds", [range(QUICK), pytest.param(range(QUICK, ALL), marks=pytest.mark.slow)])
-def test_each_gets_its_verdict_once_and_no_job_goes_round_in_circles(kind: Kind, seeds: range) -> None:
+def test_corruption_is_diagnosed_once_without_a_restart_loop(kind: Kind, seeds: range) -> None:
     for seed in seeds:
         run_case(kind, FIRST + seed)
 
 
 @pytest.mark.parametrize("kind", Kind)
-def test_no_sound_device_is_called_broken_whatever_else_goes_wrong(kind: Kind) -> None:
+def test_healthy_device_is_never_diagnosed_as_faulty_despite_other_faults(kind: Kind) -> None:
     for seed in range(FIRST, FIRST + QUICK):
         run_case(kind, seed, troubled=True)

@@ -1,4 +1,4 @@
-"""A whole job in one heap: agents, their ranks, the network, the controller; and what chance or a test does to them."""
+"""A complete simulated job (agents, ranks, network and controller), with methods that inject faults into it."""
 
 from __future__ import annotations
 
@@ -38,11 +38,11 @@ SETTINGS = Settings(
     preempt_time=6.0,
     last_call_wait=0.5,
 )
-"""Short, in the proportions of the defaults."""
+"""Short timeouts with the same proportions as the defaults."""
 
 
 class World:
-    """layout: slots of each agent; agents n0, n1, ... each on a node of its own, or `per_node` of them on one."""
+    """One job. `layout` has the slot count of agents n0, n1, ..., and each node hosts `per_node` agents."""
 
     def __init__(
         self,
@@ -63,25 +63,26 @@ class World:
         self.expected = len(layout)
         self.functions = functions
         self.plain = plain
-        """Its program has no resilient function."""
+        """Whether the job runs an unmodified script."""
         self.past = past or Past()
         self.wrong = wrong
         self.weather = Weather()
         self.crash_chance = 0.0
         self.early_trouble = 0.0
-        """How often something goes wrong in the very moments in which a round begins."""
+        """Probability of a fault just as a round begins."""
         self.trouble: Callable[[], None] = lambda: None
         self.power_cuts = 0.0
-        """How often the controller's machine is lost soon after a directive that did not wait for the disk,"""
+        """Probability that the controller's machine fails soon after sending a desired state that was not yet synced.
+        """
         self.forgotten: set[int] = set()
-        """and the rounds of which the journal has lost why they were aborted."""
+        """Rounds whose reason for aborting was lost from the journal in such a failure."""
         self.furthest_step = 0
         self.last_step = sys.maxsize
-        """Nobody gets beyond it."""
+        """The highest step that any rank can reach."""
         self.last_round = -1
         self.rank_faults = 0
         self.stops: dict[int, int] = {}
-        """round -> the step after which its ranks left because the job was to stop."""
+        """By round, the step after which the ranks left in a graceful stop."""
         self.storage = Storage(self, seed) if settings.save is not None else None
         self.agents: list[SimAgent] = []
         self._function_s = function_s
@@ -91,7 +92,7 @@ class World:
             self.add_agent(AgentName(f"n{number}"), f"host{number // per_node}", slots)
         self.start_controller()
 
-    # ---- what others ask --------------------------------------------------------------------------------------
+    # ---- queries, hooks ---------------------------------------------------------------------------------------
 
     @property
     def over(self) -> bool:
@@ -127,7 +128,7 @@ class World:
         check_stopped(self, rank, passed)
 
     def broken(self, rank: SimRank) -> None:
-        """A rank left its round in the middle: some of its peers see a broken connection."""
+        """Give some peers of a rank that left in mid-round a connection error."""
         for other in self.ranks():
             beside = other is not rank and other.place is Place.INSIDE and other.round == rank.round
             if beside and self.clock.chance.random() < 0.5:
@@ -139,7 +140,7 @@ class World:
     def living(self) -> list[SimAgent]:
         return [agent for agent in self.agents if agent.alive]
 
-    # ---- what happens to it -----------------------------------------------------------------------------------
+    # ---- fault injection --------------------------------------------------------------------------------------
 
     def add_agent(self, name: AgentName, node: str, slots: int) -> SimAgent:
         self._processes += 1
@@ -157,7 +158,7 @@ class World:
             self.clock.after(back_after_s, self.start_controller)
 
     def cut(self, agent: SimAgent) -> None:
-        """The connection breaks and comes back."""
+        """Break the agent's connection. The agent reconnects."""
         connection = agent.connection
         if connection is None:
             return
@@ -167,14 +168,14 @@ class World:
         agent.disconnect()
 
     def part(self, agent: SimAgent, seconds: float) -> None:
-        """Nothing gets through for a while; either end finds out by itself."""
+        """Partition the agent from the controller for `seconds`. Each end detects this by its own timeout."""
         self.clock.say("network", f"parts {agent} for {seconds:.1f} s")
         agent.parted = True
         connection = agent.connection
         limit = self.settings.heartbeat_timeout
         if connection is not None:
             connection.parted = True
-            # Frames are resent by TCP if it heals soon; ours are lost, which is the harder case.
+            # TCP would resend frames after a short partition. Here they are lost, which is the harder case.
             self.clock.after(limit * 1.2, lambda: agent.disconnect() if agent.connection is connection else None)
             self.clock.after(limit * 1.25, lambda: self.controller.broke(agent, connection))
         self.clock.after(seconds, lambda: self._heal(agent))
@@ -185,7 +186,7 @@ class World:
             agent.connection.parted = False
 
     def kill_agent(self, agent: SimAgent, replaced_after_s: float | None) -> None:
-        """The agent dies, its guard kills its ranks; a relaunch brings a new process of the same name."""
+        """Kill the agent and its ranks, and optionally start a new agent of the same name later."""
         self.clock.say("fault", f"{agent} dies")
         connection, slots = agent.connection, len(agent.ranks)
         agent.die()
@@ -202,12 +203,12 @@ class World:
             pass
 
     def calm(self) -> None:
-        """No more faults from here on."""
+        """Stop injecting faults."""
         self.weather.lost = self.weather.doubled = self.weather.late = 0.0
         self.crash_chance = self.early_trouble = self.power_cuts = 0.0
 
     def run_to_the_end(self, limit_s: float) -> None:
-        """Liveness: once faults have stopped, the job ends in bounded time, and nothing is left of it."""
+        """Check liveness: once faults stop, the job ends within `limit_s` and no agent remains."""
         self.calm()
         deadline = self.clock.now + limit_s
         while self.clock.now < deadline and not (self.controller.finished and not self.living()):

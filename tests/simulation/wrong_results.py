@@ -1,10 +1,11 @@
-"""Simulated jobs in which one result is wrong, and the truth about it: which verdict it must get, and how the job ends.
+"""Simulated jobs with one corrupted result of known cause, checked against the expected diagnosis and exit code.
 
-The owner starts a job three times, whatever its exit codes say: on the same nodes, or on others.
+Each job is launched three times regardless of its exit code, on the same nodes or on new ones.
 
-python -m tests.simulation.wrong_results 1000          so many jobs of each kind
-python -m tests.simulation.wrong_results CORRECT 17    the story of one of them
-With `troubled` at the end, anything else may go wrong in them, too.
+python -m tests.simulation.wrong_results 1000        # this many jobs of each kind
+python -m tests.simulation.wrong_results CORRECT 17  # the trace of one job
+
+Append `troubled` to inject unrelated faults too.
 """
 
 from __future__ import annotations
@@ -27,30 +28,30 @@ from .saving import SAVE_EVERY
 from .world import World, settings_with
 
 ROUNDS = 6
-"""More no attempt may take."""
+"""An attempt must take at most this many rounds."""
 TROUBLED_ROUNDS = 20
 ATTEMPTS = 3
 LATE_S = 0.02
-"""Within this the other ranks learn that a step is not accepted."""
+"""Maximum delay until the other ranks learn that a step was rejected."""
 
 
 class Kind(Enum):
-    """What makes the result wrong. The value is the verdict."""
+    """The cause of the bad result. The value is the expected diagnosis."""
 
     TRANSIENT = Verdict.TRANSIENT
     PERSISTENT = Verdict.PERSISTENT
-    """One device."""
+    """One faulty device."""
     CORRECT = Verdict.CORRECT
-    """The data: it is the same everywhere."""
+    """The data causes the result, so every device reproduces it."""
     INCONCLUSIVE = Verdict.INCONCLUSIVE
-    """It is another one each time."""
+    """The result differs on every run."""
 
 
 class WrongResult:
-    """Of one step on one rank.
+    """A corrupted result in one step on one rank.
 
-    worsens: the device of a persistent one gives the right result once, when the step runs again.
-    site: the nodes of the present attempt.
+    worsens: a persistently faulty device gives the correct result on the first rerun of the step.
+    site: identifies the set of nodes of the current attempt.
     """
 
     def __init__(self, kind: Kind, step: int, rank: int, *, worsens: bool) -> None:
@@ -59,14 +60,14 @@ class WrongResult:
         self.rank = rank
         self.site = 0
         self.device = ""
-        """Which one came to it first."""
+        """The device that first ran the step."""
         self._worsens = worsens
         self.hits = 0
-        """How often it was wrong."""
+        """Number of times the step gave a corrupted result."""
 
     @property
     def truth(self) -> Verdict:
-        """What can be known of it by now."""
+        """The diagnosis that the evidence so far supports."""
         is_new = self.kind is Kind.PERSISTENT and self._worsens and self.hits == 1
         return Verdict.TRANSIENT if is_new else self.kind.value
 
@@ -74,8 +75,8 @@ class WrongResult:
         return f"gpu {slot} of site {self.site}"
 
     def enter(self, rank: SimRank, first_step: int, doubted: tuple[int, ...]) -> int:
-        """`rank` enters a round, and will come to the step. Returns after which one it begins."""
-        if rank.agent.world.storage is None:  # its trainer has checkpoints of its own
+        """Schedule the corrupted step for a rank that enters a round, and return the step that it resumes from."""
+        if rank.agent.world.storage is None:  # the trainer manages its own checkpoints
             first_step = min(first_step, (self.step - 1) // SAVE_EVERY * SAVE_EVERY)
         if first_step < self.step:
             index, due_s = rank.round, (self.step - first_step) / STEPS_PER_S
@@ -83,7 +84,7 @@ class WrongResult:
         return first_step
 
     def compute(self, device: str) -> tuple[str, str]:
-        """What the step gives, and gives again: empty where that is right."""
+        """Return the results of the step and of its rerun. An empty string is a correct result."""
         self.device = self.device or device
         match self.kind:
             case Kind.TRANSIENT:
@@ -100,7 +101,7 @@ class WrongResult:
 
 
 def _run_step(rank: SimRank, wrong: WrongResult, index: int, is_doubted: bool) -> None:
-    """What a rank says of the step, and does: as `worker_runtime/results/steps.py`."""
+    """Run the step, then report and react as `worker_runtime/results/steps.py` does."""
     if rank.round != index or not rank.trains:
         return
     device = wrong.device_in(rank.slot)
@@ -121,7 +122,7 @@ def _peer_of_it(rank: SimRank, index: int) -> Callable[[], None]:
 
 
 class Owner:
-    """Starts one job again and again, and knows what must come of it."""
+    """Launches one job repeatedly and checks the outcome of each attempt."""
 
     def __init__(self, kind: Kind, seed: int, *, tracing: bool = False) -> None:
         self._seed = seed
@@ -140,7 +141,7 @@ class Owner:
         self.worlds: list[World] = []
 
     def run_attempt(self) -> None:
-        """Controllers die, messages are lost, and sometimes the job fails for another reason after the step."""
+        """Run an attempt with random controller crashes, message loss, and sometimes an exception after the step."""
         world = self._begin()
         if self.chance.random() < 0.5:
             world.weather = Weather(lost=0.03, doubled=0.03, late=0.03)
@@ -155,7 +156,7 @@ class Owner:
         self._end(world)
 
     def run_troubled_attempt(self) -> None:
-        """Anything else may go wrong, too: nobody knows what comes of it, but no sound device may be called broken."""
+        """Run an attempt with arbitrary faults. Any outcome is valid, except diagnosing a healthy device as faulty."""
         world = self._begin()
         for _ in range(self.chance.randint(1, 6)):
             world.run(self.chance.uniform(0.0, 4.0))
@@ -178,12 +179,12 @@ class Owner:
         return world
 
     def _end(self, world: World) -> None:
-        """The next attempt may have other nodes."""
+        """Carry the state over to the next attempt, which may run on different nodes."""
         self.past = world.controller.job.state.past
         self.wrong.site += self.chance.random() < 0.5
 
     def _judge(self, world: World) -> None:
-        """Whether the attempt has found the truth, or has said that it cannot."""
+        """Check that the attempt reached the correct diagnosis, or reported that it needs another device."""
         job = world.controller.job.state
         assert world.last_round < ROUNDS, f"{world.last_round + 1} rounds"
         (case,) = job.verdicts.cases.values()
@@ -196,7 +197,7 @@ class Owner:
         assert left_out <= guilty, f"{left_out} is left out, and {guilty} should be"
 
     def _expected(self, before: Case | None) -> tuple[int, Verdict]:
-        """Exit code and verdict. before: the case, as the last attempt has left it"""
+        """Return the expected exit code and diagnosis. `before` is the case as the previous attempt left it."""
         wrong, truth = self.wrong, self.wrong.truth
         if truth is Verdict.TRANSIENT:
             return 0, truth
@@ -210,7 +211,7 @@ class Owner:
 
 
 def run_case(kind: Kind, seed: int, *, troubled: bool = False, tracing: bool = False) -> Owner:
-    """Raises AssertionError if an attempt judges wrongly, or goes round in circles."""
+    """Run all attempts of one job. Raises AssertionError on a wrong diagnosis or a restart loop."""
     owner = Owner(kind, seed, tracing=tracing)
     try:
         for _ in range(ATTEMPTS):
