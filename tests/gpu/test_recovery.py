@@ -85,11 +85,66 @@ def test_errors_of_cuda_and_nccl_are_the_ranks_own(launch, machine):
     assert "Cuda failure 2 'out of memory'" in job.output()
     assert "rank 1 failed in round 1:\nTraceback" in job.output()
     slots = {each.pid: int(each.slot.rpartition("/")[2]) for each in job.events("entered")}
-    contexts = [call for call in machine.calls("context") if "health" not in call["thread"]]
-    assert {(call["pid"], call["gpu"]) for call in contexts} == set(slots.items())
+
+    assert {(call["pid"], call["gpu"]) for call in machine.calls("context")} == set(slots.items())
 
 
 def test_a_hang_is_explained_without_the_flight_recorder(launch, machine):
     job = run_plans(launch, machine, [("hang", "item", 1)], nproc=2, env={"TORCH_FR_BUFFER_SIZE": "0"})
     assert "never entered collective" in job.log("hang")[0]["text"]
     assert (blamed(job), replaced(job)) == ([1], [[]])
+
+
+def test_ranks_whose_connect_cannot_be_aborted_are_replaced(launch, machine):
+    machine.connect_holds_lock()
+    job = run_plans(launch, machine, [("exception", "eager init", 1)], nproc=2, recovery_timeout=3)
+    assert blamed(job) == [1]
+    assert 0 in replaced(job)[0]
+
+
+def test_the_trainer_is_interrupted_before_the_abort_returns(launch, machine):
+    """It would otherwise run on the results of aborted collectives meanwhile."""
+    machine.abort_hangs(0)
+    job = launch(
+        """
+        import torch, torch.distributed as dist
+        @perdure.resilient
+        def train(round):
+            tell("entered", round)
+            dist.init_process_group("nccl", device_id=torch.device("cuda", round.local_rank))
+            try:
+                meet(round)
+                if (round.index, round.rank) == (0, 1):
+                    raise ValueError("planned")
+                wait_said("release")
+            finally:
+                tell("left", round)
+        train()
+        """,
+        nproc=2,
+        env=machine.environment(),
+        recovery_timeout=60,
+        **WAITS,
+    )
+    job.wait_event("left", deadline_s=50, round=0, rank=0)
+    machine.abort_hangs(0, on=False)
+    assert job.survivors(job.wait_round(0), job.wait_round(1)) == 2
+    assert job.finish() == 0
+
+
+def test_gloo_and_nccl_in_one_group_are_counted_separately(run_script):
+    run_script(
+        """
+        from perdure.worker_runtime.collectives.operations import operations
+        dist.init_process_group("cpu:gloo,cuda:nccl", rank=0, world_size=1, store=dist.HashStore())
+        dist.all_reduce(torch.ones(1, device="cuda"))
+        machine.network_down()
+        dist.all_reduce(torch.ones(1, device="cuda"))
+        for _ in range(3):
+            dist.all_reduce(torch.ones(1))
+        assert dict(operations(0).entered) == {"": 1, "0": 2, "cpu:0": 3}
+        dist.group.WORLD.abort()
+        torch.cuda.synchronize()
+        """,
+        GLOO_SOCKET_IFNAME="lo",
+    )

@@ -28,8 +28,9 @@ The modules list the rules that they model, each with its source:
 - `patches`: puts these in the place of `torch.cuda` and of torch's NCCL backend.
 
 Not modelled: speed, CUDA's numerics, autocast, torch.compile, tensor parallelism, `split_group`, the heartbeat monitor
-of ProcessGroupNCCL, and ProcessGroupNCCL2. A kernel that mixes devices is not refused. With two backends, name the CPU's
-first: "cpu:gloo,cuda:nccl". The simulator has only the behaviour that somebody has read in the sources.
+of ProcessGroupNCCL, and ProcessGroupNCCL2. A kernel that mixes devices is not refused. Under FSDP the host runs less
+far ahead than on a GPU. With two backends, name the CPU's first: "cpu:gloo,cuda:nccl". The simulator has only the
+behaviour that was read in the sources.
 """
 
 from .machine import Machine

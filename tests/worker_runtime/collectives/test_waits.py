@@ -201,3 +201,12 @@ class SlowData(Dataset[int]):
     def __getitem__(self, index: int) -> int:
         time.sleep(LATE_S)
         return index
+
+
+def test_a_group_written_in_python_can_still_call_its_base_class(page: BeatPage) -> None:
+    class Group(dist.ProcessGroup):
+        def allreduce(self, tensors, opts):
+            return super().allreduce(tensors, opts)
+
+    with pytest.raises(RuntimeError, match="No backend type associated with device type cpu"):
+        Group(0, 1).allreduce([torch.ones(1)], dist.AllreduceOptions())

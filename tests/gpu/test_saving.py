@@ -1,0 +1,122 @@
+"""Checkpoints of tensors on a simulated GPU: stream order, pinning, and results of aborted collectives."""
+
+import pytest
+
+pytestmark = pytest.mark.slow
+
+HEAD = """
+        from perdure.checkpoint_io import load, save
+        def saved(name, like):
+            state = {"w": torch.empty(like.shape)}
+            load(state, checkpoint_id=name)
+            return state["w"].tolist()
+"""
+
+
+def test_the_result_of_a_collective_that_the_watchdog_aborted_is_not_saved(run_script, tmp_path):
+    run_script(
+        HEAD
+        + """
+        init_alone()
+        w = torch.ones(4, device="cuda")
+        dist.all_reduce(w)
+        save({"w": w}, checkpoint_id="good")
+        machine.network_down()
+        dist.all_reduce(w)
+        with pytest.raises(dist.DistBackendError, match="has failed with COMM_ERROR"):
+            save({"w": w}, checkpoint_id="bad")
+        assert w.tolist() != saved("good", w) == [1.0] * 4
+        """,
+        TORCH_NCCL_ASYNC_ERROR_HANDLING="2",
+        TORCH_NCCL_WAIT_TIMEOUT_DUMP_MILSEC="100",
+    )
+    assert [path.parent.name for path in tmp_path.glob("*/.metadata")] == ["good"]
+
+
+def test_copies_are_ordered_against_the_trainers_stream(run_script):
+    run_script(
+        HEAD
+        + """
+        with torch.cuda.stream(torch.cuda.Stream()):
+            w = torch.zeros(4, device="cuda")
+            torch.cuda._sleep(5 * 10**8)
+            w.add_(3)
+            save({"w": w}, checkpoint_id="one")
+            torch.cuda._sleep(10**9)
+            w.fill_(-1)
+            load({"w": w}, checkpoint_id="one")
+            assert w.tolist() == [3.0] * 4
+        """
+    )
+
+
+def test_memory_is_pinned_on_the_states_device_whenever_that_is_a_gpu(run_script, machine):
+    run_script(
+        HEAD
+        + """
+        for name, w in [("cpu", torch.ones(4)), ("gpu", torch.ones(4, device=2)), ("more", torch.ones(9000, device=2))]:
+            save({"w": w}, checkpoint_id=name)
+            assert saved(name, w) == w.tolist()
+            assert len(machine.calls("pin", code=0)) == ["cpu", "gpu", "more"].index(name)
+        """
+    )
+    assert [(call["gpu"], call["code"]) for call in machine.calls("unpin")][:1] == [(2, 0)]
+    assert [call["gpu"] for call in machine.calls("context")] == [2]
+
+
+def test_a_failure_to_pin_is_logged_once_and_does_not_reach_the_trainer(run_script, machine):
+    machine.pinning_fails()
+    stderr = run_script(
+        HEAD
+        + """
+        w = torch.ones(4, device="cuda")
+        for step in (2, 3):
+            save({"w": w.add_(1)}, checkpoint_id=f"step{step}")
+            assert saved(f"step{step}", w) == [step] * 4
+        """
+    )
+    assert stderr.count("cannot pin") == 1
+    assert "(CUDA error 2: out of memory)" in stderr
+
+
+def test_pinning_reports_a_failed_device_and_an_interpreter_without_threads(run_script):
+    run_script(
+        """
+        import threading
+        from perdure.checkpoint_io.saving.pinning import Pinning
+        pinning = Pinning()
+        machine.lost(1)
+        pinning.pin(torch.zeros(8, dtype=torch.uint8), torch.device("cuda", 1))
+        assert pinning.failure == "CUDA error: unspecified launch failure"
+        threading.stack_size(1 << 60)
+        pinning.pin(torch.zeros(8, dtype=torch.uint8), torch.device("cuda", 1))
+        assert pinning.failure == "can't start new thread"
+        """
+    )
+
+
+def test_preparing_a_save_does_not_disturb_the_capture_of_a_graph(launch, machine):
+    job = launch(
+        """
+        import threading, torch
+        @perdure.resilient
+        def train(round):
+            state, graph = {"w": torch.zeros(4, device="cuda")}, torch.cuda.CUDAGraph()
+            with torch.cuda.graph(graph):
+                round.checkpointer.prepare(state)
+                state["w"].add_(1)
+                for name in ("perdure-layout", "perdure-staging"):
+                    for thread in threading.enumerate():
+                        if thread.name == name:
+                            thread.join()
+            graph.replay()
+            round.checkpointer.save(1, state)
+        train()
+        """,
+        nproc=1,
+        env=machine.environment(),
+        save=machine.directory.with_name("checkpoints"),
+        num_in_job_restarts=0,
+    )
+    assert job.wait_end() == 0, job.output()
+    assert [call["code"] for call in machine.calls("pin")] == [0]

@@ -1,0 +1,75 @@
+"""On simulated GPUs, the waits of a device are measured, so that a slow GPU is found."""
+
+import pytest
+
+pytestmark = pytest.mark.fault
+
+STEPS = {
+    "all_reduce": "dist.all_reduce(loss := torch.ones(1, device=device))",
+    "fsdp": "(loss := model(torch.ones(1, 4, device=device)).sum()).backward()",
+}
+
+
+@pytest.mark.parametrize("kind", STEPS)
+def test_a_rank_with_a_slow_gpu_is_named(launch, machine, kind):
+    """Every host waits in `item` for equally long. With plain collectives, the trainer never sets its device."""
+    job = launch(
+        f"""
+        import torch, torch.distributed as dist
+        from torch.distributed.fsdp import fully_shard
+        @perdure.resilient
+        def train(round):
+            device = torch.device("cuda", round.local_rank)
+            dist.init_process_group("nccl", device_id=device)
+            if {kind == "fsdp"}:
+                torch.cuda.set_device(device)
+                model = fully_shard(torch.nn.Linear(4, 4).to(device))
+            for step in range(1, 10_000):
+                with torch.cuda.device(device):
+                    torch.cuda._sleep(5 * 10**8 if round.rank == 1 else 10**7)
+                {STEPS[kind]}
+                loss.item()
+                round.ping(step)
+                released = torch.tensor(float(is_said("release")), device=device)
+                dist.all_reduce(released)
+                if released.item():
+                    return
+        train()
+        """,
+        nproc=2,
+        env=machine.environment(),
+        heartbeat_interval=1,
+    )
+    assert job.wait_log("straggler", "works")["ranks"] == [1]
+    assert job.finish() == 0
+    assert {rank for each in job.log("straggler") for rank in each["ranks"]} == {1}
+    assert sorted(call["gpu"] for call in machine.calls("context")) == [0, 1]
+
+
+def test_only_waits_of_the_compute_stream_count(run_script):
+    run_script(
+        """
+        from perdure.worker_runtime.collectives.device_waits import DeviceWaits
+        found = []
+        waits = DeviceWaits(found.append)
+        assert waits.begin() is None, "no GPU is in use"
+        kept, side = torch.ones(1, device="cuda"), torch.cuda.Stream()
+        began = waits.begin()
+        torch.cuda._sleep(10**8)
+        waits.end(began)
+        torch.cuda.synchronize()
+        waits.end(waits.begin())
+        assert len(found) == 2 and found[0] >= 10**8
+        with torch.cuda.graph(torch.cuda.CUDAGraph()):
+            waits.note_compute_stream()
+            assert waits.begin() is None
+        with torch.cuda.stream(side):
+            assert waits.begin() is None
+            waits.note_compute_stream()
+            began = waits.begin()
+        assert began is not None and waits.begin() is None
+        machine.lost(0)
+        waits.end(began)
+        assert waits.begin(side) is None, "a failed device is left alone"
+        """
+    )
