@@ -23,6 +23,7 @@ COMMANDS = {
     "controller": "start the controller of a job whose agents run elsewhere",
     "slurm": "print the batch script of a job, and say what of the site would hurt it",
     "doctor": "find what would hurt a job on this machine, or under srun on all of its machines",
+    "selftest": "inject real faults into a small job on this node, or under srun on several, and check the recovery",
     "inspect": "tell the story of a job from its journal",
     "stop": "have a running job save and end",
     "drain": "have a running job go on without a node or rank, which it loses no step for",

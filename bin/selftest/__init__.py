@@ -1,0 +1,1 @@
+"""`perdure selftest` outside of the ranks: starts real jobs on every node, judges their cases, and reports."""

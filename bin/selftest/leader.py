@@ -1,0 +1,115 @@
+"""Node 0 of a self-test: decides which job all nodes run, and watches its cases.
+
+Cases share a job until one fails. The remaining ones then get a new job, so that one failure does not cause others.
+"""
+
+import time
+from collections.abc import Callable, Iterator, Sequence
+from functools import partial
+from pathlib import Path
+
+import msgspec
+
+from ...protocol.verdict import JobEnd
+from ...worker_runtime.selftest.cases import SelftestCase, SelftestJob
+from ...worker_runtime.selftest.records import LOG_NAME, RECORDS_NAME, JsonLines, LoggedEvent, RoundRecord
+from .judging import CaseResult, judge_case
+from .node_job import KILL_S, START_S, STOP_S, NodeJob, NodePlace
+from .selection import next_job
+from .shared_directory import LeaderOrder, SelftestNode, SharedDirectory
+from .waiting import SelftestAborted, Waiter
+
+
+class Leader:
+    """Runs the cases. `nodes` and `ranks` describe the machines for the report."""
+
+    def __init__(self, directory: SharedDirectory, place: NodePlace, waiter: Waiter, timeout_s: float) -> None:
+        self._directory = directory
+        self._place = place
+        self._waiter = waiter
+        self._timeout_s = timeout_s
+        self._joined: dict[int, SelftestNode] = {}
+        self.ranks: list[dict[str, str]] = []
+
+    @property
+    def nodes(self) -> list[SelftestNode]:
+        return [self._joined[index] for index in sorted(self._joined)]
+
+    def gather(self) -> None:
+        """Wait until all nodes have announced themselves. Raises SelftestAborted if they do not, or do not match."""
+
+        def missing() -> list[int]:
+            absent = [index for index in range(self._place.nodes) if index not in self._joined]
+            self._joined |= {index: node for index in absent if (node := self._directory.node(index))}
+            return [index for index in absent if index not in self._joined]
+
+        if not self._waiter.until(lambda: not missing() or None, self._timeout_s):
+            where = f"{self._directory.path} within {self._timeout_s:g} s"
+            raise SelftestAborted(f"nodes {missing()} did not appear in {where}: use a --run-dir that all nodes share")
+        first, *others = self.nodes
+        if other := next((each for each in others if each.backend != first.backend), None):
+            text = f"{first.name} would use {first.backend}, but {other.name} would use {other.backend}"
+            raise SelftestAborted(f"{text}: give every node GPUs, or pass --backend gloo")
+
+    def run(self, cases: Sequence[SelftestCase], show: Callable[[str], None]) -> Iterator[CaseResult]:
+        """Yield the result of each case in order. `show` gets progress messages. Raises SelftestAborted."""
+        pending, number = list(cases), 0
+        world_size = sum(node.nproc for node in self.nodes)
+        while pending:
+            number += 1
+            chosen, run_dir = next_job(pending), self._directory.path / f"job-{number}"
+            job = SelftestJob(str(run_dir), self.nodes[0].backend, tuple(each.name for each in chosen), self._timeout_s)
+            show(f"starting job {number}")
+            self._directory.publish(LeaderOrder(job, world_size))
+            with NodeJob(job, self._place, world_size) as running:
+                for result in self._watch(chosen, running, run_dir):
+                    del pending[0]
+                    yield msgspec.structs.replace(result, logs=str(run_dir) if result.status == "fail" else "")
+
+    def dismiss(self, exit_code: int) -> None:
+        """Order the other nodes to exit, and wait until they have ended their processes."""
+        self._directory.publish(LeaderOrder(exit_code=exit_code))
+        others = self._joined.keys() - {0}
+        self._waiter.until(lambda: others <= self._directory.departed() or None, STOP_S + KILL_S, interruptible=False)
+
+    def _watch(self, cases: Sequence[SelftestCase], running: NodeJob, run_dir: Path) -> Iterator[CaseResult]:
+        records = JsonLines(run_dir / RECORDS_NAME, RoundRecord)
+        events = JsonLines(run_dir / LOG_NAME, LoggedEvent)
+
+        def poll(case: SelftestCase, first_round: int) -> CaseResult | None:
+            if departed := self._directory.departed():
+                raise SelftestAborted(f"the self-test has ended on {self._joined[min(departed)].name}")
+            has_ended, logged = running.exit_code() is not None, events.read()
+            result = judge_case(case, first_round, records.read(), logged)
+            return result or (CaseResult(case.name, "fail", _end_of(running, run_dir)) if has_ended else None)
+
+        failure = self._waiter.until(lambda: poll(cases[0], 0) or records.read() or None, max(START_S, self._timeout_s))
+        if not records.read() or records.read()[0].round:
+            why = failure.detail if isinstance(failure, CaseResult) else f"timed out after {START_S:g} s"
+            raise SelftestAborted(f"the job did not complete its first collective: {why}")
+        self.ranks = self.ranks or [{"node": each.node, **each.facts} for each in records.read()[0].ranks]
+        first_round = 0
+        for case in cases:
+            began = time.monotonic()
+            # A case with many rounds gets more time.
+            limit_s = self._timeout_s * max(1, case.rounds / 5)
+            result = self._waiter.until(partial(poll, case, first_round), limit_s)
+            if result is None:
+                last = events.read()[-1].text if events.read() else "nothing"
+                result = CaseResult(
+                    case.name, "fail", f"timed out after {limit_s:g} s (--timeout); last logged: {last}"
+                )
+            result = msgspec.structs.replace(result, duration_s=round(time.monotonic() - began, 1))
+            if case is cases[-1] and result.status == "pass" and self._waiter.until(running.exit_code, limit_s) != 0:
+                result = msgspec.structs.replace(result, status="fail", detail=_end_of(running, run_dir))
+            yield result
+            if result.status == "fail":
+                return
+            first_round += case.rounds
+
+
+def _end_of(running: NodeJob, run_dir: Path) -> str:
+    if running.exit_code() is None:
+        return "the job did not exit after its last case"
+    end = JobEnd.read(run_dir / "verdict.json")
+    return f"the job ended with code {running.exit_code()}: {end.reason if end else running.last_output()}"

@@ -1,0 +1,47 @@
+"""The report of a self-test: JSON for bug reports, and a table for the terminal. Pure."""
+
+from collections import Counter
+from collections.abc import Sequence
+
+import msgspec
+
+from ...worker_runtime.selftest.cases import BY_NAME
+from .judging import CaseResult
+from .shared_directory import SelftestNode
+
+FORMAT_VERSION = 1
+"""Keys may be added without a new version. Removing a key or changing its meaning needs one."""
+
+_NAME_WIDTH = max(map(len, BY_NAME))
+
+HEADER = f"{'case':<{_NAME_WIDTH}}  result  {'recovery':>9}  survivors"
+
+
+class SelftestReport(msgspec.Struct, frozen=True):
+    """The content of the JSON file. docs/selftest.md describes the keys."""
+
+    format_version: int
+    passed: bool
+    error: str
+    started: str
+    duration_s: float
+    backend: str
+    versions: dict[str, str]
+    nodes: list[SelftestNode]
+    ranks: list[dict[str, str]]
+    cases: list[CaseResult]
+
+
+def row(result: CaseResult) -> str:
+    """Return the line of the table for one case."""
+    seconds = result.recovery_s
+    recovery = "-" if seconds is None else f"{seconds * 1000:.0f} ms" if seconds < 1 else f"{seconds:.1f} s"
+    survivors = "-" if result.survivors is None else f"{result.survivors} of {result.world_size}"
+    cells = f"{result.name:<{_NAME_WIDTH}}  {result.status.upper():<6}  {recovery:>9}  {survivors:<9}"
+    return f"{cells}  {' '.join(result.detail.split())}".rstrip()
+
+
+def summary(results: Sequence[CaseResult], duration_s: float) -> str:
+    """Return the line that follows the table."""
+    counts = Counter(result.status for result in results)
+    return f"{counts['pass']} passed, {counts['fail']} failed, {counts['skip']} skipped in {duration_s:.0f} s"

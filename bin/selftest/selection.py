@@ -1,0 +1,36 @@
+"""Chooses the cases of a self-test, and packs them into jobs. Pure."""
+
+from collections.abc import Sequence
+from fnmatch import fnmatchcase
+
+from ...worker_runtime.selftest.cases import BY_NAME, CASES, SelftestCase
+from ..options import nearest
+
+
+def select(patterns: Sequence[str]) -> list[SelftestCase]:
+    """Return the cases that match any of the shell-style `patterns`, in the order in which they run.
+
+    Raises:
+        ValueError: A pattern matches no case.
+    """
+    for pattern in patterns:
+        if not any(fnmatchcase(name, pattern) for name in BY_NAME):
+            meant = nearest(pattern, BY_NAME)
+            fix = f"did you mean {meant}?" if meant else "--list shows all of them"
+            raise ValueError(f"--cases: no case matches {pattern!r}; {fix}")
+    return [case for case in CASES if any(fnmatchcase(case.name, pattern) for pattern in patterns)]
+
+
+def skip_reason(case: SelftestCase, patterns: Sequence[str], backend: str, nodes: int) -> str:
+    """Return why `case` does not apply, or an empty string if it is to run."""
+    if case.needs_gpu and backend != "nccl":
+        return "needs GPUs and NCCL"
+    if case.fault == "node-loss" and nodes < 2:
+        return "needs two nodes or more"
+    return "" if case.name in patterns else case.optional
+
+
+def next_job(pending: Sequence[SelftestCase]) -> list[SelftestCase]:
+    """Return the leading cases of `pending` that can share one job."""
+    shared = next((index for index, case in enumerate(pending) if case.own_job), len(pending))
+    return list(pending[: max(shared, 1)])

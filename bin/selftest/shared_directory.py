@@ -1,0 +1,89 @@
+"""The directory through which the nodes of a self-test coordinate.
+
+Every node announces itself with a file. Node 0 leads: it publishes an order that names the job to run now, or the exit
+code. The other nodes follow the order, and leave a second file when they exit. Each file has a single writer.
+"""
+
+import shutil
+from contextlib import suppress
+from pathlib import Path
+from typing import TypeVar
+
+import msgspec
+
+from ...protocol.host.files import write_atomic
+from ...protocol.host.lookup import refresh_lookup
+from ...worker_runtime.selftest.cases import SelftestJob
+
+T = TypeVar("T")
+
+DEFAULT_PARENT = "perdure-runs"
+
+
+class SelftestNode(msgspec.Struct, frozen=True):
+    """One node, as announced and as shown in the report."""
+
+    name: str
+    nproc: int
+    backend: str
+    versions: dict[str, str]
+
+
+class LeaderOrder(msgspec.Struct, frozen=True):
+    """What all nodes are to do now: run `job`, or exit with `exit_code` if there is no job."""
+
+    job: SelftestJob | None = None
+    world_size: int = 0
+    exit_code: int = 0
+
+
+class SharedDirectory:
+    """The directory of one self-test. It also holds the run directories of the jobs."""
+
+    def __init__(self, path: Path) -> None:
+        self.path = path
+
+    def announce(self, index: int, node: SelftestNode) -> None:
+        """Create the directory and this node's file.
+
+        Raises:
+            FileExistsError: Another self-test has used the directory.
+            OSError: The directory cannot be written.
+        """
+        self.path.mkdir(mode=0o700, parents=True, exist_ok=True)
+        write_atomic(self.path / f"node-{index}.json", msgspec.json.encode(node), replace=False)
+
+    def node(self, index: int) -> SelftestNode | None:
+        """Return the node with this index, or None if it has not announced itself."""
+        return self._read(f"node-{index}.json", SelftestNode)
+
+    def publish(self, order: LeaderOrder) -> None:
+        write_atomic(self.path / "order.json", msgspec.json.encode(order))
+
+    def order(self) -> LeaderOrder | None:
+        """Return the current order, or None if there is none yet."""
+        return self._read("order.json", LeaderOrder)
+
+    def leave(self, index: int) -> None:
+        """Record that this node has ended all of its processes and will not use the directory again."""
+        with suppress(OSError):
+            (self.path / f"left-{index}").touch()
+
+    def departed(self) -> set[int]:
+        """Return the indexes of the nodes that have left."""
+        return {int(each.name.removeprefix("left-")) for each in self.path.glob("left-*")}
+
+    def clean(self, *, keep_logs: bool) -> None:
+        """Delete the checkpoints and, unless `keep_logs`, all else, including an empty default parent directory."""
+        for each in self.path.glob("job-*/checkpoints") if keep_logs else (self.path,):
+            shutil.rmtree(each, ignore_errors=True)
+        if self.path.parent.name == DEFAULT_PARENT:
+            with suppress(OSError):
+                self.path.parent.rmdir()
+
+    def _read(self, name: str, kind: type[T]) -> T | None:
+        refresh_lookup(self.path / name)
+        try:
+            return msgspec.json.decode((self.path / name).read_bytes(), type=kind)
+        except OSError:  # not there yet, or replaced while it was open (ESTALE on NFS)
+            return None

@@ -1,0 +1,50 @@
+"""Polling with a deadline, which a signal ends at a point where cleaning up is safe."""
+
+import signal
+import time
+from collections.abc import Callable
+from typing import TypeVar
+
+from ...protocol.host.signals import WARNINGS, ending_signals
+
+T = TypeVar("T")
+
+POLL_S = 0.1
+
+
+class SelftestInterrupted(Exception):
+    """A signal has asked the self-test to end."""
+
+    def __init__(self, number: int) -> None:
+        super().__init__(f"interrupted by {signal.Signals(number).name}")
+        self.number = number
+
+
+class SelftestAborted(Exception):
+    """The self-test cannot continue. The message gives the reason."""
+
+
+class Waiter:
+    """Handles the signals that end the command. They only set a flag, so a second one cannot disturb the clean-up."""
+
+    def __init__(self) -> None:
+        self._signal = 0
+        for number in (*ending_signals(), *WARNINGS):
+            signal.signal(number, self._note)
+
+    def _note(self, number: int, _frame: object) -> None:
+        self._signal = self._signal or number
+
+    def until(self, poll: Callable[[], T | None], within_s: float, *, interruptible: bool = True) -> T | None:
+        """Return the first result of `poll` that is not None, or None after `within_s` seconds.
+
+        Raises:
+            SelftestInterrupted: A signal has arrived, and `interruptible` is true.
+        """
+        deadline = time.monotonic() + within_s
+        while True:
+            if self._signal and interruptible:
+                raise SelftestInterrupted(self._signal)
+            if (result := poll()) is not None or time.monotonic() > deadline:
+                return result
+            time.sleep(POLL_S)

@@ -1,0 +1,96 @@
+"""The cases of `perdure selftest`, and how they map to the rounds of a job. Pure.
+
+One job runs many cases. Every round ends with an injected fault, so the round's index tells each rank, including a
+replacement process, what to do. A case is verified at the start of the round that follows its last one.
+"""
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Literal
+
+import msgspec
+
+InjectedKind = Literal["exception", "kill", "hang", "sticky", "oom", "node-loss"]
+
+LEAK_ROUNDS = 20
+MARK = "_PERDURE_SELFTEST"
+"""An environment variable that identifies all processes of one job on one node."""
+
+
+@dataclass(frozen=True, slots=True)
+class SelftestCase:
+    """One row of the result table.
+
+    Attributes:
+        name: The name for `--cases`.
+        scenario: What the ranks do, as a key of `scenarios.SCENARIOS`.
+        fault: What ends the last round. Earlier rounds end with an exception.
+        rounds: The number of rounds that the case takes.
+        hits_rank_0: The fault hits rank 0, which hosts the store, instead of the last rank.
+        needs_gpu: The case does not apply to gloo.
+        may_replace: perdure is allowed to recover by replacing healthy processes.
+        own_job: The case changes the job so that no other case can follow it.
+        optional: Why the case runs only when it is selected by its full name; empty for a default case.
+    """
+
+    name: str
+    scenario: str
+    fault: InjectedKind = "exception"
+    rounds: int = 1
+    hits_rank_0: bool = False
+    needs_gpu: bool = False
+    may_replace: bool = False
+    own_job: bool = False
+    optional: str = ""
+
+    def victim(self, world_size: int) -> int:
+        """Return the rank that the fault hits."""
+        return 0 if self.hits_rank_0 else world_size - 1
+
+
+_FAULTS: tuple[InjectedKind, ...] = ("exception", "kill", "hang")
+_PLACES = ("item", "backward", "barrier", "save")
+
+CASES = (
+    SelftestCase("environment", "environment"),
+    SelftestCase("devices", "devices", needs_gpu=True),
+    SelftestCase("checkpoint", "checkpoint"),
+    SelftestCase("rerun", "rerun"),
+    *(SelftestCase(f"straggler-{kind}", f"straggler-{kind}") for kind in ("all-reduce", "ddp", "fsdp2")),
+    *(SelftestCase(f"{fault}-{place}", place, fault) for fault in _FAULTS for place in _PLACES),
+    *(SelftestCase(f"kill-rank0-{place}", place, "kill", hits_rank_0=True) for place in ("item", "save")),
+    SelftestCase("forked-replacement", "forked", "kill"),
+    SelftestCase("out-of-memory", "item", "oom", needs_gpu=True),
+    SelftestCase("leaks", "leaks", rounds=LEAK_ROUNDS),
+    SelftestCase("sticky-error", "item", "sticky", needs_gpu=True),
+    # These come last because repeated replacements make a job fall back to restarting all of its processes.
+    *(SelftestCase(f"{fault}-lazy-init", "lazy-init", fault, 2, needs_gpu=True, may_replace=True) for fault in _FAULTS),
+    *(SelftestCase(f"{fault}-eager-init", "eager-init", fault, 2, may_replace=True) for fault in _FAULTS),
+    SelftestCase("cuda-graph", "graph", needs_gpu=True, may_replace=True),
+    SelftestCase("node-loss", "item", "node-loss", own_job=True),
+    SelftestCase(
+        "leaks-nvls",
+        "leaks",
+        rounds=LEAK_ROUNDS,
+        needs_gpu=True,
+        own_job=True,
+        optional="perdure turns NVLS off; to test it, pass --cases leaks-nvls",
+    ),
+)
+BY_NAME = {case.name: case for case in CASES}
+
+
+class SelftestJob(msgspec.Struct, frozen=True):
+    """One job of a self-test. The ranks get it as their only argument, in JSON."""
+
+    run_dir: str
+    backend: str
+    cases: tuple[str, ...]
+    timeout_s: float
+    """The time limit of one case."""
+
+
+def schedule(names: Sequence[str]) -> list[tuple[SelftestCase, bool]]:
+    """Return, for each round, its case and whether the round is the last one of that case."""
+    cases = [BY_NAME[name] for name in names]
+    return [(case, number == case.rounds - 1) for case in cases for number in range(case.rounds)]

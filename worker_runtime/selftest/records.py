@@ -1,0 +1,71 @@
+"""What the ranks of a self-test report, and how the job's JSON-lines files are read while they grow."""
+
+from pathlib import Path
+from typing import Generic, Literal, TypeVar
+
+import msgspec
+
+RECORDS_NAME = "selftest.jsonl"
+LOG_NAME = "perdure.jsonl"
+
+T = TypeVar("T")
+
+
+class RankObservation(msgspec.Struct):
+    """What one rank has found since its last report."""
+
+    process: str
+    """Identifies the process across rounds."""
+    node: str
+    problems: list[str] = []
+    numbers: dict[str, float] = {}
+    facts: dict[str, str] = {}
+
+
+class RoundRecord(msgspec.Struct, frozen=True):
+    """The observations of all ranks, in rank order. Rank 0 appends it to `RECORDS_NAME` in the run directory."""
+
+    round: int
+    stage: Literal["ready", "armed"]
+    """`ready`: a collective has worked and the previous case is verified. `armed`: the fault is about to happen."""
+    ranks: list[RankObservation]
+
+
+class LoggedEvent(msgspec.Struct, frozen=True):
+    """The fields of a line of the controller's log that the self-test uses."""
+
+    event: str
+    text: str = ""
+    round: int | None = None
+    rank: int | None = None
+    kind: str = ""
+    ranks: list[int] | int = 0
+    step: int | None = None
+    phases: dict[str, float | None] = {}
+
+
+class JsonLines(Generic[T]):
+    """Follows a file that has one JSON object on each line."""
+
+    def __init__(self, path: Path, kind: type[T]) -> None:
+        self._path = path
+        self._decoder = msgspec.json.Decoder(kind)
+        self._offset = 0
+        self._items: list[T] = []
+
+    def read(self) -> list[T]:
+        """Return all complete lines so far that are of the expected type."""
+        try:
+            with open(self._path, "rb") as file:
+                file.seek(self._offset)
+                data = file.read()
+        except FileNotFoundError:
+            return self._items
+        complete = data[: data.rfind(b"\n") + 1]
+        self._offset += len(complete)
+        for line in complete.splitlines():
+            try:
+                self._items.append(self._decoder.decode(line))
+            except msgspec.DecodeError:
+                continue  # another kind of event uses one of the field names for something else
+        return self._items

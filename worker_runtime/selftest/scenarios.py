@@ -1,0 +1,267 @@
+"""What the ranks do in each case of a self-test, before the fault and after the recovery.
+
+A scenario prepares its round and returns the operation in which the healthy ranks are to be blocked by the fault.
+"""
+
+import ctypes
+import os
+import time
+from collections.abc import Callable
+from functools import partial
+from pathlib import Path
+from typing import Any, cast
+
+import torch
+from torch import Tensor, nn
+from torch.distributed.device_mesh import init_device_mesh
+from torch.distributed.fsdp import fully_shard
+from torch.nn.parallel import DistributedDataParallel
+
+from ..agent.processes.tree import read_entry
+from .trial import POLL_S, STEPS_PER_ROUND, Trial, dist
+
+Blocking = Callable[[], object]
+
+WIDTH = 64
+SMALL_STATE, LARGE_STATE = 1 << 16, 1 << 23
+"""Elements, of four bytes each, that every rank saves."""
+FAST_STEP_S, SLOW_STEP_S = 0.02, 0.1
+PF_FORKNOEXEC = 0x40
+"""The flag of a process that was forked and has not called exec (linux/sched.h)."""
+
+
+# ---- where the healthy ranks are blocked --------------------------------------------------------------------------
+
+
+def _item(trial: Trial) -> Blocking:
+    return partial(trial.sum, 1.0)
+
+
+def _barrier(trial: Trial) -> Blocking:
+    return dist.barrier
+
+
+def _backward(trial: Trial) -> Blocking:
+    step = partial(_train_step, trial, DistributedDataParallel(_model(trial)))
+    step()
+    step()  # DDP rebuilds its buckets in the second forward pass, which takes a collective
+    return step
+
+
+def _save(trial: Trial) -> Blocking:
+    weights = _weights(trial, trial.next_step(), SMALL_STATE)
+    _save_and_commit(trial, weights)
+
+    def save_next_step() -> None:
+        if trial.on_gpu:  # the host runs ahead into the save, which waits for this collective
+            dist.all_reduce(weights)
+        trial.round.checkpointer.save(trial.next_step(), _state(trial, weights))
+        trial.sum(1.0)
+
+    return save_next_step
+
+
+def _lazy_init(trial: Trial) -> Blocking:
+    trial.init_group()
+    return _item(trial)
+
+
+def _eager_init(trial: Trial) -> Blocking:
+    return partial(trial.init_group, eager=True)
+
+
+def _graph(trial: Trial) -> Blocking:
+    values, graph = torch.ones(WIDTH, device=trial.device), torch.cuda.CUDAGraph()
+    # NCCL's watchdog thread queries events meanwhile, which the default mode forbids.
+    with torch.cuda.graph(graph, capture_error_mode="thread_local"):
+        dist.all_reduce(values)
+
+    def replay() -> float:
+        values.fill_(1.0)
+        graph.replay()
+        return values[0].item()
+
+    trial.expect(replay() == trial.round.world_size, "a captured all_reduce gave a wrong sum")
+    return replay
+
+
+# ---- checks -------------------------------------------------------------------------------------------------------
+
+
+def _environment(trial: Trial) -> Blocking:
+    round = trial.round
+    for name, value in (("RANK", round.rank), ("WORLD_SIZE", round.world_size), ("LOCAL_RANK", round.local_rank)):
+        trial.expect(os.environ.get(name) == str(value), f"{name} is {os.environ.get(name)}, not {value}")
+    return _item(trial)
+
+
+def _devices(trial: Trial) -> Blocking:
+    """The health checks run after the fault. If one fails, its process is replaced, which fails the case."""
+    _save_and_commit(trial, _weights(trial, trial.next_step(), SMALL_STATE))  # background threads use CUDA too
+    has_context = cast(Any, torch._C)._cuda_hasPrimaryContext  # pyright: ignore[reportPrivateUsage]
+    others = [index for index in range(torch.cuda.device_count()) if index != trial.device.index and has_context(index)]
+    trial.expect(not others, f"the process of {trial.device} also has a CUDA context on GPUs {others}")
+    return _item(trial)
+
+
+def _checkpoint(trial: Trial) -> Blocking:
+    weights = _weights(trial, trial.next_step(), LARGE_STATE)
+    _save_and_commit(trial, weights)  # the first save allocates the staging buffer
+    weights.copy_(_weights(trial, trial.next_step(), LARGE_STATE))
+    trial.sum(0.0)
+    trial.found.numbers["save_gb_per_s"] = weights.nbytes / _save_and_commit(trial, weights) / 1e9
+    # The save must wait for work that is still queued, and must not see the next step.
+    wanted = _weights(trial, trial.next_step(), LARGE_STATE)
+    trial.keep_busy(SLOW_STEP_S)
+    weights.copy_(wanted)
+    _save_and_commit(trial, weights, then=weights.zero_)
+    if trial.on_gpu:
+        trial.expect(_staging_is_pinned(), "the staging buffer is not pinned, so saves are slow: see `ulimit -l`")
+    return _item(trial)
+
+
+def _rerun(trial: Trial) -> Blocking:
+    model = nn.Sequential(nn.Dropout(0.5), _model(trial))
+    data = iter([torch.ones(WIDTH, WIDTH, device=trial.device)])
+    outputs: list[Tensor] = []
+    for batches in trial.round.replayable(trial.next_step(), data, model):
+        outputs.append(model(next(batches)))
+        outputs[-1].sum().backward()  # pyright: ignore[reportUnknownMemberType]
+        trial.round.validate("loss", float("nan") if trial.is_last_rank and len(outputs) == 1 else 1.0)
+    trial.expect(len(outputs) == 2, f"a step with a rejected result ran {len(outputs)} times instead of twice")
+    trial.expect(torch.equal(outputs[0], outputs[-1]), "the rerun of a step with dropout gave different bits")
+    return _item(trial)
+
+
+def _straggler(kind: str, trial: Trial) -> Blocking:
+    communicate: Blocking = partial(dist.all_reduce, torch.zeros(WIDTH, device=trial.device))
+    if kind == "ddp":
+        communicate = partial(_train_step, trial, DistributedDataParallel(_model(trial)))
+    elif kind == "fsdp2":
+        model = _model(trial)
+        fully_shard(model, mesh=init_device_mesh(trial.device.type, (trial.round.world_size,)))
+        communicate = partial(_train_step, trial, model)
+
+    def step() -> None:
+        trial.keep_busy(SLOW_STEP_S if trial.is_last_rank else FAST_STEP_S)
+        communicate()
+        trial.next_step()
+
+    def steps() -> None:
+        for _ in range(5):  # most of the waiting must happen in `communicate`, not in the check between the calls
+            step()
+
+    slow, index = trial.round.world_size - 1, trial.round.index
+    named = trial.repeat_until_logged(
+        steps, lambda e: e.event == "straggler" and e.round == index and isinstance(e.ranks, list) and slow in e.ranks
+    )
+    trial.expect(
+        named or not trial.is_last_rank, "works 5 times as long as its peers, but was not named as a straggler"
+    )
+    return _item(trial)
+
+
+def _leaks(trial: Trial) -> Blocking:
+    """Use subgroups and point-to-point operations. `workload.py` measures the resources in every round."""
+    rank, size = trial.round.rank, trial.round.world_size
+    halves = [list(range(parity, size, 2)) for parity in (0, 1)]
+    groups = [dist.new_group(ranks) for ranks in halves]
+    trial.expect(trial.sum(1.0, groups[rank % 2]) == len(halves[rank % 2]), "a subgroup's all_reduce gave a wrong sum")
+    message = torch.full((1,), float(rank), device=trial.device)
+    if rank % 2:
+        dist.recv(message, rank - 1)
+        trial.expect(message.item() == rank - 1, "recv gave a wrong value")
+    elif rank + 1 < size:
+        dist.send(message, rank + 1)
+    trial.sum(0.0)
+    return _item(trial)
+
+
+# ---- after the recovery -------------------------------------------------------------------------------------------
+
+
+def _verify_restore(saves: int, size: int, trial: Trial) -> None:
+    """Check that the job resumes from the last complete save of the previous round, which made `saves` of them."""
+    wanted = (trial.round.index - 1) * STEPS_PER_ROUND + saves
+    weights = torch.zeros(size, dtype=torch.int32, device=trial.device)
+    resume = trial.round.resume
+    if resume is None or resume.step != wanted:
+        trial.expect(False, f"the job resumes from step {resume and resume.step} instead of step {wanted}")
+        return
+    trial.round.checkpointer.restore(_state(trial, weights))
+    trial.expect(torch.equal(weights, _weights(trial, wanted, size)), "the restored tensor differs from the saved one")
+
+
+def _verify_forked(trial: Trial) -> None:
+    entry = read_entry(os.getpid())
+    forked = entry is not None and bool(entry.flags & PF_FORKNOEXEC)
+    trial.expect(forked or not trial.is_last_rank, "the replacement was not forked, so it had to import torch again")
+    _train_step(trial, _model(trial))
+
+
+# ---- helpers ------------------------------------------------------------------------------------------------------
+
+
+def _model(trial: Trial) -> nn.Module:
+    return nn.Linear(WIDTH, WIDTH, device=trial.device)
+
+
+def _train_step(trial: Trial, model: nn.Module) -> float:
+    loss = model(torch.ones(4, WIDTH, device=trial.device)).sum()
+    loss.backward()
+    return loss.item()
+
+
+def _weights(trial: Trial, step: int, size: int) -> Tensor:
+    """Return values that differ for every element, rank and step."""
+    return torch.arange(size, dtype=torch.int32, device=trial.device) + (step + 1000 * trial.round.rank)
+
+
+def _state(trial: Trial, weights: Tensor) -> dict[str, Any]:
+    return {f"rank{trial.round.rank}": weights}
+
+
+def _save_and_commit(trial: Trial, weights: Tensor, then: Blocking = lambda: None) -> float:
+    """Save the current step, call `then`, and wait for the commit. Return the seconds for which `save` blocked."""
+    began, step = time.monotonic(), trial.step
+    trial.round.checkpointer.save(step, _state(trial, weights))
+    blocked_s = time.monotonic() - began
+    then()
+    pause = partial(time.sleep, POLL_S)
+    committed = trial.repeat_until_logged(pause, lambda e: e.event == "checkpoint" and e.step == step)
+    trial.expect(committed, f"the checkpoint of step {step} was not committed")
+    return blocked_s
+
+
+def _staging_is_pinned() -> bool:
+    rows = Path("/proc/self/maps").read_text().splitlines()
+    addresses = [int(row.partition("-")[0], 16) for row in rows if "memfd:perdure-image" in row]
+    first_bytes = [torch.frombuffer((ctypes.c_char * 1).from_address(at), dtype=torch.uint8) for at in addresses]
+    return any(each.is_pinned() for each in first_bytes)
+
+
+SCENARIOS: dict[str, Callable[[Trial], Blocking]] = {
+    "item": _item,
+    "forked": _item,
+    "backward": _backward,
+    "barrier": _barrier,
+    "save": _save,
+    "lazy-init": _lazy_init,
+    "eager-init": _eager_init,
+    "graph": _graph,
+    "environment": _environment,
+    "devices": _devices,
+    "checkpoint": _checkpoint,
+    "rerun": _rerun,
+    "leaks": _leaks,
+    **{f"straggler-{kind}": partial(_straggler, kind) for kind in ("all-reduce", "ddp", "fsdp2")},
+}
+
+BEFORE_GROUP = frozenset({"lazy-init", "eager-init"})
+"""Scenarios that need a round without a process group. Their first round only verifies the previous case."""
+
+VERIFICATIONS: dict[str, Callable[[Trial], None]] = {
+    "save": partial(_verify_restore, 1, SMALL_STATE),
+    "checkpoint": partial(_verify_restore, 3, LARGE_STATE),
+    "forked": _verify_forked,
+}

@@ -1,0 +1,147 @@
+"""One round of a self-test on one rank: its process group, its reports, and the fault that ends it."""
+
+import os
+import signal
+import time
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any, Literal, NoReturn
+
+import msgspec
+import torch
+import torch.distributed
+
+from ...protocol.host.process_id import this_process
+from ..agent.processes import tree
+from ..rank.round import Round
+from .cases import MARK, InjectedKind, SelftestCase, SelftestJob
+from .records import LOG_NAME, RECORDS_NAME, JsonLines, LoggedEvent, RankObservation, RoundRecord
+
+dist: Any = torch.distributed
+"""torch.distributed is not fully typed."""
+
+STEPS_PER_ROUND = 100_000
+"""Step numbers grow from round to round, so that every round counts as progress."""
+
+HEAD_START_S = 0.2
+"""The faulty rank waits this long, so that the other ranks are blocked in their operation when the fault happens."""
+
+POLL_S = 0.02
+
+
+class SelftestFault(RuntimeError):
+    """Raised on purpose by `perdure selftest`."""
+
+
+class Trial:
+    """The state of one rank in one round."""
+
+    def __init__(self, round: Round, job: SelftestJob) -> None:
+        self.round = round
+        self.job = job
+        self.on_gpu = job.backend == "nccl"
+        self.device = torch.device("cpu")
+        self.is_last_rank = round.rank == round.world_size - 1
+        self.step = round.index * STEPS_PER_ROUND
+        self.found = _new_observation()
+        self._log = JsonLines(Path(job.run_dir, LOG_NAME), LoggedEvent)
+        round.ping(self.step)
+        if self.on_gpu:
+            # Slurm may show each task only its own GPU.
+            self.device = torch.device("cuda", round.local_rank % max(torch.cuda.device_count(), 1))
+            torch.cuda.set_device(self.device)
+
+    def init_group(self, *, eager: bool = False) -> None:
+        """Create the default process group. NCCL connects in the first collective, unless `eager`."""
+        dist.init_process_group(self.job.backend, device_id=self.device if eager and self.on_gpu else None)
+
+    def sum(self, value: float, group: object = None) -> float:
+        """Return the sum of `value` over all ranks. On a GPU the host waits for the result in `.item()`."""
+        tensor = torch.full((1,), value, device=self.device)
+        dist.all_reduce(tensor, group=group)
+        return tensor.item()
+
+    def keep_busy(self, seconds: float) -> None:
+        """Occupy the device for about `seconds`. On a GPU the host runs ahead."""
+        if self.on_gpu:
+            torch.cuda._sleep(int(seconds * 1.5e9))  # pyright: ignore[reportPrivateUsage, reportUnknownMemberType]
+        else:
+            time.sleep(seconds)
+
+    def next_step(self) -> int:
+        self.step += 1
+        self.round.ping(self.step)
+        return self.step
+
+    def expect(self, holds: bool, problem: str) -> None:
+        """Fail the case with `problem` unless `holds`."""
+        if not holds:
+            self.found.problems.append(problem)
+
+    def repeat_until_logged(self, work: Callable[[], object], wanted: Callable[[LoggedEvent], bool]) -> bool:
+        """Repeat `work` on all ranks until the controller logs a `wanted` event. Return False if that takes too long.
+
+        Rank 0 reads the log, because rank 0 runs on the controller's node.
+        """
+        deadline = time.monotonic() + self.job.timeout_s / 3
+        while True:
+            work()
+            found = self.round.rank == 0 and any(map(wanted, self._log.read()))
+            late = self.round.rank == 0 and time.monotonic() > deadline
+            if outcome := self.sum(1.0 if found else -1.0 if late else 0.0):
+                return outcome > 0
+
+    def report(self, stage: Literal["ready", "armed"]) -> None:
+        """Record the observations of all ranks. This is a barrier through the store, independent of the backend."""
+        store = dist.PrefixStore(f"selftest/{stage}", dist.distributed_c10d._get_default_store())
+        store.set(str(self.round.rank), msgspec.json.encode(self.found))
+        self.found = _new_observation()
+        if self.round.rank == 0:
+            encoded = (store.get(str(rank)) for rank in range(self.round.world_size))
+            ranks = [msgspec.json.decode(each, type=RankObservation) for each in encoded]
+            with open(Path(self.job.run_dir, RECORDS_NAME), "ab") as file:
+                file.write(msgspec.json.encode(RoundRecord(self.round.index, stage, ranks)) + b"\n")
+            store.set("written", b"")
+        store.get("written")
+
+    def fail(self, case: SelftestCase, operation: Callable[[], object]) -> NoReturn:
+        """Inject the fault of `case` on one rank while all others are blocked in `operation`."""
+        is_victim, is_connected = self.round.rank == case.victim(self.round.world_size), dist.is_initialized()
+        if is_connected:
+            self.report("armed")
+        # All ranks time out together, as in a real hang, so that perdure has to find the one that the others wait for.
+        # Before there is a group, ranks cannot be synchronized for that.
+        with self.round.section("hang" if case.fault == "hang" and (is_victim or is_connected) else "case"):
+            if is_victim:
+                time.sleep(HEAD_START_S)
+                self._inject(case.fault)
+            else:
+                operation()
+            _idle()  # an aborted NCCL operation returns before the interrupt arrives
+
+    def _inject(self, fault: InjectedKind) -> None:
+        match fault:
+            case "exception":
+                raise SelftestFault("injected")
+            case "kill":
+                os.kill(os.getpid(), signal.SIGKILL)
+            case "hang":
+                _idle()
+            case "oom":
+                torch.empty(1 << 46, dtype=torch.uint8, device=self.device)
+            case "sticky":  # an index out of range trips a device-side assertion, which ruins the CUDA context
+                torch.zeros(1, device=self.device)[torch.full((1,), 7, device=self.device)].item()
+            case "node-loss":
+                tree.kill_all(lambda: tree.marked((f"{MARK}={os.environ[MARK]}".encode(),)))
+                os.kill(os.getpid(), signal.SIGKILL)
+        raise RuntimeError(f"the fault {fault!r} had no effect")
+
+
+def _idle() -> NoReturn:
+    while True:
+        time.sleep(POLL_S)
+
+
+def _new_observation() -> RankObservation:
+    node = os.environ.get("PERDURE_SLOT", "").rpartition("/")[0]
+    return RankObservation(msgspec.json.encode(this_process()).decode(), node)

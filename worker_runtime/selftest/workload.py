@@ -1,0 +1,72 @@
+"""The program that every rank of a self-test runs: `python -m perdure.worker_runtime.selftest.workload JOB_JSON`."""
+
+import os
+import sys
+import time
+from dataclasses import replace
+from typing import Any
+
+import msgspec
+import torch
+
+from ..rank.entry import resilient
+from ..rank.round import Round
+from ..results.device import kind_of, name_of
+from .cases import SelftestJob, schedule
+from .scenarios import BEFORE_GROUP, SCENARIOS, VERIFICATIONS
+from .trial import Trial, dist
+
+VARIABLES = ("NCCL_", "TORCH_NCCL_", "TORCH_CPP_", "TORCH_FR_", "GLOO_", "CUDA_VISIBLE_DEVICES")
+"""Prefixes of the environment variables whose effective values go into the report."""
+
+
+@resilient
+def run_round(round: Round, job: SelftestJob) -> None:
+    """Verify the case that has just ended, then run this round's part of the next one."""
+    began, rounds = time.monotonic(), schedule(job.cases)
+    if "leaks-nvls" in job.cases:
+        os.environ["NCCL_NVLS_ENABLE"] = "1"
+    with round.section("case"):
+        trial = Trial(round, job)
+        case, is_last = rounds[round.index] if round.index < len(rounds) else (None, False)
+        if case is None or not (is_last and case.scenario in BEFORE_GROUP):
+            _connect(trial, began)
+            if 0 < round.index <= len(rounds) and (verify := VERIFICATIONS.get(rounds[round.index - 1][0].scenario)):
+                verify(trial)
+            trial.report("ready")
+        if case is None:
+            trial.sum(0.0)  # rank 0 must serve the store until every rank has left the report
+            dist.destroy_process_group()
+        elif is_last:
+            trial.fail(case, SCENARIOS[case.scenario](trial))
+        else:
+            scenario = "item" if case.scenario in BEFORE_GROUP else case.scenario
+            trial.fail(replace(case, fault="exception"), SCENARIOS[scenario](trial))
+
+
+def _connect(trial: Trial, began: float) -> None:
+    """Create the process group, check that a collective works, and measure the resources of this process."""
+    trial.init_group()
+    size = trial.round.world_size
+    trial.expect((total := trial.sum(1.0)) == size, f"all_reduce gave {total} instead of {size}")
+    numbers = trial.found.numbers
+    numbers["connect_s"] = time.monotonic() - began
+    numbers["file descriptors"] = len(os.listdir("/proc/self/fd"))
+    numbers["threads"] = len(os.listdir("/proc/self/task"))
+    if trial.on_gpu:
+        free, capacity = torch.cuda.mem_get_info(trial.device)
+        numbers["MiB of device memory"] = (capacity - free) >> 20
+    if trial.round.index == 0:
+        trial.found.facts = _facts(trial)
+
+
+def _facts(trial: Trial) -> dict[str, str]:
+    facts = {"torch": str(torch.__version__), "device": name_of(trial.device), "device type": kind_of(trial.device)}
+    if trial.on_gpu:
+        cuda: Any = torch.cuda
+        facts |= {"CUDA": str(torch.version.cuda), "NCCL": ".".join(map(str, cuda.nccl.version()))}
+    return facts | {name: value for name, value in sorted(os.environ.items()) if name.startswith(VARIABLES)}
+
+
+if __name__ == "__main__":
+    run_round(msgspec.json.decode(sys.argv[1], type=SelftestJob))
