@@ -135,6 +135,9 @@ def test_a_process_that_wants_to_leave_leaves(leave: str, code: int) -> None:
         train()
         """) as rank:
         rank.start()
+        if code == 0:  # a fault only if the round does not complete
+            assert rank.expect(Returned) == Returned(0, exit_code=0)
+            rank.send(Interrupt(0, "another rank went on"))
         leaving = rank.expect(Leaving)
         assert leaving.code == code
         assert leaving.fault is not None
