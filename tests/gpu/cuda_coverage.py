@@ -29,11 +29,26 @@ from pathlib import Path
 ROOT = Path(__file__).resolve().parents[2]
 PACKAGE = ("bin", "checkpoint_io", "launchers", "protocol", "worker_runtime")
 WORDS = re.compile(
-    r"cuda|nccl|nvml|gpu|pinn|is_cpu|queued_work|_backends\b|used_devices|self\._device\.", re.IGNORECASE
+    r"cuda|nccl|nvml|gpu|pinning|unpinned|\.pinned$|is_cpu|queued_work|backends$|used_devices|self\._device\.",
+    re.IGNORECASE,
 )
-GPU_MODULES = ("collective_errors", "device_waits", "devices", "gpu_health", "graphs", "pinning")
-TESTS = ("tests/gpu",)
+GPU_MODULES = ("backends", "collective_errors", "device_waits", "devices", "gpu_health", "graphs", "pinning")
+TESTS = (
+    "tests/gpu",
+    "tests/faults/test_gpu_*.py",
+    "tests/worker_runtime/results/test_device*.py",
+    "tests/worker_runtime/results/test_*_gpu.py",
+    "tests/worker_runtime/collectives/test_backends.py",
+    "tests/worker_runtime/collectives/test_gpu_health.py",
+    "tests/worker_runtime/collectives/test_graphs.py",
+    "tests/worker_runtime/collectives/test_hooks.py",
+    "tests/worker_runtime/shared/test_environment_rules.py",
+    "tests/bin/test_doctor_machine.py",
+    "tests/bin/test_torchrun_options.py",
+    "tests/launchers/test_slurm_site.py",
+)
 """The tests on the simulator, and the tests of code that judges GPUs without using one."""
+SELFTEST = "tests/bin/test_selftest_command.py::test_it_passes_on_the_simulator"
 FUNCTIONS = (ast.FunctionDef, ast.AsyncFunctionDef)
 
 
@@ -106,7 +121,8 @@ def main(arguments):
         if arguments == ["--list"]:
             print(*statements.values(), sep="\n")
             return 0
-        command = [sys.executable, "-m", "pytest", "-q", *(arguments or TESTS)]
+        tests = [path for pattern in TESTS for path in sorted(ROOT.glob(pattern))]
+        command = [sys.executable, "-m", "pytest", "-q", *(arguments or [*tests, SELFTEST])]
         failed = subprocess.run(command, cwd=ROOT, env={**os.environ, "PYTHONPATH": directory}).returncode
         missed = [text for marker, text in statements.items() if not (hits / marker).exists()]
     print(*missed, f"{len(statements) - len(missed)} of {len(statements)} CUDA statements were executed", sep="\n")

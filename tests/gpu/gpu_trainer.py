@@ -44,6 +44,10 @@ class Training:
         self.optimizer.step()
         return loss.detach()
 
+    def save_by_itself(self):
+        with self.round.atomic():
+            torch.save(self.model.state_dict(), f"own-{self.round.index}-{self.round.rank}.pt")
+
     def weights(self):
         return [each.flatten().tolist() for each in self.model.parameters()]
 
@@ -104,13 +108,12 @@ def wait_for_culprit(training, place, step):
     elif place == "save":
         round.checkpointer.save(step, training.state)
     elif place == "atomic":
-        with round.atomic():
-            torch.save(training.model.state_dict(), f"own-{round.index}-{round.rank}.pt")
+        training.save_by_itself()
     elif place == "finally":
         try:
             training.weights()
         finally:
-            round.checkpointer.save(step, training.state)
+            training.save_by_itself()
     tell("went on", round)
 
 

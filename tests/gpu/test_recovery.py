@@ -42,6 +42,7 @@ def run_plans(launch, machine, plans, *, nproc=3, env=(), set_device=True, **set
     assert job.wait_end() == 0, job.output()
     job.assert_rounds(len(plans) + 1)
     assert job.events("went on") == []
+    assert list(job.folder.glob("own-*.pt")) == [], "the trainer has saved the result of an aborted collective"
     for each in job.events("blocked"):
         assert BLOCKED_IN[plans[each.round][1]] in each.more["functions"], each
     finished = [each.more for each in job.events("finished")]
@@ -69,7 +70,6 @@ def test_survivors_keep_their_processes_wherever_they_wait(launch, machine, faul
     culprits = [culprit for _, culprit in places]
     assert blamed(job) == culprits
     assert replaced(job) == [[culprit] if fault == "sigkill" else [] for culprit in culprits]
-    assert list(job.folder.glob("own-*.pt")) == [], "the trainer has saved the result of an aborted collective"
     if fault == "hang":
         named = re.findall(r"never entered (\w+)", " ".join(line["text"] for line in job.log("hang")))
         # A lazy connect precedes the first recorded collective.
