@@ -48,6 +48,8 @@ class Compatibility:
 
     def patch_missing(self, module: str, name: str) -> None:
         """Report that `TorchHooks` did not find a function that it replaces."""
+        if name.startswith("ProcessGroup."):
+            return  # `waits.py` lists the collectives under the names of all supported versions
         effect = EFFECTS.get(name, "waits are not measured there, so stragglers may be missed")
         self._warn(f"cannot patch {module}.{name}, which this torch does not have: {effect}")
 
