@@ -68,6 +68,8 @@ TEXTS = {
     "non_persistent_local_ckpt_algo": "atomic",
     "gpu_relative_perf_threshold": "0.8",
     "on_straggler": "swap",
+    "on_partial_checkpoint": "start_over",
+    "restart_mode": "process",
     "gpu_individual_perf_threshold": "0.8",
 }
 DURABLE = 'save = "/ckpt"\n'
@@ -82,7 +84,10 @@ BESIDE = {
         ("simulated_fault_type", "simulated_fault_rank", "simulated_fault_base_delay"), "simulate_fault = true\n"
     ),
     **dict.fromkeys(("save_interval", "most_recent_k", "ckpt_step", "async_save", "on_busy", "save_timeout"), DURABLE),
-    **dict.fromkeys(("non_persistent_local_ckpt_algo", "replication"), LOCAL + "non_persistent_save_interval = 3\n"),
+    **dict.fromkeys(
+        ("non_persistent_local_ckpt_algo", "replication", "on_partial_checkpoint"),
+        LOCAL + "non_persistent_save_interval = 3\n",
+    ),
 }
 """What must stand in the file so that a knob may have a value of its own."""
 
