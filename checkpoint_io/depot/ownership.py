@@ -62,18 +62,30 @@ class Ownership:
         """Claim the directories for a new controller session. Return False if another job owns one of them."""
         for conflict in self._conflicts.values():
             self._report(conflict)  # this may be a new controller
-        async with trio.open_nursery() as nursery:
-            for tier, claim in self._claims.items():
-                claim.is_wanted = claim.is_wanted or tier is Tier.LOCAL or self._scans_durable
-                if claim.is_wanted and tier not in unwritable:  # else `keep` tries until the directory works again
-                    nursery.start_soon(self._acquire, tier)
+        # The durable directory comes first, so that a job that loses it does not block the winner's local one.
+        for tier, claim in self._claims.items():
+            if self._conflicts or not (claim.is_wanted or tier is Tier.LOCAL or self._scans_durable):
+                continue
+            claim.is_wanted = True
+            if tier not in unwritable:  # else `keep` tries until the directory works again
+                await self._acquire(tier)
         return not self._conflicts
 
     async def _acquire(self, tier: Tier) -> None:
+        claim = self._claims[tier]
         with trio.move_on_after(ACQUIRE_S if tier is Tier.LOCAL else float("inf")):
-            while error := await self._hold(tier):
-                self._log("error", f"depot: cannot claim {self._claims[tier].directory}: {error}; retrying")
-                await trio.sleep(RETRY_S)
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(self._log_wait, claim)
+                while error := await self._hold(tier):
+                    self._log("error", f"depot: cannot claim {claim.directory}: {error}; retrying")
+                    await trio.sleep(RETRY_S)
+                nursery.cancel_scope.cancel()
+
+    async def _log_wait(self, claim: DirectoryClaim) -> None:
+        await trio.sleep(REFRESH_S + 1.0)  # a live owner has refreshed its claim by then
+        if (rival := claim.awaited) is not None:
+            what = f"the claim of {rival} on {claim.directory}"
+            self._log("info", f"depot: waiting up to {EXPIRY_S:g} s until {what} expires")
 
     async def keep(self) -> None:
         """Refresh the claims until cancelled. A file system that hangs does not delay the other tier."""

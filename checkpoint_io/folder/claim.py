@@ -149,11 +149,13 @@ class DirectoryClaim:
 
     Attributes:
         is_wanted: The claim must be refreshed periodically. `hold` sets this.
+        awaited: The claim of another job that `hold` is watching, if any.
     """
 
     def __init__(self, directory: Path, job: JobIdentity, agent: ProcessId) -> None:
         self.directory = directory
         self.is_wanted = False
+        self.awaited: FoundClaim | None = None
         self._record = ClaimRecord(
             VERSION, job, socket.gethostname(), time.time(), agent, this_process(), _pid_namespace(), os.geteuid()
         )
@@ -173,7 +175,7 @@ class DirectoryClaim:
 
         Raises:
             DirectoryInUse: If another job owns the directory or has taken it over. All later calls raise it too.
-            OSError: If the claim cannot be written.
+            OSError: If the claim cannot be written, or has been released.
         """
         self.is_wanted = True
         with self._mutex:
@@ -182,6 +184,8 @@ class DirectoryClaim:
                 self._conflict = self._eviction() or self._acquire()
             if self._conflict:
                 raise DirectoryInUse(self._conflict)
+            if self._released:
+                raise OSError(errno.ECANCELED, f"the job has released {self.directory}")
 
     def release(self) -> None:
         """Remove the claim for good."""
@@ -214,6 +218,7 @@ class DirectoryClaim:
         while not self._released and self.directory.is_dir():
             rivals = self._rivals()
             watch.update(rivals)
+            self.awaited = next((rival for rival in rivals if not watch.is_alive(rival)), None)
             for rival in rivals:
                 if watch.is_alive(rival) and watch.watched_s(rival) >= self._patience_s(rival):
                     return f"{rival} owns the checkpoint directory {self.directory}"

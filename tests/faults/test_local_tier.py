@@ -17,6 +17,7 @@ from typing import Any
 import pytest
 
 from perdure.checkpoint_io.folder.claim import CLAIM
+from perdure.protocol.host.files import delete_tree
 
 from .cluster import core_of, freeze, lose_node, of_node, pids, ranks_of, reserves, wait_gone
 from .harness import Event, Job, Seats
@@ -144,7 +145,7 @@ def lose(job: Job, folder: Path, node: str) -> None:
     ranks = ranks_of(job, node)
     lose_node(job, node)
     wait_gone(job, ranks, 10)
-    shutil.rmtree(folder / "local" / node)
+    assert delete_tree(folder / "local" / node) == []  # its daemon may be removing its claim at the same time
 
 
 # ---- nothing but the tier ------------------------------------------------------------------------------------------

@@ -82,6 +82,10 @@ SET: dict[str, Any] = {
     "non_persistent_save_interval": 3,
     "non_persistent_local_ckpt_algo": "atomic",
     "replication": 1,
+    "on_partial_checkpoint": "start_over",
+    "restart_mode": "process",
+    "recovery_timeout": 33.0,
+    "gpu_health_check": False,
 }
 """Every knob, at another value than its default; but for those of which there is no other one that such a job could
 have: a step to resume from, and those without which others mean nothing."""

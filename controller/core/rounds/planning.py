@@ -55,7 +55,7 @@ def _plan(job: JobState, index: int, ready: list[SlotRecord], target: int) -> bo
     except CannotPlace as error:
         return _are_too_few(job, ready, error)
     except NoCheckpoint as error:
-        return job.end(error.code, f"{error}{_lastly(job)}", fix=error.fix)
+        return job.end(error.code, f"{error}{_lastly(job)}")
     if plan is None and index == 0 and job.keeps_saves:
         job.tell("no_resume", f"{NO_CHECKPOINT}; what the trainer loads by itself is not known here")
     _tell_what_was_left(job, plan, index)

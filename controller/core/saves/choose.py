@@ -33,10 +33,10 @@ _TOO_WIDE = f"the list of the nodes that have the shards takes more than the {PL
 
 
 class NoCheckpoint(Exception):
-    """No checkpoint is usable, and the job must not start without one. It ends with `code`; `fix` is for the user."""
+    """No checkpoint is usable, and the job must not start without one. It ends with `code`."""
 
-    def __init__(self, code: ExitCode, text: str, fix: str = "") -> None:
-        self.code, self.fix = code, fix
+    def __init__(self, code: ExitCode, text: str) -> None:
+        self.code = code
         super().__init__(text)
 
 
@@ -73,7 +73,7 @@ def choose(job: JobState, *, first: bool) -> ResumePlan | None:
             "none was deleted. Look at them with `perdure checkpoints`; with another `save` folder none of them counts",
         )
     if refusal := partial.refusal(job, allowed):
-        raise NoCheckpoint(ExitCode.CHECKPOINTS_SPENT, refusal, partial.FIX)
+        raise NoCheckpoint(ExitCode.CHECKPOINTS_SPENT, refusal)
     return None
 
 
@@ -110,15 +110,15 @@ def tell_out_of_reach(job: JobState, plan: ResumePlan | None, *, first: bool) ->
     """Log the newest local checkpoint that is later than `plan` and lacks shards. Bad ones are logged elsewhere."""
     step = -1 if plan is None else plan.resume.step
     later = [r for r in _allowed(job, first=first) if r.step > step and not r.spent]
-    # Of an earlier job's save nobody knows whether it ever was complete.
+    for each in later:
+        each.is_partial = partial.may_have_been_complete(job, each)
+    # Shards of an earlier job are logged once, at the start.
     whole = [r for r in later if r.local.sound or (first and r.local.holders)]
     record = max(whole, key=lambda record: record.age, default=None)
     if record is None:
         return
     reachable = job.depots.reachable()
-    for each in whole:
-        each.is_partial = not each.local_is_good(reachable)
-    if not any(partial.may_have_been_complete(job, each) for each in whole):
+    if not any(each.is_partial for each in whole):
         text = f"step {record.step} of the local tier was never finished by the job that saved it, and is ignored"
         job.tell("save_unfinished", text, step=record.step)
         return

@@ -44,9 +44,9 @@ def _in_use(job: JobState, agent: AgentRecord, folder: BadFolder) -> None:
         job.leave_out(agent.slots.values(), text)
         return
     rule = "two jobs in one checkpoint directory would delete and resume from each other's checkpoints"
-    fix = f"{rule}: give this job its own directory with {setting}, or stop the other job first"
-    if not job.end(ExitCode.DIRECTORY_IN_USE, text, fix=fix) and job.code in (ExitCode.COMPLETED, ExitCode.REQUEUE):
-        job.end_otherwise(ExitCode.DIRECTORY_IN_USE, f"{text}; {fix}")  # its last checkpoints cannot be committed
+    text = f"{text}; {rule}: give this job its own directory with {setting}, or stop the other job first"
+    if not job.end(ExitCode.DIRECTORY_IN_USE, text) and job.code in (ExitCode.COMPLETED, ExitCode.REQUEUE):
+        job.end_otherwise(ExitCode.DIRECTORY_IN_USE, text)  # its last checkpoints cannot be committed
 
 
 def refuse_useless_tier(job: JobState) -> bool:

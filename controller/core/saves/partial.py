@@ -11,7 +11,7 @@ from ..state import wording
 from ..state.job_state import JobState
 from ..state.saves import SaveRecord
 
-FIX = (
+_FIX = (
     "to resume, mount the missing disks or start the job on the nodes that have them; to start over from step 0, "
     f"give --on-partial-checkpoint=start_over or another {LOCAL}"
 )
@@ -52,6 +52,7 @@ def refusal(job: JobState, allowed: list[SaveRecord]) -> str:
             return (
                 f"the local checkpoint of step {record.step} lacks {shards} ({_nodes(job, record, reachable)}), and "
                 f"there is no other checkpoint; nothing was deleted from {job.settings.non_persistent_local_ckpt_dir}"
+                f"; {_FIX}"
             )
     return ""
 

@@ -87,7 +87,7 @@ def drop_surplus(job: JobState, tier: Tier) -> None:
     for record in _local_surplus(job) if tier is Tier.LOCAL else _durable_surplus(job):
         if tier is Tier.LOCAL:
             copies.tell_lag(job, record)
-            if record.is_partial:
+            if record.is_partial and not record.local_is_good(job.depots.reachable()):
                 partial.log_deletion(job, record)
         drop(job, record, tier)
 

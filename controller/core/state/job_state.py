@@ -231,12 +231,11 @@ class JobState:
         self.phase = phase
         self.touch_all()
 
-    def end(self, code: int, reason: str, *, level: str = "", retry: bool = False, fix: str = "") -> bool:
+    def end(self, code: int, reason: str, *, level: str = "", retry: bool = False) -> bool:
         """Begin to stop. Returns whether that is news.
 
         level: of the log; an error unless the code is 0.
         retry: another attempt may be spared this failure: the code is REQUEUE instead, as often as is allowed.
-        fix: what the user can do. It follows the reason, and has its own log line because a long reason is cut.
         """
         if self.phase in ENDING:
             return False
@@ -244,9 +243,6 @@ class JobState:
             again, said = self.retries.ask(self.settings.num_job_retries_on_failure, self._reached)
             code, reason = ExitCode.REQUEUE if again else code, reason + said
         self._set_end(code, reason, level or ("error" if code else "info"))
-        if fix:
-            self.reason = f"{reason}; {fix}"
-            self.tell("fix", fix, level=self.level)
         self.timers = {timer: at for timer, at in self.timers.items() if timer is Timer.ATTACH}
         self.arm(Timer.STOP, self.settings.termination_grace_time + STOP_GRACE_S)
         self.move(JobPhase.STOPPING)

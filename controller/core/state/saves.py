@@ -102,7 +102,7 @@ class SaveRecord:
     confirmed: bool = False
     """A shard was found in a local directory that has held a complete checkpoint, so this may have been complete."""
     is_partial: bool = False
-    """A round could not resume from it because local shards were missing. Its deletion is logged."""
+    """A round could not resume from its local shards. If some are still missing, its deletion is logged."""
     alone: Tier | None = None
     """The only tier that it goes to; None: it goes to each that there is."""
     reported_at: float | None = None

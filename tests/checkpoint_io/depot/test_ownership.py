@@ -6,6 +6,7 @@ from perdure.checkpoint_io.folder.claim import CLAIM, EVICTED
 from perdure.checkpoint_io.format.names import saving_name
 from perdure.protocol.checkpoints import DepotOrders, JobIdentity, Prune, SaveEvent, SaveId, Sweep, Tier
 from perdure.protocol.messages.agent_depot import FoundSaves, Tried
+from perdure.protocol.messages.log_line import LogLine
 
 from ..depots import DepotProcess
 from ..made_saves import written_save
@@ -40,3 +41,13 @@ def test_a_daemon_that_does_not_scan_the_durable_tier_claims_it_before_its_first
         depot.order(DepotOrders((written_save(tmp_path, SaveId(10, 7, 0), 2),)))
         assert [report.event for report in depot.reports()] == [SaveEvent.PUBLISHED]
         assert len(list(tmp_path.glob(f"{CLAIM}*"))) == 1
+
+
+def test_the_wait_for_a_claim_to_expire_is_logged(tmp_path):
+    stale = tmp_path / f"{CLAIM}other-0"
+    stale.touch()
+    with DepotProcess("n0", None, save=tmp_path, job=JOB) as depot:
+        depot.order()
+        assert "waiting up to 20 s until the claim of another job" in depot.hear(LogLine, 60).text
+        stale.unlink(missing_ok=True)
+        depot.hear(FoundSaves)

@@ -208,3 +208,12 @@ def test_a_claim_that_was_deleted_by_hand_is_made_again(claim, tmp_path):
     path.unlink()
     owner.hold()
     assert list(tmp_path.iterdir()) == [path]
+
+
+def test_a_released_claim_does_not_authorize_a_change(claim, tmp_path):
+    owner = claim(tmp_path, "first")
+    owner.hold()
+    owner.release()
+    with pytest.raises(OSError, match="has released"):
+        owner.hold()
+    assert os.listdir(tmp_path) == []

@@ -21,7 +21,7 @@ def test_the_job_stops_names_what_is_missing_and_deletes_nothing():
     code, reason = core.ending
     assert code == 95
     assert "step 30 lacks the shard of rank 1 (nodes with shards: host0; nodes without any shard: host1)" in reason
-    assert "--on-partial-checkpoint=start_over" in core.told("fix")[0]
+    assert "--on-partial-checkpoint=start_over" in reason
     assert core.orders("n0").prune == ()
     assert {sweep.epoch for sweep in core.orders("n0").sweep} == {0}, "the shards are of epoch 1"
 
