@@ -93,7 +93,7 @@ def test_same_seed_gives_the_same_trace() -> None:
 @pytest.mark.slow
 def test_seeds_cover_the_important_cases() -> None:
     """The seeds must reach restarts, exhausted budgets, smaller world sizes, failovers and checkpoints."""
-    worlds = [run_seed(seed) for seed in range(250)]
+    worlds = [run_seed(seed) for seed in range(300)]
     ends = {world.controller.job.state.code for world in worlds}
     assert {0, 75, 90} <= ends
     assert any("left, at least 1 needed" in world.controller.job.state.reason for world in worlds)
