@@ -15,6 +15,7 @@ from ..protocol.exit_codes import ExitCode
 from ..protocol.host.files import write_atomic
 from ..protocol.host.text import counted
 from ..worker_runtime.selftest.cases import SelftestCase
+from ..worker_runtime.shared.environment_rules import observe
 from .doctor_machine import facts
 from .launcher import find_place, in_slurm_step
 from .selftest.follower import follow
@@ -81,7 +82,8 @@ def _place_and_backend(args: argparse.Namespace) -> tuple[NodePlace, str]:
     nproc = args.nproc
     if nproc is None:
         nproc = max(gpus // found.tasks_on_node, 1) if backend == "nccl" else 3 if nodes == 1 else 2
-    if backend == "nccl" and nproc > gpus:
+    # Under WSL and with ROCm there are GPUs that cannot be counted from here.
+    if backend == "nccl" and nproc > gpus and (gpus or not observe(os.environ).cuda):
         text = f"{found.node} has {counted(gpus, 'GPU')} for {counted(nproc, 'rank')}, and NCCL needs one for each"
         raise ValueError(f"{text}: lower --nproc, request more GPUs, or pass --backend gloo")
     return NodePlace(found.agent, index, nodes, nproc), backend

@@ -142,8 +142,12 @@ def _straggler(kind: str, trial: Trial) -> Blocking:
         fully_shard(model, mesh=init_device_mesh(trial.device.type, (trial.round.world_size,)))
         communicate = partial(_train_step, trial, model)
 
+    # The delay must dominate the step, or a slow host would hide a slow device.
+    usual_s = min(_seconds(communicate) for _ in range(3))
+    busy_s = max(SLOW_STEP_S, 4 * usual_s) if trial.is_last_rank else FAST_STEP_S
+
     def step() -> None:
-        trial.keep_busy(SLOW_STEP_S if trial.is_last_rank else FAST_STEP_S)
+        trial.keep_busy(busy_s)
         communicate()
         trial.next_step()
 
@@ -155,9 +159,7 @@ def _straggler(kind: str, trial: Trial) -> Blocking:
     named = trial.repeat_until_logged(
         steps, lambda e: e.event == "straggler" and e.round == index and isinstance(e.ranks, list) and slow in e.ranks
     )
-    trial.expect(
-        named or not trial.is_last_rank, "works 5 times as long as its peers, but was not named as a straggler"
-    )
+    trial.expect(named or not trial.is_last_rank, "was slowed down, but not named as a straggler")
     return _item(trial)
 
 
@@ -202,6 +204,12 @@ def _verify_forked(trial: Trial) -> None:
 # ---- helpers ------------------------------------------------------------------------------------------------------
 
 
+def _seconds(work: Blocking) -> float:
+    began = time.monotonic()
+    work()
+    return time.monotonic() - began
+
+
 def _model(trial: Trial) -> nn.Module:
     return nn.Linear(WIDTH, WIDTH, device=trial.device)
 
@@ -223,9 +231,8 @@ def _state(trial: Trial, weights: Tensor) -> dict[str, Any]:
 
 def _save_and_commit(trial: Trial, weights: Tensor, then: Blocking = lambda: None) -> float:
     """Save the current step, call `then`, and wait for the commit. Return the seconds for which `save` blocked."""
-    began, step = time.monotonic(), trial.step
-    trial.round.checkpointer.save(step, _state(trial, weights))
-    blocked_s = time.monotonic() - began
+    step = trial.step
+    blocked_s = _seconds(partial(trial.round.checkpointer.save, step, _state(trial, weights)))
     then()
     pause = partial(time.sleep, POLL_S)
     committed = trial.repeat_until_logged(pause, lambda e: e.event == "checkpoint" and e.step == step)
