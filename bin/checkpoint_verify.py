@@ -1,10 +1,12 @@
 """Compares every byte of a save with its digests."""
 
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from pathlib import Path
 
-from ..checkpoint_io.folder.catalog import FoundKind
-from ..checkpoint_io.folder.verify import verify_save, verify_shard
+from ..checkpoint_io.folder.catalog import FoundKind, read_sidecar
+from ..checkpoint_io.folder.verify import verify_replicas, verify_save, verify_shard
+from ..checkpoint_io.format.sidecar import BadFormat, Sidecar
 from .checkpoint_list import Row
 
 Progress = Callable[[int], object]
@@ -39,9 +41,14 @@ def of_published(folder: Path, progress: Progress) -> Iterator[str]:
 
 def of_shards(row: Row, progress: Progress) -> Iterator[str]:
     """The problems of all copies of all shards that are visible here."""
+    sidecars: dict[int, Sidecar] = {}
     for found in row.found:
         if found.kind is FoundKind.SHARD:
             problems = verify_shard(found.path.parent, found.rank)
             if found.path.parent.exists():
                 yield from (f"on {found.node}: {problem}" for problem in problems)
+            with suppress(OSError, BadFormat):  # reported above
+                sidecars[found.rank] = read_sidecar(found.path.parent, found.rank).sidecar
             progress(found.nbytes)
+    if all(len(sidecars) == each.world_size for each in sidecars.values()):
+        yield from verify_replicas(sidecars.values())

@@ -16,7 +16,6 @@ from importlib import import_module
 from pathlib import Path
 from typing import Any, Protocol
 
-import torch
 from torch import Tensor
 from torch.distributed.tensor import DTensor
 
@@ -104,21 +103,17 @@ class LocalCheckpointManager:
         rank = self._round.rank
         step = self._refuse_foreign()
         checkpointer = self._round.checkpointer
-        # What to allocate is known only from what was saved.
-        first = _named(rank, None, None)
+        whole = _named(rank, [], None)  # an empty list is replaced by the saved tensors
         try:
-            checkpointer.restore(first)
+            checkpointer.restore(whole)
         except StateMismatch as error:
             raise CheckpointingException(
                 f"step {step} holds no part of rank {rank} that a LocalCheckpointManager saved; load it as it was"
                 f" saved, with round.checkpointer.restore: {error}"
             ) from error
-        specs, _ = _part(first, rank)["hollow"]
-        tensors = [torch.empty(shape, dtype=dtype) for shape, dtype in specs]
-        whole = _named(rank, tensors, None)
-        checkpointer.restore(whole)
-        _, state = _part(whole, rank)["hollow"]
-        state.insert_tensors(tensors)
+        part = _part(whole, rank)
+        _, state = part["hollow"]
+        state.insert_tensors(part["tensors"])
         state.restore_tensor_device(non_blocking=False)
         return state, (step, rank, self._session_id)
 
@@ -160,10 +155,9 @@ class LocalCheckpointManager:
         return resume.step
 
 
-def _named(rank: int, tensors: Sequence[Tensor] | None, hollow: object) -> dict[str, Any]:
-    """A rank's part as a state; without tensors if they are None."""
-    part = {"hollow": hollow} if tensors is None else {"tensors": list(tensors), "hollow": hollow}
-    return {"nvrx": {str(rank): part}}
+def _named(rank: int, tensors: Sequence[Tensor], hollow: object) -> dict[str, Any]:
+    """A rank's part as a state."""
+    return {"nvrx": {str(rank): {"tensors": list(tensors), "hollow": hollow}}}
 
 
 def _part(state: dict[str, Any], rank: int) -> dict[str, Any]:

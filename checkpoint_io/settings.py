@@ -15,8 +15,8 @@ class CheckpointSettings(msgspec.Struct, frozen=True):
     node: its name.
     local: its folder of the local tier, which lies in `non_persistent_local_ckpt_dir`.
     keys: where the job's keys.json is, which opens other nodes' depots; empty if the job runs in plain text.
-    patience: for how long a save may keep the training thread waiting for the other ranks to come to theirs. If they
-        make none, they are waiting for this rank in a collective, and must not pass for hanging.
+    patience: half of the time that `due` may wait for rank 0's choice of the next step to save. The wait must end
+        before the other ranks are reported as hung.
     """
 
     node: str

@@ -5,6 +5,7 @@ same for all ranks, and is in `round.resume`.
 """
 
 from collections.abc import MutableMapping
+from contextlib import suppress
 from pathlib import Path
 from typing import Any, SupportsIndex
 
@@ -13,9 +14,8 @@ from ..restore.plan import StateMismatch
 from ..restore.restore import Where, fill
 from ..saving.saver import Note, Saver, Tell
 from ..settings import CheckpointSettings
-from ..state.flatten import flatten
+from ..state.flatten import Uninitialized
 from ..state.round_context import RoundContext
-from ..state.statefuls import Unwrapped
 
 
 class Checkpointer(Saver):
@@ -56,22 +56,32 @@ class Checkpointer(Saver):
             self._note("warning", f"{text}: it counts as the newest checkpoint, and further ones may be deleted for it")
 
     def restore(self, state: MutableMapping[str, Any], *, trust: bool = False) -> int | None:
-        """Fill `state` in place from the save that `round.resume` names; its step. None if there is none to resume.
+        """Fill `state` in place from the checkpoint that `round.resume` names.
 
-        Tensors keep their memory and device, and are resharded as needed; values are replaced in the (nested) state;
-        objects that made a state dict of their own are given it back by their `load_state_dict`, last of all.
-        Every byte is verified. RestoreError: this save cannot be read; let it go on, and the next round gets another.
-        StateMismatch: the state is not like the one that was saved; nothing was changed, and the job ends with it.
+        Every rank gets exactly what it passed to `save`. Tensors keep their memory and device, and DTensors are
+        resharded as needed. Other values are replaced. An object with `load_state_dict` receives the state dict that
+        it saved, also if its fresh one looks different. Top-level entries that `state` lacks are not restored.
 
-        trust: read values that are objects of the program's own classes even if nothing says that this user saved them;
-            that runs what their writer chose.
+        Args:
+            state: A dict like the one that was saved, freshly built.
+            trust: Unpickle objects of the program's own classes even if this user did not save them. That runs code
+                chosen by the checkpoint's writer.
+
+        Returns:
+            The step of the checkpoint, or None if there is nothing to resume from.
+
+        Raises:
+            RestoreError: The checkpoint cannot be read. Do not catch this: the next round uses another checkpoint.
+            StateMismatch: `state` does not fit the checkpoint. The job ends with code 97.
+            TypeError: `state` contains something that cannot be saved.
         """
         context = self.context
         if context is None:
             raise RuntimeError("no round has begun: restore inside the function that perdure.resilient runs")
         resume = context.resume
         if resume is None:
-            self.prepare(state)
+            with suppress(Uninitialized):  # the first save lays out the buffers instead
+                self.prepare(state)
             return None
         settings, self._has_restored = self._settings, True
         self._end_fetching()
@@ -86,21 +96,12 @@ class Checkpointer(Saver):
             rank=context.rank,
             world_size=context.world_size,
         )
-        given = Unwrapped(state)
-        flat = flatten(given.state)
         try:
-            restored = fill(given.state, flat, resume, where, trust=trust)
+            restored, flat = fill(state, resume, where, trust=trust)
         finally:
             self._end_fetching()
-        given.give_back()
-        if restored.lost:
-            self.keep(restored.lost)
-        # Of what is told here each rank would say the same; of two ranks at most one has lost nothing of a name.
-        for text in restored.notes if context.rank == 0 or (context.rank == 1 and restored.lost) else ():
+        for text in restored.notes if context.rank == 0 else ():  # the other ranks would repeat them
             self._note("warning", f"restore: {text}")
-        if context.rank == 0:
-            for text in restored.left_out:
-                self._note("warning", f"restore: {text}")
         if self._keeps:
             self._buffers.prepare(flat, context)
         return restored.save.step

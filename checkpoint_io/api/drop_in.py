@@ -31,10 +31,8 @@ from torch.distributed.checkpoint.metadata import Metadata
 
 from ...protocol.checkpoints import Publish, SaveId
 from ...protocol.host.files import delete_tree, rename_durably
-from ..folder.differing import differing_lines
 from ..folder.publish import publish
 from ..format.names import DCP_METADATA, MANIFEST, published_name
-from ..format.save_index import Differing
 from ..format.sidecar import Manifest
 from ..saving.saver import Saver
 from ..settings import CheckpointSettings
@@ -97,7 +95,7 @@ class _Group:
         """Publish aside, under our own name, then rename to the caller's."""
         final = self.folders[order.save]
         aside = aside_of(final, order.save)
-        manifest = publish(aside, order, created=time(), home=final.parent, tell=_tell_differing)
+        manifest = publish(aside, order, created=time())
         _put_in_place(aside / published_name(order.save.step), final)
         delete_tree(aside)
         with suppress(OSError):
@@ -197,12 +195,7 @@ def async_save(
         )
         published.add_done_callback(lambda _: group.folders.pop(save, None))
         try:
-            try:
-                _refuse_folder(final, replaces)
-            except FileExistsError:
-                # It may be so on this rank alone: the others wait for what it has, and then hear why it does not save.
-                group.saver.prepare(state_dict)
-                raise
+            _refuse_folder(final, replaces)
             # None, if it is skipped, needs no care: the committer is told so as well.
             group.saver.save(save.step, state_dict, into=str(aside_of(final, save)), home=str(final.parent))
         except BaseException as error:
@@ -234,7 +227,12 @@ def save(
 
 @overload
 def load(
-    path: str | os.PathLike[str], state: MutableMapping[str, Any], *, trust: bool = False, step: int | None = None
+    path: str | os.PathLike[str],
+    state: MutableMapping[str, Any],
+    *,
+    trust: bool = False,
+    step: int | None = None,
+    rank: int | None = None,
 ) -> int | None: ...
 @overload
 def load(
@@ -262,7 +260,7 @@ def load(
 def load(path: Any = None, state: Any = None, *, state_dict: Any = None, **options: Any) -> int | None:
     """Fill a state in place from a checkpoint, each rank by itself: the world need not be that which saved.
 
-    Either `load(path, state, step=..., trust=...)`, see `load.py`: path is one checkpoint or the folder that
+    Either `load(path, state, step=..., rank=..., trust=...)`, see `load.py`: path is one checkpoint or the folder that
     they are in, and its step is returned. Or torch's `load(state_dict, checkpoint_id=path)`, with its arguments: of
     planner, `DefaultLoadPlanner(allow_partial_load=True)` leaves what the checkpoint has not; returns None.
 
@@ -369,11 +367,6 @@ def _group(of: Group) -> _Group:
     if of not in _OfProcess.groups:
         _OfProcess.groups[of] = _Group(of)
     return _OfProcess.groups[of]
-
-
-def _tell_differing(differing: Differing) -> None:
-    for level, text in differing_lines((), differing.lost):
-        _note(level, text)
 
 
 def _note(level: str, text: str) -> None:

@@ -7,11 +7,15 @@ what its writer wanted. It has no digests either: a flipped bit in it is not fou
 import warnings
 from collections.abc import MutableMapping
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
+import torch.distributed as dist
 from torch.distributed.checkpoint import default_planner, filesystem, state_dict_loader
 
 from ..format.names import DCP_METADATA
+from ..format.structure import Node, Sharding, TensorNode, ValueNode, from_paths
+from ..restore.saved_state import SavedState, prefixes
+from ..restore.target import Target
 
 # Torch's annotations of these are incomplete. The last two are what its own converters to torch.save use.
 _load: Any = vars(state_dict_loader)["load"]
@@ -36,20 +40,34 @@ def _must_trust(folder: Path, trust: bool) -> None:
         )
 
 
-def load_foreign(folder: Path, state: MutableMapping[str, Any], *, trust: bool, partial: bool = False) -> None:
-    """Fill `state` in place, this rank alone: no collective, whether a process group exists or not."""
+def load_foreign(folder: Path, state: MutableMapping[str, Any], *, trust: bool, partial: bool = False) -> list[str]:
+    """Fill `state` in place, on this rank alone, whether or not a process group exists.
+
+    Returns the names of saved tensors inside the restored entries that the state lacks. torch does not record which
+    rank saved a name, so they may be those of another pipeline stage. Raises Misfit, and the errors of torch's `load`.
+    """
     _must_trust(folder, trust)
-    # torch sorts the names at the top level, which must be of one type for that.
-    names = {key: str(key) for key in state}
-    given = {names[key]: value for key, value in state.items()}
+    metadata = filesystem.FileSystemReader(folder).read_metadata()
+    paths = cast("dict[str, tuple[str | int, ...]]", metadata.planner_data or {})
+    root = from_paths((paths.get(name, (name,)), _leaf(each)) for name, each in metadata.state_dict_metadata.items())
+    names = {prefix for name in metadata.state_dict_metadata for prefix in prefixes(name)}
+    alone = not dist.is_initialized() or dist.get_world_size() == 1
+    target = Target(state, SavedState(root, False, names.__contains__, lambda name: alone), partial=partial)
+    flat: dict[str, Any] = {**target.flat.tensors, **dict.fromkeys(target.flat.values)}
     with warnings.catch_warnings():
-        # It warns that it reads in this process alone, which is what it was asked to do.
+        # torch warns that it reads in this process alone, which is what was asked for.
         warnings.simplefilter("ignore", UserWarning)
         planner = default_planner.DefaultLoadPlanner(allow_partial_load=partial)
-        _load(given, checkpoint_id=folder, no_dist=True, planner=planner)
-    # It replaces values at the top level in the dict that it is given, and fills nested ones in place.
-    for key, name in names.items():
-        state[key] = given[name]
+        _load(flat, checkpoint_id=folder, no_dist=True, planner=planner)
+    target.deliver({name: flat[name] for name in target.flat.values if name in metadata.state_dict_metadata})
+    return [] if partial else target.left_out
+
+
+def _leaf(described: Any) -> Node:
+    if not hasattr(described, "size"):
+        return ValueNode()
+    dtype = str(described.properties.dtype).removeprefix("torch.")
+    return TensorNode(dtype, tuple(described.size), sharding=Sharding() if len(described.chunks) > 1 else None)
 
 
 def read_foreign(folder: Path, *, trust: bool) -> dict[str, Any]:

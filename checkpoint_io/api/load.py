@@ -16,86 +16,129 @@ from typing import Any, cast
 import torch
 import torch.distributed as dist
 
-from ...protocol.checkpoints import Resume
+from ...protocol.checkpoints import Resume, SaveId
 from ...protocol.host.urls import local_path
 from ..folder.catalog import newest_usable, read_manifest
-from ..format.names import MANIFEST, published_name, published_step
-from ..format.sidecar import BadFormat
+from ..format.names import MANIFEST, named, published_name, published_step
+from ..format.sidecar import BadFormat, Item, Sidecar
 from ..restore.locate import Shards, dtype_of
-from ..restore.restore import RestoreError, Where, read, restore
-from ..state.statefuls import Unwrapped
+from ..restore.plan import Misfit
+from ..restore.restore import RestoreError, StateMismatch, Where, read, restore
 from .foreign import is_foreign, load_foreign, read_foreign
 
 __all__ = ["load", "read_back"]
 
 
 def load(
-    path: str | os.PathLike[str], state: MutableMapping[str, Any], *, trust: bool = False, step: int | None = None
+    path: str | os.PathLike[str],
+    state: MutableMapping[str, Any],
+    *,
+    trust: bool = False,
+    step: int | None = None,
+    rank: int | None = None,
 ) -> int | None:
-    """Fill `state` in place from a checkpoint; its step, or None if nothing says which that is.
+    """Fill `state` in place from a checkpoint. Each rank calls this independently, in a world of any size.
 
-    path: one checkpoint (`iter_0000100`), or the folder that they are in: then `step`, or the newest good one. Each
-        rank calls this by itself; the world need not be that which saved.
-    trust: unpickle whatever is in it.
+    Args:
+        path: One checkpoint (`iter_0000100`), or the directory that contains the checkpoints.
+        state: A dict like the one that was saved. Top-level entries that it lacks are not loaded.
+        trust: Unpickle whatever the checkpoint contains.
+        step: The step to load from a directory of checkpoints. Default: the newest good one.
+        rank: Load what this rank of the saving job saved, instead of the caller's own rank.
 
-    Raises FileNotFoundError, BadFormat, StateMismatch, RestoreError, NotTrusted.
+    Returns:
+        The step of the checkpoint, or None if the checkpoint does not record one.
+
+    Raises:
+        FileNotFoundError: There is no such checkpoint.
+        StateMismatch: `state` does not fit the checkpoint.
+        RestoreError, BadFormat: The checkpoint is damaged.
+        Untrusted, NotTrusted: Reading the checkpoint would run code, and `trust` is False.
     """
+    folder = _folder(local_path(path, "path"), step)
+    if rank is not None:
+        return load_from(folder, state, rank, _saving_world(folder, rank), trust=trust)
     rank, world_size = (dist.get_rank(), dist.get_world_size()) if _in_group() else (0, 1)
-    return load_from(_folder(local_path(path, "path"), step), state, rank, world_size, trust=trust)
+    return load_from(folder, state, rank, world_size, trust=trust)
 
 
 def load_from(
     folder: Path, state: MutableMapping[str, Any], rank: int, world_size: int, *, trust: bool, partial: bool = False
 ) -> int | None:
-    """`load` from one checkpoint.
-
-    rank, world_size: of those who load.
-    partial: what it has not stays as it is.
-    """
-    given = Unwrapped(state)
+    """`load` from one checkpoint, as `rank` of `world_size`. partial: see `restore`."""
     if not (folder / MANIFEST).exists() and is_foreign(folder):
-        load_foreign(folder, given.state, trust=trust, partial=partial)
-        given.give_back()
-        return published_step(folder.name)
-    resume = _resume_from(folder)
-    where = Where(rank=rank, world_size=world_size, named=folder)
-    restored = restore(given.state, resume, where, trust=trust, partial=partial)
-    for text in (*restored.notes, *restored.left_out):
+        step = published_step(folder.name)
+        try:
+            left_out = load_foreign(folder, state, trust=trust, partial=partial)
+        except Misfit as misfit:
+            raise StateMismatch(SaveId(step or 0, 0, 0), misfit.reasons) from misfit.__cause__
+        notes = [f"{named(left_out)}: in the checkpoint but not in this rank's state"] if left_out else []
+    else:
+        resume = _resume_from(folder)
+        where = Where(rank=rank, world_size=world_size, named=folder)
+        step, notes = resume.step, restore(state, resume, where, trust=trust, partial=partial).notes
+    for text in notes:
         warnings.warn(f"perdure: {folder}: {text}", RuntimeWarning, stacklevel=2)
-    given.give_back()
-    return resume.step
+    return step
 
 
-def read_back(path: str | os.PathLike[str], *, trust: bool = False, step: int | None = None) -> dict[str, Any]:
-    """Everything in a checkpoint, as whole CPU tensors and values, nested as it was saved; keys are strings.
+def read_back(
+    path: str | os.PathLike[str], *, trust: bool = False, step: int | None = None, rank: int | None = None
+) -> dict[str, Any]:
+    """Return the contents of a checkpoint as whole CPU tensors and values, nested as they were saved.
 
-    Arguments and errors are those of `load`.
+    Keys are strings. Without `rank`, the result has the entries of all ranks, and rank 0's version of the values and
+    small tensors that differ between ranks. The arguments and errors are those of `load`.
     """
     folder = _folder(local_path(path, "path"), step)
-    if not (folder / MANIFEST).exists() and is_foreign(folder):
+    where = Where(named=folder)
+    if rank is not None:
+        where = Where(rank=rank, world_size=_saving_world(folder, rank), named=folder)
+    elif not (folder / MANIFEST).exists() and is_foreign(folder):
         return read_foreign(folder, trust=trust)
-    resume, where = _resume_from(folder), Where(named=folder)
-    paths, tensors = _allocated(resume, where)
-    _, values = read(tensors, paths.keys() - tensors.keys(), resume, where, trust=trust)
+    resume = _resume_from(folder)
+    items = _items(resume, where)
+    tensors = {
+        fqn: torch.empty(item.shape, dtype=dtype_of(item.dtype))
+        for fqn, item in items.items()
+        if item.offsets is not None
+    }
+    found = read(tensors, items.keys() - tensors.keys(), resume, where, trust=trust) | tensors
     state: dict[str, Any] = {}
-    for fqn, place in paths.items():
-        _nest(state, place, tensors[fqn] if fqn in tensors else values[fqn])
+    for fqn, item in items.items():
+        _nest(state, item.path, found[fqn])
     return state
 
 
-def _allocated(resume: Resume, where: Where) -> tuple[dict[str, tuple[str | int, ...]], dict[str, torch.Tensor]]:
-    """By name, all that a save has: where it is in the nested state, and memory for it if it is a tensor."""
-    paths: dict[str, tuple[str | int, ...]] = {}
-    tensors: dict[str, torch.Tensor] = {}
+def _items(resume: Resume, where: Where) -> dict[str, Item]:
+    """One item for each name: of all ranks, or of `where.rank` if that is given."""
+    items: dict[str, Item] = {}
+    own: Sidecar | None = None
     shards = Shards(resume, where)
     for sidecar in shards.look(range(resume.world_size)):
-        for item in sidecar.items:
-            paths.setdefault(item.fqn, item.path)
-            if item.offsets is not None and item.fqn not in tensors:
-                tensors[item.fqn] = torch.empty(item.shape, dtype=dtype_of(item.dtype))
+        own = sidecar if sidecar.rank == where.rank else own
+        items.update({item.fqn: item for item in sidecar.items if item.fqn not in items or sidecar is own})
     if lost := shards.lost():
         raise RestoreError(resume.save, lost)
-    return paths, tensors
+    if own is not None:
+        shards = Shards(resume, where)
+        writers = dict(zip(own.held, own.writers, strict=False))
+        for sidecar in shards.look({*writers.values()} - {-1}):
+            items.update({item.fqn: item for item in sidecar.items if writers.get(item.fqn) == sidecar.rank})
+        return {fqn: items[fqn] for fqn in (*(item.fqn for item in own.items), *own.held)}
+    containers = {item.path[:end] for item in items.values() for end in range(len(item.path))}
+    if both := [fqn for fqn, item in items.items() if item.path in containers]:
+        raise StateMismatch(resume.save, [f"the ranks nested {named(both)} differently; read one rank with rank=N"])
+    return items
+
+
+def _saving_world(folder: Path, rank: int) -> int:
+    if not (folder / MANIFEST).exists():
+        raise ValueError(f"rank={rank}: {folder} was written by torch, which keeps no data per rank; leave rank out")
+    world_size = _resume_from(folder).world_size
+    if not 0 <= rank < world_size:
+        raise ValueError(f"rank={rank}: {folder} was saved by ranks 0 to {world_size - 1}")
+    return world_size
 
 
 def _folder(path: Path, step: int | None) -> Path:

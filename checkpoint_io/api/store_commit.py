@@ -21,7 +21,7 @@ from torch.distributed import Store  # pyright: ignore[reportPrivateImportUsage]
 from ...protocol.checkpoints import Publish, SaveEvent, SaveId, SaveReport, Tier
 from ...protocol.host.forking import BetweenForks
 from ..format.sidecar import Manifest, digest_of_save
-from ..state.agreement import FIRST_PAUSE_S, LONGEST_PAUSE_S
+from ..state.store_threads import FIRST_PAUSE_S, LONGEST_PAUSE_S
 
 FAILED = "failed: "
 HEARD_S = 5.0

@@ -56,12 +56,10 @@ from ..folder.catalog import (
     scan_local,
 )
 from ..folder.claim import DirectoryInUse
-from ..folder.differing import differing_lines
 from ..folder.prune import prune, sweep
 from ..folder.publish import PublishFailed, publish
 from ..folder.unconfirmed import is_unconfirmed
-from ..format.names import local_name, local_save, saving_save
-from ..format.save_index import Differing
+from ..format.names import local_name, local_save, named, saving_save
 from ..format.sidecar import BadFormat
 
 REPLICAS_AT_ONCE = 2
@@ -99,7 +97,7 @@ class _Call:
         self.why = ""
         self.error = 0
         self.warnings: list[str] = []
-        self.differing: list[Differing] = []
+        self.differing: list[tuple[str, ...]] = []
         self.done = trio.Event()
         self.abandoned = False
 
@@ -264,13 +262,11 @@ class Work:
         with suppress(trio.RunFinishedError):
             token.run_sync_soon(self._ended, call)
 
-    def _tell_differing(self, differing: Differing) -> None:
-        """Each name once."""
-        kept = [name for name in differing.kept if name not in self._differing]
-        lost = [name for name in differing.lost if name not in self._differing]
-        self._differing.update(kept, lost)
-        for level, text in differing_lines(kept, lost):
-            self._log(level, text)
+    def _tell_differing(self, differing: tuple[str, ...]) -> None:
+        """Log each name once."""
+        if names := [name for name in differing if name not in self._differing]:
+            self._differing.update(names)
+            self._log("info", f"saved separately for each rank, because the contents differ: {named(names)}")
 
     def _ended(self, call: _Call) -> None:
         for differing in call.differing:
@@ -302,7 +298,7 @@ def _tier_of(order: AnOrder) -> Tier:
 def carry_out(
     order: AnOrder,
     begin: Begin,
-    tell: Callable[[Differing], None],
+    tell: Callable[[tuple[str, ...]], None],
     warn: Callable[[str], None],
     over: int | None = None,
 ) -> tuple[SaveReport, ...]:
@@ -327,7 +323,7 @@ def carry_out(
 
 
 def _publish(
-    order: Publish, begin: Begin, tell: Callable[[Differing], None], warn: Callable[[str], None]
+    order: Publish, begin: Begin, tell: Callable[[tuple[str, ...]], None], warn: Callable[[str], None]
 ) -> tuple[SaveReport, ...]:
     started = time.monotonic()
     manifest = publish(_folder(begin.save, "save"), order, created=time.time(), tell=tell, warn=warn)

@@ -25,6 +25,7 @@ import msgspec
 from ...protocol.checkpoints import SaveEvent, SaveId, SaveReport, Tier, left_behind
 from ...protocol.host.files import TRASH, sync_folder, write_atomic
 from ...protocol.host.threads import ThreadsIfAny
+from ..format.checksums import Checksums
 from ..format.names import (
     DCP_METADATA,
     MANIFEST,
@@ -327,14 +328,20 @@ def _checked(found: FoundSave) -> FoundSave:
     )
     if manifest.step != found.step:
         return msgspec.structs.replace(found, why=f"its {MANIFEST} is of step {manifest.step}")
+    digests: list[bytes] = []
+    checksums = Checksums()
     try:
-        digests = [each.digest for each in read_all(folder, save, manifest.world_size)]
+        for each in read_all(folder, save, manifest.world_size):
+            digests.append(each.digest)
+            if manifest.version == 1:  # later formats are checked before they are published
+                checksums.add(each.sidecar)
         (folder / DCP_METADATA).stat()
     except (OSError, BadFormat) as error:
         return msgspec.structs.replace(found, why=str(error), unsure=is_unsure(error))
     if digest_of_save(digests) != digest:
         return msgspec.structs.replace(found, why=f"its sidecars are not those that {MANIFEST} names")
-    return msgspec.structs.replace(found, complete=True)
+    why = checksums.lost()
+    return msgspec.structs.replace(found, complete=not why, why=why)
 
 
 def whose(folder: Path) -> SaveId | None:

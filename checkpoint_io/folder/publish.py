@@ -31,7 +31,7 @@ from ..format.names import (
     published_name,
     saving_name,
 )
-from ..format.save_index import BadSave, Differing, SaveIndex
+from ..format.save_index import BadSave, SaveIndex
 from ..format.sidecar import VERSION, BadFormat, Manifest, digest_of_save, new_digest, seal_manifest
 from ..format.write_behind import WriteBehind
 from .catalog import (
@@ -44,7 +44,6 @@ from .catalog import (
     read_manifest,
     whose,
 )
-from .differing import note_differing
 
 MCORE = (
     b'{"sharded_backend": "torch_dist", "sharded_backend_version": 1, '
@@ -69,15 +68,13 @@ def publish(
     order: Publish,
     *,
     created: float,
-    home: Path | None = None,
-    tell: Callable[[Differing], None] = _ignore,
+    tell: Callable[[tuple[str, ...]], None] = _ignore,
     warn: Callable[[str], None] = _ignore,
 ) -> Manifest:
     """Publish a save whose shards are all written.
 
     created: seconds since 1970, for people.
-    home: where the ranks' writers look for names of which only one rank's was written; `save_dir` if it is None.
-    tell: is told which names are not the same on all ranks, if any are.
+    tell: called with the names whose contents differ between ranks, if there are any.
     warn: is told why the tracker is late, if it is. The save is published all the same.
 
     Returns the manifest of what is published as that step afterwards: another save's, if that came first.
@@ -86,7 +83,7 @@ def publish(
     OSError: the file system fails.
     """
     ours, final = save_dir / saving_name(order.save), save_dir / published_name(order.save.step)
-    publishing = _Publishing(order, ours, final, created, home or save_dir, tell)
+    publishing = _Publishing(order, ours, final, created, tell)
     for attempt in range(_ATTEMPTS):
         try:
             if (manifest := _publish(publishing)) is not None:
@@ -111,15 +108,14 @@ class _Publishing(NamedTuple):
 
     ours: the save's folder while it is written.
     final: the same once it is published.
-    created, home, tell: see `publish`.
+    created, tell: see `publish`.
     """
 
     order: Publish
     ours: Path
     final: Path
     created: float
-    home: Path
-    tell: Callable[[Differing], None]
+    tell: Callable[[tuple[str, ...]], None]
 
 
 def _publish(publishing: _Publishing) -> Manifest | None:
@@ -183,14 +179,12 @@ def _complete(publishing: _Publishing) -> Manifest:
             raise BadSave(
                 f"the sidecars in {ours.name} have the digest {digest.hex()}, the ranks reported {order.digest.hex()}"
             )
-        entries, differing, names = index.entries(), index.differing(), index.file_names()
+        entries, differing, names = index.entries(), index.checksums.differing(), index.file_names()
         metadata = new_digest()
         # Meanwhile the disk takes the rest of the bundle.
         with new_file(ours / DCP_METADATA) as file, WriteBehind(file, metadata.update) as behind:
             write_metadata(behind.write, order.save, entries, names)
-    if differing.lost:
-        note_differing(publishing.home, differing.lost)
-    if any(differing):
+    if differing:
         publishing.tell(differing)
     manifest, manifest_file = seal_manifest(
         Manifest(

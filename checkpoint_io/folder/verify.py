@@ -7,7 +7,7 @@ flips, in any file, is found. `BAD` marks are not looked at, and none is made.
 
 import os
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from pathlib import Path
 from threading import local
@@ -16,6 +16,7 @@ import msgspec
 import xxhash
 
 from ..format.bundle import Bundle, NoBundle
+from ..format.checksums import Checksums
 from ..format.names import DCP_METADATA, MANIFEST, MCORE_METADATA, data_name, published_step
 from ..format.sidecar import CHUNK, BadFormat, Manifest, Sidecar, digest_of, digest_of_save
 from .catalog import THREADS, read_manifest, read_sidecar
@@ -64,11 +65,20 @@ def verify_save(folder: Path) -> Iterator[ReadProgress]:
     if not problems and digest_of_save(digests).hex() != manifest.digest:
         problems.append(f"the sidecars are not those that {MANIFEST} names")
     problems += _verify_belonging(sidecars, manifest)
+    problems += verify_replicas(sidecars)
     total = sum(sidecar.nbytes for sidecar in sidecars)
     for problem in problems:
         yield ReadProgress(0, total, problem)
     yield from _verify_data(folder, sidecars)
     yield ReadProgress(total, total)
+
+
+def verify_replicas(sidecars: Iterable[Sidecar]) -> list[str]:
+    """Report tensors that a rank left to another rank although the two differ. The sidecars belong to one save."""
+    checksums = Checksums()
+    for sidecar in sidecars:
+        checksums.add(sidecar)
+    return [why] if (why := checksums.lost()) else []
 
 
 def _verify_folder(folder: Path, manifest: Manifest) -> list[str]:

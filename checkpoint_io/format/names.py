@@ -7,7 +7,6 @@
                                                       or was of an earlier job
         latest_checkpointed_iteration.txt
         .perdure-key-<user>                           see `folder_key`
-        .perdure-kept-for-each-rank.json
     <non_persistent_local_ckpt_dir>/<node>/           local tier, of one node
         iter_0000150.<epoch>-<round>/
             __<rank>_0.distcp  __<rank>_1.distcp  __<rank>.shard
@@ -15,8 +14,9 @@
 What is not named so is none of ours and never touched. Whatever begins with `.trash-` is being deleted.
 """
 
+import json
 import re
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 
 from ...protocol.checkpoints import SaveId
 
@@ -26,9 +26,8 @@ DCP_METADATA = ".metadata"
 MCORE_METADATA = "metadata.json"
 BUNDLE = "sidecars.bundle"
 """All sidecars of a published save in one file."""
-DIFFERING = ".perdure-kept-for-each-rank.json"
-"""In a folder of saves: names of large plain tensors that were found not to be the same on all ranks."""
 
+_NAMES_SHOWN = 5
 _SAVE = re.compile(r"iter_(\d{7,18})(?:\.(saving-|bad-|)([0-9a-f]{1,16})-(\d{1,9}))?")
 
 
@@ -88,3 +87,10 @@ def data_name(rank: int, number: int) -> str:
 
 def sidecar_name(rank: int) -> str:
     return f"__{rank}.shard"
+
+
+def named(names: Sequence[str]) -> str:
+    """Format the first few names of state entries for a message."""
+    shown = ", ".join(json.dumps(name) for name in names[:_NAMES_SHOWN])
+    more = len(names) - _NAMES_SHOWN
+    return f"{shown} and {more} more" if more > 0 else shown

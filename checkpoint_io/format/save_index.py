@@ -14,6 +14,7 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
+from .checksums import Checksums
 from .names import data_name
 from .sidecar import Item, PackedSidecar
 
@@ -56,45 +57,12 @@ class IndexEntry(NamedTuple):
     lengths: Sequence[int]
 
 
-class Differing(NamedTuple):
-    """Names that ranks have with different contents; see `folder/differing.py`."""
-
-    kept: tuple[str, ...] = ()
-    lost: tuple[str, ...] = ()
-
-
-class _Comparison:
-    """Takes the sidecars of all ranks of one save, and compares each name with the first that came of it."""
-
-    def __init__(self) -> None:
-        self._digests: dict[str, bytes] = {}
-        self._checks: dict[str, bytes] = {}
-        self._other_digest: set[str] = set()
-        self._other_check: set[str] = set()
-        self._shared: set[str] = set()
-        """Names that a rank has checked, and left to others to write."""
-
-    def add(self, sidecar: PackedSidecar) -> None:
-        for item in sidecar.items:
-            if item.digest and self._digests.setdefault(item.fqn, item.digest) != item.digest:
-                self._other_digest.add(item.fqn)
-        for fqn, check in sidecar.checks.items():
-            if self._checks.setdefault(fqn, check) != check:
-                self._other_check.add(fqn)
-        if sidecar.checks:
-            self._shared |= sidecar.checks.keys() - {item.fqn for item in sidecar.items}
-
-    def differing(self) -> Differing:
-        kept = self._other_digest | (self._other_check - self._shared)
-        return Differing(tuple(sorted(kept)), tuple(sorted(self._other_check & self._shared)))
-
-
 @dataclass(slots=True)
 class _Name:
     """What is known of one name so far.
 
     lowest, item, form: the first rank that has it, its item, and the number of its shape and dtype.
-    is_plain: that is all of a tensor, and no part of a DTensor.
+    is_plain: the item is a value or a whole plain tensor, not a DTensor chunk.
     """
 
     lowest: int
@@ -112,7 +80,7 @@ class SaveIndex:
         """All data files, by their number in the save: the rank, and the number in its shard."""
         self.nbytes = 0
         """Of all data files."""
-        self._comparison = _Comparison()
+        self.checksums = Checksums()
         self._names: dict[str, _Name] = {}
         self._forms: dict[tuple[tuple[int, ...], str], int] = {}
         """Shapes with their dtypes, numbered in the order in which they came."""
@@ -130,7 +98,7 @@ class SaveIndex:
         files = {number: len(self._files) + number for number in range(len(sidecar.files))}
         self._files += [(rank, number) for number in files]
         self.nbytes += sum(file.size for file in sidecar.files)
-        self._comparison.add(sidecar)
+        self.checksums.add(sidecar)
         self._held.update(dict.fromkeys(set(sidecar.held).difference(self._held), rank))
         join, pack = b"".join, _ROW.pack
         for item in sidecar.items:  # millions: only what has not been seen before is unpacked
@@ -140,9 +108,10 @@ class SaveIndex:
                 self._empty.add(item.fqn)  # of a tensor that does not divide evenly: nothing to find there
                 continue
             name = names.get(item.fqn)
+            is_plain = item.file == 1 or (is_whole and item.index is not None)
             if name is None:
-                name = names[item.fqn] = _Name(rank, item.unpacked(), form, is_whole and item.index is not None)
-            elif name.is_plain and is_whole and item.index is not None:
+                name = names[item.fqn] = _Name(rank, item.unpacked(), form, is_plain)
+            elif name.is_plain and is_plain:
                 continue  # each rank has one of its own
             if form != name.form:
                 raise BadSave(_disagree((name.lowest, name.item), (rank, item.unpacked())))
@@ -162,9 +131,6 @@ class SaveIndex:
         """Of all data files, by their number in the save."""
         return [data_name(*each) for each in self._files]
 
-    def differing(self) -> Differing:
-        return self._comparison.differing()
-
     def entries(self) -> list[IndexEntry]:
         """Every name, once all sidecars are added. Raises BadSave."""
         if unwritten := self._empty.difference(self._names):
@@ -172,6 +138,8 @@ class SaveIndex:
         if unwritten := self._held.keys() - self._names.keys():
             fqn = min(unwritten)
             raise BadSave(f"rank {self._held[fqn]} left {fqn!r} to other ranks to write, and none of them has it")
+        if why := self.checksums.lost():
+            raise BadSave(why)
         tiles = list(self._tiles)
         tilings: dict[tuple[tuple[int, ...], bytes], Tiling] = {}
         entries: list[IndexEntry] = []

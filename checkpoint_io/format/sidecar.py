@@ -14,7 +14,12 @@ import msgspec
 from ...protocol.checkpoints import SaveId
 from ...protocol.checkpoints import digest_of_save as digest_of_save  # read here by whoever reads the formats
 
-VERSION = 1
+VERSION = 2
+"""The format that is written. In format 1, `Sidecar.checks` sampled three blocks of a tensor, replicas were left out
+without proof that they were equal, and there was no `Sidecar.structure`."""
+READABLE = (1, 2)
+SMALL_BYTES = 64 << 10
+"""Every rank writes its own plain tensors of up to this size, such as generator states and counters."""
 CHUNK = 16 << 20
 """Bytes of a file that one digest covers; the last one may be shorter."""
 DIGEST = 16
@@ -32,9 +37,8 @@ class Item(msgspec.Struct, frozen=True, array_like=True, gc=False):
     index: DCP's MetadataIndex.index.
     at, length: the item in file number `file`: a complete zip archive of torch.save.
     data_at, nbytes: the tensor's raw bytes in that file, contiguous in row-major order.
-    digest: `digest_of` a value's bytes: a value is unpickled, so who can write files must not be able to forge one, and
-        the digests of chunks (xxh3) are no match. And of a plain tensor that every rank writes: it tells whether they
-        have the same. Else empty.
+    digest: for a value, `digest_of` its bytes; a value is unpickled, so its digest must be hard to forge. For a tensor
+        that another rank may have saved under the same name, a checksum of its name, shape and bytes. Otherwise empty.
     """
 
     fqn: str
@@ -50,6 +54,11 @@ class Item(msgspec.Struct, frozen=True, array_like=True, gc=False):
     data_at: int
     nbytes: int
     digest: bytes = b""
+
+    @property
+    def is_per_rank(self) -> bool:
+        """Whether this is a value or a whole plain tensor, of which each rank may have its own, not a DTensor chunk."""
+        return self.offsets is None or self.index is not None
 
 
 class PackedItem(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -101,9 +110,10 @@ class SidecarOf(msgspec.Struct, Generic[ItemT], frozen=True):
         local tier only: a durable shard has none.
     held: names that this rank holds and has left to others to write; whoever publishes checks that somebody has.
     writers: the rank that writes each of `held`, -1 where this rank cannot know. A hint for whoever restores.
-    checks: by name, of the plain tensors that ranks share out, what this rank had; see `checks`.
+    checks: the checksum of each plain tensor in `held`. A restore accepts only an item with that checksum.
     seal: of whoever has the folder's key, on the values; empty if none of them needs trust. See `folder_key`.
     function: which of the job's resilient functions (0, 1, ...) saved it.
+    structure: the nesting of the rank's state; see `structure.py`.
     """
 
     version: int
@@ -118,6 +128,7 @@ class SidecarOf(msgspec.Struct, Generic[ItemT], frozen=True):
     checks: dict[str, bytes] = {}
     seal: bytes = b""
     function: int = 0
+    structure: bytes = b""
 
     @property
     def nbytes(self) -> int:
@@ -182,6 +193,11 @@ _items = msgspec.msgpack.Decoder(Item)
 _manifests = msgspec.json.Decoder(Manifest)
 
 
+def _check_version(version: int) -> None:
+    if version not in READABLE:
+        raise BadFormat(f"written by version {version} of the format; this perdure reads versions 1 to {VERSION}")
+
+
 def encode_sidecar(sidecar: Sidecar) -> bytes:
     body = _encoder.encode(sidecar)
     return body + digest_of(body)
@@ -206,8 +222,7 @@ def decode_with_digest(data: bytes, kind: type[SidecarT]) -> tuple[SidecarT, byt
         sidecar = msgspec.msgpack.decode(body, type=kind)
     except msgspec.DecodeError as error:
         raise BadFormat(f"not a sidecar of perdure: {error}") from error
-    if sidecar.version != VERSION:
-        raise BadFormat(f"written by version {sidecar.version} of the format, this perdure reads {VERSION}")
+    _check_version(sidecar.version)
     digest.update(end)
     return sidecar, digest.digest()
 
@@ -230,8 +245,7 @@ def decode_manifest(data: bytes) -> Manifest:
         manifest = _manifests.decode(data)
     except msgspec.DecodeError as error:
         raise BadFormat(f"not a manifest of perdure: {error}") from error
-    if manifest.version != VERSION:
-        raise BadFormat(f"written by version {manifest.version} of the format, this perdure reads {VERSION}")
+    _check_version(manifest.version)
     if encode_manifest(manifest) != data:
         raise BadFormat("damaged: the manifest is not, byte for byte, what its own digest says")
     return manifest

@@ -145,8 +145,8 @@ class Shards:
         """By rank, of those that were looked at: the copy that is used."""
         self.no_key = ""
         """Why there are no keys, once they were looked for."""
+        self.wanted = wanted
         self._where = where
-        self._wanted = wanted
         self._far: dict[int, list[ShardPlace]] = {}
         """By rank: which other nodes have it."""
         self._here: set[int] = set()
@@ -296,7 +296,7 @@ class Shards:
                 f"{folder / sidecar_name(rank)} is of {sidecar.save}, rank {sidecar.rank} of {sidecar.world_size},"
                 f" not of {save}, rank {rank} of {world_size}"
             )
-        wanted = self._wanted
+        wanted = self.wanted
         for item in sidecar.items:
             if wanted is None or item.fqn in wanted:
                 _check(item, sidecar.files)

@@ -3,10 +3,16 @@
 A state wants a box of elements for each local tensor, and bytes for each other value. `add` notes what a shard has of
 that, by its sidecar; `choose` takes what is still missing from the shards that it is given. So before anything is read
 it is known where each wanted element comes from, or what does not fit. A shard that turns out bad later is taken back.
+
+Ranks may have saved different data under one name. The reader's own sidecar (`kin`) says which data is the reader's:
+its own items, and for each name that it left out the writer and the checksum. Other items of that name are ignored.
+Where the own sidecar does not settle the question, because the world size or the sharding has changed, the name is
+*unproven*, and the restore goes ahead only if all ranks that saved the name agree.
 """
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping
 from functools import lru_cache
+from math import prod
 from operator import itemgetter
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -14,7 +20,9 @@ import msgspec
 import torch
 
 from ...protocol.checkpoints import SaveId
-from ..format.sidecar import Item, Sidecar
+from ..format.checksums import explain_loss
+from ..format.names import named
+from ..format.sidecar import SMALL_BYTES, Item, Sidecar
 from ..state.boxes import Box, intersection, subtract
 from ..state.dtensors import is_dtensor
 from ..state.ownership import Chunk
@@ -28,6 +36,14 @@ _PLAIN = (torch.Tensor, torch.nn.Parameter)
 
 class StateMismatch(RestoreError):
     """The save is whole and does not fit the state; an older one would most likely not either."""
+
+
+class Misfit(Exception):
+    """The reasons for a `StateMismatch`, raised by code that does not know which checkpoint is being read."""
+
+    def __init__(self, reasons: list[str]) -> None:
+        super().__init__(*reasons)
+        self.reasons = reasons
 
 
 class Need:
@@ -98,15 +114,15 @@ class Plan:
         save: SaveId,
         tensors: Mapping[str, torch.Tensor],
         values: Iterable[str],
-        lists: Mapping[str, int] | None = None,
         *,
         kin: int = 0,
+        same_world: bool = True,
         partial: bool = False,
     ) -> None:
         """tensors: to be filled, by name.
         values: names of the others.
-        lists: how many entries those of the state have, by name.
         kin: the rank whose own values are wanted, where ranks have different ones.
+        same_world: the reader is that rank, in a world of the size that saved.
         partial: what no shard has is not wanted.
 
         Raises StateMismatch for tensors that cannot be filled, whatever save is read.
@@ -117,8 +133,10 @@ class Plan:
         """By rank: the parts of tensors that are to be read of its shard."""
         self.taken: dict[int, set[str]] = {}
         """By rank: names of which something is taken of its shard."""
-        self.digests: dict[str, dict[int, bytes]] = {}
-        """By name and rank: what tells whether ranks had the same of what each of them had."""
+        self.differing: set[str] = set()
+        """Wanted names under which the shards seen so far have different data."""
+        self.unproven: set[str] = set()
+        """Names that are read without knowing that the data is this rank's own."""
         self.converted: dict[str, tuple[torch.dtype, torch.dtype]] = {}
         """By name: the dtypes that it was saved with, and that it has in the state, where they differ."""
         self.unwanted: set[str] = set()
@@ -126,9 +144,15 @@ class Plan:
         self._save = save
         self._kin = kin
         self._partial = partial
-        self._lists = dict(lists or {})
-        self._short: dict[str, str] = {}
-        """By name: lists that are shorter in the state than they were when it was saved."""
+        self._same_world = same_world
+        self._own: dict[str, bytes | None] = {}
+        """The checksum of each value and plain tensor of `kin`. Empty: only its own item will do. None: any will."""
+        self._sources: dict[str, int] = {}
+        """For each name of `kin`, the rank that wrote its data."""
+        self._left_out: set[str] = set()
+        """The plain tensors that `kin` left to another rank."""
+        self._digests: dict[tuple[str, tuple[int, ...] | None], bytes] = {}
+        """The first checksum seen for each name and offset."""
         self._fitting: set[str] = set()
         """Names of which a shard has all, and fits. What another rank had of that name need not."""
         self._offers: dict[int, _Offer] = {}
@@ -147,7 +171,9 @@ class Plan:
     # ---- what shards have -------------------------------------------------------------------------------------
 
     def add(self, sidecar: Sidecar) -> None:
-        """Note what a shard has of what is wanted. What was noted of another copy of it is forgotten."""
+        """Record which wanted data a shard has, replacing what was known of another copy. Add `kin` first."""
+        if sidecar.rank == self._kin:
+            self._add_own(sidecar)
         nbytes = 0
         items: list[tuple[Item, Need | None]] = []
         misfits: dict[str, str] = {}
@@ -156,19 +182,36 @@ class Plan:
             need = self._needs.get(fqn)
             if need is None and fqn not in self._values:
                 self.unwanted.add(fqn)
-                self._look_at_lists(item.path)
                 continue
-            if item.digest:
-                self.digests.setdefault(fqn, {})[sidecar.rank] = item.digest
+            digest = item.digest or sidecar.checks.get(fqn, b"")
+            if digest and self._digests.setdefault((fqn, None if item.is_per_rank else item.offsets), digest) != digest:
+                self.differing.add(fqn)
+            if sidecar.rank != self._kin and item.is_per_rank and not self._is_own(fqn, digest, sidecar.rank):
+                continue
             if why := self._misfit(item, need):
                 misfits[fqn] = why
             elif wanted := _wanted_bytes(item, need):
                 items.append((item, need))
                 nbytes += wanted
-        for fqn, check in sidecar.checks.items():
-            if fqn in self._needs:
-                self.digests.setdefault(fqn, {})[sidecar.rank] = check
         self._offers[sidecar.rank] = _Offer(items, nbytes, misfits)
+
+    def _add_own(self, sidecar: Sidecar) -> None:
+        self._sources = dict(zip(sidecar.held, sidecar.writers, strict=False))
+        self._own = dict.fromkeys(sidecar.held) | sidecar.checks
+        self._left_out = set(sidecar.checks)
+        for item in sidecar.items:
+            self._sources[item.fqn] = self._kin
+            self._left_out.discard(item.fqn)
+            if item.is_per_rank:
+                self._own[item.fqn] = item.digest or sidecar.checks.get(item.fqn, b"")
+
+    def _is_own(self, fqn: str, digest: bytes, rank: int) -> bool:
+        """Whether the value or plain tensor that another rank wrote may stand for that of `kin`."""
+        own = self._own.get(fqn)
+        if own is None:
+            return True
+        # A format 1 writer may have no checksum, and then there is nothing to compare.
+        return digest == own if digest else self._sources[fqn] == rank
 
     def writers(self, own: Sidecar) -> list[int] | None:
         """Which other shards have, by name, what the reader's own one lacks, so that no more need be looked at.
@@ -179,10 +222,6 @@ class Plan:
         unseen = {left_to.get(fqn, -1) for fqn in self.unseen()}
         if -1 in unseen:
             return None
-        others = [fqn for fqn in left_to if fqn not in self._needs and fqn not in self._values]
-        self.unwanted.update(others)
-        for fqn in others:
-            self._look_at_lists([int(key) if key.isdigit() else key for key in fqn.split(".")])
         return sorted(unseen)
 
     def unseen(self) -> list[str]:
@@ -212,16 +251,6 @@ class Plan:
             self._fitting.add(fqn)
         return ""
 
-    def _look_at_lists(self, path: Sequence[str | int]) -> None:
-        """Whether what was saved at `path` is behind the end of a list of the state."""
-        for at, key in enumerate(path):
-            name = ".".join(map(str, path[:at]))
-            length = self._lists.get(name)
-            if length is not None and isinstance(key, int) and key >= length:
-                self._short[name] = (
-                    f"the list {name!r} has {length} entries in the state, and had more when it was saved"
-                )
-
     # ---- what is read of them ---------------------------------------------------------------------------------
 
     def choose(self, ranks: Iterable[int]) -> None:
@@ -230,20 +259,48 @@ class Plan:
         offers = {rank: self._offers[rank] for rank in ranks}
         misfits = {fqn: why for offer in offers.values() for fqn, why in offer.misfits.items()}
         self._refuse(why for fqn, why in misfits.items() if fqn not in self._fitting)
-        self._refuse(self._short.values())
-        for rank in sorted(offers, key=lambda rank: (rank != self._kin, -offers[rank].nbytes, rank)):
-            if self.complete:
-                return
-            taken = self.taken.setdefault(rank, set())
-            for item, need in offers[rank].items:
-                if need is not None:
-                    if parts := self._choose_parts(item, need):
-                        self.chunks.setdefault(rank, []).append(ChunkRead(need, item, parts))
-                        taken.add(item.fqn)
-                elif item.fqn in self._values_left:
-                    self._values_left.discard(item.fqn)
-                    self.values.setdefault(rank, []).append(item)
-                    taken.add(item.fqn)
+        order = sorted(offers, key=lambda rank: (rank != self._kin, -offers[rank].nbytes, rank))
+        for only_sources in (True, False):
+            for rank in order:
+                if self.complete:
+                    return
+                for item, need in offers[rank].items:
+                    if not only_sources or self._sources.get(item.fqn) == rank:
+                        self._take(rank, item, need)
+
+    def _take(self, rank: int, item: Item, need: Need | None) -> None:
+        fqn = item.fqn
+        if need is None and fqn in self._values_left:
+            self._values_left.discard(fqn)
+            self.values.setdefault(rank, []).append(item)
+        elif need is not None and (parts := self._choose_parts(item, need)):
+            self.chunks.setdefault(rank, []).append(ChunkRead(need, item, parts))
+        else:
+            return
+        self.taken.setdefault(rank, set()).add(fqn)
+        is_own = fqn in self._own if item.is_per_rank else self._sources.get(fqn) == rank
+        if (item.is_per_rank or item.digest) and not (self._same_world and is_own):
+            self.unproven.add(fqn)
+
+    def unproven_weights(self) -> list[str]:
+        """The unproven names that may be model or optimizer state, for which another rank's data is never acceptable.
+
+        Values, counters, generator states and small vectors such as BatchNorm statistics are not among them.
+        """
+        needs = (self._needs[fqn] for fqn in self.unproven if fqn in self._needs)
+        return sorted(need.fqn for need in needs if _may_be_weights(need))
+
+    def refuse_ambiguous(self, world_size: int) -> None:
+        """Raise StateMismatch if the saving ranks disagree about unproven weights. All shards must have been added."""
+        if names := [fqn for fqn in self.unproven_weights() if fqn in self.differing]:
+            raise StateMismatch(
+                self._save,
+                [
+                    f"the {world_size} ranks that saved {named(names)} had different data under the same name, so it"
+                    f" cannot be resharded. Restore with {world_size} ranks and the same parallelism, or leave out the"
+                    " top-level entry; load and read_back read one rank's data with rank=N. To reshard, save DTensors"
+                ],
+            )
 
     def _choose_parts(self, item: Item, need: Need) -> list[Box]:
         """What is still missing of a saved chunk; from now on it is not."""
@@ -273,6 +330,8 @@ class Plan:
 
     def conclude(self) -> None:
         """All shards were looked at, and none is lost: raises StateMismatch if something was not saved."""
+        if lost := sorted(fqn for fqn in self._left_out if fqn in self._needs and self._needs[fqn].left):
+            raise RestoreError(self._save, [explain_loss(lost, self._kin)])
         unseen = self.unseen()
         if self._partial:
             self._leave_out(unseen)
@@ -302,6 +361,11 @@ class Plan:
     def _refuse(self, reasons: Iterable[str]) -> None:
         if found := list(reasons):
             raise StateMismatch(self._save, found)
+
+
+def _may_be_weights(need: Need) -> bool:
+    is_matrix = len(need.shape) > 1 and (need.dtype.is_floating_point or need.dtype.is_complex)
+    return is_matrix or need.box.sizes != need.shape or prod(need.shape) * need.dtype.itemsize > SMALL_BYTES
 
 
 def _wanted_bytes(item: Item, need: Need | None) -> int:

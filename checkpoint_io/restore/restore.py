@@ -1,37 +1,41 @@
-"""Fills a state from a save, each rank alone: no collective, no pickle but for values, every byte verified.
+"""Fills a state from a checkpoint. Each rank works alone, without a collective, and verifies every byte it reads.
 
-Any rank of any world can be filled from any save, in three passes:
+A restore has four steps:
 
-- `locate` finds the shards, and what their sidecars say they have;
-- `plan` compares that with what the state wants: what is read of which shard, or what does not fit;
-- `shard_reader` reads it: values first, for nothing is changed before all of them can be read, then tensors.
+- `locate` finds the shards and their sidecars;
+- `target` matches the caller's state to the structure that this rank saved;
+- `plan` decides which part of which shard is read, or reports what does not fit;
+- `shard_reader` reads the values and then the tensors, so that nothing changes unless all values can be read.
 
-The rank's own shard is looked at first, and those that its sidecar names; if that is not all, every shard. One that
-turns out bad when it is read is read from its next place; only if none is left, and no other shard has the same
-elements, the restore fails.
+The rank's own sidecar is read first, then the sidecars that it names, and all sidecars only if something is still
+missing. A shard that fails verification is read from its next location. The restore fails if no location is left and
+no other shard has the same data.
 
-A value that is no tensor was pickled. What is more than data (`values`) is unpickled only if this job wrote it, which
-its committed digest proves, or this user, which its seal proves (`folder_key`), or if the caller trusts the folder.
+Values other than tensors are pickled. A value that is more than plain data (see `values`) is unpickled only if this job
+committed the checkpoint, if this user sealed it (`folder_key`), or if the caller trusts it.
 
-What ranks have under one name need not be the same. In a world of the same size each gets its own back. In another one
-rank r gets that of rank r modulo the old size, and a line names what that is about.
+In a world of the same size, every rank gets exactly what it saved. In another world, rank r takes over the values and
+small tensors of rank r modulo the old size, and a note names those that differed between ranks.
 """
 
-from collections.abc import Callable, Iterable, Iterator, Mapping, MutableMapping
+from collections.abc import Callable, Collection, Iterable, Mapping, MutableMapping
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from time import monotonic
-from typing import Any, TypeVar, cast
+from typing import Any, TypeVar
 
 import torch
 
 from ...protocol.checkpoints import Resume, SaveId, Tier
-from ..folder.differing import named
-from ..format.sidecar import Item
-from ..state.flatten import Flat, Path, flatten
+from ..format.names import named
+from ..format.sidecar import Item, Sidecar
+from ..state.flatten import Flat
 from ..state.values import NotData, NoValue, as_data, as_object
 from .locate import BadShard, FoundShard, RestoreError, Shards, Where
-from .plan import Plan, StateMismatch
+from .plan import Misfit, Plan, StateMismatch
+from .saved_state import saved_state
 from .shard_reader import ShardReader
+from .target import Target
 
 __all__ = ["RestoreError", "Restored", "StateMismatch", "Untrusted", "Where", "fill", "restore"]
 
@@ -51,89 +55,105 @@ class Restored:
     nbytes: read and verified.
     seconds: that it took.
     shards: which were read, and where: rank, tier, node (of a local one).
-    unwanted: names that the save has and the state has not, as far as shards were looked at.
-    left_out: for the log: what was most likely meant to be restored, and was not.
-    notes: for the log: what of it is not to the bit what this rank saved.
-    lost: names of which this rank had something of its own that was not saved: it has another rank's now.
+    notes: log lines about whatever is not bit for bit what this rank saved.
     """
 
     save: SaveId
     nbytes: int
     seconds: float
     shards: tuple[tuple[int, Tier, str], ...]
-    unwanted: frozenset[str] = frozenset()
-    left_out: tuple[str, ...] = ()
     notes: tuple[str, ...] = ()
-    lost: tuple[str, ...] = ()
 
 
 def restore(
     state: MutableMapping[str, Any], resume: Resume, where: Where, *, trust: bool = False, partial: bool = False
 ) -> Restored:
-    """Fill `state` from the save that `resume` names, in place, as `torch.distributed.checkpoint.load` does.
-
-    Tensors and DTensors keep their memory, device and dtype; other values are replaced where they are in the state.
-    Names that only the save has are ignored; `left_out` tells of those below a mapping that is empty in the state, as
-    that of an optimizer without moments is.
+    """Fill `state` in place from the checkpoint that `resume` names, by the rules in `target.py`.
 
     trust: unpickle classes even if it is not known who wrote them.
-    partial: what was not saved stays as it is in the state.
+    partial: keep entries that were not saved, and leave out saved tensors that the state lacks.
 
-    Raises StateMismatch, with everything that does not fit, or Untrusted; nothing is changed then.
-    Raises RestoreError, with every shard that could not be read and why; the state may then be partly filled, and is
-    worth nothing.
+    Raises StateMismatch or Untrusted, as a rule before anything is changed. Raises RestoreError if a shard cannot be
+    read; the state may then be partly filled, and must not be used.
     """
-    return fill(state, flatten(state), resume, where, trust=trust, partial=partial)
+    return fill(state, resume, where, trust=trust, partial=partial)[0]
 
 
 def fill(
-    state: MutableMapping[str, Any], flat: Flat, resume: Resume, where: Where, *, trust: bool, partial: bool = False
-) -> Restored:
-    """`restore` of a state that is flattened already."""
-    restored, values = read(flat.tensors, flat.values, resume, where, trust=trust, lists=flat.lists, partial=partial)
-    empty = list(_empty_in(state, "")) if restored.unwanted else []
-    for fqn, value in values.items():
-        _put(state, flat.paths[fqn], value)
-    return replace(restored, left_out=tuple(_left_out(empty, restored.unwanted)))
+    state: MutableMapping[str, Any], resume: Resume, where: Where, *, trust: bool, partial: bool = False
+) -> tuple[Restored, Flat]:
+    """Like `restore`, and also return the restored state flattened."""
+    began = monotonic()
+
+    def attempt(shards: Shards, own: Sidecar) -> tuple[Restored, Target]:
+        saved = saved_state(own, resume, where, set(map(str, state)), same_world=shards.same_world)
+        target = Target(state, saved, partial=partial)
+        flat = target.flat
+        restored, values = _read(flat.tensors, flat.values, shards, own, target.check, trust=trust, partial=partial)
+        target.deliver(values)
+        return restored, target
+
+    try:
+        restored, target = _from_committed_tier(Shards(resume, where), attempt)
+    except Misfit as misfit:
+        raise StateMismatch(resume.save, misfit.reasons) from misfit.__cause__
+    notes = restored.notes
+    if target.left_out and not partial:
+        notes += (
+            f"{named(target.left_out)}: saved by only some ranks and not in this rank's state, so left to others",
+        )
+    return replace(restored, seconds=monotonic() - began, notes=notes), target.flat
 
 
 def read(
+    tensors: Mapping[str, torch.Tensor], values: Collection[str], resume: Resume, where: Where, *, trust: bool
+) -> dict[str, object]:
+    """Fill tensors by their flattened names, and return the values with the given names."""
+
+    def attempt(shards: Shards, own: Sidecar) -> dict[str, object]:
+        return _read(tensors, values, shards, own, lambda _: None, trust=trust, partial=False)[1]
+
+    return _from_committed_tier(Shards(resume, where), attempt)
+
+
+class _TierRefused(Exception):
+    """The shards of a tier are intact, but they are not the ones that the job committed."""
+
+
+def _from_committed_tier(shards: Shards, attempt: Callable[[Shards, Sidecar], _T]) -> _T:
+    """Call `attempt` with the reader's own sidecar, and again with that of the next tier if a tier is refused."""
+    while (own := shards.look_at(shards.kin)) is not None:
+        with suppress(_TierRefused):
+            return attempt(shards, own)
+    raise RestoreError(shards.resume.save, shards.lost())  # no other sidecar says what this rank saved
+
+
+def _read(
     tensors: Mapping[str, torch.Tensor],
     values: Iterable[str],
-    resume: Resume,
-    where: Where,
+    shards: Shards,
+    own: Sidecar,
+    check: Callable[[Mapping[str, object]], None],
     *,
     trust: bool,
-    lists: Mapping[str, int] | None = None,
-    partial: bool = False,
+    partial: bool,
 ) -> tuple[Restored, dict[str, object]]:
-    """`restore` of single things: fills the tensors, and returns the values of these names.
-
-    lists: how many entries those of the state have, by name.
-    """
-    began = monotonic()
+    """check: called with the values before any tensor is changed."""
+    began, save = monotonic(), shards.resume.save
     values = frozenset(values)
-    shards = Shards(resume, where, values.union(tensors))
-    plan = Plan(resume.save, tensors, values, lists, kin=shards.kin, partial=partial)
+    shards.wanted = values.union(tensors)
+    plan = Plan(save, tensors, values, kin=shards.kin, same_world=shards.same_world, partial=partial)
     reader = ShardReader()
     passes = _Passes(shards, plan, reader)
     try:
-        passes.plan()
+        passes.plan(own)
         found = passes.unpickled(passes.read_values(), trust)
+        check(found)
         passes.read_tensors()
     finally:
         reader.close()
-    notes, lost = _not_the_same(plan, shards)
-    restored = Restored(
-        save=resume.save,
-        nbytes=reader.nbytes,
-        seconds=monotonic() - began,
-        shards=tuple((shard.rank, shard.tier, shard.node) for shard in passes.used.values()),
-        unwanted=frozenset(plan.unwanted),
-        notes=notes,
-        lost=lost,
-    )
-    return restored, found
+    used = tuple((shard.rank, shard.tier, shard.node) for shard in passes.used.values())
+    return Restored(save, reader.nbytes, monotonic() - began, used, _notes(plan, shards)), found
 
 
 class _Passes:
@@ -148,7 +168,7 @@ class _Passes:
 
     # ---- locate and plan --------------------------------------------------------------------------------------
 
-    def plan(self) -> None:
+    def plan(self, own: Sidecar) -> None:
         """Know where everything is read from, or raise StateMismatch or RestoreError.
 
         First with what this rank, or its predecessor of that number, saved in a world of the same size; and with what
@@ -156,16 +176,25 @@ class _Passes:
         shard, of maybe ten thousand, has to be looked at.
         """
         shards, plan = self._shards, self._plan
-        own = shards.own
-        if own is not None and (sidecar := shards.look_at(own)) is not None:
-            plan.add(sidecar)
-            others = plan.writers(sidecar)
+        plan.add(own)
+        if shards.own is not None:
+            others = plan.writers(own)
             if others:
                 self._look(others)
             if others is not None:
-                plan.choose(rank for rank in (own, *others) if rank in shards.present)
+                plan.choose(rank for rank in (own.rank, *others) if rank in shards.present)
         if not plan.complete:
             self._plan_with_all()
+        self._prove()
+
+    def _prove(self) -> None:
+        """Weights that may be another rank's are acceptable only if all ranks that saved them agree."""
+        shards = self._shards
+        if self._plan.unproven_weights():
+            self._look(range(shards.resume.world_size))
+            self._plan.refuse_ambiguous(shards.resume.world_size)
+            if lost := shards.lost():
+                raise RestoreError(shards.resume.save, lost)
 
     def _plan_with_all(self) -> None:
         """With every shard; with one that takes a transfer between nodes only if something is missing without it."""
@@ -197,13 +226,9 @@ class _Passes:
             self._plan.add(sidecar)
 
     def _look_at_all(self) -> None:
-        """If all shards of a tier are whole, and not those that the job committed, at those of the next tier."""
-        world = range(self._shards.resume.world_size)
-        self._look(world)
-        while self._shards.refuse_uncommitted():
-            for rank in world:
-                self._plan.take_back(rank)
-            self._look(world)
+        self._look(range(self._shards.resume.world_size))
+        if self._shards.refuse_uncommitted():
+            raise _TierRefused
 
     # ---- read -------------------------------------------------------------------------------------------------
 
@@ -256,6 +281,7 @@ class _Passes:
                 self._plan_with(rank)
                 if not self._plan.complete:
                     self._plan_with_all()
+                self._prove()
             else:
                 del planned[rank]
                 self.used[rank] = shard
@@ -280,72 +306,15 @@ def _why_untrusted(values: list[str], no_key: str) -> str:
     )
 
 
-def _not_the_same(plan: Plan, shards: Shards) -> tuple[tuple[str, ...], tuple[str, ...]]:
-    """Lines for the log, and the names of what this rank had and was not saved."""
+def _notes(plan: Plan, shards: Shards) -> tuple[str, ...]:
+    """Log lines about whatever is not bit for bit what this rank saved."""
     notes: list[str] = []
-    moved: list[str] = []
-    lost: list[str] = []
-    for fqn, found in sorted(plan.digests.items()):
-        if len(set(found.values())) < 2:
-            continue  # all ranks had the same, as far as their shards were looked at
-        mine = found.get(shards.kin)
-        origins = (rank for rank, names in plan.taken.items() if fqn in names)
-        if all(rank in found and found[rank] == mine for rank in origins):
-            if not shards.same_world:
-                moved.append(fqn)
-        elif shards.same_world:
-            lost.append(fqn)
-        else:
-            moved.append(fqn)
-    if moved:
+    if moved := sorted(plan.unproven & plan.differing):
         size = shards.resume.world_size
         notes.append(
             f"{named(moved)}: not the same on all {size} ranks that saved it; rank r now has that of rank r % {size}"
         )
-    if lost:
-        notes.append(f"{named(lost)}: this rank's own was not saved, and it has another rank's now; kept from now on")
     if plan.converted:
         kinds = sorted({f"{saved} to {wanted}" for saved, wanted in plan.converted.values()})
         notes.append(f"{named(sorted(plan.converted))}: converted, {', '.join(kinds).replace('torch.', '')}")
-    return tuple(notes), tuple(lost)
-
-
-# ---- the state ------------------------------------------------------------------------------------------------
-
-
-def _put(state: MutableMapping[str, Any], path: Path, value: object) -> None:
-    """Replace what is at `path`, whose keys of mappings are strings whatever they are in the state."""
-    *outer, last = path
-    inside: Any = state
-    for key in outer:
-        inside = inside[_key(inside, key)]
-    inside[_key(inside, last)] = value
-
-
-def _key(inside: Any, key: str | int) -> Any:
-    if isinstance(inside, Mapping) and key not in inside:
-        return next(_same(cast("Mapping[Any, object]", inside), str(key)))
-    return key
-
-
-def _same(inside: Mapping[Any, object], key: str) -> Iterator[Any]:
-    return (own for own in inside if str(own) == key)
-
-
-def _empty_in(inside: Any, prefix: str) -> Iterator[str]:
-    """The flattened names of mappings that have nothing in them."""
-    if isinstance(inside, Mapping):
-        for key, each in cast("Mapping[Any, Any]", inside).items():
-            if isinstance(each, Mapping) and not each:
-                yield f"{prefix}{key}"
-            else:
-                yield from _empty_in(each, f"{prefix}{key}.")
-
-
-def _left_out(empty: Iterable[str], unwanted: frozenset[str]) -> Iterator[str]:
-    for name in empty:
-        if count := sum(fqn.startswith(f"{name}.") for fqn in unwanted):
-            yield (
-                f"{name!r} is empty in the state and has {count} entries in the checkpoint, which are not restored; an"
-                " optimizer makes its moments at its first step, and get_state_dict makes them before"
-            )
+    return tuple(notes)

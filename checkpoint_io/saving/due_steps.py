@@ -22,8 +22,8 @@ from typing import Any
 import msgspec
 
 from ...protocol.checkpoints import SaveId
-from ..state.agreement import FIRST_PAUSE_S, LONGEST_PAUSE_S, Asking
 from ..state.round_context import RoundContext
+from ..state.store_threads import FIRST_PAUSE_S, LONGEST_PAUSE_S, StoreThreads
 from .cadence import Cadence, DueStep
 from .interval import FIRST_STEPS
 
@@ -63,7 +63,7 @@ class DueSteps:
         """None: it is asked for."""
         self._answer = _Answer(-1)
         self._tasks: SimpleQueue[Task | None] = SimpleQueue()
-        self._asking = Asking()
+        self._threads = StoreThreads()
 
     def due(self, step: int) -> bool:
         """Whether `step` is to be saved. RuntimeError: rank 0 has not come to the last due step."""
@@ -73,7 +73,7 @@ class DueSteps:
             self._cadence.begin(step, now)
             self._next = DueStep(step + FIRST_STEPS - 1)
             if self._context.world_size > 1:
-                self._asking.start(Thread(target=self._run, name="perdure-due-steps", daemon=True))
+                self._threads.start(Thread(target=self._run, name="perdure-due-steps", daemon=True))
         elif step > self._reached.step:
             self._cadence.passed(now)
         if step <= self._reached.step:  # asked again
@@ -102,9 +102,9 @@ class DueSteps:
 
     def end(self) -> bool:
         """No thread of this round's asks the store after this; False if one is stuck in its client."""
-        self._asking.over.set()
+        self._threads.over.set()
         self._tasks.put(None)
-        return self._asking.end(HANG_UP_S)
+        return self._threads.end(HANG_UP_S)
 
     def _give(self, task: Task) -> None:
         """Have the thread do it; there is none where there are no other ranks."""
@@ -134,19 +134,19 @@ class DueSteps:
     # ---- in the thread ----------------------------------------------------------------------------------------
 
     def _run(self) -> None:
-        store = None if self._context.store is None else self._asking.connect(self._context.store)
+        store = None if self._context.store is None else self._threads.connect(self._context.store)
         open_tasks: list[Task] = []
         pause = FIRST_PAUSE_S
         # The store ends with rank 0, and so does the round: nobody connects a second time, which may take seconds.
         with suppress(RuntimeError):
-            while store is not None and not self._asking.over.is_set():
+            while store is not None and not self._threads.over.is_set():
                 try:
                     task = self._tasks.get(timeout=pause if open_tasks else None)
                     open_tasks += [] if task is None else [task]
                     pause = FIRST_PAUSE_S
                 except Empty:
                     pause = min(pause * 1.5, LONGEST_PAUSE_S)
-                open_tasks = [task for task in open_tasks if not self._asking.over.is_set() and not task(store)]
+                open_tasks = [task for task in open_tasks if not self._threads.over.is_set() and not task(store)]
 
     def _key(self, step: int) -> str:
         return f"{_PREFIX}/{self._context.epoch:x}-{self._context.round}-{step}"

@@ -57,6 +57,11 @@ class Image:
         self.pinning = Pinning()
         self._streams: dict[torch.device, Any] = {}
 
+    @property
+    def allocated(self) -> int:
+        """The number of bytes that the image has now."""
+        return self._capacity
+
     def reserve(self, layout: Layout) -> None:
         """Say which layout is next. At least a page: nothing maps a file without bytes."""
         self.size = max(self._capacity, layout.image_bytes, PAGE)

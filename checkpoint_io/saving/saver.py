@@ -3,7 +3,7 @@
 Rules:
 1. `save` never waits for the disk, unless `async_save` is off or `on_busy` is `wait`; then the wait has an end. It
    never raises for what a disk does: a save that fails is told, and training goes on.
-2. Nothing here speaks to other ranks, but for one exchange when a layout is made (`buffers`), in a thread.
+2. The training thread never waits for another rank. A background thread compares checksums with them (`replicas`).
 3. What belongs to a round: its id, its rank's share of the state, its saves. `begin` drops what an earlier round has
    not finished. Buffers and the writer process are kept from round to round.
 4. What another rank did not save cannot be complete: it is given up here, whether it is being written or not yet begun,
@@ -21,20 +21,20 @@ import msgspec
 
 from ...protocol.checkpoints import GIVEN_UP, SaveEvent, SaveId, SaveReport, Tier, due_tiers
 from ..collective_errors import check_collectives
-from ..folder.differing import named
+from ..format.names import named
 from ..settings import CheckpointSettings
-from ..state.agreement import await_tries
 from ..state.flatten import Flat, flatten
 from ..state.round_context import RoundContext
 from ..state.statefuls import unwrapped
+from ..state.store_threads import await_tries
 from ..state.values import dump_each
-from ..writer.messages import Damaged, Differ, Failed, ImageReleased, WriteSave, Written
-from .buffers import STUCK, Buffers, Prepared, Unavailable
+from ..writer.messages import Damaged, Failed, Hashed, ImageReleased, WriteSave, Written
+from .buffers import Buffers, Prepared, Unavailable
 from .cadence import Cadence
-from .checks import checks_of
 from .due_steps import DueSteps
 from .handle import Saving, unfinished
 from .image import Image, StagingError
+from .replicas import ReplicaFinder
 from .writer_client import Outcome, Writer
 
 Tell = Callable[[SaveReport], None]
@@ -42,6 +42,7 @@ Note = Callable[[str, str], None]
 """Takes level and text of a line for the log."""
 PATIENT_S = 10.0
 """How long saves may take at the end before the log says what is waited for."""
+STUCK = "checkpoints: a background thread is stuck in the client of the round's store, and is left behind"
 _NAMES_TOLD = 5
 _STEPS = 1 << 63
 """A step is written in 8 bytes, with a sign."""
@@ -69,13 +70,11 @@ class _Copied(NamedTuple):
     image: has the tensors.
     values: pickled, by name.
     foreign: by name of a value: the classes in it that are more than data.
-    checks: see `checks_of`.
     """
 
     image: Image
     values: Mapping[str, bytes]
     foreign: Mapping[str, frozenset[str]]
-    checks: tuple[bytes, ...]
 
 
 class Saver:
@@ -98,7 +97,9 @@ class Saver:
         self._keeps = keeps
         self._writer = Writer(self._heard, note, agent)
         atomic = settings.non_persistent_local_ckpt_algo == "atomic" and settings.local is not None
-        self._buffers = Buffers(self._writer, atomic=atomic, patience_s=settings.patience, note=note)
+        self._buffers = Buffers(self._writer, atomic=atomic, note=note)
+        self._replicas: ReplicaFinder | None = None
+        """Of the present round."""
         self._cadence = Cadence(note, continuous=settings.save_interval == "continuous")
         self._due_steps: DueSteps | None = None
         """Of the present round; None if a number says which steps are saved."""
@@ -108,7 +109,7 @@ class Saver:
         self._steps: set[int] = set()
         """Saved in this round."""
         self._told_foreign: set[str] = set()
-        self._warned_unpinned = False
+        self._warned: set[str] = set()
 
     # ---- for a training function ------------------------------------------------------------------------------
 
@@ -138,12 +139,11 @@ class Saver:
 
         state: tensors and DTensors, on CPU or CUDA, and Python values, nested in dicts and lists; and objects that have
             `state_dict` and `load_state_dict`, which are asked for it. Names are those of
-            `torch.distributed.checkpoint`. Values and small plain tensors are kept for each rank; a larger plain tensor
-            that several ranks have under one name is taken for the same on all of them, and written once.
+            `torch.distributed.checkpoint`. Each rank gets its own data back. A large tensor that several ranks hold is
+            written once if its DTensor placement or a checksum of all its bytes proves that the copies are equal.
 
         into: the durable tier's folder for this save, if it is not that of the settings.
-        home: the folder whose key its values are sealed with, and in which whoever publishes leaves notes, if it is not
-            that of the settings.
+        home: the folder with the key that seals the values, if that is not the folder of the settings.
 
         Returns a `Saving` to follow this rank's part by, or None if the save was skipped: the log says why. A disk that
         fails raises nothing. TypeError or ValueError: a state that cannot be saved. StateMismatch: the step is behind
@@ -190,7 +190,7 @@ class Saver:
         limit_s = self._settings.save_timeout
         try:
             prepared = self._buffers.wait(flat, context, limit_s)
-            if asked.save in context.cancelled:  # not before: layouts are counted, and all ranks count the same
+            if asked.save in context.cancelled:
                 self._tell_not_saved(asked, GIVEN_UP)
                 return None
             sources = prepared.layout.sources(flat)
@@ -201,7 +201,9 @@ class Saver:
             self._give_up(asked, str(error))
             return None
         if image is None:
-            self._give_up(asked, "both buffers are in use")
+            self._give_up(
+                asked, "its only buffer is in use" if prepared.staging.shortage else "both buffers are in use"
+            )
             return None
         with context.atomic():
             prepared.staging.hold(image)
@@ -210,16 +212,21 @@ class Saver:
                     self._writer.use_image(image.index, image.fd, image.size)
                     image.known_size = image.size
                 image.fill(sources)
-                values, foreign = dump_each(flat.values, prepared.layout.values)
-                checks = checks_of(flat.tensors, prepared.layout.checked, step)
+                values, foreign = dump_each(flat.values)
                 check_collectives()
-                order = self._order(asked, flat, prepared, _Copied(image, values, foreign, checks))
+                order = self._order(asked, flat, prepared, _Copied(image, values, foreign))
             except BaseException:
                 prepared.staging.release(image.index)
                 raise
             saving = self._follow(asked)
             self._writer.write(order)
-        self._warn_if_unpinned(image)
+        self._warn_about_buffers(image, prepared.staging.shortage)
+        if not prepared.layout.shareable:
+            self._abstain(asked.save)
+        return self._after_order(asked, saving)
+
+    def _after_order(self, asked: _SaveAsked, saving: Saving) -> Saving:
+        context, step, limit_s = asked.context, asked.save.step, self._settings.save_timeout
         if asked.save in context.cancelled:  # since a moment ago; `drop` may have found nothing to drop
             self._writer.drop((asked.save,))
         if not self._settings.async_save:
@@ -229,14 +236,20 @@ class Saver:
                 self._note("error", f"step {step} is not durable after {limit_s:g} s")
         return saving
 
-    def _warn_if_unpinned(self, image: Image) -> None:
-        if image.pinning.failure and not self._warned_unpinned:
-            self._warned_unpinned = True
-            self._note(
-                "warning",
-                f"checkpoints: cannot pin {image.size:,} bytes of staging memory ({image.pinning.failure}), so copies"
-                " from the GPU are slower; check the node's free memory and `ulimit -l`",
+    def _warn_about_buffers(self, image: Image, shortage: str) -> None:
+        if image.pinning.failure:
+            self._warn_once(
+                "pinning",
+                f"cannot pin {image.size:,} bytes of staging memory ({image.pinning.failure}), so copies from the GPU"
+                " are slower; check the node's free memory and `ulimit -l`",
             )
+        if shortage:
+            self._warn_once("memory", f"using one staging buffer instead of two, so saves cannot overlap: {shortage}")
+
+    def _warn_once(self, topic: str, text: str) -> None:
+        if topic not in self._warned:
+            self._warned.add(topic)
+            self._note("warning", f"checkpoints: {text}")
 
     def _follow(self, asked: _SaveAsked) -> Saving:
         """What is to be known of a save from now on."""
@@ -256,16 +269,21 @@ class Saver:
 
     def _tell_not_saved(self, asked: _SaveAsked, why: str) -> None:
         self._steps.add(asked.save.step)
+        self._abstain(asked.save)
         saving = Saving(asked.save, asked.folders)
         for tier in asked.folders:
             self._tell(self._report(saving, SaveEvent.FAILED, tier, asked.context, why))
             saving.settle(tier, why)
         self._settled(saving)
 
+    def _abstain(self, save: SaveId) -> None:
+        """This rank has no checksums to compare, so the other ranks need not wait for them."""
+        if self._replicas is not None:
+            self._replicas.abstain(save)
+
     def _order(self, asked: _SaveAsked, flat: Flat, prepared: Prepared, copied: _Copied) -> WriteSave:
         """What is to be written, with all that is not in the image."""
-        layout = prepared.layout
-        image, values, foreign, checks = copied
+        image, values, foreign = copied
         if foreign:
             self._tell_foreign(foreign)
         return WriteSave(
@@ -277,10 +295,8 @@ class Saver:
             began=asked.began,
             deadline_s=self._settings.save_timeout,
             values=tuple((fqn, flat.paths[fqn], data) for fqn, data in values.items()),
-            value_share=layout.value_share,
             local_dir=asked.folders.get(Tier.LOCAL),
             durable_dir=asked.folders.get(Tier.DURABLE),
-            checks=checks,
             home=asked.home,
             seal=bool(foreign),
             node=self._settings.node,
@@ -309,17 +325,15 @@ class Saver:
         self._steps.clear()
         self._writer.abandon(context.epoch, context.round)
         self._buffers.begin()
-        self._end_due_steps()
+        self._end_store_threads()
+        if context.world_size > 1 and context.store is not None:
+            self._replicas = ReplicaFinder(context, context.store, self._writer.assign)
         if isinstance(self._settings.save_interval, str):
             patience_s, save_s = 2 * self._settings.patience, self._settings.save_timeout
             self._due_steps = DueSteps(context, self._cadence, patience_s=patience_s, save_s=save_s)
         for saving, _ in self._savings.values():
             for tier in Tier:
                 saving.settle(tier, "its round is over")
-
-    def keep(self, names: Iterable[str]) -> None:
-        """These are not the same on all ranks: from now on this rank writes its own."""
-        self._buffers.keep(names)
 
     def drop(self, saves: Iterable[SaveId]) -> None:
         """In any thread, without waiting: give up what is not written of these, if anything. Not during `close`."""
@@ -345,17 +359,21 @@ class Saver:
                 late.append(f"step {saving.step} was not durable {timeout_s:g} s after the end (save_timeout)")
         for text in late:
             self._note("error", text)
+        if self._replicas is not None and self._present_context().rank == 0:
+            self._replicas.linger()
         return late
 
     def end_round(self) -> None:
         """No thread of this round's asks other ranks any more. What is being written goes on."""
         self._buffers.end_round()
-        self._end_due_steps()
+        self._end_store_threads()
 
-    def _end_due_steps(self) -> None:
-        ended, self._due_steps = self._due_steps, None
-        if ended is not None and not ended.end():
-            self._note("warning", STUCK)
+    def _end_store_threads(self) -> None:
+        users = self._replicas, self._due_steps
+        self._replicas = self._due_steps = None
+        for user in users:
+            if user is not None and not user.end():
+                self._note("warning", STUCK)
 
     def close(self) -> None:
         """End the writer process and give the memory back. Nothing can be saved afterwards."""
@@ -368,8 +386,10 @@ class Saver:
     # ---- what the writer says, in its client's thread ---------------------------------------------------------
 
     def _heard(self, outcome: Outcome) -> None:
-        if isinstance(outcome, Differ):
-            self._buffers.keep(outcome.names)
+        if isinstance(outcome, Hashed):
+            replicas = self._replicas
+            if replicas is None or not replicas.compare(outcome):
+                self._writer.assign(outcome.save, ())
         elif not isinstance(outcome, ImageReleased):
             self._settle(outcome)
         elif self._buffers.staging is not None:

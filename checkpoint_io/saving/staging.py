@@ -27,21 +27,23 @@ class _State(Enum):
     """By the training thread. An interrupt may come before it has said what becomes of the image."""
     BUSY = "busy"
     """Until somebody releases it: the writer, as a rule."""
+    UNAVAILABLE = "unavailable"
+    """There was no memory for this image, but another one is ready. The next layout tries again."""
 
 
 _IN_USE = (_State.TAKEN, _State.BUSY)
+_OBTAINABLE = (_State.FREE, _State.PENDING)
 
 
 def _check_room(layout: Layout, sizes: list[int]) -> None:
-    """Before anything is allocated: the kernel would give it, and kill somebody for it later.
+    """Check that one image fits before allocating: the kernel would grant the memory, and kill a process later.
 
-    sizes: of the images.
+    sizes: the present sizes of the images.
     """
-    more, images = sum(max(layout.image_bytes - size, 0) for size in sizes), len(sizes)
-    found = room()
+    more, found = layout.image_bytes - max(sizes), room()
     if more > found.nbytes:
         raise StagingError(
-            f"staging needs {more:,} more bytes of memory ({images} images of {layout.image_bytes:,} bytes), and only"
+            f"staging needs {more:,} more bytes of memory (a buffer of {layout.image_bytes:,} bytes), and only"
             f" {found.nbytes:,} are left by account of {found.where}; save less on this rank, put fewer ranks on the"
             " node, or raise the limit"
         )
@@ -66,6 +68,8 @@ class Staging:
         self._thread: threading.Thread | None = None
         self._error: StagingError | None = None
         self._closing = False
+        self.shortage = ""
+        """Why there is only one image; empty if there are two."""
 
     def start(self) -> None:
         """Lay out what is pending, in the background."""
@@ -88,6 +92,7 @@ class Staging:
                 image, layout = pending[0], self._layout
             error: StagingError | None = None
             try:
+                _check_room(layout, [image.allocated])
                 image.lay_out(layout, lambda: self._closing)
             except Exception as other:
                 # It is told to the training thread, by `acquire`; here nobody would hear it.
@@ -95,9 +100,14 @@ class Staging:
                 error.__cause__ = None if error is other else other
             with self._changed:
                 if layout is self._layout:
-                    self._error = error
-                    self._states[image.index] = _State.PENDING if error else _State.FREE
+                    self._laid_out(image, error)
                 self._changed.notify_all()
+
+    def _laid_out(self, image: Image, error: StagingError | None) -> None:
+        if error is not None and any(other.layout is self._layout for other in self.images):
+            self._states[image.index], self.shortage = _State.UNAVAILABLE, str(error)
+        else:
+            self._states[image.index], self._error = _State.PENDING if error else _State.FREE, error
 
     def acquire(self, patience_s: float = 0.0) -> Image | None:
         """A free image, which is then the caller's until it is released or taken back. None: the writer has them all,
@@ -134,7 +144,7 @@ class Staging:
         """Wait until an image is free, or will be once it is laid out. False: none was within `timeout` seconds."""
         with self._changed:
             return self._changed.wait_for(
-                lambda: self._closing or any(state not in _IN_USE for state in self._states),
+                lambda: self._closing or any(state in _OBTAINABLE for state in self._states),
                 timeout,
             )
 
@@ -162,14 +172,14 @@ class Staging:
 
     def resize(self, layout: Layout) -> None:
         """Use `layout` from now on. Images that are free are laid out again in the background, busy ones afterwards."""
-        _check_room(layout, [image.size for image in self.images])
+        _check_room(layout, [image.allocated for image in self.images])
         with self._changed:
             self._layout = layout
             for image in self.images:
                 image.reserve(layout)
             self._error = None
             for index, state in enumerate(self._states):
-                if state is _State.FREE:
+                if state in (_State.FREE, _State.UNAVAILABLE):
                     self._states[index] = _State.PENDING
             self._start()
             self._changed.notify_all()

@@ -39,12 +39,13 @@ from ...protocol.messages.log_line import LogLine
 from ..writer.messages import (
     LAYOUTS,
     Abandon,
+    AssignWriters,
     BadWriterPacket,
     Damaged,
-    Differ,
     DropSave,
     Failed,
     FromWriter,
+    Hashed,
     ImageReleased,
     UseImage,
     UseLayout,
@@ -57,7 +58,7 @@ from ..writer.messages import (
     socket_pair,
 )
 
-Outcome = Written | Failed | Damaged | ImageReleased | Differ
+Outcome = Written | Failed | Damaged | ImageReleased | Hashed
 """What became of a save, and of its image."""
 
 MODULE = "perdure.checkpoint_io.writer.process"
@@ -143,7 +144,7 @@ class Child:
         if isinstance(reply, WriterReady):
             self.ready = True
             return None
-        if isinstance(reply, LogLine | Differ | Damaged):
+        if isinstance(reply, LogLine | Hashed | Damaged):
             return reply
         flight = self.flights.get(reply.save)
         if flight is None:
@@ -174,7 +175,11 @@ class Child:
         if flight is not None and flight.left:
             self._pass_on(DropSave(save))
 
-    def _pass_on(self, order: Abandon | DropSave) -> None:
+    def assign(self, order: AssignWriters) -> None:
+        if order.save in self.flights:
+            self._pass_on(order)
+
+    def _pass_on(self, order: Abandon | DropSave | AssignWriters) -> None:
         with suppress(OSError):  # it is dead, or stuck and known by its deadlines
             send(self.socket, encode(order))
 
@@ -261,6 +266,7 @@ class Writer:
         """When the thread looks at deadlines next."""
         self._closed = False
         self._drops: deque[SaveId] = deque()  # not under the lock, for which `drop` must not wait
+        self._assignments: deque[AssignWriters] = deque()
         self._pid = os.getpid()
         self._bell = -1
         """Wakes the thread; -1 while there is none."""
@@ -332,6 +338,11 @@ class Writer:
     def drop(self, saves: Iterable[SaveId]) -> None:
         """Give up what is not written of these, if anything. Waits for nobody; not to be called after `close`."""
         self._drops.extend(saves)
+        self._ring()
+
+    def assign(self, save: SaveId, writers: tuple[int, ...]) -> None:
+        """Answer a `Hashed` outcome. Does not block, and does nothing after `close`."""
+        self._assignments.append(AssignWriters(save, writers))
         self._ring()
 
     def close(self) -> None:
@@ -447,6 +458,10 @@ class Writer:
                 save = self._drops.popleft()
                 for child in self._children:
                     child.drop(save)
+            while self._assignments:
+                order = self._assignments.popleft()
+                for child in self._children:
+                    child.assign(order)
             for child in list(self._children):
                 self._judge(child, now)
             over = self._closed and not self._children

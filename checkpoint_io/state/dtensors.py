@@ -6,6 +6,8 @@ Where nobody has loaded it, nothing is one.
 import sys
 from typing import TYPE_CHECKING
 
+import torch
+
 if TYPE_CHECKING:
     from torch.distributed.tensor import DTensor
     from typing_extensions import TypeIs
@@ -13,6 +15,14 @@ if TYPE_CHECKING:
 
 def is_dtensor(value: object) -> "TypeIs[DTensor]":
     return is_dtensor_class(type(value))
+
+
+def local_of(tensor: torch.Tensor) -> torch.Tensor:
+    """Return this rank's shard of a DTensor, or a plain tensor itself."""
+    if not is_dtensor(tensor):
+        return tensor
+    with torch.no_grad():
+        return tensor.to_local()
 
 
 def is_dtensor_class(kind: type[object]) -> "TypeIs[type[DTensor]]":

@@ -1,22 +1,25 @@
-"""A nested state dict as flat names: which tensors there are, which other values, and a signature of the whole.
+"""Flattens a nested state dict into named tensors, named values, and a signature of its structure.
 
-Names and paths are those of `torch.distributed.checkpoint`'s own flattening, so that `dcp.load` finds what we saved:
-- mappings are entered, an empty one leaves nothing behind; keys become strings, joined by dots;
-- a list is entered if a tensor or a mapping is in it, or in a list inside it; otherwise it is one value;
-- everything else, tuples included, is one value.
+Names and paths match the flattening of `torch.distributed.checkpoint`, so that `dcp.load` finds what perdure saved:
+- A mapping is traversed. Its keys become strings, which are joined by dots. An empty mapping produces no name.
+- A list is traversed if it contains a tensor or a mapping, directly or in a nested list. Otherwise it is one value.
+- Everything else, including a tuple, is one value.
 
-It runs on the training thread at every save, so it looks at each tensor once and at values only as far as needed to
-refuse what could not be read back. The signature holds no tensor, mesh or process group: it may outlive a round.
+This runs on the training thread at every save, so each tensor is visited once, and values are inspected only as far as
+needed to refuse what could not be restored. The signature references no tensor, mesh or process group, because it may
+outlive a round.
 """
 
 import sys
+from collections import defaultdict
 from collections.abc import Callable, Hashable, Iterable, Mapping
 from dataclasses import dataclass
-from typing import Any, cast
+from typing import Any, NamedTuple, cast
 
 import torch
 from torch import Tensor
 from torch.distributed.device_mesh import DeviceMesh
+from torch.nn.parameter import is_lazy
 
 from .dtensors import is_dtensor, is_dtensor_class
 
@@ -28,25 +31,41 @@ _HIGH = 1 << 40
 _LEAVES = frozenset({int, float, bool, complex, str, bytes, type(None), torch.dtype, torch.device, torch.Size})
 
 
+class Uninitialized(TypeError):
+    """The state has a parameter or buffer of a lazy module that has not run yet."""
+
+
+class Container(NamedTuple):
+    """A mapping or list that was traversed.
+
+    kind: its class.
+    keys: the keys of a mapping with their original types, or the indices of a list.
+    factory: the `default_factory` of a `defaultdict`, if that is a class.
+    """
+
+    kind: type
+    keys: tuple[Any, ...]
+    factory: type | None = None
+
+
 @dataclass(frozen=True, slots=True)
 class Flat:
-    """One state, flattened.
+    """A flattened state.
 
-    local: what this rank holds of those tensors that are DTensors, by name.
-
-    paths: of tensors and of values.
-
-    lists: of those that were entered, by name: how many entries they have.
-
-    signature: equal for two states exactly if one layout serves both: names, dtypes, shapes, meshes, placements.
+    local: this rank's shard of each DTensor, by name.
+    paths: the keys that lead to each tensor and value, by name.
+    containers: every mapping and list that was traversed, by path.
+    ties: for a tensor that is the same view of memory as an earlier one, the earlier one's name.
+    signature: equal for two states if and only if they can share a layout.
     """
 
     tensors: dict[str, Tensor]
     local: dict[str, Tensor]
     values: dict[str, object]
     paths: dict[str, Path]
+    containers: dict[Path, Container]
+    ties: dict[str, str]
     signature: Hashable
-    lists: dict[str, int]
 
 
 class _Walk:
@@ -55,11 +74,14 @@ class _Walk:
         self.local: dict[str, Tensor] = {}
         self.values: dict[str, object] = {}
         self.paths: dict[str, Path] = {}
-        self.lists: dict[str, int] = {}
+        self.containers: dict[Path, Container] = {}
+        self.ties: dict[str, str] = {}
 
     def mapping(self, prefix: str, path: Path, value: Mapping[Any, object]) -> None:
+        factory = value.default_factory if isinstance(value, defaultdict) else None
+        self.containers[path] = Container(type(value), tuple(value), factory if isinstance(factory, type) else None)
         for key, each in value.items():
-            name = str(key)
+            name = key if type(key) is str else _name_of_key(prefix, key)
             self.visit(prefix + name, (*path, name), each)
 
     def visit(self, fqn: str, path: Path, value: object) -> None:
@@ -71,8 +93,8 @@ class _Walk:
             self.paths[fqn] = path
         elif isinstance(value, Mapping):
             self.mapping(f"{fqn}.", path, cast("Mapping[Any, object]", value))
-        elif isinstance(value, list) and not _is_whole(cast("list[object]", value)):
-            self.lists[fqn] = len(cast("list[object]", value))
+        elif isinstance(value, list) and not is_one_value(cast("list[object]", value)):
+            self.containers[path] = Container(list, tuple(range(len(cast("list[object]", value)))))
             for number, each in enumerate(cast("list[object]", value)):
                 self.visit(f"{fqn}.{number}", (*path, number), each)
         else:
@@ -83,6 +105,15 @@ class _Walk:
             self.paths[fqn] = path
 
 
+def _name_of_key(prefix: str, key: object) -> str:
+    if isinstance(key, Tensor):
+        raise TypeError(
+            f"{prefix.removesuffix('.') or 'the state'!r} has tensors as keys, which a restore cannot match to the"
+            " tensors of a new model; use names as keys, or save the optimizer instead of optimizer.state"
+        )
+    return str(key)
+
+
 def _twice(fqn: str, one: Path, other: Path) -> ValueError:
     return ValueError(
         f"two entries of the state have the flattened name {fqn!r}: {one} and {other}; a checkpoint could hold only one"
@@ -90,14 +121,14 @@ def _twice(fqn: str, one: Path, other: Path) -> ValueError:
     )
 
 
-def _is_whole(values: list[object]) -> bool:
-    """Whether a list is one value: no tensor and no mapping in it or in its lists."""
+def is_one_value(values: list[object]) -> bool:
+    """Whether a list is saved as one value, because neither it nor a nested list contains a tensor or a mapping."""
     # By type first: long lists of numbers are common (samplers, generators), and have one type.
     for kind in set(map(type, values)):
         if issubclass(kind, Tensor | Mapping):
             return False
         if issubclass(kind, list) and not all(
-            _is_whole(cast("list[object]", each)) for each in values if isinstance(each, list)
+            is_one_value(cast("list[object]", each)) for each in values if isinstance(each, list)
         ):
             return False
     return True
@@ -108,6 +139,8 @@ def _refuse_tensor(fqn: str, tensor: Tensor) -> None:
     kind = type(tensor)
     if kind not in _AS_THEY_ARE and not is_dtensor_class(kind):
         _refuse_kind(fqn, kind)
+    if kind not in _AS_THEY_ARE and is_lazy(tensor):
+        raise Uninitialized(f"{fqn!r} belongs to a lazy module and has no data yet; run a forward pass before saving")
     if tensor.layout is not torch.strided:
         raise TypeError(f"{fqn!r} is a tensor of layout {tensor.layout}; only dense ones can be saved: use to_dense()")
     if tensor.dtype in UNSAVED:
@@ -176,8 +209,9 @@ def _refuse_hidden(fqn: str, value: object) -> None:
 
 
 def _signature(walk: _Walk) -> Hashable:
-    """Also notes the local parts, and refuses those without memory."""
+    """Also records local shards and ties, and refuses tensors without memory."""
     meshes: dict[int, Hashable] = {}
+    by_address: dict[int, list[tuple[str, Tensor]]] = {}
     paths = walk.paths
     entries: list[Hashable] = []
     for fqn, tensor in walk.tensors.items():
@@ -191,12 +225,28 @@ def _signature(walk: _Walk) -> Hashable:
         else:
             local = tensor
             entries.append((paths[fqn], tensor.dtype, tensor.shape))
-        if local.data_ptr() < _HIGH and local.numel() and not local.untyped_storage().nbytes():
+        address = local.data_ptr()
+        if address < _HIGH and local.numel() and not local.untyped_storage().nbytes():
             raise TypeError(
                 f"{fqn!r} has no memory: its storage was freed, as FSDP does with the parameters that it has gathered;"
                 " take the state from state_dict(), between two steps"
             )
-    return (tuple(entries), tuple(paths[fqn] for fqn in walk.values))
+        others = by_address.setdefault(address, [])
+        if others and (first := next((name for name, other in others if is_same_view(local, other)), None)):
+            walk.ties[fqn] = first
+        elif address:
+            others.append((fqn, local))
+    values = tuple(paths[fqn] for fqn in walk.values)
+    return tuple(entries), values, tuple(walk.containers.items()), tuple(walk.ties.items())
+
+
+def is_same_view(one: Tensor, other: Tensor) -> bool:
+    """Whether two plain tensors that start at the same address are interchangeable, as tied weights are."""
+    return _view(one) == _view(other)
+
+
+def _view(tensor: Tensor) -> tuple[object, ...]:
+    return tensor.device, tensor.dtype, tensor.shape, tensor.stride(), tensor.is_conj(), tensor.is_neg()
 
 
 def _settled(fqn: str, local: Tensor) -> Tensor:
@@ -229,4 +279,4 @@ def flatten(state: Mapping[Any, object]) -> Flat:
             signature = _signature(walk)
     except RecursionError as error:
         raise ValueError("the state is nested too deeply, or contains itself") from error
-    return Flat(walk.tensors, walk.local, walk.values, walk.paths, signature, walk.lists)
+    return Flat(walk.tensors, walk.local, walk.values, walk.paths, walk.containers, walk.ties, signature)

@@ -1,11 +1,11 @@
-"""What one rank writes and where it lies in the image, which is `__<rank>_0.distcp` byte for byte.
+"""The layout of a rank's staging image: which tensors the rank copies, and where each one lies.
 
-Made when a state is saved for the first time and again when its signature changes; a save then only copies.
-- Items of the rank's share come first. With `atomic`, what it holds beyond that follows: the local tier writes the
-  whole image, the durable one only the first `share_bytes` of it.
-- Each item begins at a multiple of 4 KiB and is a complete archive of torch.save (see `framing`). Both lengths end at
-  one too, so that either may be written without the page cache. What is between items is zero.
-- Python values go into another file, since their size changes: here are only their names, share first.
+A layout is built for the first save of a state and again when the state's signature changes. A save then only copies.
+- The rank's share comes first: every plain tensor, and the DTensor chunks that are assigned to this rank. The writer
+  leaves out large plain tensors that another rank writes with the same checksum (`writer/shard_contents.py`).
+- With `atomic`, the DTensor chunks that are assigned to other replicas follow. Only the local tier stores those.
+- Each item starts at a multiple of 4 KiB and is a complete `torch.save` archive (see `framing`). Gaps are zero.
+- Python values go into a second file, because their size changes from save to save.
 """
 
 from collections.abc import Hashable
@@ -14,28 +14,29 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor
 
-from ..format.sidecar import Item
+from ..format.sidecar import SMALL_BYTES, Item
+from ..format.structure import encode_structure
+from .describe import describe
 from .dtensors import is_dtensor
 from .flatten import Flat
 from .framing import frame
-from .ownership import Chunk, share_out, writers_of
+from .ownership import Chunk, writers_of
 
 PAGE = 4096
-VALUE_BYTES = PAGE
-"""What a Python value counts for when it is shared out: its size is not known, and is not the same at each save."""
 
 
 @dataclass(frozen=True, slots=True)
 class Layout:
-    """share, value_share: how many of `items` and of `values` are this rank's share; the rest are the extra ones.
+    """Where the tensors of a state lie in the staging image.
 
-    held: what the rank's state has and others are left to write;
-    writers: who, see `Sidecar`.
-    frames: (offset, bytes), to be put into an image once.
-    device: the GPU that some of its tensors are on, if any are.
-    signature: of the states that this layout is for.
-    own: numbers of the items of its share that are plain tensors which every rank writes.
-    checked: names of those that are shared out, whoever writes them; see `checks`.
+    share, share_bytes: the number of leading `items` that are this rank's share, and their size in the image.
+    held, writers: the DTensors that other ranks write; see `Sidecar`.
+    frames: offset and bytes of the archive headers and trailers, which are written into an image once.
+    device: the GPU that holds some of the tensors, if any.
+    signature: the signature of the states that this layout serves.
+    hashed: indices of the items that get a checksum of their own, because another rank may save the same name.
+    shareable: indices of the hashed items that are written once if several ranks have the same checksum.
+    structure: the encoded nesting of the state; see `format/structure.py`.
     """
 
     rank: int
@@ -44,16 +45,15 @@ class Layout:
     share: int
     share_bytes: int
     image_bytes: int
-    values: tuple[str, ...]
-    value_share: int
     held: tuple[str, ...]
     writers: tuple[int, ...]
     frames: tuple[tuple[int, bytes], ...]
     dtypes: tuple[torch.dtype, ...]
     device: torch.device | None
     signature: Hashable
-    own: tuple[int, ...] = ()
-    checked: tuple[str, ...] = ()
+    hashed: tuple[int, ...]
+    shareable: tuple[int, ...]
+    structure: bytes
 
     def sources(self, flat: Flat) -> list[Tensor]:
         """What to copy into the image, in the order of `items`, without those that have no bytes."""
@@ -115,23 +115,21 @@ def _chunks_of(flat: Flat, rank: int, group: tuple[int, ...] = ()) -> dict[str, 
     return chunks
 
 
-def _writers(flat: Flat, chunks: dict[str, Chunk], rank: int, world_size: int, names: frozenset[str]) -> dict[str, int]:
-    """Who writes what this rank holds, by name.
+def _dtensor_writers(flat: Flat, chunks: dict[str, Chunk]) -> dict[str, int]:
+    """Return the rank that writes each DTensor chunk of this rank."""
+    # The size includes the archive around the data, which dominates for small tensors.
+    return writers_of(
+        {
+            fqn: (chunk.ranks, frame(flat.tensors[fqn].dtype, chunk.sizes).length)
+            for fqn, chunk in chunks.items()
+            if fqn in flat.local
+        }
+    )
 
-    names: of the plain tensors and values that are shared out.
-    """
-    sizes = dict.fromkeys(flat.values, VALUE_BYTES)
-    meshed: dict[str, tuple[tuple[int, ...], int]] = {}
-    for fqn, chunk in chunks.items():
-        tensor = flat.tensors[fqn]
-        # The archive around the data counts as well: it makes many small tensors about as heavy as they are.
-        nbytes = frame(tensor.dtype, chunk.sizes).length
-        if fqn in flat.local:
-            meshed[fqn] = (chunk.ranks, nbytes)
-        else:
-            sizes[fqn] = nbytes
-    plain = share_out({fqn: nbytes for fqn, nbytes in sizes.items() if fqn in names}, world_size)
-    return dict.fromkeys(sizes, rank) | plain | writers_of(meshed)
+
+def _may_differ(tensor: Tensor, world_size: int) -> bool:
+    """Whether another rank can save other data under the same name. Only a mesh of all ranks rules that out."""
+    return world_size > 1 and not (is_dtensor(tensor) and tensor.device_mesh.size() >= world_size)
 
 
 def _refuse_names(flat: Flat) -> None:
@@ -142,61 +140,43 @@ def _refuse_names(flat: Flat) -> None:
             raise ValueError(f"the name {fqn!r} is not text that can be written (UTF-8): rename the key") from error
 
 
-def build_layout(
-    flat: Flat,
-    rank: int,
-    world_size: int,
-    *,
-    shared: frozenset[str] | bool,
-    atomic: bool,
-    own: frozenset[str] = frozenset(),
-    group: tuple[int, ...] = (),
-) -> Layout:
-    """What this rank writes of `flat`, and where it lies.
+def build_layout(flat: Flat, rank: int, world_size: int, *, atomic: bool, group: tuple[int, ...] = ()) -> Layout:
+    """Build the layout of `flat` for one rank. No other rank is involved.
 
-    shared: the plain tensors and values that all ranks hold (see `agreement`), so each is written by one of them; True:
-        all of them, False: none. The same on all ranks.
-    own: of these and the others, what this rank writes whoever else does; that is its own business.
+    atomic: also stage the DTensor chunks that other replicas write.
+    group: see `RoundContext`.
 
     Raises TypeError or ValueError for a tensor that cannot be saved.
     """
     _refuse_names(flat)
     with torch.no_grad():
         chunks = _chunks_of(flat, rank, group)
-    plain = [fqn for fqn in flat.tensors if fqn not in flat.local]
-    names = frozenset((*plain, *flat.values) if shared is True else shared or ())
-    writers = {**_writers(flat, chunks, rank, world_size, names), **dict.fromkeys(own, rank)}
+    writers = _dtensor_writers(flat, chunks)
     image = _Image(flat)
-    others: list[str] = []
     for fqn, chunk in chunks.items():
-        if writers[fqn] == rank:
+        if writers.get(fqn, rank) == rank:
             image.add(fqn, chunk)
-        else:
-            others.append(fqn)
     share, share_bytes = len(image.items), image.end
-    values = [fqn for fqn in flat.values if writers[fqn] == rank]
-    value_share = len(values)
-    written = {item.fqn for item in image.items}.union(values)
-    held = tuple(fqn for fqn in flat.paths if fqn not in written)
-    if atomic:
-        for fqn in others:
+    held = tuple(fqn for fqn in flat.local if writers.get(fqn) != rank)
+    for fqn in held if atomic else ():
+        if fqn in chunks:
             image.add(fqn, chunks[fqn])
-        values += [fqn for fqn in flat.values if writers[fqn] != rank]
+    items = image.items
+    hashed = tuple(n for n in range(share) if _may_differ(flat.tensors[items[n].fqn], world_size))
     return Layout(
         rank=rank,
         world_size=world_size,
-        items=tuple(image.items),
+        items=tuple(items),
         share=share,
         share_bytes=share_bytes,
         image_bytes=image.end,
-        values=tuple(values),
-        value_share=value_share,
         held=held,
         writers=tuple(writers.get(fqn, -1) for fqn in held),
         frames=tuple(image.frames),
         dtypes=tuple(image.dtypes),
         device=next((flat.tensors[fqn].device for fqn in chunks if flat.tensors[fqn].is_cuda), None),
         signature=flat.signature,
-        own=tuple(n for n, item in enumerate(image.items[:share]) if item.fqn in own and item.fqn not in names),
-        checked=tuple(fqn for fqn in plain if fqn in names) if world_size > 1 else (),
+        hashed=hashed,
+        shareable=tuple(n for n in hashed if items[n].is_per_rank and items[n].nbytes > SMALL_BYTES),
+        structure=encode_structure(describe(flat)),
     )

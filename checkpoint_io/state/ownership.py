@@ -1,17 +1,19 @@
-"""Who writes what: each chunk of a state is written by one rank, known to all that hold it without a word exchanged.
+"""Assigns each replicated tensor or chunk to one of the ranks that hold it, so that it is written once.
 
-- A chunk of a DTensor is held by the ranks that differ only in mesh dimensions over which the tensor is replicated.
-  They know each other from mesh and placements (`dtensor_chunks`), and all see the same list of chunks that they hold
-  together.
-- Plain tensors and Python values are held by all ranks, if all have the same ones (`agreement` asks).
+- The replicas of a DTensor chunk are the ranks that differ only in mesh dimensions with the placement `Replicate`.
+  Each of them derives the same assignment from the mesh, without communication (`dtensor_chunks`).
+- The replicas of a plain tensor are found by comparing checksums at each save (`saving/replicas.py`).
 
-Shared out greedily: the largest first, each to the rank that has least so far; ties go by name and by rank. Nothing
-depends on the order in which a rank meets its tensors.
+The assignment is greedy: the largest tensor goes first, to the replica with the fewest bytes so far. Ties are broken by
+name and by rank, so the result does not depend on the order of a rank's state dict.
 """
 
 import heapq
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
+from typing import TypeVar
+
+Name = TypeVar("Name", str, bytes)
 
 
 @dataclass(frozen=True, slots=True)
@@ -23,34 +25,26 @@ class Chunk:
     ranks: tuple[int, ...]
 
 
-def _greedy(sizes: Mapping[str, int], ranks: Iterable[int]) -> dict[str, int]:
+def _greedy(sizes: Mapping[Name, int], ranks: Iterable[int]) -> dict[Name, int]:
     loads = [(0, rank) for rank in ranks]
     heapq.heapify(loads)
-    writers: dict[str, int] = {}
-    for fqn in sorted(sizes, key=lambda fqn: (-sizes[fqn], fqn)):
+    writers: dict[Name, int] = {}
+    for name in sorted(sizes, key=lambda name: (-sizes[name], name)):
         load, rank = loads[0]
-        writers[fqn] = rank
-        heapq.heapreplace(loads, (load + sizes[fqn], rank))
+        writers[name] = rank
+        heapq.heapreplace(loads, (load + sizes[name], rank))
     return writers
 
 
-def writers_of(held: Mapping[str, tuple[tuple[int, ...], int]]) -> dict[str, int]:
-    """Who writes each chunk that a rank holds.
+def writers_of(held: Mapping[Name, tuple[tuple[int, ...], int]]) -> dict[Name, int]:
+    """Return the rank that writes each entry.
 
-    held: name -> (the ranks that hold the chunk, its bytes).
+    held: for each name or checksum, the ranks that hold the data and its size in bytes.
     """
-    groups: dict[tuple[int, ...], dict[str, int]] = {}
-    for fqn, (ranks, nbytes) in held.items():
-        groups.setdefault(ranks, {})[fqn] = nbytes
-    writers: dict[str, int] = {}
+    groups: dict[tuple[int, ...], dict[Name, int]] = {}
+    for name, (ranks, nbytes) in held.items():
+        groups.setdefault(ranks, {})[name] = nbytes
+    writers: dict[Name, int] = {}
     for ranks, sizes in groups.items():
         writers.update(_greedy(sizes, ranks))
     return writers
-
-
-def share_out(sizes: Mapping[str, int], world_size: int) -> dict[str, int]:
-    """Who writes each thing that all ranks of the world hold.
-
-    sizes: name -> bytes.
-    """
-    return _greedy(sizes, range(world_size))

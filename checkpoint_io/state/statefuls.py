@@ -1,89 +1,135 @@
-"""Objects in a state that make their own state dict, as `torch.distributed.checkpoint.stateful.Stateful` has it.
+"""Replaces the objects in a state by their state dicts, and refuses objects whose tensors a restore could not fill.
 
-Whatever has `state_dict()` and `load_state_dict()` is asked for the first when a state is saved and given the second
-when it was restored: models, optimizers, schedulers, data loaders, and classes of the program's own (torch's recipes
-call one `AppState`). torch looks for them at the top level only; here they may be anywhere in dicts and lists. What
-such an object returns is taken as it is.
+An object with `state_dict()` and `load_state_dict()` is *stateful*, as in `torch.distributed.checkpoint.stateful`:
+models, optimizers, schedulers, data loaders. torch looks for such objects at the top level only; here they may be
+anywhere in dicts and lists. Whatever a stateful object returns is saved as it is, and is handed back by a restore.
+
+Any other object is pickled, and a restore puts a new object in its place. If the object held a model, the trainer would
+go on with the untouched original. So such an object is refused.
 """
 
-from collections import OrderedDict, defaultdict
-from collections.abc import Callable, Mapping
-from typing import TYPE_CHECKING, Any, cast
+import pickle
+from collections import OrderedDict, defaultdict, deque
+from collections.abc import Callable, Iterable, Mapping
+from contextlib import suppress
+from types import SimpleNamespace
+from typing import Any, cast
 
-from torch import Tensor
+import numpy as np
+from torch import Generator, Tensor
 
-if TYPE_CHECKING:  # loading it takes a second
-    from torch.distributed.checkpoint.stateful import Stateful
+from .flatten import is_one_value
 
-_PLAIN = frozenset({int, float, bool, complex, str, bytes, type(None), tuple, set, frozenset})
-_DICTS = frozenset({dict, OrderedDict, defaultdict})
+_PLAIN = frozenset({int, float, bool, complex, str, bytes, type(None)})
+_CONTAINERS = frozenset({dict, OrderedDict, defaultdict, list, tuple})
 
 
-class Unwrapped:
-    """A state with the state dicts of its objects in their place.
+def is_stateful(value: Any) -> bool:
+    """Like `isinstance(value, Stateful)`, but False for a class.
 
-    state: the given one itself if there are none in it; else dicts and lists on the way to them are copies.
+    For a mapping or list the class is inspected, because many dict subclasses treat any attribute as a key.
     """
-
-    def __init__(self, given: Mapping[str, Any]) -> None:
-        self._asked: list[tuple[Stateful, Any]] = []
-        self._copies: list[tuple[Any, Any, set[Any]]] = []
-        """What was copied, its copy, and where that has something else."""
-        try:
-            self.state: Any = self._inside(given)
-        except RecursionError as error:
-            raise ValueError("the state is nested too deeply, or contains itself") from error
-
-    def give_back(self) -> None:
-        """After `state` was filled: put its values into the given one, and give each object its state dict."""
-        for original, copy, replaced in self._copies:
-            places: Any = cast("dict[Any, Any]", copy) if isinstance(copy, dict) else range(len(copy))
-            for place in places:
-                if place not in replaced:
-                    original[place] = copy[place]
-        for stateful, state in self._asked:
-            stateful.load_state_dict(state)
-
-    def _inside(self, value: Any) -> Any:
-        kind = cast("type[object]", type(value))
-        if kind in _PLAIN or isinstance(value, Tensor):
-            return value
-        if kind not in _DICTS and kind is not list and _makes_state_dict(value):
-            asked = cast("Stateful", value).state_dict()
-            self._asked.append((value, asked))
-            return asked
-        if isinstance(value, Mapping):
-            mapping = cast("Mapping[Any, Any]", value)
-            return self._entries(value, mapping.items(), lambda: dict(mapping))
-        if isinstance(value, list):
-            entries = cast("list[Any]", value)
-            # By type first: long lists of numbers are common (samplers, generators), and have one type.
-            plain = set(map(type, entries)) <= _PLAIN
-            return entries if plain else self._entries(entries, enumerate(entries), entries.copy)
-        return value
-
-    def _entries(self, value: Any, entries: Any, copied: Callable[[], Any]) -> Any:
-        new = {place: inside for place, each in entries if (inside := self._inside(each)) is not each}
-        if not new:
-            return value
-        copy = copied()
-        for place, inside in new.items():
-            copy[place] = inside
-        self._copies.append((value, copy, set(new)))
-        return copy
-
-
-def _makes_state_dict(value: Any) -> bool:
-    """As `isinstance(value, Stateful)`, but not for a class, whose methods are for its objects. Of a dict or a list its
-    class is asked, since many a dict takes any attribute for one of its keys."""
-    if isinstance(value, type):
+    kind = cast("type[object]", type(value))
+    if kind in _PLAIN or kind in _CONTAINERS or isinstance(value, Tensor | type):
         return False
-    where: Any = value
-    if isinstance(value, Mapping | list):
-        where = cast("Any", type)(value)
+    where = kind if isinstance(value, Mapping | list) else value
     return callable(getattr(where, "state_dict", None)) and callable(getattr(where, "load_state_dict", None))
 
 
 def unwrapped(state: Mapping[str, Any]) -> Any:
-    """`state` to be saved, with the state dicts of its objects."""
-    return Unwrapped(state).state if isinstance(cast("object", state), Mapping) else state
+    """Return `state` with the state dicts of its stateful objects. `state` itself is not changed.
+
+    Raises TypeError for an object that hides tensors, and ValueError for a state that contains itself.
+    """
+    try:
+        return _unwrapped(state, "") if isinstance(cast("object", state), Mapping) else state
+    except RecursionError as error:
+        raise ValueError("the state is nested too deeply, or contains itself") from error
+
+
+def _unwrapped(value: Any, prefix: str) -> Any:
+    if is_stateful(value):
+        return value.state_dict()
+    if isinstance(value, Mapping):
+        mapping = cast("Mapping[Any, Any]", value)
+        return _with_entries(mapping, mapping.items(), lambda: dict(mapping), prefix)
+    if isinstance(value, list):
+        entries = cast("list[Any]", value)
+        made = entries if _all_plain(entries) else _with_entries(entries, enumerate(entries), entries.copy, prefix)
+        if made is not entries and is_one_value(made):
+            raise TypeError(
+                f"{prefix.removesuffix('.')!r} is a list of objects whose state_dict() returns no dict, which a restore"
+                " could not tell apart; put the objects into a dict"
+            )
+        return made
+    refuse_hidden_state(prefix.removesuffix("."), value)
+    return value
+
+
+def _with_entries(value: Any, entries: Iterable[tuple[Any, Any]], copied: Callable[[], Any], prefix: str) -> Any:
+    new = {
+        place: inside
+        for place, each in entries
+        if type(each) not in _PLAIN
+        and not isinstance(each, Tensor)
+        and (inside := _unwrapped(each, f"{prefix}{place}.")) is not each
+    }
+    if not new:
+        return value
+    copy = copied()
+    for place, inside in new.items():
+        copy[place] = inside
+    return copy
+
+
+def _all_plain(entries: Iterable[Any]) -> bool:
+    """Checks by type, because long lists of numbers are common (samplers, generators) and have a single type."""
+    return set(map(type, entries)) <= _PLAIN
+
+
+def refuse_hidden_state(name: str, value: Any) -> None:
+    """Raise TypeError if a value that will be pickled contains something that a restore must fill in place.
+
+    Tensors and generators directly inside tuples, lists, deques and dicts are allowed: `restore/target.py` fills them.
+    """
+    if type(value) in _PLAIN or isinstance(value, Tensor | Generator):
+        return
+    if is_stateful(value):
+        raise TypeError(
+            f"{name!r} has a {type(value).__name__} inside a tuple or deque, where it would be pickled and a restore"
+            " would not load it; use a list or a dict"
+        )
+    if isinstance(value, Mapping | tuple | list | deque | set | frozenset):
+        entries = cast("Any", value).values() if isinstance(value, Mapping) else cast("Iterable[Any]", value)
+        for each in () if _all_plain(entries) else entries:
+            refuse_hidden_state(name, each)
+    elif found := _hidden_in(value):
+        raise TypeError(
+            f"{name!r} is or contains a {type(value).__name__} that holds a {found}. The object would be pickled, and a"
+            " restore would not fill the tensors that the trainer uses. Give its class state_dict() and"
+            " load_state_dict(), or put its contents into the state directly"
+        )
+
+
+class _Finder(pickle.Pickler):
+    """Traverses an object as pickling does, and records the first tensor, generator or stateful object in it."""
+
+    found = ""
+
+    def reducer_override(self, obj: Any, /) -> Any:
+        if isinstance(obj, Tensor | Generator) or (not isinstance(obj, Mapping) and _has_stateful_class(obj)):
+            self.found = self.found or type(obj).__name__
+        if obj is not tuple and (self.found or (isinstance(obj, np.ndarray) and not cast("Any", obj).dtype.hasobject)):
+            return tuple, ()  # nothing more to find in it
+        return NotImplemented
+
+
+def _has_stateful_class(value: object) -> bool:
+    return hasattr(type(value), "state_dict") and hasattr(type(value), "load_state_dict")
+
+
+def _hidden_in(value: object) -> str:
+    finder = _Finder(cast("Any", SimpleNamespace(write=len)))
+    with suppress(Exception):  # the save reports what cannot be pickled
+        finder.dump(value)
+    return finder.found

@@ -210,11 +210,11 @@ def dump(value: object) -> tuple[bytes, frozenset[str]]:
     return _dump(value)
 
 
-def dump_each(values: Mapping[str, object], names: Iterable[str]) -> tuple[dict[str, bytes], dict[str, frozenset[str]]]:
-    """`dump` of the values with these names; and by name what is no data, where there is such. Raises TypeError."""
+def dump_each(values: Mapping[str, object]) -> tuple[dict[str, bytes], dict[str, frozenset[str]]]:
+    """`dump` of each value; and by name what is no data, where there is such. Raises TypeError."""
     dumped: dict[str, bytes] = {}
     foreign: dict[str, frozenset[str]] = {}
-    for name in names:
+    for name in values:
         try:
             dumped[name], found = dump(values[name])
         except Exception as error:

@@ -48,8 +48,8 @@ class UseLayout(msgspec.Struct, frozen=True, tag="layout"):
     share_bytes: of the image's part that holds these.
     size: bytes of the image's part that holds all.
     held, writers: see `Sidecar`.
-    own: numbers of items whose bytes get a digest of their own.
-    checked: names of the checks that each save has.
+    hashed, shareable, structure: see `Layout`.
+    atomic: the local tier also stores the items that other ranks write.
     """
 
     layout: int
@@ -59,8 +59,10 @@ class UseLayout(msgspec.Struct, frozen=True, tag="layout"):
     size: int
     held: tuple[str, ...] = ()
     writers: tuple[int, ...] = ()
-    own: tuple[int, ...] = ()
-    checked: tuple[str, ...] = ()
+    hashed: tuple[int, ...] = ()
+    shareable: tuple[int, ...] = ()
+    structure: bytes = b""
+    atomic: bool = False
 
 
 class UseImage(msgspec.Struct, frozen=True, tag="image"):
@@ -76,11 +78,8 @@ class WriteSave(msgspec.Struct, frozen=True, tag="write", omit_defaults=True):
     layout, image: numbers that the process was told before.
     began: when `save` was called.
     deadline_s: from then on, for all tiers.
-    values: the rank's share first.
-    value_share: how many of them are its share.
     local_dir, durable_dir: the folders that hold the saves of each tier; at least one is given.
-    checks: of what the layout names as checked.
-    home: the folder that has the key, and the notes of whoever publishes.
+    home: the folder that has the key.
     seal: whether there is something among the values that a reader has to trust.
     node: whose local tier it is.
     function: see `Sidecar`.
@@ -94,10 +93,8 @@ class WriteSave(msgspec.Struct, frozen=True, tag="write", omit_defaults=True):
     began: float
     deadline_s: float
     values: tuple[Value, ...] = ()
-    value_share: int = 0
     local_dir: str | None = None
     durable_dir: str | None = None
-    checks: tuple[bytes, ...] = ()
     home: str | None = None
     seal: bool = False
     node: str = ""
@@ -121,6 +118,16 @@ class DropSave(msgspec.Struct, frozen=True, tag="drop"):
     """Drop this save, if it is not done: what is unfinished of it is removed, and its image is released."""
 
     save: SaveId
+
+
+class AssignWriters(msgspec.Struct, frozen=True, tag="assign"):
+    """The answer to `Hashed`.
+
+    writers: the rank that writes each shareable item. Empty: this rank writes all of them.
+    """
+
+    save: SaveId
+    writers: tuple[int, ...] = ()
 
 
 class Large(msgspec.Struct, frozen=True, tag="large"):
@@ -176,21 +183,27 @@ class ImageReleased(msgspec.Struct, frozen=True, tag="released"):
     image: int
 
 
-class Differ(msgspec.Struct, frozen=True, tag="differ"):
-    """Whoever publishes has found that these, which ranks share out, are not the same on all of them."""
+class Hashed(msgspec.Struct, frozen=True, tag="hashed"):
+    """The checksums and sizes of the shareable items of a save. The writer now waits for `AssignWriters`.
 
-    names: tuple[str, ...]
+    wait_s: how long the rank may wait for the checksums of the other ranks.
+    """
+
+    save: SaveId
+    checksums: tuple[bytes, ...]
+    sizes: tuple[int, ...]
+    wait_s: float
 
 
-ToWriter = UseLayout | UseImage | WriteSave | Abandon | DropSave | Large
-FromWriter = WriterReady | Written | Failed | Damaged | ImageReleased | LogLine | Differ
+ToWriter = UseLayout | UseImage | WriteSave | Abandon | DropSave | AssignWriters | Large
+FromWriter = WriterReady | Written | Failed | Damaged | ImageReleased | LogLine | Hashed
 
 LAYOUTS = 4
 """Layouts that each side remembers."""
 
 _encoder = msgspec.msgpack.Encoder()
 _to_writer: msgspec.msgpack.Decoder[ToWriter] = msgspec.msgpack.Decoder(cast(Any, ToWriter))
-_from_writer: msgspec.msgpack.Decoder[FromWriter] = msgspec.msgpack.Decoder(cast(Any, FromWriter))
+_from_writer: msgspec.msgpack.Decoder[FromWriter | Large] = msgspec.msgpack.Decoder(cast(Any, FromWriter | Large))
 
 
 def socket_pair() -> tuple[socket.socket, socket.socket]:
@@ -247,8 +260,15 @@ def receive_order(end: socket.socket) -> tuple[ToWriter, int] | None:
 
 def receive_reply(end: socket.socket) -> FromWriter | None:
     """The next message from the writer; None at the end. Raises BlockingIOError where there is none yet."""
-    packet = end.recv(PACKET_LIMIT)
-    return _decode(_from_writer, packet) if packet else None
+    packet, descriptors, _, _ = socket.recv_fds(end, PACKET_LIMIT, 1)
+    try:
+        reply = _decode(_from_writer, packet) if packet else None
+        if isinstance(reply, Large):
+            return cast("FromWriter", _decode(_from_writer, _read(descriptors[0], reply.size)))
+        return reply
+    finally:
+        for descriptor in descriptors:
+            os.close(descriptor)
 
 
 def _read(descriptor: int, size: int) -> bytes:

@@ -4,6 +4,7 @@ Rules:
 - It imports nothing heavy, knows no torch and no process group, and outlives the rounds of its rank.
 - The main thread only reads the socket. One thread writes the local tier, another the durable one, each in the order
   in which the saves came: a slow durable tier never holds up a local write.
+- Before a save is written, its plain tensors are hashed, so that replicas are written once (`saving/replicas.py`).
 - An image is released as early as can be: once the local copy is written, the durable one is made from that copy,
   each chunk verified on the way.
 - A save that is dropped is out of the way at once: one that waits for its turn does not wait any longer, and one that
@@ -27,7 +28,7 @@ import threading
 import traceback
 from collections import deque
 from collections.abc import Callable
-from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from time import monotonic
 
@@ -37,19 +38,19 @@ from ...protocol.checkpoints import GIVEN_UP, SaveEvent, SaveId, SaveReport, Sav
 from ...protocol.host.files import TRANSIENT
 from ...protocol.host.text import clip
 from ...protocol.messages.log_line import LogLine
-from ..folder.differing import read_differing
-from ..format.folder_key import NoKey, contents, make_key, seal
+from ..format.folder_key import NoKey, make_key
 from ..format.names import data_name, local_name, saving_name
-from ..format.sidecar import CHUNK, VERSION, DataFile, Item, Sidecar, digest_of, encode_sidecar
+from ..format.sidecar import CHUNK
 from .messages import (
     LAYOUTS,
     WHY_LIMIT,
     Abandon,
+    AssignWriters,
     Damaged,
-    Differ,
     DropSave,
     Failed,
     FromWriter,
+    Hashed,
     ImageReleased,
     ToWriter,
     UseImage,
@@ -59,7 +60,9 @@ from .messages import (
     Written,
     encode,
     receive_order,
+    send,
 )
+from .shard_contents import ShardContents
 from .shard_file import (
     ByteMemory,
     ByteSource,
@@ -77,8 +80,10 @@ STOP_LIMIT_S = 5.0
 FIRST_PAUSE_S = 1.0
 LONGEST_PAUSE_S = 30.0
 """Between two tries of a durable write."""
-ALIGNMENT = 64
-"""Of values in file 1."""
+GATHER_S = 5.0
+"""How long a rank waits for the checksums of slower ranks, in addition to the time that its own hashing took."""
+GATHER_SHARE = 0.1
+"""The wait is also limited to this fraction of `save_timeout`."""
 
 
 class Dropped(Exception):
@@ -101,10 +106,10 @@ class SaveTask:
         self.copy: Copy | None = None
         """From which the durable tier is written once the image is released."""
         self.key: bytes | None = None
-        self._layout = layout
-        self._own: tuple[Item, ...] | None = None
+        self.writers: tuple[int, ...] | None = None
+        """The rank's answer to `Hashed`. Set by the main thread."""
+        self.contents = ShardContents(order, layout)
         self._image: memoryview | None = image
-        self._values, self._value_items, self._share_end = lay_out_values(order)
 
     def folder(self, tier: Tier) -> str:
         if tier is Tier.LOCAL:
@@ -112,11 +117,8 @@ class SaveTask:
         return os.path.join(self.order.durable_dir or "", saving_name(self.order.save))
 
     def sources(self, tier: Tier) -> list[ByteSource]:
-        durable = tier is Tier.DURABLE
-        size = self._layout.share_bytes if durable else self._layout.size
-        tensors = self.copy if self.copy is not None else ByteMemory(self.image[:size])
-        values = self._values[: self._share_end] if durable else self._values
-        return [tensors, ByteMemory(values)] if values else [tensors]
+        tensors = self.copy if self.copy is not None else ByteMemory(*self.contents.parts(self.image, tier))
+        return [tensors, ByteMemory(self.contents.values)] if self.contents.values else [tensors]
 
     @property
     def image(self) -> memoryview:
@@ -124,50 +126,10 @@ class SaveTask:
             raise RuntimeError(f"the image of {self.order.save} is read after its release")
         return self._image
 
-    def sidecar(self, tier: Tier, files: tuple[DataFile, ...]) -> bytes:
-        order, layout = self.order, self._layout
-        share = self._tensor_share() + self._value_items[: order.value_share]
-        extra = layout.items[layout.share :] + self._value_items[order.value_share :]
-        if tier is Tier.DURABLE:
-            extra = ()
-        items = share + extra
-        about = contents(order.save, order.rank, order.world_size, items)
-        return encode_sidecar(
-            Sidecar(
-                version=VERSION,
-                save=order.save,
-                rank=order.rank,
-                world_size=order.world_size,
-                items=items,
-                files=files,
-                extra=len(extra),
-                held=layout.held,
-                writers=layout.writers,
-                checks=dict(zip(layout.checked, order.checks, strict=False)),
-                seal=seal(self.key, about) if self.key is not None else b"",
-                function=order.function,
-            )
-        )
-
-    def _tensor_share(self) -> tuple[Item, ...]:
-        """With digests of those that every rank writes. First asked while the image is there."""
-        if self._own is None:
-            items = list(self._layout.items[: self._layout.share])
-            for number in self._layout.own:
-                item = items[number]
-                data = self.image[item.data_at : item.data_at + item.nbytes]
-                items[number] = msgspec.structs.replace(item, digest=digest_of(data))
-            self._own = tuple(items)
-        return self._own
-
-    @property
-    def checked(self) -> tuple[str, ...]:
-        return self._layout.checked
-
     def copy_from(self, local: WrittenShard, buffer: bytearray) -> None:
         """From now on the durable tier is written from the local one's file, which stays open."""
         path = os.path.join(self.folder(Tier.LOCAL), data_name(self.order.rank, 0))
-        self.copy = Copy(path, local.files[0], self._layout.share_bytes, buffer)
+        self.copy = Copy(path, local.files[0], self.contents.share_bytes, buffer)
 
     def forget_image(self) -> bool:
         """Whether it was not forgotten before."""
@@ -187,22 +149,6 @@ class SaveTask:
         )
 
 
-def lay_out_values(order: WriteSave) -> tuple[bytes, tuple[Item, ...], int]:
-    """The bytes of file 1, what is in it, and where the rank's share of it ends."""
-    parts: list[bytes] = []
-    items: list[Item] = []
-    at = share_end = 0
-    for number, (fqn, path, data) in enumerate(order.values):
-        length, digest = len(data), digest_of(data)
-        items.append(Item(fqn, path, (), None, (), "", None, 1, at, length, at, length, digest))
-        gap = -len(data) % ALIGNMENT
-        parts += (data, bytes(gap))
-        at += len(data) + gap
-        if number + 1 == order.value_share:
-            share_end = at
-    return b"".join(parts), tuple(items), share_end
-
-
 class ShardWriter:
     """All saves of this process, and the threads that write them."""
 
@@ -218,7 +164,6 @@ class ShardWriter:
         self._tasks: list[SaveTask] = []
         self._ended = False
         self._remarked: set[str] = set()
-        self._differing: frozenset[str] = frozenset()
         self._buffer = bytearray()
         self._threads = [
             threading.Thread(target=self._serve, args=(tier,), name=f"perdure-{tier.value}", daemon=True)
@@ -264,6 +209,8 @@ class ShardWriter:
                 self._drop(lambda save: (save.epoch, save.round) != wanted)
             elif isinstance(order, DropSave):
                 self._drop(lambda save: save == order.save)
+            elif isinstance(order, AssignWriters):
+                self._assign(order)
         finally:
             if descriptor >= 0:
                 os.close(descriptor)
@@ -283,6 +230,13 @@ class ShardWriter:
             self._queues[Tier.LOCAL].append(task)
             self._news.notify_all()
 
+    def _assign(self, order: AssignWriters) -> None:
+        with self._news:
+            for task in self._tasks:
+                if task.order.save == order.save:
+                    task.writers = order.writers
+            self._news.notify_all()
+
     def _drop(self, is_unwanted: Callable[[SaveId], bool]) -> None:
         with self._news:
             for task in self._tasks:
@@ -299,7 +253,7 @@ class ShardWriter:
 
     def _say(self, reply: FromWriter) -> None:
         try:
-            self._end.send(encode(reply))
+            send(self._end, encode(reply))
         except OSError:
             # The rank is gone: the main thread sees it too.
             pass
@@ -338,7 +292,25 @@ class ShardWriter:
             except Exception:
                 self._finish(task, f"a defect of perdure: {traceback.format_exc()}")
 
+    def _find_replicas(self, task: SaveTask) -> None:
+        """Hash the tensors, and leave out those that another rank writes with the same checksum.
+
+        The rank compares the checksums, because only the rank can reach the store. If the rank does not answer, for
+        example because it is frozen, everything is written, which is always safe.
+        """
+        began = monotonic()
+        checksums, sizes = task.contents.hash(task.image, lambda: task.dropped)
+        if not checksums or task.dropped:
+            return
+        wait_s = min(GATHER_S + monotonic() - began, GATHER_SHARE * task.order.deadline_s)
+        self._say(Hashed(task.order.save, checksums, sizes, wait_s))
+        with self._news:
+            self._news.wait_for(lambda: task.writers is not None or task.dropped, 3 * wait_s)
+        if task.writers:
+            task.contents.assign(task.writers)
+
     def _do_local(self, task: SaveTask) -> None:
+        self._find_replicas(task)
         if task.order.local_dir is not None:
             error = self._write(task, Tier.LOCAL)
             if error is not None:
@@ -391,9 +363,8 @@ class ShardWriter:
         self._find_key(task)
         try:
             sources = task.sources(tier)
-            shard = write_shard(
-                task.folder(tier), order.rank, sources, lambda files: task.sidecar(tier, files), task.check
-            )
+            sidecar = partial(task.contents.sidecar, tier, task.key)
+            shard = write_shard(task.folder(tier), order.rank, sources, sidecar, task.check)
         except ShardUnwritable as error:
             return error
         except Late:
@@ -408,8 +379,6 @@ class ShardWriter:
         task.unanswered.remove(tier)
         written = Written(order.save, tier, shard.nbytes, shard.digest, monotonic() - order.began)
         self._say(msgspec.structs.replace(written, told=self._tell_agent(order, written)))
-        if tier is Tier.DURABLE and task.checked and order.home is not None:
-            self._look_for_differing(order.home)
         return None
 
     def _find_key(self, task: SaveTask) -> None:
@@ -427,14 +396,6 @@ class ShardWriter:
                     f"checkpoints: a later job needs restore(state, trust=True), since values are not sealed: {error}"
                 )
                 self._say(LogLine("checkpoints", clip(text, WHY_LIMIT), "warning"))
-
-    def _look_for_differing(self, home: str) -> None:
-        """What whoever publishes has found at an earlier save. A look that fails is repeated at the next save."""
-        with suppress(OSError):
-            names = frozenset(read_differing(Path(home)))
-            if more := names - self._differing:
-                self._differing |= more
-                self._say(Differ(tuple(sorted(more))))
 
     def _finish(self, task: SaveTask, why: str = GIVEN_UP) -> None:
         """Nothing more is done for it."""

@@ -49,20 +49,30 @@ class ByteSource(Protocol):
     @property
     def size(self) -> int: ...
 
-    def chunks(self) -> Iterator[memoryview]:
-        """All of them, CHUNK at a time; a view is valid until the next one is asked for."""
+    def chunks(self) -> Iterator[Sequence[memoryview]]:
+        """Yield CHUNK bytes at a time, in one or more views. The views are valid until the next chunk is requested."""
         ...
 
 
 class ByteMemory:
-    """Bytes in memory, or in an image."""
+    """The concatenation of buffers in memory, such as parts of an image."""
 
-    def __init__(self, data: bytes | memoryview) -> None:
-        self._view = memoryview(data)
-        self.size = len(self._view)
+    def __init__(self, *parts: bytes | memoryview) -> None:
+        self._parts = [memoryview(part) for part in parts]
+        self.size = sum(map(len, self._parts))
 
-    def chunks(self) -> Iterator[memoryview]:
-        return (self._view[at : at + CHUNK] for at in range(0, self.size, CHUNK))
+    def chunks(self) -> Iterator[Sequence[memoryview]]:
+        views: list[memoryview] = []
+        room = CHUNK
+        for part in self._parts:
+            while len(part) >= room:
+                yield [*views, part[:room]]
+                views, part, room = [], part[room:], CHUNK
+            if part:
+                views.append(part)
+                room -= len(part)
+        if views:
+            yield views
 
 
 class Copy:
@@ -81,13 +91,13 @@ class Copy:
     def close(self) -> None:
         os.close(self._file)
 
-    def chunks(self) -> Iterator[memoryview]:
+    def chunks(self) -> Iterator[Sequence[memoryview]]:
         for number, at in enumerate(range(0, self.size, CHUNK)):
             view = self._buffer[: min(CHUNK, self._written.size - at)]
             self._fill(view, at)
             if xxh3_64_intdigest(view) != self._written.digests[number]:
                 raise DamagedCopy(f"{self._path}: bytes {at} to {at + len(view)} are not those that were written")
-            yield view[: self.size - at]
+            yield [view[: self.size - at]]
 
     def _fill(self, view: memoryview, at: int) -> None:
         done = 0
@@ -258,21 +268,24 @@ class _Attempt:
         for chunk in source.chunks():
             self._check()
             digests.append(_write_hashed(file, chunk, at))
+            nbytes = sum(map(len, chunk))
             if overlaps:
-                start_writing(file, at, len(chunk))
-            at += len(chunk)
+                start_writing(file, at, nbytes)
+            at += nbytes
         return tuple(digests)
 
 
-def _write_hashed(file: int, chunk: memoryview, at: int) -> int:
-    """The chunk's digest."""
+def _write_hashed(file: int, chunk: Sequence[memoryview], at: int) -> int:
+    """Write a chunk at offset `at` and return its digest."""
     digest = xxh3_64()
-    for begin in range(0, len(chunk), PIECE):
-        piece = chunk[begin : begin + PIECE]
-        digest.update(piece)
-        done = 0
-        while done < len(piece):
-            done += os.pwrite(file, piece[done:], at + begin + done)
+    for view in chunk:
+        for begin in range(0, len(view), PIECE):
+            piece = view[begin : begin + PIECE]
+            digest.update(piece)
+            done = 0
+            while done < len(piece):
+                done += os.pwrite(file, piece[done:], at + begin + done)
+        at += len(view)
     return digest.intdigest()
 
 

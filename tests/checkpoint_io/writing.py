@@ -104,11 +104,8 @@ class Trainer:
         node: str = "",
     ) -> None:
         folders = [None if each is None else str(each) for each in (local, durable)]
-        shares = min(len(values), 1)
         now = time.monotonic()
-        order = WriteSave(
-            SaveId(step, 9, round), 2, 3, layout, image, now, deadline_s, values, shares, *folders, node=node
-        )
+        order = WriteSave(SaveId(step, 9, round), 2, 3, layout, image, now, deadline_s, values, *folders, node=node)
         self.writer.write(order)
         self.tiers[order.save], self.round = len(order.tiers), round
 

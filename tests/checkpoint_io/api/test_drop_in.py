@@ -144,16 +144,6 @@ def test_the_result_is_there_when_the_folder_has_been_renamed(tmp_path: Path) ->
     assert set(future.result(DEADLINE_S).state_dict_metadata) == {"w", "nested.b", "nested.step"}
 
 
-def test_moments_that_are_left_out_are_told(tmp_path: Path) -> None:
-    weight = torch.nn.Parameter(torch.ones(3))
-    weight.grad = torch.ones(3)
-    stepped = torch.optim.AdamW([weight])
-    stepped.step()
-    checkpoint_io.save({"optimizer": stepped}, checkpoint_id=tmp_path / "a")
-    with pytest.warns(RuntimeWarning, match=r"'optimizer.state' is empty in the state and has 3 entries"):
-        checkpoint_io.load({"optimizer": torch.optim.AdamW([weight])}, checkpoint_id=tmp_path / "a")
-
-
 class Loose(dict[str, Any]):
     """As many a program has it: keys are attributes, and any other attribute is None."""
 

@@ -88,13 +88,8 @@ def test_a_rank_looks_at_its_own_shard_and_those_that_it_names(site: Site) -> No
     site.opened.clear()
     done = site.restore(state := wanted(1, 3))
     check(state)
-    assert sorted(site.opened) == [1, 3]
+    assert set(site.opened) == {1, 3}
     assert [rank for rank, _, _ in done.shards] == [1, 3]
-
-
-def test_what_others_were_left_to_write_and_nobody_wants_is_known(site: Site) -> None:
-    site.restore({"nested": {}, **wanted(1)})
-    assert site.restore(wanted(1)).unwanted == {"w", "shared0", "shared2", "shared3"}
 
 
 @pytest.mark.parametrize(("rank", "world"), [(1, 2), (-1, WORLD), (7, 8)])
@@ -169,7 +164,7 @@ def test_another_jobs_save_is_opened_in_the_same_way_and_not_trusted(site: Site)
     site.opened.clear()
     site.restore(state := wanted(1, 3), resume=unknown)
     check(state)
-    assert sorted(site.opened) == [1, 3]
+    assert set(site.opened) == {1, 3}
     with pytest.raises(RestoreError, match="trust=True"):
         site.restore({"mine": None}, rank=0, resume=unknown)
 

@@ -181,7 +181,7 @@ def test_all_that_does_not_fit_in_one_error_and_nothing_changed(tmp_path: Path) 
     with pytest.raises(StateMismatch) as caught:
         restore(state, resume_of([digest], durable=True), Where(save=tmp_path))
     text = str(caught.value)
-    for words in (r"'b' has shape [2, 3] in the state, and [2, 2] as", "'v' is a tensor", "'t' was saved as a tensor"):
+    for words in (r"'b' has shape [2, 3] in the state, and [2, 2] as", "'v' is a tensor"):
         assert words in text
     assert torch.equal(state["a"], torch.zeros(3))
     fitting = {name: each for name, each in state.items() if name not in "bvt"}
@@ -196,17 +196,19 @@ def test_names_that_only_the_save_has_are_ignored(tmp_path: Path) -> None:
     state = {"a": torch.zeros(3)}
     restored = restore(state, resume_of([digest], durable=True), Where(save=tmp_path))
     assert state.keys() == {"a"}
-    assert restored.left_out == ()
+    assert restored.notes == ()
 
 
-def test_an_optimizer_without_moments_is_told_of(tmp_path: Path) -> None:
-    tensors = {"optimizer.state.0.exp": numbers(3), "optimizer.state.1.exp": numbers(2), "rng-1": numbers(2)}
-    digest = write_shard(durable(tmp_path), 0, 1, whole(tensors), {"optimizer.lr": 1, "stateless": 2})
-    state: dict[str, Any] = {"optimizer": {"state": {}, "lr": 0}, "other": {}, "stateless": 0}
-    restored = restore(state, resume_of([digest], durable=True), Where(save=tmp_path))
-    assert state["optimizer"]["lr"] == 1
-    [text] = restored.left_out
-    assert "'optimizer.state' is empty in the state and has 2 entries in the checkpoint" in text
+def test_format_1_gives_a_fresh_optimizer_its_moments_and_guesses_no_other_key(tmp_path: Path) -> None:
+    tensors = {"optimizer.state.0.exp": numbers(3), "optimizer.state.1.exp": numbers(2), "other.5": numbers(2)}
+    paths = {name: tuple(name.split(".")) for name in tensors}
+    digest = write_shard(durable(tmp_path), 0, 1, whole(tensors), {"optimizer.param_groups.0.lr": 1}, paths=paths)
+    resume, state = resume_of([digest], durable=True), {"optimizer": {"state": {}, "param_groups": [{"lr": 0}]}}
+    restore(state, resume, Where(save=tmp_path))
+    wanted = {"state": {0: {"exp": numbers(3)}, 1: {"exp": numbers(2)}}, "param_groups": [{"lr": 1}]}
+    torch.testing.assert_close(state["optimizer"], wanted)
+    with pytest.raises(StateMismatch, match="does not record whether its key is an int"):
+        restore({"other": {}}, resume, Where(save=tmp_path))
 
 
 def test_a_class_of_the_users_needs_the_committed_digest_or_trust(tmp_path: Path) -> None:
@@ -327,7 +329,9 @@ def test_own_local_shards_are_enough_when_each_rank_keeps_all_it_holds(tmp_path:
     digests.append(write_shard(local / local_name(SAVE), 1, 2, mine, {"v": 3}, extra=2))
 
     resume = resume_of(digests, local=True, durable=True, holders=holders_of((place(0, "n0"),)))
-    done = restore(state, resume, Where(save=tmp_path / "gone", local=local, node="n1", fetch=refuse))
+    done = restore(
+        state, resume, Where(save=tmp_path / "gone", local=local, node="n1", fetch=refuse, rank=1, world_size=2)
+    )
     assert torch.equal(state["w"], numbers(4, 4))
     assert state["v"] == 3
     assert done.shards == ((1, Tier.LOCAL, "n1"),)

@@ -91,7 +91,7 @@ def lists(tmp_path: Path) -> Resume:
     return resume_of([digest], durable=True)
 
 
-def test_a_shorter_list_is_a_mismatch_and_a_missing_key_is_not(tmp_path: Path) -> None:
+def test_a_shorter_list_and_a_missing_tensor_are_mismatches(tmp_path: Path) -> None:
     resume = lists(tmp_path)
 
     def groups(count: int) -> list[dict[str, Any]]:
@@ -103,12 +103,12 @@ def test_a_shorter_list_is_a_mismatch_and_a_missing_key_is_not(tmp_path: Path) -
     assert all(group["lr"] == 9 and bool((group["w"] == 9).all()) for group in state["groups"])
     with pytest.raises(StateMismatch, match="the list 'layers' has 1 entries"):
         restore({"layers": [torch.zeros(2)]}, resume, Where(save=tmp_path))
-    with pytest.raises(StateMismatch, match=r"'groups' was saved as a dict or a list that has 'groups\.0\.lr'"):
-        restore({"groups": None}, resume, Where(save=tmp_path))
+    restore(state := {"groups": None}, resume, Where(save=tmp_path))
+    torch.testing.assert_close(state["groups"], [{"w": numbers(2), "lr": n} for n in range(3)])
     with pytest.raises(StateMismatch, match=r"groups\.3\.lr"):
         restore({"groups": groups(4)}, resume, Where(save=tmp_path))
-    restore(state := {"groups": [{"lr": 0} for _ in range(3)]}, resume, Where(save=tmp_path))
-    assert [group["lr"] for group in state["groups"]] == [0, 1, 2]
+    with pytest.raises(StateMismatch, match=r"'groups\.0\.w' is in the checkpoint but not in the state"):
+        restore({"groups": [{"lr": 0} for _ in range(3)]}, resume, Where(save=tmp_path))
 
 
 def test_what_others_wrote_of_a_list_counts_too(tmp_path: Path) -> None:

@@ -31,7 +31,6 @@ from perdure.checkpoint_io.settings import CheckpointSettings
 from perdure.checkpoint_io.state.round_context import RoundContext
 from perdure.protocol.checkpoints import SaveEvent, SaveId, SaveReport, Tier
 from perdure.protocol.host.memory import Room
-from perdure.protocol.settings import Settings
 
 DEADLINE_S = 120.0
 
@@ -464,19 +463,16 @@ def test_a_shard_that_failed_publishes_nothing(tmp_path: Path, ranks: Callable[.
     assert load(tmp_path, state_of(0)) == 4
 
 
-def test_a_save_that_no_other_rank_makes_ends_before_the_others_pass_for_hanging(
-    tmp_path: Path, ranks: Callable[..., Rank]
-) -> None:
-    """`if rank == 0: save`: the others are in a collective meanwhile, in which no progress is seen."""
+def test_a_save_that_no_other_rank_makes_is_written_in_full(tmp_path: Path, ranks: Callable[..., Rank]) -> None:
+    """`if rank == 0: save`: the other ranks never send their checksums."""
     store = HashStore()
-    soft_timeout = 4.0
-    settings = CheckpointSettings.of(Settings(save=str(tmp_path), soft_timeout=soft_timeout), "n0", "")
-    assert settings is not None
-    rank = ranks(tmp_path, 0, 2, lambda: store, patience=settings.patience)
-    began = monotonic()
-    assert rank.saver.save(1, state_of(1)) is not None
-    assert monotonic() - began < 40, "and not the minute that others have to come when nobody waits"
-    assert any("1 of 2 ranks have not come to this save" in note for note in rank.notes), rank.notes
+    rank = ranks(tmp_path, 0, 2, lambda: store, save_timeout=20.0)
+    saving = rank.saver.save(1, state_of(1))
+    assert saving is not None
+    assert saving.wait(DEADLINE_S)
+    assert not saving.failures
+    [sidecar] = [decode_sidecar(path.read_bytes()) for path in tmp_path.glob("*/*.shard")]
+    assert (len(sidecar.items), sidecar.held) == (8, ())
 
 
 def test_a_save_says_which_function_made_it(tmp_path: Path, ranks: Callable[..., Rank]) -> None:

@@ -235,12 +235,21 @@ def test_one_that_is_cancelled_while_it_is_copied(tmp_path: Path, ranks: Callabl
     model = state_of(1, 2000)["model"]  # takes long enough for the process to read a few packets meanwhile
     known: set[SaveId] = set()
 
-    class Spoiled:
+    class Cancelling:
         def __reduce__(self) -> tuple[type, tuple[()]]:
             known.add(SaveId(2, 7, 0))
             rank.saver.drop([SaveId(2, 7, 0)])
             await_passed_on(writer_of(rank.saver))
             return dict, ()
+
+    class Spoiled:
+        """The result of `state_dict` is pickled only once, after the copy."""
+
+        def state_dict(self):
+            return Cancelling()
+
+        def load_state_dict(self, state):
+            raise AssertionError("never restored")
 
     rank.context = replace(rank.context, cancelled=known)
     rank.saver.begin(rank.context)

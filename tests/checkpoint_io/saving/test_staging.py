@@ -30,7 +30,7 @@ from ...warm import WarmPopen
 
 def laid_out(state: dict[str, Any]) -> tuple[Flat, Layout]:
     flat = flatten(state)
-    return flat, build_layout(flat, 0, 1, shared=True, atomic=False)
+    return flat, build_layout(flat, 0, 1, atomic=False)
 
 
 def some_state(scale: int = 1) -> dict[str, Any]:
@@ -253,9 +253,22 @@ def test_a_rank_that_writes_no_bytes(staged: list[Staging], state: dict[str, Any
 def test_too_little_memory_is_one_error_beforehand(monkeypatch: pytest.MonkeyPatch) -> None:
     _, layout = laid_out({"w": torch.ones(3000)})
     monkeypatch.setattr(staging_module, "room", lambda: Room(5000, "the control group /x"))
-    with pytest.raises(StagingError, match=r"needs 32,768 more bytes.*2 images of 16,384.*5,000 are left.*group /x"):
+    with pytest.raises(StagingError, match=r"needs 16,384 more bytes.*a buffer of 16,384.*5,000 are left.*group /x"):
         Staging(layout)
     assert images_mapped() == 0
+
+
+def test_one_image_is_used_if_two_do_not_fit(staged: list[Staging], monkeypatch: pytest.MonkeyPatch) -> None:
+    _, layout = laid_out({"w": torch.ones(3000)})
+    staged.append(staging := Staging(layout))
+    monkeypatch.setattr(staging_module, "room", lambda: Room(20_000 - staging.images[0].allocated, "the machine"))
+    image = staging.acquire()
+    assert image is not None
+    assert staging.acquire() is None
+    assert "only 3,616 are left" in staging.shortage
+    assert not staging.wait_free(0.0)
+    staging.release(image.index)
+    assert staging.acquire() is image
 
 
 def test_memory_that_cannot_be_had_later_is_told_to_who_wants_it(staged: list[Staging]) -> None:
@@ -332,7 +345,7 @@ from perdure.checkpoint_io.state.flatten import flatten
 from perdure.checkpoint_io.state.layout import build_layout
 from perdure.checkpoint_io.saving.staging import Staging
 flat = flatten({f"w{n}": torch.full((5,), float(n)) for n in range(3000)})
-layout = build_layout(flat, 0, 1, shared=True, atomic=False)
+layout = build_layout(flat, 0, 1, atomic=False)
 before = len(os.listdir("/proc/self/fd"))
 staging = Staging(layout)
 for _ in range(4):

@@ -69,11 +69,10 @@ def check_places(layout: Layout) -> None:
 
 def test_one_rank_writes_everything_and_torch_reads_it() -> None:
     flat = flatten(state())
-    layout = build_layout(flat, 0, 1, shared=True, atomic=False)
+    layout = build_layout(flat, 0, 1, atomic=False)
     check_places(layout)
     assert [item.fqn for item in layout.items] == list(flat.tensors)
-    assert layout.values == ("step", "names")
-    assert (layout.share, layout.value_share, layout.held) == (len(layout.items), 2, ())
+    assert (layout.share, layout.held, layout.hashed) == (len(layout.items), (), ())
     assert layout.signature == flat.signature
     image = image_of(layout, layout.sources(flat))
     for item in layout.items:
@@ -85,47 +84,19 @@ def test_one_rank_writes_everything_and_torch_reads_it() -> None:
         assert item.index == 0
 
 
-def test_shared_and_atomic_over_four_ranks() -> None:
-    flat = flatten(state())
-    layouts = [build_layout(flat, rank, 4, shared=True, atomic=True) for rank in range(4)]
-    written: list[str] = []
-    for layout in layouts:
-        check_places(layout)
-        share = [item.fqn for item in layout.items[: layout.share]]
-        values = list(layout.values[: layout.value_share])
-        written += share + values
-        assert sorted(item.fqn for item in layout.items) == sorted(flat.tensors)
-        assert sorted(layout.values) == sorted(flat.values)
-        assert sorted([*share, *values, *layout.held]) == sorted(flat.paths)
-        image = image_of(layout, layout.sources(flat))
-        assert all(torch.equal(load(image, item), flat.tensors[item.fqn]) for item in layout.items)
-    assert sorted(written) == sorted(flat.paths)
-    for layout in layouts:
-        for fqn, writer in zip(layout.held, layout.writers, strict=True):
-            share = [item.fqn for item in layouts[writer].items[: layouts[writer].share]]
-            assert fqn in [*share, *layouts[writer].values[: layouts[writer].value_share]]
-    # The durable part of an image does not depend on what comes after it.
-    for rank, layout in enumerate(layouts):
-        alone = build_layout(flat, rank, 4, shared=True, atomic=False)
-        assert alone.items == layout.items[: layout.share]
-        assert alone.image_bytes == alone.share_bytes == layout.share_bytes
-        assert alone.held == layout.held
-        assert alone.values == layout.values[: layout.value_share]
-
-
-def test_not_shared_every_rank_writes_its_own() -> None:
-    flat = flatten(state())
+def test_every_rank_stages_all_its_plain_tensors_and_only_large_ones_are_shareable() -> None:
+    flat = flatten({**state(), "large": torch.ones(20_000)})
     for rank in range(3):
-        layout = build_layout(flat, rank, 3, shared=False, atomic=False)
+        layout = build_layout(flat, rank, 3, atomic=False)
+        check_places(layout)
         assert [item.fqn for item in layout.items] == list(flat.tensors)
-        assert (layout.share, layout.values, layout.held) == (len(flat.tensors), ("step", "names"), ())
+        assert (layout.share, layout.held) == (len(flat.tensors), ())
+        assert layout.hashed == tuple(range(len(flat.tensors)))
+        assert [layout.items[number].fqn for number in layout.shareable] == ["large"]
 
 
-def test_a_rank_may_write_nothing() -> None:
-    layouts = [build_layout(flatten({"w": torch.ones(3)}), rank, 2, shared=True, atomic=False) for rank in range(2)]
-    assert (layouts[1].items, layouts[1].image_bytes, layouts[1].share_bytes) == ((), 0, 0)
-    assert (layouts[1].held, layouts[1].writers) == (("w",), (0,))
-    assert build_layout(flatten({}), 0, 1, shared=True, atomic=True).image_bytes == 0
+def test_an_empty_state_has_an_empty_image() -> None:
+    assert build_layout(flatten({}), 0, 1, atomic=True).image_bytes == 0
 
 
 def on_rank(rank: int, world_size: int, look: Callable[[], Any]) -> Any:
@@ -152,7 +123,7 @@ def test_dtensors_of_a_hybrid_mesh_come_out_whole(atomic: bool) -> None:
         tensor = make(local, mesh, placements, shape=whole.shape, stride=whole.stride())
         empty = make(torch.ones(1 - rank % 2), mesh, placements, shape=torch.Size([1]), stride=(1,))
         flat = flatten({"w": torch.nn.Parameter(tensor), "e": empty, "plain": plain})
-        layout = build_layout(flat, rank, 4, shared=True, atomic=atomic)
+        layout = build_layout(flat, rank, 4, atomic=atomic)
         return layout, image_of(layout, layout.sources(flat))
 
     found = torch.zeros_like(whole)
@@ -177,7 +148,7 @@ def test_dtensors_of_a_hybrid_mesh_come_out_whole(atomic: bool) -> None:
             assert all(torch.equal(load(image, item), plain) for item in layout.items if item.fqn == "plain")
     assert torch.equal(found, whole)
     assert (times == 1).all()
-    assert sorted(names) == ["e", "plain", "w", "w"]
+    assert sorted(names) == ["e", *["plain"] * 4, "w", "w"]
 
 
 def test_a_local_shard_that_is_not_what_its_placements_say_is_refused() -> None:
@@ -185,7 +156,7 @@ def test_a_local_shard_that_is_not_what_its_placements_say_is_refused() -> None:
         mesh = init_device_mesh("cpu", (2,))
         make: Callable[..., DTensor] = DTensor.from_local
         tensor = make(torch.ones(4, 2), mesh, [Shard(0)], shape=torch.Size([6, 2]), stride=(2, 1))
-        build_layout(flatten({"w": tensor}), 0, 2, shared=True, atomic=False)
+        build_layout(flatten({"w": tensor}), 0, 2, atomic=False)
 
     with pytest.raises(ValueError, match=r"'w' of shape \(6, 2\) should have a local shard of \(3, 2\)"):
         on_rank(0, 2, look)
@@ -193,4 +164,4 @@ def test_a_local_shard_that_is_not_what_its_placements_say_is_refused() -> None:
 
 def test_a_name_that_cannot_be_written_is_refused() -> None:
     with pytest.raises(ValueError, match="rename the key"):
-        build_layout(flatten({"\ud800": 1}), 0, 1, shared=True, atomic=False)
+        build_layout(flatten({"\ud800": 1}), 0, 1, atomic=False)

@@ -15,7 +15,11 @@ from torch.distributed.tensor.placement_types import _StridedShard
 from torch.testing._internal.distributed.fake_pg import FakeStore
 
 from perdure.checkpoint_io.state.dtensor_chunks import chunk_of
-from perdure.checkpoint_io.state.ownership import Chunk, share_out, writers_of
+from perdure.checkpoint_io.state.ownership import Chunk, writers_of
+
+
+def share_out(sizes, world_size):
+    return writers_of({name: (tuple(range(world_size)), nbytes) for name, nbytes in sizes.items()})
 
 
 def on_all_ranks(world_size: int, look: Callable[[int], Any]) -> list[Any]:

@@ -72,11 +72,11 @@ def test_two_tiers_the_durable_one_holds_only_the_share(trainer: Trainer, tmp_pa
     assert told[0] == ImageReleased(SaveId(7, 9, 4), 1)
 
     local, durable = tmp_path / "l" / local_name(SaveId(7, 9, 4)), tmp_path / "d" / saving_name(SaveId(7, 9, 4))
-    sidecar = check_shard(local, data, values=2, extra=2)
-    assert [each.fqn for each in sidecar.items] == ["w0", "step", "w1", "extra"]
+    sidecar = check_shard(local, data, values=2, extra=1)
+    assert [each.fqn for each in sidecar.items] == ["w0", "step", "extra", "w1"]
     assert (sidecar.rank, sidecar.world_size, sidecar.held) == (2, 3, ("left.to.others",))
     values = (local / "__2_1.distcp").read_bytes()
-    step, extra = sidecar.items[1], sidecar.items[3]
+    step, extra = sidecar.items[1], sidecar.items[2]
     assert values[step.at : step.at + step.length] == VALUES[0][2]
     assert values[extra.at : extra.at + extra.length] == VALUES[1][2]
     assert (step.file, step.offsets, step.dtype, step.path, step.at % 64, extra.at % 64) == (
@@ -89,7 +89,7 @@ def test_two_tiers_the_durable_one_holds_only_the_share(trainer: Trainer, tmp_pa
     )
 
     sidecar = check_shard(durable, data[:SHARE], values=1, extra=0)
-    assert [each.fqn for each in sidecar.items] == ["w0", "step"]
+    assert [each.fqn for each in sidecar.items] == ["w0", "step", "extra"]
     for written, folder in zip(told[1:], (local, durable), strict=True):
         assert isinstance(written, Written)
         assert written.digest == digest_of((folder / "__2.shard").read_bytes())

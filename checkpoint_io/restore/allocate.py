@@ -1,0 +1,195 @@
+"""Creates the tensors, mappings and keys that a checkpoint has and a freshly built state does not have yet."""
+
+import builtins
+import copy
+import sys
+from collections import defaultdict
+from collections.abc import Iterable, Mapping
+from contextlib import suppress
+from functools import cached_property, reduce
+from typing import TYPE_CHECKING, Any, cast
+
+import torch
+import torch.distributed as dist
+from torch import Tensor
+from torch.distributed.device_mesh import DeviceMesh
+from torch.nn.parameter import is_lazy
+
+from ..format.structure import MappingNode, Sharding, TensorNode
+from ..state.describe import kind_of, mesh_digest, sharding_of
+from ..state.dtensors import is_dtensor, local_of
+from ..state.statefuls import is_stateful
+from ..state.values import NotData, NoValue, as_data
+from .locate import dtype_of
+
+if TYPE_CHECKING:
+    from torch.distributed.tensor import DTensor
+
+_DEPTH = 4
+"""How many levels of attributes and containers are searched for meshes and devices."""
+_FACTORIES = ("bool", "dict", "float", "int", "list", "set", "str", "tuple")
+
+
+class CannotCreate(Exception):
+    """The entry cannot be created as it was saved. The message continues a sentence that starts with its name."""
+
+
+def new_key(node: MappingNode, name: str, *, numbered: bool) -> object:
+    """Return the original key for `name`. numbered: this is an optimizer's `state`, whose keys are ints."""
+    if node.keys is None:
+        if name.isdecimal() and not numbered:
+            raise CannotCreate(
+                "is missing from the state, and this checkpoint does not record whether its key is an int"
+            )
+        return int(name) if name.isdecimal() else name
+    key = node.keys.get(name, name)
+    try:
+        return as_data(key) if isinstance(key, bytes) else key
+    except (NotData, NoValue) as error:
+        raise CannotCreate(f"is missing from the state, and its key cannot be recreated ({error})") from error
+
+
+def new_mapping(node: MappingNode, fresh: Mapping[Any, Any]) -> dict[Any, Any]:
+    """Return an empty mapping of the saved class. fresh: the mapping that the state has in its place."""
+    if isinstance(fresh, dict) and (node.keys is None or node.kind == kind_of(type(fresh))):
+        made = copy.copy(fresh)  # keeps attributes, such as the `_metadata` of a module's state dict
+        made.clear()
+        return made
+    # The checkpoint may be untrusted, so nothing is imported and no constructor runs.
+    module, _, name = node.kind.partition(":")
+    kind: Any = None
+    with suppress(AttributeError):
+        kind = reduce(getattr, name.split("."), cast("Any", sys.modules.get(module)))
+    create: Any = vars(dict)["__new__"]
+    made: dict[Any, Any] = create(kind) if isinstance(kind, type) and cast("Any", kind).__new__ is create else {}
+    if isinstance(made, defaultdict) and node.factory in _FACTORIES:
+        made.default_factory = getattr(builtins, node.factory)
+    return made
+
+
+class TensorFactory:
+    """Allocates tensors like the saved ones, on the devices and meshes that the rest of the state uses."""
+
+    def __init__(self, state: object, *, same_world: bool) -> None:
+        self._state = state
+        self._same_world = same_world
+        self._meshes: dict[int, bytes] = {}
+
+    def empty(self, node: TensorNode, parameter: Tensor | None) -> Tensor:
+        """parameter: for optimizer state, the parameter that it belongs to. Raises CannotCreate."""
+        dtype = dtype_of(node.dtype)
+        like = parameter if parameter is not None and parameter.shape == node.shape and node.shape else None
+        if like is not None and is_dtensor(like):
+            made = torch.empty_like(like, dtype=dtype)
+        elif like is None and node.sharding is not None:
+            made = self._dtensor(node, node.sharding)
+        else:
+            made = torch.empty(node.shape, dtype=dtype, device=self._device(node.device, like))
+        if node.is_parameter:
+            return torch.nn.Parameter(made, requires_grad=node.requires_grad)
+        return made.requires_grad_(node.requires_grad)
+
+    def is_parameter(self, tensor: Tensor) -> bool:
+        """Whether `tensor` has the memory of a parameter of a model or optimizer in the state."""
+        return _address(tensor) in self._parameters
+
+    @cached_property
+    def _parameters(self) -> set[int]:
+        return {_address(each) for each in self._found if isinstance(each, torch.nn.Parameter)} - {0}
+
+    def _device(self, kind: str, like: Tensor | None) -> torch.device:
+        if kind != "cpu":
+            for tensor in (like, *self._found) if like is not None else self._found:
+                if isinstance(tensor, Tensor) and tensor.device.type == kind:
+                    return tensor.device
+        return torch.device("cuda" if kind == "cuda" and torch.cuda.is_available() else "cpu")
+
+    def _dtensor(self, node: TensorNode, saved: Sharding) -> Tensor:
+        dtype = dtype_of(node.dtype)
+        alike = self._by_shape.get(node.shape, {})
+        for sharding, tensor in alike.items():
+            if sharding == saved:
+                return torch.empty_like(tensor, dtype=dtype)
+        if self._same_world and (made := self._on_saved_mesh(node, saved)) is not None:
+            return made
+        # The tensor is resharded: place it like the tensors of its shape, provided that this is unambiguous.
+        matching = [each for sharding, each in alike.items() if sharding.placements == saved.placements]
+        for candidates in (matching, list(alike.values())):
+            if len(candidates) == 1:
+                return torch.empty_like(candidates[0], dtype=dtype)
+        if (made := self._on_saved_mesh(node, saved)) is not None:
+            return made
+        if not self._same_world and not self._by_shape:  # a sharded checkpoint is read into an unsharded model
+            return torch.empty(node.shape, dtype=dtype, device=self._device(node.device, None))
+        raise CannotCreate(
+            "was saved as a DTensor and is missing from the state, and no other tensor of the state shows how to shard"
+            " it; create the tensor before the restore (for an optimizer: pass the optimizer itself, or use"
+            " torch.distributed.checkpoint.state_dict.get_state_dict)"
+        )
+
+    def _on_saved_mesh(self, node: TensorNode, saved: Sharding) -> Tensor | None:
+        """Allocate with the saved placements, on the saved mesh or in another world on the mesh with its names."""
+        from torch.distributed import tensor as dtensor
+
+        dims = [each for each in saved.placements if isinstance(each, int)]
+        if not dims or len(dims) != len(saved.placements):
+            return None
+        meshes = self._all_meshes
+        if self._same_world:
+            meshes = [each for each in meshes if mesh_digest(each) == saved.mesh][:1] or self._whole_world(node, saved)
+        else:
+            meshes = [each for each in meshes if (each.ndim, each.mesh_dim_names or ()) == (len(dims), saved.dim_names)]
+        if len(meshes) != 1:
+            return None
+        placements = [dtensor.Replicate() if dim < 0 else dtensor.Shard(dim) for dim in dims]
+        empty: Any = vars(dtensor)["empty"]
+        return empty(node.shape, dtype=dtype_of(node.dtype), device_mesh=meshes[0], placements=placements)
+
+    def _whole_world(self, node: TensorNode, saved: Sharding) -> list[DeviceMesh]:
+        """The one-dimensional mesh of all ranks, if that was the saved one. Creating it needs no collective."""
+        if not dist.is_initialized() or len(saved.placements) != 1:
+            return []
+        mesh = DeviceMesh.from_group(cast("Any", dist.group.WORLD), node.device, mesh_dim_names=saved.dim_names or None)
+        return [mesh] if mesh_digest(mesh) == saved.mesh else []
+
+    @cached_property
+    def _found(self) -> list[Tensor | DeviceMesh]:
+        return list(_tensors_and_meshes(self._state, _DEPTH, set()))
+
+    @cached_property
+    def _all_meshes(self) -> list[DeviceMesh]:
+        meshes = (each.device_mesh if is_dtensor(each) else each for each in self._found)
+        return list(dict.fromkeys(each for each in meshes if isinstance(each, DeviceMesh)))
+
+    @cached_property
+    def _by_shape(self) -> "dict[tuple[int, ...], dict[Sharding, DTensor]]":
+        found: dict[tuple[int, ...], dict[Sharding, DTensor]] = {}
+        for each in self._found:
+            if is_dtensor(each):
+                found.setdefault(tuple(each.shape), {}).setdefault(sharding_of(each, self._meshes), each)
+        return found
+
+
+def _address(tensor: Tensor) -> int:
+    return 0 if is_lazy(tensor) or tensor.layout is not torch.strided else local_of(tensor).data_ptr()
+
+
+def _tensors_and_meshes(value: Any, depth: int, seen: set[int]) -> Iterable[Tensor | DeviceMesh]:
+    """Search a state, including the attributes of its stateful objects, without calling `state_dict` again."""
+    if id(value) in seen or depth < 0:
+        return
+    seen.add(id(value))
+    if isinstance(value, Tensor | DeviceMesh):
+        yield value
+    elif isinstance(value, torch.nn.Module):
+        yield from (*value.parameters(), *value.buffers())
+    elif isinstance(value, torch.optim.Optimizer):
+        yield from (each for group in value.param_groups for each in group["params"])
+    elif is_stateful(value):
+        for each in getattr(value, "__dict__", {}).values():
+            yield from _tensors_and_meshes(each, depth - 1, seen)
+    elif isinstance(value, Mapping | list | tuple):
+        entries: Iterable[Any] = cast("Any", value).values() if isinstance(value, Mapping) else cast("Any", value)
+        for each in entries:
+            if not isinstance(each, int | float | str):
+                yield from _tensors_and_meshes(each, depth, seen)

@@ -1,0 +1,89 @@
+"""The structure of the state that a rank saved, as a restore needs it before any data is read."""
+
+from collections.abc import Callable, Container, Iterable
+from dataclasses import dataclass
+from functools import cached_property
+
+from ...protocol.checkpoints import Resume
+from ..format.sidecar import BadFormat, Item, Sidecar
+from ..format.structure import MappingNode, Node, Sharding, TensorNode, ValueNode, decode_structure, from_paths
+from .locate import RestoreError, Shards, Where
+
+
+@dataclass(frozen=True)
+class SavedState:
+    """What a checkpoint holds for one reader.
+
+    root: the state of the reader's own rank, or in another world that of the rank it takes over from.
+    same_world: the reader is that very rank.
+    saved_by_any, saved_by_all: whether any rank, or every rank, saved an entry with this name or something inside it.
+        These read all sidecars, so they are only called where the state differs from `root`.
+    """
+
+    root: MappingNode
+    same_world: bool
+    saved_by_any: Callable[[str], bool]
+    saved_by_all: Callable[[str], bool]
+
+
+def saved_state(own: Sidecar, resume: Resume, where: Where, parts: Container[str], *, same_world: bool) -> SavedState:
+    """Describe the state of the rank that wrote `own`. parts: the top-level keys that are being restored."""
+    try:
+        root = decode_structure(own.structure) if own.structure else _of_format_1(own, resume, where, parts)
+    except BadFormat as error:
+        raise RestoreError(resume.save, [f"shard {own.rank}: {error}"]) from error
+    names = _NamesOfAllRanks(resume, where)
+    return SavedState(root, same_world, lambda name: name in names.counts, names.is_in_all)
+
+
+def _of_format_1(own: Sidecar, resume: Resume, where: Where, parts: Container[str]) -> MappingNode:
+    """Format 1 has only the paths of the items, and those that the rank left to others are in their sidecars."""
+    items = {item.fqn: item for item in own.items}
+    writers = dict(zip(own.held, own.writers, strict=False))
+    missing = {name for name in own.held if name not in items and any(each in parts for each in prefixes(name))}
+    ranks = {writers.get(name, -1) for name in missing}
+    for sidecar in Shards(resume, where).look(range(resume.world_size) if -1 in ranks else sorted(ranks)):
+        for item in sidecar.items:
+            if item.fqn in missing:
+                items.setdefault(item.fqn, item)
+    return from_paths((item.path, _leaf(item)) for item in items.values())
+
+
+def _leaf(item: Item) -> Node:
+    if item.offsets is None:
+        return ValueNode()
+    return TensorNode(item.dtype, item.shape, sharding=None if item.sizes == item.shape else Sharding())
+
+
+def prefixes(name: str) -> Iterable[str]:
+    """Yield `a`, `a.b` and `a.b.c` for `a.b.c`."""
+    end = name.find(".")
+    while end >= 0:
+        yield name[:end]
+        end = name.find(".", end + 1)
+    yield name
+
+
+class _NamesOfAllRanks:
+    def __init__(self, resume: Resume, where: Where) -> None:
+        self._resume = resume
+        self._where = where
+
+    @cached_property
+    def counts(self) -> dict[str, int]:
+        """For each name and each prefix of a name, the number of ranks that saved it."""
+        shards = Shards(self._resume, self._where, wanted=())
+        ranks: dict[frozenset[str], int] = {}
+        for sidecar in shards.look(range(self._resume.world_size)):
+            names = frozenset(sidecar.held).union(item.fqn for item in sidecar.items)
+            ranks[names] = ranks.get(names, 0) + 1
+        if lost := shards.lost():
+            raise RestoreError(self._resume.save, lost)
+        counts: dict[str, int] = {}
+        for names, count in ranks.items():
+            for prefix in {prefix for name in names for prefix in prefixes(name)}:
+                counts[prefix] = counts.get(prefix, 0) + count
+        return counts
+
+    def is_in_all(self, name: str) -> bool:
+        return self.counts.get(name) == self._resume.world_size

@@ -1,0 +1,367 @@
+"""Matches the caller's state to the saved one, and hands the restored data back.
+
+A freshly built state often looks different from the saved one: an optimizer has no moments before its first step, and a
+data loader's position may be None. `Target` builds a tree with the saved structure that reuses the caller's tensors
+wherever they fit. The restore fills that tree, and `deliver` then updates the caller's state. The rules:
+
+1. A stateful object receives the state dict that it saved. Its fresh state dict only lends tensors to read into. The
+   exceptions are model parameters, and entries that a module loads by torch's default rule. They cannot take another
+   shape or name, so they are matched by rule 2, and a misfit is found before anything is changed.
+2. Elsewhere, the caller's tensors are filled in place and must fit. Values, None and empty containers are replaced by
+   what was saved. A saved value that the state lacks is added. A saved tensor that the state lacks is an error, because
+   the trainer would not notice that it was added.
+3. Top-level entries that the state lacks are not restored.
+4. If the ranks now divide the state differently, as pipeline stages do after a change of the world size, a rank takes
+   the names that it asks for, and leaves the tensors that only some of the saving ranks had to the other ranks.
+"""
+
+from collections import deque
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, replace
+from functools import partial
+from typing import Any, cast
+
+import torch
+from torch import Tensor
+from torch.nn.parameter import is_lazy
+
+from ..format.structure import ListNode, MappingNode, Node, TensorNode, ValueNode, has_tensors
+from ..state.dtensors import local_of
+from ..state.flatten import Path, flatten, is_one_value, is_same_view
+from ..state.statefuls import is_stateful, refuse_hidden_state
+from .allocate import CannotCreate, TensorFactory, new_key, new_mapping
+from .pickled import contains_tensors, entries_of, merged
+from .plan import Misfit, overlaps_itself
+from .saved_state import SavedState, prefixes
+
+_ABSENT: Any = object()
+"""Stands for an entry that the caller's state does not have."""
+
+
+@dataclass(frozen=True, slots=True)
+class _Place:
+    """Where an entry is in the state.
+
+    owner: the stateful object whose state dict contains the entry, and `inner` the path inside that state dict.
+    flexible: rule 1 applies.
+    """
+
+    path: Path = ()
+    owner: Any = None
+    inner: Path = ()
+    flexible: bool = False
+
+    @property
+    def name(self) -> str:
+        return ".".join(map(str, self.path))
+
+    def child(self, key: str | int) -> "_Place":
+        flexible = self.flexible
+        if not self.inner and isinstance(self.owner, torch.nn.Module):
+            flexible = not _has_default_loading(self.owner, str(key))
+        return _Place((*self.path, key), self.owner, (*self.inner, key), flexible)
+
+
+class Target:
+    """The tree that a restore fills.
+
+    tree: the saved structure, with the caller's tensors where they fit.
+    flat: `tree`, flattened.
+    left_out: the names of saved entries that were left out by rule 4 or because of `partial`.
+    """
+
+    def __init__(self, state: Mapping[str, Any], saved: SavedState, *, partial: bool) -> None:
+        """partial: keep entries that were not saved, and leave out saved tensors that the state lacks.
+
+        Raises Misfit, or TypeError or ValueError for a state that could not be saved either. Changes nothing.
+        """
+        self.left_out: list[str] = []
+        self._saved = saved
+        self._partial = partial
+        self._factory = TensorFactory(state, same_world=saved.same_world)
+        self._problems: list[str] = []
+        self._lacking: dict[str, Node] = {}
+        """Saved entries that the state has no place for."""
+        self._slots: dict[str, tuple[Any, Any]] = {}
+        """For each value, its container in `tree` and its key."""
+        self._steps: list[Callable[[], object]] = []
+        """What `deliver` does, in order."""
+        self._by_address: dict[int, list[tuple[Tensor, str, str]]] = {}
+        """The caller's tensors that are filled, each with its name and the first name of the saved tensor."""
+        self._allocated: dict[str, Tensor] = {}
+        self._twins: list[tuple[str, Tensor, str, Tensor]] = []
+        """Tensors that share memory in the state but were saved separately, and must turn out equal."""
+        self._pickled: dict[str, Any] = {}
+        """The caller's values that may contain tensors."""
+        self._parameters: dict[int, list[Tensor]] = {}
+        self._reshapes = 0
+        holder: list[Any] = [None]
+        try:
+            self._entry(holder, 0, state, saved.root, _Place())
+        except RecursionError as error:
+            raise ValueError("the state is nested too deeply, or contains itself") from error
+        self.tree: dict[Any, Any] = holder[0]
+        self.flat = flatten(self.tree)
+        self._refuse_lacking()
+        if self._problems:
+            raise Misfit(self._problems)
+
+    def check(self, values: Mapping[str, object]) -> None:
+        """Raise Misfit if a pickled value cannot fill the tensors of the caller's value. Changes nothing."""
+        for name in self._pickled.keys() & values.keys():
+            merged(name, self._pickled[name], values[name], dry_run=True)
+
+    def deliver(self, values: Mapping[str, object]) -> None:
+        """Update the caller's state, once the tensors of `tree` are filled. Raises Misfit."""
+        for name, tensor, other_name, other in self._twins:
+            if not torch.equal(_bytes_of(tensor), _bytes_of(other)):
+                raise Misfit([f"{other_name!r} and {name!r} share memory in the state, but differ in the checkpoint"])
+        for name, value in values.items():
+            container, key = self._slots[name]
+            container[key] = merged(name, self._pickled[name], value) if name in self._pickled else value
+        for step in self._steps:
+            step()
+
+    # ---- building the tree --------------------------------------------------------------------------------------
+
+    def _entry(self, container: Any, key: Any, given: Any, node: Node | None, place: _Place) -> bool:
+        """Set `container[key]` for the caller's `given`. Returns whether `given` itself is filled, not replaced."""
+        if place.owner is None and is_stateful(given):
+            reshapes = self._reshapes
+            fresh = given.state_dict()
+            self._entry(container, key, fresh, node, replace(place, owner=given, inner=(), flexible=True))
+            self._steps.append(partial(_load, given, container, key, place.name, self._reshapes > reshapes))
+            return True
+        if isinstance(given, Tensor) and place.flexible and self._has_parameters(given, place):
+            place = replace(place, flexible=False)
+        if isinstance(given, Tensor) and (node is None or isinstance(node, TensorNode) or not place.flexible):
+            container[key] = self._tensor(given, node, place)
+            return True
+        if isinstance(given, Mapping) and (_is_kept(given, node, place) or isinstance(node, MappingNode)):
+            self._mapping(container, key, cast("Mapping[Any, Any]", given), node, place)
+            return True
+        is_list = isinstance(given, list) and _is_traversed(cast("list[Any]", given), place)
+        if is_list and (_is_kept(given, node, place) or isinstance(node, ListNode)):
+            container[key] = self._list(cast("list[Any]", given), node, place)
+            return True
+        self._replacement(container, key, given, node, place)
+        return False
+
+    def _replacement(self, container: Any, key: Any, given: Any, node: Node | None, place: _Place) -> None:
+        """Create the entry as it was saved, without regard to `given`."""
+        if place.owner is None and given is not _ABSENT:
+            refuse_hidden_state(place.name, given)
+            if isinstance(given, tuple | list | deque | torch.Generator):
+                self._pickled[place.name] = given
+        if node is None or isinstance(node, ValueNode):
+            container[key] = given if node is None else None  # with `partial`, a value that was not saved stays
+            self._slots[place.name] = container, key
+            return
+        if place.name in self._pickled and contains_tensors(self._pickled[place.name]):
+            self._problems.append(f"{place.name!r} is a tuple or generator in the state, and was not saved as one")
+        place = replace(place, flexible=True)
+        self._reshapes += 1
+        if isinstance(node, TensorNode):
+            container[key] = self._allocate(node, place)
+        elif isinstance(node, ListNode):
+            container[key] = self._list([], node, place)
+        else:
+            self._mapping(container, key, {}, node, place, fresh=True)
+
+    def _mapping(
+        self, container: Any, key: Any, given: Mapping[Any, Any], node: Node | None, place: _Place, fresh: bool = False
+    ) -> None:
+        saved = node if isinstance(node, MappingNode) else MappingNode({})
+        # A state dict is handed over as a new dict: `load_state_dict` may clear the one that the object returned.
+        rebuilt = fresh or (place.owner is not None and isinstance(given, dict))
+        made = container[key] = new_mapping(saved, given) if rebuilt else {}
+        keys = {str(each): each for each in given}
+        if len(keys) < len(given):
+            flatten({place.name: given})  # raises for two keys with one name
+        if not given and place.path:
+            place = replace(place, flexible=True)
+        unknown = [name for name in keys if name not in saved.entries]
+        kept = [name for name in unknown if self._keeps(given[keys[name]], node, place.child(name))]
+        moved = bool(given) and (not self._saved.same_world or bool(kept and self._any_is_saved(kept, place)))
+        self._reshapes += len(unknown) > len(kept)
+        for name in (
+            [*saved.entries, *kept] if rebuilt else [*keys, *(each for each in saved.entries if each not in keys)]
+        ):
+            inside, entry = place.child(name), saved.entries.get(name)
+            if name not in keys and not self._adds(keys, saved, name, inside, moved=moved, filled=bool(given)):
+                continue
+            is_filled = self._entry(made, keys[name], given.get(keys[name], _ABSENT), entry, inside)
+            if not rebuilt and not is_filled:
+                self._steps.append(partial(_copy_entry, given, made, keys[name]))
+        if not rebuilt and place.owner is not None:
+            self._steps.append(partial(container.__setitem__, key, given))
+
+    def _keeps(self, given: Any, parent: Node | None, place: _Place) -> bool:
+        """Whether an entry of the caller that this rank did not save is still looked up by its name."""
+        if not place.flexible or self._partial or parent is None:
+            return True
+        if isinstance(parent, MappingNode) and parent.keys is None and isinstance(given, Mapping) and not given:
+            return True  # this checkpoint does not record empty mappings
+        if self._has_parameters(given, place):
+            return True
+        return not self._saved.same_world and self._saved.saved_by_any(place.name)
+
+    def _has_parameters(self, given: Any, place: _Place) -> bool:
+        """Whether an object that wraps a model returned any of the model's parameters as, or inside, `given`."""
+        if isinstance(place.owner, torch.nn.Module):
+            return False
+        if isinstance(given, Tensor):
+            return self._factory.is_parameter(given)
+        return any(self._has_parameters(each, place) for each in entries_of(given).values())
+
+    def _any_is_saved(self, names: list[str], place: _Place) -> bool:
+        return bool(place.path) and any(self._saved.saved_by_any(place.child(name).name) for name in names)
+
+    def _adds(
+        self, keys: dict[str, Any], saved: MappingNode, name: str, place: _Place, *, moved: bool, filled: bool
+    ) -> bool:
+        """Decide about a saved entry that the caller's mapping lacks. If it is added, put its key into `keys`."""
+        node = saved.entries[name]
+        if len(place.path) == 1:
+            return False
+        if filled and has_tensors(node):
+            if self._partial or (moved and not self._saved.saved_by_all(place.name)):
+                self.left_out.append(place.name)
+                return False
+            if not place.flexible:
+                self._lacking[place.name] = node
+                return False
+        try:
+            keys[name] = new_key(saved, name, numbered=self._is_optimizer_state(place.path[:-1]))
+        except CannotCreate as error:
+            self._problems.append(f"{place.name!r} {error}")
+            return False
+        self._reshapes += 1
+        return True
+
+    def _is_optimizer_state(self, path: Path) -> bool:
+        parent: Any = self._saved.root
+        for key in path[:-1]:
+            parent = parent.entries[key]
+        return path[-1] == "state" and "param_groups" in parent.entries
+
+    def _list(self, given: list[Any], node: Node | None, place: _Place) -> list[Any]:
+        saved = node.entries if isinstance(node, ListNode) else []
+        follows_saved = place.flexible and node is not None and not self._partial
+        if len(given) < len(saved) and not place.flexible:
+            self._problems.append(
+                f"the list {place.name!r} has {len(given)} entries in the state, and had more when it was saved"
+            )
+            saved = saved[: len(given)]
+        made: list[Any] = [None] * (len(saved) if follows_saved else max(len(given), len(saved)))
+        self._reshapes += len(made) != len(given)
+        for number in range(len(made)):
+            entry = given[number] if number < len(given) else _ABSENT
+            inside = saved[number] if number < len(saved) else None
+            is_filled = self._entry(made, number, entry, inside, place.child(number))
+            if not is_filled and not place.flexible and place.owner is None:
+                self._steps.append(partial(_copy_entry, given, made, number))
+        return made
+
+    def _tensor(self, given: Tensor, node: Node | None, place: _Place) -> Tensor:
+        """Return the tensor to read into: `given` if possible. The plan reports a tensor that does not fit."""
+        saved = node if isinstance(node, TensorNode) else None
+        if saved is not None and place.flexible and not _fits(given, saved):
+            self._reshapes += 1
+            return made if (made := self._allocate(saved, place)) is not None else given
+        if is_lazy(given) or given.layout is not torch.strided or given.is_nested:
+            return given  # `flatten` refuses it
+        local = local_of(given)
+        source = place.name if saved is None else saved.tied_to or place.name
+        others = self._by_address.setdefault(local.data_ptr(), []) if local.numel() else []
+        for other, other_name, other_source in others:
+            if is_same_view(local, local_of(other)) and other_source != source and (saved or not self._partial):
+                separate = torch.empty_like(given)
+                if not place.flexible:
+                    self._twins.append((place.name, separate, other_name, other))
+                return separate
+        others.append((given, place.name, source))
+        return given
+
+    def _allocate(self, node: TensorNode, place: _Place) -> Tensor | None:
+        source = node.tied_to or place.name
+        try:
+            if source not in self._allocated:
+                self._allocated[source] = self._factory.empty(node, self._parameter_of(place))
+        except CannotCreate as error:
+            self._problems.append(f"{place.name!r} {error}")
+        return self._allocated.get(source)
+
+    def _parameter_of(self, place: _Place) -> Tensor | None:
+        """For an entry in `optimizer.state_dict()["state"][index]`, the parameter with that index."""
+        owner, inner = place.owner, place.inner
+        if not isinstance(owner, torch.optim.Optimizer) or len(inner) < 3 or inner[0] != "state":
+            return None
+        if id(owner) not in self._parameters:
+            self._parameters[id(owner)] = [each for group in owner.param_groups for each in group["params"]]
+        parameters, index = self._parameters[id(owner)], str(inner[1])
+        return parameters[int(index)] if index.isdecimal() and int(index) < len(parameters) else None
+
+    def _refuse_lacking(self) -> None:
+        """An entry is not lacking if the state has its name with another nesting, as `{"a.b": x}` for `a` and `b`."""
+        present = {prefix for name in self.flat.paths for prefix in prefixes(name)} if self._lacking else set[str]()
+        self._problems += [
+            f"{name!r} is in the checkpoint but not in the state, and would be lost; add it to the state, pass the"
+            " object that owns it instead of its state_dict(), or leave out the whole top-level entry"
+            for name in self._lacking
+            if name not in present
+        ]
+
+
+def _is_kept(given: Any, node: Node | None, place: _Place) -> bool:
+    """Whether the caller's container is kept although the checkpoint has none of its kind there."""
+    return node is None or (bool(given) and not place.flexible)
+
+
+def _is_traversed(given: list[Any], place: _Place) -> bool:
+    if not is_one_value(given):
+        return True
+    if place.owner is not None or set(map(type, given)) <= {int, float, str}:
+        return False
+    return any(is_stateful(each) or (isinstance(each, list) and _is_traversed(each, place)) for each in given)  # pyright: ignore[reportUnknownArgumentType]
+
+
+def _copy_entry(target: Any, source: Any, key: Any) -> None:
+    target[key] = source[key]
+
+
+def _load(stateful: Any, container: Any, key: Any, name: str, reshaped: bool) -> None:
+    try:
+        stateful.load_state_dict(container[key])
+    except (RuntimeError, ValueError, KeyError, IndexError, TypeError, AssertionError) as error:
+        # Errors of devices and collectives are subclasses, and are not about the state.
+        if not reshaped or type(error).__module__ != "builtins":
+            raise
+        raise Misfit(
+            [f"{name!r} rejects the state that it saved, which is not like its present one: {error!r}"]
+        ) from error
+
+
+def _has_default_loading(module: torch.nn.Module, key: str) -> bool:
+    """Whether no hook or override can change how `module.load_state_dict` treats the entry `key`."""
+    if key.endswith("_extra_state") or type(module).load_state_dict is not torch.nn.Module.load_state_dict:
+        return False
+    inside: Any = module
+    default = vars(torch.nn.Module)["_load_from_state_dict"]
+    for part in key.split("."):
+        if inside.__class__._load_from_state_dict is not default or inside._load_state_dict_pre_hooks:
+            return False
+        if (inside := inside._modules.get(part)) is None:
+            break
+    return True
+
+
+def _fits(given: Tensor, node: TensorNode) -> bool:
+    if is_lazy(given) or given.is_meta or given.layout is not torch.strided or given.is_nested:
+        return False
+    same = given.shape == node.shape and str(given.dtype) == f"torch.{node.dtype}"
+    return same and not overlaps_itself(local_of(given))
+
+
+def _bytes_of(tensor: Tensor) -> Tensor:
+    return local_of(tensor).detach().resolve_conj().contiguous().view(-1).view(torch.uint8)

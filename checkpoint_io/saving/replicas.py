@@ -1,0 +1,230 @@
+"""Finds the plain tensors that several ranks hold with identical bytes, so that each is written once.
+
+A plain tensor does not say whether it is a data-parallel replica or a tensor-parallel shard, and replicas can diverge
+at any step. So at every save the writer process checksums all bytes of each large plain tensor, and a thread of the
+rank compares the checksums with those of the other ranks through the round's store. Training never waits for this.
+
+The protocol for one save:
+1. Each rank stores its list of checksums under the list's own digest, adds itself to the members, and increments a
+   counter. Ranks with equal lists share one entry, so a data-parallel job stores one list at any world size.
+2. The rank that completes the count becomes the planner. If some rank is late, the first rank that tires of waiting
+   does. The planner assigns each distinct checksum to one member that holds it, and stores the result for each list.
+3. Each rank reads the result for its list. A late rank uses that result too, if another rank had the same list.
+
+Why this is safe: a rank leaves a tensor out only if the plan names another member with the same checksum, and that
+member either follows the same plan or writes everything. Every failure (a dead store, a timeout, the end of the round)
+makes a rank write everything. The commit verifies the outcome again (`format/checksums.py`), and so does a restore.
+"""
+
+import threading
+from collections import deque
+from collections.abc import Callable, Iterable, Mapping
+from contextlib import suppress
+from itertools import chain
+from queue import SimpleQueue
+from time import monotonic
+from typing import Any
+
+import msgspec
+from torch.distributed import Store  # pyright: ignore[reportPrivateImportUsage]
+
+from ...protocol.checkpoints import SaveId
+from ..format.sidecar import digest_of
+from ..state.ownership import writers_of
+from ..state.round_context import RoundContext
+from ..state.store_threads import LONGEST_PAUSE_S, StoreThreads
+from ..writer.messages import Hashed
+
+FIRST_PAUSE_S = 0.002
+PAUSE_S_PER_RANK = 2e-5
+"""Large jobs poll less often, so that the store serves at most 50,000 polls a second."""
+LINGER_S = 2.0
+"""How long rank 0, which hosts the store, waits at the end of the job for other ranks to read the last plan."""
+KEPT_PLANS = 4
+"""A planner deletes the keys of a save once it has planned this many later ones."""
+
+ChecksumList = tuple[tuple[bytes, ...], tuple[int, ...]]
+"""The checksums of a rank's shareable tensors, and their sizes in bytes."""
+
+
+def assign(lists: Mapping[str, ChecksumList], members: Mapping[str, list[int]]) -> dict[str, list[int]]:
+    """Return, for each list, the rank that writes each of its tensors. members: the ranks that have each list."""
+    holders: dict[bytes, list[str]] = {}
+    sizes: dict[bytes, int] = {}
+    for name, (checksums, lengths) in lists.items():
+        sizes.update(zip(checksums, lengths, strict=True))
+        for checksum in checksums:
+            holders.setdefault(checksum, []).append(name)
+    ranks: dict[tuple[str, ...], tuple[int, ...]] = {}
+    held: dict[bytes, tuple[tuple[int, ...], int]] = {}
+    for checksum, names in holders.items():
+        key = tuple(names)
+        if key not in ranks:
+            ranks[key] = tuple(sorted(chain.from_iterable(members[name] for name in names)))
+        held[checksum] = ranks[key], sizes[checksum]
+    writers = writers_of(held)
+    return {name: [writers[checksum] for checksum in checksums] for name, (checksums, _) in lists.items()}
+
+
+class ReplicaFinder:
+    """One rank's part in the protocol, for one round. The thread starts with the round's first save."""
+
+    def __init__(
+        self, context: RoundContext, connect: Callable[[], Store], answer: Callable[[SaveId, tuple[int, ...]], None]
+    ) -> None:
+        """answer: called with the writer of each shareable tensor, or with no writers if this rank writes them all."""
+        self._context = context
+        self._connect = connect
+        self._answer = answer
+        self._threads = StoreThreads()
+        self._lock = threading.Lock()
+        self._requests: SimpleQueue[Hashed | threading.Event | None] = SimpleQueue()
+        self._unanswered: set[SaveId] = set()
+        self._started = False
+        self._store: Any = None
+        self._last: SaveId | None = None
+        """The last save for which this rank read a plan."""
+        self._planned: deque[list[str]] = deque()
+        """The keys of the saves that this rank planned."""
+
+    def compare(self, hashed: Hashed) -> bool:
+        """Start the comparison for a save. Returns False, and never answers, if the save's round is over."""
+        save = hashed.save
+        with self._lock:
+            if self._threads.over.is_set() or (save.epoch, save.round) != (self._context.epoch, self._context.round):
+                return False
+            if hashed.checksums:
+                self._unanswered.add(save)
+            self._requests.put(hashed)
+            if not self._started:
+                self._threads.start(threading.Thread(target=self._run, name="perdure-replicas", daemon=True))
+                self._started = True
+        return True
+
+    def abstain(self, save: SaveId) -> None:
+        """Count this rank as present without any checksums."""
+        with self._context.atomic():
+            self.compare(Hashed(save, (), (), 0.0))
+
+    def linger(self) -> None:
+        """Wait briefly until all members have read the last plan. Without the store they would write duplicates."""
+        if self._last is not None:
+            done = threading.Event()
+            self._requests.put(done)
+            done.wait(LINGER_S)
+
+    def end(self) -> bool:
+        """Stop the thread; saves without a plan are written in full. Returns False if the thread is stuck."""
+        with self._lock:
+            self._threads.over.set()
+            unanswered, self._unanswered = self._unanswered, set()
+        for save in unanswered:
+            self._answer(save, ())
+        self._requests.put(None)
+        return self._threads.end()
+
+    # ---- in the thread ----------------------------------------------------------------------------------------
+
+    def _run(self) -> None:
+        while (request := self._requests.get()) is not None and not self._threads.over.is_set():
+            if isinstance(request, Hashed):
+                self._serve(request)
+                continue
+            with suppress(RuntimeError):
+                self._await_readers()
+            request.set()
+        self._store = None
+
+    def _serve(self, hashed: Hashed) -> None:
+        writers: tuple[int, ...] = ()
+        try:
+            self._store = self._store or self._threads.connect(self._connect, monotonic() + hashed.wait_s)
+            if self._store is not None:
+                writers = self._exchange(hashed)
+        except RuntimeError:  # the base class of all store errors
+            self._store = self._last = None
+        with self._lock:
+            wanted = hashed.save in self._unanswered
+            self._unanswered.discard(hashed.save)
+        if wanted:
+            self._answer(hashed.save, writers)
+
+    def _exchange(self, hashed: Hashed) -> tuple[int, ...]:
+        store, save = self._store, hashed.save
+        data = msgspec.msgpack.encode((hashed.checksums, hashed.sizes))
+        name = digest_of(data).hex()
+        if hashed.checksums:
+            if not store.check([_key(save, "list", name)]):
+                store.set(_key(save, "list", name), data)
+            store.append(_key(save, "members"), f"{self._context.rank}:{name} ")
+        if store.add(_key(save, "count"), 1) == self._context.world_size:
+            self._plan(save)
+        if not hashed.checksums:
+            return ()
+
+        def is_planned() -> bool:
+            return store.check([_key(save, "planned")])
+
+        if not self._poll(is_planned, hashed.wait_s, save):
+            self._plan(save)  # also for a cancelled save, because the planner deletes the keys later
+            if not self._poll(is_planned, hashed.wait_s, save):
+                return ()
+        plan = _key(save, "plan", name)
+        writers = msgspec.msgpack.decode(store.get(plan), type=tuple[int, ...]) if store.check([plan]) else ()
+        store.add(_key(save, "read"), 1)
+        self._last = save
+        return writers
+
+    def _plan(self, save: SaveId) -> None:
+        """Assign writers among the ranks that have registered so far, unless another rank is doing that."""
+        store = self._store
+        if self._threads.over.is_set() or store.add(_key(save, "planners"), 1) != 1:
+            return
+        members: dict[str, list[int]] = {}
+        if store.check([_key(save, "members")]):
+            for entry in store.get(_key(save, "members")).decode().split():
+                rank, _, name = entry.partition(":")
+                members.setdefault(name, []).append(int(rank))
+        lists = {name: _decode_list(store.get(_key(save, "list", name))) for name in sorted(members)}
+        for name, writers in assign(lists, members).items():
+            store.set(_key(save, "plan", name), msgspec.msgpack.encode(writers))
+        store.set(_key(save, "planned"), str(sum(map(len, members.values()))))
+        self._planned.append(_keys_of(save, members))
+        if len(self._planned) > KEPT_PLANS:
+            for key in self._planned.popleft():
+                store.delete_key(key)
+
+    def _await_readers(self) -> None:
+        store, save = self._store, self._last
+        if store is not None and save is not None and store.check([_key(save, "planned")]):
+            members = int(store.get(_key(save, "planned")))
+            self._poll(lambda: store.add(_key(save, "read"), 0) >= members, LINGER_S, save)
+
+    def _poll(self, is_done: Callable[[], bool], limit_s: float, save: SaveId) -> bool:
+        """Poll until `is_done()`. Returns False after `limit_s`, or if the save is cancelled or the round ends."""
+        until = monotonic() + limit_s
+        pause = max(FIRST_PAUSE_S, PAUSE_S_PER_RANK * self._context.world_size)
+        longest = max(pause, LONGEST_PAUSE_S)
+        while not self._threads.over.is_set():
+            if is_done():
+                return True
+            left = until - monotonic()
+            if left <= 0 or save in self._context.cancelled:
+                break
+            self._threads.over.wait(min(pause, left))
+            pause = min(pause * 1.25, longest)
+        return False
+
+
+def _key(save: SaveId, *parts: str) -> str:
+    return "/".join(("perdure/replicas", f"{save.step}-{save.epoch:x}-{save.round}", *parts))
+
+
+def _keys_of(save: SaveId, lists: Iterable[str]) -> list[str]:
+    """All keys of a save. `planned` comes first, so that no rank starts to read a plan that is being deleted."""
+    keys = [_key(save, each) for each in ("planned", "members", "count", "planners", "read")]
+    return keys + [_key(save, kind, name) for name in lists for kind in ("list", "plan")]
+
+
+def _decode_list(data: bytes) -> ChecksumList:
+    return msgspec.msgpack.decode(data, type=tuple[tuple[bytes, ...], tuple[int, ...]])

@@ -1,0 +1,123 @@
+"""What one shard contains: the parts of the staging image that are written, the values, and the sidecar.
+
+The image holds every plain tensor of the rank. Once the checksums have shown which of them another rank writes, the
+durable tier gets the image without those. The local tier gets the same, or with the `atomic` algorithm the same bytes
+followed by everything else. The durable file is therefore always a prefix of the local one, and can be copied from it.
+"""
+
+from collections.abc import Callable, Sequence
+
+from msgspec.structs import replace
+from xxhash import xxh3_128
+
+from ...protocol.checkpoints import Tier
+from ..format.folder_key import contents, seal
+from ..format.sidecar import VERSION, DataFile, Item, Sidecar, digest_of, encode_sidecar
+from .messages import UseLayout, Value, WriteSave
+
+ALIGNMENT = 64
+"""Of values in file 1."""
+
+Span = tuple[int, int]
+"""Start and end of a part of the image."""
+
+
+class ShardContents:
+    """Call `hash`, then optionally `assign`, before anything is written.
+
+    values: the bytes of file 1.
+    share_bytes: the size of file 0 on the durable tier.
+    """
+
+    def __init__(self, order: WriteSave, layout: UseLayout) -> None:
+        self._order = order
+        self._layout = layout
+        self.values, self._value_items = _lay_out_values(order.values)
+        self.share_bytes = layout.share_bytes
+        self._share = list(layout.items[: layout.share])
+        self._extra = list(layout.items[layout.share :])
+        self._share_spans: list[Span] = [(0, layout.share_bytes)]
+        self._extra_spans: list[Span] = [(layout.share_bytes, layout.size)]
+        self._writers = dict(zip(layout.held, layout.writers, strict=False))
+        self._held = list(layout.held)
+        self._checks: dict[str, bytes] = {}
+
+    def hash(self, image: memoryview, stop: Callable[[], bool]) -> tuple[tuple[bytes, ...], tuple[int, ...]]:
+        """Checksum all bytes of the items that need it. Return the checksums and sizes of the shareable items."""
+        items = self._share
+        for number in self._layout.hashed:
+            if stop():
+                return (), ()
+            item = items[number]
+            checksum = xxh3_128(repr((item.fqn, item.dtype, item.shape, item.offsets, item.sizes)).encode())
+            checksum.update(image[item.data_at : item.data_at + item.nbytes])
+            items[number] = replace(item, digest=checksum.digest())
+        shareable = [items[number] for number in self._layout.shareable]
+        return tuple(item.digest for item in shareable), tuple(item.length for item in shareable)
+
+    def assign(self, writers: Sequence[int]) -> None:
+        """Leave out the shareable items that other ranks write. writers: one rank for each shareable item."""
+        layout, rank = self._layout, self._order.rank
+        others = {number: writer for number, writer in zip(layout.shareable, writers, strict=True) if writer != rank}
+        items = self._share + self._extra
+        for number, writer in others.items():
+            item = items[number]
+            self._held.append(item.fqn)
+            self._writers[item.fqn], self._checks[item.fqn] = writer, item.digest
+        ends = [item.at for item in items[1:]] + [layout.size]
+        placed = [(item, (item.at, end)) for item, end in zip(items, ends, strict=True)]
+        share = [placed[number] for number in range(layout.share) if number not in others]
+        extra = [placed[number] for number in others] + placed[layout.share :] if layout.atomic else []
+        self._share, self._share_spans, self.share_bytes = _packed(share, 0)
+        self._extra, self._extra_spans, _ = _packed(extra, self.share_bytes)
+
+    def parts(self, image: memoryview, tier: Tier) -> list[memoryview]:
+        """Return the parts of the image that make up file 0 on `tier`."""
+        spans = self._share_spans + (self._extra_spans if tier is Tier.LOCAL else [])
+        return [image[start:end] for start, end in spans]
+
+    def sidecar(self, tier: Tier, key: bytes | None, files: tuple[DataFile, ...]) -> bytes:
+        """Return the encoded sidecar. key: seals the values, if they need that."""
+        order = self._order
+        extra = self._extra if tier is Tier.LOCAL else []
+        items = (*self._share, *self._value_items, *extra)
+        return encode_sidecar(
+            Sidecar(
+                version=VERSION,
+                save=order.save,
+                rank=order.rank,
+                world_size=order.world_size,
+                items=items,
+                files=files,
+                extra=len(extra),
+                held=tuple(self._held),
+                writers=tuple(self._writers.get(name, -1) for name in self._held),
+                checks=self._checks,
+                seal=seal(key, contents(order.save, order.rank, order.world_size, items)) if key is not None else b"",
+                function=order.function,
+                structure=self._layout.structure,
+            )
+        )
+
+
+def _packed(placed: Sequence[tuple[Item, Span]], at: int) -> tuple[list[Item], list[Span], int]:
+    """Place items back to back in a file, from offset `at`. Return them, their spans in the image, and the end."""
+    items: list[Item] = []
+    for item, (start, end) in placed:
+        items.append(replace(item, at=at, data_at=at + item.data_at - start))
+        at += end - start
+    return items, [span for _, span in placed], at
+
+
+def _lay_out_values(values: Sequence[Value]) -> tuple[bytes, tuple[Item, ...]]:
+    """Return the bytes of file 1 and its items."""
+    parts: list[bytes] = []
+    items: list[Item] = []
+    at = 0
+    for fqn, path, data in values:
+        length = len(data)
+        items.append(Item(fqn, path, (), None, (), "", None, 1, at, length, at, length, digest_of(data)))
+        gap = -length % ALIGNMENT
+        parts += (data, bytes(gap))
+        at += length + gap
+    return b"".join(parts), tuple(items)

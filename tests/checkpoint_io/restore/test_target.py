@@ -1,0 +1,291 @@
+"""State that is created lazily comes back as it was saved, and nothing that was saved is dropped silently."""
+
+import argparse
+import collections
+import dataclasses
+import itertools
+import types
+
+import pytest
+import torch
+import torch.distributed.checkpoint as dcp
+from torch import nn
+
+from perdure import checkpoint_io
+from perdure.checkpoint_io.restore.restore import StateMismatch
+
+from ..ranks import run_ranks
+
+
+@pytest.fixture(scope="module")
+def saved(tmp_path_factory):
+    """Saves a state with the real writer, and returns the checkpoint's path."""
+    root, numbers = tmp_path_factory.mktemp("checkpoints"), itertools.count()
+
+    def save(state):
+        path = root / str(next(numbers))
+        checkpoint_io.save(state, checkpoint_id=path)
+        return path
+
+    yield save
+    checkpoint_io.api.drop_in.close()
+
+
+class Holder:
+    def __init__(self, state):
+        self.state = state
+
+    def state_dict(self):
+        return self.state
+
+    def load_state_dict(self, state):
+        self.state.clear()  # as loaders do: the argument must not be this very dict
+        self.state = state
+
+
+class App:
+    def __init__(self, model, optimizer):
+        self.model, self.optimizer = model, optimizer
+
+    def state_dict(self):
+        return {"model": self.model.state_dict(), "optimizer": self.optimizer.state_dict()}
+
+    def load_state_dict(self, state):
+        self.model.load_state_dict(state["model"], strict=False)
+        self.optimizer.load_state_dict(state["optimizer"])
+
+
+def build(steps=0, layers=2, width=4):
+    torch.manual_seed(0)
+    model = nn.Sequential(*(nn.Linear(width, width) for _ in range(layers)), nn.BatchNorm1d(width))
+    optimizer = torch.optim.AdamW(model.parameters(), lr=0.1)
+    for _ in range(steps):
+        learn(model, optimizer)
+    return model, optimizer
+
+
+def learn(model, optimizer):
+    optimizer.zero_grad()
+    model(torch.arange(12.0).view(3, 4)).pow(3).sum().backward()
+    optimizer.step()
+
+
+def equal(one, other):
+    torch.testing.assert_close(one, other, rtol=0, atol=0)
+
+
+FORMS = {
+    "objects": lambda model, optimizer: {"model": model, "optimizer": optimizer},
+    "nested": lambda model, optimizer: {"parts": [model, {"optimizer": optimizer}]},
+    "wrapper": lambda model, optimizer: {"app": App(model, optimizer)},
+    "state dicts": lambda model, optimizer: {"model": model.state_dict(), "optimizer": optimizer.state_dict()},
+}
+
+
+@pytest.mark.filterwarnings("ignore:torch.distributed is disabled")
+@pytest.mark.parametrize(("form", "writer"), [*((form, "perdure") for form in FORMS), ("objects", "torch")])
+def test_a_fresh_optimizer_gets_its_moments(saved, tmp_path, form, writer):
+    trained, fresh = build(steps=3), build()
+    if writer == "torch":
+        dcp.save(FORMS[form](*trained), checkpoint_id=tmp_path)
+    state = FORMS[form](*fresh)
+    checkpoint_io.load(tmp_path if writer == "torch" else saved(FORMS[form](*trained)), state, trust=True)
+    if form == "state dicts":
+        fresh[1].load_state_dict(state["optimizer"])
+    for pair in (trained, fresh):
+        learn(*pair)
+    equal(fresh[0].state_dict(), trained[0].state_dict())
+    equal(fresh[1].state_dict()["state"], trained[1].state_dict()["state"])
+
+
+@pytest.mark.parametrize(
+    ("fresh", "later"),
+    [
+        ({"position": None}, {"position": {"file": 2, "rows": [{"at": 5}]}}),
+        ({"position": {"file": 0}}, {"position": None}),
+        ({"placeholder": torch.zeros(2)}, {"other": 1}),
+        ({"buffer": torch.zeros(0)}, {"buffer": torch.arange(6).view(2, 3)}),
+        ({"buffer": torch.zeros(2)}, {"buffer": torch.tensor([1e-60, 3], dtype=torch.float64)}),
+        ({"buffer": torch.zeros(1).expand(2)}, {"buffer": torch.tensor([1.0, 2.0])}),
+        ({"best": torch.zeros(1)}, {"best": 0.5}),
+        ({"queue": [torch.zeros(1)] * 3}, {"queue": [torch.ones(1)]}),
+        ({"queue": [torch.zeros(1)] * 2}, {"queue": [torch.ones(1), torch.full((1,), 2.0), {}]}),
+        ({}, {3: {}, "3.5": {(1, 2): torch.ones(1), None: [], True: 4}}),
+        ({"seen": {}}, {"seen": collections.Counter(a=2), "by": collections.defaultdict(list, b=[1])}),
+    ],
+)
+def test_an_object_gets_back_what_it_saved(saved, fresh, later):
+    holder = Holder(fresh)
+    checkpoint_io.load(saved({"holder": Holder(later)}), {"holder": holder})
+    assert repr(holder.state) == repr(later)
+
+
+def test_tied_tensors_stay_tied_when_they_are_created(saved):
+    tensor, holder = torch.ones(3), Holder({})
+    checkpoint_io.load(saved({"x": Holder({"a": tensor, "b": tensor, "c": tensor.clone()})}), {"x": holder})
+    assert holder.state["a"] is holder.state["b"] is not holder.state["c"]
+
+
+def test_tensors_that_are_tied_only_in_the_state_must_be_equal_in_the_checkpoint(saved):
+    tensor = torch.zeros(3)
+    checkpoint_io.load(saved({"a": torch.ones(3), "b": torch.ones(3)}), {"a": tensor, "b": tensor})
+    assert tensor.tolist() == [1, 1, 1]
+    with pytest.raises(StateMismatch, match="'a' and 'b' share memory"):
+        checkpoint_io.load(saved({"a": torch.ones(3), "b": torch.zeros(3)}), {"a": tensor, "b": tensor})
+
+
+def test_a_lazy_module_is_initialized_by_the_restore(saved):
+    trained, fresh = nn.LazyLinear(2), nn.LazyLinear(2)
+    with pytest.raises(TypeError, match="run a forward pass"):
+        saved({"model": trained})
+    trained(torch.ones(1, 3))
+    checkpoint_io.load(saved({"model": trained}), {"model": fresh})
+    equal(fresh.state_dict(), trained.state_dict())
+
+
+@pytest.mark.parametrize(
+    ("form", "change"),
+    [*itertools.product(["objects", "state dicts", "wrapper"], [{"layers": 1}, {"layers": 3}, {"width": 5}])],
+    ids=str,
+)
+def test_another_model_is_refused_before_anything_is_changed(saved, form, change):
+    model, optimizer = build(**change)
+    with pytest.raises(StateMismatch):
+        checkpoint_io.load(saved(FORMS[form](*build(steps=1))), FORMS[form](model, optimizer))
+    equal(model.state_dict(), build(**change)[0].state_dict())
+    assert not optimizer.state
+
+
+def test_saved_entries_inside_a_restored_part_are_added_or_refused(saved):
+    path = saved({"model": {"a": torch.ones(1), "b": torch.ones(1)}, "metrics": {"loss": 1.0, "best": 0.5}})
+    with pytest.raises(StateMismatch, match=r"'model\.b' is in the checkpoint but not in the state"):
+        checkpoint_io.load(path, {"model": {"a": torch.zeros(1)}})
+    state = {"metrics": {"loss": 0.0}}
+    checkpoint_io.load(path, state)
+    assert state == {"metrics": {"loss": 1.0, "best": 0.5}}, "and top-level parts may be left out"
+    state = {"model": {"a": torch.zeros(1)}}
+    checkpoint_io.load(state, checkpoint_id=path, planner=dcp.DefaultLoadPlanner(allow_partial_load=True))
+    equal(state, {"model": {"a": torch.ones(1)}})
+    state = {"model.a": torch.zeros(1)}
+    checkpoint_io.load(path, state)
+    equal(state, {"model.a": torch.ones(1)})
+
+
+def test_an_object_that_rejects_its_saved_state_is_a_mismatch(saved):
+    with pytest.raises(StateMismatch, match="'optimizer' rejects the state that it saved"):
+        checkpoint_io.load(saved({"optimizer": build(steps=1)[1]}), {"optimizer": build(layers=1)[1]})
+
+
+@dataclasses.dataclass
+class Bundle:
+    inside: object
+
+
+@pytest.mark.parametrize(
+    "hide",
+    [
+        Bundle,
+        lambda model: Bundle([model.weight.detach()]),
+        lambda model: types.SimpleNamespace(model=model),
+        lambda model: argparse.Namespace(weights=model.state_dict()),
+        lambda model: (model, 1),
+        lambda model: [1, (2, Bundle(model))],
+        lambda model: collections.deque([model]),
+        lambda model: Bundle(torch.Generator()),
+        lambda model: {model.weight: {"step": 1}},
+    ],
+)
+def test_an_object_that_hides_tensors_is_refused_at_the_first_save(saved, hide):
+    with pytest.raises(TypeError, match="'thing"):
+        saved({"thing": hide(nn.Linear(2, 2))})
+
+
+def test_tensors_in_tuples_and_generators_are_filled_in_place(saved):
+    def state_of(seed):
+        torch.manual_seed(seed)
+        model, generator = nn.Linear(2, 2), torch.Generator().manual_seed(seed)
+        return model, generator, {"pair": (model.weight, {"b": model.bias}, seed), "generator": generator}
+
+    model, generator, state = state_of(1)
+    fresh_model, fresh_generator, fresh = state_of(2)
+    path = saved(state)
+    checkpoint_io.load(path, fresh)
+    equal(fresh_model.state_dict(), model.state_dict())
+    equal(fresh_generator.get_state(), generator.get_state())
+    assert fresh["pair"][0] is fresh_model.weight
+    assert fresh["pair"][2] == 1
+    with pytest.raises(StateMismatch, match="'pair' contains tensors that do not fit"):
+        checkpoint_io.load(path, {"pair": (torch.zeros(3),)})
+
+
+SHARDED = """
+import sys, torch, torch.distributed as dist
+from torch.distributed.device_mesh import init_device_mesh
+from torch.distributed.fsdp import fully_shard
+from torch.distributed.tensor import DTensor, Shard
+from perdure import checkpoint_io
+from perdure.checkpoint_io.restore.restore import StateMismatch
+
+dist.init_process_group("gloo")
+rank, world, root = dist.get_rank(), dist.get_world_size(), sys.argv[1]
+
+class Wrapper:
+    def __init__(self, optimizer):
+        self.optimizer = optimizer
+    def state_dict(self):
+        return self.optimizer.state_dict()
+    def load_state_dict(self, state):
+        self.optimizer.load_state_dict(state)
+
+def train(steps, model=None, optimizer=None):
+    if model is None:
+        torch.manual_seed(0)
+        model = fully_shard(torch.nn.Sequential(torch.nn.Linear(4, 5), torch.nn.Linear(5, 1)))
+        optimizer = torch.optim.Adam(model.parameters(), lr=0.1)
+    for _ in range(steps):
+        optimizer.zero_grad()
+        model(torch.ones(2, 4)).square().sum().backward()
+        optimizer.step()
+    return model, optimizer
+
+def whole(model):
+    return [each.full_tensor() for each in model.parameters()]
+
+def expert(value):  # the same name on two meshes that hold different data
+    return DTensor.from_local(torch.full((2, 2), value), mesh, [Shard(0)])
+
+def stage(layers, value):  # pipeline stages have different names
+    return {"model": {f"layer{n}": torch.full((2, 2), value * n) for n in layers}}
+
+mesh = init_device_mesh("cpu", (2, world // 2), mesh_dim_names=("ep", "tp"))["tp"]
+if world == 4:
+    model, optimizer = train(2)
+    checkpoint_io.save({"model": model, "optimizer": optimizer}, checkpoint_id=root + "/fsdp")
+    checkpoint_io.save({"w": expert(float(rank // 2))}, checkpoint_id=root + "/experts")
+    checkpoint_io.save(stage([2 * rank, 2 * rank + 1], 1.0), checkpoint_id=root + "/stages")
+    checkpoint_io.load(root + "/experts", state := {"w": expert(-1.0)})
+    assert state["w"].to_local().unique().tolist() == [rank // 2]
+else:
+    try:
+        checkpoint_io.load(root + "/experts", {"w": DTensor.from_local(torch.zeros(4, 2), mesh, [Shard(0)])})
+    except StateMismatch as error:
+        assert "had different data under the same name" in str(error)
+    else:
+        raise AssertionError("experts of different groups were mixed")
+    layers = range(4 * rank, 4 * rank + 4)
+    checkpoint_io.load(root + "/stages", state := stage(layers, -1.0))
+    torch.testing.assert_close(state, stage(layers, 1.0))
+wanted = whole(train(3)[0])
+for wrap in (lambda optimizer: optimizer, Wrapper):
+    model, optimizer = train(0)
+    checkpoint_io.load(root + "/fsdp", {"model": model, "optimizer": wrap(optimizer)})
+    torch.testing.assert_close(whole(train(1, model, optimizer)[0]), wanted, rtol=0, atol=0 if world == 4 else 1e-6)
+dist.destroy_process_group()
+"""
+
+
+@pytest.mark.slow
+def test_sharded_state_in_the_same_world_and_in_a_smaller_one(tmp_path):
+    for world_size in (4, 2):
+        for ended in run_ranks(world_size, SHARDED, str(tmp_path)):
+            assert ended.code == 0, ended.stderr
