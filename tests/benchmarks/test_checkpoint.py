@@ -74,3 +74,11 @@ def test_both_sides_are_checked_for_torn_tensors(result: dict[str, Any]) -> None
         assert detail["torn"] == 0
         assert detail["tensors"] > 300
         assert detail["bytes"] == pytest.approx(8 << 20, rel=0.3)
+
+
+@pytest.mark.slow
+def test_replicas_are_written_once(tmp_path: Path) -> None:
+    done = run(tmp_path, "--json", "--quick", program="checkpoint_replicas.py")
+    rows = {row["metric"]: row for row in json.loads(done.stdout)["rows"]}
+    assert 4 <= rows["checkpoint size"]["ours"] < 4.5
+    assert rows["stall"]["ours"] > 0
