@@ -23,6 +23,7 @@ from perdure.protocol.messages.agent_rank import (
     Lingers,
     Raised,
     Ready,
+    Recovering,
     ToRank,
 )
 from perdure.protocol.messages.log_line import LogLine
@@ -56,6 +57,7 @@ class Rank:
         self.page = BeatPage.create()
         self.page.set_terms(settings, 1)
         self.notes: list[LogLine] = []
+        self.steps: list[Recovering] = []
         self.lingers: list[Lingers] = []
         self._decoder: msgspec.msgpack.Decoder[FromRank] = msgspec.msgpack.Decoder(FromRank)
         self._ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
@@ -88,7 +90,7 @@ class Rank:
         self._ours.send(msgspec.msgpack.encode(message))
 
     def receive(self, deadline_s: float = DEADLINE_S) -> FromRank:
-        """The next message that is neither a note nor about a process that is outside of its function."""
+        """Return the next message, other than those that `notes`, `lingers` and `steps` collect."""
         end = time.monotonic() + deadline_s
         while True:
             if not select.select([self._ours], [], [], max(end - time.monotonic(), 0))[0]:
@@ -102,6 +104,8 @@ class Rank:
                 self.notes.append(message)
             elif isinstance(message, Lingers):
                 self.lingers.append(message)
+            elif isinstance(message, Recovering):
+                self.steps.append(message)
             else:
                 return message
 

@@ -23,7 +23,7 @@ from ..collectives.devices import used_devices, uses_cuda
 from ..shared.beat_page import BeatPage
 from .interrupt import FunctionCall
 
-IN_DISTRIBUTED = "a call into torch.distributed that the abort should have ended"
+IN_DISTRIBUTED = "its call into torch.distributed"
 ON_GPU = "the GPU work that was queued before the abort"
 IN_NATIVE_CODE = "a call into native code that ignores the interrupt"
 

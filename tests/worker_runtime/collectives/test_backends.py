@@ -2,16 +2,17 @@
 
 import textwrap
 
+import msgspec
 import pytest
 
 from perdure.protocol.messages.agent_rank import Entered, Ready, Returned
 
-from ..harness import trainer
+from ..harness import NO_LIMITS, trainer
 
 SOURCE = """
     import ctypes
-    import perdure.worker_runtime.collectives.abort
-    perdure.worker_runtime.collectives.abort.STEP_LIMIT_S = 1.0
+    import perdure.worker_runtime.collectives.deadlines
+    perdure.worker_runtime.collectives.deadlines.BACKSTOP_MARGIN_S = 0.0
     libc = ctypes.CDLL(None)
 
     class Locked(dist._Work):
@@ -70,7 +71,8 @@ ROUNDS: list[tuple[list[str], list[str]]] = [
 
 @pytest.mark.slow
 def test_a_backend_is_aborted_by_its_own_abort_and_told_of_if_not() -> None:
-    with trainer(f"ROUNDS = {[kinds for kinds, _ in ROUNDS]}\n" + textwrap.dedent(SOURCE), torch=True) as rank:
+    source = f"ROUNDS = {[kinds for kinds, _ in ROUNDS]}\n" + textwrap.dedent(SOURCE)
+    with trainer(source, torch=True, settings=msgspec.structs.replace(NO_LIMITS, recovery_timeout=1.0)) as rank:
         ready = rank.expect(Ready, 100.0)
         for index, (_, told) in enumerate(ROUNDS):
             rank.enter(index, port=ready.port)
@@ -80,7 +82,9 @@ def test_a_backend_is_aborted_by_its_own_abort_and_told_of_if_not() -> None:
             notes = [note.text for note in rank.notes]
             assert len(notes) == bool(told), notes
             assert all(part in notes[0] for part in told), notes
+            assert any(step.failed for step in rank.steps) == bool(told), "the agent is asked to replace the process"
             rank.notes.clear()
+            rank.steps.clear()
         rank.enter(len(ROUNDS), port=ready.port)
         rank.expect(Entered)
         rank.expect(Returned)

@@ -20,7 +20,7 @@ from ....protocol.checkpoints import NO_ORDERS, DepotOrders, SaveReports
 from ....protocol.exit_codes import ExitCode
 from ....protocol.faults import DYING, Fault, FaultKind
 from ....protocol.host.signals import ECHO_S
-from ....protocol.messages.agent_rank import Exiting, Lingers, Ready, Recovering
+from ....protocol.messages.agent_rank import Entered, Exiting, Lingers, Ready, Recovering
 from ....protocol.messages.controller_agent import (
     Directive,
     ExitRecord,
@@ -44,7 +44,7 @@ from .hang import NEARLY, Limits, RankProgress, judge
 from .lingering import deadline, follow, hear_lingering, judge_lingering
 from .listening import FromLiving, hear
 from .positions import tell_position
-from .recovery import hear_step, judge_step, step_deadline, step_limit_s
+from .recovery import end_steps, hear_step, judge_step, step_deadline, step_limit_s
 from .slot import LocalSlot
 from .taking_over import Takeover
 
@@ -171,8 +171,8 @@ class AgentMachine:
         if isinstance(message, Recovering):
             hear_step(local, message, now)
             return self._judge_step(local, now)
-        if isinstance(message, Ready) and message.fault is not None and message.fault.kind is FaultKind.HEALTH_CHECK:
-            hear_step(local, Recovering("its exit after a failed health check"), now)
+        if isinstance(message, Ready | Entered):
+            end_steps(local, message, now)
         if isinstance(message, Ready) and local.killing:
             return []  # it came out too late, and must get no seat
         if local.state.plain and isinstance(message, Ready):
@@ -406,7 +406,7 @@ class AgentMachine:
                 local.spawned += gap_s
             if local.lingers is not None:
                 local.lingers.since += gap_s
-            local.recovering_since += gap_s
+            local.recovering_since = now
         if self._alone_since is not None:
             self._alone_since += gap_s
         self._takeover.excuse(gap_s)
@@ -435,7 +435,8 @@ class AgentMachine:
         wanted += [at for at in timers if at is not None]
         late = (deadline(local, self.settings.exit_timeout) for local in self.slots.values() if local.alive)
         wanted += [at for at in late if at is not None]
-        steps = (step_deadline(local, step_limit_s(self.settings, self.directive)) for local in self.slots.values())
+        step_s = step_limit_s(self.settings, self.directive)
+        steps = (step_deadline(local, step_s) for local in self.slots.values())
         wanted += [at for at in steps if at is not None]
         return min(wanted, default=None)
 

@@ -7,8 +7,8 @@ controller gets ranks below the one that ended the round, so a rank that is repl
 import msgspec
 
 from ....protocol.faults import RECOVERY_FAILED, Fault, FaultKind
-from ....protocol.messages.agent_rank import Recovering
-from ....protocol.messages.controller_agent import Directive, Report
+from ....protocol.messages.agent_rank import Entered, Ready, Recovering
+from ....protocol.messages.controller_agent import Directive, Report, Stage
 from ....protocol.messages.log_line import LogLine
 from ....protocol.settings import Settings
 from .actions import Action
@@ -25,10 +25,18 @@ def step_limit_s(settings: Settings, directive: Directive) -> float:
 
 
 def hear_step(local: LocalSlot, message: Recovering, now: float) -> None:
-    """Record the step that the process is in. A failure stands until the process is replaced."""
-    if local.recovering is None or not local.recovering.failed:
+    """Record the step that the process is in. A report that comes after the process has left its round is stale."""
+    if message.failed or local.stage is not Stage.GATE or local.entering is not None:
         local.recovering = message if message.step else None
         local.recovering_since = now - message.elapsed_s
+
+
+def end_steps(local: LocalSlot, message: Ready | Entered, now: float) -> None:
+    """The recovery is over, whatever the process reported last. After a failed health check it has yet to exit."""
+    fault = message.fault if isinstance(message, Ready) else None
+    is_unfit = fault is not None and fault.kind is FaultKind.HEALTH_CHECK
+    local.recovering = Recovering("its exit after a failed health check") if is_unfit else None
+    local.recovering_since = now
 
 
 def step_deadline(local: LocalSlot, limit: float) -> float | None:

@@ -1,0 +1,161 @@
+"""On simulated GPUs: health checks, CUDA graphs, and processes that cannot recover in place."""
+
+import pytest
+
+from ..simgpu import Machine
+
+TRAINER = """
+import torch, torch.distributed as dist
+kept = []
+
+@perdure.resilient
+def train(round):
+    tell("entered", round)
+    device = torch.device("cuda", round.local_rank)
+    if OPTION != "no set_device":
+        torch.cuda.set_device(device)
+    with round.section("setup"):
+        if OPTION == "connecting" and (round.index, round.rank) == (0, 1):
+            wait_said("fail", round)
+            raise ValueError("boom")
+        dist.init_process_group("nccl", device_id=device)
+    one = torch.ones(1, device=device)
+    if OPTION == "graph":
+        kept.append(torch.cuda.CUDAGraph())
+        with torch.cuda.graph(kept[-1]):
+            dist.all_reduce(torch.ones(1, device=device))
+    tell("connected", round)
+    for step in range(1, 100_000):
+        with round.section("step"):
+            if (round.index, round.rank) == (0, 1) and is_said("fail"):
+                if OPTION == "sticky":
+                    torch._assert_async(torch.zeros(1, device=device))
+                    one.item()
+                raise ValueError("boom")
+            flag = one * is_said("release")
+            dist.all_reduce(flag)
+            if flag.item():
+                return
+        time.sleep(0.02)
+
+train()
+"""
+
+
+@pytest.fixture
+def machine(tmp_path):
+    return Machine(tmp_path / "gpus", gpus=4)
+
+
+@pytest.fixture
+def train(launch, machine):
+    def start(option="", *, env=None, before="", **knobs):
+        source = f"OPTION = {option!r}\n{before}\n{TRAINER}"
+        return launch(source, env=machine.environment() | (env or {}), **knobs)
+
+    return start
+
+
+def recover(job):
+    """Make rank 1 fail. Returns the ranks of the next round, and those of the first whose processes are in it."""
+    before = job.wait_round(0)
+    job.say("fail")
+    after = job.wait_round(1, "connected", deadline_s=60)
+    assert job.finish() == 0
+    job.assert_rounds(2)
+    return after, {rank for rank, each in before.items() if each.key in {other.key for other in after.values()}}
+
+
+@pytest.mark.parametrize("fault", ["needs_reset", "link_down", "lost"])
+def test_only_the_slot_of_a_broken_gpu_is_left_out(train, machine, fault):
+    job = train(env={"CUDA_VISIBLE_DEVICES": "3,1,0"})
+    job.wait_round(0, "connected")
+    getattr(machine, fault)(0)
+    after, kept = recover(job)
+    assert (len(after), kept) == (2, {0, 1})
+    (line,) = job.log("slot_empty")
+    assert line["slot"] == "n0/2"
+
+
+def test_links_that_were_never_up_and_gpus_of_others_do_not_count(train, machine):
+    machine.link_down(1)
+    machine.needs_reset(3)
+    job = train("no set_device")
+    first = job.wait_round(0, "connected")
+    assert recover(job)[1] == {0, 1, 2}
+    for rank, each in first.items():
+        assert {call["gpu"] for call in machine.calls("context", pid=each.pid)} == {rank}
+        assert [call["gpu"] for call in machine.calls("nvml", pid=each.pid)] == [rank, rank]
+
+
+@pytest.mark.parametrize("checks", [True, False])
+def test_a_gpu_that_is_broken_at_the_start_gets_no_rank(train, machine, checks):
+    machine.needs_reset(1)
+    job = train(gpu_health_check=checks)
+    slots = {each.slot for each in job.wait_round(0, "connected").values()}
+    assert job.finish() == 0
+    assert slots == ({"n0/0", "n0/2"} if checks else {"n0/0", "n0/1", "n0/2"})
+    assert [machine.uuid(1) in line["text"] for line in job.log("slot_empty")] == [True] * checks
+
+
+def test_a_node_with_a_broken_gpu_is_replaced_by_a_spare_node(launch, machine):
+    machine.lost(1)
+    prefixes = {"n0": ["env", "CUDA_VISIBLE_DEVICES=0,1"], "n1": ["env", "CUDA_VISIBLE_DEVICES=2,3"]}
+    options = {"nodes": ("n0", "n1"), "prefixes": prefixes, "granularity": "node", "active_world_size": 2}
+    job = launch(f"OPTION = ''\n{TRAINER}", nproc=2, env=machine.environment(), **options)
+    assert {each.slot for each in job.wait_round(0, "connected").values()} == {"n1/0", "n1/1"}
+    assert job.finish() == 0
+
+
+def test_a_sticky_error_costs_the_process_and_not_the_slot(train):
+    job = train("sticky")
+    job.wait_round(0, "connected")
+    after, kept = recover(job)
+    assert (len(after), kept) == (3, {0, 2})
+
+
+def test_without_nvml_the_job_runs_and_warns_once(train):
+    job = train(before="sys.modules['pynvml'] = None", nproc=2)
+    job.wait_round(0, "connected")
+    assert recover(job)[1] == {0, 1}
+    (line,) = job.log("compatibility")
+    assert "pip install nvidia-ml-py" in line["text"]
+
+
+def test_a_graph_that_the_script_keeps_does_not_block_the_abort(train):
+    job = train("graph", nproc=2)
+    job.wait_round(0, "connected")
+    assert recover(job)[1] == {0, 1}
+
+
+def test_a_rank_whose_abort_hangs_is_replaced_and_not_blamed(train, machine):
+    job = train(recovery_timeout=3)
+    job.wait_round(0, "connected")
+    machine.abort_hangs(2)
+    assert recover(job)[1] == {0, 1}
+    assert job.log("recovered")[0]["rank"] == 1
+    assert "the abort of its communicators did not finish within 3 s" in job.log("killed")[0]["text"]
+
+
+@pytest.mark.parametrize(
+    ("abort", "why"),
+    [("None", "the GPU work that was queued"), ("1 / 0", "the abort of its communicators failed")],
+    ids=["has no effect", "raises"],
+)
+def test_a_rank_whose_abort_does_not_work_is_replaced(train, abort, why):
+    broken = f"""
+import torch
+if os.environ["PERDURE_SLOT"] == "n0/0":
+    torch.distributed.ProcessGroupNCCL.abort = lambda self: {abort}
+"""
+    job = train(before=broken, nproc=2, recovery_timeout=3)
+    job.wait_round(0, "connected")
+    assert recover(job)[1] == {1}
+    assert why in job.log("killed")[0]["text"]
+
+
+def test_a_rank_that_stays_in_the_initialisation_of_a_communicator_is_replaced(train, machine):
+    job = train("connecting", env={"TORCH_NCCL_USE_COMM_NONBLOCKING": "0"}, nproc=2, recovery_timeout=3)
+    job.wait_for(lambda: machine.calls("connect"), "rank 0 to connect")
+    assert recover(job)[1] == {1}
+    assert "(recovery_timeout)" in job.log("killed")[0]["text"]
