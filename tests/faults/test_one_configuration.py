@@ -83,7 +83,7 @@ SET: dict[str, Any] = {
     "non_persistent_local_ckpt_algo": "atomic",
     "replication": 1,
     "on_partial_checkpoint": "start_over",
-    "restart_mode": "process",
+    "restart_mode": "auto",
     "recovery_timeout": 33.0,
     "gpu_health_check": False,
 }
@@ -92,6 +92,7 @@ have: a step to resume from, and those without which others mean nothing."""
 
 AS_EVER = {
     "ckpt_step",
+    "restart_mode",
     "async_save",
     "exit_signal_handler",
     "straggler_detection",
