@@ -137,7 +137,7 @@ def test_each_counts_on_an_agent_and_a_rank_that_were_given_none(launch: Callabl
     """What a rank is told with its seat is the object that its agent acts on; some effects are looked at besides."""
     folders = {name: str(tmp_path / str(SET[name])) for name, knob in KNOBS.items() if knob.kind is KnobKind.FOLDER}
     wanted = {**SET, **folders}
-    given = {**wanted, "preload": "off"}
+    given = {**wanted, "preload": "off", "restart_mode": None}
     job = launch(TRAINER, nproc=1, nodes=("n0", "n1"), agent_options=["--soft-timeout", "17"], **given)
     for rank in (0, 1):
         assert job.wait_event("has", 60, rank=rank).more["settings"] == wanted
