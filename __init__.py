@@ -1,18 +1,34 @@
 """perdure keeps a distributed PyTorch job alive.
 
-This module is the public face and imports nothing heavy: the trainer's names are looked up on first use,
-so that the agent and the commands never import torch.
+The public names are imported on first use, so that the agent and the commands never import torch.
 """
 
+from importlib import import_module as _import_module
 from typing import TYPE_CHECKING, Any
 
 __version__ = "0.1.0"
 
 __all__ = [
+    "BadFormat",
+    "CannotReplay",
+    "ConfigurationError",
+    "InjectedFault",
+    "NotPublished",
     "NotSupervised",
+    "NotTrusted",
+    "PeerResultRejected",
+    "PerdureError",
+    "RepeatedSample",
+    "RestoreError",
+    "ResultRejected",
     "Round",
     "RoundInterrupted",
     "SeenSamples",
+    "StateMismatch",
+    "StepsDiffer",
+    "UnknownSection",
+    "Untrusted",
+    "ValuesDiffer",
     "__version__",
     "determinism_probe",
     "require",
@@ -20,7 +36,42 @@ __all__ = [
     "update_rms",
 ]
 
+_MODULES = {
+    "BadFormat": "checkpoint_io.format.sidecar",
+    "CannotReplay": "worker_runtime.results.replay",
+    "ConfigurationError": "protocol.settings_rules",
+    "InjectedFault": "worker_runtime.rank.chaos",
+    "NotPublished": "checkpoint_io.api.store_commit",
+    "NotSupervised": "worker_runtime",
+    "NotTrusted": "checkpoint_io.api.foreign",
+    "PeerResultRejected": "worker_runtime.results.agreement",
+    "PerdureError": "protocol.errors",
+    "RepeatedSample": "worker_runtime.results.samples",
+    "RestoreError": "checkpoint_io.restore.locate",
+    "ResultRejected": "worker_runtime.results.steps",
+    "Round": "worker_runtime",
+    "RoundInterrupted": "worker_runtime",
+    "SeenSamples": "worker_runtime",
+    "StateMismatch": "checkpoint_io.restore.plan",
+    "StepsDiffer": "worker_runtime.results.agreement",
+    "UnknownSection": "worker_runtime.rank.round",
+    "Untrusted": "checkpoint_io.restore.restore",
+    "ValuesDiffer": "worker_runtime.results.agreement",
+    "determinism_probe": "worker_runtime",
+    "require": "worker_runtime",
+    "resilient": "worker_runtime",
+    "update_rms": "worker_runtime",
+}
+
 if TYPE_CHECKING:
+    from perdure.checkpoint_io.api.foreign import NotTrusted
+    from perdure.checkpoint_io.api.store_commit import NotPublished
+    from perdure.checkpoint_io.format.sidecar import BadFormat
+    from perdure.checkpoint_io.restore.locate import RestoreError
+    from perdure.checkpoint_io.restore.plan import StateMismatch
+    from perdure.checkpoint_io.restore.restore import Untrusted
+    from perdure.protocol.errors import PerdureError
+    from perdure.protocol.settings_rules import ConfigurationError
     from perdure.worker_runtime import (
         NotSupervised,
         Round,
@@ -31,6 +82,12 @@ if TYPE_CHECKING:
         resilient,
         update_rms,
     )
+    from perdure.worker_runtime.rank.chaos import InjectedFault
+    from perdure.worker_runtime.rank.round import UnknownSection
+    from perdure.worker_runtime.results.agreement import PeerResultRejected, StepsDiffer, ValuesDiffer
+    from perdure.worker_runtime.results.replay import CannotReplay
+    from perdure.worker_runtime.results.samples import RepeatedSample
+    from perdure.worker_runtime.results.steps import ResultRejected
 
 
 def __dir__() -> list[str]:
@@ -38,8 +95,6 @@ def __dir__() -> list[str]:
 
 
 def __getattr__(name: str) -> Any:
-    if name in __all__:
-        import perdure.worker_runtime as runtime
-
-        return getattr(runtime, name)
+    if name in _MODULES:
+        return getattr(_import_module(f"perdure.{_MODULES[name]}"), name)
     raise AttributeError(f"module 'perdure' has no attribute {name!r}")

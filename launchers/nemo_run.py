@@ -22,11 +22,12 @@ from typing import Any
 
 import nemo_run as run
 
+from ..protocol.errors import PerdureError
 from ..protocol.settings import KNOBS
 from .batch_script import LAST, srun_function
 
 
-class UnsupportedJob(ValueError):
+class UnsupportedJob(PerdureError, ValueError):
     """perdure cannot run this job. The text says why and what to do."""
 
 

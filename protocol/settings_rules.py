@@ -11,6 +11,7 @@ from types import MappingProxyType
 
 import msgspec
 
+from .errors import PerdureError
 from .host.text import counted
 from .knobs import OFF, KnobKind, show
 from .settings import KNOBS, LOCAL, SAVE, Settings
@@ -36,7 +37,7 @@ class Violation(msgspec.Struct, frozen=True):
         return f"{self.given}\n      rule: {self.rule}\n      fix:  {self.fix}"
 
 
-class ConfigurationError(Exception):
+class ConfigurationError(PerdureError):
     """The configuration cannot be used. Nothing was started."""
 
     def __init__(self, violations: Iterable[Violation]) -> None:

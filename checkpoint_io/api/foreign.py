@@ -12,6 +12,7 @@ from typing import Any, cast
 import torch.distributed as dist
 from torch.distributed.checkpoint import default_planner, filesystem, state_dict_loader
 
+from ...protocol.errors import PerdureError
 from ..format.names import DCP_METADATA
 from ..format.structure import Node, Sharding, TensorNode, ValueNode, from_paths
 from ..restore.saved_state import SavedState, prefixes
@@ -23,7 +24,7 @@ _load_into: Any = vars(state_dict_loader)["_load_state_dict"]
 _TakeAll: Any = vars(default_planner)["_EmptyStateDictLoadPlanner"]
 
 
-class NotTrusted(PermissionError):
+class NotTrusted(PerdureError, PermissionError):
     """Reading the folder would run code out of it, and the caller did not say that it may."""
 
 

@@ -19,6 +19,7 @@ from typing import Any
 from torch.distributed import Store  # pyright: ignore[reportPrivateImportUsage]
 
 from ...protocol.checkpoints import Publish, SaveEvent, SaveId, SaveReport, Tier
+from ...protocol.errors import PerdureError
 from ...protocol.host.forking import BetweenForks
 from ..format.sidecar import Manifest, digest_of_save
 from ..state.store_threads import FIRST_PAUSE_S, LONGEST_PAUSE_S
@@ -28,7 +29,7 @@ HEARD_S = 5.0
 """For all ranks to have read that a save is published: the store may go with rank 0."""
 
 
-class NotPublished(OSError):
+class NotPublished(PerdureError, OSError):
     """Rank 0 has given the save up: it will never be published, and what is there of it may go."""
 
 

@@ -19,6 +19,7 @@ from typing import NamedTuple
 from msgspec import UNSET
 
 from ...protocol.checkpoints import Publish, SaveId
+from ...protocol.errors import PerdureError
 from ...protocol.host.files import NEW, delete_tree, new_file, remove_file, sync_folder, write_atomic
 from ..format.bundle import new_bundle
 from ..format.dcp_metadata import write_metadata
@@ -55,7 +56,7 @@ _ATTEMPTS = 5
 """Another publisher of the same save takes the folder away at most once; a sweep may take a temporary file."""
 
 
-class PublishFailed(Exception):
+class PublishFailed(PerdureError):
     """The save cannot be published, and trying again will not change that. Says why."""
 
 

@@ -13,6 +13,7 @@ import msgspec
 
 from ...protocol.checkpoints import SaveId
 from ...protocol.checkpoints import digest_of_save as digest_of_save  # read here by whoever reads the formats
+from ...protocol.errors import PerdureError
 
 VERSION = 2
 """The format that is written. In format 1, `Sidecar.checks` sampled three blocks of a tensor, replicas were left out
@@ -175,7 +176,7 @@ class Manifest(msgspec.Struct, frozen=True):
         return SaveId(self.step, self.epoch, self.round)
 
 
-class BadFormat(ValueError):
+class BadFormat(PerdureError, ValueError):
     """A sidecar or manifest that cannot be what it should be."""
 
 

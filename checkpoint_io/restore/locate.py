@@ -25,6 +25,7 @@ from typing import NamedTuple
 import torch
 
 from ...protocol.checkpoints import Resume, SaveEvent, SaveId, SaveReport, ShardPlace, Tier
+from ...protocol.errors import PerdureError
 from ..folder.catalog import mark_bad, read_manifest
 from ..format.bundle import Bundle, NoBundle
 from ..format.folder_key import NoKey, contents_of, is_seal, read_keys
@@ -75,7 +76,7 @@ class Unreadable(BadShard):
     """The file system failed: another time it may be good."""
 
 
-class RestoreError(RuntimeError):
+class RestoreError(PerdureError, RuntimeError):
     """The state could not be restored from this save: what was tried, shard by shard, is in the text."""
 
     def __init__(self, save: SaveId, reasons: list[str]) -> None:

@@ -21,6 +21,7 @@ from torch import Tensor
 from torch.distributed.device_mesh import DeviceMesh
 from torch.nn.parameter import is_lazy
 
+from ...protocol.errors import PerdureError
 from .dtensors import is_dtensor, is_dtensor_class
 
 Path = tuple[str | int, ...]
@@ -31,7 +32,7 @@ _HIGH = 1 << 40
 _LEAVES = frozenset({int, float, bool, complex, str, bytes, type(None), torch.dtype, torch.device, torch.Size})
 
 
-class Uninitialized(TypeError):
+class Uninitialized(PerdureError, TypeError):
     """The state has a parameter or buffer of a lazy module that has not run yet."""
 
 

@@ -7,11 +7,12 @@ from collections.abc import Callable
 from typing import Any, NoReturn
 
 from ...protocol.chaos import ChaosKind, PlannedFault
+from ...protocol.errors import PerdureError
 
 EXIT_CODE = 3
 
 
-class InjectedFault(RuntimeError):
+class InjectedFault(PerdureError, RuntimeError):
     """Raised on purpose."""
 
 

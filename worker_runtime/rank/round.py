@@ -15,6 +15,7 @@ from time import monotonic_ns
 from typing import TYPE_CHECKING, SupportsIndex, TypeVar
 
 from ...protocol.checkpoints import Resume
+from ...protocol.errors import PerdureError
 from ...protocol.knobs import limits_of
 from ...protocol.settings import Settings
 from ..shared.beat_page import (
@@ -53,7 +54,7 @@ WAIT_LIMIT_S = 86_400.0
 """Longer than any wait until the last step of an orderly stop is agreed on."""
 
 
-class UnknownSection(ValueError):
+class UnknownSection(PerdureError, ValueError):
     """A section without a limit. No retry helps: the program or the configuration is to be changed."""
 
 

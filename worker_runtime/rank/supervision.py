@@ -12,6 +12,7 @@ from collections.abc import Callable, Mapping
 from contextlib import suppress
 from typing import NoReturn
 
+from ...protocol.errors import PerdureError
 from ...protocol.names import Slot
 from ..shared import death_watch, stacks
 from ..shared.beat_page import W_STACKS, W_STACKS_FILE, BeatPage
@@ -20,7 +21,7 @@ from .exit_watch import ExitWatch, at_exit, hear_exits
 FIX = "start it with `perdure run -- python YOUR_SCRIPT`"
 
 
-class NotSupervised(RuntimeError):
+class NotSupervised(PerdureError, RuntimeError):
     """No agent supervises this process, so nothing would restart it."""
 
 

@@ -8,6 +8,7 @@ import torch
 import torch.distributed as dist
 from xxhash import xxh3_64_intdigest
 
+from ...protocol.errors import PerdureError
 from ...protocol.host.text import counted
 from .device import collective_device
 
@@ -28,15 +29,15 @@ class Greatest:
         return self.first == self.last
 
 
-class StepsDiffer(RuntimeError):
+class StepsDiffer(PerdureError, RuntimeError):
     """This rank runs another step than most ranks of its round."""
 
 
-class ValuesDiffer(RuntimeError):
+class ValuesDiffer(PerdureError, RuntimeError):
     """What has to be the same on all ranks is something else on this one than on most."""
 
 
-class PeerResultRejected(RuntimeError):
+class PeerResultRejected(PerdureError, RuntimeError):
     """Another rank cannot go on with a result, so this one cannot either."""
 
 

@@ -13,6 +13,7 @@ import torch
 import xxhash
 from torch import Tensor, nn
 
+from ...protocol.errors import PerdureError
 from .device import gpus_of
 from .signature import signature
 
@@ -26,7 +27,7 @@ SUMMED = "main_grad"
 """Where Megatron-LM and Transformer Engine add up the gradients of a parameter."""
 
 
-class CannotReplay(TypeError):
+class CannotReplay(PerdureError, TypeError):
     """The step cannot run again from the same: the program is to be changed. The text says how."""
 
 

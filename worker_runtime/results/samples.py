@@ -13,13 +13,15 @@ from collections.abc import Iterable, Mapping
 from operator import index
 from typing import Any, SupportsIndex, cast
 
+from ...protocol.errors import PerdureError
+
 KEPT = 1024
 """Samples at each end of what a rank has seen in an epoch."""
 
 MEND = "save and restore the state of the data loader with the model"
 
 
-class RepeatedSample(RuntimeError):
+class RepeatedSample(PerdureError, RuntimeError):
     """The data do not go on where the checkpoint was saved. No retry helps: the program is to be changed."""
 
 

@@ -24,6 +24,7 @@ import torch
 from torch import Tensor, nn
 
 from ...protocol.checked_step import OUTCOME, CheckedStep, Rejection
+from ...protocol.errors import PerdureError
 from . import early_optimizer
 from .agreement import PeerResultRejected, any_rank_in
 from .baseline import Baseline
@@ -61,7 +62,7 @@ class Restorable(Protocol):
     def restore(self) -> None: ...
 
 
-class ResultRejected(RuntimeError):
+class ResultRejected(PerdureError, RuntimeError):
     """A result of this rank was rejected, and again when its step ran again."""
 
 

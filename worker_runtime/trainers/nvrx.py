@@ -16,6 +16,7 @@ from threading import get_ident, main_thread
 from time import monotonic_ns
 from typing import Any
 
+from ...protocol.errors import PerdureError
 from ..collectives.wait_probe import WaitProbe
 from ..rank.supervision import NotSupervised, supervision
 from ..shared.beat_page import (
@@ -49,7 +50,7 @@ NO_PAGE = -2
 _logger = logging.getLogger("RankMonitorClient")
 
 
-class RankMonitorClientError(Exception):
+class RankMonitorClientError(PerdureError):
     """A call that cannot be obeyed. The text says why."""
 
 

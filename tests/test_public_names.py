@@ -1,0 +1,32 @@
+"""The names that users import from `perdure`, and `python -m perdure`."""
+
+import subprocess
+import sys
+
+import pytest
+
+import perdure
+
+
+def test_every_exported_exception_is_a_perdure_error_except_the_interrupt():
+    exported = {name: getattr(perdure, name) for name in perdure.__all__}
+    errors = {name for name, each in exported.items() if isinstance(each, type) and issubclass(each, BaseException)}
+    assert {"RestoreError", "StateMismatch", "ConfigurationError", "ResultRejected"} <= errors
+    assert {name for name in errors if not issubclass(exported[name], perdure.PerdureError)} == {"RoundInterrupted"}
+
+
+@pytest.mark.parametrize(
+    ("name", "base"),
+    [("RestoreError", RuntimeError), ("BadFormat", ValueError), ("NotPublished", OSError), ("CannotReplay", TypeError)],
+)
+def test_exceptions_keep_their_built_in_base(name, base):
+    assert issubclass(getattr(perdure, name), base)
+
+
+def test_the_package_runs_as_a_module(tmp_path):
+    def run(*words):
+        command = [sys.executable, "-m", "perdure", *words]
+        return subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=300)
+
+    assert run("--version").stdout == f"perdure {perdure.__version__}\n"
+    assert run("run", "--no-such-option").returncode == 78
