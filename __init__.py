@@ -70,8 +70,8 @@ if TYPE_CHECKING:
     from perdure.checkpoint_io.restore.locate import RestoreError
     from perdure.checkpoint_io.restore.plan import StateMismatch
     from perdure.checkpoint_io.restore.restore import Untrusted
+    from perdure.protocol.config.rules import ConfigurationError
     from perdure.protocol.errors import PerdureError
-    from perdure.protocol.settings_rules import ConfigurationError
     from perdure.worker_runtime import (
         NotSupervised,
         Round,
@@ -85,8 +85,8 @@ if TYPE_CHECKING:
     from perdure.worker_runtime.rank.chaos import InjectedFault
     from perdure.worker_runtime.rank.round import UnknownSection
     from perdure.worker_runtime.results.agreement import PeerResultRejected, StepsDiffer, ValuesDiffer
-    from perdure.worker_runtime.results.replay import CannotReplay
     from perdure.worker_runtime.results.samples import RepeatedSample
+    from perdure.worker_runtime.results.step_snapshot import CannotReplay
     from perdure.worker_runtime.results.steps import ResultRejected
 
 

@@ -13,7 +13,7 @@ from typing import Any
 from crowd import Crowd
 from harness import Row, argument_parser, parse_options, progress, report
 
-from perdure.bin.controller_command import COLLECT_AFTER
+from perdure.bin.launch.controller_command import COLLECT_AFTER
 
 AIM_MS, AIM_RANKS = 15.0, 10_240
 """The target time and the job size that it applies to. The target scales linearly with the size."""

@@ -15,7 +15,7 @@ from crowd import Crowd
 from harness import Row, argument_parser, parse_options, progress, report
 from msgspec.structs import replace
 
-from perdure.bin.controller_command import COLLECT_AFTER
+from perdure.bin.launch.controller_command import COLLECT_AFTER
 from perdure.controller.core.state.events import (
     Attached,
     Beaten,
@@ -31,7 +31,7 @@ from perdure.controller.core.state.phase import JobPhase
 from perdure.protocol.checkpoints import SaveEvent, SaveId, SaveReport, Tier
 from perdure.protocol.faults import Fault, FaultKind
 from perdure.protocol.messages.controller_agent import ExitRecord, RankBeat, Stage
-from perdure.protocol.position import Operation, Position
+from perdure.protocol.reports.position import Operation, Position
 from perdure.protocol.settings import Settings
 
 PER_AGENT = 8

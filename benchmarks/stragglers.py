@@ -20,8 +20,8 @@ from crowd import Crowd
 from harness import Row, argument_parser, parse_options, progress, report
 
 from perdure.controller.core.stragglers.search import StragglerSearch
+from perdure.protocol.reports.step_times import StepTimes
 from perdure.protocol.settings import Settings
-from perdure.protocol.step_times import StepTimes
 from perdure.worker_runtime.collectives.hooks import TorchHooks
 from perdure.worker_runtime.collectives.waits import Waits
 from perdure.worker_runtime.shared.beat_page import BeatPage

@@ -31,8 +31,8 @@ from typing import Any
 
 import msgspec
 
-from ..protocol.chaos import LASTING, OF_STEPS, Change, ChaosKind, PlannedFault, Recurrence
-from ..protocol.knobs import seconds_of
+from ..protocol.config.knobs import seconds_of
+from ..protocol.control.chaos import LASTING, OF_STEPS, Change, ChaosKind, PlannedFault, Recurrence
 
 LASTS_S = 10.0
 """How long a fault lasts that is over after a while, unless the plan says it."""

@@ -14,12 +14,12 @@ from typing import Any, cast
 
 import msgspec
 
+from ..protocol.config.knobs import Knob, KnobKind, Unusable, Value, parse, show
+from ..protocol.config.rules import ConfigurationError, Violation, violations
 from ..protocol.host.folder_trial import TRIAL_S, try_folder, within
 from ..protocol.host.text import plural
-from ..protocol.knobs import Knob, KnobKind, Unusable, Value, parse, show
 from ..protocol.messages.controller_agent import Given
 from ..protocol.settings import KNOBS, REFUSED, Settings
-from ..protocol.settings_rules import ConfigurationError, Violation, violations
 from .options import nearest
 
 FILE_NAME = "perdure.toml"

@@ -32,6 +32,12 @@ COMMANDS = {
     "chaos": "break a running job on purpose, by a plan, and tell what came of it",
     "checkpoints": "list the checkpoints of a job, verify them, delete old ones, or copy one out",
 }
+MODULES = {
+    "inspect": "inspect_command",
+    **{name: f"{name}.{name}_command" for name in ("checkpoints", "doctor", "selftest")},
+    **{name: f"launch.{name}_command" for name in ("run", "controller", "slurm")},
+    **{name: f"control.{name}_command" for name in ("stop", "drain", "reload", "grow", "chaos")},
+}
 
 
 class Command(Protocol):
@@ -46,7 +52,7 @@ def load(name: str) -> Command:
     collects = gc.isenabled()
     gc.disable()
     try:
-        return cast(Command, importlib.import_module(f"{__package__}.{name}_command"))
+        return cast(Command, importlib.import_module(f"{__package__}.{MODULES[name]}"))
     finally:
         if collects:
             gc.enable()
@@ -101,7 +107,7 @@ def _run(argv: Sequence[str] | None) -> int:
     args, unknown = parser.parse_known_args(words)
     if unknown:
         (parsers[chosen] if chosen else parser).refuse(unknown, words)
-    from ..protocol.settings_rules import ConfigurationError  # not before the signal handlers are installed
+    from ..protocol.config.rules import ConfigurationError  # not before the signal handlers are installed
 
     try:
         return load(args.command).main(args)

@@ -25,14 +25,15 @@ from dataclasses import dataclass, field
 
 import trio
 
-from ..protocol.chaos import ChaosPlan
 from ..protocol.checkpoints import JobIdentity
-from ..protocol.endpoint import Endpoint, EndpointError
+from ..protocol.config.section_limits import LearnedLimits
+from ..protocol.control.chaos import ChaosPlan
+from ..protocol.control.operator_request import OperatorRequest
+from ..protocol.control.signal_task import hear_signals
 from ..protocol.exit_codes import code_of_signal
 from ..protocol.host.process_id import this_process
 from ..protocol.host.signals import WARNINGS, ending_signals
 from ..protocol.host.text import counted
-from ..protocol.keys import JobKeys
 from ..protocol.messages.codec import (
     BadMessage,
     Envelope,
@@ -60,12 +61,11 @@ from ..protocol.messages.controller_agent import (
     Welcome,
 )
 from ..protocol.messages.log_line import LogLine
-from ..protocol.model_hash import HashedParameters, ModelHash
 from ..protocol.names import AgentName, Slot
-from ..protocol.operator_request import OperatorRequest
-from ..protocol.section_limits import LearnedLimits
+from ..protocol.reports.model_hash import HashedParameters, ModelHash
+from ..protocol.run_files.endpoint import Endpoint, EndpointError
+from ..protocol.run_files.keys import JobKeys
 from ..protocol.settings import Settings
-from ..protocol.signal_task import hear_signals
 from ..protocol.transport.monitored_socket import BATCH
 from ..protocol.transport.router import AuthenticatedRouter
 from ..protocol.transport.trio_socket import UnknownPeer

@@ -11,8 +11,8 @@ from typing import Annotated, Literal
 
 import msgspec
 
-from .knobs import OFF as OFF
-from .knobs import Knob, KnobKind, knobs_of
+from .config.knobs import OFF as OFF
+from .config.knobs import Knob, KnobKind, knobs_of
 
 SAVE, LOCAL = "save", "non_persistent_local_ckpt_dir"
 """The knobs that name a folder for checkpoints: of the durable tier, and of the local one."""

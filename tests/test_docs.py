@@ -11,8 +11,8 @@ from pathlib import Path
 import pytest
 
 import perdure
+from perdure.protocol.config.knobs import show
 from perdure.protocol.exit_codes import ExitCode
-from perdure.protocol.knobs import show
 from perdure.protocol.settings import KNOBS, REFUSED
 
 ROOT = Path(__file__).resolve().parent.parent

@@ -34,8 +34,8 @@ from perdure.worker_runtime.agent.processes import fork_child, reaper
 
 LIGHT = (
     "perdure.bin.main",
-    "perdure.bin.controller_command",
-    "perdure.bin.run_command",
+    "perdure.bin.launch.controller_command",
+    "perdure.bin.launch.run_command",
     "perdure.checkpoint_io.depot.process",
     "perdure.checkpoint_io.fetch.process",
     "perdure.controller.service",

@@ -27,10 +27,8 @@ import zmq.backend
 from events import Events
 from msgspec.structs import replace
 
-from perdure.protocol.endpoint import Endpoint
 from perdure.protocol.faults import Fault, FaultKind
 from perdure.protocol.host.process_id import ProcessId
-from perdure.protocol.keys import JobKeys, load_keys
 from perdure.protocol.messages.codec import decode_from_controller, encode_body, pack, unpack
 from perdure.protocol.messages.controller_agent import (
     PROTOCOL_VERSION,
@@ -52,7 +50,9 @@ from perdure.protocol.messages.controller_agent import (
     abridged,
 )
 from perdure.protocol.names import AgentName, slot_name
-from perdure.protocol.step_times import StepTimes
+from perdure.protocol.reports.step_times import StepTimes
+from perdure.protocol.run_files.endpoint import Endpoint
+from perdure.protocol.run_files.keys import JobKeys, load_keys
 from perdure.protocol.transport.beat_times import until_next_beat_s
 from perdure.protocol.transport.delivery import ReceiveWindow, ReliableQueue
 from perdure.protocol.transport.listener import ensure_descriptors

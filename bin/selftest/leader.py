@@ -10,7 +10,7 @@ from pathlib import Path
 
 import msgspec
 
-from ...protocol.verdict import JobEnd
+from ...protocol.run_files.verdict import JobEnd
 from ...worker_runtime.selftest.cases import SelftestCase, SelftestJob
 from ...worker_runtime.selftest.records import LOG_NAME, RECORDS_NAME, JsonLines, LoggedEvent, RoundRecord
 from .judging import CaseResult, judge_case

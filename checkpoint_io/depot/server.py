@@ -14,8 +14,8 @@ from pathlib import Path
 
 import trio
 
-from ...protocol.keys import JobKeys
 from ...protocol.messages.agent_depot import SIDECAR, WINDOW, BadFrame, No, Piece, Read, decode_read, encode
+from ...protocol.run_files.keys import JobKeys
 from ...protocol.transport.router import AuthenticatedRouter
 from ...protocol.transport.trio_socket import UnknownPeer
 from ...protocol.transport.wire import Disconnected, Received

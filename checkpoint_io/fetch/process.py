@@ -24,9 +24,7 @@ import xxhash
 import zmq
 
 from ...protocol.checkpoints import SaveId
-from ...protocol.endpoint import Endpoint, EndpointError
 from ...protocol.host.files import sync_folder, write_all
-from ...protocol.keys import JobKeys, KeysError, keys_from_environment, load_keys
 from ...protocol.messages.agent_depot import (
     FILE_LIMIT,
     READ_LIMIT,
@@ -40,6 +38,8 @@ from ...protocol.messages.agent_depot import (
     decode_reply,
     encode,
 )
+from ...protocol.run_files.endpoint import Endpoint, EndpointError
+from ...protocol.run_files.keys import JobKeys, KeysError, keys_from_environment, load_keys
 from ...protocol.transport.wire import new_context, parse_monitor_event, ping_peer, set_common_options
 from ..format.names import data_name, local_name, local_save, sidecar_name
 from ..format.sidecar import CHUNK, BadFormat, DataFile, Sidecar, decode_sidecar, digest_of

@@ -1,7 +1,7 @@
 """The job: events in, commands out.
 
 Rules:
-1. An event is first written into the state (`agents/`, `saves/`). Then the rules of the present phase (`rounds/`)
+1. An event is first written into the state (`agents/`, `saves/`). Then the rules of the present phase (`phases/`)
    decide on that state until nothing moves. No rule sees the event itself, so reports may come in any order, twice, or
    late.
 2. Only `JobState.move` changes the phase; the arrows are the table in `state/phase.py`.
@@ -18,27 +18,29 @@ from collections.abc import Callable
 from math import inf
 
 from .agents import directives, intake, links
-from .rounds import (
+from .phases import (
     aborting,
+    ending,
+    failover,
+    forming,
+    operator_requests,
+    planning,
+    reconfiguring,
+    released,
+    running,
+    straggler_actions,
+)
+from .policies import (
     chaos,
     deaths,
-    disputes,
-    ending,
-    forming,
     hangs,
     learned_limits,
-    operating,
-    planned,
-    planning,
+    output_timeout,
     preview,
-    released,
     replacing,
-    running,
-    silence,
+    replica_mismatch,
     stopping,
     stragglers,
-    swapping,
-    takeover,
 )
 from .saves import copies, folders, ledger, passing
 from .state.commands import Command
@@ -68,7 +70,7 @@ from .state.job_state import JobState
 from .state.phase import JobPhase, Timer
 
 HANDLERS: dict[type[Event], Callable[..., None]] = {
-    Opened: takeover.opened,
+    Opened: failover.opened,
     Attached: links.attached,
     Reported: intake.reported,
     LinkLost: links.lost,
@@ -77,14 +79,14 @@ HANDLERS: dict[type[Event], Callable[..., None]] = {
     SavesReported: ledger.saved,
     Stocked: ledger.stocked,
     FoldersUnwritable: folders.unwritable,
-    Beaten: silence.beaten,
+    Beaten: output_timeout.beaten,
     Planned: chaos.planned,
-    OperatorAsked: operating.asked,
+    OperatorAsked: operator_requests.asked,
     Missed: chaos.missed,
     StepWronged: chaos.wronged,
     TimesReported: learned_limits.reported,
     StragglersSought: stragglers.sought,
-    ReplicasCompared: disputes.compared,
+    ReplicasCompared: replica_mismatch.compared,
     StopAsked: stopping.asked,
     Tick: links.tick,
 }
@@ -109,10 +111,10 @@ RULES: dict[JobPhase, tuple[tuple[Timer | None, Rule], ...]] = {
         (None, running.all_have_entered),
         (Timer.ENTRY, running.some_do_not_enter),
         (None, running.the_first_returns),
-        (None, planned.a_save_will_do),
-        (Timer.GRACE, planned.some_do_not_leave),
-        (None, silence.nobody_prints),
-        (None, swapping.a_straggler_leaves),
+        (None, reconfiguring.a_save_will_do),
+        (Timer.GRACE, reconfiguring.some_do_not_leave),
+        (None, output_timeout.nobody_prints),
+        (None, straggler_actions.a_straggler_leaves),
     ),
     JobPhase.COMPLETING: (
         (Timer.LOCATE, hangs.some_do_not_tell),
@@ -120,8 +122,8 @@ RULES: dict[JobPhase, tuple[tuple[Timer | None, Rule], ...]] = {
         (None, running.all_have_entered),
         (None, running.all_have_returned),
         (Timer.COMPLETION, running.some_do_not_return),
-        (Timer.GRACE, planned.some_do_not_leave),
-        (None, silence.nobody_prints),
+        (Timer.GRACE, reconfiguring.some_do_not_leave),
+        (None, output_timeout.nobody_prints),
     ),
     JobPhase.RELEASED: (
         (None, released.all_have_exited),
@@ -173,4 +175,4 @@ class Job:
     def wants_beats(self) -> bool:
         """Whether it matters just now how far ranks have come."""
         job = self.state
-        return passing.wants_beats(job) or silence.wants_beats(job) or job.chaos.watched_step >= 0
+        return passing.wants_beats(job) or output_timeout.wants_beats(job) or job.chaos.watched_step >= 0

@@ -11,8 +11,8 @@ from pathlib import Path
 
 import msgspec
 
+from ...protocol.config.section_limits import LearnedLimits
 from ...protocol.host.files import rename_durably, sync_folder, write_atomic
-from ...protocol.section_limits import LearnedLimits
 
 NAME = "ft_state.json"
 MAX_ENTRIES = 32

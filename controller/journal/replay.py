@@ -8,7 +8,7 @@ import trio
 
 from ...protocol.exit_codes import ExitCode
 from ...protocol.host.text import counted
-from ...protocol.verdict import JobEnd
+from ...protocol.run_files.verdict import JobEnd
 from ..core.job import Job
 from ..core.state.commands import Command
 from ..core.state.events import Event, JournalEntry

@@ -21,7 +21,7 @@ import msgspec
 from ...protocol.exit_codes import ExitCode
 from ...protocol.host.files import remove_file, rename_durably, sync_folder, write_atomic
 from ...protocol.host.folder_trial import TRIAL, TRIAL_S, try_folder, within
-from ...protocol.verdict import JobEnd
+from ...protocol.run_files.verdict import JobEnd
 from ..log.logbook import READABLE_NAME, STRUCTURED_NAME
 from .journal import JournalError, read_header
 

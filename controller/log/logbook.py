@@ -12,8 +12,8 @@ from typing import Any, TextIO
 
 import msgspec
 
+from ...protocol.config.timeout_advice import with_advice
 from ...protocol.host.text import counted
-from ...protocol.timeout_advice import with_advice
 from .lines import LogRecord, readable, structured
 from .outputs import LogFile, Output, target_of
 

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 
 import msgspec
 
-from ...protocol.chaos import OF_NODES, OF_STEPS, ChaosKind
+from ...protocol.control.chaos import OF_NODES, OF_STEPS, ChaosKind
 from ...protocol.faults import FaultKind
 from ...protocol.host.text import counted
 from ..core.state import wording
@@ -15,7 +15,7 @@ from ..core.state.blame import Finding
 from .story import Chapter, JobStory, Said
 
 INJECTION_EVENT = "chaos"
-"""Log event that records a fault injection; see `controller/core/rounds/chaos.py`."""
+"""Log event that records a fault injection; see `controller/core/policies/chaos.py`."""
 
 BAD_CHECKPOINT_EVENTS = ("bad_save", "struck")
 """Log events that report an unusable checkpoint."""

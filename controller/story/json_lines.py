@@ -5,7 +5,7 @@ from typing import Any
 
 import msgspec
 
-from ...protocol.timeout_advice import advice_for
+from ...protocol.config.timeout_advice import advice_for
 from ..core.state import wording
 from ..core.state.blame import Finding
 from .checkpoints import published, resume_record

@@ -10,14 +10,14 @@ from typing import TypeVar
 
 import msgspec
 
+from ...protocol.config.knobs import show
+from ...protocol.config.timeout_advice import advice_for, with_advice
 from ...protocol.exit_codes import ExitCode
 from ...protocol.faults import Fault, FaultKind
 from ...protocol.host.text import counted, signal_name
-from ...protocol.knobs import show
 from ...protocol.messages.controller_agent import ExitRecord
 from ...protocol.settings import KNOBS, Settings
-from ...protocol.timeout_advice import advice_for, with_advice
-from ..core.rounds.story import blamed
+from ..core.policies.round_summary import blamed
 from ..core.state import wording
 from ..core.state.blame import Blame, Finding
 from ..core.state.round import RoundState

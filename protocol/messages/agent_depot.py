@@ -28,7 +28,7 @@ from ..checkpoints import (
 )
 from ..host.process_id import ProcessId
 from ..host.text import clean
-from ..keys import JobKeys
+from ..run_files.keys import JobKeys
 from .log_line import LogLine
 
 FRAME_LIMIT = 4 << 20

@@ -6,13 +6,13 @@ ordered, never lost while both live, and the kernel tells each side at once when
 
 import msgspec
 
-from ..chaos import PlannedFault, StepStruck
-from ..checked_step import CheckedStep
 from ..checkpoints import NO_FAULTS, FaultRate, Resume, SaveId, SaveReports
+from ..control.chaos import PlannedFault, StepStruck
 from ..faults import Fault
-from ..model_hash import HashedParameters, ModelHash, TellParameters
 from ..names import NO_ROUND
-from ..position import Operation
+from ..reports.checked_step import CheckedStep
+from ..reports.model_hash import HashedParameters, ModelHash, TellParameters
+from ..reports.position import Operation
 from ..settings import Settings
 from .log_line import LogLine
 

@@ -13,8 +13,6 @@ from itertools import pairwise
 
 import msgspec
 
-from ..chaos import ChaosPlan, PlannedFault, StepStruck
-from ..checked_step import CheckedStep
 from ..checkpoints import (
     NO_FAULTS,
     NO_ORDERS,
@@ -27,15 +25,17 @@ from ..checkpoints import (
     SaveReport,
     SaveReports,
 )
+from ..config.section_limits import LearnedLimits, SeenTime
+from ..control.chaos import ChaosPlan, PlannedFault, StepStruck
+from ..control.operator_request import OperatorRequest
 from ..faults import Fault
 from ..host.process_id import ProcessId
-from ..model_hash import HashedParameters, ModelHash, TellParameters
 from ..names import NO_ROUND, AgentName, Slot
-from ..operator_request import OperatorRequest
-from ..position import Position
-from ..section_limits import LearnedLimits, SeenTime
+from ..reports.checked_step import CheckedStep
+from ..reports.model_hash import HashedParameters, ModelHash, TellParameters
+from ..reports.position import Position
+from ..reports.step_times import StepTimes
 from ..settings import Settings
-from ..step_times import StepTimes
 from .log_line import LogLine
 
 PROTOCOL_VERSION = 8

@@ -10,7 +10,7 @@ from typing import Any
 
 import zmq
 
-from ..keys import JobKeys
+from ..run_files.keys import JobKeys
 from .monitored_socket import BATCH, MonitoredSocket
 from .wire import Connected, Disconnected, HandshakeFailed, Received, parse_monitor_event, ping_peer, resolve_address
 

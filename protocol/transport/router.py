@@ -17,7 +17,7 @@ from contextlib import asynccontextmanager
 import trio
 import zmq
 
-from ..keys import JobKeys
+from ..run_files.keys import JobKeys
 from . import connections
 from .admission import DOMAIN, Admission
 from .connections import RouterConnections

@@ -3,7 +3,7 @@
 import pytest
 
 from perdure.bin.chaos_plan import BadPlan, read_plan
-from perdure.protocol.chaos import Change, ChaosKind, PlannedFault, Recurrence
+from perdure.protocol.control.chaos import Change, ChaosKind, PlannedFault, Recurrence
 
 MANY = """
 seed = 7

@@ -9,9 +9,9 @@ import pytest
 import perdure
 from perdure.bin.configuration import RESERVED, Configuration, add_arguments, load
 from perdure.bin.options import Parser
-from perdure.protocol.knobs import show
+from perdure.protocol.config.knobs import show
+from perdure.protocol.config.rules import ConfigurationError
 from perdure.protocol.settings import KNOBS, OFF, Settings
-from perdure.protocol.settings_rules import ConfigurationError
 
 
 def read(folder: Path, toml: str = "", environ: dict[str, str] | None = None, words: str = "") -> Configuration:

@@ -12,7 +12,6 @@ from typing import TypeVar
 
 from perdure.protocol.checkpoints import NO_ORDERS, DepotOrders, JobIdentity, SaveReport
 from perdure.protocol.host.process_id import this_process
-from perdure.protocol.keys import JobKeys
 from perdure.protocol.messages.agent_depot import (
     Begin,
     FinishDepot,
@@ -25,6 +24,7 @@ from perdure.protocol.messages.agent_depot import (
     encode,
 )
 from perdure.protocol.messages.log_line import LogLine
+from perdure.protocol.run_files.keys import JobKeys
 
 from ..warm import LightPopen
 

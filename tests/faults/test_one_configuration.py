@@ -6,8 +6,8 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+from perdure.protocol.config.knobs import KnobKind
 from perdure.protocol.exit_codes import ExitCode
-from perdure.protocol.knobs import KnobKind
 from perdure.protocol.settings import KNOBS, Settings
 
 from .harness import Job

@@ -43,12 +43,12 @@ TESTS = (
     "tests/worker_runtime/collectives/test_graphs.py",
     "tests/worker_runtime/collectives/test_hooks.py",
     "tests/worker_runtime/shared/test_environment_rules.py",
-    "tests/bin/test_doctor_machine.py",
-    "tests/bin/test_torchrun_options.py",
+    "tests/bin/doctor/test_machine_checks.py",
+    "tests/bin/launch/test_torchrun_options.py",
     "tests/launchers/test_slurm_site.py",
 )
 """The tests on the simulator, and the tests of code that judges GPUs without using one."""
-SELFTEST = "tests/bin/test_selftest_command.py::test_it_passes_on_the_simulator"
+SELFTEST = "tests/bin/selftest/test_selftest_command.py::test_it_passes_on_the_simulator"
 FUNCTIONS = (ast.FunctionDef, ast.AsyncFunctionDef)
 
 

@@ -8,9 +8,9 @@ from typing import get_args
 import msgspec
 import pytest
 
-from perdure.protocol.knobs import KnobKind, Unusable, limits_of, parse, show
+from perdure.protocol.config.knobs import KnobKind, Unusable, limits_of, parse, show
+from perdure.protocol.config.rules import ConfigurationError, size_violations, violations
 from perdure.protocol.settings import KNOBS, OFF, REFUSED, Settings
-from perdure.protocol.settings_rules import ConfigurationError, size_violations, violations
 
 ROOT = Path(__file__).resolve().parents[2]
 FOLDERS = ("bin", "checkpoint_io", "controller", "worker_runtime")

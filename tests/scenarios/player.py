@@ -19,7 +19,7 @@ from collections.abc import Callable
 
 import msgspec
 
-from perdure.protocol.knobs import parse
+from perdure.protocol.config.knobs import parse
 from perdure.protocol.settings import KNOBS, Settings
 
 from ..simulation.agents import SimAgent

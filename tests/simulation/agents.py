@@ -24,7 +24,7 @@ from perdure.protocol.messages.controller_agent import (
     Welcome,
 )
 from perdure.protocol.names import AgentName, Slot
-from perdure.protocol.position import Position
+from perdure.protocol.reports.position import Position
 from perdure.protocol.transport.delivery import ReceiveWindow, ReliableQueue
 from perdure.worker_runtime.agent.machine.actions import (
     Action,

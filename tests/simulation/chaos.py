@@ -7,7 +7,7 @@ from random import Random
 
 from perdure.controller.core.state.events import OperatorAsked
 from perdure.controller.core.state.phase import JobPhase
-from perdure.protocol.operator_request import Action, OperatorRequest
+from perdure.protocol.control.operator_request import Action, OperatorRequest
 
 from .agents import SimAgent
 from .network import Weather

@@ -18,8 +18,8 @@ from random import Random
 
 from perdure.controller.core.state.retries import Past
 from perdure.controller.core.state.verdicts import Case, Verdict
-from perdure.protocol.checked_step import PEER_REJECTED, REJECTED, CheckedStep, Rejection
 from perdure.protocol.exit_codes import ExitCode
+from perdure.protocol.reports.checked_step import PEER_REJECTED, REJECTED, CheckedStep, Rejection
 
 from .chaos import draw_checkpoints, misfortune
 from .network import Weather

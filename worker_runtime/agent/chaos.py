@@ -13,7 +13,7 @@ from pathlib import Path
 
 import trio
 
-from ...protocol.chaos import IN_THE_TRAINER, ChaosKind, PlannedFault
+from ...protocol.control.chaos import IN_THE_TRAINER, ChaosKind, PlannedFault
 from ...protocol.messages.agent_rank import BreakDown
 from ...protocol.messages.codec import encode_rank
 from ...protocol.settings import Settings

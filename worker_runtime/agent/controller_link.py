@@ -19,8 +19,6 @@ from pathlib import Path
 import trio
 
 from ...protocol.checkpoints import SaveReport, SaveReports
-from ...protocol.endpoint import Endpoint, EndpointError
-from ...protocol.keys import ENVIRONMENT, JobKeys, KeysError, keys_from_environment, load_keys
 from ...protocol.messages.codec import (
     BadMessage,
     Envelope,
@@ -51,7 +49,10 @@ from ...protocol.messages.controller_agent import (
     Welcome,
 )
 from ...protocol.messages.log_line import LogLine
-from ...protocol.model_hash import HashedParameters, ModelHash, TellParameters
+from ...protocol.reports.model_hash import HashedParameters, ModelHash, TellParameters
+from ...protocol.run_files.endpoint import Endpoint, EndpointError
+from ...protocol.run_files.keys import ENVIRONMENT, JobKeys, KeysError, keys_from_environment, load_keys
+from ...protocol.run_files.verdict import JobEnd
 from ...protocol.transport.dealer import AgentEvent, AgentSocket
 from ...protocol.transport.delivery import LIMIT, LinkFull, ReceiveWindow, ReliableQueue
 from ...protocol.transport.relay import BODY_LIMIT, BeatRoute, is_urgent
@@ -63,7 +64,6 @@ from ...protocol.transport.wire import (
     local_address,
     resolve_address,
 )
-from ...protocol.verdict import JobEnd
 from .job_end import JobEndWatch
 from .relaying import Relaying
 

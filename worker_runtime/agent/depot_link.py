@@ -32,7 +32,6 @@ from ...protocol.checkpoints import (
 )
 from ...protocol.host.children import RestartLimiter, exit_code, start
 from ...protocol.host.process_id import this_process
-from ...protocol.keys import JobKeys
 from ...protocol.messages.agent_depot import (
     BadFrame,
     Begin,
@@ -46,6 +45,7 @@ from ...protocol.messages.agent_depot import (
 )
 from ...protocol.messages.controller_agent import Stock, Unwritable
 from ...protocol.messages.log_line import LogLine
+from ...protocol.run_files.keys import JobKeys
 from ...protocol.settings import Settings
 from .options import AgentOptions
 from .processes.reaper import claim_child, reap

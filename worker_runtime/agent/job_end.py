@@ -14,7 +14,7 @@ from pathlib import Path
 import msgspec
 
 from ...protocol.host.process_id import this_process
-from ...protocol.verdict import JobEnd
+from ...protocol.run_files.verdict import JobEnd
 
 MARGIN_S = 0.02
 """The kernel counts the start of a process in hundredths of a second, and file systems count in ticks."""

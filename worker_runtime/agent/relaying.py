@@ -12,11 +12,11 @@ from math import inf
 import trio
 import zmq
 
-from ...protocol.endpoint import Endpoint
-from ...protocol.keys import JobKeys
 from ...protocol.messages.codec import BadMessage
 from ...protocol.messages.controller_agent import BeRelay, Forward, Relayed, RelayOpen, UseRelay
 from ...protocol.messages.log_line import LogLine
+from ...protocol.run_files.endpoint import Endpoint
+from ...protocol.run_files.keys import JobKeys
 from ...protocol.transport.dealer import AgentEvent, AgentSocket
 from ...protocol.transport.relay import Relay
 from ...protocol.transport.router import AuthenticatedRouter

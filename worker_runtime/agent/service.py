@@ -23,8 +23,10 @@ from contextlib import suppress
 import msgspec
 import trio
 
-from ...protocol.chaos import ChaosKind, StepStruck
 from ...protocol.checkpoints import SaveReport, SaveReports
+from ...protocol.config.rules import ConfigurationError
+from ...protocol.control.chaos import ChaosKind, StepStruck
+from ...protocol.control.signal_task import hear_signals
 from ...protocol.exit_codes import ExitCode, code_of_signal
 from ...protocol.host.process_id import is_stopped, this_process
 from ...protocol.host.signals import ENDING, WARNINGS, ending_signals
@@ -56,13 +58,11 @@ from ...protocol.messages.controller_agent import (
     abridged,
 )
 from ...protocol.messages.log_line import LogLine
-from ...protocol.model_hash import HashedParameters, ModelHash, TellParameters
 from ...protocol.names import NO_ROUND, Slot
-from ...protocol.position import Position
+from ...protocol.reports.model_hash import HashedParameters, ModelHash, TellParameters
+from ...protocol.reports.position import Position
+from ...protocol.reports.step_times import StepTimes
 from ...protocol.settings import OFF, Settings
-from ...protocol.settings_rules import ConfigurationError
-from ...protocol.signal_task import hear_signals
-from ...protocol.step_times import StepTimes
 from ...protocol.transport.beat_times import until_next_beat_s
 from ..shared.beat_page import W_AUTO, W_GROUP_TIMEOUT
 from ..shared.environment_rules import judge

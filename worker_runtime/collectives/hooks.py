@@ -27,8 +27,8 @@ from datetime import timedelta
 from types import ModuleType
 from typing import Any, cast
 
+from ...protocol.config.rules import ConfigurationError
 from ...protocol.settings import Settings
-from ...protocol.settings_rules import ConfigurationError
 from ..shared.environment_rules import LEGACY_BACKENDS, NCCL2_BACKENDS, judge_process_group
 from .gloo import GlooConnections
 from .teardown import note_group

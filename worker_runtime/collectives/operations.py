@@ -22,7 +22,7 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from ...protocol.position import BEGUN_MOST, ENTERED_MOST, NAME_LIMIT, Operation, Run, runs_of
+from ...protocol.reports.position import BEGUN_MOST, ENTERED_MOST, NAME_LIMIT, Operation, Run, runs_of
 from .backends import backends
 from .devices import has_queued_work
 

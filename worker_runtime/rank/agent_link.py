@@ -24,8 +24,8 @@ from typing import Generic, Protocol, TypeVar
 
 import msgspec
 
-from ...protocol.chaos import OF_STEPS, PlannedFault
 from ...protocol.checkpoints import SaveId
+from ...protocol.control.chaos import OF_STEPS, PlannedFault
 from ...protocol.exit_codes import ExitCode
 from ...protocol.host.text import clean
 from ...protocol.messages.agent_rank import (
@@ -43,8 +43,8 @@ from ...protocol.messages.agent_rank import (
     ToRank,
 )
 from ...protocol.messages.log_line import LogLine
-from ...protocol.model_hash import HashedParameters, TellParameters
 from ...protocol.names import RESERVE
+from ...protocol.reports.model_hash import HashedParameters, TellParameters
 from ...protocol.settings import Settings
 from ..collectives.operations import Operations, operations
 from ..shared.beat_page import W_AUTO, W_LISTENS, W_STACKS_FILE

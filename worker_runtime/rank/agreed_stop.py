@@ -16,7 +16,7 @@ be a fence between (1) and (2).
 
 A trainer may call `should_stop` again with a step that it has passed, for example in each batch of an evaluation. The
 rank then *parks*: it waits in that call and reports so. If all ranks are parked at once, the controller lowers the stop
-step to the finished one (`controller/core/rounds/parking.py`). Otherwise it lets them go on to the agreed step.
+step to the finished one (`controller/core/policies/parking.py`). Otherwise it lets them go on to the agreed step.
 
 Some loops call `should_stop` several times in every step and do not save after the later calls. So a rank parks only in
 a call beyond the number that every earlier step had, or in a repeated call during declared long work.

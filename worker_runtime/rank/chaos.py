@@ -6,7 +6,7 @@ import sys
 from collections.abc import Callable
 from typing import Any, NoReturn
 
-from ...protocol.chaos import ChaosKind, PlannedFault
+from ...protocol.control.chaos import ChaosKind, PlannedFault
 from ...protocol.errors import PerdureError
 
 EXIT_CODE = 3

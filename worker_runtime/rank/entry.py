@@ -13,9 +13,9 @@ from typing import Any, Concatenate, NoReturn, ParamSpec, TypeVar, overload
 
 import msgspec
 
-from ...protocol.checked_step import CheckedStep
 from ...protocol.exit_codes import ExitCode
 from ...protocol.messages.agent_rank import Enter, Finish, Leaving, Ready
+from ...protocol.reports.checked_step import CheckedStep
 from ...protocol.settings import Settings
 from ..collectives.abort import Hook
 from ..collectives.health import HealthChecks

@@ -4,10 +4,10 @@ from collections import defaultdict
 from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING, ClassVar, TypeVar
 
-from ...protocol.chaos import StepStruck
-from ...protocol.checked_step import CheckedStep
+from ...protocol.control.chaos import StepStruck
 from ...protocol.messages.agent_rank import Enter
-from ...protocol.model_hash import HashedParameters, ModelHash, TellParameters
+from ...protocol.reports.checked_step import CheckedStep
+from ...protocol.reports.model_hash import HashedParameters, ModelHash, TellParameters
 from ...protocol.settings import Settings
 from ..results.step_faults import StepFaults
 
@@ -89,7 +89,7 @@ class Results:
 
     def run(self, step: int, data: Iterator[T], modules: "tuple[nn.Module, ...]") -> Iterator[Iterator[T]]:
         """Give the batches of a step, once for each time that it is to run."""
-        from ..results.replay import check_modules
+        from ..results.step_snapshot import check_modules
 
         check_modules("round.replayable(step, data, model)", modules)
         runs = iter((data,)) if self._mode == "disabled" else self.steps().replay(step, data, modules)

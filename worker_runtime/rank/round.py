@@ -15,8 +15,8 @@ from time import monotonic_ns
 from typing import TYPE_CHECKING, SupportsIndex, TypeVar
 
 from ...protocol.checkpoints import Resume
+from ...protocol.config.knobs import limits_of
 from ...protocol.errors import PerdureError
-from ...protocol.knobs import limits_of
 from ...protocol.settings import Settings
 from ..shared.beat_page import (
     PAGE_BYTES,

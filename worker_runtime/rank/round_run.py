@@ -19,9 +19,9 @@ from typing import Any, NamedTuple
 import msgspec
 
 from ...protocol.checkpoints import SaveReports
+from ...protocol.config.knobs import limits_of
 from ...protocol.faults import Fault, FaultKind
 from ...protocol.host.text import USER_TEXT_LIMIT, shortened
-from ...protocol.knobs import limits_of
 from ...protocol.messages.agent_rank import (
     Enter,
     Entered,

@@ -7,7 +7,7 @@ from torch import nn
 from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
-from .replay import CannotReplay
+from .step_snapshot import CannotReplay
 
 
 @contextmanager

@@ -11,7 +11,7 @@ import torch
 from torch import Tensor, nn
 from torch.utils.hooks import RemovableHandle
 
-from ...protocol.chaos import Change, ChaosKind, PlannedFault, Recurrence
+from ...protocol.control.chaos import Change, ChaosKind, PlannedFault, Recurrence
 from .device import name_of
 from .fsdp import managed_by_fsdp
 from .signature import local_part

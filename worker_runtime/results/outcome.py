@@ -17,8 +17,8 @@ from .checks import Result
 from .device import gpus_of
 from .fsdp import managed_by_fsdp
 from .reading import read
-from .replay import SUMMED, RandomNumbers
 from .signature import signature
+from .step_snapshot import SUMMED, RandomNumbers
 
 MIXER = 0x9E3779B97F4A7C15 - (1 << 64)
 """Odd: makes one signature of those of several microbatches, in order."""

@@ -11,7 +11,7 @@ from torch import nn
 from xxhash import xxh3_64_intdigest
 
 from ...protocol.host.text import shortened
-from ...protocol.model_hash import HashedParameters, ModelHash, TellParameters
+from ...protocol.reports.model_hash import HashedParameters, ModelHash, TellParameters
 from .device import compute_device, kind_of, name_of
 from .reading import read
 from .signature import signature

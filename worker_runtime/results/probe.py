@@ -10,8 +10,8 @@ from torch import Tensor, nn
 
 from .determinism import Determinism
 from .outcome import OWN, summed_gradient
-from .replay import CannotReplay, Conditions, check_modules
 from .signature import signature
+from .step_snapshot import CannotReplay, Conditions, check_modules
 
 StepResults = Mapping[str, Tensor | float] | Tensor | float | None
 

@@ -4,7 +4,7 @@ from collections.abc import Callable
 
 import msgspec
 
-from ...protocol.chaos import PlannedFault, Recurrence, StepStruck
+from ...protocol.control.chaos import PlannedFault, Recurrence, StepStruck
 
 
 class StepFaults:

@@ -3,8 +3,8 @@
 All ranks of a round go through the same steps, and a step is full of collectives. So after each run of a step they
 agree by one collective whether any of them has rejected a result, before an optimizer uses it. If so, all run the step
 again from the same batches, random numbers and buffers, and everything is checked again, also where it was accepted.
-What is rejected both times ends the round; the controller decides what follows (`controller/core/rounds/
-second_opinion.py`).
+What is rejected both times ends the round; the controller decides what follows (`controller/core/policies/
+rerun_elsewhere.py`).
 
 With `replay_every` some steps run again though nothing was rejected, and a third time if they do not give the same
 (`replayed_steps.py`). What the last run gave counts.
@@ -23,8 +23,8 @@ from typing import Protocol, TypeVar
 import torch
 from torch import Tensor, nn
 
-from ...protocol.checked_step import OUTCOME, CheckedStep, Rejection
 from ...protocol.errors import PerdureError
+from ...protocol.reports.checked_step import OUTCOME, CheckedStep, Rejection
 from . import early_optimizer
 from .agreement import PeerResultRejected, any_rank_in
 from .baseline import Baseline
@@ -35,10 +35,10 @@ from .device import compute_device, name_of
 from .injection import Injection
 from .loss_scaling import LossScaling
 from .outcome import Recorder, Run
-from .replay import Batches, Conditions
-from .replayed_steps import ReplayedSteps
+from .rerun_comparison import ReplayedSteps
 from .signature import local_part
 from .step_faults import StepFaults
+from .step_snapshot import Batches, Conditions
 
 T = TypeVar("T")
 

@@ -18,9 +18,9 @@ import os
 from time import monotonic_ns
 from typing import NamedTuple
 
-from ...protocol.knobs import LIMIT_NAME_BYTES, LIMITS_MOST, limits_of
+from ...protocol.config.knobs import LIMIT_NAME_BYTES, LIMITS_MOST, limits_of
+from ...protocol.config.section_limits import shortest_timeout
 from ...protocol.messages.controller_agent import SAVES_REMEMBERED
-from ...protocol.section_limits import shortest_timeout
 from ...protocol.settings import Settings
 
 PAGE_BYTES = 8192

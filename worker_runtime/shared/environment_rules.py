@@ -12,11 +12,11 @@ from collections.abc import Callable, Mapping, MutableMapping
 
 import msgspec
 
+from ...protocol.config.knobs import show
+from ...protocol.config.rules import Violation
 from ...protocol.host.text import counted
 from ...protocol.host.versions import numbers
-from ...protocol.knobs import show
 from ...protocol.settings import OFF, Settings
-from ...protocol.settings_rules import Violation
 
 MIN_TORCH = (2, 8)
 """The oldest torch that perdure runs with."""

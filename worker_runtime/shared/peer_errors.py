@@ -2,7 +2,7 @@
 
 from collections.abc import Collection
 
-from ...protocol.checked_step import PEER_REJECTED
+from ...protocol.reports.checked_step import PEER_REJECTED
 
 PEER_TYPES = frozenset({"DistStoreError", "DistNetworkError", PEER_REJECTED})
 """Exception types that torch raises only for a lost connection, and ours for a rank that others have stopped."""

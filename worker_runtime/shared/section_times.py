@@ -11,7 +11,7 @@ in steps of a factor of 1.4; a section of less than half a second is only counte
 4. Time in a pause does not count.
 """
 
-from ...protocol.section_limits import BETWEEN_HEARTBEATS, ENOUGH, OUTSIDE, SeenTime
+from ...protocol.config.section_limits import BETWEEN_HEARTBEATS, ENOUGH, OUTSIDE, SeenTime
 from .beat_page import (
     LIMITS_MOST,
     TIME_STEPS,

@@ -9,7 +9,7 @@ less what was waited) is subtracted when a section is entered, and added when it
 open section is far below 0, by the reading of that clock at the entry.
 """
 
-from ...protocol.step_times import StepTimes
+from ...protocol.reports.step_times import StepTimes
 from .beat_page import (
     SECTIONS_RECORDED,
     SPENT_WORDS,

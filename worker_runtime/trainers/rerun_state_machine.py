@@ -16,12 +16,12 @@ from typing import Any, Literal, NoReturn
 
 import torch
 
-from ...protocol.checked_step import CheckedStep
 from ...protocol.exit_codes import ExitCode
+from ...protocol.reports.checked_step import CheckedStep
 from ..rank.results import Results
 from ..results.agreement import PeerResultRejected, place
 from ..results.checks import Rule
-from ..results.replay import Batches, Conditions, check_modules
+from ..results.step_snapshot import Batches, Conditions, check_modules
 from ..results.steps import CPU, CheckedSteps, ResultRejected
 from ..shared.stderr import say
 

@@ -15,7 +15,7 @@ from collections.abc import Mapping
 
 import msgspec
 
-from ....protocol.knobs import show
+from ....protocol.config.knobs import show
 from ....protocol.messages.controller_agent import Hello
 from ....protocol.settings import KNOBS, LOCAL, SAVE, Settings
 from ..state.job_state import JobState

@@ -9,12 +9,12 @@ from collections.abc import Iterable
 
 import msgspec
 
-from ....protocol.checked_step import PEER_REJECTED, REJECTED
 from ....protocol.exit_codes import POLICY_CODES
 from ....protocol.faults import DYING, Fault, FaultKind
 from ....protocol.host.text import counted, signal_name
 from ....protocol.messages.controller_agent import Activity, ExitRecord, SlotState, Stage
 from ....protocol.names import NO_ROUND
+from ....protocol.reports.checked_step import PEER_REJECTED, REJECTED
 from ..state import wording
 from ..state.blame import HANGS, is_bare_death
 from ..state.events import Reported
@@ -118,7 +118,7 @@ def _updated(job: JobState, agent: AgentRecord, state: SlotState) -> SlotRecord 
 
 
 def _ends_during_adoption(job: JobState, record: SlotRecord) -> bool:
-    """Handle an unmodified script that ends well before its agent knows of the round; see `rounds/preview.py`."""
+    """Handle an unmodified script that ends well before its agent knows of the round; see `policies/preview.py`."""
     state = record.state
     if record.rank is None or state.round != NO_ROUND:
         return False
@@ -204,7 +204,7 @@ def _take_fault(job: JobState, record: SlotRecord, fault: Fault) -> None:
 
 def _level_of(round: RoundState, fault: Fault) -> str:
     """Of ten thousand victims the first one is told; the round's line counts the others. Of ranks that hang one line
-    tells the cause, when that is known (`rounds/hangs.py`). A death is one error, told with its signal or code; that
+    tells the cause, when that is known (`policies/hangs.py`). A death is one error, told with its signal or code; that
     somebody is dying only says why a round ends already. Of a rejected result its verdict is told (`results.py`)."""
     if (fault.kind in HANGS and not round.broken) or fault.error in (REJECTED, PEER_REJECTED):
         return "debug"

@@ -1,7 +1,7 @@
 """Writes what ranks say of the results of a step into the cases (`state/verdicts.py`), and tells what that decides."""
 
-from ....protocol.checked_step import CheckedStep, Rejection
 from ....protocol.host.text import USER_TEXT_LIMIT, shortened
+from ....protocol.reports.checked_step import CheckedStep, Rejection
 from ..state.job_state import JobState
 from ..state.roster import LeftOut, SlotRecord
 from ..state.verdicts import Case, CaseKey, Verdict, begin, follow

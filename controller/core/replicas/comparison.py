@@ -12,8 +12,8 @@ from collections import Counter
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 
-from ....protocol.model_hash import HashedParameters, ModelHash, TellParameters
 from ....protocol.names import NO_ROUND, AgentName, Slot
+from ....protocol.reports.model_hash import HashedParameters, ModelHash, TellParameters
 from ..state.events import ReplicasCompared
 from ..state.job_state import JobState
 from ..state.phase import IN_THE_FUNCTION

@@ -6,7 +6,7 @@ The round waits for two things, each with a limit, and for nothing when neither 
 * the checkpoint inventory of restarted agents, if the newest local checkpoint may be on their nodes, or if the whole
   job was restarted and has yet to claim its directories.
 
-Before the first round `rounds/forming.py` waits for both.
+Before the first round `phases/forming.py` waits for both.
 """
 
 from ....protocol.checkpoints import SaveId

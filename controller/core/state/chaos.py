@@ -6,7 +6,7 @@ strike, so no controller that replays the journal strikes again; a controller th
 
 from dataclasses import dataclass, field
 
-from ....protocol.chaos import OF_STEPS, PlannedFault
+from ....protocol.control.chaos import OF_STEPS, PlannedFault
 
 
 @dataclass(slots=True)

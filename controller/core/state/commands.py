@@ -5,10 +5,10 @@ from typing import Any
 
 import msgspec
 
-from ....protocol.chaos import PlannedFault
+from ....protocol.config.section_limits import LearnedLimits
+from ....protocol.control.chaos import PlannedFault
 from ....protocol.messages.controller_agent import Directive
 from ....protocol.names import AgentName, Slot
-from ....protocol.section_limits import LearnedLimits
 
 
 class Accept(msgspec.Struct, frozen=True, tag="accept"):

@@ -2,13 +2,13 @@
 
 import msgspec
 
-from ....protocol.chaos import ChaosPlan, StepStruck
 from ....protocol.checkpoints import BadFolder, SaveReport
+from ....protocol.config.section_limits import LearnedLimits
+from ....protocol.control.chaos import ChaosPlan, StepStruck
+from ....protocol.control.operator_request import OperatorRequest
 from ....protocol.messages import controller_agent as messages
 from ....protocol.messages.controller_agent import Hello, RankBeat, SectionTimes, SlotState
 from ....protocol.names import AgentName
-from ....protocol.operator_request import OperatorRequest
-from ....protocol.section_limits import LearnedLimits
 from ....protocol.settings import Settings
 from .replicas import Dispute
 from .retries import Past

@@ -11,7 +11,7 @@ one that it is for, was found to hang.
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field
 
-from ....protocol.position import Operation, Position, ranks_of
+from ....protocol.reports.position import Operation, Position, ranks_of
 from . import wording
 
 

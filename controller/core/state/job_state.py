@@ -1,6 +1,6 @@
 """The state of one job: what is known, what is waited for, and what is to be done about it.
 
-Reports are written into it (`agents/`, `saves/`), the rules of the present phase decide on it (`rounds/`), and it knows
+Reports are written into it (`agents/`, `saves/`), the rules of the present phase decide on it (`phases/`), and it knows
 none of them.
 """
 
@@ -91,7 +91,7 @@ class StopState:
     parked: set[int] = field(default_factory=set[int])
     repeats: int = 0
     park_stage: int = 0
-    """Ranks that wait in a repeated `should_stop`, the repeated calls that do not wait, and see `rounds/parking.py`."""
+    """Ranks that wait in a repeated `should_stop`, the repeated calls that do not wait, and see `parking.py`."""
 
     @property
     def holds(self) -> bool:
@@ -125,7 +125,7 @@ class JobState:
     round: RoundState = field(default_factory=before_the_first)
     """The present round, or the last one."""
     preview: RoundState | None = None
-    """The first round as it is expected to be before it begins; see `rounds/preview.py`."""
+    """The first round as it is expected to be before it begins; see `policies/preview.py`."""
     plain: bool | None = None
     """See `Directive.plain`."""
     closed: RoundState | None = None

@@ -13,16 +13,9 @@ Runs are alike if program, number of ranks and the limits that were set are the 
 from collections.abc import Callable, Iterator, Mapping
 from functools import partial
 
-from ....protocol.knobs import OFF, show
+from ....protocol.config.knobs import OFF, show
+from ....protocol.config.section_limits import BETWEEN_HEARTBEATS, ENOUGH, OUTSIDE, LearnedLimits, SeenTime, limits_in
 from ....protocol.messages.controller_agent import SectionTimes
-from ....protocol.section_limits import (
-    BETWEEN_HEARTBEATS,
-    ENOUGH,
-    OUTSIDE,
-    LearnedLimits,
-    SeenTime,
-    limits_in,
-)
 from ....protocol.settings import Settings
 
 STEP = 2.0

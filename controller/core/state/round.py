@@ -8,14 +8,14 @@ from collections import OrderedDict
 from collections.abc import Sequence
 from dataclasses import InitVar, dataclass, field
 
-from ....protocol.chaos import PlannedFault
-from ....protocol.checked_step import CheckedStep
 from ....protocol.checkpoints import SaveId
+from ....protocol.config.section_limits import LearnedLimits
+from ....protocol.control.chaos import PlannedFault
 from ....protocol.faults import Fault
 from ....protocol.messages.controller_agent import RankBeat, Seat
 from ....protocol.names import NO_ROUND, AgentName, Slot
-from ....protocol.position import Position
-from ....protocol.section_limits import LearnedLimits
+from ....protocol.reports.checked_step import CheckedStep
+from ....protocol.reports.position import Position
 from .blame import HANGS, Blame, Finding, is_bare_death, judge
 from .long_work import Activities
 from .replicas import Dispute

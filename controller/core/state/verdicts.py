@@ -26,7 +26,7 @@ from enum import Enum
 
 import msgspec
 
-from ....protocol.checked_step import OUTCOME, Rejection
+from ....protocol.reports.checked_step import OUTCOME, Rejection
 from .roster import SlotRecord
 
 CASES_KEPT = 256

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 
 from ....protocol.faults import Fault, FaultKind
 from ....protocol.host.text import USER_TEXT_LIMIT, plural, shortened, spans
-from ....protocol.position import Position
+from ....protocol.reports.position import Position
 from .commands import Finished
 from .roster import SlotRecord
 from .round import RoundState

@@ -2,7 +2,7 @@
 
 from collections.abc import Sequence
 
-from ....protocol.step_times import StepTimes
+from ....protocol.reports.step_times import StepTimes
 from .comparing import sorted_median
 
 MIN_SHARE = 0.5

@@ -15,10 +15,10 @@ from itertools import islice
 from math import exp, log
 from operator import attrgetter
 
-from ....protocol.knobs import limits_of
+from ....protocol.config.knobs import limits_of
 from ....protocol.names import NO_ROUND, AgentName
+from ....protocol.reports.step_times import StepTimes
 from ....protocol.settings import Settings
-from ....protocol.step_times import StepTimes
 from ..state.events import StragglersSought
 from ..state.job_state import JobState
 from ..state.phase import JobPhase

@@ -38,9 +38,9 @@ from perdure.protocol.checkpoints import (
 )
 from perdure.protocol.host.files import TRASH
 from perdure.protocol.host.folder_trial import TRIAL
-from perdure.protocol.keys import new_keys
 from perdure.protocol.messages.agent_depot import REPORTS_AT_ONCE, FoundSaves, in_parts
 from perdure.protocol.messages.log_line import LogLine
+from perdure.protocol.run_files.keys import new_keys
 
 from ..depots import DepotProcess
 from ..made_saves import flip_bit, local_save_of, write_shard, written_save

@@ -25,8 +25,8 @@ from perdure.checkpoint_io.format.names import data_name, local_name, sidecar_na
 from perdure.checkpoint_io.format.sidecar import CHUNK
 from perdure.protocol.checkpoints import SaveId
 from perdure.protocol.host.files import write_all
-from perdure.protocol.keys import JobKeys, new_keys
 from perdure.protocol.messages.agent_depot import READ_LIMIT, WINDOW, No, Piece, Read, decode_reply, encode
+from perdure.protocol.run_files.keys import JobKeys, new_keys
 
 from ...warm import LightPopen
 from ..depots import DepotProcess

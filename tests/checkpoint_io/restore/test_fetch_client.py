@@ -24,7 +24,7 @@ from perdure.checkpoint_io.restore.fetch_client import Fetching
 from perdure.checkpoint_io.settings import CheckpointSettings
 from perdure.checkpoint_io.state.round_context import RoundContext
 from perdure.protocol.checkpoints import SaveEvent, SaveReport, ShardPlace, Tier, holders_of
-from perdure.protocol.keys import new_keys
+from perdure.protocol.run_files.keys import new_keys
 from perdure.worker_runtime.rank.interrupt import FunctionCall, Interrupter, RoundInterrupted
 
 from ..depots import DepotProcess

@@ -27,7 +27,7 @@ from perdure.protocol.host.process_id import ProcessId
 from perdure.protocol.host.signals import ECHO_S
 from perdure.protocol.messages.controller_agent import PROTOCOL_VERSION, Directive, ExitRecord, Hello, SlotState, Stage
 from perdure.protocol.names import AgentName, Slot, slot_name
-from perdure.protocol.position import Position
+from perdure.protocol.reports.position import Position
 from perdure.protocol.settings import Settings
 
 RANK = Settings(granularity="rank", respawn=False, num_job_retries_on_failure=0)

@@ -25,9 +25,9 @@ from perdure.controller.core.state.events import (
 from perdure.controller.core.state.phase import JobPhase
 from perdure.controller.core.state.stragglers import Straggler
 from perdure.protocol.checkpoints import GIVEN_UP, SaveEvent, SaveId, SaveReport, Tier
+from perdure.protocol.control.operator_request import Action, OperatorRequest
 from perdure.protocol.faults import Fault, FaultKind
 from perdure.protocol.messages.controller_agent import ExitRecord, Stage
-from perdure.protocol.operator_request import Action, OperatorRequest
 from perdure.protocol.settings import Settings
 
 pytestmark = pytest.mark.slow

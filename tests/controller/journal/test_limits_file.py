@@ -7,7 +7,7 @@ import msgspec
 import pytest
 
 from perdure.controller.journal.limits_file import MAX_ENTRIES, NAME, LimitsFile
-from perdure.protocol.section_limits import LearnedLimits
+from perdure.protocol.config.section_limits import LearnedLimits
 
 LIMITS = LearnedLimits("train.py 1", 8, "step=180", limits={"step": 90.0})
 

@@ -15,7 +15,7 @@ from perdure.controller.log.logbook import Logbook
 from perdure.protocol.exit_codes import ExitCode
 from perdure.protocol.messages.controller_agent import Stage
 from perdure.protocol.names import AgentName
-from perdure.protocol.verdict import JobEnd
+from perdure.protocol.run_files.verdict import JobEnd
 
 from ..core.harness import RANK, CoreHarness
 

@@ -6,9 +6,9 @@ import pytest
 from perdure.controller.core.state.events import Missed, Opened, Planned, StepWronged
 from perdure.controller.story.chaos import Outcome, outcomes, tell_outcomes
 from perdure.controller.story.story import read_story
-from perdure.protocol.chaos import ChaosKind, ChaosPlan, PlannedFault, Recurrence
-from perdure.protocol.checked_step import CheckedStep, Rejection
+from perdure.protocol.control.chaos import ChaosKind, ChaosPlan, PlannedFault, Recurrence
 from perdure.protocol.messages.controller_agent import Stage
+from perdure.protocol.reports.checked_step import CheckedStep, Rejection
 
 from .past import Past
 

@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from perdure.protocol.endpoint import Endpoint
 from perdure.protocol.host.process_id import this_process
+from perdure.protocol.run_files.endpoint import Endpoint
 
 
 @pytest.mark.parametrize("name", ["endpoint.json", "runs/job/endpoint.json"])

@@ -11,8 +11,8 @@ from collections.abc import Awaitable, Callable
 import pytest
 import trio
 
-from perdure.protocol.keys import JobKeys, new_keys
 from perdure.protocol.messages.codec import MESSAGE_LIMIT
+from perdure.protocol.run_files.keys import JobKeys, new_keys
 from perdure.protocol.transport import wire
 from perdure.protocol.transport.dealer import AgentEvent, AgentSocket
 from perdure.protocol.transport.router import AuthenticatedRouter

@@ -14,7 +14,7 @@ import pytest
 import trio
 import zmq
 
-from perdure.protocol.keys import JobKeys, new_keys
+from perdure.protocol.run_files.keys import JobKeys, new_keys
 from perdure.protocol.transport import wire
 from perdure.protocol.transport.dealer import AgentEvent, AgentSocket
 from perdure.protocol.transport.router import AuthenticatedRouter, ControllerEvent
@@ -31,7 +31,7 @@ BYTES_RECEIVED = slice(128, 136)
 CHILD = """
 import sys, trio
 from perdure.protocol.transport.dealer import AgentSocket
-from perdure.protocol.keys import keys_from_environment
+from perdure.protocol.run_files.keys import keys_from_environment
 async def main():
     agent = AgentSocket(keys_from_environment({"PERDURE_KEYS": sys.argv[2]}), heartbeat_timeout_s=4)
     async with agent.running():

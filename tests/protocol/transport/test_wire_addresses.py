@@ -9,7 +9,7 @@ from collections.abc import Awaitable, Callable
 import pytest
 import trio
 
-from perdure.protocol.keys import new_keys
+from perdure.protocol.run_files.keys import new_keys
 from perdure.protocol.transport import router, wire
 from perdure.protocol.transport.dealer import AgentSocket
 from perdure.protocol.transport.listener import ensure_descriptors

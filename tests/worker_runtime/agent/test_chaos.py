@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 import trio
 
-from perdure.protocol.chaos import ChaosKind, PlannedFault
+from perdure.protocol.control.chaos import ChaosKind, PlannedFault
 from perdure.protocol.names import Slot
 from perdure.protocol.settings import Settings
 from perdure.worker_runtime.agent.chaos import WRITER, CannotStrike, flip_bit, strike_rank

@@ -13,12 +13,12 @@ import trio
 
 from perdure.controller.journal.run_directory import RunDirectory
 from perdure.protocol.checkpoints import SaveEvent, SaveId, SaveReport, SaveReports, Tier
-from perdure.protocol.endpoint import Endpoint
 from perdure.protocol.host.process_id import this_process
-from perdure.protocol.keys import JobKeys, create_keys, new_keys
 from perdure.protocol.messages.codec import decode_from_agent, encode_body, pack, unpack
 from perdure.protocol.messages.controller_agent import PROTOCOL_VERSION, Hello, SlotState, Welcome
 from perdure.protocol.names import AgentName
+from perdure.protocol.run_files.endpoint import Endpoint
+from perdure.protocol.run_files.keys import JobKeys, create_keys, new_keys
 from perdure.protocol.settings import Settings
 from perdure.protocol.transport.delivery import ReceiveWindow
 from perdure.protocol.transport.router import AuthenticatedRouter

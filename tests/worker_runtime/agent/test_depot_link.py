@@ -26,10 +26,10 @@ from perdure.protocol.checkpoints import (
     Sweep,
     Tier,
 )
-from perdure.protocol.keys import new_keys
 from perdure.protocol.messages.agent_depot import Begin
 from perdure.protocol.messages.controller_agent import Stock, Unwritable
 from perdure.protocol.names import AgentName
+from perdure.protocol.run_files.keys import new_keys
 from perdure.protocol.settings import Settings
 from perdure.worker_runtime.agent import depot_link
 from perdure.worker_runtime.agent.depot_link import DepotLink, begin_of

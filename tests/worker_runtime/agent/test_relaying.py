@@ -5,9 +5,7 @@ import math
 import pytest
 import trio
 
-from perdure.protocol.endpoint import Endpoint
 from perdure.protocol.host.process_id import this_process
-from perdure.protocol.keys import JobKeys, new_keys
 from perdure.protocol.messages.codec import encode_body, pack
 from perdure.protocol.messages.controller_agent import (
     Acknowledge,
@@ -21,6 +19,8 @@ from perdure.protocol.messages.controller_agent import (
     UseRelay,
 )
 from perdure.protocol.messages.log_line import LogLine
+from perdure.protocol.run_files.endpoint import Endpoint
+from perdure.protocol.run_files.keys import JobKeys, new_keys
 from perdure.worker_runtime.agent import relaying
 from perdure.worker_runtime.agent.relaying import Relaying
 

@@ -8,11 +8,11 @@ from pathlib import Path
 
 import trio
 
-from perdure.protocol.endpoint import Endpoint
 from perdure.protocol.host.process_id import this_process
-from perdure.protocol.keys import create_keys
 from perdure.protocol.messages.codec import decode_from_agent, encode_body, pack, unpack
 from perdure.protocol.messages.controller_agent import Hello, Report, StopRequest, Welcome
+from perdure.protocol.run_files.endpoint import Endpoint
+from perdure.protocol.run_files.keys import create_keys
 from perdure.protocol.settings import Settings
 from perdure.protocol.transport.router import AuthenticatedRouter
 from perdure.protocol.transport.wire import Received

@@ -14,7 +14,7 @@ from typing import Any
 
 import pytest
 
-from perdure.protocol.settings_rules import ConfigurationError
+from perdure.protocol.config.rules import ConfigurationError
 from perdure.worker_runtime.collectives.gloo import GlooConnections
 from perdure.worker_runtime.collectives.hooks import HELPER, STORE, TorchHooks, check_nccl_group
 from perdure.worker_runtime.collectives.store import Port, host_store

@@ -3,7 +3,7 @@
 import pytest
 import torch
 
-from perdure.protocol.chaos import ChaosKind, PlannedFault
+from perdure.protocol.control.chaos import ChaosKind, PlannedFault
 from perdure.worker_runtime.rank.chaos import EXIT_CODE, InjectedFault, flip, suffer
 
 pytestmark = pytest.mark.slow

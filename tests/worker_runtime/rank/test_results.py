@@ -3,12 +3,12 @@
 import pytest
 from torch import nn
 
-from perdure.protocol.chaos import ChaosKind, PlannedFault, StepStruck
-from perdure.protocol.checked_step import CheckedStep
+from perdure.protocol.control.chaos import ChaosKind, PlannedFault, StepStruck
 from perdure.protocol.messages.agent_rank import Enter
+from perdure.protocol.reports.checked_step import CheckedStep
 from perdure.protocol.settings import Settings
 from perdure.worker_runtime.rank.results import Results
-from perdure.worker_runtime.results.replay import CannotReplay
+from perdure.worker_runtime.results.step_snapshot import CannotReplay
 
 WRONG = PlannedFault(1, ChaosKind.WRONG_GRADIENTS, step=30)
 

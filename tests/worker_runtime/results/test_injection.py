@@ -6,8 +6,8 @@ import pytest
 import torch
 from torch import Tensor, nn
 
-from perdure.protocol.chaos import Change, ChaosKind, PlannedFault, Recurrence, StepStruck
-from perdure.protocol.checked_step import CheckedStep
+from perdure.protocol.control.chaos import Change, ChaosKind, PlannedFault, Recurrence, StepStruck
+from perdure.protocol.reports.checked_step import CheckedStep
 from perdure.worker_runtime.results.baseline import Baseline
 from perdure.worker_runtime.results.checks import Rule
 from perdure.worker_runtime.results.injection import Injection, changed

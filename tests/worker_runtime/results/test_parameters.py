@@ -5,7 +5,7 @@ import torch
 from torch import Tensor, nn
 
 from perdure.protocol.messages.agent_rank import RANK_MESSAGE_LIMIT
-from perdure.protocol.model_hash import HashedParameters, TellParameters
+from perdure.protocol.reports.model_hash import HashedParameters, TellParameters
 from perdure.worker_runtime.results.parameters import ParameterHashes
 
 

@@ -10,11 +10,11 @@ import pytest
 import torch
 from torch import Tensor, nn
 
-from perdure.protocol.checked_step import CheckedStep, Rejection
+from perdure.protocol.reports.checked_step import CheckedStep, Rejection
 from perdure.worker_runtime.results.baseline import LEAST, Baseline
 from perdure.worker_runtime.results.checks import Rule
 from perdure.worker_runtime.results.determinism import Determinism
-from perdure.worker_runtime.results.replay import Batches, CannotReplay
+from perdure.worker_runtime.results.step_snapshot import Batches, CannotReplay
 from perdure.worker_runtime.results.steps import CheckedSteps, ResultRejected
 
 NAN = float("nan")

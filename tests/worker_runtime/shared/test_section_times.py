@@ -6,7 +6,7 @@ from time import monotonic_ns
 
 import pytest
 
-from perdure.protocol.section_limits import BETWEEN_HEARTBEATS, ENOUGH, OUTSIDE, SeenTime
+from perdure.protocol.config.section_limits import BETWEEN_HEARTBEATS, ENOUGH, OUTSIDE, SeenTime
 from perdure.protocol.settings import Settings
 from perdure.worker_runtime.rank import round
 from perdure.worker_runtime.rank.round import Section

@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 
+from perdure.protocol.reports.step_times import StepTimes
 from perdure.protocol.settings import Settings
-from perdure.protocol.step_times import StepTimes
 from perdure.worker_runtime.rank import round as rounds
 from perdure.worker_runtime.rank.interrupt import FunctionCall
 from perdure.worker_runtime.shared.beat_page import W_COLLECTING, W_LOADING, W_WAITED, BeatPage

@@ -1,6 +1,6 @@
 """The torchrun variables with which a process is started before it has a rank in a round. Pure.
 
-- The first processes get the controller's preview of the first round (`controller/core/rounds/preview.py`).
+- The first processes get the controller's preview of the first round (`controller/core/policies/preview.py`).
 - A replacement gets the rank that its slot had in the latest round.
 - A hot spare gets the world size, a RANK beyond it, and a MASTER_PORT on which no store is served. So it cannot be
   mistaken for an active rank, and cannot join their rendezvous.

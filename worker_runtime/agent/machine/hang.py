@@ -23,8 +23,8 @@ of ranks that wait for another rank's long work.
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from ....protocol.knobs import OFF, limits_of
-from ....protocol.section_limits import shortest_timeout
+from ....protocol.config.knobs import OFF, limits_of
+from ....protocol.config.section_limits import shortest_timeout
 from ....protocol.settings import Settings
 from ...shared.beat_page import WARM_UP, BeatReading
 

@@ -2,12 +2,12 @@
 
 import msgspec
 
-from ....protocol.checked_step import CheckedStep
 from ....protocol.faults import Fault, FaultKind
 from ....protocol.messages.agent_rank import Entered, Leaving, Parked, Passed, Raised, Ready, Returned
 from ....protocol.messages.controller_agent import Activity, Report, Stage
 from ....protocol.messages.log_line import LogLine
 from ....protocol.names import NO_ROUND
+from ....protocol.reports.checked_step import CheckedStep
 from .actions import Action
 from .slot import LocalSlot, slow_phases
 

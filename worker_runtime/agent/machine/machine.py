@@ -17,6 +17,7 @@ from math import inf
 import msgspec
 
 from ....protocol.checkpoints import NO_ORDERS, DepotOrders, SaveReports
+from ....protocol.config.section_limits import LearnedLimits
 from ....protocol.exit_codes import ExitCode
 from ....protocol.faults import DYING, Fault, FaultKind
 from ....protocol.host.signals import ECHO_S
@@ -32,8 +33,7 @@ from ....protocol.messages.controller_agent import (
 )
 from ....protocol.messages.log_line import LogLine
 from ....protocol.names import NO_ROUND, AgentName, Slot, slot_name
-from ....protocol.position import Position
-from ....protocol.section_limits import LearnedLimits
+from ....protocol.reports.position import Position
 from ....protocol.settings import Settings
 from . import long_work, plain
 from .actions import Action, HoldPort, KillProcess, Leave, OrderDepot, Spawn, TakeOver

@@ -2,8 +2,8 @@
 
 from collections.abc import Iterable
 
+from ....protocol.config.section_limits import SeenTime
 from ....protocol.messages.controller_agent import SectionTimes
-from ....protocol.section_limits import SeenTime
 
 
 class SlowestTimes:

@@ -20,7 +20,7 @@ import trio
 
 from ....protocol.host.text import clean, clip
 from ....protocol.messages.agent_rank import Locate, Located
-from ....protocol.position import NAME_LIMIT, PLACE_LIMIT, STACKS_LIMIT, Position
+from ....protocol.reports.position import NAME_LIMIT, PLACE_LIMIT, STACKS_LIMIT, Position
 from ...shared.beat_page import W_LISTENS, W_STACKS, W_STACKS_FILE
 from ...shared.stacks import for_people, is_for_stacks, main_thread_of
 from .rank_process import Question, RankProcess

@@ -9,8 +9,8 @@ from perdure.controller.core.state.commands import Log
 from perdure.controller.core.state.events import Attached, OperatorAsked
 from perdure.controller.core.state.phase import JobPhase
 from perdure.controller.core.state.retries import Past
-from perdure.protocol.checked_step import OUTCOME, CheckedStep, Rejection
-from perdure.protocol.operator_request import Action, OperatorRequest
+from perdure.protocol.control.operator_request import Action, OperatorRequest
+from perdure.protocol.reports.checked_step import OUTCOME, CheckedStep, Rejection
 from perdure.protocol.settings import Settings
 
 from ..harness import RANK, CoreHarness

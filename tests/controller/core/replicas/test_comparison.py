@@ -9,10 +9,10 @@ import pytest
 
 from perdure.controller.core.replicas.comparison import ReplicaComparison
 from perdure.controller.core.state.phase import JobPhase
-from perdure.protocol.checked_step import CheckedStep, Rejection
 from perdure.protocol.checkpoints import SaveEvent, Tier
-from perdure.protocol.model_hash import HashedParameters, ModelHash
 from perdure.protocol.names import AgentName
+from perdure.protocol.reports.checked_step import CheckedStep, Rejection
+from perdure.protocol.reports.model_hash import HashedParameters, ModelHash
 from perdure.protocol.settings import Settings
 
 from ..harness import RANK, CoreHarness

@@ -8,9 +8,9 @@ import pytest
 from perdure.controller.core.state.events import Attached, Opened, OperatorAsked, Stocked
 from perdure.controller.core.state.phase import JobPhase
 from perdure.protocol.checkpoints import SaveEvent
+from perdure.protocol.control.operator_request import Action, OperatorRequest
 from perdure.protocol.messages.controller_agent import Stage
 from perdure.protocol.names import AgentName
-from perdure.protocol.operator_request import Action, OperatorRequest
 
 from ..harness_with_saves import BOTH, LOCAL, SavingHarness
 

@@ -4,7 +4,7 @@ import msgspec
 import pytest
 
 from perdure.controller.core.job import Job
-from perdure.controller.core.rounds.forming import STOCK_TIMEOUT_S
+from perdure.controller.core.phases.forming import STOCK_TIMEOUT_S
 from perdure.controller.core.state.events import Opened, Stocked
 from perdure.controller.core.state.phase import JobPhase
 from perdure.protocol.checkpoints import NO_ORDERS, DepotOrders, Publish, SaveEvent, SaveId, SaveReport, digest_of_save
@@ -13,7 +13,7 @@ from perdure.protocol.messages.controller_agent import Phase, Stage
 from perdure.protocol.names import AgentName
 
 from ..harness_with_saves import BOTH, DURABLE, LOCAL, SavingHarness
-from ..rounds.test_ending import complete
+from ..phases.test_ending import complete
 
 
 def test_the_last_shard_makes_the_save_published_by_the_agent_of_rank_0() -> None:

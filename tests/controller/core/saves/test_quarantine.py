@@ -6,9 +6,9 @@ import pytest
 from perdure.controller.core.saves.quarantine import TIMES_LEFT_OUT
 from perdure.controller.core.state.events import OperatorAsked
 from perdure.protocol.checkpoints import SaveEvent
+from perdure.protocol.control.operator_request import Action, OperatorRequest
 from perdure.protocol.exit_codes import ExitCode
 from perdure.protocol.faults import FaultKind
-from perdure.protocol.operator_request import Action, OperatorRequest
 
 from ..harness_with_saves import BOTH, DURABLE, LOCAL, SavingHarness
 

@@ -8,7 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from perdure.controller.core.state.explanation import Explanation, explain
-from perdure.protocol.position import Operation, Position, ranks_of, runs_of
+from perdure.protocol.reports.position import Operation, Position, ranks_of, runs_of
 
 Call = tuple[str, str]
 """A group and the function that is called with it."""

@@ -6,8 +6,8 @@ import msgspec
 import pytest
 
 from perdure.controller.core.state.learning import Learning, next_limit
+from perdure.protocol.config.section_limits import BETWEEN_HEARTBEATS, ENOUGH, OUTSIDE, LearnedLimits, SeenTime
 from perdure.protocol.messages.controller_agent import SectionTimes
-from perdure.protocol.section_limits import BETWEEN_HEARTBEATS, ENOUGH, OUTSIDE, LearnedLimits, SeenTime
 from perdure.protocol.settings import OFF, Settings
 
 LEARNS = Settings(calc_ft_timeouts=True)

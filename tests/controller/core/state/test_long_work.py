@@ -5,7 +5,7 @@ from perdure.controller.core.state.phase import JobPhase
 from perdure.protocol.faults import DYING, Fault, FaultKind
 from perdure.protocol.messages.controller_agent import Activity, Stage
 from perdure.protocol.names import Slot
-from perdure.protocol.position import Operation, Position
+from perdure.protocol.reports.position import Operation, Position
 from perdure.protocol.settings import Settings
 
 from ..harness import CoreHarness

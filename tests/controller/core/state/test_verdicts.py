@@ -4,7 +4,7 @@ import msgspec
 import pytest
 
 from perdure.controller.core.state.verdicts import Case, Verdict, begin, follow
-from perdure.protocol.checked_step import Rejection
+from perdure.protocol.reports.checked_step import Rejection
 
 NAN = Rejection("loss", "nan", "nan", "nan")
 ONCE = Rejection("loss", "nan", "nan", "")

@@ -9,8 +9,8 @@ from typing import Any
 from perdure.controller.core.state.events import StragglersSought
 from perdure.controller.core.stragglers.search import StragglerSearch
 from perdure.protocol.names import AgentName
+from perdure.protocol.reports.step_times import StepTimes
 from perdure.protocol.settings import OFF, Settings
-from perdure.protocol.step_times import StepTimes
 
 from ..harness import CoreHarness
 

@@ -16,6 +16,7 @@ from perdure.protocol.checkpoints import (
     SaveReports,
     Tier,
 )
+from perdure.protocol.config.section_limits import LearnedLimits
 from perdure.protocol.faults import Fault, FaultKind
 from perdure.protocol.messages.agent_rank import (
     Enter,
@@ -43,7 +44,6 @@ from perdure.protocol.messages.controller_agent import (
 )
 from perdure.protocol.messages.log_line import LogLine
 from perdure.protocol.names import NO_ROUND, AgentName, Slot
-from perdure.protocol.section_limits import LearnedLimits
 from perdure.protocol.settings import OFF, Settings
 from perdure.worker_runtime.agent.machine.actions import (
     Action,

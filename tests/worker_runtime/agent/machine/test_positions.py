@@ -4,7 +4,7 @@ import msgspec
 
 from perdure.protocol.messages.agent_rank import Entered
 from perdure.protocol.messages.controller_agent import Report
-from perdure.protocol.position import Operation, Position
+from perdure.protocol.reports.position import Operation, Position
 from perdure.worker_runtime.agent.machine.actions import LocateRank
 
 from .test_machine import S0, S1, kinds, run_order, running, stuck

@@ -1,7 +1,7 @@
 """What an agent tells of the times that its ranks took."""
 
+from perdure.protocol.config.section_limits import SeenTime
 from perdure.protocol.messages.controller_agent import SectionTimes
-from perdure.protocol.section_limits import SeenTime
 from perdure.worker_runtime.agent.machine.slowest import SlowestTimes
 
 

@@ -1,0 +1,1 @@
+"""`perdure checkpoints`: lists, verifies, deletes and copies checkpoints."""

@@ -1,0 +1,237 @@
+"""Lists the saves of both tiers, as a table for people or as JSON for programs.
+
+On the durable tier each folder is a save. On the local tier the shards of a save are in the folders of several nodes.
+If each node has a disk of its own, only one node's are found here, which is no damage.
+"""
+
+import json
+import os
+import time
+from collections.abc import Iterable, Sequence
+from pathlib import Path
+
+import msgspec
+
+from ...checkpoint_io.folder.catalog import FoundKind, FoundSave, scan_durable, scan_local
+from ...protocol.checkpoints import SaveId, Tier
+from ...protocol.host.text import counted, size
+
+HEADS = ("step", "tier", "size", "complete", "verified", "certified", "world", "replicas", "age", "folder")
+NUMBERS = frozenset({"step", "size", "world", "replicas", "age"})
+"""Columns that are aligned to the right."""
+
+
+class Row(msgspec.Struct, kw_only=True):
+    """One save on one tier."""
+
+    step: int
+    save: SaveId | None
+    tier: Tier
+    kind: FoundKind
+    found: tuple[FoundSave, ...]
+    """Its entries in the catalog: one on the durable tier, one for each shard on the local tier."""
+    folders: tuple[Path, ...]
+    """Its folders: one on the durable tier, one for each node on the local tier."""
+    nbytes: int
+    complete: bool
+    """A job could resume from the files that are visible here."""
+    damaged: bool
+    """It was finished once, and is not good any more."""
+    why: str
+    """Why it is damaged or not complete; empty if neither."""
+    world_size: int
+    age: float
+    """Seconds since one of its files was changed."""
+    replicas: int | None = None
+    """The number of nodes that have the rarest of its shards; None on the durable tier."""
+    verified: bool | None = None
+    """Whether all bytes are good; None if they were not read."""
+    certified: bool = False
+    """Replicas agreed after it, and for a while; known on the durable tier alone."""
+    problems: tuple[str, ...] = ()
+    """What is wrong with them."""
+
+    @property
+    def good(self) -> bool:
+        return not self.damaged and self.verified is not False
+
+    @property
+    def name(self) -> str:
+        more = f" (+{len(self.folders) - 1})" if len(self.folders) > 1 else ""
+        return (f"{self.folder.parent.name}/{self.folder.name}" if self.tier is Tier.LOCAL else self.folder.name) + more
+
+    @property
+    def folder(self) -> Path:
+        """The first of `folders`; there always is one."""
+        return next(iter(self.folders))
+
+
+# ---- from the folders -----------------------------------------------------------------------------------------
+
+
+def read_rows(save: Path | None, local: Path | None) -> list[Row]:
+    """All saves, the newest step last.
+
+    save, local: the folders of the durable and the local tier; None for a tier that is left out
+    Raises OSError if a folder cannot be read.
+    """
+    durable = [] if save is None else [durable_row(found) for found in scan_durable(save) if found.step >= 0]
+    own = [] if local is None else local_rows(local)
+    return sorted([*durable, *own], key=lambda row: (row.step, row.tier.value, row.save or SaveId(0, 0, 0)))
+
+
+def durable_row(found: FoundSave) -> Row:
+    known = found.kind is FoundKind.PUBLISHED and found.nbytes
+    nbytes, age = (found.nbytes, found.age) if known else measure(found.path)
+    # A bad save that was renamed to make room for a good one of the same step needs no attention.
+    gave_way = found.kind is FoundKind.OTHER and found.bad
+    return Row(
+        step=found.step,
+        save=found.save,
+        tier=Tier.DURABLE,
+        kind=found.kind,
+        found=(found,),
+        folders=(found.path,),
+        nbytes=nbytes,
+        complete=found.usable,
+        damaged=not found.usable and found.kind is not FoundKind.SAVING and not gave_way,
+        why=found.why,
+        world_size=found.world_size,
+        age=age,
+        certified=found.certified,
+    )
+
+
+def local_rows(local: Path) -> list[Row]:
+    with os.scandir(local) as entries:
+        nodes = sorted(entry.name for entry in entries if entry.is_dir())
+    saves: dict[SaveId, list[FoundSave]] = {}
+    for node in nodes:
+        for found in scan_local(local, node):
+            if found.save is not None:
+                saves.setdefault(found.save, []).append(found)
+    return [local_row(save, founds) for save, founds in saves.items()]
+
+
+def local_row(save: SaveId, founds: list[FoundSave]) -> Row:
+    folders = tuple(dict.fromkeys(each.path.parent if each.kind is FoundKind.SHARD else each.path for each in founds))
+    usable = {rank: [each for each in founds if each.usable and each.rank == rank] for rank in ranks_of(founds)}
+    world = max(each.world_size for each in founds)
+    missing = [rank for rank in range(world) if not usable.get(rank)]
+    bad = [each for each in founds if each.kind is FoundKind.SHARD and not each.usable]
+    why = "; ".join([*(f"rank {each.rank} on {each.node}: {each.why}" for each in bad), *lacking(missing, world)])
+    measured = [measure(folder) for folder in folders]
+    complete = world > 0 and not missing
+    return Row(
+        step=save.step,
+        save=save,
+        tier=Tier.LOCAL,
+        kind=FoundKind.SHARD if ranks_of(founds) else FoundKind.OTHER,
+        found=tuple(founds),
+        folders=folders,
+        nbytes=sum(shards[0].nbytes for shards in usable.values() if shards) or sum(nbytes for nbytes, _ in measured),
+        complete=complete,
+        damaged=bool(bad),
+        why=why or ("" if complete else founds[0].why),
+        world_size=world,
+        age=min(age for _, age in measured),
+        replicas=min(len(usable.get(rank, ())) for rank in range(world)) if world else None,
+    )
+
+
+def ranks_of(founds: Iterable[FoundSave]) -> list[int]:
+    return sorted({each.rank for each in founds if each.kind is FoundKind.SHARD})
+
+
+def lacking(missing: list[int], world: int) -> list[str]:
+    """The number of missing shards and their ranks, in words."""
+    if not missing or not world:
+        return []
+    shown = ", ".join(map(str, missing[:8])) + (", ..." if len(missing) > 8 else "")
+    return [f"{len(missing)} of {counted(world, 'shard')} not here (rank {shown})"]
+
+
+def measure(folder: Path) -> tuple[int, float]:
+    """The bytes in the files of a folder, and the seconds since one of them or the folder was changed."""
+    nbytes, newest = 0, 0.0
+    try:
+        newest = folder.stat().st_mtime
+        with os.scandir(folder) as entries:
+            for entry in entries:
+                status = entry.stat(follow_symlinks=False)
+                nbytes, newest = nbytes + status.st_size, max(newest, status.st_mtime)
+    except OSError:
+        pass  # it is being deleted, or cannot be read, which `why` says
+    return nbytes, max(0.0, time.time() - newest)
+
+
+# ---- for people and machines ----------------------------------------------------------------------------------
+
+
+def table(rows: Sequence[Row]) -> list[str]:
+    """A line with the heads, then one for each row."""
+    cells = [HEADS, *map(cells_of, rows)]
+    widths = [max(len(line[column]) for line in cells) for column in range(len(HEADS))]
+    return [join(line, widths) for line in cells]
+
+
+def join(cells: Sequence[str], widths: Sequence[int]) -> str:
+    placed = [
+        cell.rjust(width) if head in NUMBERS else cell.ljust(width)
+        for head, cell, width in zip(HEADS, cells, widths, strict=True)
+    ]
+    return "  ".join(placed).rstrip()
+
+
+def cells_of(row: Row) -> tuple[str, ...]:
+    return (
+        str(row.step),
+        row.tier.value,
+        size(row.nbytes),
+        whole(row),
+        {None: "-", True: "yes", False: "NO"}[row.verified],
+        "yes" if row.certified else "-",
+        str(row.world_size or "?"),
+        "-" if row.replicas is None else str(row.replicas),
+        span(row.age),
+        row.name,
+    )
+
+
+def whole(row: Row) -> str:
+    if row.complete:
+        return f"yes, but {row.why}" if row.why else "yes"
+    return f"{'BAD' if row.damaged else 'no'}: {row.why}"
+
+
+def encode(rows: Iterable[Row]) -> list[str]:
+    """One JSON object a line."""
+    return [json.dumps(described(row)) for row in rows]
+
+
+def described(row: Row) -> dict[str, object]:
+    return {
+        "step": row.step,
+        "epoch": None if row.save is None else f"{row.save.epoch:x}",
+        "round": None if row.save is None else row.save.round,
+        "tier": row.tier.value,
+        "bytes": row.nbytes,
+        "complete": row.complete,
+        "damaged": row.damaged,
+        "why": row.why,
+        "verified": row.verified,
+        "certified": row.certified,
+        "problems": list(row.problems),
+        "world_size": row.world_size or None,
+        "replicas": row.replicas,
+        "age_s": round(row.age, 3),
+        "folders": [str(folder) for folder in row.folders],
+    }
+
+
+def span(seconds: float) -> str:
+    """A time in one unit, such as `5 min`."""
+    for limit, unit, length in ((100, "s", 1), (100 * 60, "min", 60), (48 * 3600, "h", 3600)):
+        if seconds < limit:
+            return f"{seconds / length:.0f} {unit}"
+    return f"{seconds / 86400:.0f} d"

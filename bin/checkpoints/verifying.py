@@ -1,0 +1,54 @@
+"""Compares every byte of a save with its digests."""
+
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from pathlib import Path
+
+from ...checkpoint_io.folder.catalog import FoundKind, read_sidecar
+from ...checkpoint_io.folder.verify import verify_replicas, verify_save, verify_shard
+from ...checkpoint_io.format.sidecar import BadFormat, Sidecar
+from .listing import Row
+
+Progress = Callable[[int], object]
+"""Gets the number of bytes that were read since its last call."""
+
+
+def verify(row: Row, progress: Progress) -> None:
+    """Set `verified` and `problems` of a row. They stay as they are if the save has no digests, is unfinished, or was
+    deleted meanwhile."""
+    if row.kind is FoundKind.PUBLISHED:
+        row.problems = tuple(of_published(row.folder, progress))
+    elif row.kind is FoundKind.SHARD:
+        row.problems = tuple(of_shards(row, progress))
+    else:
+        return
+    if not any(folder.exists() for folder in row.folders):
+        row.problems = ()
+        return
+    if row.damaged and not row.problems:
+        row.problems = (row.why,)
+    row.verified = not row.problems
+
+
+def of_published(folder: Path, progress: Progress) -> Iterator[str]:
+    done = 0
+    for step in verify_save(folder):
+        progress(step.done - done)
+        done = step.done
+        if step.problem:
+            yield step.problem
+
+
+def of_shards(row: Row, progress: Progress) -> Iterator[str]:
+    """The problems of all copies of all shards that are visible here."""
+    sidecars: dict[int, Sidecar] = {}
+    for found in row.found:
+        if found.kind is FoundKind.SHARD:
+            problems = verify_shard(found.path.parent, found.rank)
+            if found.path.parent.exists():
+                yield from (f"on {found.node}: {problem}" for problem in problems)
+            with suppress(OSError, BadFormat):  # reported above
+                sidecars[found.rank] = read_sidecar(found.path.parent, found.rank).sidecar
+            progress(found.nbytes)
+    if all(len(sidecars) == each.world_size for each in sidecars.values()):
+        yield from verify_replicas(sidecars.values())

@@ -1,0 +1,1 @@
+"""`perdure doctor`: checks machines and the run directory before a job starts."""

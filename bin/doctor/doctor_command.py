@@ -1,0 +1,97 @@
+"""`perdure doctor`: finds out what would hurt a job here, before a job does; under `srun` on all nodes at once.
+
+Prints one line for each diagnosis, with its fix. On several nodes the first one prints for all of them.
+"""
+
+import argparse
+import os
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
+
+import trio
+
+from ...controller.journal.lease import Lease, LeaseError, LeaseHeld
+from ...controller.journal.run_directory import RunDirectory, RunDirectoryError
+from ...protocol.config.rules import ConfigurationError
+from ...protocol.exit_codes import ExitCode
+from ...protocol.host.files import remove_file
+from ...protocol.host.text import counted
+from ...protocol.settings import LOCAL, SAVE, Settings
+from .. import configuration
+from ..launch import torchrun_options
+from ..launch.launcher import find_place, find_run_dir, in_slurm_step
+from .directory_checks import check_folder, lock_name
+from .machine_checks import check, facts
+from .rendezvous import WITHIN_S, NotMet, gather, join
+from .report import Diagnosis, NodeReport, diagnoses_of, judge, names
+
+
+def add_arguments(parser: argparse.ArgumentParser) -> None:
+    ranks = "ranks on each machine (default: 1)"
+    parser.add_argument("--nproc", type=torchrun_options.ranks, default=1, metavar="N", help=ranks)
+    parser.add_argument("--run-dir", metavar="DIR", help="the one that the job is to have (default: perdure-runs/ID)")
+    configuration.add_arguments(parser)
+
+
+def main(args: argparse.Namespace) -> int:
+    """Look, and tell. Returns 1 if anything would break a job, else 0."""
+    place = find_place(os.environ, None, None)
+    folder = find_run_dir(os.environ, args.run_dir, place.job)
+    count = place.agents if in_slurm_step(os.environ) else 1
+    report = NodeReport(place.agent, tuple(look(args)), facts(os.environ))
+    try:
+        RunDirectory.open(folder)
+        report = report.with_diagnoses(*check_folder(folder))
+        if count > 1 and place.order > 0:
+            trio.run(join, folder, report)
+            return int(ExitCode.COMPLETED)
+        reports = lead(folder, report, count)
+    except (RunDirectoryError, LeaseError, LeaseHeld, NotMet) as error:
+        reports = [report.with_diagnoses(Diagnosis(str(error)))]
+    finally:
+        if not (args.run_dir or "PERDURE_RUN_DIR" in os.environ):
+            remove_empty(folder)
+    return tell(reports, count if place.order == 0 else 1)
+
+
+def look(args: argparse.Namespace) -> Iterator[Diagnosis]:
+    """What is wrong with the configuration and this machine."""
+    settings = Settings()
+    try:
+        chosen = configuration.load(args, os.environ, Path.cwd())
+        settings = chosen.settings
+        configuration.try_folders(chosen, (SAVE, LOCAL, "ft_state_dir"))
+    except ConfigurationError as error:
+        yield from diagnoses_of(error.violations)
+    yield from check(os.environ, settings, args.nproc)
+
+
+def lead(folder: Path, report: NodeReport, count: int) -> list[NodeReport]:
+    """On the first node: the reports of all that have come."""
+    with Lease.acquire(lock_name(folder), "perdure doctor"):
+        others = trio.run(gather, folder, count - 1) if count > 1 else []
+        remove_file(lock_name(folder))
+        return [report, *others]
+
+
+def remove_empty(folder: Path) -> None:
+    """Remove a run directory that was only made to be looked at, and the folder of all of them."""
+    with suppress(OSError):
+        folder.rmdir()
+        folder.parent.rmdir()
+
+
+def tell(reports: list[NodeReport], count: int) -> int:
+    reports = sorted(reports, key=lambda report: report.node)
+    found = list(judge(reports))
+    if missing := count - len(reports):
+        text = f"{missing} of {count} did not come within {WITHIN_S:g} s: see what they say themselves"
+        found.insert(0, ("all", Diagnosis(text)))
+    for where, diagnosis in found:
+        print(f"{'ERROR' if diagnosis.is_error else 'warning'} {where}: {diagnosis.text}")
+    errors = sum(diagnosis.is_error for _, diagnosis in found)
+    said = f"{counted(errors, 'error')}, {counted(len(found) - errors, 'warning')}" if found else "nothing is wrong"
+    versions = ", ".join(f"{name} {reports[0].facts[name]}" for name in ("perdure", "Python", "torch"))
+    print(f"looked at {names([report.node for report in reports])}: {said} ({versions})")
+    return int(ExitCode.FAILED if errors else ExitCode.COMPLETED)

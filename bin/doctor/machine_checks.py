@@ -1,0 +1,123 @@
+"""Checks one machine for what its ranks and its agent will need, before a job finds out.
+
+What the agent itself checks at its start is asked of the same functions.
+"""
+
+import os
+import platform
+import resource
+import shutil
+import socket
+import time
+from collections.abc import Iterator, Mapping
+from contextlib import suppress
+from pathlib import Path
+
+from ... import __version__
+from ...protocol.host.folder_trial import within
+from ...protocol.host.text import size
+from ...protocol.settings import Settings
+from ...protocol.transport.wire import host_address
+from ...worker_runtime.agent import requirements
+from ...worker_runtime.shared.environment_rules import judge, observe, too_few_gpus
+from ..launch.torchrun_options import visible_gpus
+from .report import Diagnosis, diagnoses_of
+from .torch_check import torch_problems
+
+SHARED_MEMORY = 1 << 30
+"""Bytes of /dev/shm below which NCCL and data loaders fail; a container gets 64 MB unless it is told otherwise."""
+
+NAME_S = 1.0
+"""How long a name server may take for an answer."""
+ANSWER_S = 10.0
+
+COMMUNICATION = ("NCCL_", "TORCH_NCCL_", "GLOO_", "UCX_")
+"""How the names of variables begin that set how ranks talk to each other."""
+
+DRIVER = Path("/proc/driver/nvidia/version")
+
+
+def facts(environ: Mapping[str, str]) -> dict[str, str]:
+    """What should be the same on every node of a job."""
+    stack = observe(environ)
+    found = {
+        "perdure": __version__,
+        "Python": platform.python_version(),
+        "torch": stack.torch or "none",
+        "Linux": platform.release(),
+        "the number of GPUs": str(visible_gpus(environ, os.listdir("/dev"))),
+        **{name: value for name, value in environ.items() if name.startswith(COMMUNICATION)},
+    }
+    if stack.nccl:
+        found["NCCL"] = stack.nccl
+    if DRIVER.exists():
+        found["the NVIDIA driver"] = DRIVER.read_text().partition("Module")[2].split()[0]
+    return found
+
+
+def check(environ: Mapping[str, str], settings: Settings, nproc: int) -> Iterator[Diagnosis]:
+    """Everything that is wrong with this machine. nproc: the ranks that it is to run"""
+    yield from (Diagnosis(text) for text in (requirements.missing(), requirements.too_few_files(nproc)) if text)
+    stack = observe(environ)
+    yield from diagnoses_of(judge(environ, stack, settings))
+    warnings = [*torch_problems(environ), too_few_gpus(nproc, visible_gpus(environ, os.listdir("/dev")))]
+    yield from (Diagnosis(text, is_error=False) for text in warnings if text)
+    yield from check_memory(os.statvfs("/dev/shm"), resource.getrlimit(resource.RLIMIT_MEMLOCK)[0])
+    yield from check_interfaces(environ, {name for _, name in socket.if_nameindex()})
+    yield from check_names()
+    yield from check_slurm(environ)
+
+
+def check_memory(shm: os.statvfs_result, lockable: int) -> Iterator[Diagnosis]:
+    """shm: of /dev/shm. lockable: bytes that a process may lock in memory"""
+    nbytes = shm.f_blocks * shm.f_frsize
+    if nbytes < SHARED_MEMORY:
+        text = f"/dev/shm has only {size(nbytes)}, and NCCL and data loaders share memory there"
+        yield Diagnosis(f"{text}: give the container more (docker run --shm-size=16g)")
+    if lockable != resource.RLIM_INFINITY and Path("/sys/class/infiniband").exists():
+        fix = "have the limit lifted (ulimit -l unlimited; LimitMEMLOCK= of slurmd or the container)"
+        yield Diagnosis(
+            f"a process may lock {size(lockable)} of memory, and InfiniBand needs all that it sends from: {fix}"
+        )
+
+
+def check_interfaces(environ: Mapping[str, str], there: set[str]) -> Iterator[Diagnosis]:
+    """Variables that name the network interfaces that ranks are to use. there: those of this machine"""
+    for name in ("NCCL_SOCKET_IFNAME", "GLOO_SOCKET_IFNAME"):
+        wanted = environ.get(name, "")
+        if not wanted or wanted.startswith("^"):  # all but those
+            continue
+        # NCCL takes a word for the beginning of a name, unless = stands before it.
+        begins = name.startswith("NCCL") and not wanted.startswith("=")
+        words = wanted.removeprefix("=").split(",")
+        if not any(each == word or (begins and each.startswith(word)) for each in there for word in words):
+            yield Diagnosis(f"{name}={wanted} is no interface of this machine: name one of {', '.join(sorted(there))}")
+
+
+def check_slurm(environ: Mapping[str, str]) -> Iterator[Diagnosis]:
+    """In a step: agents ask Slurm when the machine with the batch script is lost."""
+    lacking = [
+        name for name in ("squeue", "scancel", "scontrol") if shutil.which(name, path=environ.get("PATH")) is None
+    ]
+    if "SLURM_STEP_ID" in environ and lacking:
+        text = f"{', '.join(lacking)} cannot be called here, so the job ends if its first machine is lost"
+        yield Diagnosis(f"{text}: put Slurm's commands into PATH", is_error=False)
+
+
+def check_names() -> Iterator[Diagnosis]:
+    """Whether names are found quickly: torch's store asks for the name of each address that it connects to."""
+    address = host_address()
+    if ":" not in address:
+        address = f"::ffff:{address}"  # as torch connects; a line of /etc/hosts with the plain address does not answer
+
+    def look_up() -> str:
+        begin = time.monotonic()
+        with suppress(OSError):  # an address without a name does no harm
+            socket.getnameinfo((address, 0), 0)
+        took = time.monotonic() - begin
+        return f"took {took:.1f} s" if took > NAME_S else ""
+
+    if said := within(ANSWER_S, look_up, f"got no answer for {ANSWER_S:g} s"):
+        fix = "write the nodes into /etc/hosts in this form, or repair the name service"
+        text = f"the question for the name of {address} {said}, and torch asks it whenever a rank connects"
+        yield Diagnosis(f"{text}: {fix}", is_error=False)

@@ -1,0 +1,142 @@
+"""Brings the nodes of a job together as their agents would be: by a file in the run directory, and then by TCP.
+
+The first node writes the file and listens. Each other one finds it there, compares clocks, tells what it has found, and
+is called back: so it is known that ports are open both ways. A node that does not come is named, and says itself why.
+"""
+
+import secrets
+import time
+from contextlib import suppress
+from pathlib import Path
+
+import msgspec
+import trio
+
+from ...protocol.host.files import remove_file, write_atomic
+from ...protocol.host.lookup import refresh_lookup
+from ...protocol.host.mounts import mount_of
+from ...protocol.transport.wire import host_address
+from .directory_checks import check_lock
+from .report import Diagnosis, NodeReport
+
+WITHIN_S = 60.0
+"""For all nodes to come."""
+CONNECT_S = 5.0
+LOOK_AGAIN_S = 0.2
+LINE_LIMIT = 1 << 20
+
+
+class NotMet(Exception):
+    """This node could not tell the first one what it has found. The text says why and what to do."""
+
+
+class MeetingPoint(msgspec.Struct, frozen=True):
+    """Where a node listens; that of the first one is in the file."""
+
+    address: str
+    port: int
+    token: str
+    """Who knows it can read the run directory, and so belongs to the job."""
+
+
+class Arrival(msgspec.Struct, frozen=True):
+    """What a node sends."""
+
+    report: NodeReport
+    listens: MeetingPoint
+
+
+def meeting_file(folder: Path) -> Path:
+    return folder / "doctor.json"
+
+
+async def gather(folder: Path, count: int) -> list[NodeReport]:
+    """On the first node: the reports of `count` others, or of those that come in time."""
+    reports: list[NodeReport] = []
+    complete = trio.Event()
+    listener, point = await _listen(host_address())
+
+    async def meet(stream: trio.SocketStream) -> None:
+        with suppress(trio.BrokenResourceError, msgspec.MsgspecError):  # that node says by itself what was wrong
+            async with stream:
+                if await _line(stream) != point.token.encode():
+                    return
+                await stream.send_all(b"%.6f\n" % time.time())
+                reports.append(await _call_back(msgspec.json.decode(await _line(stream), type=Arrival)))
+                await stream.send_all(b"\n")
+        if len(reports) == count:
+            complete.set()
+
+    await trio.to_thread.run_sync(write_atomic, meeting_file(folder), msgspec.json.encode(point), 0o600)
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(trio.serve_listeners, meet, [listener])
+        with trio.move_on_after(WITHIN_S):
+            await complete.wait()
+        nursery.cancel_scope.cancel()
+    remove_file(meeting_file(folder))
+    return reports
+
+
+async def join(folder: Path, report: NodeReport) -> None:
+    """On each other node. Raises NotMet."""
+    point = await find_point(folder)
+    if lock := await trio.to_thread.run_sync(check_lock, folder):
+        report = report.with_diagnoses(lock)
+    try:
+        with trio.fail_after(WITHIN_S):
+            async with await trio.open_tcp_stream(point.address, point.port) as stream:
+                asked = time.time()
+                await stream.send_all(point.token.encode() + b"\n")
+                theirs = float(await _line(stream))
+                # The first node read its clock at some moment between our two looks.
+                ahead_s = max(0.0, asked - theirs) + min(0.0, time.time() - theirs)
+                # The kernel takes connections for it; nobody has to accept them.
+                listener, here = await _listen(stream.socket.getsockname()[0])
+                async with listener:
+                    arrival = Arrival(msgspec.structs.replace(report, ahead_s=ahead_s), here)
+                    await stream.send_all(msgspec.json.encode(arrival) + b"\n")
+                    await _line(stream)
+    except (OSError, trio.BrokenResourceError, trio.TooSlowError, ValueError) as error:
+        why = f"{error}" or f"no answer within {WITHIN_S:g} s"
+        where = f"{point.address}:{point.port}"
+        raise NotMet(f"cannot talk to the first node at {where} ({why}): open all ports between the nodes") from error
+
+
+async def find_point(folder: Path) -> MeetingPoint:
+    """Where the first node listens. Raises NotMet."""
+    with trio.move_on_after(WITHIN_S):
+        while True:
+            with suppress(FileNotFoundError):
+                content = await trio.to_thread.run_sync(meeting_file(folder).read_bytes, abandon_on_cancel=True)
+                return msgspec.json.decode(content, type=MeetingPoint)
+            await trio.to_thread.run_sync(refresh_lookup, meeting_file(folder), abandon_on_cancel=True)
+            await trio.sleep(LOOK_AGAIN_S)
+    mount = mount_of(folder.resolve())
+    on = f" (here it is on {mount.kind} at {mount.at})" if mount else ""
+    raise NotMet(f"the first node's file did not come up in {folder}{on}: choose a --run-dir that all nodes share")
+
+
+async def _call_back(arrival: Arrival) -> NodeReport:
+    """Its report, with a diagnosis more if it cannot be reached."""
+    address, port = arrival.listens.address, arrival.listens.port
+    try:
+        with trio.fail_after(CONNECT_S):
+            await trio.aclose_forcefully(await trio.open_tcp_stream(address, port))
+            return arrival.report
+    except (OSError, trio.TooSlowError) as error:
+        why = f"{error}" or f"no answer within {CONNECT_S:g} s"
+    text = f"the first node cannot connect to {address}:{port} ({why}): open all ports between the nodes"
+    return arrival.report.with_diagnoses(Diagnosis(text))
+
+
+async def _listen(address: str) -> tuple[trio.SocketListener, MeetingPoint]:
+    (listener,) = await trio.open_tcp_listeners(0, host=address)
+    return listener, MeetingPoint(address, listener.socket.getsockname()[1], secrets.token_hex(16))
+
+
+async def _line(stream: trio.SocketStream) -> bytes:
+    """The next line; shorter if the connection ends before."""
+    line = bytearray()
+    while not line.endswith(b"\n") and len(line) < LINE_LIMIT and (more := await stream.receive_some()):
+        line += more
+    return bytes(line).strip()

@@ -1,0 +1,47 @@
+"""For `perdure doctor`: applies perdure's patches to the installed torch in a child process, and reports what fails."""
+
+import json
+import subprocess
+import sys
+from collections.abc import Mapping
+from importlib import import_module
+
+LIMIT_S = 120.0
+"""How long the child may take. It imports torch, perhaps from a busy file server."""
+
+
+def torch_problems(environ: Mapping[str, str]) -> list[str]:
+    """Return the warnings that a rank would log about this Python and this torch."""
+    command = [sys.executable, "-P", "-c", f"from {__name__} import check; check()"]
+    try:
+        child = subprocess.run(command, env=environ, capture_output=True, text=True, timeout=LIMIT_S, check=False)
+    except subprocess.TimeoutExpired:
+        return [f"perdure's patches of torch were not checked: importing torch took more than {LIMIT_S:g} s"]
+    if child.returncode != 0:
+        last = child.stderr.strip().rpartition("\n")[2] or f"exit code {child.returncode}"
+        return [f"perdure's patches of torch were not checked: {last}"]
+    return json.loads(child.stdout.splitlines()[-1])
+
+
+def check() -> None:
+    """In the child: print the problems as one line of JSON."""
+    from ...worker_runtime.collectives.compatibility import Compatibility
+    from ...worker_runtime.collectives.graphs import CapturedGraphs
+    from ...worker_runtime.collectives.hooks import DDP, HELPER, STORE, TorchHooks
+    from ...worker_runtime.collectives.waits import Waits
+    from ...worker_runtime.shared.beat_page import BeatPage
+
+    problems: list[str] = []
+    compatibility = Compatibility(problems.append)
+    compatibility.check_python()
+    makers = {**Waits(BeatPage.create()).makers, **CapturedGraphs().makers}
+    import_module("torch")
+    for module in sorted({module for module, _ in (HELPER, STORE, DDP, *makers)}):
+        try:
+            import_module(module)
+        except ImportError as error:
+            problems.append(f"cannot patch {module}: {error}")
+    hooks = TorchHooks(compatibility.watchers, makers=makers)
+    hooks.on_missing = compatibility.patch_missing
+    hooks.install()
+    print(f"\n{json.dumps(problems)}")

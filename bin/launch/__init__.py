@@ -1,0 +1,1 @@
+"""The commands that start a job: `run`, `controller` and `slurm`."""

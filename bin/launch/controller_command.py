@@ -1,0 +1,239 @@
+"""`perdure controller`: leads a job whose agents run elsewhere (beside srun in a batch script, say)."""
+
+import argparse
+import functools
+import gc
+import os
+import signal
+import socket
+import sys
+from collections.abc import Mapping
+from contextlib import suppress
+from pathlib import Path
+from typing import cast
+
+import msgspec
+import trio
+
+from ...controller.core.state.retries import Past
+from ...controller.journal.format import JournalError
+from ...controller.journal.identity import job_identity
+from ...controller.journal.lease import Lease, LeaseError, LeaseHeld, local_locks
+from ...controller.journal.limits_file import LimitsFile
+from ...controller.journal.replay import ReplayedJob, past_of
+from ...controller.journal.run_directory import RunDirectory, RunDirectoryError, attempt_number, scheduled_attempt
+from ...controller.log.logbook import Logbook
+from ...controller.service import Controller, ControllerOptions
+from ...protocol.config.rules import ConfigurationError
+from ...protocol.exit_codes import ExitCode
+from ...protocol.host.folder_trial import let_trials_finish
+from ...protocol.run_files.endpoint import Endpoint, EndpointError
+from ...protocol.run_files.keys import KeysError, create_keys, keys_from_environment
+from ...protocol.run_files.verdict import JobEnd
+from ...protocol.settings import LOCAL, SAVE, Settings
+from ...protocol.transport.wire import WireError
+from .. import configuration, early_signals
+from .launcher import find_job, find_node, find_run_dir
+
+REFUSALS = (
+    ConfigurationError,
+    EndpointError,
+    JournalError,
+    KeysError,
+    LeaseError,
+    LeaseHeld,
+    RunDirectoryError,
+    WireError,
+)
+"""Errors that a user can correct; any other one is a defect of perdure and gets a traceback."""
+
+COLLECT_AFTER = 50_000
+"""New objects. A round of a large job makes some ten thousand that live for moments and form no cycles. By default they
+would bring about a walk through the whole heap, in the midst of a recovery."""
+
+
+def add_arguments(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument("--job", metavar="ID", help="the job's id (default: PERDURE_JOB, Slurm's, or a random one)")
+    parser.add_argument("--run-dir", metavar="DIR", help="shared by all machines of the job (default: perdure-runs/ID)")
+    parser.add_argument("--agents", type=int, default=0, metavar="N", help="agents to wait for (default: they know)")
+    parser.add_argument("--host", default="*", help="address to listen on (default: all)")
+    parser.add_argument("--port", type=int, default=0, help="TCP port to listen on (default: any free one)")
+    parser.add_argument(
+        "--advertise", default="", metavar="NAME", help="how agents reach this host (default: its address)"
+    )
+    parser.add_argument(
+        "--plain-text", action="store_true", help="no encryption and no keys: only on a network you trust"
+    )
+    # The pid of an agent that starts a controller, for itself or in place of one that has died.
+    parser.add_argument("--owner", type=int, default=0, help=argparse.SUPPRESS)
+    parser.add_argument("--deputy", action="store_true", help=argparse.SUPPRESS)
+    configuration.add_arguments(parser)
+
+
+def main(args: argparse.Namespace) -> int:
+    """Lead the job to its end. Returns its exit code."""
+    early_signals.before_end.add(let_trials_finish)
+    if args.deputy:
+        return _take_over(args)
+    try:
+        chosen = configuration.load(args, os.environ, Path.cwd())
+        job = find_job(os.environ, args.job)
+        directory = RunDirectory.open(find_run_dir(os.environ, args.run_dir, job))
+        # Each agent tries the tiers on its own machine; this may be another one.
+        configuration.try_folders(chosen, ("ft_state_dir", *((SAVE, LOCAL) if args.agents == 1 else ())))
+        who, end = f"controller of job {job}", None
+        try:
+            lease = Lease.acquire(directory.lock, who)
+        except LeaseHeld as held:
+            lease = _stand_by(held, who, directory)
+            end = JobEnd.read(directory.verdict)  # none if the deputy has died
+        with lease:
+            return _lead(args, chosen, job, directory) if end is None else end.code
+    except REFUSALS as error:
+        refusals: list[BaseException] = [error]
+    except BaseExceptionGroup as group:
+        known, rest = group.split(REFUSALS)
+        if known is None or rest is not None:
+            raise
+        refusals = _leaves(known)
+    for error in refusals:
+        print(f"perdure controller: {error}", file=sys.stderr)
+    _tell_agents(args, str(refusals[0]))
+    return int(ExitCode.USAGE)
+
+
+def _stand_by(held: LeaseHeld, who: str, directory: RunDirectory) -> Lease:
+    """The lease, once the deputy that has it ends: agents have found the job without a controller, and started one.
+
+    Raises LeaseHeld if another one has it.
+    """
+    if held.holder is None or held.holder.deputy_in < scheduled_attempt(os.environ.get):
+        raise held
+    text = f"{held.holder.describe()} leads the job; this controller waits until that ends"
+    print(f"perdure controller: {text}", file=sys.stderr, flush=True)
+
+    def ignore(*_: object) -> None:
+        print("perdure controller: SIGUSR1 has no effect on a controller that waits for another one", file=sys.stderr)
+
+    signal.signal(signal.SIGUSR1, ignore)
+    return Lease.acquire(directory.lock, who, wait=True)
+
+
+def _take_over(args: argparse.Namespace) -> int:
+    """Go on with a job that has lost its controller, with the settings that it has. Returns its exit code."""
+    job = find_job(os.environ, args.job)
+    try:
+        directory = RunDirectory.open(find_run_dir(os.environ, args.run_dir, job))
+        attempt = directory.unfinished_attempt()
+        with Lease.acquire(directory.lock, f"deputy controller of job {job}", deputy_in=attempt):
+            # Looked at once more: the job may have ended before this process had the lease.
+            endpoint = Endpoint.read(directory.endpoint)
+            if directory.verdict.exists() or endpoint is None or endpoint.attempt != attempt:
+                return int(ExitCode.USAGE)
+            args.plain_text, args.port = not endpoint.server_public, endpoint.port
+            return _lead(args, None, job, directory)
+    except LeaseHeld as held:
+        if held.holder is None or not held.holder.deputy_in:  # else another agent was faster
+            print(f"perdure controller: this agent cannot take over: {held}", file=sys.stderr)
+    except REFUSALS as error:
+        print(f"perdure controller: this agent cannot take over: {error}", file=sys.stderr)
+    return int(ExitCode.USAGE)
+
+
+def _tell_agents(args: argparse.Namespace, why: str) -> None:
+    """Write a verdict for the agents that wait for this controller.
+
+    Not if another controller leads the job, or has led it and crashed: then the ranks train, and wait for the next one.
+    """
+    known = args.run_dir or args.job or {"PERDURE_RUN_DIR", "PERDURE_JOB", "SLURM_JOB_ID"} & os.environ.keys()
+    if args.owner or not known:
+        return
+    with suppress(*REFUSALS):
+        job = find_job(os.environ, args.job)
+        directory = RunDirectory.open(find_run_dir(os.environ, args.run_dir, job))
+        with Lease.acquire(directory.lock, f"controller of job {job}"):
+            directory.rotate_finished()
+            if not directory.journal.exists():
+                first = why.splitlines()[0]
+                directory.write_verdict(int(ExitCode.USAGE), f"the controller could not start: {first}", why)
+
+
+def _lead(
+    args: argparse.Namespace, chosen: configuration.Configuration | None, job: str, directory: RunDirectory
+) -> int:
+    """chosen: None leaves the job the settings that are in its journal"""
+    signalled = early_signals.hold()
+    attempt = attempt_number(directory, os.environ.get)
+    logbook = Logbook(directory.path, job, socket.gethostname(), sys.stderr)
+    try:
+        if chosen is not None:
+            _tell_settings(chosen, logbook)
+        if args.agents != 1 and (unsafe := local_locks(directory.path)):
+            logbook.line("lease", unsafe, level="warning")
+        keys = None if args.plain_text else keys_from_environment(os.environ) or create_keys(directory.keys)
+        memory = ReplayedJob(directory, job, attempt, logbook)
+        if chosen is None:
+            known = memory.job.state
+            chosen = configuration.Configuration(known.settings, dict(known.sources))
+            text = f"the job had lost its controller: the agent on {find_node(os.environ)} has started this one"
+            logbook.line("deputy", text, level="warning")
+            if "SLURM_STEP_ID" in os.environ:
+                text = "if srun is gone, too, that agent cancels the Slurm job at its end: nobody else would end it"
+                logbook.line("deputy", text)
+        where = (args.host, args.port, args.advertise, args.owner)
+        past = Past() if memory.recovered else past_of(directory, logbook)
+        file = None
+        if chosen.settings.calc_ft_timeouts:
+            folder = Path(chosen.settings.ft_state_dir or directory.path)
+            file = LimitsFile(folder, functools.partial(logbook.line, "limits", level="warning"))
+        keeps_saves = chosen.settings.save or chosen.settings.non_persistent_local_ckpt_dir
+        options = ControllerOptions(
+            job,
+            attempt,
+            retries_of(chosen.settings, chosen.sources, os.environ),
+            args.agents,
+            *where,
+            deputy=args.deputy,
+            signalled=signalled,
+            sources=chosen.sources,
+            past=past,
+            limits_file=file,
+            limits=file.read() if file is not None and not memory.recovered else (),
+            node=find_node(os.environ),
+            identity=job_identity(directory, job, failover=args.deputy) if keeps_saves else None,
+        )
+        gc.set_threshold(COLLECT_AFTER)
+        try:
+            return trio.run(Controller(options, directory, keys, memory, logbook).run)
+        finally:
+            memory.journal.close()
+    finally:
+        logbook.close()
+
+
+def _tell_settings(chosen: configuration.Configuration, logbook: Logbook) -> None:
+    for line in chosen.lines:
+        logbook.line("setting", line, level="debug")
+    if chosen.changed:
+        said = ", ".join(f"{name}={value} ({chosen.sources[name]})" for name, value in chosen.changed.items())
+        logbook.line("settings", f"settings that differ from the defaults: {said}")
+
+
+def retries_of(settings: Settings, sources: Mapping[str, str], environ: Mapping[str, str]) -> Settings:
+    """`settings`, without retries where nobody has asked for any and no scheduler could queue the job again.
+
+    Who starts a job by hand is to get the code of its failure.
+    """
+    if "num_job_retries_on_failure" in sources or "SLURM_JOB_ID" in environ:
+        return settings
+    return msgspec.structs.replace(settings, num_job_retries_on_failure=0)
+
+
+def _leaves(group: BaseExceptionGroup[BaseException]) -> list[BaseException]:
+    found: list[BaseException] = []
+    for error in group.exceptions:
+        if isinstance(error, BaseExceptionGroup):
+            found.extend(_leaves(cast("BaseExceptionGroup[BaseException]", error)))
+        else:
+            found.append(error)
+    return found

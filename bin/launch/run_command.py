@@ -1,0 +1,149 @@
+"""`perdure run [options] -- python train.py ...`: runs this machine's agent, and a controller if there is none."""
+
+import argparse
+import os
+import shlex
+import socket
+import stat
+import sys
+from pathlib import Path
+
+import trio
+
+from ...protocol.config.rules import ConfigurationError, Violation, size_violations
+from ...protocol.exit_codes import ExitCode
+from ...protocol.run_files.keys import KeysError, keys_from_environment
+from ...worker_runtime.agent import requirements
+from ...worker_runtime.agent.options import AgentOptions
+from ...worker_runtime.agent.recognition import calls_resilient
+from ...worker_runtime.agent.service import Agent
+from ...worker_runtime.shared.environment_rules import judge, observe
+from .. import configuration, early_signals
+from . import torchrun_options
+from .launcher import AgentIdentity, find_place, find_run_dir
+
+
+def add_arguments(parser: argparse.ArgumentParser) -> None:
+    count = "ranks that this agent starts, or gpu, cpu or auto (default: 1)"
+    parser.add_argument("--nproc", type=torchrun_options.ranks, default=1, metavar="N", help=count)
+    parser.add_argument(
+        "--plain",
+        action=argparse.BooleanOptionalAction,
+        help="the command calls no function with @perdure.resilient (default: found out from its source)",
+    )
+    parser.add_argument("--job", metavar="ID", help="the job's id (default: PERDURE_JOB, Slurm's, or a random one)")
+    parser.add_argument("--run-dir", metavar="DIR", help="shared by all machines of the job (default: perdure-runs/ID)")
+    parser.add_argument(
+        "--agents",
+        type=int,
+        metavar="N",
+        help="agents in the whole job (default: a Slurm step's tasks, elsewhere 1); 1 that was not taken from Slurm "
+        "makes this agent start the controller too",
+    )
+    torchrun_options.add_arguments(parser)
+    configuration.add_arguments(parser)
+    parser.add_argument("program", nargs=argparse.REMAINDER, metavar="-- COMMAND", help="what a rank runs")
+
+
+def main(args: argparse.Namespace) -> int:
+    """Run the agent until the job is over. Returns the job's exit code."""
+    torchrun_options.apply(args)
+    command = torchrun_options.command_of(args)
+    try:
+        chosen = configuration.load(args, os.environ, Path.cwd())
+        settings = chosen.settings
+        place = find_place(os.environ, args.job, args.agents)
+        stack = observe(os.environ)
+        run_dir = find_run_dir(os.environ, args.run_dir, place.job)
+        # A controller that is started elsewhere has settings of its own: the agent checks the rules with them later.
+        counts = settings if place.alone else None
+        plain = not calls_resilient(command, Path.cwd(), os.environ) if args.plain is None else args.plain
+        wrong = judge(os.environ, stack, counts, plain=plain)
+        wrong += _wrong_arguments(args.nproc, place, command) + _no_folder(run_dir)
+        if place.alone and args.nproc > 0:
+            wrong += size_violations(settings, args.nproc)
+        if wrong:
+            raise ConfigurationError(wrong)
+    except ConfigurationError as error:
+        print(f"perdure run: {error}", file=sys.stderr)
+        return int(ExitCode.USAGE)
+    try:
+        keys_from_environment(os.environ)
+    except KeysError as error:
+        print(f"perdure run: {error}", file=sys.stderr)
+        return int(ExitCode.USAGE)
+    if lacking := requirements.missing() or requirements.too_few_files(args.nproc):
+        print(f"perdure run: {lacking}", file=sys.stderr)
+        return int(ExitCode.USAGE)
+    leads = place.alone or torchrun_options.leads(args)
+    options = AgentOptions(
+        job=place.job,
+        agent=place.agent,
+        node=place.node,
+        host=socket.gethostname(),
+        order=place.order if args.node_rank is None else args.node_rank,
+        expected=place.agents,
+        group=place.group,
+        run_dir=run_dir,
+        command=tuple(command),
+        slots=args.nproc,
+        plain=plain,
+        settings=settings,
+        given=chosen.given,
+        stack=stack,
+        gpus=torchrun_options.visible_gpus(os.environ, os.listdir("/dev")),
+        first_index=place.local_id * args.nproc if place.tasks_on_node > 1 else 0,
+        controller=_controller_command(place, run_dir, chosen, args) if leads else (),
+        deputy=() if place.alone else _controller_of(place, run_dir, "--deputy", "--owner", str(os.getpid())),
+        signalled=early_signals.hold(),
+    )
+    return trio.run(Agent(options).run)
+
+
+def _wrong_arguments(nproc: int, place: AgentIdentity, command: list[str]) -> list[Violation]:
+    found: list[Violation] = []
+    if nproc < 1:
+        found.append(Violation((), "at least one rank", "give --nproc 1 or more", f"--nproc {nproc}"))
+    if place.agents < 1:
+        found.append(Violation((), "at least one agent", "give --agents 1 or more", f"--agents {place.agents}"))
+    if launcher := torchrun_options.launcher_in(command):
+        rule = "perdure run starts the ranks: another launcher would start a world of its own in the place of each"
+        fix = f"leave out {launcher}, its options can stay: perdure run [options] train.py"
+        found.append(Violation((), rule, fix, shlex.join(command)))
+    if not command:
+        found.append(
+            Violation((), "a command to run", "end the line with `-- python train.py ...`", "nothing after --")
+        )
+    return found
+
+
+def _no_folder(run_dir: Path) -> list[Violation]:
+    """An error if the run directory can never be made. A missing one is no error: the controller makes it, or its file
+    system is mounted later."""
+    for path in (run_dir, *run_dir.parents):
+        try:
+            if stat.S_ISDIR(os.stat(path).st_mode):
+                break
+            why = f"{path} is no folder"
+        except (FileNotFoundError, NotADirectoryError):
+            continue
+        except OSError as error:
+            why = f"{path}: {error.strerror}"
+        rule = f"the run directory is a folder that all machines see, or can be made: {why}"
+        return [Violation((), rule, "name another one with --run-dir", f"run directory {run_dir}")]
+    return []
+
+
+def _controller_command(
+    place: AgentIdentity, run_dir: Path, chosen: configuration.Configuration, args: argparse.Namespace
+) -> tuple[str, ...]:
+    """The command of a controller with this agent's configuration. For this machine alone it listens on 127.0.0.1, and
+    ends with this agent."""
+    knobs = [*(["--config", args.config] if args.config else []), *chosen.command_line()]
+    command = _controller_of(place, run_dir, "--agents", str(place.agents), *knobs)
+    return (*command, "--host", "127.0.0.1", "--owner", str(os.getpid())) if place.alone else command
+
+
+def _controller_of(place: AgentIdentity, run_dir: Path, *more: str) -> tuple[str, ...]:
+    boot = "import sys; from perdure.bin.main import main; sys.exit(main())"
+    return (sys.executable, "-P", "-c", boot, "controller", "--job", place.job, "--run-dir", str(run_dir), *more)

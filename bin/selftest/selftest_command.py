@@ -1,0 +1,183 @@
+"""`perdure selftest`: injects real faults into a small job on this node, or under `srun` on several, and reports."""
+
+import argparse
+import os
+import secrets
+import sys
+import time
+from collections.abc import Sequence
+from datetime import UTC, datetime
+from pathlib import Path
+
+import msgspec
+
+from ...protocol.exit_codes import ExitCode
+from ...protocol.host.files import write_atomic
+from ...protocol.host.text import counted
+from ...worker_runtime.selftest.cases import SelftestCase
+from ...worker_runtime.shared.environment_rules import observe
+from ..doctor.machine_checks import facts
+from ..launch.launcher import find_place, in_slurm_step
+from ..launch.torchrun_options import ranks, visible_gpus
+from .follower import follow
+from .judging import CaseResult
+from .leader import Leader
+from .node_job import NodePlace
+from .report import FORMAT_VERSION, HEADER, SelftestReport, row, summary
+from .selection import select, skip_reason
+from .shared_directory import DEFAULT_PARENT, SelftestNode, SharedDirectory
+from .waiting import SelftestAborted, SelftestInterrupted, Waiter
+
+MIN_TIMEOUT_S, MAX_TIMEOUT_S = 10.0, 1200.0
+"""The job's own timeouts are fractions of `--timeout`. They must stay above a heartbeat and below NCCL's timeouts."""
+
+
+def add_arguments(parser: argparse.ArgumentParser) -> None:
+    add = parser.add_argument
+    add(
+        "--nproc", type=ranks, metavar="N", help="ranks on each node (default: one per GPU; with gloo 3, or 2 per node)"
+    )
+    add("--backend", choices=("nccl", "gloo"), help="default: nccl if this node has GPUs, otherwise gloo")
+    add("--cases", default="*", metavar="NAMES", help="comma-separated names or patterns, such as 'kill-*,leaks'")
+    add("--list", action="store_true", help="print the names of the selected cases and exit")
+    add("--timeout", type=float, default=120.0, metavar="SECONDS", help="time limit of each case (default: 120)")
+    add("--report", type=Path, default=Path("perdure-selftest.json"), metavar="FILE", help="default: %(default)s")
+    add("--run-dir", metavar="DIR", help="for logs and checkpoints; shared by all nodes (default: perdure-runs)")
+    add("--nnodes", type=int, metavar="N", help="number of nodes, if they are not started by srun (default: 1)")
+    add("--node-rank", type=int, metavar="I", help="with --nnodes: the index of this node, from 0")
+
+
+def main(args: argparse.Namespace) -> int:
+    """Run the self-test. Returns 0 if no case failed, 1 if one did, and 78 for a wrong command line."""
+    try:
+        cases = select(args.cases.split(","))
+        if args.list:
+            print(*(case.name for case in cases), sep="\n")
+            return int(ExitCode.COMPLETED)
+        place, backend = _place_and_backend(args)
+        _check(args, place, backend, cases)
+        directory, waiter = SharedDirectory(_directory(args, place)), Waiter()
+        _announce(directory, place, backend)
+    except ValueError as error:
+        print(f"perdure selftest: {error}", file=sys.stderr)
+        return int(ExitCode.USAGE)
+    if place.index == 0:
+        return _lead(args, cases, directory, Leader(directory, place, waiter, args.timeout), backend)
+    try:
+        return follow(directory, place, waiter, args.timeout)
+    except (SelftestInterrupted, SelftestAborted) as error:
+        print(f"perdure selftest on {place.name}: {error}", file=sys.stderr)
+        return 128 + error.number if isinstance(error, SelftestInterrupted) else int(ExitCode.FAILED)
+    finally:
+        directory.leave(place.index)
+
+
+def _place_and_backend(args: argparse.Namespace) -> tuple[NodePlace, str]:
+    found, gpus = find_place(os.environ, None, None), visible_gpus(os.environ, os.listdir("/dev"))
+    nodes, index = (found.agents, found.order) if in_slurm_step(os.environ) else (1, 0)
+    if args.nnodes is not None:
+        nodes, index = args.nnodes, 0 if args.nnodes == 1 else -1
+    index = index if args.node_rank is None else args.node_rank
+    backend = args.backend or ("nccl" if gpus else "gloo")
+    nproc = args.nproc
+    if nproc is None:
+        nproc = max(gpus // found.tasks_on_node, 1) if backend == "nccl" else 3 if nodes == 1 else 2
+    # Under WSL and with ROCm there are GPUs that cannot be counted from here.
+    if backend == "nccl" and nproc > gpus and (gpus or not observe(os.environ).cuda):
+        text = f"{found.node} has {counted(gpus, 'GPU')} for {counted(nproc, 'rank')}, and NCCL needs one for each"
+        raise ValueError(f"{text}: lower --nproc, request more GPUs, or pass --backend gloo")
+    return NodePlace(found.agent, index, nodes, nproc), backend
+
+
+def _check(args: argparse.Namespace, place: NodePlace, backend: str, cases: Sequence[SelftestCase]) -> None:
+    """Raise ValueError if the options do not describe a test that can run."""
+    if not 0 <= place.index < place.nodes:
+        raise ValueError(f"--nnodes {place.nodes}: give at least 1 node, and each a --node-rank below that, from 0")
+    if place.nproc < 1 or place.nproc * place.nodes < 2:
+        fix = "raise --nproc" if backend == "gloo" else "use two GPUs or two nodes, or pass --backend gloo"
+        raise ValueError(f"{counted(place.nproc * place.nodes, 'rank')} cannot survive a fault; 2 are needed: {fix}")
+    if not MIN_TIMEOUT_S <= args.timeout <= MAX_TIMEOUT_S:
+        raise ValueError(f"--timeout {args.timeout:g}: give between {MIN_TIMEOUT_S:g} and {MAX_TIMEOUT_S:g} seconds")
+    reasons = [skip_reason(case, args.cases.split(","), backend, place.nodes) for case in cases]
+    if all(reasons):
+        raise ValueError(f"--cases {args.cases}: none of them can run here ({reasons[0]}); select others")
+    if place.index == 0 and (args.report.is_dir() or not os.access(args.report.parent, os.W_OK)):
+        raise ValueError(f"--report {args.report} cannot be written: name a file in a writable directory")
+
+
+def _directory(args: argparse.Namespace, place: NodePlace) -> Path:
+    """Return a directory whose name all nodes derive alike, and which is new wherever that is possible."""
+    name = "selftest"
+    if place.nodes == 1:
+        name += f"-{secrets.token_hex(4)}"
+    elif in_slurm_step(os.environ):
+        name += "".join(f"-{os.environ.get(f'SLURM_{part}', 0)}" for part in ("JOB_ID", "RESTART_COUNT", "STEP_ID"))
+    return Path(args.run_dir or DEFAULT_PARENT, name).absolute()
+
+
+def _announce(directory: SharedDirectory, place: NodePlace, backend: str) -> None:
+    try:
+        directory.announce(place.index, SelftestNode(place.name, place.nproc, backend, facts(os.environ)))
+    except OSError as error:
+        if directory.node(place.index) is not None:
+            text = f"{directory.path} is in use by, or left from, another self-test"
+            raise ValueError(f"{text}: remove it, or pass another --run-dir") from None
+        raise ValueError(f"cannot write to {directory.path} ({error.strerror}): pass another --run-dir") from None
+
+
+def _lead(
+    args: argparse.Namespace, cases: Sequence[SelftestCase], directory: SharedDirectory, leader: Leader, backend: str
+) -> int:
+    code, keep_logs = int(ExitCode.INTERNAL), True
+    try:
+        report = _run_cases(args, cases, leader, backend)
+        code, keep_logs = int(ExitCode.COMPLETED if report.passed else ExitCode.FAILED), not report.passed
+        print("", HEADER, *map(row, report.cases), "", summary(report.cases, report.duration_s), sep="\n")
+        if report.error:
+            print(f"FAILED: {report.error}")
+        write_atomic(args.report, msgspec.json.format(msgspec.json.encode(report)) + b"\n")
+        print(f"report: {args.report}" + (f"\nlogs: {directory.path}" if keep_logs else ""), flush=True)
+    except SelftestInterrupted as error:
+        code, keep_logs = 128 + error.number, False
+        print(f"perdure selftest: {error}", file=sys.stderr)
+    finally:
+        leader.dismiss(code)
+        directory.clean(keep_logs=keep_logs)
+    return code
+
+
+def _run_cases(args: argparse.Namespace, cases: Sequence[SelftestCase], leader: Leader, backend: str) -> SelftestReport:
+    began, started = time.monotonic(), datetime.now(UTC).isoformat(timespec="seconds")
+    results: dict[str, CaseResult] = {}
+    error = ""
+
+    def show(text: str) -> None:
+        print(f"[{time.monotonic() - began:4.0f} s] {text}", file=sys.stderr, flush=True)
+
+    try:
+        leader.gather()
+        for case in cases:
+            if reason := skip_reason(case, args.cases.split(","), backend, len(leader.nodes)):
+                results[case.name] = CaseResult(case.name, "skip", reason)
+        pending = [case for case in cases if case.name not in results]
+        size = f"{sum(node.nproc for node in leader.nodes)} ranks on {counted(len(leader.nodes), 'node')}"
+        show(f"{counted(len(pending), 'case')} with {backend}, {size}")
+        for number, result in enumerate(leader.run(pending, show), 1):
+            results[result.name] = result
+            show(f"{number}/{len(pending)} {result.name}: {result.status}")
+    except SelftestAborted as aborted:
+        error = str(aborted)
+    rows = [results.get(case.name) or CaseResult(case.name, "skip", "not run: the self-test failed") for case in cases]
+    loaded = {k: v for rank in leader.ranks[:1] for k, v in rank.items() if k in ("torch", "CUDA", "NCCL")}
+    return SelftestReport(
+        format_version=FORMAT_VERSION,
+        passed=not error and all(each.status != "fail" for each in rows),
+        error=error,
+        started=started,
+        duration_s=round(time.monotonic() - began, 1),
+        backend=backend,
+        versions=facts(os.environ) | loaded,
+        nodes=leader.nodes,
+        ranks=leader.ranks,
+        cases=rows,
+    )

@@ -1,0 +1,125 @@
+"""After a fault: the ranks leave the training function, and the round is judged: who is to blame, what it costs."""
+
+from ....protocol.exit_codes import POLICY_CODES, ExitCode
+from ....protocol.faults import Fault, FaultKind
+from ....protocol.host.text import counted
+from ..agents import intake
+from ..policies import learned_limits, rerun_elsewhere, round_summary
+from ..saves import certified, quarantine
+from ..state import wording
+from ..state.blame import Blame
+from ..state.budget import cannot_restore, is_hopeless
+from ..state.job_state import JobState
+from ..state.phase import JobPhase, Timer
+from ..state.roster import LEAVING, Standing
+from ..state.round import RoundState
+from . import planning
+
+
+def some_do_not_leave(job: JobState) -> bool:
+    round = job.round
+    limit = f"within {job.settings.barrier_timeout:g} s (barrier_timeout)"
+    intake.give_up(job, round.to_settle, f"did not leave the training function {limit}")
+    unfit = [rank for rank, record in round.seats.items() if record.standing is Standing.UNFIT]
+    intake.give_up(job, unfit, f"failed its health check and did not exit {limit}")
+    return True
+
+
+def all_have_left(job: JobState) -> bool:
+    round = job.round
+    if round.to_settle or (Timer.BARRIER in job.timers and _needs_cause(job, round)):
+        return False
+    round.times.quiesced = job.now
+    job.timers.pop(Timer.BARRIER, None)
+    if job.closed is not None:
+        round_summary.tell_running(job)  # the round ends before all had entered it: how it came to be is told now
+    job.closed = round
+    if not _close(job, round):
+        has_steps = job.budget.furthest_step >= 0
+        if text := job.budget.recovery.close(round.index, round.judge().cause, job.settings, has_steps=has_steps):
+            job.tell("restart_mode", text, level="warning")
+        planning.await_ranks(job)
+        job.move(JobPhase.PLANNING)
+    return True
+
+
+def _needs_cause(job: JobState, round: RoundState) -> bool:
+    """Whether it must first be known how a rank of this round died.
+
+    It may decide how the job ends, and with which code. Where the next round can begin at once, nobody waits.
+    """
+    settings, census = job.settings, job.roster.census
+    if not any(record in round.rank_of for standing in LEAVING for record in census.of[standing]):
+        return False
+    limit = settings.max_rank_faults
+    last = limit is not None and job.budget.rank_faults + len(round.findings) > limit
+    last = last or settings.num_in_job_restarts == 0
+    least = round.size if settings.respawn else max(settings.min_world_size, settings.world_size_multiple_of)
+    if last or census.ready < least:
+        return True
+    policy = any(f.fault.kind is FaultKind.EXIT and f.fault.code in POLICY_CODES for f in round.findings.values())
+    return policy or len(job.roster.candidates(job.completed, settings.granularity)) < least
+
+
+def _close(job: JobState, round: RoundState) -> bool:
+    """Judge a round whose ranks have all left. True if the job ends because of it."""
+    certified.go_back(job)
+    verdict = round.judge()
+    cause = verdict.cause.fault
+    culprits = 1 + len(verdict.companions)
+    agent = str(round.seats[verdict.cause.rank].agent.name) if verdict.cause.rank in round.seats else ""
+    worked_s = max(round.ran_s - cause.stale_s, 0.0)
+    job.retries.failed(cause, worked_s)
+    learned_limits.doubt(job, cause)
+    spent = job.budget.spend(verdict.cause, culprits, job.settings, agent=agent, worked_s=worked_s)
+    round.counted = culprits
+    if cannot_restore(cause):
+        why = f"{_told(verdict)}; not retried, and no checkpoint was changed:\n{cause.detail}"
+        return job.end(ExitCode.STATE_MISMATCH, why)
+    if not job.budget.sound and is_hopeless(cause):
+        code = cause.code if cause.kind is FaultKind.EXIT else ExitCode.FAILED
+        return job.end(code, wording.hopeless(cause, verdict.cause.rank))
+    if spent:
+        return job.end(ExitCode.BUDGET_SPENT, f"{spent}; last: {_told(verdict)}")
+    if round.unaccepted:
+        return _cannot_accept(job, round, cause)
+    if job.settings.num_in_job_restarts == 0:
+        why = f"{_told(verdict)}; no restart is allowed (num_in_job_restarts=0)"
+        return job.end(ExitCode.BUDGET_SPENT, why, retry=True)
+    if quarantine.judge(job, round, cause):
+        job.budget.forgive()  # it will be another checkpoint
+        return False
+    if job.budget.loops() and _break_loop(job, round, verdict):
+        return True
+    wasted = job.budget.out_of_restarts(job.settings)
+    return bool(wasted) and job.end(ExitCode.NO_PROGRESS, wasted, retry=True)
+
+
+def _cannot_accept(job: JobState, round: RoundState, cause: Fault) -> bool:
+    """A result was rejected twice: another device may help, or another checkpoint. True if the job ends."""
+    if rerun_elsewhere.seek(job, round, cause):
+        return True
+    wasted = job.budget.out_of_restarts(job.settings)
+    return bool(wasted) and job.end(ExitCode.NO_PROGRESS, wasted, retry=True)
+
+
+def _break_loop(job: JobState, round: RoundState, verdict: Blame) -> bool:
+    """The same failure again and again: leave the suspect out if there is somebody to take its place, else stop."""
+    fault = verdict.cause.fault
+    record = round.seats.get(verdict.cause.rank)
+    count = job.budget.same_failures
+    if record is not None and not record.suspect and job.budget.same_slot and job.has_stand_in(record):
+        job.leave_out(job.taken_out_with(record), f"{counted(count, 'equal failure')} in {fault.slot} without progress")
+        job.budget.left_out()
+        return False
+    times = counted(count, "time")
+    step = job.budget.furthest_step
+    unsaid = "" if round.is_plain else " without any step (round.ping)"
+    progress = f" without progress beyond step {step}" if step >= 0 else unsaid
+    text = f"the same failure {times} in a row{progress}: {_told(verdict)}"
+    # One slot alone: perhaps its machine is broken. Several: it is the program, which fails everywhere.
+    return job.end(ExitCode.NO_PROGRESS, text, retry=job.budget.same_slot and not verdict.companions)
+
+
+def _told(verdict: Blame) -> str:
+    return wording.describe(verdict.cause.fault, verdict.cause.rank)

@@ -1,0 +1,66 @@
+"""The end of a job: agents end their ranks, depots finish, then it is over."""
+
+from ....protocol.checkpoints import Tier
+from ..policies import learned_limits
+from ..saves import copies, orders, passing, resumable
+from ..state import wording
+from ..state.commands import Finished
+from ..state.job_state import JobState
+from ..state.phase import JobPhase, Timer
+from ..state.roster import has_process
+
+
+def all_have_ended(job: JobState) -> bool:
+    """Everybody is done, or has had the time for it."""
+    if orders.is_publishing(job) or job.roster.has_any(has_process):
+        if not job.is_due(Timer.STOP):
+            return False
+        busy = [agent.name for agent in job.roster.agents.values() if agent.busy]
+        late = f"end their ranks in time: {wording.listing(busy)}" if busy else "publish all checkpoints in time"
+        job.tell("stop_late", f"agents did not {late}", level="error")
+    passing.tell_at_the_end(job)
+    copies.tell_at_the_end(job)
+    job.timers.clear()
+    job.links.clear()
+    job.move(JobPhase.ENDED)
+    finish(job)
+    return True
+
+
+def finish(job: JobState) -> None:
+    """Say so to the shell, and how many saves succeeded of how many.
+
+    Steps are counted: one that a fault has cut short, and that was saved again in a later round, is not missing.
+    """
+    asked, kept = job.saves.asked, job.saves.kept
+    said: list[str] = []
+    for tier, where in ((Tier.DURABLE, "published"), (Tier.LOCAL, "complete on the local tier")):
+        if steps := {each for each in asked if each[0] is tier}:
+            said.append(f"{len(steps & kept)} of {len(steps)} saves {where}")
+    level = "warning" if job.level == "info" and not asked <= kept else job.level
+    safe_step = resumable.last_step(job)
+    if job.stop.request is not None:
+        _tell_stopped(job, safe_step)
+    learned_limits.keep(job)
+    job.commands.append(Finished(job.code, job.reason, level, ", ".join(said), safe_step))
+
+
+def _tell_stopped(job: JobState, safe_step: int) -> None:
+    """What a later attempt will find."""
+    if not job.keeps_saves:
+        return
+    step = job.stop.step
+    text = (
+        f"step {safe_step} is published: a later attempt resumes from it" if safe_step >= 0 else "nothing is published"
+    )
+    if safe_step < 0 and not job.round.seats and not job.roster.has_looked:
+        text = "stopped before any rank had run: the checkpoints are as they were"
+    kept, local = safe_step, job.saves.last_local
+    if job.settings.save is None and local is not None and local.local.sound:
+        kept = local.step
+        text = f"step {kept} is on the local tier: a later attempt resumes from it if it gets the nodes that have it"
+    if 0 < step != kept:
+        text = f"all ranks were to leave after step {step}; {text}"
+    elif step <= 0 and job.budget.reached > kept:
+        text = f"{text}; ranks had reached step {job.budget.reached}"
+    job.tell("stopped", text, level="info" if step == kept else "warning", step=safe_step)

@@ -1,0 +1,82 @@
+"""A controller begins to lead: the first one, or one that goes on where another has died."""
+
+from ....protocol.host.text import counted
+from ..agents import configuration, links
+from ..policies import chaos, hangs, stopping
+from ..saves import copies, fault_rate
+from ..state.events import Opened
+from ..state.job_state import STOP_GRACE_S, JobState
+from ..state.phase import ENDING, IN_THE_FUNCTION, JobPhase, Timer
+from . import ending, planning, running
+
+
+def opened(job: JobState, event: Opened) -> None:
+    first = job.incarnation == 0
+    configuration.opened(job, event.settings, event.sources, first=first)
+    job.incarnation, job.revision = event.incarnation, max(job.revision, event.revision)
+    former, job.node = job.node, event.node
+    job.expected = event.expected or job.expected
+    job.timers.clear()
+    job.links.clear()
+    job.chaos.runs_since = None  # on another clock
+    if first:
+        job.epoch = int(event.wall)
+        job.retries.follow(event.past)
+        job.verdicts.inherit(event.past.cases)
+        chaos.simulate(job, has_struck=event.past.simulated)
+        job.learning.known = event.limits  # of earlier runs: a later controller of this one has nothing to add
+        job.arm(Timer.FORMING, job.settings.forming_timeout)
+        return
+    links.tell_newcomers(job)
+    if job.phase is JobPhase.ENDED:
+        ending.finish(job)  # its predecessor may have died before it was said
+    for agent in job.roster.agents.values():
+        job.roster.detach(agent)
+    job.round.untimed = True  # unless the agents know of no fault: see `links`
+    if job.phase in IN_THE_FUNCTION and job.round.runs_since is not None:
+        fault_rate.note_takeover(job)
+        job.round.runs_since = job.now  # on another clock
+    job.sent.clear()  # nobody is known to have been told anything
+    job.touch_all()
+    _begin_anew(job)
+    if former != job.node:
+        links.expect_no_return(job, former)
+    job.tell(
+        "controller_back",
+        f"controller incarnation {event.incarnation} leads from the journal ({job.phase.value}); "
+        f"waiting for {counted(len(job.roster.agents), 'agent')}",
+        level="warning",
+    )
+
+
+def _begin_anew(job: JobState) -> None:
+    """The clock may be another machine's: every running deadline starts anew."""
+    settings = job.settings
+    job.stop.reasons.clear()
+    job.round.heard_at.clear()
+    job.round.printed_at = job.now
+    # Agents that have ended their ranks do not come back.
+    if job.phase not in ENDING and job.roster.away:
+        links.await_agents(job)
+    if job.phase is JobPhase.RUNNING and job.round.times.entered is None:
+        job.arm(Timer.ENTRY, settings.barrier_timeout)
+    per_phase = {
+        JobPhase.FORMING: (Timer.FORMING, settings.forming_timeout),
+        JobPhase.ABORTING: (Timer.BARRIER, settings.barrier_timeout),
+        JobPhase.RELEASED: (Timer.REGATHER, settings.forming_timeout),
+        JobPhase.STOPPING: (Timer.STOP, settings.termination_grace_time + STOP_GRACE_S),
+    }
+    if job.phase in per_phase:
+        job.arm(*per_phase[job.phase])
+    if job.phase is JobPhase.COMPLETING:
+        running.await_the_others(job)
+    if job.round.to_locate and job.phase in IN_THE_FUNCTION:
+        job.arm(Timer.LOCATE, hangs.LOCATE_S)
+    if job.phase is JobPhase.PLANNING:
+        planning.await_ranks(job)
+    if job.stop.holds and job.phase in (*IN_THE_FUNCTION, JobPhase.RELEASED):
+        stopping.go_on(job)
+    if job.saves.put_off:
+        copies.pause(job)
+    for record in job.round.awaited.values():
+        record.reported_at = job.now

@@ -1,0 +1,78 @@
+"""What the owner of the job asks of it while it runs: `perdure stop`, `drain`, `reload` and `grow`."""
+
+from ....protocol.control.operator_request import Action, OperatorRequest
+from ....protocol.host.text import counted
+from ..policies import stopping
+from ..policies.placement import CannotPlace
+from ..state import wording
+from ..state.commands import Answer
+from ..state.events import OperatorAsked, StopAsked
+from ..state.job_state import JobState
+from ..state.phase import ENDING, IN_THE_FUNCTION
+from ..state.roster import COMING, SlotRecord
+from . import reconfiguring
+
+
+def asked(job: JobState, event: OperatorAsked) -> None:
+    """Each request is carried out once, and answered as often as it comes."""
+    request = event.request
+    if request.name not in job.operator_answers:
+        job.operator_answers[request.name] = _carry_out(job, request)
+    job.commands.append(Answer(request.name, job.operator_answers[request.name]))
+
+
+def _carry_out(job: JobState, request: OperatorRequest) -> str:
+    """Returns why not; empty if it is done, or will be."""
+    why = f"perdure {request.action.value}{f' {request.target}' if request.target else ''} by {request.who}"
+    match request.action:
+        case Action.STOP:
+            if job.phase in ENDING:
+                return "the job ends already"
+            stopping.asked(job, StopAsked(request.code, why))
+            return ""
+        case Action.DRAIN:
+            return _drain(job, request.target, why)
+        case Action.RELOAD:
+            return reconfiguring.ask(job, why, renews=True)
+        case Action.GROW:
+            return _grow(job, why)
+
+
+def _drain(job: JobState, target: str, why: str) -> str:
+    out = [record for record in _found(job, target) if not record.agent.lost]
+    if not out:
+        nodes = dict.fromkeys(agent.node for agent in job.roster.agents.values() if not agent.lost)
+        ranks = f", and ranks 0-{job.round.size - 1}" if job.round.size else ""
+        return f"there is no node or rank {target}; there are {wording.listing(nodes)}{ranks}"
+    if all(record.dismissed for record in out):
+        return f"{target} is drained already"
+    return reconfiguring.ask(job, why, out, dismisses=True)
+
+
+def _found(job: JobState, target: str) -> list[SlotRecord]:
+    """The slots of a node, or that of a rank in the present round."""
+    of_node = [record for record in job.roster.slots() if record.agent.node == target]
+    if of_node or not target.isdecimal():
+        return of_node
+    record = job.round.seats.get(int(target))
+    return [] if record is None else [record]
+
+
+def _grow(job: JobState, why: str) -> str:
+    if job.phase not in IN_THE_FUNCTION:
+        return reconfiguring.ask(job, why)
+    coming = [record for record in job.roster.slots() if record.standing in COMING]
+    try:
+        if reconfiguring.size_without(job, coming) > job.round.size:
+            return reconfiguring.ask(job, why)
+        if reconfiguring.size_without(job) > job.round.size:  # all ranks would wait for them meanwhile
+            slots = wording.listing(sorted(record.slot for record in coming))
+            return f"these processes still start: {slots}; ask again when they have imported their program"
+    except CannotPlace as error:
+        return str(error)
+    settings = job.settings
+    limits = f"active_world_size={settings.active_world_size or 'all'}"
+    if settings.world_size_multiple_of > 1:
+        limits = f"{limits}, world_size_multiple_of={settings.world_size_multiple_of}"
+    size, reserves = counted(job.round.size, "rank"), counted(len(job.reserves), "reserve")
+    return f"the world cannot be larger than its {size}, with {reserves} and {limits}"

@@ -1,0 +1,204 @@
+"""Between rounds: how many ranks the next one has, who takes part, and from which save it resumes."""
+
+from ....protocol.exit_codes import ExitCode
+from ..agents.intake import exit_status
+from ..policies import learned_limits, replacing
+from ..policies.placement import CannotPlace, place, world_size
+from ..policies.round_summary import NO_CHECKPOINT
+from ..saves import fault_rate, orders, resume_wait, retention
+from ..saves.choose import NoCheckpoint, choose, tell_if_too_wide, tell_out_of_reach
+from ..state import wording
+from ..state.job_state import JobState, StopState
+from ..state.phase import JobPhase, Timer
+from ..state.resume_plan import ResumePlan
+from ..state.roster import ALIVE, SlotRecord, Standing, is_to_come
+from ..state.round import RoundState, Times
+
+
+def begin_the_next_round(job: JobState) -> bool:
+    """As soon as there are as many ranks as there can be, and it is not held back."""
+    is_held_back = Timer.BACKOFF in job.timers and not job.is_due(Timer.BACKOFF)
+    roster, function, respawn = job.roster, job.completed, job.settings.respawn
+    target = job.settings.active_world_size or roster.size
+    may_wait = Timer.RESPAWN in job.timers and not job.is_due(Timer.RESPAWN)
+    # Before revision 1 a round waited for a commit only after a controller restart.
+    is_old_wait = not job.revision and may_wait and job.round.untimed and orders.is_publishing(job)
+    if Timer.ATTACH in job.timers or resume_wait.continues(job) or is_old_wait:
+        return False
+    # Thousands of reports may come while the job waits: candidates are sought only when that may change something.
+    wanted = min(target, roster.not_lost()) if may_wait else 0
+    is_manned = job.closed is None or job.closed.times.manned is not None
+    if (is_held_back and is_manned) or (roster.census.ready < wanted and roster.has_any(is_to_come, function, respawn)):
+        return False
+    ready = roster.candidates(function, job.settings.granularity)
+    if len(ready) < wanted and roster.has_any(is_to_come, function, respawn):
+        return False
+    if job.closed is not None and not is_manned:
+        job.closed.times.manned = job.now
+    if is_held_back:
+        return False
+    index = job.round.index + 1
+    if refusal := _refusal(job, index):
+        return job.end(ExitCode.BUDGET_SPENT, refusal)
+    if resume_wait.begin(job):
+        return False
+    return _plan(job, index, ready, target)
+
+
+def _plan(job: JobState, index: int, ready: list[SlotRecord], target: int) -> bool:
+    """Assign the ranks, choose the checkpoint and open round `index`; or end the job if that is impossible."""
+    job.timers.pop(Timer.RESPAWN, None)
+    minimum, multiple = job.settings.min_world_size, job.settings.world_size_multiple_of
+    try:
+        seats = place(ready, job.round.seats, world_size(len(ready), target, minimum, multiple))
+        plan = choose(job, first=index == 0) if job.keeps_saves else None
+    except CannotPlace as error:
+        return _are_too_few(job, ready, error)
+    except NoCheckpoint as error:
+        return job.end(error.code, f"{error}{_lastly(job)}")
+    if plan is None and index == 0 and job.keeps_saves:
+        job.tell("no_resume", f"{NO_CHECKPOINT}; what the trainer loads by itself is not known here")
+    _tell_what_was_left(job, plan, index)
+    tell_out_of_reach(job, plan, first=index == 0)
+    _open_round(job, index, seats, plan)
+    return True
+
+
+def _are_too_few(job: JobState, ready: list[SlotRecord], error: CannotPlace) -> bool:
+    """Wait for more, take those who were left out without need, or end the job."""
+    # `startup_timeout` ends whoever does not come at all.
+    if job.roster.has_any(is_to_come, job.completed, job.settings.respawn):
+        job.arm(Timer.RESPAWN, job.settings.barrier_timeout)
+        return False
+    if _seat_after_all(job, max(job.settings.min_world_size, job.settings.world_size_multiple_of) - len(ready)):
+        return True
+    return job.end(ExitCode.WORLD_TOO_SMALL, f"{error}; {_why_so_few(job, ready)}", retry=True)
+
+
+def _seat_after_all(job: JobState, missing: int) -> bool:
+    """Have those who are slow or were to be drained help out, if they are enough."""
+    broken = job.roster.broken_nodes() if job.settings.granularity == "node" else set[str]()
+    out = [r for r in job.roster.waiting(job.completed) if r.would_do and r.agent.node not in broken]
+    if len(out) < missing:
+        return False
+    for record in out:
+        record.left_out = frozenset()
+        job.roster.dismiss(record, "")
+    text = f"without {wording.listing(record.slot for record in out)} too few ranks are left: they are seated after all"
+    job.tell("suspect", text, level="warning")
+    return True
+
+
+def _tell_what_was_left(job: JobState, plan: ResumePlan | None, index: int) -> None:
+    """An earlier job went back to an older step (`ckpt_step`), or began anew: there are greater steps than the one that
+    this job resumes from."""
+    if plan is None or index > 0 or job.settings.ckpt_step is not None:
+        return
+    good = [record for record in job.saves.records.values() if record.durable_is_good and record.function == 0]
+    last = max((record.step for record in good), default=-1)
+    if last > plan.resume.step:
+        text = f"step {plan.resume.step} is of a later job than step {last}: that job went back behind it, and goes on"
+        mend = f"ckpt_step={last} resumes from the older job's; `perdure checkpoints prune` deletes it"
+        job.tell("older_branch", f"{text}; {mend}", level="warning")
+
+
+def _refusal(job: JobState, index: int) -> str:
+    """Why round `index` must not run; empty if it may."""
+    round, limit = job.closed, job.settings.max_iterations
+    if round is not None and round.verdict is None:  # ranks that failed since it was judged are on the same budget
+        culprits = 1 + len(round.judge().companions)
+        late, round.counted = max(culprits - round.counted, 0), max(culprits, round.counted)
+        if late and (refusal := job.budget.spend_more(late, job.settings)):
+            return refusal
+    if limit is not None and index >= limit:
+        return f"round {index} would be number {index + 1} of at most {limit} (max_iterations)"
+    return ""
+
+
+def await_ranks(job: JobState) -> None:
+    """Processes have time to come. Rounds that get nowhere do not follow each other at once; see `budget.py`."""
+    seconds = job.budget.backoff_s(job.settings, job.closed.ran_s) if job.closed is not None else 0.0
+    job.arm(Timer.RESPAWN, job.settings.barrier_timeout)
+    if seconds > 0.0:
+        # Agents may come back meanwhile: it need not begin after that.
+        job.timers[Timer.BACKOFF] = job.now + seconds
+
+
+def _open_round(job: JobState, index: int, seats: dict[int, SlotRecord], plan: ResumePlan | None) -> None:
+    if index == 0:  # a clock that was set back must not make this job look older than those whose saves are there
+        job.epoch = max(job.epoch, *(record.save.epoch + 1 for record in job.saves.records.values()), 0)
+    moved, generations = _give_ranks(job.round, seats)
+    replicas = job.round.replicas or job.round.former_replicas
+    is_alike = len(replicas) == len(seats) and index > job.budget.first_round
+    before, idle_since = job.round.limits, job.round.times.quiesced
+    if job.settings.save_interval == "auto":
+        fault_rate.note_round(job)
+    job.round = RoundState(
+        index=index,
+        seats=seats,
+        generations=generations,
+        times=Times(planned=job.now),
+        master_port=seats[0].state.port,
+        resumes_from=plan,
+        follows=job.stop.planned,
+        doubted=job.verdicts.doubted(job.completed, len(seats)),
+        chaos=job.chaos.of_steps(),
+        idle_since=idle_since,
+        former_replicas=replicas if is_alike else (),
+        before=job.round,
+        moved=moved,
+    )
+    if index == 0:
+        tell_if_too_wide(job)
+    job.stop = StopState()  # a planned round has come
+    replacing.dismiss(job)
+    if job.learning.known:
+        learned_limits.apply(job, before)
+    if job.saves.records:
+        retention.drop_unfinished(job)
+    job.budget.resumes_from(plan.resume.step if plan else -1)
+    job.arm(Timer.ENTRY, job.settings.barrier_timeout)
+    job.move(JobPhase.RUNNING)
+
+
+def _give_ranks(before: RoundState, seats: dict[int, SlotRecord]) -> tuple[list[int], dict[int, int]]:
+    """Returns the ranks that get another process, and the generations of all."""
+    moved = [rank for rank, record in seats.items() if record.rank != rank]
+    generations = before.generations.copy()
+    for record in before.unseated(moved, len(seats)):
+        record.rank = None
+    for rank in range(len(seats), before.size):
+        del generations[rank]
+    for rank in moved:
+        record = seats[rank]
+        record.rank = rank
+        record.served = generations[rank] = record.state.generation
+    return moved, generations
+
+
+def _lastly(job: JobState) -> str:
+    """How the round before ended, to be put behind why there is none after it."""
+    if job.closed is None:
+        return ""
+    cause = job.closed.judge().cause
+    return f"; last: {wording.describe(cause.fault, cause.rank)}"
+
+
+def _why_so_few(job: JobState, ready: list[SlotRecord]) -> str:
+    slots = list(job.roster.slots())
+    gone = [record for record in slots if record.standing not in ALIVE]
+    chosen = set(ready)
+    healthy = [record for record in slots if record.standing is Standing.READY and not record.suspect]
+    out = [record for record in healthy if record not in chosen]
+    text = f"dead: {wording.listing(map(_how_gone, gone)) if gone else 'none'}"
+    if out and job.settings.granularity == "node":
+        text += (
+            f"; healthy but left out with their node (granularity=node): {wording.listing(r.slot for r in out)}; "
+            "granularity=rank, respawn=true or spare nodes would keep them"
+        )
+    return text
+
+
+def _how_gone(record: SlotRecord) -> str:
+    exit = record.state.exit
+    return f"{record.slot} ({record.state.stage.value if exit is None else f'exit code {exit_status(exit)}'})"

@@ -1,0 +1,93 @@
+"""After a completed function: the trainers exit, or meet at the gate again for another resilient function."""
+
+from ....protocol.exit_codes import ExitCode
+from ....protocol.messages.controller_agent import Stage
+from ..policies import stopping
+from ..saves import copies, orders, passing
+from ..state import wording
+from ..state.job_state import JobState
+from ..state.phase import JobPhase, Timer
+from ..state.roster import ALIVE, SlotRecord, Standing
+
+_ABSENT = frozenset(Standing) - ALIVE - {Standing.DYING}
+
+
+def all_have_exited(job: JobState) -> bool:
+    if _is_anybody_present(job) or _awaits_last_saves(job):
+        return False
+    job.timers.pop(Timer.PUBLISH, None)
+    passing.conclude(job)
+    if job.stop.request is not None:
+        return stopping.end(job)
+    if job.late_code:
+        return job.end(job.late_code, f"completed, but a process exited with code {job.late_code} afterwards")
+    cut_off = [record.slot for record in job.roster.slots() if _was_cut_off(job, record)]
+    if cut_off:
+        text = f"completed, but lost before their scripts had ended: {wording.listing(cut_off)}"
+        return job.end(ExitCode.WORLD_TOO_SMALL, text, retry=True)
+    every, step = job.settings.exit_interval, job.round.saved_step
+    is_cut_short = every is not None and step > 0 and step % every == 0
+    return job.end(
+        ExitCode.COMPLETED, f"completed after step {step} (exit_interval={every})" if is_cut_short else "completed"
+    )
+
+
+def _was_cut_off(job: JobState, record: SlotRecord) -> bool:
+    """Whether its agent was lost while its script ran on after the function: perhaps it wrote the result."""
+    state = record.state
+    if not record.agent.lost or record.condemned:
+        return False
+    returned = state.stage is Stage.RETURNED and state.round == job.round.index
+    return returned or (state.stage is Stage.OUTSIDE and state.functions >= job.completed)
+
+
+def _awaits_last_saves(job: JobState) -> bool:
+    """Whether they are being published or copied, and still have time for that."""
+    if not orders.is_publishing(job) and not copies.are_awaited(job):
+        return False
+    limit = job.settings.save_timeout
+    if Timer.PUBLISH not in job.timers:
+        job.arm(Timer.PUBLISH, limit)
+    if not job.is_due(Timer.PUBLISH):
+        return True
+    job.tell("publish_late", copies.what_is_late(job, f"{limit:g} s (save_timeout)"), level="error")
+    return False
+
+
+def all_call_another_function(job: JobState) -> bool:
+    if job.stop.request is not None and copies.are_awaited(job):
+        return False
+    if not _is_another_called(job) or job.roster.has_any(_is_elsewhere, job.completed):
+        return False
+    if job.stop.request is not None:
+        return stopping.end(job)
+    job.timers.pop(Timer.REGATHER, None)
+    job.arm(Timer.RESPAWN, 0.0)
+    job.move(JobPhase.PLANNING)
+    return True
+
+
+def some_call_another_function(job: JobState) -> bool:
+    if not _is_another_called(job):
+        job.timers.pop(Timer.REGATHER, None)
+        return False
+    if Timer.REGATHER not in job.timers:
+        job.arm(Timer.REGATHER, job.settings.forming_timeout)
+    if not job.is_due(Timer.REGATHER):
+        return False
+    rest = [record for record in job.roster.slots() if _is_elsewhere(record, job.completed)]
+    why = "some ranks called another resilient function, these did not"
+    return job.end(ExitCode.NOT_FORMED, f"{why}: {wording.missing(rest)}")
+
+
+def _is_another_called(job: JobState) -> bool:
+    return any(record.waits_for(job.completed) for record in job.gathered)
+
+
+def _is_anybody_present(job: JobState) -> bool:
+    """Whether some process lives, or how it ends is not known yet."""
+    return sum(len(job.roster.census.of[standing]) for standing in _ABSENT) < job.roster.size
+
+
+def _is_elsewhere(record: SlotRecord, function: int) -> bool:
+    return record.standing in ALIVE and not record.waits_for(function)

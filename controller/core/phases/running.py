@@ -1,0 +1,137 @@
+"""While ranks are in the training function: they enter it, work, and return from it, or a fault ends the round.
+
+The rules of RUNNING, and of COMPLETING: the same, once the first rank has returned.
+"""
+
+from ....protocol.exit_codes import ExitCode
+from ....protocol.messages.controller_agent import Activity
+from ..agents import intake
+from ..policies import hangs, round_summary, stopping, stragglers
+from ..state import wording
+from ..state.job_state import JobState
+from ..state.phase import JobPhase, Timer
+from ..state.roster import Standing
+from ..state.round import RoundState
+from . import reconfiguring, straggler_actions
+
+
+def a_fault_ends_the_round(job: JobState) -> bool:
+    """Every rank is brought to the gate. A job that is asked to stop ends with the round."""
+    round = job.round
+    if not round.findings:
+        return False
+    if job.stop.request is not None:
+        return stopping.after_a_fault(job)
+    round.times.fault = job.now if round.times.fault is None else round.times.fault
+    if not round.broken:
+        if hangs.are_being_located(job):
+            return False
+        hangs.tell(job)
+    round.ran_s = 0.0 if round.runs_since is None else job.now - round.runs_since
+    round.to_settle = {
+        rank for rank, record in round.seats.items() if record.rank == rank and record.left_round < round.index
+    }
+    for timer in (Timer.LOCATE, Timer.ENTRY, Timer.COMPLETION, Timer.GRACE):
+        job.timers.pop(timer, None)
+    job.arm(Timer.BARRIER, job.settings.barrier_timeout)
+    if round.stragglers:
+        straggler_actions.leave_out(job)
+        stragglers.conclude(job)
+    job.move(JobPhase.ABORTING)
+    return True
+
+
+def all_have_entered(job: JobState) -> bool:
+    round = job.round
+    if not round.to_enter and round.times.entered is None:
+        round.times.entered = round.runs_since = job.now
+        job.timers.pop(Timer.ENTRY, None)
+        round_summary.tell_running(job)
+    return False
+
+
+def some_do_not_enter(job: JobState) -> bool:
+    limit = job.settings.barrier_timeout
+    intake.give_up(job, job.round.to_enter, f"did not enter the round within {limit:g} s (barrier_timeout)")
+    return True
+
+
+def the_first_returns(job: JobState) -> bool:
+    round = job.round
+    if len(round.to_return) == round.size:
+        return False
+    job.timers.pop(Timer.ENTRY, None)  # whoever has not entered cannot return either
+    stragglers.conclude(job)
+    await_the_others(job)
+    job.move(JobPhase.COMPLETING)
+    return True
+
+
+def await_the_others(job: JobState) -> None:
+    """Some ranks have returned. A plain program may go on for as long as it likes, as under torchrun. Ranks that were
+    told after which step to leave have another limit, since each of them waits for its save."""
+    if job.stop.holds:
+        if Timer.GRACE not in job.timers:  # nobody had left in time for a planned round, and now they do
+            stopping.go_on(job)
+    elif not job.round.is_plain:
+        job.arm(Timer.COMPLETION, job.settings.completion_timeout)
+
+
+def all_have_returned(job: JobState) -> bool:
+    round = job.round
+    if round.to_return:
+        return False
+    if job.stop.request is None and (further := _went_on_after_an_exit(round)):
+        intake.blame_exits(job, f"{wording.ranks(further)} went on and returned")
+        return True
+    if job.stop.planned and job.stop.request is None:
+        if any(record.state.left for record in round.seats.values()):
+            return reconfiguring.begin(job)
+        reconfiguring.forget(job)
+    job.timers.pop(Timer.COMPLETION, None)
+    _log_outcome(job)
+    if late := [record.slot for record in job.roster.slots() if record.standing is Standing.STARTING]:
+        job.tell("waiting", f"reserves that still start are waited for (startup_timeout): {wording.listing(late)}")
+    job.completed += 1
+    job.chaos.lasting.clear()  # the next function has other steps
+    job.budget.function_completed(round.index + 1)
+    job.gathered.clear()
+    job.move(JobPhase.RELEASED)
+    return True
+
+
+def _went_on_after_an_exit(round: RoundState) -> list[int]:
+    """If some ranks have called `sys.exit(0)`, return those that returned and are not known to have the same step."""
+    if not round.exited:
+        return []
+    step = min(round.seats[rank].state.step for rank in round.exited)
+    others = (rank for rank in round.seats if rank not in round.exited)
+    return [rank for rank in others if step < 0 or round.seats[rank].state.step > step]
+
+
+def _log_outcome(job: JobState) -> None:
+    """Log how the ranks have left. A round in which the stop signal has ended a rank is not logged as complete."""
+    round = job.round
+    everyone = wording.ranks(round.seats)
+    if cut := [rank for rank in round.exited if round.seats[rank].state.exit_code not in (0, ExitCode.REQUEUE)]:
+        text = f"round {round.index} was cut short: {wording.ranks(cut)} ended by a signal or with an error"
+        job.tell("terminated", f"{text}; work after the last checkpoint is lost", level="warning")
+    elif job.stop.request is not None and (round.is_plain or job.stop.own_handlers):
+        job.tell("complete", f"round {round.index} is over: {everyone} have left, as the job was asked to stop")
+    else:
+        how = "called sys.exit(0)" if len(round.exited) == round.size else "returned"
+        job.tell("complete", f"round {round.index} is complete: {everyone} {how}")
+
+
+def some_do_not_return(job: JobState) -> bool:
+    round, limit = job.round, job.settings.completion_timeout
+    if round.activities.work is Activity.DECLARED:
+        job.arm(Timer.COMPLETION, limit)
+        return False
+    if round.exited:
+        late = wording.ranks(round.to_return)
+        intake.blame_exits(job, f"{late} did not finish within {limit:g} s (completion_timeout)")
+        return True
+    why = f"did not return within {limit:g} s after the first rank had (completion_timeout)"
+    intake.give_up(job, round.to_return, why, kill=False)
+    return True

@@ -1,0 +1,1 @@
+"""Decisions that the phases share: rank placement, stops, and the response to each kind of fault."""

@@ -1,0 +1,245 @@
+"""Carries out a chaos plan: one fault after the other, each when it is due and the job has got over the one before."""
+
+import math
+
+import msgspec
+
+from ....protocol.control.chaos import (
+    HARMLESS,
+    IN_THE_TRAINER,
+    OF_NODES,
+    OF_SAVES,
+    OF_STEPS,
+    ChaosKind,
+    PlannedFault,
+    Recurrence,
+)
+from ..state import wording
+from ..state.chaos import Struck
+from ..state.commands import Answer, Strike
+from ..state.events import Missed, Planned, StepWronged
+from ..state.job_state import JobState
+from ..state.phase import ENDING, JobPhase, Timer
+from ..state.roster import SlotRecord
+
+FOUND_WITHIN_S = 600.0
+"""After so long the next fault strikes, though nobody has found the last one."""
+
+
+SIMULATED = 0
+"""The number of the fault that `simulate_fault` asks for; those of a plan count from 1."""
+
+
+def simulate(job: JobState, *, has_struck: bool) -> None:
+    """The attempt begins. What `simulate_fault` asks for is a plan with one fault; the epoch stands in for chance."""
+    settings, chaos = job.settings, job.chaos
+    chaos.has_simulated = has_struck
+    if not settings.simulate_fault or has_struck:
+        return
+    hangs = settings.simulated_fault_type == "rank_hung"
+    if settings.simulated_fault_type == "random":
+        hangs = job.epoch % 2 == 1
+    kind = ChaosKind.SIGSTOP if hangs else ChaosKind.SIGKILL
+    rank = -1 if settings.simulated_fault_rank is None else settings.simulated_fault_rank
+    after_s = settings.simulated_fault_base_delay
+    chaos.waiting = [PlannedFault(SIMULATED, kind, after_s=after_s, rank=rank, draw=job.epoch // 2)]
+
+
+def planned(job: JobState, event: Planned) -> None:
+    plan, chaos = event.plan, job.chaos
+    if plan.name != chaos.plan:
+        why = _refusal(job, plan.faults)
+        if why:
+            job.commands.append(Answer(plan.name, why))
+            return
+        chaos.plan, chaos.waiting, chaos.ran_s = plan.name, list(plan.faults), 0.0
+        job.tell("chaos_plan", f"{len(plan.faults)} faults are to strike this job", level="warning")
+    job.commands.append(Answer(plan.name))
+
+
+def missed(job: JobState, event: Missed) -> None:
+    chaos = job.chaos
+    fault = _take_off(job, event.number)
+    if fault is not None:
+        chaos.last = chaos.last or Struck(fault, job.round.index, 0.0)
+    elif chaos.last is not None and chaos.last.fault.number == event.number:
+        fault, chaos.last.until_s = chaos.last.fault, 0.0
+    if fault is not None:
+        rank = fault.rank_in(job.round.size)
+        _tell(job, fault, f"did not strike: {event.why}", rank, job.round.seats.get(rank), missed=True)
+
+
+def wronged(job: JobState, event: StepWronged) -> None:
+    fault, chaos = _take_off(job, event.number), job.chaos
+    if fault is None:
+        return
+    if fault.verdict is not Recurrence.TRANSIENT:
+        chaos.lasting.append(msgspec.structs.replace(fault, device=event.device))
+    if chaos.last is None or chaos.last.fault.kind in OF_STEPS:
+        chaos.last = Struck(fault, job.round.index, math.inf)
+    rank = fault.rank_in(job.round.size)
+    what = f"{fault.check} of step {fault.step}" if fault.check else f"step {fault.step}"
+    text = f"strikes {what} on rank {rank}, which is to be found {fault.verdict.value}"
+    _tell(job, fault, text, rank, job.round.seats.get(rank))
+
+
+def _take_off(job: JobState, number: int) -> PlannedFault | None:
+    """Take a fault of a step off the plan. None: it is another kind, or has struck before."""
+    found = next((f for f in job.chaos.waiting if f.number == number and f.kind in OF_STEPS), None)
+    if found is not None:
+        job.chaos.waiting.remove(found)
+    return found
+
+
+def _refusal(job: JobState, faults: tuple[PlannedFault, ...]) -> str:
+    """Why the job cannot carry out all of this; empty if it can."""
+    why: list[str] = []
+    if job.phase in ENDING:
+        return "the job ends already"
+    if not job.chaos.is_over:
+        return f"the job is busy with another plan, of which {len(job.chaos.waiting)} faults are still to come"
+    kinds = {fault.kind for fault in faults}
+    slots = len(list(job.roster.slots()))
+    if wrong := sorted({fault.rank for fault in faults if fault.rank >= slots > 0}):
+        why.append(f"there is no rank {wrong[0]}: the job has {slots}")
+    nodes = {agent.node for agent in job.roster.agents.values()}
+    if ChaosKind.NODE_LOSS in kinds and (len(nodes) == 1 or job.expected == 1):
+        why.append("node_loss: the job has one node, and would end with it")
+    if (kind := next(iter(sorted(kinds & OF_SAVES)), None)) is not None and not job.keeps_saves:
+        why.append(f"{kind.value}: the job has no folder for checkpoints")
+    if (inside := sorted(kinds & IN_THE_TRAINER)) and any(record.state.plain for record in job.roster.slots()):
+        why.append(f"{inside[0].value}: only a resilient function can do that to itself, and this job has none")
+    return "; ".join(why)
+
+
+def strike(job: JobState) -> bool:
+    """The rule of all phases while there is a plan."""
+    chaos = job.chaos
+    runs = job.phase is JobPhase.RUNNING and job.round.times.entered is not None and Timer.ATTACH not in job.timers
+    runs = runs and job.stop.request is None
+    chaos.pass_time(job.now, runs=runs)
+    job.timers.pop(Timer.CHAOS, None)
+    if runs and chaos.last is not None and _is_got_over(job, chaos.last):
+        chaos.last = None
+        if chaos.is_over:
+            job.tell("chaos_over", "all faults of the plan have struck")
+    if runs:
+        _announce(job)
+    if runs and chaos.last is None and (fault := next((f for f in chaos.waiting if _is_due(job, f)), None)):
+        chaos.waiting.remove(fault)
+        _strike(job, fault)
+    _watch(job, runs=runs)
+    return False
+
+
+def _announce(job: JobState) -> None:
+    """Faults of steps strike when a rank comes to these steps: tell those that were not told with the round."""
+    round = job.round
+    for fault in [fault for fault in job.chaos.waiting if fault.kind in OF_STEPS]:
+        rank = fault.rank_in(round.size)
+        record = round.seats.get(rank)
+        if record is None or record.state.plain:
+            missed(job, Missed(fault.number, _hindrance(rank, round.size, record)))
+        elif fault not in round.chaos:
+            round.chaos += (fault,)
+            job.commands.append(Strike(fault, record.agent.name, record.slot, record.state.generation))
+
+
+def _hindrance(rank: int, size: int, record: SlotRecord | None) -> str:
+    if record is None:
+        return f"there is no rank {rank} in a world of {size}"
+    return f"rank {rank} has no resilient function"
+
+
+def _is_got_over(job: JobState, last: Struck) -> bool:
+    if job.chaos.ran_s >= last.until_s:
+        return True
+    if last.fault.kind in OF_STEPS:  # the verdict is known
+        return job.round.furthest_beat > last.fault.step
+    return job.round.index > last.round
+
+
+def _is_due(job: JobState, fault: PlannedFault) -> bool:
+    if fault.kind in OF_STEPS:
+        return False
+    if fault.step < 0:
+        return job.chaos.ran_s >= fault.after_s
+    return job.round.furthest_beat >= fault.step
+
+
+def _watch(job: JobState, *, runs: bool) -> None:
+    """Have the job woken when the next fault may be due."""
+    chaos = job.chaos
+    steps = [fault.step for fault in chaos.waiting if fault.step >= 0 and fault.kind not in OF_STEPS]
+    if chaos.last is not None and chaos.last.fault.kind in OF_STEPS:
+        steps.append(chaos.last.fault.step + 1)
+    step = min(steps, default=-1)
+    if step != chaos.watched_step:
+        chaos.watched_step = step
+        job.touch_all()
+    if not runs:
+        return
+    times = [f.after_s for f in chaos.waiting if f.step < 0] if chaos.last is None else [chaos.last.until_s]
+    # A moment later than due: what was added up may lack a last digit.
+    wait_s = min(times, default=math.inf) - chaos.ran_s
+    if wait_s < math.inf:
+        job.timers[Timer.CHAOS] = job.now + max(wait_s, 0.0) + 0.001
+
+
+def _strike(job: JobState, fault: PlannedFault) -> None:
+    round = job.round
+    lasts_s = fault.lasts_s if fault.kind in HARMLESS else FOUND_WITHIN_S
+    job.chaos.has_simulated = job.chaos.has_simulated or fault.number == SIMULATED
+    job.chaos.last = Struck(fault, round.index, job.chaos.ran_s + lasts_s)
+    rank = fault.rank_in(round.size)
+    record = round.seats.get(rank)
+    if record is None or (record.state.plain and fault.kind in IN_THE_TRAINER):
+        missed(job, Missed(fault.number, _hindrance(rank, round.size, record)))
+    elif fault.kind is ChaosKind.CONTROLLER_LOSS:
+        _tell(job, fault, f"kills controller incarnation {job.incarnation}")
+        job.commands.append(Strike(fault))
+    elif fault.kind is ChaosKind.NODE_LOSS:
+        _strike_node(job, fault, rank, record)
+    else:
+        whom = f"node {record.agent.node}" if fault.kind in OF_NODES else f"rank {rank} ({record.slot})"
+        _tell(job, fault, f"strikes {whom}", rank, record)
+        job.commands.append(Strike(fault, record.agent.name, record.slot, record.state.generation))
+
+
+def _strike_node(job: JobState, fault: PlannedFault, rank: int, record: SlotRecord) -> None:
+    """All agents of the node of `rank`."""
+    node = record.agent.node
+    agents = [agent for agent in job.roster.agents.values() if agent.node == node and not agent.lost]
+    if all(agent.lost or agent.node == node for agent in job.roster.agents.values()):
+        _tell(job, fault, f"did not strike: node {node} is the last one", missed=True)
+        return
+    _tell(job, fault, f"strikes node {node}: {wording.listing(agent.name for agent in agents)}", rank, record)
+    for agent in agents:
+        job.commands.append(Strike(fault, agent.name))
+
+
+def _tell(
+    job: JobState,
+    fault: PlannedFault,
+    text: str,
+    rank: int | None = None,
+    record: SlotRecord | None = None,
+    *,
+    missed: bool = False,
+) -> None:
+    """Say what is done on purpose. The report of the plan is made of these lines."""
+    of_step = fault.kind in OF_STEPS
+    job.tell(
+        "chaos",
+        f"on purpose: {fault.kind.value} {text}",
+        level="warning",
+        rank=rank,
+        slot=record.slot if record is not None else None,
+        host=record.agent.host if record is not None else None,
+        number=fault.number,
+        kind=fault.kind.value,
+        node=record.agent.node if record is not None else "",
+        step=fault.step if of_step else job.round.furthest_beat,
+        missed=missed,
+        verdict=fault.verdict.value if of_step else "",
+    )

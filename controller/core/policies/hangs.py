@@ -1,0 +1,126 @@
+"""A round hangs. Before anything of it is broken up its ranks tell where they are; then one line says who is to blame.
+
+Once a round is aborted its connections break everywhere, and nobody can tell any more who waited for whom. So where all
+that is known are hangs, the abort waits for the ranks' positions, for `LOCATE_S` at most. A rank that fails meanwhile
+ends the round at once: then there is nothing to find out.
+"""
+
+from ....protocol.config.timeout_advice import advice_for
+from ....protocol.faults import Fault, FaultKind
+from ....protocol.messages.controller_agent import Stage
+from ....protocol.reports.position import Position
+from ..state import wording
+from ..state.blame import Finding
+from ..state.explanation import Explanation, explain
+from ..state.job_state import JobState
+from ..state.phase import Timer
+from ..state.roster import SlotRecord
+
+LOCATE_S = 3.0
+"""How long ranks may take to tell where they are. A quiet machine needs a fraction of a second."""
+
+
+def are_being_located(job: JobState) -> bool:
+    """Whether the abort of a round that hangs has to wait for the positions of its ranks."""
+    round = job.round
+    if round.to_locate is None:
+        round.to_locate = {rank for rank, record in round.seats.items() if _can_tell(job, rank, record)}
+        job.arm(Timer.LOCATE, LOCATE_S)
+        job.touch_all()
+    return bool(round.to_locate)
+
+
+def _can_tell(job: JobState, rank: int, record: SlotRecord) -> bool:
+    inside = record.state.stage is Stage.RUNNING and record.state.round == job.round.index
+    return inside and record.rank == rank and record.agent.attached and not record.condemned
+
+
+def some_do_not_tell(job: JobState) -> bool:
+    """What is known by now has to do."""
+    if not job.round.to_locate:
+        return False
+    job.round.to_locate.clear()
+    return True
+
+
+def tell(job: JobState) -> None:
+    """Say who holds up the round and where it stands, and note that for the judgement of the round."""
+    round = job.round
+    found = explain(round.positions, {finding.rank for finding in round.findings.values()})
+    timed_out = round.judge().cause
+    timeout = _expired_timeout(timed_out) if found is not None else ""
+    if found is not None and found.culprits:
+        text = f"{found.text}, and {wording.ranks(found.waiting)} waited{timeout}"
+        for rank in found.culprits:
+            _accuse(job, rank, text, timed_out.fault.stale_s)
+    cause = round.judge().cause
+    if found is None:
+        alike = sorted(each.rank for each in round.findings.values() if _is_like(each, cause))
+        verb = "hangs" if len(alike) == 1 else "hang"
+        found = Explanation(tuple(alike), (), f"{verb}: {wording.plain(cause.fault.message)}")
+    first = cause.rank if cause.rank in found.culprits or not found.culprits else found.culprits[0]
+    position = _position_of(job, first)
+    round.hang = _sentence(job, found, first, position) + timeout
+    round.shown = tuple(round.seats[rank].slot for rank in dict.fromkeys((first, *found.waiting[:1])))
+    record = round.seats[first] if found.culprits else None
+    job.tell(
+        "hang",
+        round.hang,
+        level="error",
+        rank=first if record else None,
+        slot=record and record.slot,
+        host=record and record.agent.host,
+        kind=cause.fault.kind.value,
+        place=position.place,
+        function=position.function,
+        waiting=wording.ranks(found.waiting) if found.waiting else "",
+    )
+
+
+def _expired_timeout(finding: Finding) -> str:
+    """Return a clause on the timeout that fired, as in `; rank 0 timed out: no progress for 60 s (soft_timeout=60)`."""
+    message = wording.plain(finding.fault.message)
+    return f"; rank {finding.rank} timed out: {message}" if advice_for(message) else ""
+
+
+def _is_like(one: Finding, other: Finding) -> bool:
+    """Whether two ranks hang in the same way, as far as their agents can see."""
+    return one.strength is other.strength and one.fault.interpreter_runs == other.fault.interpreter_runs
+
+
+def _position_of(job: JobState, rank: int) -> Position:
+    if job.round.seats[rank].state.stage is Stage.RETURNED:
+        return Position(trouble="has returned from the function")
+    return job.round.positions.get(rank, Position())
+
+
+def _accuse(job: JobState, rank: int, text: str, stale_s: float) -> None:
+    """Record that other ranks wait for `rank`, whose own timeout may not have expired.
+
+    stale_s: how long the other ranks have waited. The restart budget must not count that time as work.
+    """
+    round, record = job.round, job.round.seats[rank]
+    state, place = record.state, round.positions.get(rank, Position()).place
+    slot, generation = record.slot, round.generations[rank]
+    if (slot, generation) not in round.findings:
+        fault = Fault(
+            slot, generation, round.index, FaultKind.SOFT_HANG, text, place=place, step=state.step, stale_s=stale_s
+        )
+        round.add(fault, rank, job.now)
+    round.findings[slot, generation].accused = True
+    round.verdict = None
+
+
+def _sentence(job: JobState, found: Explanation, first: int, position: Position) -> str:
+    """`rank 3 (n0/3) never entered all_reduce 9 of group dp; it stands at loader.py:88, in fetch; ranks 0-2 wait`.
+
+    first: the culprit that is at `position`
+    """
+    if not found.culprits:
+        return found.text
+    alone = len(found.culprits) == 1
+    who = f"rank {first} ({job.round.seats[first].slot})" if alone else wording.ranks(found.culprits)
+    parts = [f"{who} {found.text}", f"{'it' if alone else f'rank {first}'} {wording.stands(position)}"]
+    if found.waiting:
+        parts.append(f"{wording.ranks(found.waiting)} {'wait' if len(found.waiting) > 1 else 'waits'}")
+    return "; ".join(parts)

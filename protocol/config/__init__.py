@@ -1,0 +1,1 @@
+"""How settings are parsed and validated, and what is derived from them. `protocol/settings.py` declares them."""

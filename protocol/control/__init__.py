@@ -1,0 +1,1 @@
+"""The requests that a user can send to a running job."""

@@ -1,0 +1,1 @@
+"""The measurements and findings that ranks report to the controller."""

@@ -1,0 +1,1 @@
+"""The files in the run directory that more than one process reads."""

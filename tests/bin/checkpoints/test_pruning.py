@@ -1,0 +1,22 @@
+"""Which saves are the newest, where a job has several resilient functions and was started several times."""
+
+from pathlib import Path
+
+from perdure.bin.checkpoints.listing import Row
+from perdure.bin.checkpoints.pruning import newest
+from perdure.checkpoint_io.folder.catalog import FoundKind, FoundSave
+from perdure.protocol.checkpoints import SaveId, Tier
+
+
+def row(step: int, epoch: int, function: int) -> Row:
+    path, save = Path(f"iter_{step:07}"), SaveId(step, epoch, function)
+    found = FoundSave(kind=FoundKind.PUBLISHED, path=path, save=save, step=step, function=function, complete=True)
+    about = {"nbytes": 1, "complete": True, "damaged": False, "why": "", "world_size": 1, "age": 0.0}
+    return Row(step=step, save=save, tier=Tier.DURABLE, kind=found.kind, found=(found,), folders=(path,), **about)  # pyright: ignore[reportArgumentType]
+
+
+def test_a_later_job_s_second_function_has_not_gone_back_behind_the_first() -> None:
+    """Each function counts its own steps."""
+    first = [row(step, 1, 0) for step in (20, 500, 1000)]
+    second = [row(10, 1, 1), row(30, 2, 1)]
+    assert newest([*first, *second], 1) == {1000, 30}

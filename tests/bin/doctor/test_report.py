@@ -1,0 +1,36 @@
+"""What is said of several nodes: everything once, the worst first, and where they differ."""
+
+from perdure.bin.doctor.report import Diagnosis, NodeReport, judge
+
+FACTS = {"torch": "2.13.0", "Linux": "6.1"}
+
+
+def report(node: int, *diagnoses: Diagnosis, ahead_s: float = 0.0, **facts: str) -> NodeReport:
+    return NodeReport(f"n{node}", diagnoses, {**FACTS, **facts}, ahead_s)
+
+
+def said(*reports: NodeReport) -> list[str]:
+    return [f"{'E' if diagnosis.is_error else 'w'} {where}: {diagnosis.text}" for where, diagnosis in judge(reports)]
+
+
+def test_nodes_that_are_the_same_and_well_have_nothing_to_say() -> None:
+    assert said(report(0), report(1, ahead_s=-0.4)) == []
+
+
+def test_a_finding_is_told_once_with_its_nodes_and_errors_come_first() -> None:
+    slow, broken = Diagnosis("slow", is_error=False), Diagnosis("broken")
+    reports = [report(node, slow, *([broken] if node % 2 else [])) for node in range(12)]
+    assert said(*reports) == ["E n1, n3, n5, n7 and 2 others: broken", "w n0, n1, n2, n3 and 8 others: slow"]
+    assert said(report(0, broken)) == ["E n0: broken"]
+
+
+def test_versions_must_agree_and_other_facts_should() -> None:
+    assert said(report(0), report(1, torch="2.12.1", NCCL_DEBUG="INFO"), report(2)) == [
+        "E nodes differ: torch is 2.13.0 on n0 and n2; 2.12.1 on n1: use one for all nodes",
+        "w nodes differ: NCCL_DEBUG is not set on n0 and n2; INFO on n1: use one for all nodes",
+    ]
+
+
+def test_clocks_that_are_off_are_named_with_the_worst() -> None:
+    (line,) = said(report(0), report(1, ahead_s=1.5), report(2, ahead_s=-61.0))
+    assert line.startswith("w nodes differ: clocks are off on n1 and n2, by -61.0 s on n2")

@@ -1,0 +1,119 @@
+"""Command lines of torchrun and ft_launcher: what they mean here."""
+
+import argparse
+import socket
+import sys
+from pathlib import Path
+
+import pytest
+
+from perdure.bin import configuration
+from perdure.bin.launch import run_command, torchrun_options
+from perdure.bin.options import Parser
+from perdure.protocol.config.knobs import OFF
+from perdure.protocol.settings import Settings
+
+
+def parse(line: str) -> argparse.Namespace:
+    parser = Parser()
+    run_command.add_arguments(parser)
+    args = parser.parse_args(line.split())
+    torchrun_options.apply(args)
+    return args
+
+
+def settings_of(line: str, folder: Path) -> Settings:
+    return configuration.load(parse(line), {}, folder).settings
+
+
+@pytest.mark.parametrize(
+    ("line", "nproc", "agents", "job"),
+    [
+        ("--nproc-per-node=8 train.py", 8, None, None),
+        ("--nnodes=2 --nproc_per_node 4 --rdzv_id=100 --rdzv_backend=c10d --rdzv_endpoint=h:29400 t.py", 4, 2, "100"),
+        ("--standalone --nnodes=1 --nproc-per-node=3 t.py", 3, 1, None),
+        ("--nproc 2 --agents 3 -- python t.py --nnodes 7", 2, 3, None),
+    ],
+)
+def test_the_size_and_the_name_of_a_job(line: str, nproc: int, agents: int | None, job: str | None) -> None:
+    args = parse(line)
+    assert (args.nproc, args.agents, args.job) == (nproc, agents, job)
+
+
+def test_limits_and_restarts_are_knobs(tmp_path: Path) -> None:
+    line = "--max-restarts=3 --ft-rank_section_timeouts=setup:180,step:30 --ft-rank-heartbeat-timeout null t.py"
+    settings = settings_of(line, tmp_path)
+    assert settings.num_in_job_restarts == 3
+    assert settings.rank_section_timeouts.startswith("setup=180,step=30")
+    assert settings.rank_heartbeat_timeout == OFF
+
+
+def test_a_range_of_nodes_begins_with_the_fewest_after_a_while(tmp_path: Path) -> None:
+    args = parse("--nnodes=1:4 --nproc-per-node=2 t.py")
+    assert args.agents == 4
+    settings = configuration.load(args, {}, tmp_path).settings
+    assert (settings.min_world_size, settings.elastic_wait) == (2, 30.0)
+    chosen = settings_of("--nnodes=1:4 --rdzv-conf=last_call_timeout=5,join_timeout=60 t.py", tmp_path)
+    assert (chosen.elastic_wait, chosen.forming_timeout) == (5.0, 60.0)
+
+
+@pytest.mark.parametrize(
+    "line", ["--nnodes=4:1 t", "--nproc=some t", "--rdzv-conf=is_host=1 t", "--rdzv-backend=etcd t"]
+)
+def test_what_cannot_be_done_is_refused(line: str, capsys: pytest.CaptureFixture[str]) -> None:
+    with pytest.raises(SystemExit) as caught:
+        parse(line)
+    assert caught.value.code == 78
+    assert line.partition("=")[0] in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    ("line", "first"),
+    [
+        ("--node-rank=0 --rdzv-endpoint=elsewhere:1 t.py", True),
+        ("--node-rank=1 --master-addr=localhost t.py", False),
+        (f"--rdzv-endpoint={socket.gethostname()}:29400 t.py", True),
+        ("--rdzv-endpoint=192.0.2.7:29400 t.py", False),
+        ("t.py", False),
+    ],
+)
+def test_one_machine_starts_the_controller(line: str, first: bool) -> None:
+    assert torchrun_options.leads(parse(line)) is first
+
+
+def test_a_script_is_run_by_python_and_a_command_is_left_alone(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "train.py").write_text("")
+    own = tmp_path / "own.py"
+    own.write_text("#!/usr/bin/env python\n")
+    own.chmod(0o700)
+    python = [sys.executable, "-u"]
+    lines = {
+        "train.py --lr 3": [*python, "train.py", "--lr", "3"],
+        "--nproc 2 -m pkg.train -x": [*python, "-m", "pkg.train", "-x"],
+        "-- python train.py": ["python", "train.py"],
+        "./own.py": ["./own.py"],
+        "--no-python train.py": ["train.py"],
+    }
+    assert {line: torchrun_options.command_of(parse(line)) for line in lines} == lines
+
+
+@pytest.mark.parametrize(
+    ("command", "launcher"),
+    [
+        ("torchrun --nproc-per-node 8 t.py", "torchrun"),
+        ("/opt/bin/ft_launcher t.py", "ft_launcher"),
+        ("python -u -m torch.distributed.run t.py", "torch.distributed.run"),
+        ("python -m pkg.train torchrun", ""),
+        ("python t.py", ""),
+        ("", ""),
+    ],
+)
+def test_another_launcher_in_the_command_is_seen(command: str, launcher: str) -> None:
+    assert torchrun_options.launcher_in(command.split()) == launcher
+
+
+@pytest.mark.parametrize(("chosen", "count"), [(None, 2), ("1", 1), ("0,1,2", 2), ("", 0), ("1,-1,0", 1)])
+def test_the_gpus_that_ranks_can_see(chosen: str | None, count: int) -> None:
+    environ = {} if chosen is None else {"CUDA_VISIBLE_DEVICES": chosen}
+    assert torchrun_options.visible_gpus(environ, ["null", "nvidia0", "nvidia1", "nvidiactl"]) == count

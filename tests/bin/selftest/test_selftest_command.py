@@ -1,0 +1,181 @@
+"""`perdure selftest` with real jobs: on gloo, on the GPU simulator, on two nodes, and with a broken recovery."""
+
+import json
+import os
+import signal
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from perdure.worker_runtime.agent.processes import tree
+
+from ...simgpu import Machine
+
+PERDURE = Path(sys.executable).with_name("perdure")
+DEADLINE_S = 600
+
+
+@pytest.fixture
+def work(tmp_path):
+    (tmp_path / "work").mkdir()
+    return tmp_path / "work"
+
+
+@pytest.fixture
+def start(work):
+    """Starts the command in `work`. No process of it may be left when the test ends."""
+    started, marks = [], (f"SELFTEST_OF={work}".encode(),)
+
+    def start(*words, env=()):
+        environment = {**os.environ, "CUDA_VISIBLE_DEVICES": "", "SELFTEST_OF": str(work), **dict(env)}
+        pipes = {"stdout": subprocess.PIPE, "stderr": subprocess.PIPE, "text": True, "start_new_session": True}
+        started.append(subprocess.Popen([PERDURE, "selftest", *words], cwd=work, env=environment, **pipes))
+        return started[-1]
+
+    yield start
+    left = tree.kill_all(lambda: tree.marked(marks))
+    for process in started:
+        with process:
+            pass
+    assert left == []
+
+
+def finish(process, work):
+    """Return the exit code, the output, and the report with its cases by name."""
+    output = "".join(process.communicate(timeout=DEADLINE_S))
+    report = json.loads((work / "perdure-selftest.json").read_text())
+    return process.returncode, output, report | {"cases": {each["name"]: each for each in report["cases"]}}
+
+
+def simulated(machine):
+    return {**machine.environment(), "CUDA_VISIBLE_DEVICES": ",".join(map(str, range(machine.gpus)))}
+
+
+def with_startup_code(tmp_path, source):
+    (tmp_path / "sitecustomize.py").write_text(source)
+    return {"PYTHONPATH": str(tmp_path)}
+
+
+@pytest.mark.fault
+def test_it_passes_on_gloo_and_ignores_the_users_settings(start, work, tmp_path):
+    (work / "perdure.toml").write_text("respawn = false\n")
+    env = {"PERDURE_SAVE": str(tmp_path / "precious"), "PERDURE_NUM_IN_JOB_RESTARTS": "0"}
+    cases = "environment,checkpoint,rerun,straggler-fsdp2,kill-rank0-save,hang-item,leaks,sticky-error,kill-eager-init"
+    code, output, report = finish(start("--nproc=2", f"--cases={cases}", env=env), work)
+    assert code == 0, output
+    assert "8 passed, 0 failed, 1 skipped" in output
+    assert "2/8 checkpoint: pass" in output
+    assert (report["format_version"], report["passed"], report["backend"]) == (1, True, "gloo")
+    assert {"perdure", "Python", "torch", "Linux"} <= report["versions"].keys()
+    killed = report["cases"]["kill-rank0-save"]
+    assert (killed["survivors"], killed["world_size"]) == (1, 2)
+    assert killed["recovery_s"] > killed["connect_s"] > 0
+    assert report["cases"]["sticky-error"]["detail"] == "needs GPUs and NCCL"
+    assert sorted(each.name for each in work.iterdir()) == ["perdure-selftest.json", "perdure.toml"]
+    assert not (tmp_path / "precious").exists()
+
+
+@pytest.mark.fault
+def test_it_passes_on_the_simulator(start, work, tmp_path):
+    cases = "devices,checkpoint,rerun,exception-backward,kill-save,hang-item,forked-*,out-of-*,sticky-*,cuda-graph"
+    process = start(f"--cases={cases},exception-*-init", env=simulated(Machine(tmp_path / "gpus", gpus=2)))
+    code, output, report = finish(process, work)
+    assert code == 0, output
+    assert "12 passed, 0 failed, 0 skipped" in output
+    assert (report["backend"], report["versions"]["NCCL"]) == ("nccl", "2.30.0")
+    assert [rank["TORCH_NCCL_ASYNC_ERROR_HANDLING"] for rank in report["ranks"]] == ["0", "0"]
+    assert [report["cases"][name]["survivors"] for name in ("out-of-memory", "sticky-error")] == [2, 1]
+
+
+@pytest.mark.fault
+def test_it_fails_when_the_abort_is_broken(start, work, tmp_path):
+    machine = Machine(tmp_path / "gpus", gpus=2)
+    machine.abort_hangs(0)
+    code, output, report = finish(start("--cases=exception-item", "--timeout=45", env=simulated(machine)), work)
+    assert (code, report["passed"], report["error"]) == (1, False, ""), output
+    failed = report["cases"]["exception-item"]
+    assert "did not recover in process" in failed["detail"] or "timed out" in failed["detail"]
+    assert "FAIL" in output
+    assert Path(failed["logs"], "perdure.log").exists()
+
+
+@pytest.mark.fault
+def test_a_case_that_never_ends_fails_at_its_time_limit_and_the_next_one_gets_a_new_job(start, work, tmp_path):
+    stuck = """
+import os, signal, time
+kill = os.kill
+os.kill = lambda pid, number: time.sleep(900) if (pid, number) == (os.getpid(), signal.SIGKILL) else kill(pid, number)
+"""
+    words = ("--nproc=2", "--timeout=15", "--cases=kill-save,hang-item")
+    code, output, report = finish(start(*words, env=with_startup_code(tmp_path, stuck)), work)
+    assert code == 1, output
+    assert report["cases"]["kill-save"]["detail"].startswith("timed out after 15 s")
+    assert report["cases"]["hang-item"]["status"] != "skip"
+    assert "starting job 2" in output
+    assert list(work.glob("**/checkpoints")) == []
+
+
+@pytest.mark.fault
+def test_a_job_that_cannot_start_fails_with_the_reason(start, work, tmp_path):
+    env = simulated(Machine(tmp_path / "gpus", gpus=2)) | {"TORCH_NCCL_ASYNC_ERROR_HANDLING": "1"}
+    code, _, report = finish(start(env=env), work)
+    assert (code, report["passed"]) == (1, False)
+    assert "TORCH_NCCL_ASYNC_ERROR_HANDLING" in report["error"]
+    assert {case["status"] for case in report["cases"].values()} == {"skip"}
+
+
+def start_two_nodes(start, *words):
+    return [
+        start("--nnodes=2", f"--node-rank={index}", "--nproc=1", *words, env={"PERDURE_NODE": f"n{index}"})
+        for index in range(2)
+    ]
+
+
+@pytest.mark.fault
+def test_two_nodes_pass_and_one_survives_the_loss_of_the_other(start, work):
+    first, second = start_two_nodes(start, "--cases=kill-save,node-loss")
+    code, output, report = finish(first, work)
+    assert code == 0, output
+    assert (second.communicate(timeout=DEADLINE_S), second.returncode) == (("", ""), 0)
+    assert [node["name"] for node in report["nodes"]] == ["n0", "n1"]
+    assert [(case["status"], case["survivors"]) for case in report["cases"].values()] == [("pass", 1)] * 2
+    assert os.listdir(work) == ["perdure-selftest.json"]
+
+
+@pytest.mark.fault
+def test_ctrl_c_on_the_first_node_leaves_nothing_behind_on_any(start, work):
+    first, second = start_two_nodes(start)
+    assert any("environment: pass" in line for line in first.stderr)
+    os.killpg(first.pid, signal.SIGINT)
+    assert [process.wait(DEADLINE_S) for process in (first, second)] == [130, 130]
+    assert os.listdir(work) == []
+
+
+@pytest.mark.fault
+def test_a_node_that_is_interrupted_fails_the_test(start, work):
+    first, second = start_two_nodes(start)
+    assert any("starting job 1" in line for line in first.stderr)
+    second.terminate()
+    code, _, report = finish(first, work)
+    assert (code, second.wait(DEADLINE_S), report["error"]) == (1, 143, "the self-test has ended on n1")
+
+
+@pytest.mark.parametrize(
+    ("words", "message"),
+    [
+        (["--cases=kil-item"], "did you mean kill-item?"),
+        (["--cases=sticky-error"], "none of them can run here (needs GPUs and NCCL)"),
+        (["--nproc=1"], "1 rank cannot survive a fault"),
+        (["--backend=nccl"], "has 0 GPUs"),
+        (["--nnodes=2"], "--node-rank"),
+        (["--timeout=nan"], "--timeout nan"),
+        (["--report=missing/report.json"], "cannot be written"),
+        (["--run-dir=/dev/null/x"], "cannot write to"),
+    ],
+)
+def test_wrong_options_are_refused_before_anything_starts(start, work, words, message):
+    process = start(*words)
+    assert message in process.communicate(timeout=DEADLINE_S)[1]
+    assert (process.returncode, os.listdir(work)) == (78, [])

@@ -1,0 +1,518 @@
+"""How a job ends: codes, reasons, budgets, loops, and what is not retried."""
+
+import msgspec
+import pytest
+
+from perdure.controller.core.policies.deaths import OF_USE_S, START_FAILURES_LIMIT
+from perdure.controller.core.state.budget import FIRST_STEPS_S, SAME_FAILURE_LIMIT, SAME_FAILURE_LIMIT_WITHOUT_STEPS
+from perdure.controller.core.state.commands import Log
+from perdure.controller.core.state.events import LinkLost, Opened
+from perdure.controller.core.state.phase import JobPhase
+from perdure.protocol.exit_codes import ExitCode
+from perdure.protocol.faults import FaultKind
+from perdure.protocol.messages.controller_agent import Phase, SlotState, Stage
+from perdure.protocol.names import AgentName, Slot
+from perdure.protocol.settings import Settings
+
+from ..harness import RANK, CoreHarness
+
+
+def with_(**changes: object) -> Settings:
+    return msgspec.structs.replace(RANK, **changes)
+
+
+def rounds_until_the_end(core: CoreHarness, *, step: bool = True, limit: int = 20, error: str = "OSError") -> int:
+    """Rank 0 fails in every round, each time with another error if there is progress; how many rounds ran."""
+    for number in range(limit):
+        if step:
+            core.report("n0/0", step=number * 10)
+        core.fault("n0/0", error=error)
+        core.settle()
+        if core.phase is JobPhase.STOPPING:
+            return number + 1
+    raise AssertionError("it never ended")
+
+
+@pytest.mark.parametrize("limit", [1, 2, 3, 7])
+def test_max_iterations_is_the_exact_number_of_rounds(limit: int) -> None:
+    core = CoreHarness((2,), with_(max_iterations=limit)).form()
+    assert rounds_until_the_end(core) == limit
+    code, reason = core.ending
+    assert code == 90
+    assert f"round {limit} would be number {limit + 1} of at most {limit} (max_iterations)" in reason
+
+
+@pytest.mark.parametrize("limit", [0, 1, 2, 5])
+def test_max_rank_faults_is_the_exact_number_of_faults_survived(limit: int) -> None:
+    core = CoreHarness((2,), with_(max_rank_faults=limit)).form()
+    assert rounds_until_the_end(core) == limit + 1
+    code, reason = core.ending
+    assert code == 90
+    assert f"rank fault {limit + 1} of at most {limit} (max_rank_faults)" in reason
+    assert "rank 0 (n0/0): exception in n0/0" in reason
+
+
+def test_a_budget_outlasts_controllers() -> None:
+    core = CoreHarness((2,), with_(max_rank_faults=2)).form()
+    for number in range(3):
+        core.report("n0/0", step=number)
+        core.fault("n0/0")
+        core.do(Opened("job", 1, core.state.incarnation + 1, 0, core.settings))
+        core.attach()
+        core.settle()
+    assert core.ending[0] == 90
+
+
+def test_a_rank_that_dies_while_the_next_round_is_planned_is_on_the_same_budget() -> None:
+    core = CoreHarness((2, 2), with_(respawn=True, max_rank_faults=1)).form()
+    core.gone("n0/0")
+    core.gate("n0/1", "n1/0", "n1/1")
+    core.gone("n1/1")
+    core.respawn("n0/0")
+    core.respawn("n1/1")
+    assert core.ending[1].startswith("rank fault 2 of at most 1 (max_rank_faults)")
+
+
+def test_equal_failures_without_progress_end_the_job() -> None:
+    core = CoreHarness((2,)).form()
+    core.report("n0/0", step=5)
+    assert rounds_until_the_end(core, step=False) == SAME_FAILURE_LIMIT
+    code, reason = core.ending
+    assert code == 93
+    assert f"the same failure {SAME_FAILURE_LIMIT} times in a row without progress beyond step 5" in reason
+
+
+def test_equal_failures_of_a_function_that_never_pings_are_told_so() -> None:
+    core = CoreHarness((2,)).form()
+    rounds_until_the_end(core, step=False)
+    assert "times in a row without any step (round.ping): rank" in core.ending[1]
+
+
+def test_equal_failures_with_progress_go_on() -> None:
+    core = CoreHarness((2,)).form()
+    for number in range(12):
+        core.report("n0/0", step=number)
+        core.fault("n0/0")
+        core.settle()
+    assert (core.phase, core.index) == (JobPhase.RUNNING, 12)
+
+
+def test_a_function_that_never_pings_gets_more_patience() -> None:
+    core = CoreHarness((2,)).form()
+    assert rounds_until_the_end(core, step=False) == SAME_FAILURE_LIMIT_WITHOUT_STEPS
+    assert core.ending[0] == 93
+
+
+def test_a_wrong_program_that_never_pings_gets_no_more_patience_than_others() -> None:
+    core = CoreHarness((2,)).form()
+    assert rounds_until_the_end(core, step=False, error="RuntimeError") == SAME_FAILURE_LIMIT
+
+
+def test_an_error_of_the_program_that_has_worked_before_is_no_proof() -> None:
+    core = CoreHarness((2,)).form()
+    core.now += FIRST_STEPS_S
+    assert rounds_until_the_end(core, step=False, error="RuntimeError") == SAME_FAILURE_LIMIT_WITHOUT_STEPS
+
+
+def test_a_suspect_is_left_out_before_the_job_is_given_up() -> None:
+    core = CoreHarness((3,), with_(active_world_size=2)).form()
+    core.report("n0/0", step=5)
+    for _ in range(SAME_FAILURE_LIMIT):
+        core.fault("n0/0")
+        core.settle()
+    assert core.seats == ["n0/2", "n0/1"]
+    assert "3 equal failures in n0/0 without progress: leaving out n0/0" in core.told("suspect")[0]
+
+
+@pytest.mark.parametrize("error", ["ImportError", "ModuleNotFoundError", "TypeError", "SyntaxError"])
+def test_a_wrong_program_is_not_retried(error: str) -> None:
+    core = CoreHarness((2,)).form()
+    core.fault("n0/0", error=error, detail="Traceback: the last line")
+    core.settle()
+    code, reason = core.ending
+    assert code == 1
+    assert "not retried" in reason
+    assert "Traceback: the last line" in reason
+
+
+@pytest.mark.parametrize("error", ["StateMismatch", "Untrusted"])
+@pytest.mark.parametrize("step", [None, 30])
+def test_a_state_and_a_checkpoint_that_do_not_go_together_end_the_job(error: str, step: int | None) -> None:
+    """At once, whatever was done before, and with a code of their own: no other checkpoint is tried."""
+    core = CoreHarness((2,)).form()
+    if step is not None:
+        core.report("n0/1", step=step)
+    core.fault("n0/0", error=error, detail="'w' has shape [3] in the state, and [4] as it was saved")
+    core.settle()
+    code, reason = core.ending
+    assert code == ExitCode.STATE_MISMATCH
+    assert "no checkpoint was changed" in reason
+    assert "'w' has shape" in reason
+    assert core.told("struck") == []
+
+
+def test_the_same_error_after_progress_is_retried() -> None:
+    core = CoreHarness((2,)).form()
+    core.report("n0/1", step=3)
+    core.fault("n0/0", error="ImportError")
+    core.settle()
+    assert core.index == 1
+
+
+def test_the_same_error_of_a_function_that_never_pings_but_ran_for_long_is_retried() -> None:
+    core = CoreHarness((2,)).form()
+    core.now += FIRST_STEPS_S
+    core.fault("n0/0", error="TypeError")
+    core.settle()
+    assert core.index == 1
+
+
+def test_a_save_or_a_long_round_shows_that_a_function_can_work_though_it_never_pings() -> None:
+    """A later round may fail at once for a reason of its own."""
+    core = CoreHarness((2,)).form()
+    core.now += FIRST_STEPS_S
+    core.fault("n0/0", kind=FaultKind.SIGNAL)
+    core.settle()
+    core.fault("n0/0", error="TypeError")
+    core.settle()
+    assert core.index == 2
+
+
+@pytest.mark.parametrize("stage", [Stage.STARTING, Stage.GATE])
+def test_a_reserve_that_exits_costs_a_running_job_nothing(stage: Stage) -> None:
+    """Of a node that comes late, say, where the program cannot even be imported."""
+    core = CoreHarness((1,), with_(respawn=True, active_world_size=1), expected=1).form()
+    core.nodes["n1"], core.groups["n1"], core.processes["n1"] = "host1", "", 2
+    core.states["n1/0"] = SlotState(Slot("n1/0"), 0, 1, Stage.STARTING)
+    core.attach("n1")
+    if stage is Stage.GATE:
+        core.gate("n1/0")
+    core.gone("n1/0", 1)
+    assert core.phase is JobPhase.RUNNING
+    assert core.order("n1").generations == {"n1/0": 2}
+
+
+def test_a_slot_whose_processes_die_as_reserves_within_moments_stays_empty() -> None:
+    core = CoreHarness((2,), with_(respawn=True, active_world_size=1)).form()
+    for _ in range(START_FAILURES_LIMIT):
+        core.gone("n0/1", 1)
+        core.respawn("n0/1")
+    core.now += OF_USE_S
+    for _ in range(START_FAILURES_LIMIT + 1):
+        assert core.told("slot_empty") == []
+        core.gone("n0/1", 1)
+        core.respawn("n0/1")
+    core.gone("n0/1", 1)
+    assert core.told("slot_empty") == ["n0/1 stays empty: 3 processes in a row died before they had a part in a round"]
+    assert core.phase is JobPhase.RUNNING
+
+
+def test_a_rank_whose_seat_is_taken_before_its_exit_is_known_was_of_use() -> None:
+    core = CoreHarness((2,), with_(respawn=True, active_world_size=1)).form()
+    for step in range(2 * (START_FAILURES_LIMIT + 1)):
+        [slot] = core.seats
+        core.report(slot, step=step, stage=Stage.DYING)
+        core.fault(slot, FaultKind.SIGNAL, error="")
+        core.settle()
+        assert core.seats != [slot]
+        core.gone(slot)
+        assert core.told("slot_empty") == []
+        core.respawn(slot)
+
+
+@pytest.mark.parametrize("respawn", [True, False])
+def test_a_dead_reserve_does_not_take_its_node_out(respawn: bool) -> None:
+    """A rank that has died does, with `granularity=node`."""
+    core = CoreHarness((3,), with_(respawn=respawn, active_world_size=2, granularity="node")).form()
+    for _ in range(START_FAILURES_LIMIT + 1 if respawn else 1):
+        core.gone("n0/2", 1)
+        if respawn and not core.told("slot_empty"):
+            core.respawn("n0/2")
+    core.fault("n0/1")
+    core.settle()
+    assert (core.phase, core.seats) == (JobPhase.RUNNING, ["n0/0", "n0/1"])
+
+
+def test_an_exit_before_check_in_is_told_with_its_code_and_its_last_words() -> None:
+    core = CoreHarness((2, 2))
+    core.attach()
+    core.gate("n0/0", "n0/1", "n1/0")
+    core.gone("n1/1", 3, stderr="Traceback (most recent call last):\n  ...\nKeyError: 'lr'\n")
+    code, reason = core.ending
+    first, *rest = reason.splitlines()
+    assert code == 3
+    assert "n1/1: exited with code 3 before it reached the training function: KeyError: 'lr'; not retried" in first
+    assert rest == ["Traceback (most recent call last):", "  ...", "KeyError: 'lr'"]
+
+
+def test_one_line_of_last_words_is_told_once() -> None:
+    core = CoreHarness((1,))
+    core.attach()
+    core.gone("n0/0", 2, stderr="python: can't open file 'trian.py'\n")
+    assert core.ending[1].count("can't open file") == 1
+
+
+@pytest.mark.parametrize("code", [16, 17, 75])
+def test_codes_of_policy_are_passed_through(code: int) -> None:
+    core = CoreHarness((2, 2), with_(active_world_size=2)).form()
+    core.gone("n0/1", code)
+    assert core.ending[0] == code
+    assert f"rank 1 (n0/1): exited with code {code}" in core.ending[1]
+    assert core.order("n1").code == code
+
+
+def test_an_early_exit_with_code_0_is_a_fault() -> None:
+    core = CoreHarness((2, 2), with_(active_world_size=3)).form()
+    core.gone("n0/1", 0)
+    core.settle()
+    assert core.seats == ["n0/0", "n1/1", "n1/0"]
+    assert "exited with code 0 inside the training function" in core.told("fault")[0]
+
+
+def complete(core: CoreHarness) -> None:
+    """Everybody returns and is let go, reserves as well."""
+    core.returns(*core.seats)
+    assert core.phase is JobPhase.RELEASED
+    for slot, state in core.states.items():
+        assert core.order(slot.split("/")[0]).phase is Phase.RELEASE
+        core.report(slot, stage=Stage.OUTSIDE, functions=state.functions + 1)
+
+
+def test_a_completed_job_ends_with_0_and_its_reserves_too() -> None:
+    core = CoreHarness((2, 2), with_(active_world_size=3)).form()
+    complete(core)
+    for slot in core.states:
+        core.gone(slot, 0)
+    assert core.finished is not None
+    assert (core.finished.code, core.finished.reason) == (0, "completed")
+
+
+@pytest.mark.parametrize(("after", "code"), [(True, ExitCode.WORLD_TOO_SMALL), (False, ExitCode.COMPLETED)])
+def test_a_node_that_is_lost_while_scripts_run_on_after_the_function_spoils_the_end(after: bool, code: int) -> None:
+    """Its scripts may have been about to write the result. One that was lost earlier had been done without."""
+    core = CoreHarness((1, 1)).form()
+    if after:
+        complete(core)
+    core.do(LinkLost(AgentName("n1"), dead=True))
+    if not after:
+        core.settle()
+        del core.states["n1/0"]
+        complete(core)
+    core.gone("n0/0", 0)
+    assert core.ending[0] == code
+    assert ("n1/0" in core.ending[1]) == after
+
+
+@pytest.mark.parametrize(("codes", "expected"), [((0, 5), 5), ((0, -11), 139), ((3, 4), 3)])
+def test_a_code_after_completion_is_the_jobs(codes: tuple[int, int], expected: int) -> None:
+    core = CoreHarness((2,)).form()
+    complete(core)
+    for slot, code in zip(core.states, codes, strict=True):
+        core.report(slot, stage=Stage.DYING)
+        core.gone(slot, code)
+    assert core.finished is not None
+    assert core.finished.code == expected
+    assert f"a process exited with code {expected} afterwards" in core.finished.reason
+
+
+def test_how_a_process_died_is_waited_for_after_completion() -> None:
+    core = CoreHarness((1,)).form()
+    complete(core)
+    core.report("n0/0", stage=Stage.DYING)
+    assert core.phase is JobPhase.RELEASED
+
+
+def test_a_suspect_s_node_has_no_reserve_that_could_take_its_place() -> None:
+    core = CoreHarness((3,), with_(granularity="node", active_world_size=2)).form()
+    core.report("n0/0", step=5)
+    for _ in range(SAME_FAILURE_LIMIT):
+        core.fault("n0/0")
+        core.settle()
+    code, reason = core.ending
+    assert code == ExitCode.NO_PROGRESS
+    assert "the same failure" in reason
+
+
+def test_a_process_that_still_imports_is_waited_for_if_too_few_are_there() -> None:
+    """`barrier_timeout` is for the ranks that were there; what is new has `startup_timeout`."""
+    core = CoreHarness((2,), with_(respawn=True, min_world_size=2)).form()
+    core.gone("n0/1")
+    core.gate("n0/0")
+    core.states["n0/1"] = SlotState(Slot("n0/1"), 1, 2, Stage.STARTING)
+    core.report("n0/1")
+    for _ in range(3):
+        core.wait()
+    assert core.phase is JobPhase.PLANNING
+    core.report("n0/1", stage=Stage.GATE, port=9000)
+    assert core.phase is JobPhase.RUNNING
+
+
+@pytest.mark.parametrize("when", ["before", "after"])
+def test_a_death_that_is_known_in_full_only_after_the_end_of_a_later_round_does_not_spoil_it(when: str) -> None:
+    """The kernel tells how a process died when it has freed its memory, and the next round may be shorter than that."""
+    core = CoreHarness((2, 2)).form()
+    core.report("n0/1", stage=Stage.DYING)
+    core.fault("n0/1", FaultKind.SIGNAL, error="")
+    core.settle()
+    assert core.seats == ["n0/0", "n1/1", "n1/0"]
+    if when == "before":
+        core.gone("n0/1", -9)
+    core.returns(*core.seats)
+    if when == "after":
+        core.gone("n0/1", -9)
+    assert core.phase is JobPhase.RELEASED
+    for slot in core.seats:
+        core.report(slot, stage=Stage.OUTSIDE, functions=1)
+    for slot in core.seats:
+        core.gone(slot, 0)
+    assert core.finished is not None
+    assert core.finished.code == 0
+
+
+def test_a_second_resilient_function_is_the_next_round() -> None:
+    core = CoreHarness((2, 2), with_(active_world_size=3)).form()
+    complete(core)
+    core.gate("n0/0", "n0/1", "n1/0")
+    assert core.phase is JobPhase.RELEASED
+    core.gate("n1/1")
+    assert (core.phase, core.index) == (JobPhase.RUNNING, 1)
+    core.enter(*core.seats)
+    complete(core)
+    for slot in core.states:
+        core.gone(slot, 0)
+    assert core.finished is not None
+    assert core.finished.code == 0
+
+
+def test_a_process_that_starts_late_is_let_through_the_functions_that_are_completed() -> None:
+    core = CoreHarness((2, 2), with_(respawn=True)).form()
+    complete(core)
+    core.gate(*core.states)
+    core.enter(*core.seats)
+    core.gone("n0/0")
+    core.settle()
+    assert core.phase is JobPhase.PLANNING
+    state = core.states["n0/0"]
+    core.states["n0/0"] = msgspec.structs.replace(
+        state, generation=2, stage=Stage.STARTING, round=-1, exit=None, functions=0
+    )
+    core.report("n0/0")
+    core.report("n0/0", stage=Stage.GATE)
+    assert core.phase is JobPhase.PLANNING, "it waits for the first function, the others for the second"
+    assert core.order("n0").completed == 1
+    core.report("n0/0", stage=Stage.OUTSIDE, functions=1)
+    core.report("n0/0", stage=Stage.GATE)
+    assert (core.phase, core.seats) == (JobPhase.RUNNING, ["n0/0", "n0/1", "n1/0", "n1/1"])
+
+
+def test_who_does_not_call_the_second_function_is_named() -> None:
+    core = CoreHarness((2,), with_(forming_timeout=30.0)).form()
+    complete(core)
+    core.gate("n0/0")
+    core.wait()
+    code, reason = core.ending
+    assert code == 92
+    assert "some ranks called another resilient function, these did not: n0/1 (outside)" in reason
+
+
+def test_forming_without_enough_ranks_names_the_missing() -> None:
+    core = CoreHarness((2, 2), with_(forming_timeout=30.0, min_world_size=3), expected=3)
+    core.attach()
+    core.gate("n0/0", "n1/0")
+    core.wait()
+    code, reason = core.ending
+    assert code == 92
+    assert "missing after 30 s (forming_timeout): 1 of 3 agents and ranks n0/1 (starting), n1/1 (starting)" in reason
+    assert "ready: 2 ranks, needed: at least 3" in reason
+
+
+def test_forming_with_enough_ranks_starts_without_the_missing() -> None:
+    core = CoreHarness((2, 2), with_(forming_timeout=30.0))
+    core.attach()
+    core.gate("n0/0", "n0/1", "n1/0")
+    core.wait()
+    assert core.seats == ["n0/0", "n0/1", "n1/0"]
+    [said] = core.told("forming_late")
+    assert "starting with 3 ranks; missing after 30 s (forming_timeout): ranks n1/1 (starting)" in said
+
+
+def test_nobody_comes_at_all() -> None:
+    core = CoreHarness((1,), with_(forming_timeout=30.0), expected=0)
+    core.wait()
+    assert core.ending[0] == 92
+    assert "every agent" in core.ending[1]
+
+
+@pytest.mark.parametrize(("codes", "expected"), [((0, 0), 0), ((0, 7), 7), ((0, -9), 137)])
+def test_scripts_without_a_resilient_function(codes: tuple[int, int], expected: int) -> None:
+    core = CoreHarness((2,))
+    core.attach()
+    for slot, code in zip(core.states, codes, strict=True):
+        core.gone(slot, code)
+    assert core.ending[0] == expected
+
+
+def test_some_ranks_that_leave_without_calling_the_function_end_the_job() -> None:
+    core = CoreHarness((2,))
+    core.attach()
+    core.gate("n0/0")
+    core.gone("n0/1", 0)
+    assert core.ending[0] == 1
+    assert "exited with code 0 without calling it: n0/1 (gone)" in core.ending[1]
+
+
+def test_a_stop_ends_everybody_with_its_code() -> None:
+    core = CoreHarness((1, 1)).form()
+    core.stop_at_once(143, "SIGTERM")
+    core.stop(130, "SIGINT")
+    assert core.ending == (143, "SIGTERM")
+    assert {core.order(agent).phase for agent in ("n0", "n1")} == {Phase.END}
+    core.gone("n0/0", 143)
+    assert core.finished is None
+    core.gone("n1/0", 143)
+    assert core.finished is not None
+    assert core.finished.code == 143
+
+
+def test_agents_that_do_not_end_are_named() -> None:
+    core = CoreHarness((1, 1)).form()
+    core.stop_at_once(143, "SIGTERM")
+    core.gone("n0/0", 143)
+    core.wait()
+    assert core.told("stop_late") == ["agents did not end their ranks in time: n1"]
+    assert core.finished is not None
+
+
+def test_a_failed_agent_is_not_waited_for_while_stopping() -> None:
+    core = CoreHarness((1, 1)).form()
+    core.stop_at_once(143, "SIGTERM")
+    core.gone("n0/0", 143)
+    core.link_lost("n1")
+    core.wait()
+    assert core.finished is not None
+
+
+def test_signatures_leave_out_who_and_when() -> None:
+    core = CoreHarness((2,)).form()
+    one = core.fault("n0/0", FaultKind.EXCEPTION, place="a.py:1", step=3)
+    two = msgspec.structs.replace(one, slot="n9/9", step=8, message="other", generation=4, round=7)
+    assert one.signature == two.signature
+
+
+def test_scripts_that_never_call_a_resilient_function_are_warned_and_told_how_to_mend_it() -> None:
+    core = CoreHarness((2,))
+    core.attach()
+    core.gone("n0/0", 0)
+    core.gone("n0/1", 0)
+    code, reason = core.ending
+    assert code == 0
+    assert "put @perdure.resilient before the training function" in reason
+    assert [said.level for said in core.commands if isinstance(said, Log) and said.event == "ending"] == ["warning"]
+
+
+def test_a_complete_job_names_the_reserves_that_it_waits_for() -> None:
+    core = CoreHarness((2,), Settings(granularity="rank", active_world_size=1)).form()
+    core.gone("n0/1")
+    core.report("n0/1", generation=2, stage=Stage.STARTING, exit=None)
+    core.returns("n0/0")
+    assert core.told("waiting") == ["reserves that still start are waited for (startup_timeout): n0/1"]

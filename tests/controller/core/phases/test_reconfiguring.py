@@ -1,0 +1,346 @@
+"""Another round though nothing has failed: it resumes from what all have saved, and who was to go is gone."""
+
+from itertools import permutations
+
+import msgspec
+import pytest
+
+from perdure.controller.core.state.commands import Answer
+from perdure.controller.core.state.events import Opened, OperatorAsked, Tick
+from perdure.controller.core.state.phase import JobPhase
+from perdure.protocol.checkpoints import SaveEvent, Tier
+from perdure.protocol.control.operator_request import Action, OperatorRequest
+from perdure.protocol.messages.controller_agent import Phase, Stage
+from perdure.protocol.settings import Settings
+
+from ..harness import RANK, CoreHarness
+from ..harness_with_saves import SavingHarness
+
+SAVING = msgspec.structs.replace(RANK, save="/save", respawn=True)
+
+
+def ask(core: CoreHarness, action: Action, target: str = "", name: str = "") -> str:
+    """The answer: why not; empty if it is done."""
+    name = name or f"{len(core.journal)}"
+    core.do(OperatorAsked(OperatorRequest(name, action, "ada", target, 143)))
+    return [said for said in core.commands if isinstance(said, Answer) and said.name == name][-1].refusal
+
+
+def running(active: int | None = 2, settings: Settings = SAVING, layout: tuple[int, ...] = (1, 1, 1)) -> SavingHarness:
+    return SavingHarness(layout, msgspec.structs.replace(settings, active_world_size=active)).open()
+
+
+def leave(core: SavingHarness, step: int) -> None:
+    """All ranks answer, save the step, publish it, and return."""
+    for slot in core.seats:
+        core.passed(slot, step - 1)
+    core.published(step)
+    core.returns(*core.seats, left=True)
+
+
+def come_back(core: CoreHarness) -> None:
+    core.gate(*[slot for slot, state in core.states.items() if state.stage is Stage.RETURNED])
+    if core.phase is JobPhase.RUNNING:
+        core.enter(*core.seats)
+
+
+def test_a_drained_node_is_replaced_and_no_step_is_lost() -> None:
+    core = running()
+    assert ask(core, Action.DRAIN, "host1") == ""
+    assert all(core.order(agent).hold and not core.order(agent).ends for agent in core.nodes)
+    leave(core, 8)
+    assert (core.phase, core.order("n0").phase) == (JobPhase.PLANNING, Phase.ABORT)
+    come_back(core)
+    assert (core.index, core.seats, core.resumed) == (1, ["n0/0", "n2/0"], (8, "durable"))
+    assert [(kill.slot, kill.planned) for kill in core.order("n1").kill] == [("n1/0", True)]
+    core.gone("n1/0", killed_by="drained")
+    assert core.order("n1").generations == {}, "nobody comes in its place"
+    assert core.phase is JobPhase.RUNNING
+    assert not core.order("n0").hold
+    assert core.state.budget.rank_faults == 0
+    (running_again,) = core.told("running")[1:]
+    assert "perdure drain host1 by ada" in running_again
+
+
+@pytest.mark.parametrize("order", list(permutations(("n0/0", "n1/0"))))
+def test_the_next_round_waits_until_the_last_save_can_be_resumed_from(order: tuple[str, ...]) -> None:
+    core = running()
+    ask(core, Action.DRAIN, "1")
+    for slot in core.seats:
+        core.passed(slot, 4)
+    save = core.written(5, Tier.DURABLE)
+    for slot in order:
+        assert core.phase in (JobPhase.RUNNING, JobPhase.COMPLETING)
+        core.returns(slot, left=True)
+    assert core.phase is JobPhase.COMPLETING, "it has no final name yet"
+    core.say("n0", core.save_report(save, SaveEvent.PUBLISHED, Tier.DURABLE))
+    come_back(core)
+    assert core.resumed == (5, "durable")
+
+
+@pytest.mark.parametrize("before", [0, 1, 2])
+def test_a_function_that_is_complete_meanwhile_is_not_run_again(before: int) -> None:
+    """before: ranks that had returned when somebody asked."""
+    core = running()
+    core.published(5)
+    core.returns(*core.seats[:before])
+    if before < 2:
+        assert ask(core, Action.DRAIN, "host1") == ""
+    for slot in core.seats:
+        core.passed(slot, 7)
+    core.returns(*core.seats[before:])
+    assert core.phase is JobPhase.RELEASED
+    core.do(Opened("job", 1, 2, 3, core.settings))
+    core.attach()
+    for slot in core.states:
+        core.gone(slot, 0)
+    assert core.ending == (0, "completed")
+
+
+def test_a_fault_meanwhile_leads_to_the_same_round() -> None:
+    core = running()
+    ask(core, Action.DRAIN, "host1")
+    core.fault("n0/0")
+    core.settle()
+    assert core.seats == ["n0/0", "n2/0"]
+    assert not core.order("n0").hold
+
+
+def test_a_node_that_is_to_be_drained_helps_out_if_the_job_would_end_without_it() -> None:
+    core = running(settings=msgspec.structs.replace(SAVING, min_world_size=2, respawn=False))
+    assert ask(core, Action.DRAIN, "host1") == ""
+    core.silent("n2")
+    core.fault("n0/0")
+    core.settle()
+    assert (core.index, core.seats) == (1, ["n0/0", "n1/0"])
+    assert not core.order("n1").kill
+
+
+@pytest.mark.parametrize("later_s", [1.0, 599.9])
+def test_what_is_left_of_its_time_after_a_fault_concerns_nobody(later_s: float) -> None:
+    core = running()
+    ask(core, Action.DRAIN, "host1")
+    core.do(Tick(), later_s)
+    core.fault("n0/0")
+    core.do(Tick(), 1.0)
+    core.settle()
+    core.do(Tick(), SAVING.save_timeout)
+    assert core.phase is JobPhase.RUNNING
+    assert len(core.told("planned")) == 1
+
+
+def test_a_save_that_is_never_published_does_not_hold_up_the_next_round_for_ever() -> None:
+    core = running()
+    ask(core, Action.DRAIN, "1")
+    for slot in core.seats:
+        core.passed(slot, 4)
+    core.written(5, Tier.DURABLE)
+    core.returns(*core.seats, left=True)
+    core.wait()
+    assert core.phase is JobPhase.PLANNING
+
+
+def test_those_who_leave_after_their_time_are_followed_by_the_others() -> None:
+    core = running()
+    ask(core, Action.DRAIN, "host1")
+    for slot in core.seats:
+        core.passed(slot, -1)
+    core.wait()
+    core.returns(core.seats[0])
+    core.wait()
+    core.locate()
+    assert core.phase is JobPhase.ABORTING
+
+
+def test_where_no_rank_asks_the_next_save_ends_the_round() -> None:
+    core = running()
+    core.published(10)
+    ask(core, Action.DRAIN, "host1")
+    for slot in core.seats:
+        core.passed(slot, -1)
+    assert core.phase is JobPhase.RUNNING, "what came after step 10 would be lost"
+    core.published(20)
+    assert core.phase is JobPhase.PLANNING
+    core.gate(*core.seats)
+    assert core.resumed == (20, "durable")
+
+
+def test_the_round_does_not_end_before_that_save_can_be_resumed_from() -> None:
+    core = running()
+    core.published(10)
+    ask(core, Action.DRAIN, "host1")
+    for slot in core.seats:
+        core.passed(slot, -1)
+    core.wait()
+    save = core.written(20, Tier.DURABLE)
+    assert core.phase is JobPhase.RUNNING, "it has no final name yet"
+    core.say("n0", core.save_report(save, SaveEvent.PUBLISHED, Tier.DURABLE))
+    core.gate(*core.seats)
+    assert core.resumed == (20, "durable")
+
+
+def test_a_rank_that_does_not_say_how_far_it_is_holds_the_others_up_for_a_time_only() -> None:
+    core = running()
+    ask(core, Action.DRAIN, "host2")
+    core.passed("n0/0", 3)
+    core.wait()
+    core.locate()
+    assert core.phase is JobPhase.ABORTING
+    assert core.state.round.judge().cause.rank == 1
+
+
+def test_who_never_leaves_is_not_interrupted() -> None:
+    core = running()
+    ask(core, Action.DRAIN, "host1")
+    for slot in core.seats:
+        core.passed(slot, -1)
+    began = core.now
+    core.wait()
+    assert core.now - began <= SAVING.save_timeout
+    assert core.phase is JobPhase.RUNNING
+    assert core.told("planned")[-1].startswith("no rank has left within 600 s")
+
+
+def test_one_that_does_not_follow_the_others_is_a_fault() -> None:
+    core = running()
+    ask(core, Action.DRAIN, "host2")
+    for slot in core.seats:
+        core.passed(slot, 3)
+    core.returns("n0/0")
+    core.wait()
+    core.locate()
+    assert core.phase is JobPhase.ABORTING
+
+
+def test_new_code_is_run_by_new_processes() -> None:
+    core = running(active=None, layout=(1, 1))
+    assert ask(core, Action.RELOAD) == ""
+    leave(core, 3)
+    assert {slot: core.order(slot[:2]).generations for slot in core.states} == {
+        "n0/0": {"n0/0": 2},
+        "n1/0": {"n1/0": 2},
+    }
+    for slot in list(core.states):
+        core.gone(slot, killed_by="a new process is to take its place")
+        core.respawn(slot)
+    core.enter(*core.seats)
+    assert (core.index, core.resumed) == (1, (3, "durable"))
+    assert core.state.budget.rank_faults == 0
+
+
+def test_a_drained_node_may_be_shut_down() -> None:
+    core = running()
+    ask(core, Action.DRAIN, "host1")
+    assert [core.order(agent).drained for agent in core.nodes] == [False, True, False], "who ends it ends no job"
+    leave(core, 8)
+    come_back(core)
+    core.gone("n1/0", killed_by="drained")
+    core.silent("n1")
+    assert core.phase is JobPhase.RUNNING
+    assert core.told("node_lost") == []
+    assert "was drained" in core.told("agent")[-1]
+
+
+@pytest.mark.parametrize(("step", "reason"), [(10, "completed after step 10 (exit_interval=5)"), (12, "completed")])
+def test_a_job_that_leaves_at_a_step_it_was_given_says_so(step: int, reason: str) -> None:
+    core = running(settings=msgspec.structs.replace(SAVING, exit_interval=5))
+    core.published(step)
+    core.returns(*core.seats)
+    for slot in core.states:
+        core.gone(slot, 0)
+    assert core.ending == (0, reason)
+
+
+def test_a_drained_node_gets_no_new_processes() -> None:
+    core = running()
+    ask(core, Action.DRAIN, "host1")
+    ask(core, Action.RELOAD)
+    leave(core, 3)
+    for slot in ("n0/0", "n2/0"):
+        core.gone(slot, killed_by="a new process is to take its place")
+        core.respawn(slot)
+    assert core.seats == ["n0/0", "n2/0"]
+    assert not core.order("n1").generations
+    assert [kill.slot for kill in core.order("n1").kill] == ["n1/0"]
+
+
+def test_a_rank_that_would_take_its_node_along_says_so() -> None:
+    core = running(layout=(3,), settings=msgspec.structs.replace(SAVING, granularity="node"))
+    refusal = ask(core, Action.DRAIN, "1")
+    assert refusal.endswith("without n0/0, n0/1, n0/2 (granularity=node) the job would end")
+    core = running(layout=(3,), settings=msgspec.structs.replace(SAVING, granularity="rank"))
+    assert ask(core, Action.DRAIN, "1") == ""
+
+
+def test_the_world_grows_by_those_who_have_come_since() -> None:
+    core = SavingHarness((1, 1, 1), msgspec.structs.replace(SAVING, elastic_wait=1.0))
+    core.attach("n0", "n1")
+    core.take_stock("n0")
+    core.take_stock("n1")
+    core.gate("n0/0", "n1/0")
+    core.wait()
+    core.enter(*core.seats)
+    assert "cannot be larger than its 2 ranks, with 0 reserves" in ask(core, Action.GROW)
+    core.attach("n2")
+    core.take_stock("n2")
+    assert "still start: n2/0" in ask(core, Action.GROW), "the others would wait for it"
+    core.gate("n2/0")
+    assert ask(core, Action.GROW) == ""
+    leave(core, 6)
+    come_back(core)
+    assert core.seats == ["n0/0", "n1/0", "n2/0"]
+
+
+def test_a_stop_meanwhile_ends_the_job_after_the_same_step() -> None:
+    core = running()
+    ask(core, Action.DRAIN, "host1")
+    for slot in core.seats:
+        core.passed(slot, 7)
+    core.stop()
+    assert core.order("n0").ends
+    assert core.order("n0").stop_step == 8
+    core.published(8)
+    core.returns(*core.seats, left=True)
+    assert core.phase is JobPhase.RELEASED
+
+
+def test_each_request_is_carried_out_once_and_answered_twice() -> None:
+    core = running()
+    assert [ask(core, Action.DRAIN, "host1", "a") for _ in range(2)] == ["", ""]
+    assert ask(core, Action.DRAIN, "host1") == "host1 is drained already"
+    assert len(core.told("planned")) == 1
+
+
+@pytest.mark.parametrize(
+    ("active", "least", "target", "why"),
+    [
+        (2, 1, "host9", "there is no node or rank host9; there are host0, host1, host2, and ranks 0-1"),
+        (2, 1, "7", "there is no node or rank 7; there are"),
+        (None, 3, "host1", "2 healthy ranks are left, at least 3 needed"),
+    ],
+)
+def test_what_cannot_be_is_refused_and_changes_nothing(active: int | None, least: int, target: str, why: str) -> None:
+    core = running(active, msgspec.structs.replace(SAVING, min_world_size=least))
+    assert ask(core, Action.DRAIN, target).startswith(why)
+    assert not core.order("n0").hold
+    assert not any(record.suspect for record in core.state.roster.slots())
+
+
+def test_another_controller_goes_on_with_it() -> None:
+    core = running()
+    ask(core, Action.DRAIN, "host1")
+    core.now += 100.0
+    core.do(Opened("job", 1, 2, 3, core.settings))
+    core.attach()
+    leave(core, 8)
+    come_back(core)
+    assert core.seats == ["n0/0", "n2/0"]
+
+
+def test_perdure_stop_is_an_orderly_end() -> None:
+    core = running()
+    assert ask(core, Action.STOP) == ""
+    leave(core, 8)
+    for slot in core.states:
+        core.gone(slot, 0)
+    assert core.ending == (143, "perdure stop by ada")

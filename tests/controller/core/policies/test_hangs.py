@@ -1,0 +1,101 @@
+"""A round that hangs is aborted when its ranks have told where they are, and one line says who holds it up."""
+
+from perdure.controller.core.policies.hangs import LOCATE_S
+from perdure.controller.core.state.commands import Log
+from perdure.controller.core.state.events import Opened
+from perdure.controller.core.state.phase import JobPhase
+from perdure.protocol.faults import Fault, FaultKind
+from perdure.protocol.messages.controller_agent import Phase, Stage
+from perdure.protocol.names import Slot
+from perdure.protocol.reports.position import Operation, Position
+
+from ..harness import CoreHarness
+
+MEETING = Operation("1", "dp", "all_reduce", 9, ((0, 3, 1),))
+WAITS = Position("train.py:40", "step", begun=(MEETING,), entered=(("1", 9),))
+LOADS = Position("loader.py:88", "fetch", entered=(("1", 8),))
+
+
+def hang(core: CoreHarness, slot: str) -> None:
+    """Its agent finds that a rank hangs, and nobody has told where it is."""
+    fault = Fault(Slot(slot), 1, core.index, FaultKind.SOFT_HANG, "no progress for 60 s", stale_s=60.0)
+    core.report(slot, fault=fault)
+
+
+def errors(core: CoreHarness) -> list[Log]:
+    return [said for said in core.commands if isinstance(said, Log) and said.level == "error"]
+
+
+def test_the_rank_that_others_wait_for_is_the_cause_and_the_only_error() -> None:
+    core = CoreHarness((2, 2)).form()
+    for slot in ("n0/0", "n0/1", "n1/1"):
+        hang(core, slot)
+    assert core.phase is JobPhase.RUNNING
+    assert [core.order(agent).locate for agent in core.nodes] == [True, True]
+    core.locate({0: WAITS, 1: WAITS, 3: WAITS})
+    assert core.phase is JobPhase.RUNNING, "one has not told yet"
+    core.locate({2: LOADS})
+    assert core.phase is JobPhase.ABORTING
+    [line] = errors(core)
+    assert line.text == (
+        "rank 2 (n1/0) never entered all_reduce 9 of group dp; it stands at loader.py:88, in fetch; ranks 0-1, 3 wait"
+    )
+    assert (line.rank, line.fields["place"]) == (2, "loader.py:88")
+    verdict = core.state.round.judge()
+    assert verdict.cause.rank == 2, "though its agent has not found that it hangs: it had more time"
+    assert [victim.rank for victim in verdict.victims] == [0, 1, 3]
+    assert [core.order(agent).show for agent in core.nodes] == [("n0/0",), ("n1/0",)]
+    assert core.order("n0").phase is Phase.ABORT
+
+
+def test_the_abort_waits_no_longer_than_the_limit() -> None:
+    core = CoreHarness((2, 2)).form()
+    hang(core, "n0/0")
+    began = core.now
+    core.locate({0: WAITS, 1: WAITS})
+    core.wait()
+    assert core.now - began == LOCATE_S
+    assert core.phase is JobPhase.ABORTING
+    assert core.told("hang") == [
+        "ranks 2-3 never entered all_reduce 9 of group dp; rank 2 has not told where it stands; ranks 0-1 wait"
+    ]
+
+
+def test_a_death_meanwhile_ends_the_round_at_once() -> None:
+    core = CoreHarness((2, 2)).form()
+    hang(core, "n0/0")
+    core.gone("n1/0")
+    assert core.phase is JobPhase.ABORTING
+    assert core.told("hang") == []
+    assert core.state.round.judge().cause.rank == 2
+
+
+def test_a_rank_that_has_returned_can_hold_up_the_others() -> None:
+    core = CoreHarness((4,)).form()
+    core.returns("n0/3")
+    for slot in ("n0/0", "n0/1", "n0/2"):
+        hang(core, slot)
+    core.locate({0: WAITS, 1: WAITS, 2: WAITS})
+    assert core.states["n0/3"].stage is Stage.RETURNED
+    assert core.told("hang") == [
+        "rank 3 (n0/3) never entered all_reduce 9 of group dp; it has returned from the function; ranks 0-2 wait"
+    ]
+
+
+def test_an_operation_that_all_have_entered_is_nobodys_fault() -> None:
+    core = CoreHarness((4,)).form()
+    hang(core, "n0/1")
+    core.locate(dict.fromkeys(range(4), WAITS))
+    [line] = errors(core)
+    assert line.rank is None
+    assert line.text == "ranks 0-3: all are in all_reduce 9 of group dp, which does not end"
+
+
+def test_a_controller_that_comes_back_still_waits_for_positions() -> None:
+    core = CoreHarness((4,)).form()
+    hang(core, "n0/0")
+    core.do(Opened("job", 1, 2, 1, core.settings))
+    core.attach()
+    assert core.order("n0").locate
+    core.locate({0: LOADS, 1: WAITS, 2: WAITS, 3: WAITS})
+    assert core.phase is JobPhase.ABORTING

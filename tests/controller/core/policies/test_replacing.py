@@ -1,0 +1,46 @@
+"""When the controller replaces healthy processes."""
+
+import msgspec
+
+from perdure.protocol.control.operator_request import Action
+from perdure.protocol.faults import RECOVERY_FAILED, FaultKind
+
+from ..harness import RANK, CoreHarness
+from ..phases.test_reconfiguring import SAVING, ask, leave, running
+
+
+def doomed(core):
+    return [kill.slot for agent in core.nodes for kill in core.order(agent).kill if kill.planned]
+
+
+def recover(core, *, blocks):
+    """Rank 0 fails, and the abort of rank 1 may block. Returns the slots whose processes are replaced on purpose."""
+    core.report("n0/0", step=100 * (core.index + 1))
+    core.fault("n0/0")
+    if blocks:
+        core.fault("n0/1", FaultKind.BARRIER_LATE, error=RECOVERY_FAILED, in_collective=True)
+        core.gone("n0/1", killed_by="blocked")
+    core.gate("n0/0", *([] if blocks else ["n0/1"]))
+    replaced = doomed(core)
+    for slot in replaced:
+        core.gone(slot, killed_by="replaced")
+    for slot in {*replaced, *(["n0/1"] if blocks else [])}:
+        core.respawn(slot)
+    core.enter(*core.seats)
+    return replaced
+
+
+def test_only_failures_in_a_row_lead_to_the_fallback_which_lasts():
+    core = CoreHarness((2,), msgspec.structs.replace(RANK, respawn=True, num_in_job_restarts=None)).form()
+    assert [recover(core, blocks=blocks) for blocks in (True, False, True)] == [[], [], []]
+    assert recover(core, blocks=True) == ["n0/0"]
+    assert recover(core, blocks=False) == ["n0/0", "n0/1"]
+    assert len(core.told("restart_mode")) == 1
+    assert core.state.budget.rank_faults == 5
+
+
+def test_process_mode_also_holds_for_a_planned_round_and_keeps_idle_spares():
+    core = running(settings=msgspec.structs.replace(SAVING, restart_mode="process"))
+    assert ask(core, Action.DRAIN, "host1") == ""
+    leave(core, 8)
+    assert doomed(core) == ["n0/0"]
