@@ -75,6 +75,15 @@ def _is_code(statement):
     return not is_text and not isinstance(statement, (*FUNCTIONS, ast.ClassDef, ast.Global, ast.Nonlocal))
 
 
+def _is_other_case(statement, block):
+    """Return whether a block of an `if` is the one for CPU tensors, or an `elif` with a condition of its own."""
+    if not isinstance(statement, ast.If):
+        return False
+    if block is statement.body:
+        return "is_cpu" in ast.unparse(statement.test)
+    return isinstance(block[-1], ast.If) and block[-1].col_offset == statement.col_offset
+
+
 def select(block, selected, in_function=False):
     """Yield each statement of a CUDA branch, with its block. `selected`: whether the whole block is in one."""
     for statement in list(block):
@@ -84,7 +93,8 @@ def select(block, selected, in_function=False):
         if in_function and _is_code(statement) and (selected or matches):
             yield statement, block
         for inner in _blocks(statement):
-            yield from select(inner, selected or matches, in_function or is_function)
+            depends = matches and not _is_other_case(statement, inner)
+            yield from select(inner, selected or depends, in_function or is_function)
         if matches and isinstance(statement, ast.If) and isinstance(statement.body[-1], ast.Return | ast.Continue):
             selected = True
 

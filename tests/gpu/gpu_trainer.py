@@ -33,7 +33,9 @@ class Training:
         self.model = nn.Sequential(nn.Linear(4, 4), nn.Dropout(0.2), nn.Linear(4, 1)).to(device)
         self.parallel = nn.parallel.DistributedDataParallel(self.model, device_ids=[device.index])
         self.optimizer = torch.optim.SGD(self.model.parameters(), lr=0.01)
-        self.state = {"model": self.model}
+        # Large enough to be written by one rank only, and not contiguous.
+        self.visits = torch.zeros(512, 256, device=device).t()
+        self.state = {"model": self.model, "visits": self.visits}
 
     def step(self, step):
         """Queue one step, and return without waiting for the GPU."""
@@ -42,6 +44,7 @@ class Training:
         self.optimizer.zero_grad()
         loss.backward()
         self.optimizer.step()
+        self.visits[step] += step
         return loss.detach()
 
     def save_by_itself(self):
@@ -49,7 +52,7 @@ class Training:
             torch.save(self.model.state_dict(), f"own-{self.round.index}-{self.round.rank}.pt")
 
     def weights(self):
-        return [each.flatten().tolist() for each in self.model.parameters()]
+        return [each.flatten().tolist() for each in (*self.model.parameters(), self.visits.sum(1))]
 
 
 def strike(round, fault, device):

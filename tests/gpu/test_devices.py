@@ -1,0 +1,101 @@
+"""Parts of the runtime that treat a process with a GPU differently, each on a simulated one."""
+
+import pytest
+
+pytestmark = pytest.mark.slow
+
+
+def test_the_fork_server_does_not_preload_a_module_that_initialises_cuda(run_script, tmp_path):
+    (tmp_path / "eager.py").write_text("import torch; torch.cuda.init()")
+    run_script(
+        """
+        from perdure.worker_runtime.agent.processes.fork_child import Imports
+        imports = Imports([os.getcwd()])
+        imports.run([{"module": "eager", "environ": {}, "base": False}])
+        assert (imports.failed, imports.why) == ("eager", "initialises CUDA when it is imported")
+        """
+    )
+
+
+def test_results_name_the_gpu_only_once_cuda_is_in_use(run_script):
+    run_script(
+        """
+        from perdure.worker_runtime.results.device import compute_device, kind_of
+        assert kind_of(compute_device(())) == torch.backends.cpu.get_cpu_capability()
+        torch.cuda.set_device(3)
+        assert compute_device(()) == torch.device("cuda", 3)
+        assert kind_of(compute_device(())) == "Simulated GPU"
+        """
+    )
+
+
+def test_megatrons_state_machine_reruns_with_the_gpus_random_numbers(run_script):
+    run_script(
+        """
+        from perdure.worker_runtime.trainers import rerun_state_machine as rerun
+        torch.cuda.set_device(3)
+        init_alone()
+        rerun.initialize_rerun_state_machine(mode=rerun.RerunMode.VALIDATE_RESULTS)
+        states, data, drawn = rerun.get_rerun_state_machine(), rerun.RerunDataIterator(iter(range(9))), []
+        states.current_iteration = 0
+        for _ in range(2):
+            while states.should_run_forward_backward(data):
+                drawn.append(torch.rand(1, device="cuda").item())
+                states.validate_result(drawn[-1], lambda _: len(drawn) == 2, "loss", fatal=False)
+        assert len(drawn) == 3 and drawn[0] != drawn[1] == drawn[2]
+        """
+    )
+
+
+def test_a_lost_gpu_is_found_at_the_start_and_later(run_script):
+    run_script(
+        """
+        import pynvml
+        from perdure.worker_runtime.collectives.gpu_health import GpuMonitor
+        machine.lost(1)
+        monitor = GpuMonitor(pynvml)
+        machine.lost(2)
+        problems = [monitor.gpu_problem(monitor.expected_gpu(device, {})) for device in range(3)]
+        assert [each.endswith("has fallen off the bus") for each in problems] == [False, True, True]
+        """
+    )
+
+
+def test_saving_from_other_devices_does_not_initialise_cuda(run_script):
+    """The meta device stands for an accelerator that is not CUDA's: its tensors are copied directly."""
+    run_script(
+        """
+        from perdure.checkpoint_io.collective_errors import check_collectives
+        from perdure.checkpoint_io.saving.image import Image
+        check_collectives()
+        target = torch.zeros(2)
+        Image(0)._fill_from({torch.device("meta"): ([target], [torch.ones(2)])})
+        assert target.tolist() == [1.0, 1.0]
+        assert not torch.cuda.is_initialized()
+        """
+    )
+
+
+def test_backends_of_torch_are_aborted_unless_their_abort_is_empty_or_fatal(run_script):
+    run_script(
+        """
+        from types import SimpleNamespace
+        from perdure.worker_runtime.collectives.backends import BackendAborts, backends, can_abort
+        from perdure.worker_runtime.collectives.hooks import check_nccl_group
+        assert can_abort(dist.ProcessGroupGloo(dist.HashStore(), 0, 1)), "a class of torch may override it in C++"
+        assert not can_abort(SimpleNamespace(abort=print, name=lambda: "MPI"))
+        assert can_abort(SimpleNamespace(abort=print))
+        assert check_nccl_group((dist.GroupMember.NON_GROUP_MEMBER, None), 90.0) == 0
+
+        class Foreign:
+            pass
+
+        logged = []
+        aborts = BackendAborts(logged.append)
+        aborts.wait(1.0)
+        dist.distributed_c10d._world.pg_names[Foreign()] = "late"
+        aborts.begin()
+        assert logged == [f"a communicator that came late is not aborted: {backends()[0].text} has no abort"]
+        """,
+        GLOO_SOCKET_IFNAME="lo",
+    )
