@@ -48,7 +48,10 @@ TESTS = (
     "tests/launchers/test_slurm_site.py",
 )
 """The tests on the simulator, and the tests of code that judges GPUs without using one."""
-SELFTEST = "tests/bin/selftest/test_selftest_command.py::test_it_passes_on_the_simulator"
+SELFTESTS = (
+    "tests/bin/selftest/test_selftest_command.py::test_it_passes_on_the_simulator",
+    "tests/bin/selftest/test_selftest_command.py::test_it_passes_on_gloo_and_ignores_the_users_settings",
+)
 FUNCTIONS = (ast.FunctionDef, ast.AsyncFunctionDef)
 
 
@@ -132,7 +135,7 @@ def main(arguments):
             print(*statements.values(), sep="\n")
             return 0
         tests = [path for pattern in TESTS for path in sorted(ROOT.glob(pattern))]
-        command = [sys.executable, "-m", "pytest", "-q", *(arguments or [*tests, SELFTEST])]
+        command = [sys.executable, "-m", "pytest", "-q", *(arguments or [*tests, *SELFTESTS])]
         failed = subprocess.run(command, cwd=ROOT, env={**os.environ, "PYTHONPATH": directory}).returncode
         missed = [text for marker, text in statements.items() if not (hits / marker).exists()]
     print(*missed, f"{len(statements) - len(missed)} of {len(statements)} CUDA statements were executed", sep="\n")

@@ -20,11 +20,12 @@ def test_the_fork_server_does_not_preload_a_module_that_initialises_cuda(run_scr
 def test_results_name_the_gpu_only_once_cuda_is_in_use(run_script):
     run_script(
         """
-        from perdure.worker_runtime.results.device import compute_device, kind_of
-        assert kind_of(compute_device(())) == torch.backends.cpu.get_cpu_capability()
+        from perdure.worker_runtime.results.device import gpus_of, kind_of
+        assert gpus_of(()) == ()
+        assert kind_of(torch.device("cpu")) == torch.backends.cpu.get_cpu_capability()
         torch.cuda.set_device(3)
-        assert compute_device(()) == torch.device("cuda", 3)
-        assert kind_of(compute_device(())) == "Simulated GPU"
+        assert gpus_of(()) == (torch.device("cuda", 3),)
+        assert kind_of(*gpus_of(())) == "Simulated GPU"
         """
     )
 

@@ -120,3 +120,15 @@ def test_preparing_a_save_does_not_disturb_the_capture_of_a_graph(launch, machin
     )
     assert job.wait_end() == 0, job.output()
     assert [call["code"] for call in machine.calls("pin")] == [0]
+
+
+def test_tensors_that_a_fresh_state_lacks_are_created_on_the_gpu(run_script):
+    run_script(
+        """
+        from perdure.checkpoint_io import load, save
+        torch.cuda.set_device(2)
+        save({"average": {"w": torch.full((4,), 5.0, device="cuda")}}, checkpoint_id="one")
+        load(state := {"average": {}}, checkpoint_id="one")
+        assert (state["average"]["w"].device.index, state["average"]["w"].tolist()) == (2, [5.0] * 4)
+        """
+    )
