@@ -142,15 +142,16 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     """Add `--config` and an option for each knob."""
     group = parser.add_argument_group(
         "configuration",
-        f"Below are the knobs, each with its default in brackets. A knob may also stand in {FILE_NAME} "
-        "(soft_timeout = 60) or in the environment (PERDURE_SOFT_TIMEOUT=60).",
+        f"Each setting below can also be set in {FILE_NAME} (soft_timeout = 60) or in the environment "
+        "(PERDURE_SOFT_TIMEOUT=60). The command line overrides the environment, which overrides the file. TIME is in "
+        "seconds unless it has a unit, as in 500ms, 2m or 1.5h.",
     )
-    group.add_argument("--config", metavar="FILE", help=f"read this file instead of {FILE_NAME}")
+    group.add_argument("--config", metavar="FILE", help=f"Read settings from FILE instead of {FILE_NAME}.")
     for heading, knobs in itertools.groupby(KNOBS.values(), lambda knob: knob.group):
         group = parser.add_argument_group(heading)
         for knob in knobs:
-            default = show(knob.default)
-            text = f"{knob.meaning} [{f'off: {knob.off}' if default == 'off' else default}]"
+            off = f"; off: {knob.off}" if knob.off else ""
+            text = f"{knob.meaning} (default: {show(knob.default)}{off})"
             if knob.kind is KnobKind.FLAG:
                 group.add_argument(knob.flag, action=argparse.BooleanOptionalAction, help=text)
             else:

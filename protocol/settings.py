@@ -1,10 +1,10 @@
-"""Every knob of a job, each declared once: a field of `Settings`.
+"""The settings of a job, each declared once as a field of `Settings`.
 
-A field says the knob's name, type and default, and its `Knob` what it means and which other knobs it needs or is less
-than (`settings_rules.py` checks that, and has the rules of another form). What reads the file, the environment and the
-command line, `--help`, the log and the tables in docs/configuration.md are made from it.
+A field gives the name, type and default. Its `Knob` annotation gives the help text and the rules that relate it to
+other settings, which `config/rules.py` checks. The parsers for perdure.toml, the environment and the command line,
+`--help` and the tables in the manual are all generated from these declarations.
 
-Only what all processes of a job must agree on is here. The names are Megatron Bridge's where it has one.
+Only values that all processes of a job must agree on belong here. Names follow Megatron Bridge where it has one.
 """
 
 from typing import Annotated, Literal
@@ -15,376 +15,455 @@ from .config.knobs import OFF as OFF
 from .config.knobs import Knob, KnobKind, knobs_of
 
 SAVE, LOCAL = "save", "non_persistent_local_ckpt_dir"
-"""The knobs that name a folder for checkpoints: of the durable tier, and of the local one."""
+"""Names of the settings for the durable and the local checkpoint directory."""
 
-SOMEWHERE = {f"{SAVE} or {LOCAL}": "without a folder nothing is saved"}
-SIMULATED = {"simulate_fault": "without it no rank is broken"}
-DURABLE = {SAVE: "without a folder nothing is saved there"}
-LEARNING = "it says how limits are learned"
-SOUGHT = {"straggler_detection": "without it nobody looks for stragglers"}
+ANY_TIER = {f"{SAVE} or {LOCAL}": "checkpoints are disabled without a directory"}
+SIMULATED = {"simulate_fault": "no fault is injected otherwise"}
+DURABLE = {SAVE: "durable checkpoints are disabled without a directory"}
+LEARNING = "the setting applies only to learned timeouts"
+DETECTION = {"straggler_detection": "rank speeds are not compared otherwise"}
 ZERO_ROUNDS = {"0": 'write "off" for no limit; num_in_job_restarts = 0 ends the job at its first fault'}
 
 LEAVE_SHARE = 0.9
-"""The part of `preempt_time` that the ranks have. In the rest processes end and the verdict is written: a job that is
-killed before that is not queued again."""
+"""The fraction of `preempt_time` that ranks may use. The rest is for stopping processes and writing verdict.json,
+because a job that is killed before that is not requeued."""
 
 
 class Settings(msgspec.Struct, frozen=True):
-    """The effective configuration: checked once before anything starts, and sent to each agent in `Welcome`.
+    """The effective configuration: validated once before anything starts, and sent to each agent in `Welcome`.
 
-    Times are in seconds, and OFF where there is no limit; any other knob that is off is None.
+    Durations are in seconds. A duration that is off is `OFF`; any other setting that is off is None.
     """
 
     granularity: Annotated[
-        Literal["node", "rank"], Knob("what a dead rank takes out of the plan", group="which ranks run")
+        Literal["node", "rank"],
+        Knob(
+            "Take the whole node out of training when one of its ranks dies, or only that rank.",
+            group="world size and hot spares",
+        ),
     ] = "node"
-    active_world_size: Annotated[int | None, Knob("ranks that run; the others are warm reserves", off="all")] = None
-    min_world_size: Annotated[int, Knob("with fewer ranks than that the job ends")] = 1
-    world_size_multiple_of: Annotated[int, Knob("the number of running ranks is a multiple of it")] = 1
+    active_world_size: Annotated[
+        int | None, Knob("Train on N ranks and keep the others as hot spares.", off="all ranks train")
+    ] = None
+    min_world_size: Annotated[int, Knob("End the job if fewer than N ranks are left.")] = 1
+    world_size_multiple_of: Annotated[int, Knob("Keep the world size a multiple of N.")] = 1
     relay_min_agents: Annotated[
-        int | None, Knob("from so many agents on, one in 64 relays the messages of the others", off="no relays")
+        int | None,
+        Knob(
+            "In jobs with at least N agents, let one agent in 64 relay the others' messages to the controller.",
+            off="no relays",
+        ),
     ] = 1024
 
     num_in_job_restarts: Annotated[
         int | None,
         Knob(
-            "new rounds after faults, since there was progress",
-            group="when the job gives up",
+            "Restart at most N times in a row without training progress.",
+            group="restart limits",
             off="no limit",
             zero=True,
         ),
     ] = 10
     num_job_retries_on_failure: Annotated[
         int | None,
-        Knob("the job asks to be queued again so often, since there was progress", off="no limit", zero=True),
+        Knob(
+            "Ask the scheduler to requeue a failed job at most N times in a row without training progress.",
+            off="no limit",
+            zero=True,
+        ),
     ] = 2
     max_iterations: Annotated[
-        int | None, Knob("rounds in all, the first one counted", off="no limit", foreign=ZERO_ROUNDS)
+        int | None,
+        Knob("Run at most N rounds in total: the first run plus N-1 restarts.", off="no limit", foreign=ZERO_ROUNDS),
     ] = None
-    max_rank_faults: Annotated[int | None, Knob("faults of ranks in all", off="no limit", foreign=ZERO_ROUNDS)] = None
+    max_rank_faults: Annotated[
+        int | None, Knob("End the job after more than N rank failures in total.", off="no limit", foreign=ZERO_ROUNDS)
+    ] = None
 
     soft_timeout: Annotated[
         float,
         Knob(
-            "Interrupt a rank that makes no progress for this long, except in setup, a pause or a section",
-            group="hanging ranks and lost agents",
-            off="no interrupt",
+            "Interrupt a rank that makes no progress for this long, except in setup, a pause or a section.",
+            group="hang and node failure detection",
+            off="never interrupt",
             less_than={
-                "hard_timeout": "a rank is interrupted in place before it is killed",
-                "barrier_timeout": "a hang must be noticed before the wait for the hanging rank is over",
+                "hard_timeout": "a hung rank is interrupted first, and killed only if that fails",
+                "barrier_timeout": "a hang must be detected before the restart barrier times out",
             },
         ),
     ] = 60.0
     hard_timeout: Annotated[
         float,
         Knob(
-            "Kill a rank that makes no progress for this long, except in setup, a pause or a section",
-            off="no kill",
-            less_than={"barrier_timeout": "a hanging rank must be killed before the wait for it is over"},
+            "Kill a rank that makes no progress for this long, except in setup, a pause or a section.",
+            off="never kill",
+            less_than={"barrier_timeout": "a hung rank must be killed before the restart barrier times out"},
         ),
     ] = 90.0
-    observe_only: Annotated[bool, Knob("hanging ranks are logged, not interrupted or killed")] = False
+    observe_only: Annotated[bool, Knob("Only log hung ranks; do not interrupt or kill them.")] = False
     rank_section_timeouts: Annotated[
-        str, Knob("Timeouts of sections; setup also applies to all work before the first ping", kind=KnobKind.LIMITS)
+        str,
+        Knob(
+            "Limit the time spent in each named section. The setup timeout also covers all work before the first ping.",
+            kind=KnobKind.LIMITS,
+        ),
     ] = "setup=600,step=180,checkpointing=420"
     rank_out_of_section_timeout: Annotated[
         float,
         Knob(
-            "Maximum time outside of sections; if you set it, it also applies before the first section", off="no limit"
+            "Limit the time spent between sections. If set explicitly, this also applies before the first section.",
+            off="no timeout",
         ),
     ] = 300.0
     section_warmup_timeout: Annotated[
-        float, Knob("the limit of a process's first three sections of a name, if it is longer", zero=True)
+        float, Knob("Allow at least this long for the first three runs of each section in a process.", zero=True)
     ] = 600.0
     initial_rank_heartbeat_timeout: Annotated[
-        float, Knob("for the first heartbeat of a trainer that sends them", off="no limit")
+        float, Knob("Wait this long for the first heartbeat of a trainer that sends heartbeats.", off="no timeout")
     ] = 1800.0
-    rank_heartbeat_timeout: Annotated[float, Knob("for each further heartbeat of such a trainer", off="no limit")] = (
-        300.0
-    )
+    rank_heartbeat_timeout: Annotated[
+        float, Knob("Allow this long between two heartbeats of a trainer.", off="no timeout")
+    ] = 300.0
     output_timeout: Annotated[
-        float, Knob("an unmodified script of which no rank prints anything for so long hangs", off="not looked at")
+        float,
+        Knob(
+            "Treat an unmodified script as hung if no rank prints anything for this long.",
+            off="output is not monitored",
+        ),
     ] = OFF
-    calc_ft_timeouts: Annotated[bool, Knob("limits of sections and heartbeats are learned")] = False
+    calc_ft_timeouts: Annotated[bool, Knob("Learn section and heartbeat timeouts from measured durations.")] = False
     safety_factor: Annotated[
-        int, Knob("a learned limit is so many times what is usual", needs={"calc_ft_timeouts": LEARNING})
+        int, Knob("Set each learned timeout to N times the usual duration.", needs={"calc_ft_timeouts": LEARNING})
     ] = 5
     ft_state_dir: Annotated[
         str | None,
         Knob(
-            "where the file with learned limits is, ft_state.json",
+            "Store learned timeouts (ft_state.json) in this directory.",
             kind=KnobKind.FOLDER,
-            off="in the run directory",
+            off="use the run directory",
             needs={"calc_ft_timeouts": LEARNING},
         ),
     ] = None
     heartbeat_interval: Annotated[
         float,
         Knob(
-            "time between two heartbeats of an agent",
-            less_than={"heartbeat_timeout": "a living agent sends at least one heartbeat within the timeout"},
+            "Send a heartbeat from each agent to the controller at this interval.",
+            less_than={"heartbeat_timeout": "a healthy agent must send at least one heartbeat within the timeout"},
         ),
     ] = 30.0
     heartbeat_timeout: Annotated[
         float,
         Knob(
-            "an agent that is silent for so long is lost",
-            less_than={"barrier_timeout": "a lost node must be known before the wait for its ranks is over"},
+            "Treat a node as lost if its agent sends nothing for this long.",
+            less_than={"barrier_timeout": "a lost node must be detected before the restart barrier times out"},
         ),
     ] = 60.0
     takeover_timeout: Annotated[
         float,
         Knob(
-            "an agent without controller for so long starts one itself",
-            off="never",
-            less_than={"controller_timeout": "a controller must come back before agents end their ranks"},
+            "Let an agent start a failover controller when the controller has been unreachable for this long.",
+            off="no failover",
+            less_than={"controller_timeout": "failover must begin before agents stop their ranks"},
         ),
     ] = 10.0
-    controller_timeout: Annotated[float, Knob("an agent without controller for so long ends its ranks")] = 600.0
+    controller_timeout: Annotated[
+        float, Knob("Stop a node's ranks when the controller has been unreachable for this long.")
+    ] = 600.0
 
     forming_timeout: Annotated[
-        float, Knob("for all agents and ranks to be there at the start", group="how long perdure waits")
+        float,
+        Knob(
+            "Wait this long for all agents and ranks to join when the job starts.",
+            group="startup, restart and shutdown",
+        ),
     ] = 600.0
-    elastic_wait: Annotated[float, Knob("for more agents at the start, once there are min_world_size ranks")] = 600.0
-    startup_timeout: Annotated[float, Knob("for a new process to import its program")] = 600.0
+    elastic_wait: Annotated[
+        float, Knob("At the start, wait this long for more agents once min_world_size ranks have joined.")
+    ] = 600.0
+    startup_timeout: Annotated[
+        float, Knob("Allow a new process this long to import the script and reach its resilient function.")
+    ] = 600.0
     last_call_wait: Annotated[
         float,
         Knob(
-            "for other faults that belong to the first one, at most",
+            "After a fault, wait at most this long for concurrent failures before restarting.",
             zero=True,
-            less_than={"barrier_timeout": "faults are collected before the ranks are waited for"},
+            less_than={"barrier_timeout": "failures must be collected before the restart barrier times out"},
         ),
     ] = 1.0
-    barrier_timeout: Annotated[float, Knob("for every rank to come back when a round has ended")] = 120.0
+    barrier_timeout: Annotated[
+        float, Knob("Wait this long for every rank to reach the restart barrier after a round ends.")
+    ] = 120.0
     completion_timeout: Annotated[
-        float, Knob("Time for the other ranks to return after the first, not counting pauses and sections")
+        float, Knob("After the first rank returns, wait this long for the others, not counting pauses and sections.")
     ] = 120.0
     termination_grace_time: Annotated[
         float,
         Knob(
-            "for ranks to leave when the job stops, or after SIGTERM",
+            "Give a rank this long to exit after SIGTERM, or when the job stops, before killing it.",
             zero=True,
-            less_than={"barrier_timeout": "a killed rank must be gone before the wait for it is over"},
+            less_than={"barrier_timeout": "a terminated rank must exit before the restart barrier times out"},
         ),
     ] = 1.0
     preempt_time: Annotated[
-        float, Knob("for ranks to save and leave when the job stops, and to have that published", zero=True)
+        float,
+        Knob("When the job is asked to stop, allow this long to save and commit a checkpoint and exit.", zero=True),
     ] = 60.0
-    exit_signal_handler: Annotated[bool, Knob("a scheduler's signal has all ranks save and leave")] = True
+    exit_signal_handler: Annotated[
+        bool, Knob("Save a checkpoint and exit when the scheduler sends a preemption signal.")
+    ] = True
     exit_signal: Annotated[
         Literal["SIGTERM", "SIGUSR1", "SIGUSR2"],
         Knob(
-            "which one, where a rank gets it",
+            "Treat this signal as the preemption signal when a rank receives it.",
             foreign={"15": 'write "SIGTERM"', "10": 'write "SIGUSR1"', "12": 'write "SIGUSR2"'},
         ),
     ] = "SIGTERM"
     exit_signal_handler_for_dataloader: Annotated[
-        bool, Knob("workers of a DataLoader outlive it, too", needs={"exit_signal_handler": "it says who handles it"})
+        bool,
+        Knob(
+            "Keep DataLoader workers alive when they receive the preemption signal.",
+            needs={"exit_signal_handler": "the preemption signal is not handled otherwise"},
+        ),
     ] = True
     exit_duration_in_mins: Annotated[
-        int | None, Knob("after so many minutes all ranks save and leave, with code 0", off="no limit")
+        int | None, Knob("Save a checkpoint and exit with code 0 after N minutes.", off="no time limit")
     ] = None
-    exit_interval: Annotated[int | None, Knob("so they do after each step that is a multiple of it", off="no step")] = (
-        None
+    exit_interval: Annotated[int | None, Knob("Save a checkpoint and exit every N steps.", off="never")] = None
+    exit_timeout: Annotated[float, Knob("Kill a process that is still running this long after it began to exit.")] = (
+        300.0
     )
-    exit_timeout: Annotated[float, Knob("for a process that has begun to exit, until it is killed")] = 300.0
 
-    straggler_detection: Annotated[bool, Knob("ranks that others wait for are named", group="stragglers")] = True
-    calc_relative_gpu_perf: Annotated[bool, Knob("ranks are compared with each other", needs=SOUGHT)] = True
-    calc_individual_gpu_perf: Annotated[bool, Knob("and each with its own past", needs=SOUGHT)] = True
+    straggler_detection: Annotated[
+        bool, Knob("Detect and report slow ranks that delay the others.", group="stragglers")
+    ] = True
+    calc_relative_gpu_perf: Annotated[
+        bool, Knob("Compare each rank's speed with that of the other ranks.", needs=DETECTION)
+    ] = True
+    calc_individual_gpu_perf: Annotated[
+        bool, Knob("Compare each rank's speed with its own earlier speed.", needs=DETECTION)
+    ] = True
     gpu_relative_perf_threshold: Annotated[
         str,
         Knob(
-            "below so much of its peers' speed a rank is warned of",
+            "Report a rank as a straggler below this fraction of the other ranks' speed.",
             kind=KnobKind.SHARE,
-            needs={"calc_relative_gpu_perf": "it is about that comparison"},
+            needs={"calc_relative_gpu_perf": "the threshold applies only to that comparison"},
         ),
     ] = "0.7"
     gpu_individual_perf_threshold: Annotated[
         str,
         Knob(
-            "or below so much of its own",
+            "Report a rank as a straggler below this fraction of its own earlier speed.",
             kind=KnobKind.SHARE,
-            needs={"calc_individual_gpu_perf": "it is about that comparison"},
+            needs={"calc_individual_gpu_perf": "the threshold applies only to that comparison"},
         ),
     ] = "0.7"
     on_straggler: Annotated[
         Literal["log", "swap", "stop"],
-        Knob("what becomes of one that is warned of: nothing, a reserve gets its seat, or the job stops", needs=SOUGHT),
+        Knob("Only log a straggler, swap it for a hot spare, or stop the job.", needs=DETECTION),
     ] = "log"
     straggler_report_time_interval: Annotated[
-        float, Knob("time between two lines with the speed of ranks", off="none")
+        float, Knob("Log the ranks' speed scores at this interval.", off="no scores are logged")
     ] = 300.0
     num_gpu_perf_scores_to_print: Annotated[
-        int, Knob("so many of the slowest and of the fastest ranks", needs=SOUGHT)
+        int, Knob("List the N slowest and the N fastest ranks in each report of speed scores.", needs=DETECTION)
     ] = 5
 
     rerun_mode: Annotated[
         Literal["disabled", "validate_results", "report_determinism_stats"],
         Knob(
-            "whether the trainer's checks count",
-            group="wrong results",
+            "Mode validate_results reruns a step that round.validate() rejects, to diagnose it. "
+            "report_determinism_stats runs every step twice and reports the differences. disabled skips these checks.",
+            group="silent data corruption",
         ),
     ] = "validate_results"
     replica_check_interval: Annotated[
-        int | None, Knob("steps between two comparisons of the parameters that several ranks hold", off="never")
+        int | None, Knob("Compare replicated parameters across ranks every N steps.", off="never compare")
     ] = 100
     replay_every: Annotated[
-        int | None, Knob("each step that is a multiple of it runs twice, and must give the same bits", off="no step")
+        int | None, Knob("Run every Nth step twice and require bitwise identical results.", off="never replay")
     ] = None
 
     respawn: Annotated[
-        bool, Knob("a dead process is replaced by a new one, as a reserve", group="processes of ranks")
+        bool, Knob("Replace a dead process with a new one, which joins as a hot spare.", group="rank processes")
     ] = True
     restart_mode: Annotated[
         Literal["auto", "process"],
         Knob(
-            "auto keeps healthy processes until that fails repeatedly; process replaces all at every restart",
+            "Choose how ranks restart: auto reuses healthy processes until that fails repeatedly, and process "
+            "replaces all processes at every restart.",
             needs={"respawn": "every restart needs new processes"},
         ),
     ] = "auto"
     recovery_timeout: Annotated[
-        float, Knob("a process that is blocked for so long in an abort or teardown is replaced")
+        float, Knob("Replace a process that is blocked for this long while aborting or tearing down a round.")
     ] = 10.0
-    gpu_health_check: Annotated[bool, Knob("check each rank's GPU, NVLinks and NIC at the start and after faults")] = (
+    gpu_health_check: Annotated[bool, Knob("Check each rank's GPU, NVLinks and NIC at the start and after faults.")] = (
         True
     )
     preload: Annotated[
         str | None,
-        Knob("what a new process has imported already, besides torch", kind=KnobKind.MODULES, off="torch alone"),
+        Knob(
+            "Import these modules ahead of time so that replacement processes start faster. auto selects the "
+            "installed packages that the script imports.",
+            kind=KnobKind.MODULES,
+            off="preload only torch",
+        ),
     ] = "auto"
-    empty_cuda_cache: Annotated[bool, Knob("cached device memory is given back between two rounds")] = True
+    empty_cuda_cache: Annotated[bool, Knob("Release cached CUDA memory between rounds.")] = True
     monitor_process_logdir: Annotated[
-        str | None, Knob("where each agent keeps a copy of the logs", kind=KnobKind.FOLDER, off="nowhere")
+        str | None,
+        Knob(
+            "Copy the stdout and stderr of each rank to files in this directory.", kind=KnobKind.FOLDER, off="no copies"
+        ),
     ] = None
 
-    simulate_fault: Annotated[bool, Knob("one rank is broken on purpose, once in a job", group="faults on purpose")] = (
+    simulate_fault: Annotated[bool, Knob("Inject one fault into one rank, once per job.", group="fault injection")] = (
         False
     )
     simulated_fault_type: Annotated[
-        Literal["random", "rank_killed", "rank_hung"], Knob("how: SIGKILL or SIGSTOP", needs=SIMULATED)
+        Literal["random", "rank_killed", "rank_hung"],
+        Knob("Choose the injected fault: rank_killed sends SIGKILL, and rank_hung sends SIGSTOP.", needs=SIMULATED),
     ] = "random"
-    simulated_fault_rank: Annotated[int | None, Knob("whom", off="a random one", zero=True, needs=SIMULATED)] = None
+    simulated_fault_rank: Annotated[
+        int | None, Knob("Inject the fault into rank N.", off="a random rank", zero=True, needs=SIMULATED)
+    ] = None
     simulated_fault_base_delay: Annotated[
-        float, Knob("after all ranks have run for so long", zero=True, needs=SIMULATED)
+        float, Knob("Inject the fault after all ranks have been running for this long.", zero=True, needs=SIMULATED)
     ] = 0.0
 
     save: Annotated[
         str | None,
         Knob(
-            "where checkpoints are published; all nodes see it",
+            "Write durable checkpoints to this directory, which all nodes must share.",
             group="checkpoints",
             kind=KnobKind.FOLDER,
-            off="nowhere",
+            off="no durable checkpoints",
         ),
     ] = None
     save_interval: Annotated[
         int | Literal["auto", "continuous"] | None,
-        Knob("steps between two saves there", off="none is due", needs=DURABLE),
+        Knob(
+            "Save a durable checkpoint every N steps. auto picks the interval that loses the least time, and "
+            "continuous starts a checkpoint as soon as the previous one is committed.",
+            off="no periodic checkpoints",
+            needs=DURABLE,
+        ),
     ] = None
     most_recent_k: Annotated[
         int | None,
         Knob(
-            "so many published checkpoints are kept",
-            off="all",
-            needs={SAVE: "without a folder nothing is kept there"},
+            "Keep only the N newest committed checkpoints.",
+            off="keep all",
+            needs={SAVE: "only durable checkpoints are retained by count"},
             foreign={"-1": 'write "off" to keep all of them'},
         ),
     ] = None
     ckpt_step: Annotated[
         int | None,
         Knob(
-            "the job resumes from this step and no other",
-            off="the newest",
-            needs={f"{SAVE} or {LOCAL}": "a checkpoint is looked for where checkpoints are saved"},
+            "Resume from the checkpoint of step N, and fail if there is none.",
+            off="resume from the newest",
+            needs={f"{SAVE} or {LOCAL}": "the job resumes only from its checkpoint directories"},
         ),
     ] = None
-    async_save: Annotated[bool, Knob("training does not wait for the disk", needs=SOMEWHERE)] = True
+    async_save: Annotated[
+        bool, Knob("Write checkpoints in the background while training continues.", needs=ANY_TIER)
+    ] = True
     on_busy: Annotated[
         Literal["skip", "wait"],
         Knob(
-            "what a save does while all buffers are being written",
-            needs={**SOMEWHERE, "async_save": "a save that training waits for is over before the next one begins"},
+            "Skip a checkpoint, or wait, when all staging buffers are still being written.",
+            needs={**ANY_TIER, "async_save": "synchronous checkpoints never overlap"},
         ),
     ] = "skip"
-    save_timeout: Annotated[float, Knob("time for one save to be written and published", needs=SOMEWHERE)] = 600.0
+    save_timeout: Annotated[
+        float, Knob("Fail a checkpoint that takes longer than this to write and commit.", needs=ANY_TIER)
+    ] = 600.0
 
     non_persistent_local_ckpt_dir: Annotated[
         str | None,
         Knob(
-            "where each node keeps checkpoints of its own",
-            group="checkpoints on the nodes' own disks, fast and gone with the node",
+            "Write local checkpoints to this directory on each node's own disk. They are fast, but are lost with the "
+            "node.",
+            group="local checkpoints",
             kind=KnobKind.FOLDER,
-            off="nowhere",
-            needs={"non_persistent_save_interval": "without it nothing is saved there"},
+            off="no local checkpoints",
+            needs={"non_persistent_save_interval": "no local checkpoint is saved without an interval"},
         ),
     ] = None
     non_persistent_save_interval: Annotated[
         int | None,
         Knob(
-            "steps between two saves there",
-            off="none is due",
-            needs={LOCAL: "without a folder nothing is saved there"},
-            less_than={"save_interval": "a node's own checkpoints are the more frequent ones"},
+            "Save a local checkpoint every N steps.",
+            off="no local checkpoints",
+            needs={LOCAL: "local checkpoints are disabled without a directory"},
+            less_than={"save_interval": "local checkpoints must be more frequent than durable ones"},
         ),
     ] = None
     non_persistent_local_ckpt_algo: Annotated[
         Literal["fully_parallel", "atomic"],
-        Knob("each rank keeps its share, or all that it holds", needs={LOCAL: "it says what is kept in that folder"}),
+        Knob(
+            "Choose what each rank writes locally: its share of the state (fully_parallel) or all state that it holds "
+            "(atomic).",
+            needs={LOCAL: "the setting applies only to local checkpoints"},
+        ),
     ] = "fully_parallel"
     replication: Annotated[
         int,
         Knob(
-            "other nodes that hold a copy of what a node keeps",
+            "Replicate each node's local checkpoints to N other nodes.",
             zero=True,
-            needs={LOCAL: "what is copied to other nodes is what a node keeps in that folder"},
+            needs={LOCAL: "only local checkpoints are replicated"},
             foreign={"true": "write replication = 1, the number of other nodes", "false": "write replication = 0"},
         ),
     ] = 0
     on_partial_checkpoint: Annotated[
         Literal["stop", "start_over"],
         Knob(
-            "what the job does if shards of its local checkpoints are missing and no other checkpoint exists",
+            "Stop the job, or start training over, if local checkpoints have lost shards and no other checkpoint "
+            "exists.",
             needs={LOCAL: "only a local checkpoint can lose some of its shards with a node"},
         ),
     ] = "stop"
 
     @property
     def lead_s(self) -> float:
-        """How long ranks may take to save and leave, from the request on, in seconds."""
+        """Seconds that ranks have to save a checkpoint and exit after a stop request."""
         return max(self.preempt_time * LEAVE_SHARE, self.termination_grace_time)
 
 
 KNOBS = knobs_of(Settings)
 
-ALWAYS = "this is always so"
-CHECKED = "the trainer says what is checked, by round.validate, with spikes=True for spikes"
-ONE_WRITER = "each rank has one writer process of perdure's, used for every save"
-COPIES = "replication says how many other nodes hold a copy (a factor of 2 is replication = 1), and perdure says which"
+ALWAYS = "this behavior is always enabled"
+CHECKED = "call round.validate() in the trainer instead, with spikes=True to check for spikes"
+ONE_WRITER = "each rank always uses one persistent writer process"
+COPIES = "set replication to the number of other nodes (a factor of 2 is replication = 1); perdure picks the nodes"
 
 REFUSED: dict[str, str] = {
-    "stop_if_detected": "it is on_straggler = stop here, and the job saves its last step then",
-    "report_time_interval": "it is straggler_report_time_interval here",
-    "enable_logging": "stragglers are always logged; straggler_report_time_interval = off leaves out the scores",
-    "logger_name": "there is one log",
-    "profiling_interval": "every step is measured, and no profiler is needed for it",
-    "enabled": "perdure is on for what `perdure run` starts and off for everything else",
-    "monitor_thread_interval": "an interrupt is delivered when it comes; no thread polls for it",
-    "monitor_process_interval": "the kernel tells the agent of an exit at once; no process polls for it",
-    "progress_watchdog_interval": "progress is stamped where it happens; no watchdog polls for it",
-    "monitor_process_logfile": "there is one file for each rank: name their folder, with monitor_process_logdir",
-    "cuda_health_check_timeout": "it is recovery_timeout here",
+    "stop_if_detected": "use on_straggler = stop, which saves a checkpoint before stopping",
+    "report_time_interval": "use straggler_report_time_interval",
+    "enable_logging": "stragglers are always logged; straggler_report_time_interval = off omits the scores",
+    "logger_name": "perdure writes a single job log",
+    "profiling_interval": "every step is timed without a profiler",
+    "enabled": "perdure is enabled exactly when the script is started by `perdure run`",
+    "monitor_thread_interval": "interrupts are delivered immediately, without polling",
+    "monitor_process_interval": "process exits are detected immediately, without polling",
+    "progress_watchdog_interval": "ranks record their own progress, without a polling watchdog",
+    "monitor_process_logfile": "each rank has its own log files; set their directory with monitor_process_logdir",
+    "cuda_health_check_timeout": "use recovery_timeout",
     "check_for_nan_in_loss": CHECKED,
     "check_for_spiky_loss": CHECKED,
     "spiky_loss_factor": CHECKED,
-    "load": "a job resumes from where it saves; `perdure checkpoints copy` brings a checkpoint there",
-    "save_retain_interval": "checkpoints are kept by number, with most_recent_k",
-    "non_persistent_ckpt_type": "it is local as soon as non_persistent_local_ckpt_dir is set, and there is no other",
-    "non_persistent_global_ckpt_dir": "what all nodes see is in save; a node's own is in non_persistent_local_ckpt_dir",
-    "ckpt_format": "a checkpoint always is torch_dist: files of torch.distributed.checkpoint",
+    "load": "a job resumes from its save directory; use `perdure checkpoints copy` to put a checkpoint there",
+    "save_retain_interval": "checkpoints are retained by count; use most_recent_k",
+    "non_persistent_ckpt_type": "only local is supported; set non_persistent_local_ckpt_dir to enable it",
+    "non_persistent_global_ckpt_dir": "use save for shared storage, or non_persistent_local_ckpt_dir for local disks",
+    "ckpt_format": "the format is always torch_dist (torch.distributed.checkpoint)",
     "async_strategy": ONE_WRITER,
     "use_persistent_ckpt_worker": ONE_WRITER,
-    "ckpt_assume_constant_structure": "the layout is checked at every save, and made anew only where it changed",
+    "ckpt_assume_constant_structure": "the layout is checked at every save and rebuilt only if it changed",
     "fully_parallel_save": ALWAYS,
     "fully_parallel_load": ALWAYS,
     "ckpt_fully_parallel_save": ALWAYS,
@@ -393,5 +472,4 @@ REFUSED: dict[str, str] = {
     "replication_jump": COPIES,
     "replication_factor": COPIES,
 }
-"""Names of restart and checkpoint settings of Megatron Bridge, Megatron-LM and NeMo that could have no effect here, and
-why."""
+"""Settings of Megatron Bridge, Megatron-LM and NeMo that would have no effect in perdure, each with the reason."""
