@@ -31,6 +31,7 @@ RESERVED = frozenset(
         FILE_VARIABLE,
         "PERDURE_AGENTS",
         "PERDURE_BEAT_FD",
+        "PERDURE_FIRST_PORT",
         "PERDURE_JOB",
         "PERDURE_KEYS",
         "PERDURE_GENERATION",
@@ -42,6 +43,7 @@ RESERVED = frozenset(
         "PERDURE_ROUND",
         "PERDURE_RUN_DIR",
         "PERDURE_SLOT",
+        "PERDURE_SPARE",
         "PERDURE_TOKEN",
     }
 )
