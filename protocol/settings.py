@@ -293,7 +293,6 @@ class Settings(msgspec.Struct, frozen=True):
         Knob(
             "Choose how ranks restart: auto reuses healthy processes until that fails repeatedly, and process "
             "replaces all processes at every restart.",
-            needs={"respawn": "every restart needs new processes"},
         ),
     ] = "auto"
     recovery_timeout: Annotated[

@@ -127,6 +127,9 @@ def other_violations(settings: Settings) -> Iterator[Violation]:
     if not settings.respawn and settings.preload not in (None, KNOBS["preload"].default):
         rule = "preload needs respawn: it is about the processes that are started in dead slots"
         yield Violation(("preload", "respawn"), rule, "leave out preload, or set respawn to true")
+    if not settings.respawn and settings.restart_mode == "process":
+        rule = "restart_mode = process needs respawn: every restart starts new processes"
+        yield Violation(("restart_mode", "respawn"), rule, "set restart_mode to auto, or set respawn to true")
     if settings.replay_every is not None and settings.rerun_mode == "disabled":
         rule = "replay_every needs a rerun_mode: with disabled no step runs twice"
         yield Violation(("replay_every", "rerun_mode"), rule, "leave out replay_every, or rerun_mode")

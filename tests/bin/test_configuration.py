@@ -221,6 +221,12 @@ def test_needs_are_judged_on_the_effective_values_and_cite_their_sources(tmp_pat
     assert read(tmp_path, "replication = 0\nsave_interval = 'off'\n").settings == Settings()
 
 
+def test_only_restart_mode_process_needs_respawn(tmp_path: Path) -> None:
+    assert read(tmp_path, words="--restart-mode=auto --no-respawn").settings == Settings(respawn=False)
+    (found,) = errors(tmp_path, words="--restart-mode=process --no-respawn")
+    assert "restart_mode = process needs respawn" in found
+
+
 def test_no_need_is_judged_on_a_folder_that_is_unusable(tmp_path: Path) -> None:
     (found,) = errors(tmp_path, 'save = "ckpt"\nsave_interval = 5\n')
     assert found.startswith('perdure.toml: save = "ckpt"')
