@@ -9,7 +9,7 @@ minutes without a ping. Outside of sections:
 - Work before the first ping is setup: the rank is not hung until the `setup` timeout has passed. After that, only the
   automatic stamp counts until the first ping, so a function that never pings can run for any length of time.
 - A trainer that uses sections may be outside of them for `rank_out_of_section_timeout`. If the user has set this
-  timeout, it also applies before the first section.
+  timeout, it also applies before the first section, and during warm-up unless `section_warmup_timeout` is set too.
 - A trainer that sends heartbeats has `rank_heartbeat_timeout` for each, and `initial_rank_heartbeat_timeout` for its
   first sign of progress.
 
@@ -24,7 +24,7 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from ....protocol.config.knobs import OFF, limits_of
-from ....protocol.config.section_limits import shortest_timeout
+from ....protocol.config.section_limits import LearnedLimits, shortest_timeout
 from ....protocol.settings import Settings
 from ...shared.beat_page import WARM_UP, BeatReading
 
@@ -139,8 +139,25 @@ def progress_of(beat: BeatReading, *, stopped: bool = False) -> RankProgress:
 class Limits:
     """The limits of a job for what its ranks do."""
 
-    def __init__(self, settings: Settings, *, outside_is_set: bool = False) -> None:
-        """outside_is_set: the user has set `rank_out_of_section_timeout`, possibly to its default value"""
+    def __init__(
+        self,
+        settings: Settings,
+        learned: LearnedLimits | None = None,
+        *,
+        outside_is_set: bool = False,
+        warm_up_is_set: bool = False,
+    ) -> None:
+        """
+        learned: timeouts from earlier runs, which replace those in `settings`
+        outside_is_set: the user has set `rank_out_of_section_timeout`, possibly to its default value
+        warm_up_is_set: the user has set `section_warmup_timeout`, possibly to its default value
+        """
+        is_users_choice = outside_is_set and not warm_up_is_set
+        self.warm_up_outside = "rank_out_of_section_timeout" if is_users_choice else "section_warmup_timeout"
+        """The setting that limits the time outside of sections during warm-up, if it is longer than `outside_s`."""
+        # Use the configured value, because a learned timeout describes the steps after warm-up.
+        self.warm_up_outside_s: float = getattr(settings, self.warm_up_outside)
+        settings = settings if learned is None else learned.applied_to(settings)
         self.outside_is_set = outside_is_set
         self.soft_s, self.hard_s = settings.soft_timeout, settings.hard_timeout
         self.outside_s = settings.rank_out_of_section_timeout
@@ -237,8 +254,8 @@ def _waits_for_a_sign(progress: RankProgress, limits: Limits) -> list[Wait]:
     last = max(left, progress.ping or 0.0, progress.heartbeat or 0.0)
     if progress.uses_sections:
         knob, limit_s = "rank_out_of_section_timeout", limits.outside_s
-        if progress.completed <= WARM_UP and limits.warm_up_s > limit_s:
-            knob, limit_s = "section_warmup_timeout", limits.warm_up_s
+        if progress.completed <= WARM_UP and limits.warm_up_outside_s > limit_s:
+            knob, limit_s = limits.warm_up_outside, limits.warm_up_outside_s
         waits.append(_wait(last, limit_s, limits, "outside of sections", knob))
     if progress.heartbeat is not None:
         last = max(left, progress.heartbeat)

@@ -274,7 +274,8 @@ class AgentMachine:
     def _take_limits(self) -> None:
         learned = self._learned
         self.terms.settings = self._settings if learned is None else learned.applied_to(self._settings)
-        self._limits = Limits(self.terms.settings, outside_is_set=self.directive.outside_is_set)
+        outside, warm_up = self.directive.outside_is_set, self.directive.warm_up_is_set
+        self._limits = Limits(self._settings, learned, outside_is_set=outside, warm_up_is_set=warm_up)
 
     def link_lost(self, now: float) -> list[Action]:
         if self._alone_since is None and not self._over:

@@ -142,6 +142,28 @@ def test_learned_limits_count_for_agent_and_ranks_until_a_round_has_others() -> 
     assert "step=180" in agent.settings.rank_section_timeouts
 
 
+@pytest.mark.parametrize(
+    ("flags", "learned_s", "expected"),
+    [
+        ({"outside_is_set": True}, None, "rank_out_of_section_timeout=100"),
+        ({"outside_is_set": True}, 70.0, "rank_out_of_section_timeout=100"),
+        ({"outside_is_set": True, "warm_up_is_set": True}, None, "section_warmup_timeout=600"),
+        ({}, None, "section_warmup_timeout=600"),
+    ],
+)
+def test_the_default_warm_up_timeout_does_not_override_the_users_out_of_section_timeout(flags, learned_s, expected):
+    agent = running(msgspec.structs.replace(SETTINGS, rank_out_of_section_timeout=100.0))
+    learned = learned_s and LearnedLimits("train.py", 2, "", limits={"rank_out_of_section_timeout": learned_s})
+    agent.directed(1, msgspec.structs.replace(run_order(0), limits=learned, **flags), 2.0)
+    page = RankProgress(0.0, None, 0.0, left=10.0, uses_sections=True, completed=1)
+    while (fault := agent.slots[S0].state.fault) is None:
+        now = agent.deadline()
+        assert now is not None
+        agent.tick({S0: page, S1: page}, now)
+    assert f"outside of sections for {expected.partition('=')[2]}.00 s" in fault.message
+    assert fault.message.endswith(f"({expected})")
+
+
 def test_a_seat_is_for_one_process_only() -> None:
     agent = machine()
     assert said(agent.directed(1, run_order(0, Seat(S0, 2, 0)), 2.0)) == []
