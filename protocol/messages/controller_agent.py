@@ -386,6 +386,8 @@ class Directive(msgspec.Struct, frozen=True, tag="directive", omit_defaults=True
     stop_repeats: int = 0
     exits: bool = False
     plain: bool | None = None
+    warm_up_is_set: bool = False
+    """The user has set `section_warmup_timeout`, so it also extends an out-of-section timeout that the user has set."""
 
 
 class Harm(msgspec.Struct, frozen=True, tag="harm"):

@@ -109,6 +109,7 @@ def _shared(job: JobState) -> Directive:
         waiting=phase is Phase.RUN and round.activities.waiting,
         work=round.activities.work if phase is Phase.RUN else Activity.NONE,
         outside_is_set=phase is Phase.RUN and "rank_out_of_section_timeout" in job.sources,
+        warm_up_is_set=phase is Phase.RUN and "section_warmup_timeout" in job.sources,
     )
 
 
