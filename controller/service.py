@@ -271,7 +271,7 @@ class Controller:
     def _signalled(self, number: int) -> None:
         name = signal.Signals(number).name
         if number in WARNINGS and not self._memory.job.state.settings.exit_signal_handler:
-            text = f"{name}: the scheduler is going to end this job; nothing follows (exit_signal_handler=false)"
+            text = f"{name}: the scheduler is about to end this job; ignoring the signal (exit_signal_handler=false)"
             self._log.line("notice", text, level="warning")
         else:
             self._inbox.put(StopAsked(code_of_signal(number), f"{name} to the controller", at=time.monotonic()))
@@ -340,9 +340,7 @@ class Controller:
             present = await trio.to_thread.run_sync(Endpoint.read, self._directory.endpoint, abandon_on_cancel=True)
         ours = self._options.attempt, self._incarnation
         if present is not None and (present.attempt, present.incarnation) > ours:
-            text = (
-                f"controller incarnation {present.incarnation} leads by now: incarnation {self._incarnation} stands by"
-            )
+            text = f"controller incarnation {present.incarnation} took over; incarnation {self._incarnation} stands by"
             self._log.line("replaced", text, level="warning")
             os.execv(sys.executable, [sys.executable, *sys.orig_argv[1:]])
 
@@ -367,7 +365,7 @@ class Controller:
         """Whether this process stood still: a wait or a piece of work that was to end at `expected` ends now."""
         gap = self._clock.woke_late(expected)
         if gap:
-            text = f"this controller stood still for {gap:.1f} s; nobody is blamed for that"
+            text = f"the controller was suspended for {gap:.1f} s; this time does not count toward any timeout"
             self._log.line("frozen", text, level="warning")
         return gap > 0
 
@@ -416,7 +414,7 @@ class Controller:
     def _tell_end(self, end: Finished) -> None:
         self._log.line("ended", wording.ended(end), level=end.level)
         if end.level == "error":
-            self._log.line("inspect", f"the whole story: perdure inspect {shlex.quote(self._directory.short)}")
+            self._log.line("inspect", f"for the job history, run: perdure inspect {shlex.quote(self._directory.short)}")
 
     def _write_verdict(self, end: Finished) -> None:
         try:
@@ -437,7 +435,7 @@ class Controller:
         try:
             envelope = unpack(item.frame)
             if envelope.job != self._options.job:
-                raise BadMessage(f"it is of job {envelope.job[:80]!r}, this is {self._options.job!r}")
+                raise BadMessage(f"the message is for job {envelope.job[:80]!r}, not for job {self._options.job!r}")
             message = decode_from_agent(envelope.body)
         except OtherVersion as error:
             self._refusals.message(str(error))
@@ -457,7 +455,7 @@ class Controller:
         peer = self._peers.of(routing_id, envelope.session)
         if peer is None:
             # An agent that was given up is heard again on the same connection, and does not know that it was given up.
-            self._refusals.message("it is of an agent that was given up, or has not said who it is; it may join anew")
+            self._refusals.message("the sender is an unknown agent or was declared lost; it may join again")
             self._answer(routing_id, envelope.session, Unknown())
             return []
         if not self._peers.is_accepted(peer):
@@ -534,9 +532,7 @@ class Controller:
             self._peers.drop(former)
             events.append(LinkLost(hello.agent, dead=True))
         if self._peers.must_wait(hello.agent, hello.process, now):
-            text = (
-                f"a second agent {hello.agent}, on {hello.host}, waits until it is known whether the first still lives"
-            )
+            text = f"a second agent named {hello.agent}, on {hello.host}, must wait while the first may still be alive"
             self._refusals.once(text)
             return events
         self._peers.greeted(routing_id, session, hello.agent, now).look_for(hello.process)
@@ -544,7 +540,7 @@ class Controller:
 
     def _owner_asked(self, routing_id: bytes, session: int, message: ChaosPlan | OperatorRequest) -> list[Event]:
         if self._keys is None:
-            text = "this job runs in plain text (--plain-text), where anybody could ask this: nothing is accepted"
+            text = "this job runs without authentication (--plain-text), so it refuses all operator requests"
             self._answer(routing_id, session, Refused(text))
             return []
         self._askers[message.name] = routing_id, session
@@ -620,7 +616,7 @@ class Controller:
     def _regroup(self, now: float) -> None:
         alone = self._relays.dissolve(now)
         if alone and self._memory.job.state.phase not in ENDING:
-            self._log.line("relays", f"a relay is gone: the messages of {counted(len(alone), 'agent')} come directly")
+            self._log.line("relays", f"lost a relay; communicating directly with {counted(len(alone), 'agent')}")
         for member in alone:
             self._send(member, 0, encode_body(UseRelay()))
             self._send_order(member)
@@ -629,11 +625,11 @@ class Controller:
             for relay, size in zip(relays, sizes, strict=True):
                 self._send(relay, 0, encode_body(BeRelay(size, self._options.settings.heartbeat_interval)))
             names = wording.listing(relay.agent for relay in relays)
-            self._log.line("relays", f"the messages of {counted(sum(sizes), 'agent')} are to go through {names}")
+            self._log.line("relays", f"relaying the messages of {counted(sum(sizes), 'agent')} through {names}")
 
     def _strike(self, order: Strike) -> None:
         if not self._memory.is_safe:  # the next controller would not know of it, and strike again
-            self._inbox.put(Missed(order.fault.number, "the journal is not on the disk"))
+            self._inbox.put(Missed(order.fault.number, "the journal could not be synced to disk"))
             return
         if not order.agent:
             os.kill(os.getpid(), signal.SIGKILL)

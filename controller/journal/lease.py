@@ -61,11 +61,11 @@ class Condition(str, Enum):
 
 
 _IN_WORDS = {
-    Condition.ALIVE: "it is running; let it lead, or end it first",
+    Condition.ALIVE: "it is running; leave the job to it, or stop it first",
     Condition.STOPPED: "it is stopped (SIGSTOP or a debugger); continue it with kill -CONT, or end it with kill -KILL",
     Condition.ZOMBIE: "its main thread has ended but the process has not; end it with kill -KILL",
-    Condition.GONE: "it is not to be seen here: it is in another pid namespace, or a child of it keeps the lock",
-    Condition.ELSEWHERE: "it is on another machine, look there; the lock is free as soon as it ends",
+    Condition.GONE: "it is not visible here: it is in another pid namespace, or one of its children holds the lock",
+    Condition.ELSEWHERE: "it is on another machine; the lock is released when that process exits",
 }
 
 
@@ -107,7 +107,7 @@ class LeaseHeld(Exception):
         self.holder = holder
         self.condition = holder.condition() if holder else None
         if holder is None or self.condition is None:
-            text = "by a process that has not said who it is"
+            text = "by an unidentified process"
         else:
             text = f"by {holder.describe()}: {_IN_WORDS[self.condition]}"
         super().__init__(f"the lease {path} is held {text}")
@@ -206,8 +206,10 @@ def describe_local_locks(directory: Path, options: frozenset[str]) -> str:
     """Like `local_locks`, for a directory with the given mount options."""
     if not (wrong := options & LOCAL_LOCKS):
         return ""
-    text = f"{directory} is mounted with {', '.join(sorted(wrong))}, so locks count on one node only"
-    return f"{text} and two controllers could lead one job: mount it without, or choose another --run-dir"
+    text = f"{directory} is mounted with {', '.join(sorted(wrong))}, so locks apply to one node only"
+    return (
+        f"{text} and two controllers could run the same job: remount without that option, or choose another --run-dir"
+    )
 
 
 def _lock(fd: int, path: Path, operation: int) -> None:
@@ -222,7 +224,7 @@ def _lock(fd: int, path: Path, operation: int) -> None:
 def _unusable(path: Path, error: OSError) -> LeaseError:
     if error.errno in (errno.ENOLCK, errno.ENOSYS, errno.EOPNOTSUPP, errno.EINVAL):
         return LeaseError(
-            f"the file system of {path} has no file locks ({error.strerror}), so two controllers could lead one job; "
-            "mount it with locks (Lustre: -o flock; NFS: without nolock), or name a run directory elsewhere"
+            f"the file system of {path} has no file locks ({error.strerror}), so two controllers could run one job; "
+            "mount it with locks (Lustre: -o flock; NFS: without nolock), or choose another --run-dir"
         )
     return LeaseError(f"cannot open the lease {path}: {error.strerror}; check that its directory exists and is yours")

@@ -61,7 +61,7 @@ class RunDirectory:
                 wrong.append(error)
             return ""
 
-        late = f"the run directory {path} has not answered for {TRIAL_S:g} s: see to its file system, or name another"
+        late = f"the run directory {path} did not respond in {TRIAL_S:g} s: check its file system, or choose another"
         if why := within(TRIAL_S, trial, late):
             raise RunDirectoryError(why)
         if wrong:
@@ -109,7 +109,7 @@ class RunDirectory:
             rename_durably(moving, self.path / f"attempt-{number}")
         except OSError as error:
             raise RunDirectoryError(
-                f"cannot put the finished attempt {number} of {self.path} away: {error.strerror} ({error.filename})"
+                f"cannot archive the finished attempt {number} of {self.path}: {error.strerror} ({error.filename})"
             ) from error
         return number + 1
 
@@ -144,25 +144,25 @@ def _make(path: Path) -> None:
         path.parent.mkdir(parents=True, exist_ok=True)
         path.mkdir(mode=0o700, exist_ok=True)
     except (FileExistsError, NotADirectoryError) as error:
-        raise RunDirectoryError(f"cannot make the run directory {path}: {error.filename} is no directory") from None
+        raise RunDirectoryError(f"cannot create the run directory {path}: {error.filename} is a file") from None
     except OSError as error:
-        raise RunDirectoryError(f"cannot make the run directory {path}: {error.strerror}; name another one") from error
+        raise RunDirectoryError(f"cannot create the run directory {path}: {error.strerror}; choose another") from error
 
 
 def _check_ours(path: Path) -> None:
     try:
         status = path.stat()
     except OSError as error:
-        raise RunDirectoryError(f"cannot look at the run directory {path}: {error.strerror}") from error
+        raise RunDirectoryError(f"cannot access the run directory {path}: {error.strerror}") from error
     if status.st_uid != os.geteuid():
         raise RunDirectoryError(
             f"the run directory {path} belongs to user {status.st_uid} and this process runs as user {os.geteuid()}; "
-            "the job's keys are kept there, so it must be your own: name another one"
+            "the job's keys are stored there, so you must own the directory: choose another"
         )
     if status.st_mode & _OTHERS_MAY_WRITE:
         mode = stat.S_IMODE(status.st_mode)
         raise RunDirectoryError(
-            f"others may write into the run directory {path} (mode {mode:04o}), and so replace the job's keys; "
+            f"other users can write to the run directory {path} (mode {mode:04o}) and could replace the job's keys; "
             f"run: chmod go-w {path}"
         )
 
@@ -171,7 +171,7 @@ def _check_writable(path: Path) -> None:
     # Tried, since permission bits say nothing about a read-only file system, and nothing to root.
     why = try_folder(path)
     if why:
-        raise RunDirectoryError(f"the run directory cannot be used: {why}; name another one")
+        raise RunDirectoryError(f"the run directory cannot be used: {why}; choose another")
 
 
 def scheduled_attempt(environ: Callable[[str], str | None]) -> int:
@@ -190,7 +190,9 @@ def attempt_number(directory: RunDirectory, environ: Callable[[str], str | None]
     scheduled = scheduled_attempt(environ)
     left = directory.unfinished_attempt()
     if 0 < left < scheduled:
-        reason = f"attempt {left} ended without a verdict: the scheduler has started attempt {scheduled} of the job"
+        reason = (
+            f"attempt {left} ended without an exit status: the scheduler has started attempt {scheduled} of the job"
+        )
         directory.write_verdict(int(ExitCode.CONTROLLER_LOST), reason)
         counted = directory.rotate_finished()
     return max(counted, scheduled)

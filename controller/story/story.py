@@ -167,7 +167,7 @@ class JobStory:
 
     def _hear(self, said: Log, at: float) -> None:
         chapter = self.chapters[0] if said.round is None else self.chapter(said.round)
-        assert chapter is not None, "nothing is said of a round that never was"
+        assert chapter is not None, "a log line refers to a round that never started"
         chapter.notes.append(Said(at, said))
         if said.event in ("running", "recovered"):
             chapter.reserves = len(self.job.state.reserves)
@@ -188,7 +188,7 @@ def read_story(path: Path) -> JobStory:
             entry = _understand(path, offset, payload)
             if not story.events and not isinstance(entry.event, Opened):
                 raise JournalError(
-                    f"{path} is the journal of no job: its first event, at offset {offset}, does not open one"
+                    f"{path} is not a valid journal: its first event, at offset {offset}, does not start a job"
                 )
             _replay(story, path, offset, entry)
     except JournalError as error:
@@ -197,7 +197,7 @@ def read_story(path: Path) -> JobStory:
         story.trouble = str(error)
     if not story.events:
         raise JournalError(
-            f"{path} holds no event: its controller has only just started, or died before it began to lead job "
+            f"{path} contains no events: the controller has only just started, or died before it started job "
             f"{story.header.job}"
         )
     return story
@@ -208,7 +208,7 @@ def _understand(path: Path, offset: int, payload: bytes) -> JournalEntry:
         return decode_entry(payload)
     except msgspec.MsgspecError as error:
         raise JournalError(
-            f"{path}: the record at offset {offset} is no event of this version of perdure: {error}; "
+            f"{path}: the record at offset {offset} is not an event that this version of perdure knows: {error}; "
             "read it with the version that wrote it"
         ) from None
 
@@ -220,7 +220,7 @@ def _replay(story: JobStory, path: Path, offset: int, entry: JournalEntry) -> No
         # The core may raise anything for an impossible event. The story up to here is told all the same.
         raise JournalError(
             f"{path}: the {type(entry.event).__name__} at offset {offset} cannot be replayed "
-            f"({type(error).__name__}: {error}); another version of perdure wrote it, or this one has a defect"
+            f"({type(error).__name__}: {error}); another version of perdure wrote it, or this version has a bug"
         ) from error
 
 
@@ -229,20 +229,20 @@ def find_journal(given: Path) -> Path:
     try:
         return _find(given)
     except PermissionError as error:
-        raise JournalError(f"you may not read {error.filename}: only the owner of a job can") from None
+        raise JournalError(f"you may not read {error.filename}: only the owner of the job has permission") from None
 
 
 def _find(given: Path) -> Path:
     if not given.is_dir():
         if not given.exists():
-            raise JournalError(f"{given} does not exist; name a journal, or the run directory that it is in")
+            raise JournalError(f"{given} does not exist; give the path of a journal or of a run directory")
         return given
     if (given / "journal").exists():
         return given / "journal"
     if newest := max(attempts(given), default=0):
         return given / f"attempt-{newest}" / "journal"
     raise JournalError(
-        f"{given} holds no journal, and no attempt-N with one; name the run directory of the job (--run-dir, "
+        f"{given} contains no journal and no attempt-N/journal; give the run directory of the job (--run-dir, "
         "PERDURE_RUN_DIR, or perdure-runs/JOB where it was started)"
     )
 

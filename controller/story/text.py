@@ -70,10 +70,10 @@ def _head(story: JobStory) -> Iterator[str]:
     began = story.chapters[0].began
     yield f"job {one_line(header.job)}, attempt {header.attempt}: {_state(story)} after {_span(story.last - began)}"
     yield _row("journal", f"{one_line(str(story.path))}, {counted(story.events, 'event')}")
-    yield _row("began", time.strftime("%Y-%m-%d %H:%M:%S %z", time.localtime(began)))
-    yield _row("spent", spent(story))
+    yield _row("started", time.strftime("%Y-%m-%d %H:%M:%S %z", time.localtime(began)))
+    yield _row("budget", spent(story))
     chosen = ", ".join(_chosen(settings))
-    yield _row("settings", chosen or "all have their defaults")
+    yield _row("settings", chosen or "all defaults")
     if old := attempts(story.path.parent):
         yield _row("earlier", f"attempts {', '.join(map(str, old))}: inspect {story.path.parent}/attempt-N")
 
@@ -90,7 +90,7 @@ def spent(story: JobStory) -> str:
     rounds = _of(len(story.rounds), settings.max_iterations, "round", "max_iterations")
     faults = _of(budget.rank_faults, settings.max_rank_faults, "rank fault", "max_rank_faults")
     incarnation = story.job.state.incarnation
-    controllers = "" if incarnation == 1 else f", {incarnation} controllers one after the other"
+    controllers = "" if incarnation == 1 else f", {incarnation} controller incarnations"
     return f"{rounds}, {faults}{controllers}"
 
 
@@ -121,10 +121,10 @@ def _leader(story: JobStory) -> str:
     """The controller of a job that has not ended, by the lease's file."""
     holder = read_holder(story.path.parent / LEASE_NAME)
     if holder is None:
-        return "no controller leads it"
+        return "no controller is running"
     match holder.condition():
         case Condition.ELSEWHERE:
-            return f"led by {holder.describe()}, if that lives: look there"
+            return f"its controller is on another machine and may be running: {holder.describe()}"
         case Condition.GONE:
             return f"its controller is gone: {holder.describe()}"
         case condition:
@@ -135,7 +135,7 @@ def _code_name(code: int) -> str:
     try:
         return ExitCode(code).name
     except ValueError:
-        return "the trainer's own"
+        return "from the training script"
 
 
 # ---- a round --------------------------------------------------------------------------------------------------
@@ -148,7 +148,7 @@ def _block(story: JobStory, chapter: Chapter, told: Told, *, full: bool) -> Iter
     else:
         yield f"ROUND {round.index:<3} {_clock(chapter.began)}   {_run(story, chapter)}"
         if full or chapter is story.rounds[0]:
-            yield _row("seats", wording.seating(round))
+            yield _row("ranks", wording.seating(round))
         if resumed := checkpoints.resumed_from(chapter):
             yield _row("resumed", f"from {resumed}")
         saved = checkpoints.lines(chapter, full=full)
@@ -159,18 +159,18 @@ def _block(story: JobStory, chapter: Chapter, told: Told, *, full: bool) -> Iter
 
 
 def _run(story: JobStory, chapter: Chapter) -> str:
-    """`4 ranks, 1 reserve; formed in 0.7 s, ran 12.3 s to step 41`."""
+    """`4 ranks, 1 hot spare; formed in 0.7 s, ran 12.3 s to step 41`."""
     round = chapter.round
     assert round is not None
-    said = [f"{counted(round.size, 'rank')}, {counted(chapter.reserves, 'reserve')};"]
+    said = [f"{counted(round.size, 'rank')}, {counted(chapter.reserves, 'hot spare')};"]
     if chapter is story.rounds[0]:
         said.append(f"formed in {_span(chapter.began - story.chapters[0].began)},")
     reached = f" to step {chapter.step}" if chapter.step >= 0 else ""
     until = chapter.fault or chapter.completed or (story.last if story.job.state.reason else None)
     if chapter.entered is None:
-        said.append("not all ranks had entered it")
+        said.append("not all ranks entered the training function")
     elif until is None:
-        said.append(f"runs since {_clock(chapter.entered)}")
+        said.append(f"running since {_clock(chapter.entered)}")
     else:
         said.append(f"ran {_span(until - chapter.entered)}{reached}")
     return " ".join(said)
@@ -178,13 +178,13 @@ def _run(story: JobStory, chapter: Chapter) -> str:
 
 def _result(story: JobStory, chapter: Chapter) -> tuple[str, str]:
     if chapter.round is not None and chapter.verdict is not None:
-        followed = "no round followed" if chapter is story.chapters[-1] else "the next round was not entered by all"
+        followed = "no round followed" if chapter is story.chapters[-1] else "not all ranks entered the next round"
         return "ended", one_line(chapter.story or f"{'; '.join(blamed(chapter.round, chapter.verdict))}; {followed}")
     if chapter.completed is not None:
         return "ended", f"completed {_clock(chapter.completed)}: every rank returned"
     if story.job.state.reason:
         return "ended", f"stopped: {one_line(story.job.state.reason.partition(chr(10))[0])}"
-    return "runs", "as far as the journal goes"
+    return "running", "at the end of the journal"
 
 
 # ---- its cause ------------------------------------------------------------------------------------------------
@@ -198,10 +198,10 @@ def _cause(story: JobStory, chapter: Chapter, told: Told, *, full: bool) -> Iter
     fault = finding.fault
     same = (fault.kind, fault.message, fault.place, fault.detail)
     if same in told:
-        yield _row("cause", f"the same as in round {told[same]}; {who(story, chapter, finding)}")
+        yield _row("root cause", f"the same as in round {told[same]}; {who(story, chapter, finding)}")
     else:
         told[same] = round.index
-        yield _row("cause", f"{_at(chapter, finding)}   {who(story, chapter, finding)}")
+        yield _row("root cause", f"{_at(chapter, finding)}   {who(story, chapter, finding)}")
         for line in (*fault.message.splitlines(), *facts(fault)):
             yield _row("", line)
         if round.hang:
@@ -246,14 +246,14 @@ def facts(fault: Fault) -> Iterator[str]:
     elif fault.kind is FaultKind.SIGNAL and fault.code:
         known.append(f"signal {fault.code}")
     if fault.stale_s:
-        known.append(f"{fault.stale_s:.2f} s without progress when judged")
+        known.append(f"{fault.stale_s:.2f} s without progress at detection")
     known.append(f"step {fault.step}" if fault.step >= 0 else "no step known")
     if not fault.entered:
-        known.append("before it had entered the training function")
+        known.append("before entering the training function")
     if fault.in_collective:
         known.append("inside a collective")
     if fault.peer_error:
-        known.append("an error that a rank sees when another one is gone")
+        known.append("a communication error that follows the failure of another rank")
     yield ", ".join(known)
 
 
@@ -293,7 +293,7 @@ def _stacks(round: RoundState, cause: int, *, full: bool) -> Iterator[str]:
     """Of the rank that held up the round; if all is told, also of one that waited for it."""
     for rank, position in sorted(round.positions.items(), key=lambda item: (item[0] != cause, item[0])):
         if position.stacks and (full or rank == cause):
-            yield _row("stacks", f"of rank {rank}, each thread with its last call first")
+            yield _row("stacks", f"of rank {rank}, most recent call first in each thread")
             yield from _rows("", (_EDGE + line for line in _clipped(position.stacks.splitlines(), full=full)))
 
 
@@ -302,7 +302,7 @@ def _clipped(lines: list[str], *, full: bool) -> list[str]:
         return lines
     head = DETAIL_LINES // 5
     gone = len(lines) - DETAIL_LINES
-    return [*lines[:head], f"... {gone} lines left out here, shown with --round ...", *lines[head - DETAIL_LINES :]]
+    return [*lines[:head], f"... {gone} lines omitted, shown with --round ...", *lines[head - DETAIL_LINES :]]
 
 
 def _others(story: JobStory, chapter: Chapter, verdict: Blame, *, full: bool) -> Iterator[str]:

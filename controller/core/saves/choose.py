@@ -29,7 +29,7 @@ PLACES_BYTES = 100_000
 order, and is not on the durable tier, is left alone."""
 _HOLDER_BYTES = 12
 _SPAN_BYTES = 7
-_TOO_WIDE = f"the list of the nodes that have the shards takes more than the {PLACES_BYTES} bytes that a rank is told"
+_TOO_WIDE = f"the list of shard locations exceeds the {PLACES_BYTES} bytes that can be sent to a rank"
 
 
 class NoCheckpoint(Exception):
@@ -62,15 +62,15 @@ def choose(job: JobState, *, first: bool) -> ResumePlan | None:
             return ResumePlan(_resume(record, record.digest))
     if wanted is not None and first:
         steps = {r.step for r in job.saves.records.values() if r.durable_is_good or r.local_is_good(reachable)}
-        there = f"complete: {_steps(steps)}" if steps else "there is none of any other step either"
+        there = f"complete: {_steps(steps)}" if steps else "no other step has one either"
         raise NoCheckpoint(ExitCode.FAILED, f"no complete checkpoint of step {wanted} (ckpt_step); {there}")
     spent = [record for record in allowed if record.spent]
     if spent:
         which = _steps({record.step for record in spent})
         raise NoCheckpoint(
             ExitCode.CHECKPOINTS_SPENT,
-            f"every checkpoint that can be reached is bad, or was resumed from in vain: {which}; "
-            "none was deleted. Look at them with `perdure checkpoints`; with another `save` folder none of them counts",
+            f"every reachable checkpoint is damaged, or quarantined because resuming from it failed: {which}; "
+            "none was deleted. Examine them with `perdure checkpoints`, or start over with another `save` directory",
         )
     if refusal := partial.refusal(job, allowed):
         raise NoCheckpoint(ExitCode.CHECKPOINTS_SPENT, refusal)
@@ -123,12 +123,14 @@ def tell_out_of_reach(job: JobState, plan: ResumePlan | None, *, first: bool) ->
         job.tell("save_unfinished", text, step=record.step)
         return
     if missing := partial.missing_ranks(record, reachable):
-        text = f"step {record.step} of the local tier is lost: no node here has what {wording.ranks(missing)} saved"
+        text = (
+            f"step {record.step} of the local tier is lost: no reachable node has the data of {wording.ranks(missing)}"
+        )
     elif record.local.sound and _on_local(record, job.depots, reachable) is None:
         text = f"step {record.step} of the local tier cannot be used: {_TOO_WIDE}"
     else:
         return
-    left = "no other checkpoint is left" if plan is None else f"the job goes back to step {step}"
+    left = "no other checkpoint is left" if plan is None else f"falling back to step {step}"
     job.tell("save_lost", f"{text}; {left}", level="error" if plan is None else "warning", step=record.step)
 
 
@@ -137,9 +139,9 @@ def tell_if_too_wide(job: JobState) -> None:
     if job.settings.non_persistent_local_ckpt_dir is None:
         return
     if not _can_be_told(ShardHolder(node, job.depots.address(node), ((0, 1),)) for node in job.round.ranks_on):
-        text = f"with {len(job.round.ranks_on)} nodes only steps that are on the durable tier can be resumed from"
-        mend = "set save, and leave out non_persistent_save_interval"
-        job.tell("too_wide", f"{text}: {_TOO_WIDE}; {mend}", level="warning" if job.settings.save else "error")
+        text = f"with {len(job.round.ranks_on)} nodes, the job can resume only from checkpoints on the durable tier"
+        fix = "set save, and do not set non_persistent_save_interval"
+        job.tell("too_wide", f"{text}: {_TOO_WIDE}; {fix}", level="warning" if job.settings.save else "error")
 
 
 def _can_be_told(holders: Iterable[ShardHolder]) -> bool:

@@ -104,7 +104,7 @@ def _tell_if_too_few(job: JobState, nodes: int) -> None:
     wanted = job.settings.replication
     were_too_few, job.saves.lacks_nodes = job.saves.lacks_nodes, nodes <= wanted
     if job.saves.lacks_nodes and not were_too_few:
-        text = f"replication={wanted} needs {wanted + 1} nodes, and the job has {nodes}: local saves get fewer copies"
+        text = f"replication={wanted} needs {wanted + 1} nodes, and the job has {nodes}: shards get fewer replicas"
         job.tell("uncopied", text, level="warning")
 
 
@@ -148,8 +148,8 @@ def tell_lag(job: JobState, record: SaveRecord) -> None:
     if Timer.ATTACH in job.timers:
         return  # it was saved while there was no controller to order copies
     job.saves.is_lag_told = True
-    text = f"copies do not keep up with saves: step {record.step} is deleted before it is on {_copiers(job, record)}"
-    cost = "a lost node may cost more steps than non_persistent_save_interval; this is said once"
+    text = f"replication is falling behind: step {record.step} is deleted before it reaches {_copiers(job, record)}"
+    cost = "losing a node may lose more steps than non_persistent_save_interval (logged only once)"
     job.tell("copies_lag", f"{text}; {cost}", level="warning", step=record.step)
 
 
@@ -180,16 +180,16 @@ def what_is_late(job: JobState, limit: str) -> str:
     """For people: the last saves have had their time, which is `limit`."""
     last = job.saves.last_local
     if last is not None and are_awaited(job) and not orders.is_publishing(job):
-        return f"complete, but not copied within {limit}: step {last.step}, to {_copiers(job, last)}"
+        return f"checkpoint written but not replicated within {limit}: step {last.step}, to {_copiers(job, last)}"
     steps = wording.listing(sorted(save.step for save in job.saves.publications))
-    return f"complete, but not published within {limit}: steps {steps}"
+    return f"checkpoints written but not committed within {limit}: steps {steps}"
 
 
 def tell_at_the_end(job: JobState) -> None:
     last = job.saves.last_local
     if last is not None and are_awaited(job):
-        text = f"the job ends before step {last.step} is copied to {_copiers(job, last)}: a lost node may cost it"
-        job.tell("uncopied", text, level="warning", step=last.step)
+        text = f"the job is ending before step {last.step} is replicated to {_copiers(job, last)}"
+        job.tell("uncopied", f"{text}: losing a node may lose that checkpoint", level="warning", step=last.step)
 
 
 def _copiers(job: JobState, record: SaveRecord) -> str:

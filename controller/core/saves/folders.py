@@ -33,7 +33,7 @@ def unwritable(job: JobState, event: FoldersUnwritable) -> None:
         if not job.round.seats and (folder.tier is Tier.DURABLE or job.settings.save is None):
             _refuse(job, text)
             return
-        text = f"{text}; while its ranks run no save is complete on the {folder.tier.value} tier"
+        text = f"{text}; while this node runs ranks, no checkpoint can complete on the {folder.tier.value} tier"
         job.tell("unwritable", text, level="warning", host=agent.host)
 
 
@@ -57,4 +57,4 @@ def refuse_useless_tier(job: JobState) -> bool:
 
 
 def _refuse(job: JobState, text: str) -> bool:
-    return job.end(ExitCode.USAGE, f"{text}; name another folder, or leave it out")
+    return job.end(ExitCode.USAGE, f"{text}; choose another directory, or remove the setting")

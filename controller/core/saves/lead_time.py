@@ -19,10 +19,10 @@ def judge(job: JobState, record: SaveRecord, durable_s: float) -> None:
     if job.saves.is_lead_told or step_s is None or step_s + durable_s <= settings.lead_s:
         return
     job.saves.is_lead_told = True
-    taken = f"a step takes {step_s:.1f} s, a save {durable_s:.1f} s"
+    taken = f"a step takes {step_s:.1f} s and a checkpoint {durable_s:.1f} s"
     advised = math.ceil((step_s + durable_s) * MARGIN / 10) * 10
     text = f"{taken}: with preempt_time={settings.preempt_time:g} a preempted job loses its last steps"
-    job.tell("preempt_time", f"{text}; set it to {advised}, if the scheduler gives so much", level="warning")
+    job.tell("preempt_time", f"{text}; set it to {advised}, if the scheduler allows that", level="warning")
 
 
 def _step_s(job: JobState, record: SaveRecord) -> float | None:

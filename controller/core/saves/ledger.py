@@ -217,13 +217,13 @@ def _tell_failed(job: JobState, report: SaveReport, told: int, *, copy: bool) ->
     if told >= REASONS_TOLD:
         return
     what = (
-        f"no copy of the shard of rank {report.rank} on {report.node}"
+        f"could not replicate the shard of rank {report.rank} to {report.node}"
         if copy
-        else f"rank {report.rank} could not write"
+        else f"rank {report.rank} could not write its shard"
     )
-    after = "; of further ranks with this reason nothing is said"
+    after = "; other ranks with the same error are not logged"
     if told == REASONS_TOLD - 1:
-        after = "; of further reasons nothing is said"
+        after = "; further errors for this checkpoint are not logged"
     text = f"{report.save}, {report.tier.value} tier: {what}: {report.why}{after}"
     job.tell("save_failed", text, level="warning", rank=report.rank, step=report.save.step, tier=report.tier.value)
 
@@ -249,8 +249,10 @@ def _bad(job: JobState, report: SaveReport) -> None:
         known = (report.rank, node) in tier.bad_shards
         tier.bad_shards.add((report.rank, node))
     if not known:
-        which = (f"shard {report.rank}" if report.rank >= 0 else "the whole save") + (f" on {node}" if node else "")
-        text = f"{report.save}, {report.tier.value} tier: {which} is bad: {report.why}; it is not used again"
+        which = (f"shard {report.rank}" if report.rank >= 0 else "the whole checkpoint") + (
+            f" on {node}" if node else ""
+        )
+        text = f"{report.save}, {report.tier.value} tier: {which} is bad: {report.why}; it will not be used again"
         job.tell("bad_save", text, level="warning", step=report.save.step, tier=report.tier.value)
 
 
@@ -282,9 +284,9 @@ def _tell_lost_function(job: JobState, record: SaveRecord, replaced: SaveRecord)
     others = (other for other in job.saves.records.values() if other.function == function and other is not replaced)
     if function == record.function or any(other.durable_is_good and other.age > replaced.age for other in others):
         return
-    text = f"{record.save} of function {record.function} takes the name of the last save of function {function}"
-    mend = "a job that is started again would miss that: let the steps of each function go on where the last one ended"
-    job.tell("name_taken", f"{text}; {mend} (docs/checkpoints.md)", level="warning", step=record.step)
+    text = f"{record.save} of function {record.function} replaces the last checkpoint of function {function}"
+    fix = "a resubmitted job would need that checkpoint: continue the step numbers from one function to the next"
+    job.tell("name_taken", f"{text}; {fix} (docs/checkpoints.md)", level="warning", step=record.step)
 
 
 def _stays(job: JobState, published: SaveRecord, other: SaveRecord) -> bool:
@@ -296,7 +298,7 @@ def _stays(job: JobState, published: SaveRecord, other: SaveRecord) -> bool:
 
 def _drop_for(job: JobState, record: SaveRecord, kept: SaveRecord) -> None:
     """Another save has its name, and keeps it."""
-    text = f"{record.save} is complete and not published, but deleted: {kept.save} is there, and good"
+    text = f"deleting the duplicate checkpoint of {record.save}: {kept.save} is already committed and usable"
     job.tell("superfluous", text, step=record.step)
     retention.drop(job, record, Tier.DURABLE)
 
@@ -366,7 +368,7 @@ def _tell_published(job: JobState, record: SaveRecord, durable_s: float) -> None
     amount = f"{counted(record.world_size, 'rank')}, {size(durable.nbytes)}"
     job.tell(
         "checkpoint",
-        f"{record.save} is published: {amount}; {', '.join(times)}",
+        f"{record.save} is committed: {amount}; {', '.join(times)}",
         step=record.step,
         save_round=record.save.round,
         ranks=record.world_size,
@@ -397,11 +399,11 @@ def _unpublished(job: JobState, report: SaveReport, agent: AgentRecord, *, stock
     again = ask(job, publication)
     if again and publication.agent == agent.name:
         return  # nobody else is there, and it goes on
-    text = f"{report.save} could not be published by agent {agent.name}: {report.why}"
+    text = f"agent {agent.name} could not commit {report.save}: {report.why}"
     if again:
-        text = f"{text}; agent {publication.agent} tries"
+        text = f"{text}; retrying on agent {publication.agent}"
     else:
-        text = f"{text}; given up; its shards stay where they are, and nothing resumes from it"
+        text = f"{text}; giving up: the shards are kept, but the job will not resume from them"
     job.tell("unpublished", text, level="warning" if again else "error", host=agent.host, step=report.save.step)
     if not again:
         job.saves.records[report.save].gave_up = True

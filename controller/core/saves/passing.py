@@ -45,7 +45,7 @@ def beaten(job: JobState, event: Beaten) -> None:
     for record in _waiting(job):
         is_passed = any(not record.has_heard(rank) and _has_passed(round, rank, record) for rank in heard)
         if is_passed and not _may_get_a_shard(round, record):
-            _give_up(job, record, _silent(record), "passed it without saving")
+            _give_up(job, record, _silent(record), "went past this step without saving")
 
 
 def _may_get_a_shard(round: RoundState, record: SaveRecord) -> bool:
@@ -66,7 +66,7 @@ def expire(job: JobState) -> bool:
         job.timers.pop(Timer.SAVES, None)
     elif Timer.SAVES not in job.timers or job.is_due(Timer.SAVES):
         for record in [record for record in waiting if job.now >= _since(record) + limit]:
-            _give_up(job, record, _silent(record), f"did not save it in {limit:g} s (save_timeout)")
+            _give_up(job, record, _silent(record), f"did not save within {limit:g} s (save_timeout)")
         left = [_since(record) for record in _waiting(job)]
         if left:
             job.arm(Timer.SAVES, min(left) + limit - job.now)
@@ -76,7 +76,7 @@ def expire(job: JobState) -> bool:
 def conclude(job: JobState) -> None:
     """The function is complete and every process has ended: who has not saved by now never will."""
     for record in _waiting(job):
-        _give_up(job, record, _silent(record), "never saved it")
+        _give_up(job, record, _silent(record), "exited without saving")
 
 
 def tell_at_the_end(job: JobState) -> None:
@@ -90,7 +90,7 @@ def tell_at_the_end(job: JobState) -> None:
     silent = [rank for rank in _silent(first) if rank not in failed and not job.round.seats[rank].agent.lost]
     if not silent:
         return
-    text = f"{first.save}: {wording.ranks(silent)} did not save it, nor later ones; every rank calls save()"
+    text = f"{first.save}: {wording.ranks(silent)} did not save this step or later ones; every rank must call save()"
     job.tell("save_passed", text, level="warning", step=first.step, ranks=silent)
 
 
@@ -140,7 +140,7 @@ def _has_passed(round: RoundState, rank: int, record: SaveRecord) -> bool:
 
 def _give_up(job: JobState, record: SaveRecord, ranks: list[int], why: str) -> None:
     job.saves.passed += 1
-    text = f"{record.save}: {wording.ranks(ranks)} {why}; every rank calls save(); deleted"
+    text = f"{record.save}: {wording.ranks(ranks)} {why}; every rank must call save(); deleting the checkpoint"
     # The first one only: the reason stays the same, and the end says how many there were.
     level = "warning" if job.saves.passed == 1 else "debug"
     job.tell("save_passed", text, level=level, step=record.step, ranks=ranks)

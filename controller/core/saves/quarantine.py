@@ -67,7 +67,7 @@ def judge(job: JobState, round: RoundState, cause: Fault) -> bool:
     if last != here or progressed or _is_excused(job, round, plan, cause):
         return False
     suspicions.last = None
-    set_aside(job, plan, (plan.tier,), "two equal failures after it", cause)
+    set_aside(job, plan, (plan.tier,), "two rounds that resumed from it failed in the same way", cause)
     return True
 
 
@@ -92,7 +92,7 @@ def _is_left_out(job: JobState, round: RoundState, plan: ResumePlan) -> bool:
     # They are no witnesses any more: the next node whose file system fails must not count as the second one.
     suspicions.unread = {each: rest for each, whose in unread.items() if (rest := whose - nodes)}
     which = " and ".join(str(each) for each in by_them_alone)
-    why = f"{wording.listing(sorted(nodes))} cannot read {which}, and nobody else has found them bad"
+    why = f"{wording.listing(sorted(nodes))} cannot read {which}, and no other node has reported a problem"
     job.leave_out((record for record in job.roster.slots() if record.agent.node in nodes), why)
     return True
 
@@ -143,7 +143,7 @@ def set_aside(job: JobState, plan: ResumePlan, tiers: tuple[Tier, ...], why: str
     where = " and ".join(tier.value for tier in used)
     job.tell(
         "struck",
-        f"{save}, {where} tier, is set aside, not deleted: {why} ({wording.what(cause, short=True)})",
+        f"{save}, {where} tier, is quarantined, not deleted: {why} ({wording.what(cause, short=True)})",
         level="warning",
         step=save.step,
         tiers=[tier.value for tier in used],

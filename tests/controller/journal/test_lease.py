@@ -166,7 +166,7 @@ def test_the_lease_is_held_even_if_its_file_is_unreadable(path: Path) -> None:
         path.write_bytes(b"\xff garbage")
         held = refusal(path)
         assert (held.holder, held.condition) == (None, None)
-        assert "has not said who it is" in str(held)
+        assert "by an unidentified process" in str(held)
 
 
 def test_an_unusable_path_is_an_error(tmp_path: Path) -> None:
@@ -181,4 +181,4 @@ def test_the_lease_can_be_acquired_on_a_full_disk(small_disk: Path, fill: Callab
     (small_disk / "lock").touch()
     fill(small_disk)
     with Lease.acquire(small_disk / "lock", "first"):
-        assert "has not said" in str(refusal(small_disk / "lock"))
+        assert "unidentified" in str(refusal(small_disk / "lock"))

@@ -37,9 +37,9 @@ def test_the_directory_is_created_with_owner_only_permissions(tmp_path: Path) ->
 
 def test_a_path_that_is_not_a_directory_is_refused(tmp_path: Path) -> None:
     (tmp_path / "file").touch()
-    with pytest.raises(RunDirectoryError, match=r"/file is no directory"):
+    with pytest.raises(RunDirectoryError, match=r"/file is a file"):
         RunDirectory(tmp_path / "file")
-    with pytest.raises(RunDirectoryError, match=r"/file is no directory|/file/run is no directory"):
+    with pytest.raises(RunDirectoryError, match=r"/file is a file|/file/run is no directory"):
         RunDirectory(tmp_path / "file" / "run")
 
 
@@ -55,14 +55,14 @@ def test_a_directory_that_others_may_write_into_is_refused(tmp_path: Path) -> No
 def test_the_directory_of_another_user_is_refused(tmp_path: Path) -> None:
     (tmp_path / "run").mkdir(mode=0o700)
     os.chown(tmp_path / "run", 12345, -1)
-    with pytest.raises(RunDirectoryError, match=r"belongs to user 12345 .* must be your own"):
+    with pytest.raises(RunDirectoryError, match=r"belongs to user 12345 .* you must own the directory"):
         RunDirectory(tmp_path / "run")
 
 
 def test_a_read_only_file_system_is_refused(read_only_disk: Path) -> None:
     with pytest.raises(RunDirectoryError, match=r"cannot write into .* Read-only file system"):
         RunDirectory(read_only_disk)
-    with pytest.raises(RunDirectoryError, match=r"cannot make the run directory .* Read-only file system"):
+    with pytest.raises(RunDirectoryError, match=r"cannot create the run directory .* Read-only file system"):
         RunDirectory(read_only_disk / "run")
 
 
@@ -96,7 +96,7 @@ def test_a_permission_error_is_reported(open_path: Path) -> None:
     with open(reading) as answers:
         lines = answers.read().splitlines()
     assert len(lines) == 2
-    assert all("Permission denied" in line and "name another one" in line for line in lines)
+    assert all("Permission denied" in line and "choose another" in line for line in lines)
 
 
 def test_the_exit_status_round_trips(tmp_path: Path) -> None:

@@ -63,7 +63,7 @@ def test_a_requeued_job_does_not_continue_the_old_journal(tmp_path: Path) -> Non
     verdict = JobEnd.read(old.verdict)
     assert verdict is not None
     assert verdict.code == ExitCode.CONTROLLER_LOST
-    assert verdict.reason == ("attempt 1 ended without a verdict: the scheduler has started attempt 2 of the job")
+    assert verdict.reason == ("attempt 1 ended without an exit status: the scheduler has started attempt 2 of the job")
 
 
 def test_attempts_that_left_no_files_are_counted(tmp_path: Path) -> None:

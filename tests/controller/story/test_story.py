@@ -44,10 +44,10 @@ def test_round_shows_its_root_cause_and_times(past: Past) -> None:
     story = read_story(past.path)
     text = render(story)
     assert "job llama, attempt 1: ended with code 0 (COMPLETED)" in text
-    assert "spent       2 rounds, 1 rank fault\n" in text
+    assert "budget      2 rounds, 1 rank fault\n" in text
     assert "ROUND 0" in text
-    assert "3 ranks, 0 reserves; formed in 0.500 s, ran 1.0 s to step 7" in text
-    assert "seats       ranks 0-2: n0/0-2" in text
+    assert "3 ranks, 0 hot spares; formed in 0.500 s, ran 1.0 s to step 7" in text
+    assert "ranks       ranks 0-2: n0/0-2" in text
     times, fault = "10.0 ms (abort 7.0, enter 3.0)", "rank 1 (n0/1): ValueError: boom at /x/train.py:12, step 7"
     assert f"ended       {times}; world 3, 0 reserves; after {fault}\n" in text
     assert "exception of rank 1: slot n0/1, generation 1, pid 101, host n0" in text
@@ -66,7 +66,7 @@ def test_times_use_the_wall_clock_recorded_by_each_controller(past: Past) -> Non
     story = read_story(past.path)
     assert story.chapters[1].began == pytest.approx(1_800_000_000.5)
     assert story.last == pytest.approx(1_800_000_100.0)
-    assert "2 controllers one after the other" in render(story)
+    assert "2 controller incarnations" in render(story)
     assert "controller incarnation 2 leads from the journal" in render(story, 1)
 
 
@@ -88,7 +88,7 @@ def test_killed_process_shows_its_signal_and_stderr_tail(past: Past) -> None:
     assert "killed by SIGKILL" in text
     assert "stderr      | terminate called\n              | without reason" in text
     assert "NO END" in text
-    assert "no controller leads it" in text
+    assert "no controller is running" in text
 
 
 def test_process_killed_by_perdure_shows_the_reason(past: Past) -> None:
@@ -97,7 +97,7 @@ def test_process_killed_by_perdure_shows_the_reason(past: Past) -> None:
     past.gathered(0, 0, 2)
     past.close()
     text = render(read_story(past.path))
-    assert "2.00 s without progress when judged" in text
+    assert "2.00 s without progress at detection" in text
     assert "process     killed by SIGTERM, by perdure: no progress for 4 s (hard_timeout=4)" in text
     assert "killed: rank 1 (hard_timeout=4)" in text
 
@@ -121,7 +121,7 @@ def test_repeated_root_cause_is_abbreviated_unless_its_round_is_selected(past: P
     past.close()
     story = read_story(past.path)
     assert render(story).count("Traceback") == 1
-    assert "cause       the same as in round 0; exception of rank 1" in render(story)
+    assert "root cause  the same as in round 0; exception of rank 1" in render(story)
     assert "Traceback" in render(story, 1)
 
 
@@ -129,7 +129,7 @@ def test_long_traceback_is_shortened_unless_its_round_is_selected(past: Past) ->
     past.failed(0, 1, detail="\n".join(f"frame {number}" for number in range(100)))
     past.close()
     story = read_story(past.path)
-    assert "70 lines left out here, shown with --round" in render(story)
+    assert "70 lines omitted, shown with --round" in render(story)
     assert "frame 99" in render(story)
     assert "frame 50" not in render(story)
     assert "frame 50" in render(story, 0)
@@ -143,7 +143,7 @@ def test_budgets_are_counted_against_their_limits(tmp_path: Path) -> None:
     recover(past)
     past.close()
     text = render(read_story(past.path))
-    assert "spent       2 of 8 rounds (max_iterations), 1 of 5 rank faults (max_rank_faults)" in text
+    assert "budget      2 of 8 rounds (max_iterations), 1 of 5 rank faults (max_rank_faults)" in text
     assert "rank fault 1 of 5, round 2 of 8" in text
 
 
@@ -217,7 +217,7 @@ def test_undecodable_record_is_reported(past: Past) -> None:
     offset = journal.append(msgspec.msgpack.encode(["not", "an", "event"]))
     journal.close()
     story = read_story(past.path)
-    assert f"the record at offset {offset} is no event of this version" in story.trouble
+    assert f"the record at offset {offset} is not an event that this version" in story.trouble
 
 
 def test_event_that_cannot_be_replayed_is_reported(past: Past) -> None:
@@ -230,7 +230,7 @@ def test_event_that_cannot_be_replayed_is_reported(past: Past) -> None:
 @pytest.mark.parametrize(("write", "why"), [
     (lambda path: path.write_bytes(b"hello\n" * 100), "not a perdure journal"),
     (lambda path: path.write_bytes(b""), "not a perdure journal"),
-    (lambda path: Journal.open(path, "llama", 1).close(), "holds no event"),
+    (lambda path: Journal.open(path, "llama", 1).close(), "contains no events"),
     (lambda path: path.mkdir(), "not a regular file"),
 ])  # fmt: skip
 def test_file_that_is_not_a_job_journal_is_rejected(tmp_path: Path, write: object, why: str) -> None:
@@ -244,12 +244,12 @@ def test_journal_that_does_not_start_with_opened_is_rejected(tmp_path: Path) -> 
     past = Past(tmp_path)
     past.attached()
     past.close()
-    with pytest.raises(JournalError, match="journal of no job: its first event, at offset"):
+    with pytest.raises(JournalError, match="not a valid journal: its first event, at offset"):
         read_story(past.path)
 
 
 def test_a_journal_is_found_in_a_run_directory_and_in_old_attempts(tmp_path: Path) -> None:
-    with pytest.raises(JournalError, match="holds no journal"):
+    with pytest.raises(JournalError, match="contains no journal"):
         find_journal(tmp_path)
     with pytest.raises(JournalError, match="does not exist"):
         find_journal(tmp_path / "nowhere")
@@ -279,10 +279,10 @@ def test_committed_and_resumed_checkpoints_are_listed(tmp_path: Path) -> None:
     story = read_story(past.path)
     text = render(story)
     assert text.count("resumed     from step 80 (round 0), durable tier, saved by 3 ranks\n") == 1
-    assert "step 10 (round 0) is published: 3 ranks, 3.0 kB; durable after 0.25 s\n" in text
+    assert "step 10 (round 0) is committed: 3 ranks, 3.0 kB; durable after 0.25 s\n" in text
     assert "... 2 more, shown with --round ..." in text
-    assert "step 40 (round 0) is published" not in text
-    assert "step 40 (round 0) is published" in render(story, 0)
+    assert "step 40 (round 0) is committed" not in text
+    assert "step 40 (round 0) is committed" in render(story, 0)
     first, second = (json.loads(encode_round(story, chapter)) for chapter in story.rounds)
     assert [each["step"] for each in first["checkpoints"]] == list(range(10, 90, 10))
     assert (first["resume"], second["checkpoints"]) == (None, [])

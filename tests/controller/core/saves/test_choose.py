@@ -278,7 +278,7 @@ def test_if_all_that_is_left_is_bad_the_job_ends(tier: object) -> None:
     core.again()
     code, reason = core.ending
     assert code == ExitCode.CHECKPOINTS_SPENT
-    assert "in vain: step 100; none was deleted" in reason
+    assert "failed: step 100; none was deleted" in reason
 
 
 def test_if_all_that_is_there_at_the_start_is_bad_the_job_does_not_begin_anew() -> None:
@@ -287,7 +287,7 @@ def test_if_all_that_is_there_at_the_start_is_bad_the_job_does_not_begin_anew() 
     core.arrive()
     code, reason = core.ending
     assert code == ExitCode.CHECKPOINTS_SPENT
-    assert "in vain: step 100; none was deleted" in reason
+    assert "failed: step 100; none was deleted" in reason
 
 
 @pytest.mark.parametrize("there", ["all", "some"])

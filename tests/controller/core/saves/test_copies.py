@@ -227,7 +227,9 @@ def test_the_end_says_who_has_not_copied_in_time() -> None:
     copy(core, "n0", "n1")
     core.wait()
     assert core.ending == (0, "completed")
-    assert core.told("publish_late") == ["complete, but not copied within 7 s (save_timeout): step 1, to host2"]
+    assert core.told("publish_late") == [
+        "checkpoint written but not replicated within 7 s (save_timeout): step 1, to host2"
+    ]
 
 
 @pytest.mark.parametrize("passed", [0, -1, None], ids=["ranks ask", "ranks do not ask", "ranks have exited"])
@@ -292,10 +294,10 @@ def test_steps_that_are_lost_with_a_node_are_named() -> None:
     lose(core, "n1")
     lose(core, "n2")
     assert core.told("save_lost") == [
-        "step 4 of the local tier is lost: no node here has what rank 1 saved; the job goes back to step 1",
-        "step 4 of the local tier is lost: no node here has what ranks 1-2 saved; no other checkpoint is left",
+        "step 4 of the local tier is lost: no reachable node has the data of rank 1; falling back to step 1",
+        "step 4 of the local tier is lost: no reachable node has the data of ranks 1-2; no other checkpoint is left",
     ]
-    assert core.told("uncopied") == ["replication=1 needs 2 nodes, and the job has 1: local saves get fewer copies"]
+    assert core.told("uncopied") == ["replication=1 needs 2 nodes, and the job has 1: shards get fewer replicas"]
 
 
 def test_a_job_that_finds_only_a_part_of_a_save_says_so() -> None:
@@ -310,7 +312,9 @@ def test_a_stopped_job_names_its_last_local_save_and_the_copies_that_it_lacks() 
     copy(core, "n0", "n1")
     core.stop_at_once()
     core.wait()
-    assert core.told("uncopied") == ["the job ends before step 1 is copied to host2: a lost node may cost it"]
+    assert core.told("uncopied") == [
+        "the job is ending before step 1 is replicated to host2: losing a node may lose that checkpoint"
+    ]
     assert core.told("stopped")[0].startswith("step 1 is on the local tier")
 
 

@@ -22,7 +22,10 @@ def test_a_durable_tier_that_one_node_cannot_write_ends_the_job_before_it_begins
     core = SavingHarness()
     core.attach()
     bad(core, "n1", DURABLE)
-    assert core.ending == (ExitCode.USAGE, f"save on node host1: {WHY}; name another folder, or leave it out")
+    assert core.ending == (
+        ExitCode.USAGE,
+        f"save on node host1: {WHY}; choose another directory, or remove the setting",
+    )
     assert not core.state.round.seats
 
 
@@ -53,5 +56,5 @@ def test_a_node_that_comes_later_ends_nothing() -> None:
     bad(core, "n1", DURABLE)
     assert core.phase is JobPhase.RUNNING
     assert core.told("unwritable") == [
-        f"save on node host1: {WHY}; while its ranks run no save is complete on the durable tier"
+        f"save on node host1: {WHY}; while this node runs ranks, no checkpoint can complete on the durable tier"
     ]

@@ -17,8 +17,8 @@ def saved(*seconds_between: float, **settings: object) -> list[str]:
 
 def test_a_time_that_is_too_short_is_named_once_with_a_better_one() -> None:
     assert saved(200.0, 200.0, 300.0, preempt_time=20.0) == [
-        "a step takes 20.0 s, a save 0.5 s: with preempt_time=20 a preempted job loses its last steps; "
-        "set it to 40, if the scheduler gives so much"
+        "a step takes 20.0 s and a checkpoint 0.5 s: with preempt_time=20 a preempted job loses its last steps; "
+        "set it to 40, if the scheduler allows that"
     ]
 
 

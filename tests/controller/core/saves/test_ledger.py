@@ -26,7 +26,7 @@ def test_the_last_shard_makes_the_save_published_by_the_agent_of_rank_0() -> Non
     assert core.orders("n1") == NO_ORDERS
     core.say("n1", core.save_report(save, SaveEvent.PUBLISHED, DURABLE))
     assert core.orders("n0") == NO_ORDERS
-    assert core.told("checkpoint") == ["step 100 (round 0) is published: 4 ranks, 4.0 kB; durable after 0.50 s"]
+    assert core.told("checkpoint") == ["step 100 (round 0) is committed: 4 ranks, 4.0 kB; durable after 0.50 s"]
 
 
 def test_facts_may_come_twice_and_in_any_order() -> None:
@@ -64,7 +64,7 @@ def test_a_fact_of_a_round_that_is_over_never_publishes() -> None:
     assert core.pruned("n0", DURABLE) == [100], "its writer has brought the folder back"
     core.say("n0", core.save_report(late, SaveEvent.PRUNED, DURABLE))
     core.published(100)
-    assert core.told("checkpoint")[0].startswith("step 100 (round 1) is published")
+    assert core.told("checkpoint")[0].startswith("step 100 (round 1) is committed")
 
 
 def test_what_is_complete_before_the_next_plan_is_published_though_its_round_is_over() -> None:
@@ -101,9 +101,9 @@ def test_it_is_tried_by_two_others_and_then_given_up() -> None:
         core.say(agent, core.save_report(save, SaveEvent.UNPUBLISHED, DURABLE, why="EIO"))
     assert all(core.orders(agent).publish == () for agent in core.nodes)
     told = core.told("unpublished")
-    assert [line.rpartition("; ")[2] for line in told[:2]] == ["agent n1 tries", "agent n2 tries"]
+    assert [line.rpartition("; ")[2] for line in told[:2]] == ["retrying on agent n1", "retrying on agent n2"]
     assert len(told) == 3
-    assert "given up" in told[2]
+    assert "giving up" in told[2]
     core.restart()
     assert core.resumed is None
 
@@ -116,7 +116,7 @@ def test_a_step_is_not_published_twice_by_one_job() -> None:
     assert core.orders("n0").publish == ()
     assert [order.save for order in core.orders("n0").prune] == [again]
     assert core.told("superfluous") == [
-        "step 100 (round 1) is complete and not published, but deleted: step 100 (round 0) is there, and good"
+        "deleting the duplicate checkpoint of step 100 (round 1): step 100 (round 0) is already committed and usable"
     ]
 
 
@@ -147,7 +147,7 @@ def test_a_function_that_takes_the_name_of_the_last_save_of_another_one_is_told_
     assert core.told("name_taken") == []
     core.published(200)
     [said] = core.told("name_taken")
-    assert "step 200 (round 1) of function 1 takes the name of the last save of function 0" in said
+    assert "step 200 (round 1) of function 1 replaces the last checkpoint of function 0" in said
 
 
 @pytest.mark.parametrize("published", ["before", "when the second function has returned"])
@@ -206,12 +206,12 @@ def test_agents_that_cannot_publish_just_now_take_turns_until_save_timeout() -> 
         delayed(core, save, agent)
         delayed(core, save, agent)  # it comes late: another one has the order
     assert [line.rpartition("; ")[2] for line in core.told("unpublished")] == [
-        f"agent {name} tries" for name in (*turns[1:], "n2")
+        f"retrying on agent {name}" for name in (*turns[1:], "n2")
     ]
     core.now += 60.0
     delayed(core, save, "n2")
     assert all(core.orders(agent).publish == () for agent in core.nodes)
-    assert "given up" in core.told("unpublished")[-1]
+    assert "giving up" in core.told("unpublished")[-1]
 
 
 def test_an_agent_that_is_alone_goes_on_trying() -> None:
@@ -228,7 +228,7 @@ def test_failures_are_told_once_for_each_reason() -> None:
     for rank in range(4):
         core.say("n0", core.save_report(save, SaveEvent.FAILED, DURABLE, rank, why="ENOSPC"))
     assert len(core.told("save_failed")) == 1
-    assert "rank 0 could not write: ENOSPC" in core.told("save_failed")[0]
+    assert "rank 0 could not write its shard: ENOSPC" in core.told("save_failed")[0]
     for rank in range(40):
         core.say("n0", core.save_report(save, SaveEvent.FAILED, DURABLE, rank % 4, why=f"EIO in file {rank}"))
     assert len(core.told("save_failed")) == 4
@@ -575,7 +575,7 @@ def test_what_was_published_while_no_controller_was_there_has_its_line_whoever_t
     core.attach("n0")
     core.say("n0", core.save_report(save, SaveEvent.PUBLISHED, DURABLE))
     assert len(core.told("checkpoint")) == 1
-    assert "step 100 (round 0) is published: 4 ranks" in core.told("checkpoint")[0]
+    assert "step 100 (round 0) is committed: 4 ranks" in core.told("checkpoint")[0]
 
 
 def test_nothing_is_kept_for_each_rank_of_a_save_that_is_published_and_has_left_the_nodes() -> None:

@@ -75,7 +75,7 @@ def test_the_job_falls_back_to_an_older_complete_checkpoint():
     core = SavingHarness((1, 1))
     core.stock["n0"] = [core.found(20), shard(core, 30)]
     assert core.open().resumed == (20, "durable")
-    assert "goes back to step 20" in core.told("save_lost")[0]
+    assert "falling back to step 20" in core.told("save_lost")[0]
     assert_deletion_is_logged(core)
 
 

@@ -39,7 +39,8 @@ def test_ranks_that_went_past_two_saves_without_one_are_named_once_and_the_saves
         assert core.told("save_passed") == [], "rank 2 may still come"
     beat(core, 2, 201)
     assert core.told("save_passed") == [
-        "step 100 (round 0): ranks 1-3 passed it without saving; every rank calls save(); deleted"
+        "step 100 (round 0): ranks 1-3 went past this step without saving; "
+        "every rank must call save(); deleting the checkpoint"
     ]
     assert core.pruned("n0", DURABLE) == [100], "200 may still come"
     only_rank_0(core, 300)
@@ -92,7 +93,8 @@ def test_without_pings_the_time_of_a_save_is_over_after_save_timeout() -> None:
     core.wait()
     assert 6.9 < core.now - began < 7.5
     assert core.told("save_passed") == [
-        "step 100 (round 0): ranks 1, 3 did not save it in 7 s (save_timeout); every rank calls save(); deleted"
+        "step 100 (round 0): ranks 1, 3 did not save within 7 s (save_timeout); "
+        "every rank must call save(); deleting the checkpoint"
     ]
     assert core.pruned("n0", DURABLE) == [100]
     core.written(100, DURABLE, [1])
@@ -105,7 +107,9 @@ def test_at_the_end_it_is_said_and_counted_and_nothing_stays() -> None:
     core.written(100, DURABLE, [0])
     complete(core)
     leave(core)
-    assert core.told("save_passed")[0].startswith("step 100 (round 0): ranks 1-3 never saved it; every rank calls")
+    assert core.told("save_passed")[0].startswith(
+        "step 100 (round 0): ranks 1-3 exited without saving; every rank must call"
+    )
     assert core.pruned("n0", DURABLE) == [100]
     assert core.finished is not None
     assert (core.finished.saves, core.finished.level) == ("1 of 2 saves published", "warning")
@@ -134,8 +138,8 @@ def test_a_job_that_ends_before_it_was_noticed_names_who_never_saves(saves: int,
     core.stop_at_once()
     leave(core)
     assert core.finished is not None
-    assert [text.partition(", nor")[0] for text in core.told("save_passed")] == [
-        "step 100 (round 0): ranks 1-3 did not save it"
+    assert [text.partition(" or later")[0] for text in core.told("save_passed")] == [
+        "step 100 (round 0): ranks 1-3 did not save this step"
     ] * told
 
 

@@ -36,7 +36,10 @@ def test_two_equal_failures_lead_to_the_other_tier_and_then_to_an_older_step() -
     assert core.resumed == (100, "local")
     fail(core, 1)
     assert core.resumed == (100, "durable")
-    assert "step 100 (round 0), local tier, is set aside, not deleted: two equal failures" in core.told("struck")[0]
+    assert (
+        "step 100 (round 0), local tier, is quarantined, not deleted: two rounds that resumed from it failed"
+        in core.told("struck")[0]
+    )
     fail(core, 2)
     assert core.resumed == (50, "durable")
     assert core.pruned("n0", DURABLE) == []
@@ -181,7 +184,7 @@ def test_a_node_that_can_read_no_save_is_left_out_and_all_of_them_count_again() 
     assert core.resumed == (150, "durable")
     assert core.seats == ["n0/0", "n0/1", "n2/0", "n2/1"]
     assert core.told("suspect") == [
-        "host1 cannot read step 150 (round 0) and step 100 (round 0), and nobody else has found them bad: "
+        "host1 cannot read step 150 (round 0) and step 100 (round 0), and no other node has reported a problem: "
         "leaving out n1/0, n1/1"
     ]
     assert len(core.told("struck")) == 1
@@ -260,5 +263,5 @@ def test_where_nobody_can_take_over_the_job_ends_with_the_cause(who: str) -> Non
     unreadable(core, *slots)
     code, reason = core.ending
     assert code == ExitCode.CHECKPOINTS_SPENT
-    assert "in vain: steps 50, 100; none was deleted" in reason
+    assert "failed: steps 50, 100; none was deleted" in reason
     assert "last: rank 2 (n1/0): exception" in reason
