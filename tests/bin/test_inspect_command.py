@@ -94,7 +94,7 @@ def test_a_running_job_is_told_of_and_left_alone(running: Path) -> None:
     done = inspect(running)
     assert done.returncode == 0
     assert "its controller is alive: controller of job demo" in done.stdout
-    assert "as far as the journal goes" in done.stdout
+    assert "at the end of the journal" in done.stdout
     assert (running / "lock").read_bytes() == before
 
 
@@ -113,7 +113,7 @@ def test_damage_is_told_after_what_is_readable(run_dir: Path, tmp_path: Path) ->
     ("arguments", "why"),
     [
         (["no-such-place"], "does not exist"),
-        (["."], "holds no journal"),
+        (["."], "contains no journal"),
         ([__file__], "is not a perdure journal"),
     ],
 )

@@ -224,7 +224,7 @@ def test_a_run_directory_of_somebody_else(open_folder: Path) -> None:
 
 
 def test_a_run_directory_that_cannot_be_made(open_folder: Path) -> None:
-    assert_refused(as_nobody(open_folder, open_folder / "run"), "cannot make the run directory", "Permission denied")
+    assert_refused(as_nobody(open_folder, open_folder / "run"), "cannot create the run directory", "Permission denied")
 
 
 @pytest.mark.parametrize("below", ["", "/run", "/" + "x" * 300])
@@ -240,7 +240,7 @@ def test_a_run_directory_into_which_others_may_write(tmp_path: Path) -> None:
     run_dir.mkdir()
     run_dir.chmod(0o777)
     answer = run(tmp_path, f"--run-dir={run_dir}", "--agents=1", command="controller")
-    assert_refused(answer, "others may write", f"chmod go-w {run_dir}")
+    assert_refused(answer, "other users can write", f"chmod go-w {run_dir}")
 
 
 def test_what_the_own_controller_refuses_ends_the_agent(tmp_path: Path) -> None:
@@ -249,7 +249,7 @@ def test_what_the_own_controller_refuses_ends_the_agent(tmp_path: Path) -> None:
     run_dir.mkdir()
     run_dir.chmod(0o777)
     answer = run(tmp_path, f"--run-dir={run_dir}")
-    assert_refused(answer, "others may write")
+    assert_refused(answer, "other users can write")
 
 
 def test_what_the_controller_refuses_ends_the_agents_that_wait_for_it(tmp_path: Path) -> None:

@@ -325,7 +325,10 @@ def test_a_tier_that_yields_what_cannot_be_trained_from(
     job.say("go-0")
     if always:
         assert job.wait_end() == 95, job.reason()
-        assert "every checkpoint that can be reached is bad, or was resumed from in vain: steps 20, 25" in job.reason()
+        assert (
+            "every reachable checkpoint is damaged, or quarantined because resuming from it failed: steps 20, 25"
+            in job.reason()
+        )
     else:
         last = job.wait_round(5)
         assert_resumed(job, 5, DURABLE_EVERY, local=False)

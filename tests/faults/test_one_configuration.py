@@ -238,8 +238,8 @@ train()
 def test_what_only_rank_0_saves_is_told_and_leaves_nothing(launch: Callable[..., Job], tmp_path: Path) -> None:
     save = tmp_path / "save"
     job = launch(ONLY_RANK_0, nproc=2, save=str(save), heartbeat_interval=0.5)
-    said = job.wait_log("save_passed", "passed it without saving", 90)
-    assert "rank 1 passed it without saving; every rank calls save()" in said["text"]
+    said = job.wait_log("save_passed", "went past this step without saving", 90)
+    assert "rank 1 went past this step without saving; every rank must call save()" in said["text"]
     assert said["level"] == "warning"
     assert job.finish(60) == 0
     (ended,) = job.log("ended")
@@ -260,4 +260,4 @@ def test_a_folder_that_cannot_be_made_ends_the_job_before_any_rank_runs(
     several = launch("run()", nproc=1, nodes=("n0", "n1"), save=str(tmp_path / "file" / "x"))
     assert several.wait_end() == ExitCode.USAGE
     assert several.events("entered") == []
-    assert "Not a directory; name another folder, or leave it out" in several.log("ending")[0]["text"]
+    assert "Not a directory; choose another directory, or remove the setting" in several.log("ending")[0]["text"]

@@ -43,11 +43,11 @@ def test_rounds_go_through_a_relay_and_on_without_it(launch: Callable[..., Job])
     since = stamp(job)
     kill_controller(job)
     replace_controller(job)
-    wait_new(job, since, "relays", "2 agents are to go through n2")
+    wait_new(job, since, "relays", "2 agents through n2")
     wait_group(job, "n2", 2)
     lose_node(job, "n2")
     job.survivors(first, job.wait_round(2), dead={2})
-    job.wait_log("relays", "a relay is gone")
+    job.wait_log("relays", "lost a relay")
     assert job.finish() == 0
     job.assert_rounds(3)
 

@@ -342,5 +342,5 @@ def test_a_real_training_loses_rank_0(submit: Callable[..., SlurmJob]) -> None:
     safe = [line["step"] for line in job.log("checkpoint") if line["round"] == 0]
     assert resumed >= max(safe, default=0)
     published = [line["text"] for line in job.log("checkpoint")]
-    assert published[-1].startswith("step 40 (round 1) is published: 3 ranks")
+    assert published[-1].startswith("step 40 (round 1) is committed: 3 ranks")
     assert "final step=40" in output
