@@ -155,7 +155,7 @@ class Job:
             moved = (
                 (job.deaths and deaths.decide(job))
                 or (job.links and links.shorten_grace(job))
-                or ((job.round.awaited or _SAVES in job.timers) and passing.expire(job))
+                or ((job.round.checkpoints.awaited or _SAVES in job.timers) and passing.expire(job))
                 or (job.settings.replication and copies.make_up(job))
                 or ((job.stop.request or job.stop.planned) and stopping.agree(job))
             )

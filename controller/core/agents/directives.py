@@ -38,7 +38,7 @@ def answer(job: JobState) -> list[Direct]:
     seats_of = round.seats_of if shared.phase in (Phase.RUN, Phase.HOLD) else {}
     orders = (saves.publications, saves.durable_prunes, saves.certifications, saves.local_prunes, saves.replicas)
     depots_work = any(orders) or shared.phase is Phase.END
-    is_witnessed = job.phase is JobPhase.ABORTING and job.round.has_witness
+    is_witnessed = job.phase is JobPhase.ABORTING and job.round.faults.has_witness
     out: list[Direct] = []
     for name, agent in job.touched.items():
         if not agent.attached or job.roster.agents[name] is not agent:
@@ -46,7 +46,7 @@ def answer(job: JobState) -> list[Direct]:
         directive = shared
         if seats := seats_of.get(name):
             directive = _with_seats(directive, round, agent, seats)
-        if agent.singled_out or job.round.shown:
+        if agent.singled_out or job.round.hang.shown:
             directive = _with_slot_orders(directive, job.round, agent)
         if depots_work and (depot := _for_depot(job, agent, shared.depot)) != shared.depot:
             directive = msgspec.structs.replace(directive, depot=depot)
@@ -79,7 +79,7 @@ def _shared(job: JobState) -> Directive:
     if not round.seats:
         return common if phase is Phase.END else msgspec.structs.replace(common, phase=Phase.HOLD)
     cause = (
-        next((f.fault.message for f in round.findings.values()), job.stop.planned)
+        next((f.fault.message for f in round.faults.findings.values()), job.stop.planned)
         if phase is Phase.ABORT
         else job.reason
     )
@@ -99,11 +99,11 @@ def _shared(job: JobState) -> Directive:
         stop_step=job.stop.step,
         stop_repeats=job.stop.repeats,
         exits=phase is Phase.RELEASE and len(round.exited) == round.size,
-        locate=phase is Phase.RUN and round.to_locate is not None,
-        cancelled=round.cancelled if phase is Phase.RUN else (),
+        locate=phase is Phase.RUN and round.hang.to_locate is not None,
+        cancelled=round.checkpoints.cancelled if phase is Phase.RUN else (),
         watched_step=job.chaos.watched_step if phase is Phase.RUN else -1,
         limits=round.limits if phase is Phase.RUN else None,
-        doubted=round.doubted_steps if phase is Phase.RUN else (),
+        doubted=round.validation.doubted_steps if phase is Phase.RUN else (),
         chaos=round.chaos if phase is Phase.RUN else (),
         faults=job.fault_rate if phase is Phase.RUN and job.settings.save_interval == "auto" else NO_FAULTS,
         waiting=phase is Phase.RUN and round.activities.waiting,
@@ -130,7 +130,7 @@ def _with_slot_orders(directive: Directive, round: RoundState, agent: AgentRecor
         if r.condemned and r.state.stage is not Stage.GONE
     )
     generations = {r.slot: r.wanted for r in slots if r.wanted > r.state.generation}
-    show = tuple(slot for slot in round.shown if slot in agent.slots)
+    show = tuple(slot for slot in round.hang.shown if slot in agent.slots)
     drained = any(r.dismissed for r in slots) and agent.drained
     if not (kill or generations or show or drained):
         return directive

@@ -36,7 +36,7 @@ def reported(job: JobState, event: Reported) -> None:
     agent = job.roster.agents.get(event.agent)
     if agent is None or agent.lost:
         return
-    if job.phase in _RESTARTING and not job.round.to_locate:
+    if job.phase in _RESTARTING and not job.round.hang.to_locate:
         _take_quickly(job, agent, event.slots)
     else:
         take(job, agent, event.slots)
@@ -162,9 +162,9 @@ def _take_position(job: JobState, record: SlotRecord) -> None:
     if rank is None:
         return
     if state.position is not None and state.round == round.index:
-        round.positions[rank] = state.position.within(rank, round.size)
-    if round.to_locate and (state.position is not None or state.stage is not Stage.RUNNING):
-        round.to_locate.discard(rank)
+        round.hang.positions[rank] = state.position.within(rank, round.size)
+    if round.hang.to_locate and (state.position is not None or state.stage is not Stage.RUNNING):
+        round.hang.to_locate.discard(rank)
 
 
 def _take_activity(job: JobState, record: SlotRecord) -> None:
@@ -196,7 +196,7 @@ def _take_fault(job: JobState, record: SlotRecord, fault: Fault) -> None:
     elif fault.round == round.index and fault.kind not in HANGS and rank in round.to_return:
         # A plain program's hang is forgotten with its process. And if the rank had returned, the next controller might
         # hear first that all others have, and complete the round.
-        round.has_witness = True
+        round.faults.has_witness = True
     if fault.round == round.index:
         job.budget.recovery.note(fault, rank)
         _note(job, round, record, fault, answered=stage is Stage.GATE, level=_level_of(round, fault))
@@ -206,11 +206,11 @@ def _level_of(round: RoundState, fault: Fault) -> str:
     """Of ten thousand victims the first one is told; the round's line counts the others. Of ranks that hang one line
     tells the cause, when that is known (`policies/hangs.py`). A death is one error, told with its signal or code; that
     somebody is dying only says why a round ends already. Of a rejected result its verdict is told (`results.py`)."""
-    if (fault.kind in HANGS and not round.broken) or fault.error in (REJECTED, PEER_REJECTED):
+    if (fault.kind in HANGS and not round.faults.has_failure) or fault.error in (REJECTED, PEER_REJECTED):
         return "debug"
     if not fault.peer_error:
         return "warning" if is_bare_death(fault) else "error"
-    is_first = round.peer_errors <= {(fault.slot, fault.generation)}
+    is_first = round.faults.peer_errors <= {(fault.slot, fault.generation)}
     return "warning" if is_first else "debug"
 
 
@@ -232,7 +232,7 @@ def _take_exit(job: JobState, record: SlotRecord, exit: ExitRecord) -> None:
         return  # that is no fault
     if job.phase in ENDING:
         if by_itself and rank is not None:
-            job.round.add(fault, rank, job.now)
+            job.round.faults.add(fault, rank, job.now)
     elif rank is not None:
         _take_exit_of_rank(job, record, rank, fault, exit.killed_by)
     elif not exit.killed_by and not _was_known(job, record, fault):
@@ -262,9 +262,9 @@ def _fault_of_exit(state: SlotState, exit: ExitRecord) -> Fault:
 
 def _take_exit_of_rank(job: JobState, record: SlotRecord, rank: int, fault: Fault, killed_by: str) -> None:
     round = job.round
-    known = round.findings.get((fault.slot, fault.generation))
+    known = round.faults.findings.get((fault.slot, fault.generation))
     if killed_by:
-        round.late[rank] = killed_by
+        round.faults.killed[rank] = killed_by
         text = f"rank {rank} ({record.slot}) was killed: {killed_by}"
         job.tell("killed", text, rank=rank, slot=record.slot, level="warning")
         if known is not None:
@@ -278,7 +278,7 @@ def _take_exit_of_rank(job: JobState, record: SlotRecord, rank: int, fault: Faul
 def _was_known(job: JobState, record: SlotRecord, fault: Fault) -> bool:
     """Whether this process had failed in the round whose story is not told yet, though the next is planned."""
     closed = job.closed
-    if closed is None or (fault.slot, fault.generation) not in closed.findings:
+    if closed is None or (fault.slot, fault.generation) not in closed.faults.findings:
         return False
     rank = closed.rank_of.get(record)
     if rank is None or closed.generations[rank] != fault.generation:
@@ -298,7 +298,7 @@ def _note(
 ) -> None:
     """There is evidence of a fault in `round`; it is told if it is news."""
     rank = round.rank_of[record]
-    if not round.add(fault, rank, job.now, answered=answered) or job.phase in ENDING:
+    if not round.faults.add(fault, rank, job.now, answered=answered) or job.phase in ENDING:
         return
     job.tell(
         "fault",
@@ -345,7 +345,7 @@ def give_up(job: JobState, ranks: Iterable[int], why: str, *, kill: bool = True)
         fault = Fault(state.slot, state.generation, round.index, FaultKind.BARRIER_LATE, why, step=state.step)
         if kill:
             record.condemn(why)
-            round.late[rank] = why
+            round.faults.killed[rank] = why
             round.to_settle.discard(rank)
             job.touch(record.agent)
             _note_death(job, record, fault, by_itself=False)
@@ -366,7 +366,7 @@ def lose_agent(job: JobState, agent: AgentRecord, why: str) -> None:
     """An agent is given up, with all its ranks; if it ever comes back, its ranks come back as reserves."""
     job.roster.detach(agent)
     job.roster.set_lost(agent, lost=True)
-    job.round.lost_agents.append(agent)
+    job.round.faults.lost_agents.append(agent)
     job.links.pop(agent.name, None)
     siblings = job.roster.on_node(agent.node)
     # A node's agents go one after the other, within moments: the first already speaks for all of them.
@@ -390,7 +390,7 @@ def lose_slots(job: JobState, records: Iterable[SlotRecord], kind: FaultKind, wh
             continue
         round.to_settle.discard(rank)
         fault = Fault(state.slot, state.generation, round.index, kind, why, step=_last_step(job, record))
-        round.add(fault, rank, job.now)
+        round.faults.add(fault, rank, job.now)
 
 
 def _last_step(job: JobState, record: SlotRecord) -> int:
@@ -398,4 +398,4 @@ def _last_step(job: JobState, record: SlotRecord) -> int:
     if record.rank is None:
         return -1
     told = record.state.step if record.state.round == job.round.index else -1
-    return max(told, job.round.shard_steps.get(record.rank, -1))
+    return max(told, job.round.checkpoints.shard_steps.get(record.rank, -1))

@@ -78,7 +78,9 @@ def _look_who_is_back(job: JobState) -> None:
     if Timer.ATTACH in job.timers and not job.roster.away:
         del job.timers[Timer.ATTACH]
         # Where all went well without a controller, whatever comes from now on is measured.
-        job.round.untimed = job.round.untimed and (bool(job.round.findings) or job.round.times.entered is None)
+        job.round.times.untimed = job.round.times.untimed and (
+            bool(job.round.faults.findings) or job.round.times.entered is None
+        )
 
 
 def _refusal(job: JobState, hello: Hello) -> str:
@@ -107,7 +109,7 @@ def lost(job: JobState, event: LinkLost) -> None:
         _lose(job, agent, f"its process {agent.process.pid} is dead")
         return
     grace = job.settings.last_call_wait
-    if job.round.peer_errors:
+    if job.round.faults.peer_errors:
         grace = min(grace, LINK_GRACE_WITH_PEER_ERRORS_S)
     job.links[agent.name] = job.now + grace
     job.tell(
@@ -155,7 +157,10 @@ def shorten_grace(job: JobState) -> bool:
 
     Not while agents are still to find a new controller: that takes them a second.
     """
-    was_short, job.grace_is_short = job.grace_is_short, Timer.ATTACH not in job.timers and bool(job.round.peer_errors)
+    was_short, job.grace_is_short = (
+        job.grace_is_short,
+        Timer.ATTACH not in job.timers and bool(job.round.faults.peer_errors),
+    )
     if job.grace_is_short and not was_short:
         soon = job.now + LINK_GRACE_WITH_PEER_ERRORS_S
         job.links = {name: min(at, soon) for name, at in job.links.items()}
@@ -192,7 +197,7 @@ def _give_up(job: JobState, agent: AgentRecord, why: str) -> None:
     job.links.pop(agent.name, None)
     if Timer.ATTACH in job.timers:
         return
-    for other in job.round.lost_agents:
+    for other in job.round.faults.lost_agents:
         if job.roster.agents[other.name] is other:
             job.roster.set_lost(other, lost=False)  # it went moments before, for the same reason
     await_agents(job)

@@ -10,11 +10,11 @@ from ..state.verdicts import Case, CaseKey, Verdict, begin, follow
 def take(job: JobState, record: SlotRecord, checked: CheckedStep) -> None:
     """A state is told again with every change of its slot, but counts once."""
     round, rank = job.round, record.rank
-    if rank is None or checked.round != round.index or round.checked.get(rank) == checked:
+    if rank is None or checked.round != round.index or round.validation.checked.get(rank) == checked:
         return
-    round.checked[rank] = checked
+    round.validation.checked[rank] = checked
     rejected = {found.check: found for found in checked.rejected}
-    cases, doubted = job.verdicts.cases, round.doubted.get((checked.step, rank), ())
+    cases, doubted = job.verdicts.cases, round.validation.doubted.get((checked.step, rank), ())
     judged = [check for check in doubted if check in checked.checks or not checked.checks]
     for check in dict.fromkeys((*judged, *rejected)):
         key, found = CaseKey(job.completed, checked.step, check, rank, round.size), rejected.get(check)
@@ -25,7 +25,7 @@ def take(job: JobState, record: SlotRecord, checked: CheckedStep) -> None:
             case = begin(record.slot, checked.device, rejected[check])
         cases[key] = case
         if found is not None and found.ends_round:
-            round.unaccepted[key] = checked.device
+            round.validation.unaccepted[key] = checked.device
         if known is None or case.verdict is not known.verdict:
             _tell(job, record, key, case, checked.device, found)
             if case.verdict is Verdict.PERSISTENT:
@@ -50,9 +50,9 @@ def _tell(job: JobState, record: SlotRecord, key: CaseKey, case: Case, device: s
     """One line for each verdict. Where many ranks reject the same, people need only the first."""
     alike = key.step, key.check, case.verdict
     level = "error" if case.verdict is Verdict.PERSISTENT else "warning"
-    if alike in job.round.verdicts_told:
+    if alike in job.round.validation.logged:
         level = "debug"
-    job.round.verdicts_told.add(alike)
+    job.round.validation.logged.add(alike)
     job.tell(
         "result",
         f"{shortened(key.check, USER_TEXT_LIMIT)} of step {key.step} {_meaning(case, device, found)}",

@@ -36,7 +36,9 @@ def all_have_left(job: JobState) -> bool:
     job.closed = round
     if not _close(job, round):
         has_steps = job.budget.furthest_step >= 0
-        if text := job.budget.recovery.close(round.index, round.judge().cause, job.settings, has_steps=has_steps):
+        if text := job.budget.recovery.close(
+            round.index, round.faults.attribute().cause, job.settings, has_steps=has_steps
+        ):
             job.tell("restart_mode", text, level="warning")
         planning.await_ranks(job)
         job.move(JobPhase.PLANNING)
@@ -52,27 +54,29 @@ def _needs_cause(job: JobState, round: RoundState) -> bool:
     if not any(record in round.rank_of for standing in LEAVING for record in census.of[standing]):
         return False
     limit = settings.max_rank_faults
-    last = limit is not None and job.budget.rank_faults + len(round.findings) > limit
+    last = limit is not None and job.budget.rank_faults + len(round.faults.findings) > limit
     last = last or settings.num_in_job_restarts == 0
     least = round.size if settings.respawn else max(settings.min_world_size, settings.world_size_multiple_of)
     if last or census.ready < least:
         return True
-    policy = any(f.fault.kind is FaultKind.EXIT and f.fault.code in POLICY_CODES for f in round.findings.values())
+    policy = any(
+        f.fault.kind is FaultKind.EXIT and f.fault.code in POLICY_CODES for f in round.faults.findings.values()
+    )
     return policy or len(job.roster.candidates(job.completed, settings.granularity)) < least
 
 
 def _close(job: JobState, round: RoundState) -> bool:
     """Judge a round whose ranks have all left. True if the job ends because of it."""
     certified.go_back(job)
-    verdict = round.judge()
+    verdict = round.faults.attribute()
     cause = verdict.cause.fault
     culprits = 1 + len(verdict.companions)
     agent = str(round.seats[verdict.cause.rank].agent.name) if verdict.cause.rank in round.seats else ""
-    worked_s = max(round.ran_s - cause.stale_s, 0.0)
+    worked_s = max(round.times.ran_s - cause.stale_s, 0.0)
     job.retries.failed(cause, worked_s)
     learned_limits.doubt(job, cause)
     spent = job.budget.spend(verdict.cause, culprits, job.settings, agent=agent, worked_s=worked_s)
-    round.counted = culprits
+    round.faults.charged = culprits
     if cannot_restore(cause):
         why = f"{_told(verdict)}; not retried, and no checkpoint was changed:\n{cause.detail}"
         return job.end(ExitCode.STATE_MISMATCH, why)
@@ -81,7 +85,7 @@ def _close(job: JobState, round: RoundState) -> bool:
         return job.end(code, wording.hopeless(cause, verdict.cause.rank))
     if spent:
         return job.end(ExitCode.BUDGET_SPENT, f"{spent}; last: {_told(verdict)}")
-    if round.unaccepted:
+    if round.validation.unaccepted:
         return _cannot_accept(job, round, cause)
     if job.settings.num_in_job_restarts == 0:
         why = f"{_told(verdict)}; no restart is allowed (num_in_job_restarts=0)"

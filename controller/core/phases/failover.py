@@ -32,10 +32,10 @@ def opened(job: JobState, event: Opened) -> None:
         ending.finish(job)  # its predecessor may have died before it was said
     for agent in job.roster.agents.values():
         job.roster.detach(agent)
-    job.round.untimed = True  # unless the agents know of no fault: see `links`
-    if job.phase in IN_THE_FUNCTION and job.round.runs_since is not None:
+    job.round.times.untimed = True  # unless the agents know of no fault: see `links`
+    if job.phase in IN_THE_FUNCTION and job.round.times.runs_since is not None:
         fault_rate.note_takeover(job)
-        job.round.runs_since = job.now  # on another clock
+        job.round.times.runs_since = job.now  # on another clock
     job.sent.clear()  # nobody is known to have been told anything
     job.touch_all()
     _begin_anew(job)
@@ -53,8 +53,8 @@ def _begin_anew(job: JobState) -> None:
     """The clock may be another machine's: every running deadline starts anew."""
     settings = job.settings
     job.stop.reasons.clear()
-    job.round.heard_at.clear()
-    job.round.printed_at = job.now
+    job.round.hang.heartbeat_at.clear()
+    job.round.hang.printed_at = job.now
     # Agents that have ended their ranks do not come back.
     if job.phase not in ENDING and job.roster.away:
         links.await_agents(job)
@@ -70,7 +70,7 @@ def _begin_anew(job: JobState) -> None:
         job.arm(*per_phase[job.phase])
     if job.phase is JobPhase.COMPLETING:
         running.await_the_others(job)
-    if job.round.to_locate and job.phase in IN_THE_FUNCTION:
+    if job.round.hang.to_locate and job.phase in IN_THE_FUNCTION:
         job.arm(Timer.LOCATE, hangs.LOCATE_S)
     if job.phase is JobPhase.PLANNING:
         planning.await_ranks(job)
@@ -78,5 +78,5 @@ def _begin_anew(job: JobState) -> None:
         stopping.go_on(job)
     if job.saves.put_off:
         copies.pause(job)
-    for record in job.round.awaited.values():
+    for record in job.round.checkpoints.awaited.values():
         record.reported_at = job.now

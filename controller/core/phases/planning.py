@@ -12,7 +12,8 @@ from ..state.job_state import JobState, StopState
 from ..state.phase import JobPhase, Timer
 from ..state.resume_plan import ResumePlan
 from ..state.roster import ALIVE, SlotRecord, Standing, is_to_come
-from ..state.round import RoundState, Times
+from ..state.round import RoundState
+from ..state.round_records import RoundValidation, Times
 
 
 def begin_the_next_round(job: JobState) -> bool:
@@ -22,19 +23,21 @@ def begin_the_next_round(job: JobState) -> bool:
     target = job.settings.active_world_size or roster.size
     may_wait = Timer.RESPAWN in job.timers and not job.is_due(Timer.RESPAWN)
     # Before revision 1 a round waited for a commit only after a controller restart.
-    is_old_wait = not job.revision and may_wait and job.round.untimed and orders.is_publishing(job)
+    is_old_wait = not job.revision and may_wait and job.round.times.untimed and orders.is_publishing(job)
     if Timer.ATTACH in job.timers or resume_wait.continues(job) or is_old_wait:
         return False
     # Thousands of reports may come while the job waits: candidates are sought only when that may change something.
     wanted = min(target, roster.not_lost()) if may_wait else 0
-    is_manned = job.closed is None or job.closed.times.manned is not None
-    if (is_held_back and is_manned) or (roster.census.ready < wanted and roster.has_any(is_to_come, function, respawn)):
+    is_staffed = job.closed is None or job.closed.times.staffed is not None
+    if (is_held_back and is_staffed) or (
+        roster.census.ready < wanted and roster.has_any(is_to_come, function, respawn)
+    ):
         return False
     ready = roster.candidates(function, job.settings.granularity)
     if len(ready) < wanted and roster.has_any(is_to_come, function, respawn):
         return False
-    if job.closed is not None and not is_manned:
-        job.closed.times.manned = job.now
+    if job.closed is not None and not is_staffed:
+        job.closed.times.staffed = job.now
     if is_held_back:
         return False
     index = job.round.index + 1
@@ -105,9 +108,9 @@ def _tell_what_was_left(job: JobState, plan: ResumePlan | None, index: int) -> N
 def _refusal(job: JobState, index: int) -> str:
     """Why round `index` must not run; empty if it may."""
     round, limit = job.closed, job.settings.max_iterations
-    if round is not None and round.verdict is None:  # ranks that failed since it was judged are on the same budget
-        culprits = 1 + len(round.judge().companions)
-        late, round.counted = max(culprits - round.counted, 0), max(culprits, round.counted)
+    if round is not None and round.faults.blame is None:  # ranks that failed since it was judged are on the same budget
+        culprits = 1 + len(round.faults.attribute().companions)
+        late, round.faults.charged = max(culprits - round.faults.charged, 0), max(culprits, round.faults.charged)
         if late and (refusal := job.budget.spend_more(late, job.settings)):
             return refusal
     if limit is not None and index >= limit:
@@ -117,7 +120,7 @@ def _refusal(job: JobState, index: int) -> str:
 
 def await_ranks(job: JobState) -> None:
     """Processes have time to come. Rounds that get nowhere do not follow each other at once; see `budget.py`."""
-    seconds = job.budget.backoff_s(job.settings, job.closed.ran_s) if job.closed is not None else 0.0
+    seconds = job.budget.backoff_s(job.settings, job.closed.times.ran_s) if job.closed is not None else 0.0
     job.arm(Timer.RESPAWN, job.settings.barrier_timeout)
     if seconds > 0.0:
         # Agents may come back meanwhile: it need not begin after that.
@@ -128,7 +131,7 @@ def _open_round(job: JobState, index: int, seats: dict[int, SlotRecord], plan: R
     if index == 0:  # a clock that was set back must not make this job look older than those whose saves are there
         job.epoch = max(job.epoch, *(record.save.epoch + 1 for record in job.saves.records.values()), 0)
     moved, generations = _give_ranks(job.round, seats)
-    replicas = job.round.replicas or job.round.former_replicas
+    replicas = job.round.validation.replicas or job.round.validation.former_replicas
     is_alike = len(replicas) == len(seats) and index > job.budget.first_round
     before, idle_since = job.round.limits, job.round.times.quiesced
     if job.settings.save_interval == "auto":
@@ -137,14 +140,12 @@ def _open_round(job: JobState, index: int, seats: dict[int, SlotRecord], plan: R
         index=index,
         seats=seats,
         generations=generations,
-        times=Times(planned=job.now),
+        times=Times(planned=job.now, idle_since=idle_since),
         master_port=seats[0].state.port,
         resumes_from=plan,
         follows=job.stop.planned,
-        doubted=job.verdicts.doubted(job.completed, len(seats)),
+        validation=RoundValidation(job.verdicts.doubted(job.completed, len(seats)), replicas if is_alike else ()),
         chaos=job.chaos.of_steps(),
-        idle_since=idle_since,
-        former_replicas=replicas if is_alike else (),
         before=job.round,
         moved=moved,
     )
@@ -180,7 +181,7 @@ def _lastly(job: JobState) -> str:
     """How the round before ended, to be put behind why there is none after it."""
     if job.closed is None:
         return ""
-    cause = job.closed.judge().cause
+    cause = job.closed.faults.attribute().cause
     return f"; last: {wording.describe(cause.fault, cause.rank)}"
 
 

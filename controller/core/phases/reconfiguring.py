@@ -47,7 +47,7 @@ def ask(
     if job.phase is JobPhase.FORMING:
         return ""
     if not stop.planned:
-        stop.saved_before = job.round.saved_step
+        stop.saved_before = job.round.checkpoints.saved_step
     stop.planned = f"{stop.planned}, {why}" if stop.planned else why
     if job.phase in IN_THE_FUNCTION:
         stopping.go_on(job)
@@ -115,7 +115,12 @@ def a_save_will_do(job: JobState) -> bool:
     """No rank asks whether to leave, and there is a save since the round was planned: no more than what came after it
     is lost."""
     stop = job.stop
-    if not stop.planned or stop.request is not None or stop.step != 0 or job.round.saved_step <= stop.saved_before:
+    if (
+        not stop.planned
+        or stop.request is not None
+        or stop.step != 0
+        or job.round.checkpoints.saved_step <= stop.saved_before
+    ):
         return False
     is_copying = job.saves.copying or copies.may_follow(job)
     if is_copying and job.depots.drained() and not copies.one_is_through(job, stop.saved_before):

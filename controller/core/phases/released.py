@@ -25,7 +25,7 @@ def all_have_exited(job: JobState) -> bool:
     if cut_off:
         text = f"completed, but lost before their scripts had ended: {wording.listing(cut_off)}"
         return job.end(ExitCode.WORLD_TOO_SMALL, text, retry=True)
-    every, step = job.settings.exit_interval, job.round.saved_step
+    every, step = job.settings.exit_interval, job.round.checkpoints.saved_step
     is_cut_short = every is not None and step > 0 and step % every == 0
     return job.end(
         ExitCode.COMPLETED, f"completed after step {step} (exit_interval={every})" if is_cut_short else "completed"

@@ -18,23 +18,23 @@ from . import reconfiguring, straggler_actions
 def a_fault_ends_the_round(job: JobState) -> bool:
     """Every rank is brought to the gate. A job that is asked to stop ends with the round."""
     round = job.round
-    if not round.findings:
+    if not round.faults.findings:
         return False
     if job.stop.request is not None:
         return stopping.after_a_fault(job)
     round.times.fault = job.now if round.times.fault is None else round.times.fault
-    if not round.broken:
+    if not round.faults.has_failure:
         if hangs.are_being_located(job):
             return False
         hangs.tell(job)
-    round.ran_s = 0.0 if round.runs_since is None else job.now - round.runs_since
+    round.times.ran_s = 0.0 if round.times.runs_since is None else job.now - round.times.runs_since
     round.to_settle = {
         rank for rank, record in round.seats.items() if record.rank == rank and record.left_round < round.index
     }
     for timer in (Timer.LOCATE, Timer.ENTRY, Timer.COMPLETION, Timer.GRACE):
         job.timers.pop(timer, None)
     job.arm(Timer.BARRIER, job.settings.barrier_timeout)
-    if round.stragglers:
+    if round.stragglers.found:
         straggler_actions.leave_out(job)
         stragglers.conclude(job)
     job.move(JobPhase.ABORTING)
@@ -44,7 +44,7 @@ def a_fault_ends_the_round(job: JobState) -> bool:
 def all_have_entered(job: JobState) -> bool:
     round = job.round
     if not round.to_enter and round.times.entered is None:
-        round.times.entered = round.runs_since = job.now
+        round.times.entered = round.times.runs_since = job.now
         job.timers.pop(Timer.ENTRY, None)
         round_summary.tell_running(job)
     return False

@@ -24,13 +24,13 @@ from . import reconfiguring
 
 def a_straggler_leaves(job: JobState) -> bool:
     """The rule of a round that runs."""
-    if not job.round.stragglers_are_news:
+    if not job.round.stragglers.undecided:
         return False
-    job.round.stragglers_are_news = False
+    job.round.stragglers.undecided = False
     swaps = job.settings.on_straggler == "swap"
     if job.settings.on_straggler == "log" or job.stop.holds or (swaps and not job.keeps_saves):
         return False
-    for straggler in _to_leave(job, least_s=job.round.start_s if swaps else 0.0):
+    for straggler in _to_leave(job, least_s=job.round.stragglers.start_s if swaps else 0.0):
         record = job.round.seats[straggler.rank]
         why = f"rank {straggler.rank} ({record.slot}) is a straggler and cost {lasting(straggler.lost_s)}"
         if job.settings.on_straggler == "stop":
@@ -52,8 +52,13 @@ def leave_out(job: JobState) -> None:
 
 def _to_leave(job: JobState, least_s: float = 0.0) -> Iterator[Straggler]:
     """Those that are to lose their seat and can, the most expensive one first. least_s: that they have cost"""
-    for each in sorted(job.round.stragglers.values(), key=lambda each: -each.lost_s):
-        if each.lost_s > least_s and is_grave(job, each) and each.rank not in job.round.staying and _may(job, each):
+    for each in sorted(job.round.stragglers.found.values(), key=lambda each: -each.lost_s):
+        if (
+            each.lost_s > least_s
+            and is_grave(job, each)
+            and each.rank not in job.round.stragglers.staying
+            and _may(job, each)
+        ):
             yield each
 
 
@@ -69,7 +74,7 @@ def _may(job: JobState, straggler: Straggler) -> bool:
         why = "there is no reserve for its seat"
     else:
         return True
-    job.round.staying.add(rank)
+    job.round.stragglers.staying.add(rank)
     job.tell("straggler", f"stays: {why}", rank=rank, slot=record.slot, level="warning")
     return False
 
@@ -85,7 +90,7 @@ def _has_reserves(job: JobState, record: SlotRecord) -> bool:
 def _swap(job: JobState, straggler: Straggler, record: SlotRecord, why: str) -> bool:
     refusal = reconfiguring.ask(job, f"{why} (on_straggler=swap)", [record])
     if refusal:
-        job.round.staying.add(straggler.rank)
+        job.round.stragglers.staying.add(straggler.rank)
         job.tell("straggler", f"stays: {refusal}", rank=straggler.rank, slot=record.slot, level="warning")
         return False
     job.swapped[straggler.rank] = record.slot

@@ -155,7 +155,7 @@ def _is_got_over(job: JobState, last: Struck) -> bool:
     if job.chaos.ran_s >= last.until_s:
         return True
     if last.fault.kind in OF_STEPS:  # the verdict is known
-        return job.round.furthest_beat > last.fault.step
+        return job.round.checkpoints.furthest_beat > last.fault.step
     return job.round.index > last.round
 
 
@@ -164,7 +164,7 @@ def _is_due(job: JobState, fault: PlannedFault) -> bool:
         return False
     if fault.step < 0:
         return job.chaos.ran_s >= fault.after_s
-    return job.round.furthest_beat >= fault.step
+    return job.round.checkpoints.furthest_beat >= fault.step
 
 
 def _watch(job: JobState, *, runs: bool) -> None:
@@ -239,7 +239,7 @@ def _tell(
         number=fault.number,
         kind=fault.kind.value,
         node=record.agent.node if record is not None else "",
-        step=fault.step if of_step else job.round.furthest_beat,
+        step=fault.step if of_step else job.round.checkpoints.furthest_beat,
         missed=missed,
         verdict=fault.verdict.value if of_step else "",
     )

@@ -23,11 +23,11 @@ LOCATE_S = 3.0
 def are_being_located(job: JobState) -> bool:
     """Whether the abort of a round that hangs has to wait for the positions of its ranks."""
     round = job.round
-    if round.to_locate is None:
-        round.to_locate = {rank for rank, record in round.seats.items() if _can_tell(job, rank, record)}
+    if round.hang.to_locate is None:
+        round.hang.to_locate = {rank for rank, record in round.seats.items() if _can_tell(job, rank, record)}
         job.arm(Timer.LOCATE, LOCATE_S)
         job.touch_all()
-    return bool(round.to_locate)
+    return bool(round.hang.to_locate)
 
 
 def _can_tell(job: JobState, rank: int, record: SlotRecord) -> bool:
@@ -37,35 +37,35 @@ def _can_tell(job: JobState, rank: int, record: SlotRecord) -> bool:
 
 def some_do_not_tell(job: JobState) -> bool:
     """What is known by now has to do."""
-    if not job.round.to_locate:
+    if not job.round.hang.to_locate:
         return False
-    job.round.to_locate.clear()
+    job.round.hang.to_locate.clear()
     return True
 
 
 def tell(job: JobState) -> None:
     """Say who holds up the round and where it stands, and note that for the judgement of the round."""
     round = job.round
-    found = explain(round.positions, {finding.rank for finding in round.findings.values()})
-    timed_out = round.judge().cause
+    found = explain(round.hang.positions, {finding.rank for finding in round.faults.findings.values()})
+    timed_out = round.faults.attribute().cause
     timeout = _expired_timeout(timed_out) if found is not None else ""
     if found is not None and found.culprits:
         text = f"{found.text}, and {wording.ranks(found.waiting)} waited{timeout}"
         for rank in found.culprits:
             _accuse(job, rank, text, timed_out.fault.stale_s)
-    cause = round.judge().cause
+    cause = round.faults.attribute().cause
     if found is None:
-        alike = sorted(each.rank for each in round.findings.values() if _is_like(each, cause))
+        alike = sorted(each.rank for each in round.faults.findings.values() if _is_like(each, cause))
         verb = "hangs" if len(alike) == 1 else "hang"
         found = Explanation(tuple(alike), (), f"{verb}: {wording.plain(cause.fault.message)}")
     first = cause.rank if cause.rank in found.culprits or not found.culprits else found.culprits[0]
     position = _position_of(job, first)
-    round.hang = _sentence(job, found, first, position) + timeout
-    round.shown = tuple(round.seats[rank].slot for rank in dict.fromkeys((first, *found.waiting[:1])))
+    round.hang.diagnosis = _sentence(job, found, first, position) + timeout
+    round.hang.shown = tuple(round.seats[rank].slot for rank in dict.fromkeys((first, *found.waiting[:1])))
     record = round.seats[first] if found.culprits else None
     job.tell(
         "hang",
-        round.hang,
+        round.hang.diagnosis,
         level="error",
         rank=first if record else None,
         slot=record and record.slot,
@@ -91,7 +91,7 @@ def _is_like(one: Finding, other: Finding) -> bool:
 def _position_of(job: JobState, rank: int) -> Position:
     if job.round.seats[rank].state.stage is Stage.RETURNED:
         return Position(trouble="has returned from the function")
-    return job.round.positions.get(rank, Position())
+    return job.round.hang.positions.get(rank, Position())
 
 
 def _accuse(job: JobState, rank: int, text: str, stale_s: float) -> None:
@@ -100,15 +100,15 @@ def _accuse(job: JobState, rank: int, text: str, stale_s: float) -> None:
     stale_s: how long the other ranks have waited. The restart budget must not count that time as work.
     """
     round, record = job.round, job.round.seats[rank]
-    state, place = record.state, round.positions.get(rank, Position()).place
+    state, place = record.state, round.hang.positions.get(rank, Position()).place
     slot, generation = record.slot, round.generations[rank]
-    if (slot, generation) not in round.findings:
+    if (slot, generation) not in round.faults.findings:
         fault = Fault(
             slot, generation, round.index, FaultKind.SOFT_HANG, text, place=place, step=state.step, stale_s=stale_s
         )
-        round.add(fault, rank, job.now)
-    round.findings[slot, generation].accused = True
-    round.verdict = None
+        round.faults.add(fault, rank, job.now)
+    round.faults.findings[slot, generation].accused = True
+    round.faults.blame = None
 
 
 def _sentence(job: JobState, found: Explanation, first: int, position: Position) -> str:

@@ -21,22 +21,27 @@ def wants_beats(job: JobState) -> bool:
 def beaten(job: JobState, event: Beaten) -> None:
     round = job.round
     if wants_beats(job) and event.agent in round.seats_of:
-        round.heard_at[event.agent] = job.now
-        round.heard_at.move_to_end(event.agent)
-        round.printed_at = max(round.printed_at, job.now - event.quiet_s)
+        round.hang.heartbeat_at[event.agent] = job.now
+        round.hang.heartbeat_at.move_to_end(event.agent)
+        round.hang.printed_at = max(round.hang.printed_at, job.now - event.quiet_s)
     passing.beaten(job, event)
 
 
 def nobody_prints(job: JobState) -> bool:
     """`output_timeout` has passed since any rank has printed something."""
     round, limit = job.round, job.settings.output_timeout
-    if limit == OFF or round.findings or not round.is_plain or len(round.heard_at) < len(round.seats_of):
+    if (
+        limit == OFF
+        or round.faults.findings
+        or not round.is_plain
+        or len(round.hang.heartbeat_at) < len(round.seats_of)
+    ):
         return False
     # Since the oldest of these heartbeats a rank may have printed what nobody has told yet.
-    silent_s = next(iter(round.heard_at.values())) - round.printed_at
+    silent_s = next(iter(round.hang.heartbeat_at.values())) - round.hang.printed_at
     if silent_s < limit:
         return False
     text = f"no rank has printed anything for {silent_s:.0f} s (output_timeout={limit:g})"
     state = round.seats[0].state
     fault = Fault(state.slot, state.generation, round.index, FaultKind.SOFT_HANG, text, stale_s=silent_s)
-    return round.add(fault, 0, job.now)
+    return round.faults.add(fault, 0, job.now)

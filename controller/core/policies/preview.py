@@ -21,7 +21,8 @@ from ..saves import orders
 from ..state.job_state import JobState
 from ..state.phase import Timer
 from ..state.roster import Standing
-from ..state.round import RoundState, Times
+from ..state.round import RoundState
+from ..state.round_records import Times
 from .placement import CannotPlace, place, world_size
 
 

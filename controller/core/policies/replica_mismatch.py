@@ -29,13 +29,13 @@ BLAMED = (Verdict.TRANSIENT, Verdict.PERSISTENT)
 def compared(job: JobState, event: ReplicasCompared) -> None:
     """All ranks have told a hash of their parameters."""
     round = job.round
-    if event.round != round.index or job.phase not in IN_THE_FUNCTION or round.dispute is not None:
+    if event.round != round.index or job.phase not in IN_THE_FUNCTION or round.validation.dispute is not None:
         return
-    round.replicas = event.replicas or round.replicas
+    round.validation.replicas = event.replicas or round.validation.replicas
     if event.dispute is None:
-        round.agreed_step = event.step
+        round.validation.agreed_step = event.step
         certified.certify(job)
-    elif not round.replicas:
+    elif not round.validation.replicas:
         _tell_parted(job, event.step, event.dispute)
     else:
         _settle(job, round, event.step, event.dispute)
@@ -67,7 +67,7 @@ def _settle(job: JobState, round: RoundState, step: int, dispute: Dispute) -> No
         job.replicas_drift = True
         results.acquit(job)
         return
-    round.dispute = dispute
+    round.validation.dispute = dispute
     certified.go_back(job)
     text = "holds other parameters than its replicas"
     if not dispute.peers:
@@ -75,7 +75,7 @@ def _settle(job: JobState, round: RoundState, step: int, dispute: Dispute) -> No
     for rank in dispute.ranks if dispute.peers else (first,):
         slot = round.seats[rank].slot
         fault = Fault(slot, round.generations[rank], round.index, FaultKind.WRONG_PARAMETERS, text, step=step)
-        round.add(fault, rank, job.now)
+        round.faults.add(fault, rank, job.now)
 
 
 def _judge(job: JobState, before: Case | None, device: str, dispute: Dispute, *, has_reserve: bool) -> Verdict:
@@ -100,7 +100,9 @@ def _tell(job: JobState, step: int, dispute: Dispute, record: SlotRecord, device
         Verdict.INCONCLUSIVE: "and nobody knows which are right",
         Verdict.CORRECT: "as before: the program has it so, and they are not compared any more",
     }[verdict]
-    back = f"; the job goes back behind step {job.round.agreed_step}" if verdict is not Verdict.CORRECT else ""
+    back = (
+        f"; the job goes back behind step {job.round.validation.agreed_step}" if verdict is not Verdict.CORRECT else ""
+    )
     job.tell(
         "replicas",
         f"{who} {what} {where}, {why}{back}",

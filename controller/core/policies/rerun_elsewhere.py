@@ -39,14 +39,14 @@ CHECKPOINTS_TRIED = 2
 
 def seek(job: JobState, round: RoundState, cause: Fault) -> bool:
     """Decide on the results that `round` could not accept. True if the job ends."""
-    keys = _narrowest(list(round.unaccepted))
+    keys = _narrowest(list(round.validation.unaccepted))
     known = job.verdicts.cases
-    for key in round.unaccepted.keys() - keys:
+    for key in round.validation.unaccepted.keys() - keys:
         if known[key].is_open:
             del known[key]  # it follows from the others
     cases = [known[key] for key in keys]
     may_go_on = job.settings.num_in_job_restarts != 0
-    is_broken = all(case.is_known_of(round.unaccepted[key]) for key, case in zip(keys, cases, strict=True))
+    is_broken = all(case.is_known_of(round.validation.unaccepted[key]) for key, case in zip(keys, cases, strict=True))
     settled = next((key for key, case in zip(keys, cases, strict=True) if not case.is_open), None)
     if settled is not None and not is_broken:
         if may_go_on and _try_another_checkpoint(job, round, [settled], cause):

@@ -25,7 +25,7 @@ def tell_running(job: JobState) -> None:
 
 def _planned(round: RoundState) -> str:
     """Why a round has come though nothing had failed, and what it cost; empty if something had."""
-    idle_ms = None if round.untimed else wording.milliseconds(round.idle_since, round.times.entered)
+    idle_ms = None if round.times.untimed else wording.milliseconds(round.times.idle_since, round.times.entered)
     cost = "" if idle_ms is None else f", {idle_ms} ms without work"
     return f"{round.follows}{cost}" if round.follows else ""
 
@@ -34,7 +34,7 @@ def _tell_recovered(job: JobState, old: RoundState, new: RoundState, reserves: i
     """Always in this order: the times, the world, from what, who sits where now, the budgets; then who failed and
     who suffered, which lines before this one have told at length.
     """
-    verdict = old.judge()
+    verdict = old.faults.attribute()
     cause = verdict.cause
     phases = phase_times(old, new)
     said = (timing(phases), world(old, new, reserves), _resumes(job, new), wording.moves(old, new))
@@ -79,8 +79,8 @@ def blamed(round: RoundState, verdict: Blame) -> list[str]:
         said.append(f"also failed: {wording.ranks(f.rank for f in verdict.companions)}")
     if verdict.victims:
         said.append(f"victims: {wording.ranks(f.rank for f in verdict.victims)}")
-    if round.late:
-        said.append(f"killed: {wording.given_up(round.late)}")
+    if round.faults.killed:
+        said.append(f"killed: {wording.given_up(round.faults.killed)}")
     return said
 
 
@@ -91,9 +91,9 @@ def world(old: RoundState, new: RoundState, reserves: int) -> str:
 
 def phase_times(old: RoundState, new: RoundState) -> dict[str, float | None]:
     """Milliseconds from the first evidence of a fault until all ranks run again; empty if a controller died then."""
-    if old.untimed or new.untimed:
+    if old.times.untimed or new.times.untimed:
         return {}
-    manned = old.times.quiesced if old.times.manned is None else old.times.manned
+    manned = old.times.quiesced if old.times.staffed is None else old.times.staffed
     waited = old.times.resume_wait
     return {
         "abort_ms": wording.milliseconds(old.times.fault, old.times.quiesced),

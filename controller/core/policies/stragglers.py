@@ -17,19 +17,19 @@ def sought(job: JobState, event: StragglersSought) -> None:
     """All stragglers of a moment."""
     if event.round != job.round.index or job.phase is not JobPhase.RUNNING:
         return
-    known, found = job.round.stragglers, {each.rank: each for each in event.found}
+    known, found = job.round.stragglers.found, {each.rank: each for each in event.found}
     _tell(job, [each for each in event.found if each.rank not in known], _begins)
     _tell(job, [each for rank, each in known.items() if rank not in found], _is_over)
-    job.round.stragglers, job.round.start_s = found, event.start_s
-    job.round.stragglers_are_news = bool(found)
+    job.round.stragglers.found, job.round.stragglers.start_s = found, event.start_s
+    job.round.stragglers.undecided = bool(found)
     if event.scores is not None:
         _tell_scores(job, event.scores)
 
 
 def conclude(job: JobState) -> None:
     """The round is over, and who was slow in it may get another process."""
-    _tell(job, list(job.round.stragglers.values()), _is_cut_short)
-    job.round.stragglers = {}
+    _tell(job, list(job.round.stragglers.found.values()), _is_cut_short)
+    job.round.stragglers.found = {}
 
 
 def _tell(job: JobState, stragglers: Iterable[Straggler], say: Callable[[Straggler], str]) -> None:

@@ -62,7 +62,7 @@ class ReplicaComparison:
             return None
         if round.index != self._round:
             self._reset(round.index)
-        if round.dispute is not None or job.replicas_drift:
+        if round.validation.dispute is not None or job.replicas_drift:
             return None
         if isinstance(message, HashedParameters):
             return self._record_answer(record.rank, message)
@@ -78,7 +78,7 @@ class ReplicaComparison:
     def _compare(self, job: JobState, step: int, hashes: Hashes) -> ReplicasCompared | None:
         if self._request is not None:  # a rank did not answer the request of the previous comparison
             return self._conclude(self._request)
-        replicas = job.round.replicas
+        replicas = job.round.validation.replicas
         if not replicas:
             return self._find_replicas(job, step, hashes)
         dispute = _find_mismatch(_groups(dict(enumerate(replicas))), hashes)
@@ -96,7 +96,9 @@ class ReplicaComparison:
             self._first = hashes
             is_restored = plan is not None and step <= plan.resume.step + 1
             diverged = (
-                _find_mismatch(_groups(dict(enumerate(job.round.former_replicas))), hashes) if is_restored else None
+                _find_mismatch(_groups(dict(enumerate(job.round.validation.former_replicas))), hashes)
+                if is_restored
+                else None
             )
             return ReplicasCompared(self._round, step, dispute=diverged) if diverged is not None else None
         changed = {

@@ -1,170 +1,78 @@
-"""One round: one life of the training function on one set of ranks.
+"""The state of one round: one run of the training function on one set of ranks.
 
-Everything that belongs to a round hangs off its `RoundState`, which is dropped whole when the next one begins, so that
-nothing can leak across.
+Everything that belongs to a round is kept in its `RoundState`. The next round replaces the whole object, so no state
+leaks from one round to the next.
 """
 
-from collections import OrderedDict
 from collections.abc import Sequence
 from dataclasses import InitVar, dataclass, field
 
-from ....protocol.checkpoints import SaveId
 from ....protocol.config.section_limits import LearnedLimits
 from ....protocol.control.chaos import PlannedFault
-from ....protocol.faults import Fault
-from ....protocol.messages.controller_agent import RankBeat, Seat
-from ....protocol.names import NO_ROUND, AgentName, Slot
-from ....protocol.reports.checked_step import CheckedStep
-from ....protocol.reports.position import Position
-from .blame import HANGS, Blame, Finding, is_bare_death, judge
+from ....protocol.messages.controller_agent import Seat
+from ....protocol.names import NO_ROUND, AgentName
 from .long_work import Activities
-from .replicas import Dispute
 from .resume_plan import ResumePlan
-from .roster import AgentRecord, SlotRecord
-from .saves import SaveRecord
-from .stragglers import Straggler
-from .verdicts import CaseKey, Verdict
-
-
-@dataclass(slots=True)
-class Times:
-    """When each phase of a round began, in seconds of the controller's clock; None if it never did."""
-
-    planned: float
-    entered: float | None = None
-    fault: float | None = None
-    quiesced: float | None = None
-    """When every rank was known to be out of the training function."""
-    manned: float | None = None
-    """When all processes of the next round were there."""
-    resume_wait: float | None = None
-    """When the next round began to wait for its checkpoint; None if it did not have to."""
+from .roster import SlotRecord
+from .round_records import RoundCheckpoints, RoundFaults, RoundHang, RoundStragglers, RoundValidation, Times
 
 
 @dataclass(slots=True)
 class RoundState:
-    """Who takes part in one round, and what is known of it."""
+    """The plan and rank assignment of one round, the ranks that it waits for, and a record for each other concern."""
 
     index: int
-    """0, 1, ...; NO_ROUND before the first."""
+    """The round's number, from 0; NO_ROUND before the first round."""
     seats: dict[int, SlotRecord]
-    """The slot of each rank, in the order of ranks."""
+    """The slot of each rank, in rank order."""
     generations: dict[int, int]
-    """Which process of that slot it is."""
+    """The generation of each rank's process."""
     times: Times
-    size: int = field(init=False)
-    """How many ranks it has."""
     master_port: int = 0
     resumes_from: ResumePlan | None = None
-    """None: it begins anew."""
+    """None if the round starts without a checkpoint."""
     follows: str = ""
-    """Why it was planned though nothing had failed; empty if it was not."""
-    doubted: dict[tuple[int, int], tuple[str, ...]] = field(default_factory=dict[tuple[int, int], tuple[str, ...]])
-    """Checks that could not be accepted before, by step and rank."""
-    doubted_steps: tuple[int, ...] = field(init=False)
+    """The reason for a planned restart; empty for any other round."""
     chaos: tuple[PlannedFault, ...] = ()
-    """Faults of its steps that its ranks were told."""
-    idle_since: float | None = None
-    """Since when no rank was in the function; None if that was not seen."""
+    """The injected step faults that have been sent to the ranks."""
     limits: LearnedLimits | None = None
-    """Of sections and heartbeats, learned by earlier runs; None: those that were set count."""
-    saved_step: int = -1
-    """The furthest step of which a save of this round is complete, on any tier."""
-    shard_steps: dict[int, int] = field(default_factory=dict[int, int])
-    """The furthest step of which each rank has written its shard: it was there, whatever it told of itself last."""
+    """Section and heartbeat timeouts learned by earlier runs; None if the configured ones apply."""
+
+    size: int = field(init=False)
+    """The world size."""
     rank_of: dict[SlotRecord, int] = field(init=False)
-    """The rank of each slot, whichever process is there now; `SlotRecord.rank` is that of the present one."""
+    """The rank of each slot. Unlike `SlotRecord.rank`, it remains when the slot's process is replaced."""
     seats_of: dict[AgentName, tuple[Seat, ...]] = field(init=False)
-    """As each agent is told them."""
+    """The rank assignments that are sent to each agent."""
     ranks_on: dict[str, int] = field(init=False)
-    """How many ranks each node has."""
+    """The local world size of each node."""
     groups: dict[str, int] = field(init=False)
-    """The number of each node, in the order of its first rank."""
-    findings: dict[tuple[str, int], Finding] = field(default_factory=dict[tuple[str, int], Finding])
-    """What speaks of a fault, by slot and generation."""
-    peer_errors: set[tuple[str, int]] = field(default_factory=set[tuple[str, int]])
-    """Those of them that only say that some other rank is gone."""
-    late: dict[int, str] = field(default_factory=dict[int, str])
-    """Ranks that had to be given up, and why."""
+    """The group rank of each node. Nodes are ordered by their lowest rank."""
+
     to_enter: set[int] = field(init=False)
-    """Ranks that have not entered the function yet."""
+    """Ranks that have not entered the training function yet."""
     to_return: set[int] = field(init=False)
-    """Ranks that have not returned from it yet."""
+    """Ranks that have not returned from the training function yet."""
     to_settle: set[int] = field(default_factory=set[int])
-    """After a fault: ranks that are not known to be out of it yet."""
+    """Ranks that are not yet known to have left the training function after a fault."""
     exited: set[int] = field(default_factory=set[int])
-    """Ranks that have left the function with an exit code; see `SlotState.exit_code`."""
-    broken: bool = False
-    """Somebody has failed, and does not merely hang."""
-    has_witness: bool = False
-    """An agent has told of a failure, and would tell any later controller, too, until the next round is planned."""
-    to_locate: set[int] | None = None
-    """Ranks that are to tell where they are before the round is aborted; None while nobody is asked."""
-    positions: dict[int, Position] = field(default_factory=dict[int, Position])
-    """Where each rank was when the round hung, as far as it told."""
+    """Ranks that left the training function with an exit code; see `SlotState.exit_code`."""
+
+    faults: RoundFaults = field(default_factory=RoundFaults)
+    hang: RoundHang = field(init=False)
     activities: Activities = field(default_factory=Activities)
-    """Which ranks wait for long work of other ranks, and which ranks do such work."""
-    hang: str = ""
-    """Why the round hung, for people."""
-    shown: tuple[Slot, ...] = ()
-    """Slots whose stacks people will want to see."""
-    untimed: bool = False
-    """A controller died while a fault was handled, or a fault came while there was none: nobody measured its phases."""
-    runs_since: float | None = None
-    """Since when the present controller has seen the function run on all ranks."""
-    ran_s: float = 0.0
-    """How long the function ran before the fault, in seconds, as far as this controller has seen it."""
-    lost_agents: list[AgentRecord] = field(default_factory=list[AgentRecord])
-    """Agents that were given up during this round."""
-    counted: int = 0
-    """Ranks that failed by themselves, as far as the budget knows."""
-    verdict: Blame | None = None
-    """Who is to blame; None: there is evidence that was not judged yet."""
-    awaited: dict[SaveId, SaveRecord] = field(default_factory=dict[SaveId, SaveRecord])
-    """Saves of which some ranks have said what became of their shards."""
-    cancelled: tuple[SaveId, ...] = ()
-    """Saves that ranks are told to give up, in order; see `saves/cancelled.py`."""
-    beats: dict[int, RankBeat] = field(default_factory=dict[int, RankBeat])
-    """How far each rank was when it was last heard of."""
-    furthest_beat: int = -1
-    """The greatest step in any of them."""
-    heard_at: OrderedDict[AgentName, float] = field(default_factory=OrderedDict[AgentName, float])
-    """When each agent with seats last told this controller for how long its ranks were silent, the oldest first."""
-    printed_at: float = field(init=False)
-    """Since when no rank is known to have printed anything."""
-    pinged: dict[int, int] = field(default_factory=dict[int, int])
-    """What had been pinged when a step's save was called, by whoever had pinged most."""
-    checked: dict[int, CheckedStep] = field(default_factory=dict[int, CheckedStep])
-    """By rank, the last results of which it is known what became of them."""
-    unaccepted: dict[CaseKey, str] = field(default_factory=dict[CaseKey, str])
-    """Results that were rejected again when their step ran again in place, and the device that computed each."""
-    verdicts_told: set[tuple[int, str, Verdict]] = field(default_factory=set[tuple[int, str, Verdict]])
-    """Of which step and check."""
-    replicas: tuple[int, ...] = ()
-    """By rank, the first one that holds the same parameters; empty while that is not known."""
-    former_replicas: tuple[int, ...] = ()
-    """The same of the round before, if that had the same world and function."""
-    agreed_step: int = -1
-    """The last step that began with the same parameters on all replicas."""
-    dispute: Dispute | None = None
-    """Why they are not the same any more."""
-    stragglers: dict[int, Straggler] = field(default_factory=dict[int, Straggler])
-    """Ranks that the others wait for just now."""
-    stragglers_are_news: bool = False
-    """Nobody has decided yet what becomes of them: that costs a look at everybody."""
-    start_s: float = 0.0
-    """How long it took from the plan to the first steps, once there are stragglers."""
-    staying: set[int] = field(default_factory=set[int])
-    """Stragglers that keep their seats, which was told."""
+    validation: RoundValidation = field(default_factory=RoundValidation)
+    checkpoints: RoundCheckpoints = field(default_factory=RoundCheckpoints)
+    stragglers: RoundStragglers = field(default_factory=RoundStragglers)
+
     _plain: list[SlotRecord] | None = None
-    """Seats that had a plain program when they were looked at last."""
+    """Slots that may still be running an unmodified script; a cache for `is_plain`."""
     before: InitVar["RoundState | None"] = None
     moved: InitVar[Sequence[int]] = ()
-    """The round before, and the ranks that have another process than in it: only their agents are looked at."""
+    """Ranks whose process differs from the one in round `before`. Only their agents' assignments are rebuilt."""
 
     def __post_init__(self, before: "RoundState | None", moved: Sequence[int]) -> None:
-        self.size, self.printed_at = len(self.seats), self.times.planned
-        self.doubted_steps = tuple(sorted({step for step, _ in self.doubted}))
+        self.size, self.hang = len(self.seats), RoundHang(printed_at=self.times.planned)
         self.to_enter, self.to_return = set(self.seats), set(self.seats)
         if before is None:
             self.rank_of, self.seats_of = {}, {}
@@ -195,37 +103,6 @@ class RoundState:
             self.ranks_on[node] = self.ranks_on.get(node, 0) + len(seats)
         self.groups = {node: number for number, node in enumerate(self.ranks_on)}
 
-    def add(self, fault: Fault, rank: int, at: float, *, answered: bool = False) -> bool:
-        """Note evidence that came at `at`; True if it is news.
-
-        Of one process the first evidence stays, unless the same kind comes again with more detail, or a stronger one.
-        How a process died is news, even if it is known that it did.
-        """
-        self.verdict = None
-        self.broken = self.broken or fault.kind not in HANGS
-        key = (fault.slot, fault.generation)
-        is_news = self._merge(key, Finding(at, rank, fault, answered))
-        if self.findings[key].fault.peer_error:
-            self.peer_errors.add(key)
-        else:
-            self.peer_errors.discard(key)
-        return is_news
-
-    def _merge(self, key: tuple[str, int], finding: Finding) -> bool:
-        known, fault = self.findings.get(key), finding.fault
-        if known is None:
-            self.findings[key] = finding
-            return True
-        was_bare = is_bare_death(known.fault)
-        if known.fault.kind is fault.kind or was_bare:
-            known.fault = fault
-            known.answered = known.answered or finding.answered
-            return was_bare and not is_bare_death(fault)
-        if finding.strength < known.strength:
-            self.findings[key] = finding
-            return True
-        return False
-
     @property
     def is_plain(self) -> bool:
         """Whether a rank runs a plain program, which knows nothing of perdure's."""
@@ -234,12 +111,6 @@ class RoundState:
         while self._plain and not self._plain[-1].state.plain:  # a program never turns plain again
             self._plain.pop()
         return bool(self._plain)
-
-    def judge(self) -> Blame:
-        """Who is to blame, from all evidence so far."""
-        if self.verdict is None:
-            self.verdict = judge(list(self.findings.values()))
-        return self.verdict
 
 
 def before_the_first() -> RoundState:

@@ -153,7 +153,7 @@ class CoreHarness:
 
     def locate(self, positions: Mapping[int, Position] | None = None) -> None:
         """Ranks that are asked where they are tell it: those in `positions`; all, if that is None."""
-        for rank in sorted(self.state.round.to_locate or ()):
+        for rank in sorted(self.state.round.hang.to_locate or ()):
             if positions is None or rank in positions:
                 self.report(self.seats[rank], position=(positions or {}).get(rank, Position("train.py:1")))
 

@@ -43,12 +43,12 @@ def play(*reports: tuple[str, str]) -> CoreHarness:
 def outcome(core: CoreHarness) -> dict[str, object]:
     """What the reports have led to, and what the next round, if there is one, is like."""
     job = core.state
-    verdict = judge(list(job.round.findings.values())) if job.round.findings else None
+    verdict = judge(list(job.round.faults.findings.values())) if job.round.faults.findings else None
     seen: dict[str, object] = {
         "phase": job.phase,
         "code": job.code,
         "reason": job.reason,
-        "findings": {key: finding.fault for key, finding in job.round.findings.items()},
+        "findings": {key: finding.fault for key, finding in job.round.faults.findings.items()},
         "cause": verdict and verdict.cause.rank,
         "companions": verdict and {finding.rank for finding in verdict.companions},
     }
@@ -127,7 +127,7 @@ def test_a_death_on_the_way_into_a_round_is_not_the_exception_of_the_round_befor
     core.report("n0/0", stage=Stage.DYING)
     assert core.phase is JobPhase.ABORTING
     core.gone("n0/0")
-    assert core.state.round.judge().cause.fault.message == "killed by SIGKILL"
+    assert core.state.round.faults.attribute().cause.fault.message == "killed by SIGKILL"
 
 
 def test_one_report_may_tell_of_a_death_and_of_the_next_process() -> None:

@@ -186,7 +186,7 @@ def test_a_rank_that_does_not_say_how_far_it_is_holds_the_others_up_for_a_time_o
     core.wait()
     core.locate()
     assert core.phase is JobPhase.ABORTING
-    assert core.state.round.judge().cause.rank == 1
+    assert core.state.round.faults.attribute().cause.rank == 1
 
 
 def test_who_never_leaves_is_not_interrupted() -> None:

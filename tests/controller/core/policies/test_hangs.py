@@ -41,7 +41,7 @@ def test_the_rank_that_others_wait_for_is_the_cause_and_the_only_error() -> None
         "rank 2 (n1/0) never entered all_reduce 9 of group dp; it stands at loader.py:88, in fetch; ranks 0-1, 3 wait"
     )
     assert (line.rank, line.fields["place"]) == (2, "loader.py:88")
-    verdict = core.state.round.judge()
+    verdict = core.state.round.faults.attribute()
     assert verdict.cause.rank == 2, "though its agent has not found that it hangs: it had more time"
     assert [victim.rank for victim in verdict.victims] == [0, 1, 3]
     assert [core.order(agent).show for agent in core.nodes] == [("n0/0",), ("n1/0",)]
@@ -67,7 +67,7 @@ def test_a_death_meanwhile_ends_the_round_at_once() -> None:
     core.gone("n1/0")
     assert core.phase is JobPhase.ABORTING
     assert core.told("hang") == []
-    assert core.state.round.judge().cause.rank == 2
+    assert core.state.round.faults.attribute().cause.rank == 2
 
 
 def test_a_rank_that_has_returned_can_hold_up_the_others() -> None:

@@ -26,7 +26,7 @@ def test_the_round_ends_when_no_rank_of_any_agent_prints() -> None:
     core.do(Beaten(N1, (), 3.0))
     assert core.phase is JobPhase.RUNNING, "it prints"
     core.do(Beaten(N1, (), 65.0), after_s=62.0)
-    assert not core.job.state.round.findings, "the first agent may have heard something since"
+    assert not core.job.state.round.faults.findings, "the first agent may have heard something since"
     core.do(Beaten(N0, (), 132.0))
     core.wait()  # ranks may tell where they are
     assert core.phase is JobPhase.ABORTING
@@ -57,4 +57,4 @@ def test_the_time_without_a_controller_is_no_silence() -> None:
         core.do(Beaten(agent, (), 1.0), after_s=10.0)
     core.do(Opened("job", 1, 2, 2, core.job.state.settings), after_s=100.0)
     core.attach()
-    assert not core.job.state.round.findings
+    assert not core.job.state.round.faults.findings

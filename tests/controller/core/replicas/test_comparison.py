@@ -94,9 +94,9 @@ def test_ranks_with_unchanged_parameters_are_not_replicas() -> None:
     job = ranks(4)
     job.report(1, "aabb", frozen="ab")
     job.report(2, "aabb", frozen="ab")
-    assert not job.core.state.round.replicas
+    assert not job.core.state.round.validation.replicas
     job.report(11, "aabb", frozen="b")
-    assert job.core.state.round.replicas == (0, 0, 2, 3)
+    assert job.core.state.round.validation.replicas == (0, 0, 2, 3)
 
 
 def test_device_with_repeated_corruption_is_excluded() -> None:
@@ -125,7 +125,7 @@ def test_mismatch_of_two_replicas_is_ambiguous_and_accepted_if_it_repeats() -> N
     job = ranks(2)
     job.begin("aa").report(11, "aa", {0: 1})
     assert "nobody knows" in job.logged[0]
-    (finding,) = job.core.state.round.findings.values()
+    (finding,) = job.core.state.round.faults.findings.values()
     assert "nobody knows" in finding.fault.message
     job.core.settle()
     job.begin("aa").report(11, "aa", {0: 1})

@@ -29,13 +29,13 @@ def test_the_completion_timeout_counts_from_the_end_of_declared_work():
     core.returns("n0/1")
     core.report("n0/0", activity=Activity.DECLARED)
     core.wait()
-    assert not core.state.round.findings
+    assert not core.state.round.faults.findings
     assert core.phase is JobPhase.COMPLETING
     core.now += 100
     core.report("n0/0", activity=Activity.NONE)
     ended = core.now
     core.wait()
-    assert core.state.round.findings
+    assert core.state.round.faults.findings
     assert core.now - ended >= core.settings.completion_timeout
 
 
@@ -57,7 +57,7 @@ def test_a_rank_that_loops_in_setup_is_blamed_with_the_timeout_and_the_wait_is_n
     core.report("n0/1", fault=Fault(Slot("n0/1"), 1, core.index, FaultKind.SOFT_HANG, message, stale_s=600.0))
     barrier = Operation("0", "", "barrier", 1, ((0, 1, 1),))
     core.locate({0: Position("train.py:8"), 1: Position("train.py:9", begun=(barrier,), entered=(("0", 1),))})
-    cause = core.state.round.judge().cause
+    cause = core.state.round.faults.attribute().cause
     assert (cause.rank, cause.fault.stale_s) == (0, 600.0)
     assert cause.fault.message.endswith(f"rank 1 timed out: {message}")
     assert core.told("hang")[0].endswith(f"rank 1 timed out: {message}")
@@ -70,4 +70,4 @@ def test_a_hang_that_ends_the_job_stays_the_cause_when_the_ranks_exit():
     core.gate("n0/0", "n0/1")
     assert core.phase is JobPhase.STOPPING
     core.report("n0/1", stage=Stage.DYING, fault=Fault(Slot("n0/1"), 1, core.index, FaultKind.SIGNAL, DYING))
-    assert core.state.round.judge().cause.rank == 0
+    assert core.state.round.faults.attribute().cause.rank == 0

@@ -8,7 +8,8 @@ import pytest
 from perdure.controller.core.state import wording
 from perdure.controller.core.state.commands import Finished
 from perdure.controller.core.state.roster import AgentRecord, Census, SlotRecord
-from perdure.controller.core.state.round import RoundState, Times
+from perdure.controller.core.state.round import RoundState
+from perdure.controller.core.state.round_records import Times
 from perdure.protocol.faults import Fault, FaultKind
 from perdure.protocol.host.process_id import ProcessId
 from perdure.protocol.messages.controller_agent import PROTOCOL_VERSION, Hello, SlotState, Stage

@@ -97,4 +97,4 @@ class TrainingRanks:
 
     def stragglers(self) -> list[int]:
         """Return the stragglers at the latest sample."""
-        return sorted(self.core.state.round.stragglers)
+        return sorted(self.core.state.round.stragglers.found)

@@ -26,7 +26,7 @@ def test_rank_that_is_slow_from_the_start_is_detected() -> None:
     job = TrainingRanks(4)
     job.train(4, {3: 1.5})
     assert job.stragglers() == [3]
-    assert job.core.state.round.stragglers[3].slow_s == pytest.approx(3 * INTERVAL_S, abs=0.1)
+    assert job.core.state.round.stragglers.found[3].slow_s == pytest.approx(3 * INTERVAL_S, abs=0.1)
 
 
 @pytest.mark.parametrize("ranks", [2, 3, 4, 64])
@@ -56,7 +56,7 @@ def test_single_rank_is_compared_with_its_history() -> None:
     job = TrainingRanks(1)
     job.train(10)
     job.train(6, {0: 1.5})
-    assert [each.by_past for each in job.core.state.round.stragglers.values()] == [True]
+    assert [each.by_past for each in job.core.state.round.stragglers.found.values()] == [True]
 
 
 def test_slowdown_of_all_ranks_is_ignored() -> None:
@@ -72,7 +72,7 @@ def test_lost_time_is_the_extra_step_time() -> None:
     job = TrainingRanks(8, noise=0.0, straggler_report_time_interval=11 * INTERVAL_S)
     job.train(6)
     job.train(6, {5: 1.5, 6: 1.2})
-    stragglers = job.core.state.round.stragglers
+    stragglers = job.core.state.round.stragglers.found
     assert stragglers[5].lost_s == pytest.approx(6 * STEPS * 0.5)
     assert stragglers[5].slow_s == pytest.approx(6 * INTERVAL_S, abs=0.1)
     assert stragglers[5].slower == pytest.approx(1.5)
@@ -107,16 +107,16 @@ def test_ranks_are_compared_only_within_their_pipeline_stage() -> None:
 def test_straggler_keeps_its_cause_while_the_job_hangs() -> None:
     job = TrainingRanks(4)
     job.train(5, {1: 1.5})
-    (before,) = job.core.state.round.stragglers.values()
+    (before,) = job.core.state.round.stragglers.found.values()
     job.stall(5)
-    assert [each.cause for each in job.core.state.round.stragglers.values()] == [before.cause]
+    assert [each.cause for each in job.core.state.round.stragglers.found.values()] == [before.cause]
 
 
 @pytest.mark.parametrize(("loading", "cause"), [(0.9, "waiting for its data loader"), (0.0, "in section step (1.5x)")])
 def test_cause_of_the_slowdown_is_reported(loading: float, cause: str) -> None:
     job = TrainingRanks(4, noise=0.0)
     job.train(4, {1: 1.5}, loading=loading)
-    assert [each.cause for each in job.core.state.round.stragglers.values()] == [cause]
+    assert [each.cause for each in job.core.state.round.stragglers.found.values()] == [cause]
 
 
 def test_disabled_comparison_detects_nothing() -> None:
@@ -127,7 +127,7 @@ def test_disabled_comparison_detects_nothing() -> None:
     assert job.stragglers() == [1]
     job = TrainingRanks(4, calc_individual_gpu_perf=False)
     job.train(4, {1: 1.5})
-    assert [each.by_past for each in job.core.state.round.stragglers.values()] == [False]
+    assert [each.by_past for each in job.core.state.round.stragglers.found.values()] == [False]
 
 
 def test_detection_continues_after_a_step_counter_reset() -> None:

@@ -1,0 +1,176 @@
+"""The parts of a `RoundState`: one record for each concern. All times are seconds on the controller's clock."""
+
+from collections import OrderedDict
+from dataclasses import dataclass, field
+
+from ....protocol.checkpoints import SaveId
+from ....protocol.faults import Fault
+from ....protocol.messages.controller_agent import RankBeat
+from ....protocol.names import AgentName, Slot
+from ....protocol.reports.checked_step import CheckedStep
+from ....protocol.reports.position import Position
+from .blame import HANGS, Blame, Finding, is_bare_death, judge
+from .replicas import Dispute
+from .roster import AgentRecord
+from .saves import SaveRecord
+from .stragglers import Straggler
+from .verdicts import CaseKey, Verdict
+
+
+@dataclass(slots=True)
+class Times:
+    """When each stage of a round began; None if the round has not reached that stage."""
+
+    planned: float
+    entered: float | None = None
+    fault: float | None = None
+    quiesced: float | None = None
+    """When all ranks were known to have left the training function."""
+    staffed: float | None = None
+    """When all processes for the next round were ready."""
+    resume_wait: float | None = None
+    """When the next round began to wait for its checkpoint."""
+    idle_since: float | None = None
+    """`quiesced` of the previous round."""
+    runs_since: float | None = None
+    """Since when the current controller has seen all ranks in the training function."""
+    ran_s: float = 0.0
+    """How long the current controller saw the training function run before the fault."""
+    untimed: bool = False
+    """Whether these times are unusable because a failover overlapped the fault or the recovery."""
+
+
+@dataclass(slots=True)
+class RoundFaults:
+    """The faults reported in a round, and their root cause."""
+
+    findings: dict[tuple[str, int], Finding] = field(default_factory=dict[tuple[str, int], Finding])
+    """The fault of each process, by slot and generation."""
+    peer_errors: set[tuple[str, int]] = field(default_factory=set[tuple[str, int]])
+    """Keys of the findings that only report a lost connection to another rank."""
+    killed: dict[int, str] = field(default_factory=dict[int, str])
+    """Ranks that perdure had to kill, with the reason."""
+    lost_agents: list[AgentRecord] = field(default_factory=list[AgentRecord])
+    has_failure: bool = False
+    """Whether any finding is something other than a hang."""
+    has_witness: bool = False
+    """Whether an agent has reported a failure that it would report again after a failover."""
+    charged: int = 0
+    """How many failed ranks have been counted against `max_rank_faults`."""
+    blame: Blame | None = None
+    """The cached result of `attribute`; None if the findings have changed since."""
+
+    def add(self, fault: Fault, rank: int, at: float, *, answered: bool = False) -> bool:
+        """Record a fault that was reported at time `at`. Return whether it is new information.
+
+        Each process keeps its first finding, unless a later one is stronger, or is of the same kind and so has more
+        detail. The signal or exit code of a process that was only known to be dying counts as new.
+        """
+        self.blame = None
+        self.has_failure = self.has_failure or fault.kind not in HANGS
+        key = (fault.slot, fault.generation)
+        is_new = self._merge(key, Finding(at, rank, fault, answered))
+        if self.findings[key].fault.peer_error:
+            self.peer_errors.add(key)
+        else:
+            self.peer_errors.discard(key)
+        return is_new
+
+    def _merge(self, key: tuple[str, int], finding: Finding) -> bool:
+        known, fault = self.findings.get(key), finding.fault
+        if known is None:
+            self.findings[key] = finding
+            return True
+        was_bare = is_bare_death(known.fault)
+        if known.fault.kind is fault.kind or was_bare:
+            known.fault = fault
+            known.answered = known.answered or finding.answered
+            return was_bare and not is_bare_death(fault)
+        if finding.strength < known.strength:
+            self.findings[key] = finding
+            return True
+        return False
+
+    def attribute(self) -> Blame:
+        """Return the root cause, the concurrent failures and the victims among the findings so far."""
+        if self.blame is None:
+            self.blame = judge(list(self.findings.values()))
+        return self.blame
+
+
+@dataclass(slots=True)
+class RoundHang:
+    """What is needed to detect and diagnose a hang; see `policies/hangs.py` and `policies/output_timeout.py`."""
+
+    printed_at: float
+    """The last time at which any rank is known to have written output."""
+    heartbeat_at: OrderedDict[AgentName, float] = field(default_factory=OrderedDict[AgentName, float])
+    """When each agent with ranks last reported how long they have had no output, oldest first."""
+    to_locate: set[int] | None = None
+    """Ranks whose position the abort waits for; None until positions are requested."""
+    positions: dict[int, Position] = field(default_factory=dict[int, Position])
+    """Where each rank was blocked when the round hung."""
+    diagnosis: str = ""
+    """Why the round hung, as logged."""
+    shown: tuple[Slot, ...] = ()
+    """Slots whose stack traces are printed."""
+
+
+@dataclass(slots=True)
+class RoundValidation:
+    """The state of the checks for silent data corruption: step results and replica comparison."""
+
+    doubted: dict[tuple[int, int], tuple[str, ...]] = field(default_factory=dict[tuple[int, int], tuple[str, ...]])
+    """Checks that failed in an earlier round, by step and rank."""
+    former_replicas: tuple[int, ...] = ()
+    """`replicas` of the previous round, if it had the same world size and training function."""
+    doubted_steps: tuple[int, ...] = field(init=False)
+    checked: dict[int, CheckedStep] = field(default_factory=dict[int, CheckedStep])
+    """The last validation report of each rank."""
+    unaccepted: dict[CaseKey, str] = field(default_factory=dict[CaseKey, str])
+    """Results that were rejected again in an in-place rerun, with the device that computed each."""
+    logged: set[tuple[int, str, Verdict]] = field(default_factory=set[tuple[int, str, Verdict]])
+    """The step, check and diagnosis of each result that has been logged."""
+    replicas: tuple[int, ...] = ()
+    """For each rank, the lowest rank with the same parameters; empty until known."""
+    agreed_step: int = -1
+    """The last step that all replicas began with equal parameters."""
+    dispute: Dispute | None = None
+    """The replica mismatch that ended the round."""
+
+    def __post_init__(self) -> None:
+        self.doubted_steps = tuple(sorted({step for step, _ in self.doubted}))
+
+
+@dataclass(slots=True)
+class RoundCheckpoints:
+    """The checkpoints of a round, and the ranks' progress towards them."""
+
+    saved_step: int = -1
+    """The highest step with a complete checkpoint from this round, on any tier."""
+    shard_steps: dict[int, int] = field(default_factory=dict[int, int])
+    """The highest step for which each rank has written a shard. It can exceed the rank's last reported step."""
+    awaited: dict[SaveId, SaveRecord] = field(default_factory=dict[SaveId, SaveRecord])
+    """Checkpoints for which only some ranks have reported their shards."""
+    cancelled: tuple[SaveId, ...] = ()
+    """Checkpoints that the ranks must abandon, sorted; see `saves/cancelled.py`."""
+    beats: dict[int, RankBeat] = field(default_factory=dict[int, RankBeat])
+    """The last heartbeat of each rank."""
+    furthest_beat: int = -1
+    """The highest step in any heartbeat."""
+    pinged: dict[int, int] = field(default_factory=dict[int, int])
+    """For each checkpoint's step, the highest step that any rank had passed to `ping` when it called `save`."""
+
+
+@dataclass(slots=True)
+class RoundStragglers:
+    """The stragglers of a round; see `phases/straggler_actions.py`."""
+
+    found: dict[int, Straggler] = field(default_factory=dict[int, Straggler])
+    """The current stragglers, by rank."""
+    undecided: bool = False
+    """Whether `on_straggler` has yet to be applied to `found`. This flag avoids a scan of all slots per event."""
+    start_s: float = 0.0
+    """Time from planning the round to its first steps, which estimates the cost of a restart."""
+    staying: set[int] = field(default_factory=set[int])
+    """Stragglers that cannot be replaced, and for which that has been logged."""
