@@ -144,7 +144,7 @@ def hang(agents: int) -> Storm:
     for name in sorted(late):
         crowd.states[name] = tuple(replace(each, fault=None, position=Position()) for each in crowd.states[name])
     yield crowd, [Reported(name, crowd.states[name]) for name in sorted(late)]
-    assert "never entered" in crowd.job.state.round.hang
+    assert "never entered" in crowd.job.state.round.hang.diagnosis
     yield crowd, [*faults(crowd, FaultKind.EXCEPTION, peer_error=True), *crowd.settle()]
     assert crowd.decided(1)
 

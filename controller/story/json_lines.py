@@ -39,10 +39,12 @@ def round_record(story: JobStory, chapter: Chapter) -> dict[str, Any]:
         "cause": verdict and _finding(story, chapter, verdict.cause),
         "companions": [_finding(story, chapter, finding) for finding in verdict.companions] if verdict else [],
         "victims": [_finding(story, chapter, finding) for finding in verdict.victims] if verdict else [],
-        "hang": "" if round is None else round.hang,
+        "hang": "" if round is None else round.hang.diagnosis,
         "advice": advice_for(verdict.cause.fault.message) if verdict else "",
-        "stacks": {} if round is None else {r: at.stacks for r, at in sorted(round.positions.items()) if at.stacks},
-        "killed": {} if round is None else dict(sorted(round.late.items())),
+        "stacks": {}
+        if round is None
+        else {r: at.stacks for r, at in sorted(round.hang.positions.items()) if at.stacks},
+        "killed": {} if round is None else dict(sorted(round.faults.killed.items())),
         "controller_restarted": any(note.tell.event == "controller_back" for note in chapter.notes),
         "events": [
             {"at": _stamp(note.at), "event": note.tell.event, "level": note.tell.level, "text": note.tell.text}

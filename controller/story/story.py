@@ -76,7 +76,7 @@ class Chapter:
     @property
     def verdict(self) -> Blame | None:
         """The cause of the fault that ended the round; None if none did."""
-        findings = list(self.round.findings.values()) if self.round is not None else []
+        findings = list(self.round.faults.findings.values()) if self.round is not None else []
         return judge(findings) if findings and self.fault is not None else None
 
 
@@ -145,11 +145,11 @@ class JobStory:
             chapter.entered = at
         if chapter.fault is None and round.times.fault is not None:
             chapter.fault = at
-        for process in reversed(round.findings):
+        for process in reversed(round.faults.findings):
             if process in chapter.evidence:
                 break
             chapter.evidence[process] = at
-            chapter.step = max(chapter.step, round.findings[process].fault.step)
+            chapter.step = max(chapter.step, round.faults.findings[process].fault.step)
 
     def _note_states(self, name: AgentName, states: Iterable[SlotState]) -> None:
         agent = self.job.state.roster.agents.get(name)

@@ -204,8 +204,8 @@ def _cause(story: JobStory, chapter: Chapter, told: Told, *, full: bool) -> Iter
         yield _row("root cause", f"{_at(chapter, finding)}   {who(story, chapter, finding)}")
         for line in (*fault.message.splitlines(), *facts(fault)):
             yield _row("", line)
-        if round.hang:
-            yield _row("hang", round.hang)
+        if round.hang.diagnosis:
+            yield _row("hang", round.hang.diagnosis)
         if advice := advice_for(fault.message):
             yield _row("advice", advice)
         yield from _details(story, chapter, finding, told, full=full)
@@ -218,7 +218,7 @@ def _killed(story: JobStory, chapter: Chapter, cause: Finding, *, full: bool) ->
     round = chapter.round
     assert round is not None
     told = _death(story, chapter, cause) is not None
-    late = [(rank, why) for rank, why in sorted(round.late.items()) if not (told and rank == cause.rank)]
+    late = [(rank, why) for rank, why in sorted(round.faults.killed.items()) if not (told and rank == cause.rank)]
     shown = _some(late, full=full)
     for rank, why in shown:
         yield f"rank {rank} ({round.seats[rank].slot}): {with_advice(why)}"
@@ -291,7 +291,7 @@ def _details(story: JobStory, chapter: Chapter, finding: Finding, told: Told, *,
 
 def _stacks(round: RoundState, cause: int, *, full: bool) -> Iterator[str]:
     """Of the rank that held up the round; if all is told, also of one that waited for it."""
-    for rank, position in sorted(round.positions.items(), key=lambda item: (item[0] != cause, item[0])):
+    for rank, position in sorted(round.hang.positions.items(), key=lambda item: (item[0] != cause, item[0])):
         if position.stacks and (full or rank == cause):
             yield _row("stacks", f"of rank {rank}, most recent call first in each thread")
             yield from _rows("", (_EDGE + line for line in _clipped(position.stacks.splitlines(), full=full)))

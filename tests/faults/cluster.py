@@ -40,7 +40,7 @@ def run_times_s(job: Job) -> dict[int, float]:
         entry = decode_entry(payload)
         core.on(entry.event, entry.now)
         if (closed := core.state.closed) is not None:
-            found[closed.index] = closed.ran_s
+            found[closed.index] = closed.times.ran_s
     return found
 
 

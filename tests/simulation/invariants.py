@@ -30,7 +30,7 @@ def check_job(world: World) -> None:
     if job.phase is JobPhase.ENDED:
         assert job.reason, "ended without a reason"
     if round.index in world.forgotten and not job.roster.away and job.phase not in ENDING:
-        assert round.findings, f"round {round.index} was aborted, and the next controller does not learn why"
+        assert round.faults.findings, f"round {round.index} was aborted, and the next controller does not learn why"
     if round.index != world.last_round:
         check_plan(world)
     check_budget(world)
@@ -75,7 +75,9 @@ def check_indexes(world: World) -> None:
     there = {agent for agent in roster.agents.values() if not agent.lost}
     assert roster.attached == there - roster.away == {agent for agent in there if agent.attached}
     assert roster.without_stock == {agent for agent in there if not agent.has_told}
-    assert job.round.peer_errors == {key for key, finding in job.round.findings.items() if finding.fault.peer_error}
+    assert job.round.faults.peer_errors == {
+        key for key, finding in job.round.faults.findings.items() if finding.fault.peer_error
+    }
     assert sum(map(len, job.saves.copied_from.values())) == job.saves.copying.total()
 
 

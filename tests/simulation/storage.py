@@ -123,7 +123,7 @@ class Storage:
                 assert max(r.age for r in left) > saves.records[save].age, f"{save} is the newest good one"
         assert dict(saves.copying) == dict(Counter(save for orders in saves.replicas.values() for save, _ in orders))
         assert not any(saves.records[save].local.dropped for save in saves.copying), "what is deleted is copied"
-        for save in self.world.controller.job.state.round.cancelled:
+        for save in self.world.controller.job.state.round.checkpoints.cancelled:
             assert save not in publications, f"{save} is given up, and to be published"
             record = saves.records.get(save)
             assert record is None or not (record.local.complete or record.durable.complete), f"{record} is given up"

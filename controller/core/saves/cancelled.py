@@ -17,12 +17,12 @@ LISTED = 16
 
 def consider(job: JobState, record: SaveRecord) -> None:
     """A rank has failed to write its shard, or skipped it: whether every tier that it goes to lacks one for ever."""
-    listed = job.round.cancelled
+    listed = job.round.checkpoints.cancelled
     lacking = all(tier.dropped or (tier.failed and not tier.complete) for tier in _goes_to(job, record))
     if lacking and record.save not in listed and _is_awaited(job, record):
         kept = [save for save in listed if _is_awaited(job, job.saves.records.get(save))]
-        job.round.cancelled = tuple(sorted((*kept, record.save))[-LISTED:])
-        if job.round.cancelled != listed:
+        job.round.checkpoints.cancelled = tuple(sorted((*kept, record.save))[-LISTED:])
+        if job.round.checkpoints.cancelled != listed:
             job.touch_all()
 
 

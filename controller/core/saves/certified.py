@@ -20,7 +20,7 @@ def certify(job: JobState) -> None:
     clean = _interval(job)
     for record in _trail(job):
         is_complete = record.durable.sound or record.local.sound
-        if is_complete and not record.certified and record.step + clean < job.round.agreed_step:
+        if is_complete and not record.certified and record.step + clean < job.round.validation.agreed_step:
             record.certified, job.saves.doubted = True, False
             if record.published:
                 orders.certify(job, record.save)
@@ -29,8 +29,11 @@ def certify(job: JobState) -> None:
 def go_back(job: JobState) -> None:
     """The present round is over, or about to be: delete what must not be resumed from."""
     round = job.round
-    dispute, is_compared = round.dispute, round.saved_step <= round.agreed_step + 2 * _interval(job)
-    if (dispute is None and not (job.saves.doubted and is_compared)) or round.agreed_step < 0:
+    dispute, is_compared = (
+        round.validation.dispute,
+        round.checkpoints.saved_step <= round.validation.agreed_step + 2 * _interval(job),
+    )
+    if (dispute is None and not (job.saves.doubted and is_compared)) or round.validation.agreed_step < 0:
         return
     reachable = job.depots.reachable()
     certified = [record for record in _trail(job) if record.certified]
@@ -40,7 +43,9 @@ def go_back(job: JobState) -> None:
         own = (record for record in job.saves.records.values() if record.ours and record.function == job.completed)
         doubted = [record for record in own if record.age > max(ages)]
     else:
-        doubted = [record for record in _trail(job) if dispute is not None and record.step >= round.agreed_step]
+        doubted = [
+            record for record in _trail(job) if dispute is not None and record.step >= round.validation.agreed_step
+        ]
     for record in doubted:
         for tier, on in record.on.items():
             if on.in_use and not on.dropped:

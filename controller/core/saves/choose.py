@@ -174,8 +174,8 @@ def _note_result(job: JobState) -> None:
     has only saved again what it had resumed from has trained nothing anew."""
     round = job.round
     resumed = round.resumes_from.resume.save if round.resumes_from is not None else None
-    if round.saved_step > (-1 if resumed is None else resumed.step):
-        resumed = SaveId(round.saved_step, job.epoch, round.index)
+    if round.checkpoints.saved_step > (-1 if resumed is None else resumed.step):
+        resumed = SaveId(round.checkpoints.saved_step, job.epoch, round.index)
     if resumed is not None:
         age = age_of(resumed, ours=resumed.epoch == job.epoch)
         job.saves.rests_on = age if job.saves.rests_on is None else max(age, job.saves.rests_on)

@@ -74,7 +74,7 @@ def make_up(job: JobState) -> bool:
     saves.put_off.clear()
     if saves.copied_for == job.roster.version or job.links or Timer.ATTACH in job.timers:
         return False
-    if job.phase not in (*IN_THE_FUNCTION, JobPhase.RELEASED) or job.round.to_enter or job.round.findings:
+    if job.phase not in (*IN_THE_FUNCTION, JobPhase.RELEASED) or job.round.to_enter or job.round.faults.findings:
         return False
     saves.copied_for = job.roster.version
     _look_at_every_shard(job)

@@ -33,6 +33,6 @@ def _step_s(job: JobState, record: SaveRecord) -> float | None:
         if (other.save.epoch, other.save.round) == (record.save.epoch, record.save.round) and other.step < record.step
     ]
     last = max(before, key=lambda other: other.step, default=None)
-    if last is None or last.reported_at is None or record.reported_at is None or job.round.untimed:
+    if last is None or last.reported_at is None or record.reported_at is None or job.round.times.untimed:
         return None
     return max(record.reported_at - last.reported_at, 0.0) / (record.step - last.step)

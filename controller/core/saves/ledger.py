@@ -101,7 +101,9 @@ def _written(job: JobState, report: SaveReport, agent: AgentRecord, *, stock: bo
     if not 0 <= report.rank < record.world_size:
         return
     if round is not None:
-        round.shard_steps[report.rank] = max(round.shard_steps.get(report.rank, -1), record.step)
+        round.checkpoints.shard_steps[report.rank] = max(
+            round.checkpoints.shard_steps.get(report.rank, -1), record.step
+        )
         if not stock:
             _answered(job, record, report)
     if tier.dropped:
@@ -127,7 +129,7 @@ def _answered(job: JobState, record: SaveRecord, report: SaveReport) -> None:
         record.alone = report.tier
     if record.reported_at is None:
         record.reported_at = job.now
-        job.round.awaited[record.save] = record
+        job.round.checkpoints.awaited[record.save] = record
 
 
 def _held(job: JobState, record: SaveRecord, report: SaveReport) -> None:
@@ -167,7 +169,7 @@ def _complete(job: JobState, record: SaveRecord, tier: Tier, round: RoundState |
     record.on[tier].complete = True
     if round is not None:
         job.budget.saved(record.step)
-        round.saved_step = max(round.saved_step, record.step)
+        round.checkpoints.saved_step = max(round.checkpoints.saved_step, record.step)
     if tier is Tier.DURABLE:
         digests = record.durable.digests
         record.digest = digest_of_save(digests[rank] for rank in range(record.world_size))
@@ -230,7 +232,7 @@ def _tell_failed(job: JobState, report: SaveReport, told: int, *, copy: bool) ->
 
 def give_up(job: JobState, record: SaveRecord, ranks: list[int]) -> None:
     """These ranks will never write their shards of it."""
-    job.round.awaited.pop(record.save, None)
+    job.round.checkpoints.awaited.pop(record.save, None)
     for tier, on in record.on.items():
         if on.in_use and not on.complete and not on.dropped:
             on.failed.update(ranks)

@@ -37,11 +37,11 @@ def beaten(job: JobState, event: Beaten) -> None:
         saves = saves if beat.saves is None else beat.saves
         rank = seats.get(beat.index)
         if rank is not None and beat.round == round.index:
-            round.beats[rank] = RankBeat(beat.index, beat.round, beat.step, saves)
-            round.furthest_beat = max(round.furthest_beat, beat.step)
+            round.checkpoints.beats[rank] = RankBeat(beat.index, beat.round, beat.step, saves)
+            round.checkpoints.furthest_beat = max(round.checkpoints.furthest_beat, beat.step)
             heard.append(rank)
             for step, pinged in saves:
-                round.pinged[step] = max(pinged, round.pinged.get(step, -1))
+                round.checkpoints.pinged[step] = max(pinged, round.checkpoints.pinged.get(step, -1))
     for record in _waiting(job):
         is_passed = any(not record.has_heard(rank) and _has_passed(round, rank, record) for rank in heard)
         if is_passed and not _may_get_a_shard(round, record):
@@ -86,7 +86,7 @@ def tell_at_the_end(job: JobState) -> None:
     if job.saves.passed or len(waiting) <= BUFFERS:
         return
     first = waiting[0]
-    failed = {finding.rank for finding in job.round.findings.values()}  # perhaps in the middle of that save
+    failed = {finding.rank for finding in job.round.faults.findings.values()}  # perhaps in the middle of that save
     silent = [rank for rank in _silent(first) if rank not in failed and not job.round.seats[rank].agent.lost]
     if not silent:
         return
@@ -96,7 +96,7 @@ def tell_at_the_end(job: JobState) -> None:
 
 def wants_beats(job: JobState) -> bool:
     """Whether saves are awaited of which beats may say more."""
-    return bool(job.round.awaited) and bool(_waiting(job))
+    return bool(job.round.checkpoints.awaited) and bool(_waiting(job))
 
 
 def steps_under_way(job: JobState) -> set[int]:
@@ -106,7 +106,7 @@ def steps_under_way(job: JobState) -> set[int]:
 
 def _waiting(job: JobState) -> list[SaveRecord]:
     """Saves of which some ranks have said nothing."""
-    awaited = job.round.awaited
+    awaited = job.round.checkpoints.awaited
     for save in [save for save, record in awaited.items() if not _is_awaited(record)]:
         del awaited[save]
     return list(awaited.values())
@@ -125,7 +125,7 @@ def _silent(record: SaveRecord) -> list[int]:
 
 
 def _has_passed(round: RoundState, rank: int, record: SaveRecord) -> bool:
-    beat, step = round.beats.get(rank), record.step
+    beat, step = round.checkpoints.beats.get(rank), record.step
     if beat is None:
         return False
     called = [saved for saved, _ in beat.saves or ()]
@@ -133,8 +133,8 @@ def _has_passed(round: RoundState, rank: int, record: SaveRecord) -> bool:
         return False  # it has saved it, or may have, so long ago that the page does not tell
     if any(saved > step for saved in called):
         return True
-    here = round.pinged.get(step, -1)
-    beyond = [pinged for saved, pinged in round.pinged.items() if saved > step and pinged > here]
+    here = round.checkpoints.pinged.get(step, -1)
+    beyond = [pinged for saved, pinged in round.checkpoints.pinged.items() if saved > step and pinged > here]
     return bool(beyond) and beat.step > min(beyond)
 
 

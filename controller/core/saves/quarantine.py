@@ -47,19 +47,19 @@ def judge(job: JobState, round: RoundState, cause: Fault) -> bool:
     if progressed:
         suspicions.known.clear()
         suspicions.excused.clear()
-    if progressed or round.saved_step >= 0:
+    if progressed or round.checkpoints.saved_step >= 0:
         suspicions.unread.clear()
         suspicions.times_left_out = 0
     if plan is None or not _counts(cause):
         return False
     if cause.error == RESTORE_ERROR:
-        if round.lost_agents:
+        if round.faults.lost_agents:
             return False  # it may have been lost with them
         if not _is_left_out(job, round, plan):
             set_aside(job, plan, (Tier.LOCAL, Tier.DURABLE), "a rank could not read it", cause)
         return True
     signature = cause.signature
-    if round.saved_step > plan.resume.step:
+    if round.checkpoints.saved_step > plan.resume.step:
         if any(known.signature == signature for known in suspicions.known):
             suspicions.excused.add(signature)
         return False
@@ -77,7 +77,9 @@ def _is_left_out(job: JobState, round: RoundState, plan: ResumePlan) -> bool:
     unread = suspicions.unread
     if not plan.resume.durable or save not in records or not records[save].durable_is_good:
         return False  # somebody has read it, and found what is wrong with it
-    failed = {f.rank for f in round.findings.values() if f.fault.error == RESTORE_ERROR and f.rank in round.seats}
+    failed = {
+        f.rank for f in round.faults.findings.values() if f.fault.error == RESTORE_ERROR and f.rank in round.seats
+    }
     nodes = {round.seats[rank].agent.node for rank in failed}
     unread.setdefault(save, set()).update(nodes)
     by_them_alone = [each for each, whose in unread.items() if whose <= nodes]
@@ -123,7 +125,7 @@ def _slot_is_tried_first(job: JobState, round: RoundState) -> bool:
     """Whether the loop breaker is soon to leave a slot out. Once that was in vain, the checkpoint is to blame."""
     if job.budget.furthest_step < 0:
         return False  # without steps it waits for many more failures
-    record = round.seats.get(round.judge().cause.rank)
+    record = round.seats.get(round.faults.attribute().cause.rank)
     return (
         record is not None
         and job.has_stand_in(record)

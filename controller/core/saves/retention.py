@@ -147,7 +147,7 @@ def _local_surplus(job: JobState) -> list[SaveRecord]:
 
 def _agreed(job: JobState, good: list[SaveRecord]) -> SaveRecord | None:
     """Of good saves, the newest first: the one to go back to if replicas do not agree any more."""
-    known = [each for each in good if leads_to_present(job, each) and each.step < job.round.agreed_step]
+    known = [each for each in good if leads_to_present(job, each) and each.step < job.round.validation.agreed_step]
     return next((each for each in known if each.certified), known[0] if known else None)
 
 
@@ -161,7 +161,7 @@ def leads_to_present(job: JobState, record: SaveRecord) -> bool:
 def _is_read(job: JobState, record: SaveRecord) -> bool:
     """Some rank may still be reading it."""
     plan = job.round.resumes_from
-    return plan is not None and job.round.saved_step < 0 and plan.resume.save == record.save
+    return plan is not None and job.round.checkpoints.saved_step < 0 and plan.resume.save == record.save
 
 
 def _is_in_flight(job: JobState, record: SaveRecord, tier: OnTier) -> bool:

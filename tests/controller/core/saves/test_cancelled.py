@@ -93,7 +93,7 @@ def test_only_the_tiers_that_a_save_goes_to_count(
     settings: Settings = msgspec.structs.replace(BOTH, **changes)
     core = SavingHarness((2, 2), settings).open()
     for tier in tiers:
-        assert core.state.round.cancelled == ()
+        assert core.state.round.checkpoints.cancelled == ()
         failed(core, 100, tiers=(tier,), alone=alone)
     assert cancelled(core) == [100]
 

@@ -195,4 +195,4 @@ def test_an_abridged_heartbeat_says_the_same_of_each_rank() -> None:
     beats = [RankBeat(index, core.index, 25, saves) for index, saves in enumerate((twice, twice, (), once, once))]
     assert [each.saves for each in abridged(beats)] == [twice, None, (), once, None]
     core.do(Beaten(AgentName("n0"), abridged(beats)))
-    assert list(core.job.state.round.beats.values()) == beats
+    assert list(core.job.state.round.checkpoints.beats.values()) == beats
