@@ -46,9 +46,9 @@ class Allocation:
             self._preempted = preempted.strip().startswith("2")  # the year
             return ""
         if trouble and UNKNOWN_JOB not in trouble:
-            self._log(f"it is not known whether job {self._job} still runs here: {trouble}")
+            self._log(f"cannot determine whether job {self._job} still runs here: {trouble}")
             return None
-        return f"Slurm does not run attempt {int(self._restarts) + 1} of job {self._job} on {self._node} any more"
+        return f"Slurm no longer runs attempt {int(self._restarts) + 1} of job {self._job} on {self._node}"
 
     async def end(self, code: int, turn_s: float = 0.0) -> None:
         """End the allocation if nobody else will, or queue the job again if the batch script would do that.
@@ -62,10 +62,10 @@ class Allocation:
             return
         again = code == ExitCode.REQUEUE or (code == ExitCode.TERMINATED and self._preempted)
         command = ("scontrol", "requeue", self._job) if again else ("scancel", self._job)
-        self._log(f"the job has ended with code {code}, and its batch script is gone: {' '.join(command)}")
+        self._log(f"the job ended with code {code} and its batch script is gone; running {' '.join(command)}")
         _, trouble = await _ask(*command)
         if trouble:
-            self._log(f"that failed, and the allocation stays until somebody ends it: {trouble}")
+            self._log(f"{command[0]} failed, so the allocation remains until you cancel it: {trouble}")
 
     async def _srun_lives(self) -> bool:
         host, port = self._srun
@@ -86,4 +86,4 @@ async def _ask(*command: str) -> tuple[str, str]:
             return done.stdout.decode(errors="replace").strip(), done.stderr.decode(errors="replace").strip()
     except OSError as error:
         return "", f"{command[0]}: {error.strerror}"
-    return "", f"{command[0]} has not answered for {ANSWER_S:g} s"
+    return "", f"{command[0]} did not respond within {ANSWER_S:g} s"

@@ -47,7 +47,7 @@ async def strike_rank(fault: PlannedFault, process: RankProcess) -> None:
         try:
             process.sock.send(encode_rank(BreakDown(fault)))
         except OSError as error:
-            raise CannotStrike(f"{process.slot} does not listen: {error.strerror}") from None
+            raise CannotStrike(f"cannot send the fault to {process.slot}: {error.strerror}") from None
         return
     match fault.kind:
         case ChaosKind.SIGKILL:
@@ -80,7 +80,7 @@ def _writer_of(process: RankProcess) -> tuple[int, int]:
         with suppress(OSError):
             if WRITER in Path(f"/proc/{entry.pid}/cmdline").read_text(errors="replace"):
                 return entry.key
-    raise CannotStrike(f"{process.slot} has no writer yet: it has not saved anything")
+    raise CannotStrike(f"{process.slot} has no writer process yet because it has not saved a checkpoint")
 
 
 async def _refuse_writes(pid: int, lasts_s: float) -> None:
@@ -89,7 +89,7 @@ async def _refuse_writes(pid: int, lasts_s: float) -> None:
         soft, hard = resource.prlimit(pid, resource.RLIMIT_FSIZE)
         resource.prlimit(pid, resource.RLIMIT_FSIZE, (0, hard))
     except OSError as error:
-        raise CannotStrike(f"the limits of pid {pid} cannot be changed: {error.strerror}") from None
+        raise CannotStrike(f"cannot change the file size limit of pid {pid}: {error.strerror}") from None
     try:
         await trio.sleep(lasts_s)
     finally:

@@ -261,9 +261,9 @@ class ControllerLink:
             if time.monotonic() >= patient_until:
                 patient_until = float("inf")
                 self._complain(
-                    f"no controller is there yet: {self._run_dir} has no endpoint.json of this attempt. Start "
-                    "`perdure controller` with this run directory, which all machines must share; on one machine "
-                    "alone --agents 1 starts it here"
+                    f"waiting for a controller: {self._run_dir} has no endpoint.json for this attempt. Start "
+                    "`perdure controller` with this run directory, which all machines must share. On a single "
+                    "machine, pass --agents 1 to start the controller automatically"
                 )
             await trio.sleep(pause)
             pause = min(pause * 2, longest)
@@ -282,7 +282,7 @@ class ControllerLink:
                     self._on.ended(verdict.code, verdict.reason)
                 self._look_at_former(found[0] if found is not None else None)
                 return found
-            self._complain(f"the run directory {self._run_dir} does not answer")
+            self._complain(f"the run directory {self._run_dir} is not responding")
         except (EndpointError, KeysError, OSError) as error:
             self._complain(str(error))
         return None
@@ -295,7 +295,7 @@ class ControllerLink:
         self._over = True
         self._on.ended(
             end.code,
-            f"the job had ended before this agent was started ({end.reason}), and no controller has begun it again "
+            f"the job had ended before this agent was started ({end.reason}), and no controller restarted it "
             f"within {ANOTHER_ATTEMPT_S:g} s",
         )
 
@@ -322,7 +322,7 @@ class ControllerLink:
         newer = endpoint.attempt > self._attempt
         if newer and self._joined:
             self._refuse(
-                f"attempt {endpoint.attempt} of the job has begun, and this agent belongs to attempt {self._attempt}"
+                f"attempt {endpoint.attempt} of the job has started, but this agent belongs to attempt {self._attempt}"
             )
         return endpoint.attempt == self._attempt or (newer and not self._joined)
 
@@ -333,9 +333,9 @@ class ControllerLink:
         our controller cannot start there either, and the agent gives up; at the second look, since a controller may
         be about to put the files away.
         """
-        whose = f"{self._run_dir} belongs to job {endpoint.job!r}, this agent to {self._job!r}"
+        whose = f"{self._run_dir} belongs to job {endpoint.job!r}, but this agent belongs to {self._job!r}"
         if not unfinished:
-            self._complain(f"{whose}: that job is over, and our controller puts its files aside when it starts")
+            self._complain(f"{whose}; the other job has ended, so waiting for a new controller to archive its files")
         elif self._foreign == endpoint:
             self._refuse(f"{whose}; give every job its own run directory (--run-dir)")
         self._foreign = endpoint if unfinished else None
@@ -398,12 +398,11 @@ class ControllerLink:
         endpoint, keys = self._endpoint, self.keys
         if endpoint is None or keys is None or (not client_refused and endpoint.server_public == keys.server_public):
             return ""
-        theirs = "another one" if client_refused else endpoint.server_public
+        theirs = "a different client key" if client_refused else f"the key {endpoint.server_public}"
         ours = keys.client_public if client_refused else keys.server_public
         source = ENVIRONMENT if self._environ.get(ENVIRONMENT) else str(self._run_dir / "keys.json")
-        return (
-            f"the controller at {endpoint.address} has the key {theirs}, and {source} says {ours}: copy its keys.json"
-        )
+        fix = "copy the controller's keys.json"
+        return f"the controller at {endpoint.address} uses {theirs}, but {source} has {ours}; {fix}"
 
     def _begin_session(self) -> None:
         self._session = secrets.randbits(63)
@@ -418,7 +417,7 @@ class ControllerLink:
             elif len(self._other) < LIMIT:
                 self._other.append(body)
             else:
-                self._complain(f"reports are lost: {LIMIT} wait for a controller")
+                self._complain(f"dropping reports because {LIMIT} are already waiting for a controller")
         self._pending = tuple(states)
         while sum(size for _, size in self._saves) > HELLO_SAVES_BYTES and len(self._other) < LIMIT:
             self._other.append(encode_body(self._saves.pop(0)[0]))
@@ -445,10 +444,10 @@ class ControllerLink:
             message = decode_from_controller(envelope.body)
         except OtherVersion as error:
             self._hello_at = None
-            self._refuse(f"the controller cannot be understood: {error}")
+            self._refuse(f"incompatible controller: {error}")
             return
         except BadMessage as error:
-            self._complain(f"refused a message of the controller: {error}")
+            self._complain(f"ignored an invalid message from the controller: {error}")
             return
         if envelope.job != self._job or envelope.session != self._session:
             return  # of an earlier connection
@@ -506,7 +505,7 @@ class ControllerLink:
         try:
             self._queue.push(body, time.monotonic())
         except LinkFull as error:
-            self._complain(f"a report is lost: {error}")
+            self._complain(f"dropped a report to the controller: {error}")
         self.poke(by_relay=by_relay)
         self.bell.set()
 
@@ -535,8 +534,8 @@ class ControllerLink:
 
 
 def _unreached(address: str, resolved: str) -> str:
-    here = f", here {resolved}," if resolved != address else ""
+    here = f" (resolved to {resolved})" if resolved != address else ""
     return (
-        f"the controller at {address}{here} was not reached for {PATIENCE_S:g} s. If it lives, this host does not "
-        "reach that address: start `perdure controller` with one that all machines reach (--advertise)"
+        f"cannot reach the controller at {address}{here} after {PATIENCE_S:g} s. If the controller is running, "
+        "restart `perdure controller` with an address that all machines can reach (--advertise)"
     )

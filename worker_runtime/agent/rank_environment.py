@@ -37,7 +37,7 @@ class RankEnvironment:
             self.base[HEALTH_CHECK] = "false"
         lines = [] if options.plain else self.announce(settings)
         if "OMP_NUM_THREADS" in self.base.keys() - options.environ.keys():
-            text = "each rank has one thread for its work on the CPU (OMP_NUM_THREADS=1); set it to have more"
+            text = "setting OMP_NUM_THREADS=1 for each rank; set this variable yourself to use more CPU threads"
             lines.append(LogLine("threads", text, once=True))
         if text := too_few_gpus(options.slots, options.gpus):
             lines.append(LogLine("gpus", text, "warning", once=True))

@@ -76,7 +76,7 @@ class Relaying:
             try:
                 await part()
             except (WireError, zmq.ZMQError, OSError) as error:
-                self._warn(f"agents speak to the controller directly, for want of a relay: {error}")
+                self._warn(f"a relay is unavailable, so its agents send to the controller directly: {error}")
 
     def _warn(self, text: str) -> None:
         """Once in a job, since thousands may have the same to say."""
@@ -107,7 +107,7 @@ class Relaying:
                 try:
                     relay.gather(routing_id, frame, time.monotonic())
                 except BadMessage as error:
-                    self._warn(f"a relay has refused a message: {error}")
+                    self._warn(f"a relay ignored an invalid message: {error}")
                 tell_due()
             tell_due()
 
@@ -139,7 +139,7 @@ class Relaying:
                 await trio.lowlevel.checkpoint_if_cancelled()  # it may have another part by now
                 if not batch:
                     fix = "let agents reach each other's TCP ports, or set relay_min_agents=off"
-                    self._warn(f"a relay is not reached, which makes restarts slower: {fix}")
+                    self._warn(f"cannot reach a relay, which makes restarts slower: {fix}")
                 for event in batch:
                     self._hear(wire, event)
                 if not batch or self.has_relay:

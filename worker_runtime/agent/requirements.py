@@ -63,8 +63,8 @@ def too_few_files(slots: int) -> str:
     if resource.RLIM_INFINITY != soft < needed:
         if resource.RLIM_INFINITY != hard < needed:
             return (
-                f"this host allows {hard} open files per process, {needed} are needed for --nproc {slots}: raise it "
-                "(ulimit -Hn, LimitNOFILE=)"
+                f"this host allows {hard} open files per process, but --nproc {slots} needs {needed}; "
+                "raise the limit (ulimit -Hn, LimitNOFILE=)"
             )
         resource.setrlimit(resource.RLIMIT_NOFILE, (needed, hard))
     return ""
@@ -83,5 +83,5 @@ def missing() -> str:
     if not lacking:
         return ""
     said = ", ".join(f"{name} ({why})" for name, why in lacking.items())
-    fix = f"Linux {LEAST_KERNEL} or newer, and a container whose seccomp profile allows it"
-    return f"cannot supervise ranks here: Linux {os.uname().release} lacks {said}; needed: {fix}"
+    fix = f"Linux {LEAST_KERNEL} or newer, and a container whose seccomp profile allows these calls"
+    return f"cannot supervise ranks here: Linux {os.uname().release} lacks {said}; perdure requires {fix}"

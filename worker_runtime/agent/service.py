@@ -294,7 +294,7 @@ class Agent:
         try:
             port = self._ports[action.slot] = HeldPort()
         except OSError as error:
-            text = f"no port can be held for {action.slot}: {error.strerror}; see this agent's limits (ulimit -n)"
+            text = f"cannot reserve a port for {action.slot}: {error.strerror}; check this agent's ulimit -n"
             self._complain(text)
             self._do(self._machine.exited(action.slot, action.generation, ExitRecord(127, stderr=text), -1, now))
         else:
@@ -331,7 +331,7 @@ class Agent:
         except (SpawnError, OSError) as error:
             text = str(error)
             if isinstance(error, OSError):  # its socket, beat page or pipes could not be made
-                text = f"cannot start rank {action.slot}: {error.strerror}; see this agent's limits (ulimit -n, -u)"
+                text = f"cannot start rank {action.slot}: {error.strerror}; check this agent's limits (ulimit -n, -u)"
             self._complain(text)
             record = ExitRecord(127, stderr=text)
         finally:
@@ -372,7 +372,7 @@ class Agent:
         try:
             process.sock.send(encode_rank(message))
         except BlockingIOError:
-            self._complain(f"{action.slot} has read nothing for so long that its socket is full")
+            self._complain(f"dropped a message to {action.slot}: the rank is not reading and its socket is full")
         except OSError:
             pass  # the process is dead, which `_reap` reports
 
@@ -386,7 +386,7 @@ class Agent:
         if action.tells:
             self._write(LogLine("kill", f"killing pid {process.pid}: {action.why}", "warning", action.slot))
         if action.hangs and (position := (await self._position_of(process))[0]).place:
-            text = f"its main thread stood at {position.place} in {position.function}"
+            text = f"main thread was blocked at {position.place} in {position.function}"
             self._write(LogLine("stands", text, "warning", action.slot))
         grace_s = self._machine.settings.termination_grace_time if action.grace_s is None else action.grace_s
         outcome = await (kill_tree_now(process) if action.at_once else kill(process, grace_s))
@@ -397,7 +397,7 @@ class Agent:
         if process.code is None:
             self._do(self._machine.outlived(process.slot, process.generation, time.monotonic()))
         elif outcome == UNKILLABLE:
-            text = f"a process that pid {process.pid} had started outlived SIGKILL: this node is not to be trusted"
+            text = f"a child process of pid {process.pid} survived SIGKILL; this node may be faulty"
             self._write(LogLine("unkillable", text, "error", action.slot))
 
     async def _locate(self, action: LocateRank) -> None:
@@ -455,7 +455,7 @@ class Agent:
             try:
                 message = decode_from_rank(packet)
             except BadMessage as error:
-                self._complain(f"{process.slot} sent what cannot be read: {error}")
+                self._complain(f"ignored an invalid message from {process.slot}: {error}")
                 continue
             self._hear(process, message)
         return False
@@ -617,9 +617,9 @@ class Agent:
             elif fault.kind is ChaosKind.BIT_FLIP:
                 where = (self._machine.settings, self._options.node, fault.draw)
                 what = await trio.to_thread.run_sync(flip_bit, *where, abandon_on_cancel=True)
-                self._write(LogLine("chaos", f"on purpose: {what} is flipped", "warning"))
+                self._write(LogLine("chaos", f"fault injection: flipped {what}", "warning"))
             elif process is None or process.generation != order.generation or process.code is not None:
-                raise CannotStrike(f"the process in {order.slot} is another one by now")
+                raise CannotStrike(f"the target process in {order.slot} has exited or been replaced")
             else:
                 await strike_rank(fault, process)
         except (CannotStrike, OSError) as error:
@@ -637,8 +637,8 @@ class Agent:
             return  # another machine's leads the job; if it cannot be led at all, there is a verdict
         failed = code == ExitCode.INTERNAL  # the link may not have noticed yet
         if (failed or not self._link.up) and self._leave is None:
-            reason = "fails again and again" if failed else "ended without ending the job"
-            reason = "could not begin the job, as it says above" if code == ExitCode.USAGE else reason
+            reason = "keeps failing" if failed else "exited without ending the job"
+            reason = "could not start the job; see its error above" if code == ExitCode.USAGE else reason
             self._ended(code or int(ExitCode.INTERNAL), f"the controller {reason}")
 
     async def _take_over(self) -> None:

@@ -74,7 +74,7 @@ def test_a_rank_without_a_writer_says_so(run: Run, env: dict[str, str], python: 
     async def main() -> None:
         process = await spawn(python(SLEEPS), Slot("n0/0"), 1, env)
         await line_from(process)
-        with pytest.raises(CannotStrike, match="n0/0 has no writer yet"):
+        with pytest.raises(CannotStrike, match="n0/0 has no writer process yet"):
             await strike_rank(PlannedFault(1, ChaosKind.DISK_FULL), process)
         await strike_rank(PlannedFault(2, ChaosKind.SIGKILL), process)
         assert await wait_exit(process) == -signal.SIGKILL

@@ -191,7 +191,7 @@ def test_an_agent_whose_attempt_is_over_is_told_once(tmp_path: Path) -> None:
         await trio.sleep(TWICE_THE_LONGEST_LOOK_S)
         assert heard.welcomes == [1]
         assert len(heard.refusals) == 1
-        assert "attempt 2 of the job has begun" in heard.refusals[0]
+        assert "attempt 2 of the job has started" in heard.refusals[0]
 
     run(test)
 
@@ -238,7 +238,7 @@ def test_an_address_that_is_not_reached_is_named(tmp_path: Path, monkeypatch: py
         publish(tmp_path, 1, "tcp://head-node:9", create_keys(tmp_path / "keys.json"))
         nursery.start_soon(heard.link(tmp_path, {}).run)
         await heard.until(lambda: len(heard.complaints) > 0, 5.0)
-        assert "tcp://head-node:9, here tcp://127.0.1.1:9, was not reached" in heard.complaints[0]
+        assert "cannot reach the controller at tcp://head-node:9 (resolved to tcp://127.0.1.1:9)" in heard.complaints[0]
 
     run(test)
 

@@ -37,7 +37,7 @@ def test_the_controller_that_counted_it_in_is_asked_to_end_the_job(tmp_path: Pat
         message = decode_from_agent(envelope.body)
         if isinstance(message, Hello):
             agent.send_signal(signal.SIGTERM)
-            while "ending this agent's ranks" not in said.read_text():  # noqa: ASYNC110
+            while "stopping this agent's ranks" not in said.read_text():  # noqa: ASYNC110
                 await trio.sleep(0.005)
             wire.send(event.peer, pack(JOB, 1, envelope.session, 0, 0, encode_body(Welcome(1, Settings()))))
         assert not isinstance(message, Report), "what has become of the ranks comes after the request that explains it"

@@ -34,7 +34,9 @@ def converge(local: LocalSlot, order: Directive, terms: JobTerms) -> list[Action
         return [*actions, *_let_through(local, order)]
     match order.phase:
         case Phase.RUN:
-            actions += _leave_round(local, order.round - 1, "the round is over and this rank has no seat in the next")
+            actions += _leave_round(
+                local, order.round - 1, "the round is over and this process has no rank in the next one"
+            )
             actions += _take_seat(local, order, terms)
             actions += _stop_round(local, order)
             actions += _give_up_saves(local, order)

@@ -113,8 +113,8 @@ class RankProgress:
         if self.auto is None:
             return ""
         if not self.interpreter_runs(now, limits):
-            return ": runs no Python (in C, or frozen)"
-        return ": Python runs" if self.ping is None else f": no ping after step {self.step}, though Python runs"
+            return ": not executing Python (in native code, or frozen)"
+        return ": executing Python" if self.ping is None else f": no ping after step {self.step}, but executing Python"
 
 
 def progress_of(beat: BeatReading, *, stopped: bool = False) -> RankProgress:
@@ -203,7 +203,7 @@ def waits_of(progress: RankProgress, limits: Limits, *, with_ping: bool, hangs_s
     if hangs_since is not None and (progress.has_own_limits or progress.setup_since > -OFF):
         # Whatever it is at by now, it is to come to the gate.
         hard = f"hard_timeout={limits.hard_s:g}"
-        return [Wait(hangs_since - limits.soft_s, limits.soft_s, limits.hard_s, "hangs, and does not leave", "", hard)]
+        return [Wait(hangs_since - limits.soft_s, limits.soft_s, limits.hard_s, "hung despite the interrupt", "", hard)]
     if not with_ping:
         return [_general(progress.last(with_ping=False), limits)]
     if progress.sections:
@@ -264,7 +264,7 @@ def _waits_for_a_sign(progress: RankProgress, limits: Limits) -> list[Wait]:
         waits.append(_general(max(left, progress.ping or 0.0), limits))
     if not waits and progress.watched is not None:
         last, knob = max(left, progress.watched), "initial_rank_heartbeat_timeout"
-        waits.append(_wait(last, limits.first_heartbeat_s, limits, "no first heartbeat, and no section", knob))
+        waits.append(_wait(last, limits.first_heartbeat_s, limits, "no first heartbeat or section", knob))
     return waits
 
 

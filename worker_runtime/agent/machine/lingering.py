@@ -62,15 +62,14 @@ def judge_lingering(local: LocalSlot, now: float, limit_s: float, *, observe_onl
         if observe_only:
             state.since = now
             state.remind_at = now + _first_pause(limit_s)
-            return [LogLine("observed", f"{text}; only observed (observe_only)", "warning", local.slot)]
+            return [LogLine("observed", f"{text}; no action taken (observe_only)", "warning", local.slot)]
         state.overdue = True
         return local.kill(text)
     if now < state.remind_at:
         return []
     state.remind_at = now + min(max(elapsed, 1e-3), LONGEST_S)
     if state.exits:
-        text = f"exits for {elapsed:.0f} of {limit_s:g} s (exit_timeout){where}"
+        text = f"still exiting after {elapsed:.0f} of {limit_s:g} s (exit_timeout){where}"
         return [TellLingering(local.slot, local.generation, text, "warning")]
-    return [
-        TellLingering(local.slot, local.generation, f"runs on after its function, for {elapsed:.0f} s{where}", "info")
-    ]
+    text = f"still running {elapsed:.0f} s after its resilient function returned{where}"
+    return [TellLingering(local.slot, local.generation, text, "info")]

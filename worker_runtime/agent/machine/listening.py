@@ -61,9 +61,9 @@ def _ready(local: LocalSlot, message: Ready, step: int) -> list[Action]:
         if where:
             # Who runs Python did not wait for somebody else. Of those that did there may be ten thousand.
             level = "warning" if fault.interpreter_runs else "debug"
-            actions.append(LogLine("stands", f"its main thread stood at {where}", level, local.slot))
+            actions.append(LogLine("stands", f"main thread was blocked at {where}", level, local.slot))
     if slow := slow_phases(message.timings):
-        actions.append(LogLine("slow", f"came back to the gate slowly: {slow}", "warning", local.slot))
+        actions.append(LogLine("slow", f"slow return to the restart barrier: {slow}", "warning", local.slot))
     if message.swallowed:
         text = f"the interrupt was caught and ignored at {', '.join(message.swallowed)}"
         actions.append(LogLine("swallowed", text, "warning", local.slot))

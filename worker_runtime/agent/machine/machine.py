@@ -237,8 +237,8 @@ class AgentMachine:
         local = self._find(slot, generation)
         if local is not None and local.stage is not Stage.GONE and not local.stuck:
             local.stuck = True
-            why = "the kernel holds it (a driver, or a file server that does not answer)"
-            text = f"pid {local.state.pid} does not die: {why}; this node is not to be trusted"
+            why = "it is blocked in the kernel (in a driver or on an unresponsive file server)"
+            text = f"pid {local.state.pid} cannot be killed: {why}; this node may be faulty"
             self._actions.append(LogLine("unkillable", text, "error", slot))
             self._converge(local, now)
             self._leave_if_over()
@@ -281,13 +281,15 @@ class AgentMachine:
         if self._alone_since is None and not self._over:
             self._alone_since = now
             self._takeover.controller_lost(self.settings.takeover_timeout, now)
-            self._actions.append(LogLine("link", "the controller is away; training goes on", "warning"))
+            self._actions.append(
+                LogLine("link", "lost the connection to the controller; training continues", "warning")
+            )
         return self._done()
 
     def directed(self, incarnation: int, directive: Directive, now: float) -> list[Action]:
         """A directive came. That of an earlier controller is refused."""
         if incarnation < self.incarnation:
-            text = f"refused a directive of incarnation {incarnation}: {self.incarnation} leads"
+            text = f"ignored a message from controller incarnation {incarnation}; the current one is {self.incarnation}"
             return [LogLine("stale", text, "warning")]
         if self._over and directive.phase is not Phase.END:
             return self._done()  # this agent has ended its ranks by itself, and there is no way back
@@ -322,7 +324,7 @@ class AgentMachine:
         forces: it may be a second one
         """
         if warns and not self.settings.exit_signal_handler:
-            return [LogLine("notice", f"{reason}: nothing follows from that (exit_signal_handler=false)", "warning")]
+            return [LogLine("notice", f"{reason}: ignored (exit_signal_handler=false)", "warning")]
         since = self._stop_asked_at
         again = forces and since is not None and (now - since >= ECHO_S or code == ExitCode.INTERRUPTED)
         if forces and not warns and since is None:
@@ -366,7 +368,7 @@ class AgentMachine:
         for local in self.slots.values():
             if local.stage is Stage.STARTING and not local.killing and now >= self._startup_deadline(local):
                 self._actions += local.kill(
-                    f"not at the gate within {self.settings.startup_timeout:g} s (startup_timeout)"
+                    f"did not reach the resilient function within {self.settings.startup_timeout:g} s (startup_timeout)"
                 )
             self._actions += self._judge_step(local, now)
             limit, observes = self.settings.exit_timeout, self.settings.observe_only
@@ -377,7 +379,7 @@ class AgentMachine:
             limit = f"{self.settings.controller_timeout:g} s (controller_timeout)"
             self._end_alone(int(ExitCode.CONTROLLER_LOST), f"no controller for {limit}", now)
         if self._stop_deadline is not None and now >= self._stop_deadline:
-            self._end_alone(self._stop_code, "no controller has answered a request to stop", now)
+            self._end_alone(self._stop_code, "no controller answered the stop request", now)
         if self._kill_at is not None and now >= self._kill_at:
             self._kill_at = None
             self._kill_the_rest()
@@ -411,7 +413,7 @@ class AgentMachine:
         if self._alone_since is not None:
             self._alone_since += gap_s
         self._takeover.excuse(gap_s)
-        text = f"this agent stood still for {gap_s:.1f} s; nobody is blamed for that"
+        text = f"this agent was suspended for {gap_s:.1f} s; that time does not count toward timeouts"
         self._actions.append(LogLine("frozen", text, "warning"))
 
     def killing(self, slot: Slot, generation: int) -> str:
@@ -477,7 +479,7 @@ class AgentMachine:
         if not verdict.soft and not verdict.hard:
             return False
         if self.settings.observe_only:
-            text = f"{verdict.text}; only observed (observe_only)"
+            text = f"{verdict.text}; no action taken (observe_only)"
             self._actions.append(LogLine("observed", text, "warning", local.slot))
             local.look_at = soonest
             return False
@@ -554,8 +556,8 @@ class AgentMachine:
         if not self.plain:
             return
         self.plain = False
-        text = "the program calls a resilient function, which was not seen before: its reserves are started only now"
-        self._actions.append(LogLine("program", f"{text}; --no-plain says so from the start"))
+        text = "the script calls a resilient function that was not detected at launch, so hot spares start only now"
+        self._actions.append(LogLine("program", f"{text}; pass --no-plain to start them at launch"))
         for other in list(self.slots.values()):
             self._converge(other, now)
 
@@ -599,13 +601,13 @@ class AgentMachine:
         """Count a process that does not die as gone, with the exit code that it had, if it had begun to exit."""
         if local.lingers is not None:
             local.lingers.overdue = True
-        text = f"pid {local.state.pid} does not die, so it is left behind: the job is over"
+        text = f"pid {local.state.pid} cannot be killed and is left behind because the job is over"
         self._actions.append(LogLine("unkillable", text, "error", local.slot))
         local.look_at = None
         if not local.killing:  # it has begun to die by itself; what it had started lives
-            self._actions.append(KillProcess(local.slot, local.generation, "it does not die", at_once=True))
+            self._actions.append(KillProcess(local.slot, local.generation, "the process does not exit", at_once=True))
             if local.lingers is None or local.lingers.code is None:
-                local.killing = "it does not die"
+                local.killing = "the process does not exit"
         local.change(stage=Stage.GONE, exit=self._record(local, ExitRecord(-signal.SIGKILL)))
         self._tell(local)
 
@@ -616,7 +618,7 @@ class AgentMachine:
         self._takeover.over()
         if not self._over:
             asked = code in (ExitCode.HANGUP, ExitCode.INTERRUPTED, ExitCode.TERMINATED, ExitCode.REQUEUE)
-            text = f"ending this agent's ranks with code {code}: {reason}"
+            text = f"stopping this agent's ranks with exit code {code}: {reason}"
             self._actions.append(LogLine("ending", text, "warning" if asked else "error"))
             drained = self.directive.drained
             self.directive = Directive(self.directive.round, Phase.END, cause=reason, code=code, drained=drained)
@@ -630,9 +632,9 @@ class AgentMachine:
         self._kill_at = None
         for local in self.slots.values():
             if local.alive:
-                local.killing = local.killing or "told to end the job twice"
+                local.killing = local.killing or "received a second stop signal"
                 self._actions.append(
-                    KillProcess(local.slot, local.generation, "told to end the job twice", at_once=True)
+                    KillProcess(local.slot, local.generation, "received a second stop signal", at_once=True)
                 )
 
     def _leave_if_drained(self, now: float) -> None:
@@ -642,7 +644,7 @@ class AgentMachine:
 
     def _leave_if_over(self) -> None:
         if self._over and not self.begun:
-            record = ExitRecord(0, killed_by="the job was over before it was started")
+            record = ExitRecord(0, killed_by="the job ended before this process was started")
             for local in self.slots.values():
                 if local.stage is not Stage.GONE:
                     local.change(stage=Stage.GONE, exit=record)

@@ -88,7 +88,7 @@ def _stop(local: LocalSlot, order: Directive, terms: JobTerms) -> list[Action]:
     if not order.hold or not _has_process(local):
         return []
     local.stopped = order.round
-    return local.kill("the job is asked to stop", hangs=False, tells=False, grace_s=terms.settings.lead_s)
+    return local.kill("the job is stopping", hangs=False, tells=False, grace_s=terms.settings.lead_s)
 
 
 def _end(local: LocalSlot, why: str, *, tells: bool = True) -> list[Action]:
@@ -123,7 +123,7 @@ def waits(local: LocalSlot) -> bool:
 
 def make_room(local: LocalSlot) -> list[Action]:
     """The slot is to have a process that waits."""
-    local.change(stage=Stage.GONE, exit=ExitRecord(0, killed_by="a process is started that waits in its place"))
+    local.change(stage=Stage.GONE, exit=ExitRecord(0, killed_by="replaced by a hot spare process"))
     return [Report((local.state,))]
 
 

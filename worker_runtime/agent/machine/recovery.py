@@ -54,7 +54,7 @@ def judge_step(local: LocalSlot, now: float, limit: float, *, observe_only: bool
     local.recovering = None
     why = step.step if step.failed else f"{step.step} did not finish within {limit:g} s (recovery_timeout)"
     if observe_only and not step.failed:
-        return [LogLine("observed", f"{why}; only observed (observe_only)", "warning", local.slot)]
+        return [LogLine("observed", f"{why}; no action taken (observe_only)", "warning", local.slot)]
     state = local.state
     if state.fault is not None and state.fault.kind is FaultKind.HEALTH_CHECK:
         return local.kill(why)

@@ -48,7 +48,8 @@ def test_every_open_section_is_judged_and_the_most_overdue_is_named(names: tuple
     progress = RankProgress(0, 0, 0, step=7, sections=sections(*names))
     assert limit(progress) == (180, 210)
     text = judge(progress, 181.5, LIMITS, with_ping=True).text
-    assert text == "in section 'step' for 181.50 s: runs no Python (in C, or frozen) (rank_section_timeouts: step=180)"
+    state = "not executing Python (in native code, or frozen)"
+    assert text == f"in section 'step' for 181.50 s: {state} (rank_section_timeouts: step=180)"
 
 
 def test_the_first_sections_of_a_process_may_take_longer() -> None:
@@ -87,7 +88,7 @@ def test_heartbeats_have_limits_of_their_own() -> None:
         assert limit(RankProgress(auto, None, 0, watched=10, heartbeat=500)) == (800, 830)
         assert limit(RankProgress(auto, None, 600, watched=10, heartbeat=500)) == (900, 930), "it was in a pause"
     text = judge(RankProgress(None, None, 0, watched=10), 1810.5, LIMITS, with_ping=True).text
-    assert text.startswith("no first heartbeat, and no section for 1800.50 s")
+    assert text.startswith("no first heartbeat or section for 1800.50 s")
     assert text.endswith("(initial_rank_heartbeat_timeout=1800)")
 
 

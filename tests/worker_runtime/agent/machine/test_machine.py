@@ -559,7 +559,7 @@ def test_a_script_that_is_done_and_does_not_die_keeps_its_exit_code() -> None:
 def test_a_slow_way_back_to_the_gate_is_told() -> None:
     agent = machine()
     actions = agent.rank_said(S0, 1, Ready(port=9001, timings={"abort": 0.01, "finalize": 7.25}), -1, 2.0)
-    assert [a.text for a in actions if isinstance(a, LogLine)] == ["came back to the gate slowly: finalize 7.2 s"]
+    assert [a.text for a in actions if isinstance(a, LogLine)] == ["slow return to the restart barrier: finalize 7.2 s"]
 
 
 def test_who_has_stood_nearly_as_long_is_found_to_hang_with_the_first() -> None:
