@@ -110,7 +110,7 @@ def test_disks_fail_on_purpose_and_a_flipped_bit_is_found_when_it_is_read(
     job.wait_log("checkpoint", "step 20 ")  # the last one of its round: no later save can take its place
     code, _, said = break_by_plan(job, '[[fault]]\nkind = "bit_flip"\nafter = "10ms"')
     assert code == 0, said
-    job.wait_log("chaos", "is flipped")
+    job.wait_log("chaos", "fault injection: flipped")
     job.say("go-0")
     assert {(each.more["step"], each.more["wrong"]) for each in job.wait_round(2, "resumed").values()} == {(10, "")}
     _, (flipped,), _ = break_by_plan(job)

@@ -223,7 +223,7 @@ def test_an_interpreter_that_does_not_exit_is_killed_and_the_job_keeps_its_code(
     assert job.finish() == 0
     assert job.reason() == "completed"
     said = {str(line["slot"]): line["text"] for line in job.log("lingers")}
-    assert "exits for" in said["n0/0"]
+    assert "still exiting after" in said["n0/0"]
     assert "uploader " in said["n0/1"]
     assert f"children: {job.events('stuck')[0].pid}" in said["n0/2"]
     assert all("exit_timeout" in text for text in said.values())

@@ -64,7 +64,7 @@ def test_a_machine_that_stood_still_blames_nobody(launch: Callable[..., Job]) ->
     job.wait_for(lambda: time.monotonic() > end, "the time of the suspension")
     for pid in everybody:
         os.kill(pid, signal.SIGCONT)
-    job.wait_log("frozen", "this agent stood still")
+    job.wait_log("frozen", "this agent was suspended")
     job.kill(before[1])
     after = job.wait_round(1)
     assert job.survivors(before, after, dead={1}) == 2
@@ -176,13 +176,13 @@ run(fault)
     assert [(each["rank"], each["kind"]) for each in job.log("recovered")] == [(1, "soft_hang")] * 2
     killed = job.log("killed")
     assert [line["rank"] for line in killed] == [1, 1]
-    assert all("runs no Python" in line["text"] for line in killed)
+    assert all("not executing Python" in line["text"] for line in killed)
     told = [line for line in job.log("kill") if "hard_timeout=2" in line["text"]]
     places = [(line["round"], line["rank"], line["slot"]) for line in told]
     assert places == [(0, 1, "n0/1"), (1, 1, "n0/1")], "what an agent says is told with its place"
     lines = (job.folder / "train.py").read_text().splitlines()
     line = next(number for number, text in enumerate(lines, 1) if text.endswith("ends it"))
-    stood = f"its main thread stood at {job.folder}/train.py:{line} in lock"
+    stood = f"main thread was blocked at {job.folder}/train.py:{line} in lock"
     assert [(each["slot"], each["text"]) for each in job.log("stands")] == [("n0/1", stood)] * 2
 
 

@@ -197,7 +197,7 @@ def test_a_limit_of_open_files_that_is_too_low_is_raised_or_told(launch: Callabl
         capture_output=True, text=True, timeout=300, check=False,
     )  # fmt: skip
     assert done.returncode == ExitCode.USAGE
-    assert "allows 60 open files per process, 72 are needed for --nproc 1" in done.stderr
+    assert "allows 60 open files per process, but --nproc 1 needs 72" in done.stderr
     job = launch(prefix=("sh", "-c", 'ulimit -Sn 40; exec "$@"', "sh"))
     before = job.wait_round(0)
     job.kill(before[1])
