@@ -39,7 +39,7 @@ __all__ = [
 _MODULES = {
     "BadFormat": "checkpoint_io.format.sidecar",
     "CannotReplay": "worker_runtime.results.replay",
-    "ConfigurationError": "protocol.settings_rules",
+    "ConfigurationError": "protocol.config.rules",
     "InjectedFault": "worker_runtime.rank.chaos",
     "NotPublished": "checkpoint_io.api.store_commit",
     "NotSupervised": "worker_runtime",

@@ -90,14 +90,15 @@ def test_a_copy_that_is_interrupted_leaves_nothing(tmp_path: Path, number: signa
     # The copy waits for the FIFO's other end, where a sidecar was when the source was looked at.
     program = """
 import os, sys
-from perdure.bin import checkpoint_copy, main
-whole = checkpoint_copy.PublishedSource.small_files
+from perdure.bin import main
+from perdure.bin.checkpoints import copying
+whole = copying.PublishedSource.small_files
 def small_files(source):
     os.unlink(source.folder / "__0.shard")
     os.mkfifo(source.folder / "__0.shard")
     print("waiting", flush=True)
     return whole(source)
-checkpoint_copy.PublishedSource.small_files = small_files
+copying.PublishedSource.small_files = small_files
 sys.exit(main.main())
 """
     command = [
