@@ -18,6 +18,8 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any, TextIO
 
+from ...protocol.host.line_state import VARIABLE, LineWriter, ends_mid_line
+
 QUEUE_LIMIT = 8 << 20
 """Bytes of lines that may wait for one output."""
 
@@ -46,17 +48,18 @@ class Descriptor(LogTarget):
     def __init__(self, name: str, fd: int) -> None:
         self.name = name
         self.fd = fd
+        self._lines = _line_writer(fd)
         self._regular = stat.S_ISREG(os.fstat(fd).st_mode)
         self._torn = False
         self._patience_s = _PATIENCE_S
 
     def write(self, data: bytes) -> None:
-        rest = memoryview(b"\n" + data if self._torn else data)
+        rest = b"\n" + data if self._torn else data
         begun = 0
         try:
             while begun < len(rest):
                 self._wait_writable()
-                begun += os.write(self.fd, rest[begun : begun + (len(rest) if self._regular else _CHUNK)])
+                begun += self._lines.write(rest[begun : begun + (len(rest) if self._regular else _CHUNK)])
         except OSError:
             self._forget(begun)
             raise
@@ -96,7 +99,7 @@ class LogFile(LogTarget):
             # O_NONBLOCK: a FIFO that is full or has no reader gives an error. It has no effect on a regular file.
             flags = os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC | os.O_NONBLOCK
             self._open = Descriptor(self.name, os.open(self._path, flags, 0o600))
-            if _ends_in_mid_line(self._path):
+            if ends_mid_line(self._path):  # a killed writer may have left half a line
                 data = b"\n" + data
         try:
             self._open.write(data)
@@ -134,14 +137,9 @@ def target_of(stream: TextIO) -> LogTarget:
         return OpenStream(stream)
 
 
-def _ends_in_mid_line(path: Path) -> bool:
-    """A writer that was killed may have left half a line."""
-    status = path.stat()
-    if not stat.S_ISREG(status.st_mode) or status.st_size == 0:
-        return False
-    with open(path, "rb") as file:
-        file.seek(-1, os.SEEK_END)
-        return file.read(1) != b"\n"
+def _line_writer(fd: int) -> LineWriter:
+    """Return a writer for `fd`. On stderr it shares the line state of the agent that started this controller."""
+    return LineWriter(fd, b"c", os.environ.get(VARIABLE, "") if fd == 2 else "")
 
 
 class Output:
@@ -226,4 +224,4 @@ def _say(text: str) -> None:
         poll = select.poll()
         poll.register(fd, select.POLLOUT)
         if poll.poll(0):
-            os.write(fd, text.encode("utf-8", "backslashreplace") + b"\n")
+            _line_writer(fd).write(text.encode("utf-8", "backslashreplace") + b"\n")

@@ -15,6 +15,7 @@ import trio
 
 from ...protocol.exit_codes import ExitCode
 from ...protocol.host.children import RestartLimiter, exit_code, start
+from ...protocol.host.line_state import VARIABLE, state_path
 from .processes.reaper import claim_child, reap
 
 RESTARTS = 5
@@ -76,7 +77,7 @@ async def keep_controller(
 
 def _start(command: Sequence[str]) -> int:
     """With SIGINT blocked until the controller handles it: a Python that starts prints a traceback, or loses it."""
-    return start(command, own_session=True, blocking={signal.SIGINT})
+    return start(command, env={**os.environ, VARIABLE: state_path()}, own_session=True, blocking={signal.SIGINT})
 
 
 async def _open(pid: int) -> int:

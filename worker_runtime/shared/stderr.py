@@ -1,12 +1,26 @@
-"""Lines of perdure in a rank's own stderr, for what may not reach the log any more."""
+"""Writes perdure's messages to a rank's own stderr, for messages that may no longer reach the job's log."""
 
 import contextlib
 import os
 
+from ...protocol.host.line_state import ends_mid_line
 from ...protocol.host.text import clean
+
+PREFIX = b"perdure: "
 
 
 def say(text: str) -> None:
-    """Write a line to stderr at once, without Python's buffers and locks."""
+    """Write a message to stderr on a line of its own, bypassing Python's buffers and locks."""
     with contextlib.suppress(OSError):
-        os.write(2, f"perdure: {clean(text)}\n".encode())
+        os.write(2, (b"\n" if _may_be_mid_line() else b"") + PREFIX + f"{clean(text)}\n".encode())
+
+
+def _may_be_mid_line() -> bool:
+    """Whether a progress bar may have left the current line of stderr unfinished.
+
+    Only a regular file can be checked. An agent removes the extra newline if the line was already finished.
+    """
+    with contextlib.suppress(OSError):
+        if os.path.isfile("/proc/self/fd/2"):
+            return ends_mid_line("/proc/self/fd/2")
+    return "PERDURE_TOKEN" in os.environ or os.isatty(2)

@@ -25,6 +25,8 @@ from typing import Protocol
 
 import trio
 
+from ....protocol.host.line_state import LineWriter, create_state, state_path
+from ...shared.stderr import PREFIX
 from .screen import Screen, Told
 
 KEEP_BYTES = 65_536
@@ -66,9 +68,11 @@ class AgentOutput:
         self._screens: dict[int, Screen] = {}
         self._closed = False
         prefix = f"{agent}.{os.getpid()}"
+        create_state()
         for descriptor, name in ((1, "stdout"), (2, "stderr")):
             if _is_read(descriptor):
-                self._screens[descriptor] = Screen(name, descriptor, run_dir, prefix, told)
+                state = state_path() if _is_read(2) and os.path.sameopenfile(descriptor, 2) else ""
+                self._screens[descriptor] = Screen(name, descriptor, run_dir, prefix, told, state)
         self._folder: LogFolder | None = None
         self._former: list[LogFolder] = []
 
@@ -96,9 +100,11 @@ class AgentOutput:
             data = line.encode("utf-8", "backslashreplace") + b"\n"
             if not self._closed:
                 self._screens[2].put("perdure", data)
-            elif select.select([], [2], [], 0)[1]:
-                with suppress(OSError):
-                    os.write(2, data[: select.PIPE_BUF])
+                return
+            writer = LineWriter(2, b"a", state_path())
+            with suppress(OSError):
+                while data and select.select([], [2], [], 0)[1]:
+                    data = data[writer.write(data[: select.PIPE_BUF - 1]) :]
 
     def held_up(self) -> list[str]:
         """Lines for the log about output that nobody reads, before `close` waits for a reader."""
@@ -273,6 +279,9 @@ class StderrTail(RankStream):
         self._kept = bytearray()
 
     def feed(self, chunk: bytes) -> None:
+        # The runtime begins its messages with a newline, to end a progress bar's line. Drop it if there is no bar.
+        previous = bytes(self._kept[-1:]) or b"\n"
+        chunk = (previous + chunk).replace(b"\n\n" + PREFIX, b"\n" + PREFIX)[1:]
         self._kept += chunk
         if len(self._kept) > 2 * KEEP_BYTES:
             del self._kept[:-KEEP_BYTES]

@@ -24,6 +24,8 @@ from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 
+from ....protocol.host.line_state import LineWriter
+
 MEMORY_BYTES = 8 << 20
 """Output in memory beyond this is moved to the file; it may be twice as much while the disk does not answer."""
 FILE_BYTES = 256 << 20
@@ -48,10 +50,11 @@ Told = Callable[[str, str], None]
 class Screen:
     """One stream."""
 
-    def __init__(self, name: str, descriptor: int, folder: Path, prefix: str, told: Told) -> None:
+    def __init__(self, name: str, descriptor: int, folder: Path, prefix: str, told: Told, state: str = "") -> None:
         """
         name: `stdout` or `stderr`
         folder, prefix: the buffer's file is there, with this beginning of its name, while it is needed
+        state: the path of the line state that this stream shares with other writers; see `LineWriter`
         """
         self.name = name
         self.unshown = folder / f"{prefix}.{name}.unshown"
@@ -59,6 +62,7 @@ class Screen:
         self.lost = 0
         """Bytes that were dropped."""
         self._fd = descriptor
+        self._lines = LineWriter(descriptor, b"%d" % descriptor, state)
         self._chunk = LARGE_CHUNK if stat.S_ISREG(os.fstat(descriptor).st_mode) else CHUNK
         self._told = told
         self._memory: deque[bytes] = deque()
@@ -196,7 +200,7 @@ class Screen:
         """Write `_rest` to the stream. False if its reader is gone."""
         while self._rest:
             try:
-                self._rest = self._rest[os.write(self._fd, self._piece()) :]
+                self._rest = self._rest[self._lines.write(self._piece()) :]
             except BlockingIOError:  # another process has made the stream non-blocking
                 waiter = select.poll()
                 waiter.register(self._fd, select.POLLOUT)
