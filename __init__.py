@@ -38,7 +38,7 @@ __all__ = [
 
 _MODULES = {
     "BadFormat": "checkpoint_io.format.sidecar",
-    "CannotReplay": "worker_runtime.results.replay",
+    "CannotReplay": "worker_runtime.results.step_snapshot",
     "ConfigurationError": "protocol.config.rules",
     "InjectedFault": "worker_runtime.rank.chaos",
     "NotPublished": "checkpoint_io.api.store_commit",
