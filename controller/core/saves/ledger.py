@@ -22,7 +22,7 @@ from ..state.events import SavesReported, Stocked
 from ..state.job_state import JobState
 from ..state.roster import AgentRecord
 from ..state.round import RoundState
-from ..state.saves import SaveRecord
+from ..state.saves import SaveRecord, TierState
 from . import cancelled, copies, lead_time, orders, retention
 
 REASONS_TOLD = 4
@@ -74,7 +74,8 @@ def _record_of(job: JobState, report: SaveReport) -> SaveRecord:
         function = job.function_of(save) if ours else report.function
         record = saves.records[save] = SaveRecord(save, world_size, ours, seen=round is not None, function=function)
         for tier, on in record.on.items():
-            on.dropped = (save, tier) in saves.dropped
+            if (save, tier) in saves.dropped:
+                on.move_to(TierState.DELETED)
     elif not record.world_size:
         record.world_size = report.world_size
     return record
@@ -166,7 +167,7 @@ def _written_late(job: JobState, report: SaveReport) -> None:
 
 def _complete(job: JobState, record: SaveRecord, tier: Tier, round: RoundState | None, agent: AgentRecord) -> None:
     """All shards of a save are written on a tier; `agent` has told of the last one."""
-    record.on[tier].complete = True
+    record.on[tier].move_to(TierState.COMPLETE)
     if round is not None:
         job.budget.saved(record.step)
         round.checkpoints.saved_step = max(round.checkpoints.saved_step, record.step)
@@ -271,13 +272,15 @@ def _publish_if_wanted(job: JobState, record: SaveRecord, agent: AgentRecord) ->
     if kept is not None:
         _drop_for(job, record, kept)
         return
-    record.waits = any(other.save in job.saves.publications for other in same_step)
-    if not record.waits:
-        replaced = next((other for other in same_step if other.published), None)
-        if replaced is not None:
-            _tell_lost_function(job, record, replaced)
-        over = replaced.save if replaced is not None else None
-        orders.publish(job, Publish(record.save, record.world_size, record.digest, over), agent)
+    if any(other.save in job.saves.publications for other in same_step):
+        record.durable.move_to(TierState.QUEUED)
+        return
+    record.durable.move_to(TierState.COMMITTING)
+    replaced = next((other for other in same_step if other.published), None)
+    if replaced is not None:
+        _tell_lost_function(job, record, replaced)
+    over = replaced.save if replaced is not None else None
+    orders.publish(job, Publish(record.save, record.world_size, record.digest, over), agent)
 
 
 def _tell_lost_function(job: JobState, record: SaveRecord, replaced: SaveRecord) -> None:
@@ -325,9 +328,9 @@ def _published(job: JobState, report: SaveReport, agent: AgentRecord, *, stock: 
     if not stock:
         _give_way(job, record, agent)
     for other in others:
-        other.published = False
-    was_published, record.published = record.published, True
-    record.durable.complete, record.gave_up = True, False
+        other.durable.lose_name()
+    was_published = record.published
+    record.durable.move_to(TierState.COMMITTED)
     record.durable.digests = {}  # 10 MB with 100,000 ranks, and the job may keep thousands of saves
     record.durable.nbytes = record.durable.nbytes or report.nbytes
     orders.end_publication(job, record.save)
@@ -356,7 +359,7 @@ def _certified(job: JobState, report: SaveReport) -> None:
 
 def _give_way(job: JobState, record: SaveRecord, agent: AgentRecord) -> None:
     """Whoever was to publish another save of this step has found this one in its place."""
-    if not record.published or not record.durable_is_good:
+    if not record.durable_is_good:
         return
     for save, publication in list(job.saves.publications.items()):
         if save.step == record.step and save != record.save and publication.agent == agent.name:
@@ -384,7 +387,7 @@ def _tell_published(job: JobState, record: SaveRecord, durable_s: float) -> None
 def _settle_waiting(job: JobState, step: int, agent: AgentRecord) -> None:
     """Another save of this step may have waited for what became of the first."""
     for record in list(job.saves.records.values()):
-        if record.step == step and record.waits and not record.durable.dropped:
+        if record.step == step and record.durable.state is TierState.QUEUED:
             _publish_if_wanted(job, record, agent)
 
 
@@ -408,5 +411,6 @@ def _unpublished(job: JobState, report: SaveReport, agent: AgentRecord, *, stock
         text = f"{text}; giving up: the shards are kept, but the job will not resume from them"
     job.tell("unpublished", text, level="warning" if again else "error", host=agent.host, step=report.save.step)
     if not again:
-        job.saves.records[report.save].gave_up = True
+        if not (durable := job.saves.records[report.save].durable).dropped:
+            durable.move_to(TierState.COMMIT_FAILED)
         _settle_waiting(job, report.save.step, agent)

@@ -12,7 +12,7 @@ than two only while a copy is under way.
 
 from ....protocol.checkpoints import SaveId, SaveReport, Tier
 from ..state.job_state import JobState
-from ..state.saves import OnTier, SaveRecord
+from ..state.saves import OnTier, SaveRecord, TierState
 from . import copies, orders, partial
 
 LOCAL_KEPT = 2
@@ -21,7 +21,7 @@ LOCAL_KEPT = 2
 
 def drop(job: JobState, record: SaveRecord, tier: Tier) -> None:
     """Have a save deleted from a tier. It is not resumed from any more."""
-    record.on[tier].dropped = True
+    record.on[tier].drop()
     job.saves.dropped.add((record.save, tier))
     if tier is Tier.DURABLE:
         orders.end_publication(job, record.save)
@@ -62,8 +62,8 @@ def pruned(job: JobState, report: SaveReport) -> None:
     if record is None:
         return
     if report.tier is Tier.DURABLE:
-        record.durable = record.on[Tier.DURABLE] = OnTier(dropped=True)
-        record.published = False
+        record.durable.move_to(TierState.DELETED)
+        record.durable = record.on[Tier.DURABLE] = OnTier(TierState.DELETED)  # forget its shards and failures
         job.saves.dropped.add((report.save, Tier.DURABLE))
     else:
         record.leave_node(report.node)
@@ -72,7 +72,7 @@ def pruned(job: JobState, report: SaveReport) -> None:
 
 def _forget_if_gone(job: JobState, record: SaveRecord) -> None:
     durable, local = record.durable, record.local
-    there = record.published or durable.in_use or local.held or (local.in_use and not local.dropped)
+    there = durable.in_use or local.held or (local.in_use and not local.dropped)
     if not there and (is_over(job, record.save) or record.save.epoch != job.epoch):
         del job.saves.records[record.save]
 
@@ -114,7 +114,7 @@ def _surplus_of(job: JobState, present: list[SaveRecord], function: int) -> list
             return False
         if record.step in waiting and not record.published:
             return False
-        if record.durable.complete and not record.gave_up:
+        if record.durable.complete and record.durable.state is not TierState.COMMIT_FAILED:
             return full and record.age < kept[-1].age
         return record.age < good[0].age and not _is_in_flight(job, record, record.durable)
 

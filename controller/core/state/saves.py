@@ -7,9 +7,11 @@ steps than the ones that were found bad.
 
 from collections import Counter
 from dataclasses import dataclass, field
+from enum import Enum
 
 from ....protocol.checkpoints import Publish, Replicate, SaveId, Tier
 from ....protocol.names import AgentName
+from .phase import IllegalTransition
 from .roster import AgentRecord
 
 Age = tuple[bool, int, int, int]
@@ -24,10 +26,64 @@ def age_of(save: SaveId, *, ours: bool) -> Age:
     return (ours, save.epoch, save.round, save.step)
 
 
+class TierState(str, Enum):
+    """The life cycle of one checkpoint on one tier.
+
+    A local checkpoint is usable once COMPLETE, and a durable one once COMMITTED. Damage and quarantine are not states:
+    they can be found in any state, and do not change what happens to the files.
+    """
+
+    WRITING = "writing"
+    """Some shards have not been reported as written."""
+    COMPLETE = "complete"
+    """All shards are written. On the durable tier, the checkpoint leaves this state within the same event."""
+    QUEUED = "queued"
+    """The commit waits for the commit of another checkpoint of the same step."""
+    COMMITTING = "committing"
+    """An agent has been ordered to give the checkpoint its final name."""
+    COMMITTED = "committed"
+    COMMIT_FAILED = "commit_failed"
+    """No agent could commit the checkpoint. Its shards remain."""
+    REPLACED = "replaced"
+    """Another checkpoint of the same step has taken over the final name."""
+    ABANDONED = "abandoned"
+    """Deletion was ordered before the checkpoint was complete."""
+    DISCARDED = "discarded"
+    """Deletion was ordered for a complete checkpoint that does not have a final name."""
+    RETIRED = "retired"
+    """Deletion was ordered for a committed checkpoint. It occupies the final name until it is deleted."""
+    DELETED = "deleted"
+    """The checkpoint is gone, and is deleted again if it reappears. Local deletions are tracked per node instead."""
+
+
+_S = TierState
+TIER_TRANSITIONS: dict[TierState, frozenset[TierState]] = {
+    _S.WRITING: frozenset({_S.COMPLETE, _S.COMMITTED, _S.ABANDONED, _S.DELETED}),
+    _S.COMPLETE: frozenset({_S.QUEUED, _S.COMMITTING, _S.DISCARDED}),
+    _S.QUEUED: frozenset({_S.COMMITTING, _S.COMMITTED, _S.DISCARDED, _S.DELETED}),
+    _S.COMMITTING: frozenset({_S.COMMITTED, _S.COMMIT_FAILED, _S.DISCARDED, _S.DELETED}),
+    _S.COMMITTED: frozenset({_S.REPLACED, _S.RETIRED, _S.DELETED}),
+    _S.COMMIT_FAILED: frozenset({_S.COMMITTED, _S.DISCARDED, _S.DELETED}),
+    _S.REPLACED: frozenset({_S.COMMITTED, _S.DISCARDED, _S.DELETED}),
+    _S.ABANDONED: frozenset({_S.DELETED}),
+    _S.DISCARDED: frozenset({_S.DELETED}),
+    _S.RETIRED: frozenset({_S.DISCARDED, _S.DELETED}),
+    _S.DELETED: frozenset(),
+}
+"""The allowed next states. Several arrows lead to COMMITTED and DELETED, because a checkpoint daemon may report either
+as a fact that the controller did not order, for example in its inventory."""
+
+_INCOMPLETE = frozenset({_S.WRITING, _S.ABANDONED, _S.DELETED})
+_DROPPED = frozenset({_S.ABANDONED, _S.DISCARDED, _S.RETIRED, _S.DELETED})
+_NAMED = frozenset({_S.COMMITTED, _S.RETIRED})
+
+
 @dataclass(slots=True)
 class OnTier:
     """One save on one tier."""
 
+    state: TierState = TierState.WRITING
+    """Change it only with `move_to`."""
     digests: dict[int, bytes] = field(default_factory=dict[int, bytes])
     """Of the sidecars that are written, by rank; empty again once it is published, or deleted everywhere."""
     holders: dict[int, list[str]] = field(default_factory=dict[int, list[str]])
@@ -40,17 +96,41 @@ class OnTier:
     """Ranks that could not write, or skipped it."""
     bad_shards: set[tuple[int, str]] = field(default_factory=set[tuple[int, str]])
     """Single shards that cannot be used, as rank and node."""
-    complete: bool = False
-    """All shards were written before the round after it was planned."""
     bad: bool = False
     """The whole of it cannot be used."""
     quarantined: bool = False
     """Rounds that resumed from it failed."""
-    dropped: bool = False
-    """It is to be deleted, or is deleted."""
     nbytes: int = 0
     seconds: float = 0.0
     """From the call of `save` to the last shard."""
+
+    def move_to(self, state: TierState) -> None:
+        """Enter `state`, or stay in it. Raise IllegalTransition, which indicates a bug, if the table forbids that."""
+        if state is not self.state and state not in TIER_TRANSITIONS[self.state]:
+            raise IllegalTransition(f"a checkpoint cannot go from {self.state.value} to {state.value}")
+        self.state = state
+
+    def drop(self) -> None:
+        """Record that deletion has been ordered."""
+        if self.state is TierState.COMMITTED:
+            self.move_to(TierState.RETIRED)
+        elif not self.dropped:
+            self.move_to(TierState.DISCARDED if self.complete else TierState.ABANDONED)
+
+    def lose_name(self) -> None:
+        """Record that another checkpoint of the same step has the final name."""
+        if self.state in _NAMED:
+            self.move_to(TierState.DISCARDED if self.dropped else TierState.REPLACED)
+
+    @property
+    def complete(self) -> bool:
+        """Whether all shards were written before the next round was planned."""
+        return self.state not in _INCOMPLETE
+
+    @property
+    def dropped(self) -> bool:
+        """Whether deletion has been ordered or is done."""
+        return self.state in _DROPPED
 
     def is_hopeless(self, world_size: int) -> bool:
         """Every rank has answered, and not every one has written."""
@@ -89,12 +169,6 @@ class SaveRecord:
     """Which of its job's resilient functions (0, 1, ...) made it."""
     durable: OnTier = field(default_factory=OnTier)
     local: OnTier = field(default_factory=OnTier)
-    published: bool = False
-    """It has its final name on the durable tier."""
-    gave_up: bool = False
-    """Nobody could publish it."""
-    waits: bool = False
-    """It is complete on the durable tier, while another save of its step is to be published."""
     digest: bytes = b""
     """Of all sidecars on the durable tier, once they are all written."""
     certified: bool = False
@@ -122,6 +196,11 @@ class SaveRecord:
     def has_heard(self, rank: int) -> bool:
         """Whether it is known that this rank has called `save`."""
         return self.durable.has_heard(rank) or self.local.has_heard(rank)
+
+    @property
+    def published(self) -> bool:
+        """Whether the checkpoint has its final name on the durable tier."""
+        return self.durable.state in _NAMED
 
     @property
     def durable_is_good(self) -> bool:
