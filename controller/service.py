@@ -19,93 +19,50 @@ import shlex
 import signal
 import sys
 import time
-from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 
 import trio
 
-from ..protocol.checkpoints import JobIdentity
 from ..protocol.config.section_limits import LearnedLimits
-from ..protocol.control.chaos import ChaosPlan
-from ..protocol.control.operator_request import OperatorRequest
 from ..protocol.control.signal_task import hear_signals
 from ..protocol.exit_codes import code_of_signal
 from ..protocol.host.process_id import this_process
 from ..protocol.host.signals import WARNINGS, ending_signals
-from ..protocol.host.text import counted
-from ..protocol.messages.codec import (
-    BadMessage,
-    Envelope,
-    OtherVersion,
-    decode_beats,
-    decode_from_agent,
-    encode_body,
-    pack,
-    unpack,
-)
 from ..protocol.messages.controller_agent import (
-    Acknowledge,
-    BeRelay,
-    Directive,
-    FromAgent,
     Harm,
-    Heartbeat,
-    Hello,
-    Refused,
-    Relayed,
-    RelayOpen,
-    Report,
-    Unknown,
-    UseRelay,
-    Welcome,
 )
-from ..protocol.messages.log_line import LogLine
-from ..protocol.names import AgentName, Slot
-from ..protocol.reports.model_hash import HashedParameters, ModelHash
 from ..protocol.run_files.endpoint import Endpoint, EndpointError
 from ..protocol.run_files.keys import JobKeys
-from ..protocol.settings import Settings
 from ..protocol.transport.monitored_socket import BATCH
 from ..protocol.transport.router import AuthenticatedRouter
-from ..protocol.transport.trio_socket import UnknownPeer
 from ..protocol.transport.wire import Disconnected, Received
 from .clock import Clock
-from .core.replicas.comparison import ReplicaComparison
 from .core.state import wording
 from .core.state.commands import Accept, Answer, Command, Direct, Finished, KeepLimits, Log, Refuse, Strike, need_sync
 from .core.state.events import (
     REVISION,
-    Attached,
     Event,
-    LinkLost,
     Missed,
     Opened,
-    OperatorAsked,
     Orphaned,
-    Planned,
-    Reported,
-    Silent,
     StopAsked,
     Tick,
-    event_of,
 )
 from .core.state.phase import ENDING, JobPhase
-from .core.state.retries import Past
-from .core.stragglers.search import StragglerSearch
-from .journal.limits_file import LimitsFile
 from .journal.replay import ReplayedJob
 from .journal.run_directory import RunDirectory, RunDirectoryError
 from .log.logbook import Logbook
-from .peers import Peer, Peers
-from .refusals import REASONS_LIMIT, Refusals
+from .options import ControllerOptions
+from .peers import Peers
+from .receiver import MessageReceiver
+from .refusals import Refusals
 from .relays import Relays
+from .sender import MessageSender
 from .time_limits import leave_in_time
 
 FAREWELL_S = 2.0
 """How long the agents may take to acknowledge the end of the job."""
-
-ACKNOWLEDGE = encode_body(Acknowledge())
 
 IDLE_S = 60.0
 """The loop's longest sleep."""
@@ -120,39 +77,6 @@ HANDSHAKE_S = 1e-4
 GATHER_S = 0.05
 """Before the first round the pause is so long for each missing agent, which cannot connect in less time, and at most
 the second: each turn with a Hello syncs the journal."""
-
-
-@dataclass(frozen=True, slots=True)
-class ControllerOptions:
-    """What a controller is told by its command line."""
-
-    job: str
-    attempt: int
-    settings: Settings
-    expected: int = 0
-    """Agents that the launcher starts; 0 if the agents themselves say how many they are."""
-    host: str = "*"
-    port: int = 0
-    advertise: str = ""
-    """host, port, advertise: see `AuthenticatedRouter`."""
-    owner: int = 0
-    """The pid of the agent that has started this controller; 0 if no agent has."""
-    deputy: bool = False
-    """Others may follow if the owner dies; without this it has started the controller for itself alone."""
-    signalled: Sequence[int] = ()
-    """Signals that came before the controller listened for them."""
-    sources: Mapping[str, str] = field(default_factory=dict[str, str])
-    """By knob, where its value is from; without the knobs that have their defaults."""
-    past: Past = field(default_factory=Past)
-    """Of the attempts before this one."""
-    limits_file: LimitsFile | None = None
-    """Where learned limits are; None if none are learned."""
-    limits: tuple[LearnedLimits, ...] = ()
-    """What was in it."""
-    node: str = ""
-    """This machine, as its agent calls it."""
-    identity: JobIdentity | None = None
-    """Under which identity the job owns its checkpoint directories; None if it has none."""
 
 
 Item = Received | Disconnected | StopAsked | Orphaned | Missed
@@ -201,14 +125,7 @@ class Controller:
         self._learned: tuple[LearnedLimits, ...] = ()
         """Limits for the next run."""
         self._incarnation = memory.job.state.incarnation + 1
-        self._stragglers = StragglerSearch()
-        self._replicas = ReplicaComparison()
         self._refusals = Refusals(logbook)
-        self._said_once: set[str] = set()
-        self._askers: dict[str, tuple[bytes, int]] = {}
-        """Which connections of the job's owner wait for an answer, by the name of what was asked."""
-        self._encoded: tuple[Directive | None, bytes] = (None, b"")
-        self._next_look = self._clock.now() + options.settings.heartbeat_timeout
         self._wire = AuthenticatedRouter(
             keys,
             host=options.host,
@@ -217,6 +134,11 @@ class Controller:
             heartbeat_timeout_s=options.settings.heartbeat_timeout,
             expected_agents=max(options.expected, len(memory.job.state.roster.agents)),
             told=lambda level, text: logbook.line("connections", text, level=level),
+        )
+        shared = self._peers, self._relays, self._clock, logbook
+        self._sender = MessageSender(options, self._incarnation, self._wire, *shared, self._inbox.put)
+        self._receiver = MessageReceiver(
+            options, memory, self._sender, *shared, self._refusals, authenticated=keys is not None
         )
 
     async def run(self) -> int:
@@ -322,12 +244,16 @@ class Controller:
         while self._finished is None:
             if await self._wait() or not len(self._peers):
                 await self._step_back()
-            events: list[Event] = []
-            for item in self._inbox.take():
-                events.extend(self._understand(item))
-            await self._decide([*events, *self._judge_silence()])
-            self._send_due()
+            await self._decide([*self._drain_inbox(), *self._receiver.detect_silence()])
+            self._sender.send_due(ending=self._memory.job.state.phase in ENDING)
             self._refusals.connections(self._wire.refusals)
+
+    def _drain_inbox(self) -> list[Event]:
+        """Empty the inbox, and return the events that its items stand for."""
+        events: list[Event] = []
+        for item in self._inbox.take():
+            events += self._receiver.receive(item) if isinstance(item, (Received, Disconnected)) else (item,)
+        return events
 
     async def _step_back(self) -> None:
         """Begin anew if another controller leads by now: this one finds the lease taken then, and stands by.
@@ -350,7 +276,7 @@ class Controller:
         frozen = self._leave_out_freeze(self._woke_at)
         now = self._clock.now()
         deadlines = (self._memory.job.deadline(), self._peers.deadline(), self._relays.deadline)
-        until = min(now + IDLE_S, self._next_look, *(at for at in deadlines if at is not None))
+        until = min(now + IDLE_S, self._receiver.next_silence_check, *(at for at in deadlines if at is not None))
         with trio.move_on_after(max(until - now, 0.0)):
             await self._inbox.bell.wait()
         frozen = self._leave_out_freeze(until) or frozen
@@ -387,23 +313,22 @@ class Controller:
     def _carry_out_all(self, commands: list[Command]) -> None:
         for command in commands:
             self._carry_out(command)
-        self._forward()
+        self._sender.flush_relays()
 
     def _carry_out(self, command: Command) -> None:
         match command:
             case Direct():
-                self._direct(command.agent, command.directive)
+                self._sender.direct(command.agent, command.directive)
             case Log(event, text, level, round, rank, slot, host, fields):
                 self._log.line(event, text, level=level, round=round, rank=rank, slot=slot, host=host, **fields)
             case KeepLimits():
                 self._learned = command.limits
             case Accept():
-                self._welcome(command.agent)
+                self._sender.welcome(command.agent, self._memory.job.state.settings)
             case Refuse():
-                self._refuse(command.agent, command.reason)
+                self._sender.refuse(command.agent, command.reason)
             case Answer():
-                if asker := self._askers.pop(command.name, None):
-                    self._answer(*asker, Refused(command.refusal) if command.refusal else Acknowledge())
+                self._receiver.answer_request(command.name, command.refusal)
             case Strike():
                 self._strike(command)
             case Finished():
@@ -422,272 +347,15 @@ class Controller:
         except RunDirectoryError as error:  # a full disk, say: the agents must hear of the end all the same
             self._log.line("verdict", str(error), level="error")
 
-    # ---- coming in --------------------------------------------------------------------------------------------
-
-    def _understand(self, item: Item) -> list[Event]:
-        """The events for the core that an item of the inbox stands for."""
-        if isinstance(item, Disconnected):
-            dead = self._peers.is_dead(item.peer)
-            agent = self._peers.drop(item.peer)
-            return [LinkLost(agent, dead)] if agent is not None else []
-        if not isinstance(item, Received):
-            return [item]
-        try:
-            envelope = unpack(item.frame)
-            if envelope.job != self._options.job:
-                raise BadMessage(f"the message is for job {envelope.job[:80]!r}, not for job {self._options.job!r}")
-            message = decode_from_agent(envelope.body)
-        except OtherVersion as error:
-            self._refusals.message(str(error))
-            self._answer(item.peer, 0, Refused(str(error)))
-            return []
-        except BadMessage as error:
-            self._refusals.message(str(error))
-            return []
-        return self._hear(item.peer, envelope, message)
-
-    def _hear(self, routing_id: bytes, envelope: Envelope, message: FromAgent) -> list[Event]:
-        now = self._clock.now()
-        if type(message) is Hello:
-            return self._greeted(routing_id, envelope.session, message)
-        if type(message) is ChaosPlan or type(message) is OperatorRequest:
-            return self._owner_asked(routing_id, envelope.session, message)
-        peer = self._peers.of(routing_id, envelope.session)
-        if peer is None:
-            # An agent that was given up is heard again on the same connection, and does not know that it was given up.
-            self._refusals.message("the sender is an unknown agent or was declared lost; it may join again")
-            self._answer(routing_id, envelope.session, Unknown())
-            return []
-        if not self._peers.is_accepted(peer):
-            return []  # it has been refused, or has no answer yet
-        if envelope.seq or isinstance(message, Acknowledge):
-            peer.relay = None
-        return self._take(peer, envelope.seq, envelope.ack, message, now)
-
-    def _take(self, peer: Peer, seq: int, ack: int, message: FromAgent, now: float) -> list[Event]:
-        peer.heard_at = now
-        peer.orders.acknowledge(ack)
-        if seq:
-            self._peers.owe(peer, now)
-            if not peer.reports.accept(seq):
-                return []
-        return self._events_of(peer, message, now)
-
-    def _take_relayed(self, relay: Peer, relayed: Relayed, now: float) -> list[Event]:
-        members, events = self._relays.members_of(relay), list[Event]()
-        for each in relayed.members:
-            member = members.get(each.session)
-            if member is not None and self._peers.is_accepted(member):
-                member.relay = relay
-                events += self._take(member, each.seq, each.ack, each.message, now)
-        return events + self._take_beats(members, relayed, now) if relayed.beating else events
-
-    def _take_beats(self, members: Mapping[int, Peer], relayed: Relayed, now: float) -> list[Event]:
-        beating = [*map(members.get, relayed.beating)]
-        for member in filter(None, beating):
-            member.heard_at = now
-        job = self._memory.job
-        if not (job.wants_beats or self._stragglers.wants_times(job.state, now)):
-            return []
-        try:
-            beats = zip(beating, decode_beats(relayed.beats), strict=False)
-        except BadMessage as error:
-            self._refusals.message(str(error))
-            return []
-        heard = ((member, beat) for member, beat in beats if member is not None and self._peers.is_accepted(member))
-        return [event for member, beat in heard for event in self._events_of(member, beat, now)]
-
-    def _events_of(self, peer: Peer, message: FromAgent, now: float) -> list[Event]:
-        """What the core is told of a message. Every event goes into the journal: so of heartbeats and hashes, which
-        come by the thousand all the time, mostly nothing but what was found in them."""
-        job, agent = self._memory.job, peer.agent
-        if type(message) is Report:  # as nearly all are in a restart; each `case` that fails costs as much as this
-            return [Reported(agent, message.slots)]
-        match message:
-            case Heartbeat():
-                sought = self._stragglers.hear(job.state, agent, message.times, now)
-                beaten = event_of(agent, message) if job.wants_beats else None
-                return [event for event in (sought, beaten) if event is not None]
-            case ModelHash() | HashedParameters():
-                event = self._replicas.hear(job.state, agent, message)
-                self._ask_ranks()
-            case Relayed():
-                return self._take_relayed(peer, message, now)
-            case RelayOpen():
-                for member in self._relays.members_of(peer).values():
-                    self._send(member, 0, encode_body(UseRelay(message.address)))
-                return []
-            case LogLine():
-                self._log_line(agent, message)
-                return []
-            case _:
-                event = event_of(agent, message)
-        return [] if event is None else [event]
-
-    def _greeted(self, routing_id: bytes, session: int, hello: Hello) -> list[Event]:
-        now = self._clock.now()
-        events: list[Event] = []
-        former = self._peers.is_replaced(hello.agent, hello.process)
-        if former is not None:  # killed and started again, before its connection was seen to close
-            self._peers.drop(former)
-            events.append(LinkLost(hello.agent, dead=True))
-        if self._peers.must_wait(hello.agent, hello.process, now):
-            text = f"a second agent named {hello.agent}, on {hello.host}, must wait while the first may still be alive"
-            self._refusals.once(text)
-            return events
-        self._peers.greeted(routing_id, session, hello.agent, now).look_for(hello.process)
-        return [*events, Attached(hello)]
-
-    def _owner_asked(self, routing_id: bytes, session: int, message: ChaosPlan | OperatorRequest) -> list[Event]:
-        if self._keys is None:
-            text = "this job runs without authentication (--plain-text), so it refuses all operator requests"
-            self._answer(routing_id, session, Refused(text))
-            return []
-        self._askers[message.name] = routing_id, session
-        return [Planned(message) if isinstance(message, ChaosPlan) else OperatorAsked(message)]
-
-    def _log_line(self, agent: AgentName, said: LogLine) -> None:
-        """Log a line that an agent has sent, with the round, rank and host that it belongs to."""
-        if said.once:
-            if said.text in self._said_once or len(self._said_once) >= REASONS_LIMIT:
-                return
-            self._said_once.add(said.text)
-        job = self._memory.job
-        known = job.state.roster.agents.get(agent)
-        record = known.slots.get(Slot(said.slot)) if known is not None else None
-        self._log.line(
-            said.event,
-            said.text,
-            level=said.level,
-            round=job.state.round.index if job.state.round.seats else None,
-            rank=record.rank if record is not None else None,
-            slot=said.slot or None,
-            host=known.host if known is not None else None,
-        )
-
-    def _judge_silence(self) -> list[Event]:
-        """Events about agents that are silent for `heartbeat_timeout`."""
-        now = self._clock.now()
-        if now < self._next_look:
-            return []
-        settings = self._options.settings
-        silent = self._peers.take_silent(now, settings.heartbeat_interval, settings.heartbeat_timeout)
-        oldest = min((peer.heard_at for peer in self._peers.all()), default=now)
-        self._next_look = max(oldest + settings.heartbeat_timeout, now + settings.heartbeat_timeout / 100)
-        if silent and not len(self._peers):
-            # No agent is heard any more: perhaps this controller is cut off. The core has to know that all connections
-            # are lost before it judges a silent agent.
-            last = silent[-1]
-            return [*(LinkLost(peer.agent) for peer in silent), Silent(last.agent, now - last.heard_at)]
-        return [Silent(peer.agent, now - peer.heard_at) for peer in silent]
-
-    # ---- going out --------------------------------------------------------------------------------------------
-
-    def _direct(self, agent: AgentName, directive: Directive) -> None:
-        peer = self._peers.agent(agent)
-        if peer is None:
-            return  # when it comes back it gets the newest directive
-        seq = peer.orders.sent(directive, self._clock.now())
-        self._peers.expect(peer)
-        if peer.relay is None:
-            self._send_order(peer)
-        else:
-            self._relays.add(peer.relay, peer, seq, directive)
-
-    def _send_order(self, peer: Peer) -> None:
-        """Send the directive that `peer` has not acknowledged, if there is one, on its own connection."""
-        if (directive := peer.orders.order) is None:
-            return
-        known, body = self._encoded
-        if known is not directive:
-            body = encode_body(directive)
-            self._encoded = (directive, body)
-        self._send(peer, peer.orders.seq, body)
-
-    def _forward(self) -> None:
-        """Send what waits for relays."""
-        for relay, forward in self._relays.take():
-            try:
-                self._send(relay, 0, encode_body(forward))
-            except BadMessage:  # too long, since the members have little in common
-                for member in self._relays.members_of(relay).values():
-                    self._send_order(member)
-
-    def _regroup(self, now: float) -> None:
-        alone = self._relays.dissolve(now)
-        if alone and self._memory.job.state.phase not in ENDING:
-            self._log.line("relays", f"lost a relay; communicating directly with {counted(len(alone), 'agent')}")
-        for member in alone:
-            self._send(member, 0, encode_body(UseRelay()))
-            self._send_order(member)
-        if relays := self._relays.appoint(now):
-            sizes = [len(self._relays.members_of(relay)) for relay in relays]
-            for relay, size in zip(relays, sizes, strict=True):
-                self._send(relay, 0, encode_body(BeRelay(size, self._options.settings.heartbeat_interval)))
-            names = wording.listing(relay.agent for relay in relays)
-            self._log.line("relays", f"relaying the messages of {counted(sum(sizes), 'agent')} through {names}")
-
     def _strike(self, order: Strike) -> None:
         if not self._memory.is_safe:  # the next controller would not know of it, and strike again
             self._inbox.put(Missed(order.fault.number, "the journal could not be synced to disk"))
             return
         if not order.agent:
             os.kill(os.getpid(), signal.SIGKILL)
-        peer = self._peers.agent(order.agent)
-        if peer is not None:
-            self._send(peer, 0, encode_body(Harm(order.fault, order.slot, order.generation)))
+        self._sender.send_once(order.agent, Harm(order.fault, order.slot, order.generation))
 
-    def _ask_ranks(self) -> None:
-        """Send what the comparison of replicas wants to know. A question that is lost is asked no second time."""
-        for agent, question in self._replicas.questions:
-            if (peer := self._peers.agent(agent)) is not None:
-                self._send(peer, 0, encode_body(question))
-        self._replicas.questions.clear()
-
-    def _welcome(self, agent: AgentName) -> None:
-        peer = self._peers.newcomer(agent)
-        if peer is not None:
-            self._peers.accept(peer)
-            welcome = Welcome(self._incarnation, self._memory.job.state.settings, self._options.identity)
-            self._send(peer, 0, encode_body(welcome))
-
-    def _refuse(self, agent: AgentName, reason: str) -> None:
-        self._log.line("refused", reason, level="error")
-        peer = self._peers.newcomer(agent)
-        if peer is not None:
-            self._send(peer, 0, encode_body(Refused(reason)))
-
-    def _send(self, peer: Peer, seq: int, body: bytes) -> None:
-        # The message may be lost: orders are repeated until they are acknowledged, and a Hello until it is answered.
-        frame = pack(self._options.job, self._incarnation, peer.session, seq, peer.reports.acked, body)
-        peer.owes_ack = False
-        try:
-            self._wire.send(peer.routing_id, frame)
-        except UnknownPeer:
-            self._inbox.put(Disconnected(peer.routing_id))
-
-    def _answer(self, routing_id: bytes, session: int, message: Unknown | Refused | Acknowledge) -> None:
-        """Send a message over a connection that belongs to no peer."""
-        frame = pack(self._options.job, self._incarnation, session, 0, 0, encode_body(message))
-        try:
-            self._wire.send(routing_id, frame)
-        except UnknownPeer:
-            pass  # it begins a new session anyway when it connects again
-
-    def _send_due(self) -> None:
-        """Send acknowledgements that no order has carried meanwhile, and repeat orders that were not acknowledged."""
-        now = self._clock.now()
-        self._regroup(now)
-        for peer in self._peers.owed(now):
-            if peer.relay is None:
-                self._send(peer, 0, ACKNOWLEDGE)
-            else:
-                self._relays.add(peer.relay, peer)
-        for peer in self._peers.overdue(now):
-            peer.orders.sent_again(now)
-            self._peers.expect(peer)
-            self._send_order(peer)
-        self._forward()
+    # ---- shutdown ---------------------------------------------------------------------------------------------
 
     async def _keep_limits(self) -> None:
         """Write down what the job has learned for the next one."""
@@ -700,6 +368,5 @@ class Controller:
         with trio.move_on_after(FAREWELL_S):
             while any(peer.orders.order is not None for peer in self._peers.all()):
                 await self._wait()
-                for item in self._inbox.take():
-                    self._understand(item)
-                self._send_due()
+                self._drain_inbox()
+                self._sender.send_due(ending=self._memory.job.state.phase in ENDING)

@@ -1,0 +1,243 @@
+"""Turns incoming frames, closed connections and silent agents into events for the core."""
+
+from collections.abc import Mapping
+
+from ..protocol.control.chaos import ChaosPlan
+from ..protocol.control.operator_request import OperatorRequest
+from ..protocol.messages.codec import (
+    BadMessage,
+    Envelope,
+    OtherVersion,
+    decode_beats,
+    decode_from_agent,
+    unpack,
+)
+from ..protocol.messages.controller_agent import (
+    Acknowledge,
+    FromAgent,
+    Heartbeat,
+    Hello,
+    Refused,
+    Relayed,
+    RelayOpen,
+    Report,
+    Unknown,
+)
+from ..protocol.messages.log_line import LogLine
+from ..protocol.names import AgentName, Slot
+from ..protocol.reports.model_hash import HashedParameters, ModelHash
+from ..protocol.transport.wire import Disconnected, Received
+from .clock import Clock
+from .core.replicas.comparison import ReplicaComparison
+from .core.state.events import (
+    Attached,
+    Event,
+    LinkLost,
+    OperatorAsked,
+    Planned,
+    Reported,
+    Silent,
+    event_of,
+)
+from .core.stragglers.search import StragglerSearch
+from .journal.replay import ReplayedJob
+from .log.logbook import Logbook
+from .options import ControllerOptions
+from .peers import Peer, Peers
+from .refusals import REASONS_LIMIT, Refusals
+from .relays import Relays
+from .sender import MessageSender
+
+
+class MessageReceiver:
+    """The incoming half of the controller's transport. It reads the job's state but never changes it."""
+
+    def __init__(
+        self,
+        options: ControllerOptions,
+        memory: ReplayedJob,
+        sender: MessageSender,
+        peers: Peers,
+        relays: Relays,
+        clock: Clock,
+        logbook: Logbook,
+        refusals: Refusals,
+        *,
+        authenticated: bool,
+    ) -> None:
+        self._options = options
+        self._memory = memory
+        self._sender = sender
+        self._peers = peers
+        self._relays = relays
+        self._clock = clock
+        self._log = logbook
+        self._refusals = refusals
+        self._authenticated = authenticated
+        self._stragglers = StragglerSearch()
+        self._replicas = ReplicaComparison()
+        self._logged_once: set[str] = set()
+        self._requesters: dict[str, tuple[bytes, int]] = {}
+        """The routing id and session that await the answer to each request, by the request's name."""
+        self.next_silence_check = clock.now() + options.settings.heartbeat_timeout
+
+    def receive(self, item: Received | Disconnected) -> list[Event]:
+        """The events for the core that an item of the inbox stands for."""
+        if isinstance(item, Disconnected):
+            dead = self._peers.is_dead(item.peer)
+            agent = self._peers.drop(item.peer)
+            return [LinkLost(agent, dead)] if agent is not None else []
+        try:
+            envelope = unpack(item.frame)
+            if envelope.job != self._options.job:
+                raise BadMessage(f"the message is for job {envelope.job[:80]!r}, not for job {self._options.job!r}")
+            message = decode_from_agent(envelope.body)
+        except OtherVersion as error:
+            self._refusals.message(str(error))
+            self._sender.answer(item.peer, 0, Refused(str(error)))
+            return []
+        except BadMessage as error:
+            self._refusals.message(str(error))
+            return []
+        return self._dispatch(item.peer, envelope, message)
+
+    def _dispatch(self, routing_id: bytes, envelope: Envelope, message: FromAgent) -> list[Event]:
+        now = self._clock.now()
+        if type(message) is Hello:
+            return self._on_hello(routing_id, envelope.session, message)
+        if type(message) is ChaosPlan or type(message) is OperatorRequest:
+            return self._on_request(routing_id, envelope.session, message)
+        peer = self._peers.of(routing_id, envelope.session)
+        if peer is None:
+            # An agent that was given up is heard again on the same connection, and does not know that it was given up.
+            self._refusals.message("the sender is an unknown agent or was declared lost; it may join again")
+            self._sender.answer(routing_id, envelope.session, Unknown())
+            return []
+        if not self._peers.is_accepted(peer):
+            return []  # it has been refused, or has no answer yet
+        if envelope.seq or isinstance(message, Acknowledge):
+            peer.relay = None
+        return self._take(peer, envelope.seq, envelope.ack, message, now)
+
+    def _take(self, peer: Peer, seq: int, ack: int, message: FromAgent, now: float) -> list[Event]:
+        peer.heard_at = now
+        peer.orders.acknowledge(ack)
+        if seq:
+            self._peers.owe(peer, now)
+            if not peer.reports.accept(seq):
+                return []
+        return self._events_of(peer, message, now)
+
+    def _take_relayed(self, relay: Peer, relayed: Relayed, now: float) -> list[Event]:
+        members, events = self._relays.members_of(relay), list[Event]()
+        for each in relayed.members:
+            member = members.get(each.session)
+            if member is not None and self._peers.is_accepted(member):
+                member.relay = relay
+                events += self._take(member, each.seq, each.ack, each.message, now)
+        return events + self._take_beats(members, relayed, now) if relayed.beating else events
+
+    def _take_beats(self, members: Mapping[int, Peer], relayed: Relayed, now: float) -> list[Event]:
+        beating = [*map(members.get, relayed.beating)]
+        for member in filter(None, beating):
+            member.heard_at = now
+        job = self._memory.job
+        if not (job.wants_beats or self._stragglers.wants_times(job.state, now)):
+            return []
+        try:
+            beats = zip(beating, decode_beats(relayed.beats), strict=False)
+        except BadMessage as error:
+            self._refusals.message(str(error))
+            return []
+        heard = ((member, beat) for member, beat in beats if member is not None and self._peers.is_accepted(member))
+        return [event for member, beat in heard for event in self._events_of(member, beat, now)]
+
+    def _events_of(self, peer: Peer, message: FromAgent, now: float) -> list[Event]:
+        """What the core is told of a message. Every event goes into the journal: so of heartbeats and hashes, which
+        come by the thousand all the time, mostly nothing but what was found in them."""
+        job, agent = self._memory.job, peer.agent
+        if type(message) is Report:  # as nearly all are in a restart; each `case` that fails costs as much as this
+            return [Reported(agent, message.slots)]
+        match message:
+            case Heartbeat():
+                sought = self._stragglers.hear(job.state, agent, message.times, now)
+                beaten = event_of(agent, message) if job.wants_beats else None
+                return [event for event in (sought, beaten) if event is not None]
+            case ModelHash() | HashedParameters():
+                event = self._replicas.hear(job.state, agent, message)
+                for asked, question in self._replicas.questions:
+                    self._sender.send_once(asked, question)
+                self._replicas.questions.clear()
+            case Relayed():
+                return self._take_relayed(peer, message, now)
+            case RelayOpen():
+                self._sender.announce_relay(peer, message.address)
+                return []
+            case LogLine():
+                self._log_line(agent, message)
+                return []
+            case _:
+                event = event_of(agent, message)
+        return [] if event is None else [event]
+
+    def _on_hello(self, routing_id: bytes, session: int, hello: Hello) -> list[Event]:
+        now = self._clock.now()
+        events: list[Event] = []
+        former = self._peers.is_replaced(hello.agent, hello.process)
+        if former is not None:  # killed and started again, before its connection was seen to close
+            self._peers.drop(former)
+            events.append(LinkLost(hello.agent, dead=True))
+        if self._peers.must_wait(hello.agent, hello.process, now):
+            text = f"a second agent named {hello.agent}, on {hello.host}, must wait while the first may still be alive"
+            self._refusals.once(text)
+            return events
+        self._peers.greeted(routing_id, session, hello.agent, now).look_for(hello.process)
+        return [*events, Attached(hello)]
+
+    def _on_request(self, routing_id: bytes, session: int, message: ChaosPlan | OperatorRequest) -> list[Event]:
+        if not self._authenticated:
+            text = "this job runs without authentication (--plain-text), so it refuses all operator requests"
+            self._sender.answer(routing_id, session, Refused(text))
+            return []
+        self._requesters[message.name] = routing_id, session
+        return [Planned(message) if isinstance(message, ChaosPlan) else OperatorAsked(message)]
+
+    def answer_request(self, name: str, refusal: str) -> None:
+        """Reply to the operator request or fault injection plan `name`. An empty `refusal` accepts it."""
+        if requester := self._requesters.pop(name, None):
+            self._sender.answer(*requester, Refused(refusal) if refusal else Acknowledge())
+
+    def _log_line(self, agent: AgentName, line: LogLine) -> None:
+        """Log a line that an agent has sent, with the round, rank and host that it belongs to."""
+        if line.once:
+            if line.text in self._logged_once or len(self._logged_once) >= REASONS_LIMIT:
+                return
+            self._logged_once.add(line.text)
+        job = self._memory.job
+        known = job.state.roster.agents.get(agent)
+        record = known.slots.get(Slot(line.slot)) if known is not None else None
+        self._log.line(
+            line.event,
+            line.text,
+            level=line.level,
+            round=job.state.round.index if job.state.round.seats else None,
+            rank=record.rank if record is not None else None,
+            slot=line.slot or None,
+            host=known.host if known is not None else None,
+        )
+
+    def detect_silence(self) -> list[Event]:
+        """Events about agents that are silent for `heartbeat_timeout`."""
+        now = self._clock.now()
+        if now < self.next_silence_check:
+            return []
+        settings = self._options.settings
+        silent = self._peers.take_silent(now, settings.heartbeat_interval, settings.heartbeat_timeout)
+        oldest = min((peer.heard_at for peer in self._peers.all()), default=now)
+        self.next_silence_check = max(oldest + settings.heartbeat_timeout, now + settings.heartbeat_timeout / 100)
+        if silent and not len(self._peers):
+            # No agent is heard any more: perhaps this controller is cut off. The core has to know that all connections
+            # are lost before it judges a silent agent.
+            last = silent[-1]
+            return [*(LinkLost(peer.agent) for peer in silent), Silent(last.agent, now - last.heard_at)]
+        return [Silent(peer.agent, now - peer.heard_at) for peer in silent]

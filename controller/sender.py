@@ -1,0 +1,159 @@
+"""Sends the controller's messages to agents, directly or through relays, and resends unacknowledged directives."""
+
+from collections.abc import Callable
+
+from ..protocol.host.text import counted
+from ..protocol.messages.codec import (
+    BadMessage,
+    encode_body,
+    pack,
+)
+from ..protocol.messages.controller_agent import (
+    Acknowledge,
+    BeRelay,
+    Directive,
+    FromController,
+    Refused,
+    Unknown,
+    UseRelay,
+    Welcome,
+)
+from ..protocol.names import AgentName
+from ..protocol.settings import Settings
+from ..protocol.transport.router import AuthenticatedRouter
+from ..protocol.transport.trio_socket import UnknownPeer
+from ..protocol.transport.wire import Disconnected
+from .clock import Clock
+from .core.state import wording
+from .log.logbook import Logbook
+from .options import ControllerOptions
+from .peers import Peer, Peers
+from .relays import Relays
+
+ACKNOWLEDGE = encode_body(Acknowledge())
+
+
+class MessageSender:
+    """The outgoing half of the controller's transport. No method blocks."""
+
+    def __init__(
+        self,
+        options: ControllerOptions,
+        incarnation: int,
+        wire: AuthenticatedRouter,
+        peers: Peers,
+        relays: Relays,
+        clock: Clock,
+        logbook: Logbook,
+        on_lost: Callable[[Disconnected], None],
+    ) -> None:
+        """`on_lost` is called when a send finds that the peer's connection has closed."""
+        self._options = options
+        self._incarnation = incarnation
+        self._wire = wire
+        self._peers = peers
+        self._relays = relays
+        self._clock = clock
+        self._log = logbook
+        self._on_lost = on_lost
+        self._encoded: tuple[Directive | None, bytes] = (None, b"")
+        """The last directive and its encoding, because many agents often get the same object."""
+
+    def direct(self, agent: AgentName, directive: Directive) -> None:
+        peer = self._peers.agent(agent)
+        if peer is None:
+            return  # when it comes back it gets the newest directive
+        seq = peer.orders.sent(directive, self._clock.now())
+        self._peers.expect(peer)
+        if peer.relay is None:
+            self._send_order(peer)
+        else:
+            self._relays.add(peer.relay, peer, seq, directive)
+
+    def _send_order(self, peer: Peer) -> None:
+        """Send the directive that `peer` has not acknowledged, if there is one, on its own connection."""
+        if (directive := peer.orders.order) is None:
+            return
+        known, body = self._encoded
+        if known is not directive:
+            body = encode_body(directive)
+            self._encoded = (directive, body)
+        self._send(peer, peer.orders.seq, body)
+
+    def flush_relays(self) -> None:
+        """Send what waits for relays."""
+        for relay, forward in self._relays.take():
+            try:
+                self._send(relay, 0, encode_body(forward))
+            except BadMessage:  # too long, since the members have little in common
+                for member in self._relays.members_of(relay).values():
+                    self._send_order(member)
+
+    def _regroup(self, now: float, *, ending: bool) -> None:
+        alone = self._relays.dissolve(now)
+        if alone and not ending:
+            self._log.line("relays", f"lost a relay; communicating directly with {counted(len(alone), 'agent')}")
+        for member in alone:
+            self._send(member, 0, encode_body(UseRelay()))
+            self._send_order(member)
+        if relays := self._relays.appoint(now):
+            sizes = [len(self._relays.members_of(relay)) for relay in relays]
+            for relay, size in zip(relays, sizes, strict=True):
+                self._send(relay, 0, encode_body(BeRelay(size, self._options.settings.heartbeat_interval)))
+            names = wording.listing(relay.agent for relay in relays)
+            self._log.line("relays", f"relaying the messages of {counted(sum(sizes), 'agent')} through {names}")
+
+    def send_once(self, agent: AgentName, message: FromController) -> None:
+        """Send `message` if `agent` is connected. It is not resent if it is lost."""
+        if (peer := self._peers.agent(agent)) is not None:
+            self._send(peer, 0, encode_body(message))
+
+    def announce_relay(self, relay: Peer, address: str) -> None:
+        """Send the address on which `relay` listens to its members."""
+        for member in self._relays.members_of(relay).values():
+            self._send(member, 0, encode_body(UseRelay(address)))
+
+    def welcome(self, agent: AgentName, settings: Settings) -> None:
+        peer = self._peers.newcomer(agent)
+        if peer is not None:
+            self._peers.accept(peer)
+            welcome = Welcome(self._incarnation, settings, self._options.identity)
+            self._send(peer, 0, encode_body(welcome))
+
+    def refuse(self, agent: AgentName, reason: str) -> None:
+        self._log.line("refused", reason, level="error")
+        peer = self._peers.newcomer(agent)
+        if peer is not None:
+            self._send(peer, 0, encode_body(Refused(reason)))
+
+    def _send(self, peer: Peer, seq: int, body: bytes) -> None:
+        # The message may be lost: orders are repeated until they are acknowledged, and a Hello until it is answered.
+        frame = pack(self._options.job, self._incarnation, peer.session, seq, peer.reports.acked, body)
+        peer.owes_ack = False
+        try:
+            self._wire.send(peer.routing_id, frame)
+        except UnknownPeer:
+            self._on_lost(Disconnected(peer.routing_id))
+
+    def answer(self, routing_id: bytes, session: int, message: Unknown | Refused | Acknowledge) -> None:
+        """Send a message over a connection that belongs to no peer."""
+        frame = pack(self._options.job, self._incarnation, session, 0, 0, encode_body(message))
+        try:
+            self._wire.send(routing_id, frame)
+        except UnknownPeer:
+            pass  # it begins a new session anyway when it connects again
+
+    def send_due(self, *, ending: bool) -> None:
+        """Send acknowledgements that no order has carried meanwhile, and repeat orders that were not acknowledged."""
+        now = self._clock.now()
+        self._regroup(now, ending=ending)
+        for peer in self._peers.owed(now):
+            if peer.relay is None:
+                self._send(peer, 0, ACKNOWLEDGE)
+            else:
+                self._relays.add(peer.relay, peer)
+        for peer in self._peers.overdue(now):
+            peer.orders.sent_again(now)
+            self._peers.expect(peer)
+            self._send_order(peer)
+        self.flush_relays()
