@@ -362,8 +362,9 @@ def _give_way(job: JobState, record: SaveRecord, agent: AgentRecord) -> None:
     if not record.durable_is_good:
         return
     for save, publication in list(job.saves.publications.items()):
-        if save.step == record.step and save != record.save and publication.agent == agent.name:
-            _drop_for(job, job.saves.records[save], record)
+        other = job.saves.records.get(save)
+        if other and other.step == record.step and other is not record and publication.agent == agent.name:
+            _drop_for(job, other, record)
 
 
 def _tell_published(job: JobState, record: SaveRecord, durable_s: float) -> None:
@@ -411,6 +412,6 @@ def _unpublished(job: JobState, report: SaveReport, agent: AgentRecord, *, stock
         text = f"{text}; giving up: the shards are kept, but the job will not resume from them"
     job.tell("unpublished", text, level="warning" if again else "error", host=agent.host, step=report.save.step)
     if not again:
-        if not (durable := job.saves.records[report.save].durable).dropped:
-            durable.move_to(TierState.COMMIT_FAILED)
+        if (record := job.saves.records.get(report.save)) and not record.durable.dropped:
+            record.durable.move_to(TierState.COMMIT_FAILED)
         _settle_waiting(job, report.save.step, agent)

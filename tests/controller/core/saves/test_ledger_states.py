@@ -5,6 +5,7 @@ import random
 import msgspec
 import pytest
 
+from perdure.controller.core.state.events import Tick
 from perdure.controller.core.state.phase import IllegalTransition, JobPhase
 from perdure.controller.core.state.saves import OnTier, TierState
 from perdure.protocol.checkpoints import SaveEvent
@@ -59,3 +60,21 @@ def test_reports_in_any_order_cause_only_legal_transitions() -> None:
                 random_step(core, chance)
             seen |= {on.state for record in core.state.saves.records.values() for on in record.on.values()}
     assert seen == set(TierState)
+
+
+@pytest.mark.parametrize("outcome", ["fails", "finds another checkpoint"])
+def test_commit_order_may_outlive_its_deleted_checkpoint(outcome: str) -> None:
+    core = SavingHarness().open()
+    save = core.written(10, DURABLE)
+    core.restart()
+    core.now += 100.0
+    core.do(Tick())
+    core.say("n0", core.save_report(save, SaveEvent.PRUNED, DURABLE))
+    assert save not in core.state.saves.records
+    if outcome == "fails":
+        for agent in ("n0", "n1"):
+            core.say(agent, core.save_report(save, SaveEvent.UNPUBLISHED, DURABLE))
+        assert "giving up" in core.told("unpublished")[-1]
+    else:
+        core.say("n0", core.found(10), core.found(10))
+        assert core.state.saves.records[core.found(10).save].durable_is_good
