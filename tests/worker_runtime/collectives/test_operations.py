@@ -18,7 +18,7 @@ from ...warm import WarmPopen
 pytestmark = pytest.mark.slow
 
 SOURCE = """
-import sys, threading, time
+import os, sys, threading, time
 from datetime import timedelta
 import msgspec, torch, torch.distributed as dist
 from perdure.worker_runtime.collectives.operations import operations
@@ -30,12 +30,17 @@ def begin(group):
     dist.init_process_group("gloo", store=dist.PrefixStore(group, store), rank=rank, world_size=2)
     return dist.new_group([0, 1], group_desc="dp")
 
-def watch():
+def is_uncounted(found, before):
+    # Without the recorder, the frames show a call a moment before gloo counts it.
+    return os.environ.get("TORCH_FR_BUFFER_SIZE") == "0" and found.entered == before
+
+def watch(before):
     # Until the main thread is in the call that its peer answers only when this has been told. The one before may be
     # over, and its end not noted yet.
     global last
-    while not (found := operations(since)).begun or found.begun == last:
+    while not (found := operations(since)).begun or found.begun == last or is_uncounted(found, before):
         time.sleep(0.01)
+    found = operations(since)  # the count may have risen during the last reading
     last = found.begun
     print(msgspec.json.encode(found).decode(), flush=True)
     store.set(f"seen-{len(seen)}", "")
@@ -59,7 +64,7 @@ calls = (
 for number in map(int, sys.argv[3:]):
     call = calls[number]
     if rank == 0:
-        watcher = threading.Thread(target=watch)
+        watcher = threading.Thread(target=watch, args=(operations(since).entered,))
         watcher.start()
     else:
         store.wait([f"seen-{len(seen)}"], timedelta(seconds=60))
