@@ -1,7 +1,7 @@
-"""What a trainer imports: `resilient` for its training function, and the `Round` that the function gets.
+"""The API for trainers: the `resilient` decorator, and the `Round` that it passes to the training function.
 
-torch is never imported from here, only used if the trainer has imported it; what comes from `results/` needs it.
-`agent/` is a process of its own, which shares with the ranks what is in `shared/`.
+`rank/` and `collectives/` never import torch; they use it only if the trainer has imported it. `results/` requires
+torch. `agent/` runs in a separate process, and `shared/` holds the code that both agent and ranks use.
 """
 
 from typing import TYPE_CHECKING, Any
@@ -39,7 +39,7 @@ if TYPE_CHECKING:
 
 
 def __getattr__(name: str) -> Any:
-    # Imported when it is used: the agent needs other modules of this package, and none of these.
+    # Import lazily, because the agent uses this package but none of these modules.
     if name in _HOMES:
         from importlib import import_module
 

@@ -1,1 +1,1 @@
-"""All that uses the internals of torch.distributed: ending collectives, and cleaning up between rounds."""
+"""Code that depends on torch.distributed internals: aborting collectives, and cleaning up between rounds."""

@@ -20,7 +20,7 @@ from .gloo_waits import SYMBOLS, library_path
 C10D = "torch.distributed.distributed_c10d"
 
 PRIVATE_NAMES = ("_world.pg_map", "_world.pg_names", "_world.group_count", "ProcessGroup._get_backend")
-"""What the abort and the teardown need of C10D."""
+"""The private attributes of C10D that the abort and the teardown use."""
 
 EFFECTS = {
     "_new_process_group_helper": "an abort may miss connections, and NCCL groups are not checked",
@@ -32,7 +32,7 @@ EFFECTS = {
 
 
 class Compatibility:
-    """The checks of one process. `warn` gets each problem as a line for the log."""
+    """Runs the checks in one process. `warn` receives each problem as a log line."""
 
     def __init__(self, warn: Callable[[str], None]) -> None:
         self._warn = warn

@@ -1,14 +1,32 @@
-"""An abort for gloo, which has none: shuts down the TCP connections of gloo, and those to the store.
+"""Aborts gloo by shutting down its TCP connections and those to the store.
 
-A collective that waits for a silent peer then fails at once, here and at the peers. The listening sockets stay open,
-because gloo ends the process when its listener breaks.
+gloo has no abort, and a thread in one of its collectives waits in C++, where no signal handler runs. If a peer hangs or
+its machine disappears, that wait lasts until the group's timeout, 30 minutes by default. But gloo does handle broken
+connections: it fails the pending operations with an exception. So this module breaks the connections, and the
+collective fails at once, on this rank and on its peers.
 
-gloo's sockets are found by the kernel's lists: each gloo device has one epoll instance, which contains its listener and
-all its connections. A listener that was opened while torch made a process group marks its epoll instance as gloo's. The
-user's own sockets are in no such instance.
+Finding the sockets
+-------------------
+Neither gloo nor torch exposes them, and the trainer's own sockets must stay intact. They are identified through /proc:
 
-Other threads may close and reuse an fd at any moment. So a connection is shut down through a duplicate of its fd, if
-the inode of that is the one in the epoll instance.
+1. Each gloo device has one listening socket, and one epoll instance that watches the listener and every connection.
+2. A listener that appears while torch creates a process group is taken to be gloo's. `hooks.py` wraps the creation in
+   `GlooConnections.opening` for this purpose.
+3. /proc/self/fdinfo lists the members of each epoll instance. An instance that contains such a listener is gloo's, and
+   so are all its other sockets.
+
+Connections to the store are recognized by their peer port.
+
+Breaking them safely
+--------------------
+- Sockets are shut down, not closed. `shutdown` wakes the threads that wait on a socket and leaves the descriptor to its
+  owner.
+- Listeners are left alone, because gloo terminates the process if its listener breaks.
+- Another thread may close a descriptor and reuse its number at any time. So each descriptor is duplicated first, and
+  the duplicate is used only if it has the expected inode.
+
+Two kinds of wait have no connection to break. `_knock` ends the wait for a peer that has not connected yet, and
+`gloo_waits.py` ends a wait that gloo has lost track of.
 """
 
 import contextlib
@@ -20,9 +38,9 @@ import threading
 from collections.abc import Generator
 
 KNOCKS = 4096
-"""The most peers that `_knock` plays."""
+"""The maximum number of peers that `_knock` stands in for."""
 KNOCK_LIMIT_S = 0.2
-"""How long each may take to connect."""
+"""The timeout for each connection of `_knock`."""
 
 _FDS = "/proc/self/fd"
 _EPOLL = "anon_inode:[eventpoll]"
@@ -30,13 +48,13 @@ _WATCHED = re.compile(rb"^tfd: *(\d+) .* ino: *([0-9a-f]+)", re.MULTILINE)
 
 
 class _Known:
-    """Inodes of the listeners of all gloo devices in this process: a device may outlive the round that opened it."""
+    """The listener inodes of all gloo devices. They are process-wide, because a device may outlive its round."""
 
     listeners: set[int] = set()
 
 
 class GlooConnections:
-    """The connections of one round that an abort shuts down."""
+    """Finds and shuts down the gloo and store connections of one round."""
 
     def __init__(self, store_port: int, world_size: int) -> None:
         self._store_port = store_port
@@ -48,7 +66,7 @@ class GlooConnections:
 
     @contextlib.contextmanager
     def opening(self) -> Generator[None]:
-        """For the time in which torch makes a process group: its new listeners are gloo's."""
+        """Record the listeners that appear during the block as gloo's. Wrap torch's creation of a group in this."""
         before = _socket_inodes()
         self._opening.append(before)
         try:
@@ -58,16 +76,17 @@ class GlooConnections:
             self._opening.remove(before)
 
     def close(self) -> None:
-        """The round is over: shut down nothing any more, since connections may be those of the next round."""
+        """Disable `shut_down` when the round is over, because later connections may belong to the next round."""
         with self._lock:
             self._closed = True
 
     def shut_down(self) -> int:
-        """Shut down every connection of this round. Returns how many there were."""
+        """Shut down every connection of this round, and return their number."""
         with self._lock:
             if self._closed:
                 return 0
             sockets, epolls = _fds()
+            # A group that is still being created has not recorded its listeners yet.
             fresh: set[int] = set()
             for before in list(self._opening):
                 fresh |= _listening(sockets, before)
@@ -88,10 +107,11 @@ class GlooConnections:
 
 
 def _knock(listener: int, world_size: int) -> None:
-    """End the wait of a gloo device for peers that may never connect: connect in their stead, and hang up.
+    """End a gloo device's wait for peers that may never connect, by connecting in their place and hanging up.
 
-    For each pair of ranks one side waits for a connection that begins with the pair's number: 8 bytes, counted from 0
-    by the waiting device. Until the peer has connected there is no socket to shut down.
+    For each pair of ranks, one side waits for a connection that starts with the pair's sequence number: 8 bytes,
+    counted from 0 by the waiting device. Until the peer connects there is no socket to shut down. The awaited numbers
+    are not visible, so all are tried. gloo accepts the connection, reads end-of-file and fails the wait.
     """
     with contextlib.suppress(OSError), socket.socket(fileno=os.dup(listener)) as copy:
         address = copy.getsockname()
@@ -103,7 +123,7 @@ def _knock(listener: int, world_size: int) -> None:
 
 
 def _fds() -> tuple[list[tuple[int, int]], list[int]]:
-    """The sockets of this process, each with fd and inode, and the fds of its epoll instances."""
+    """Return this process's sockets as (fd, inode) pairs, and the fds of its epoll instances."""
     sockets: list[tuple[int, int]] = []
     epolls: list[int] = []
     for name in os.listdir(_FDS):
@@ -123,7 +143,7 @@ def _socket_inodes() -> set[int]:
 
 
 def _listening(sockets: list[tuple[int, int]], but: set[int]) -> set[int]:
-    """The inodes of those that listen."""
+    """Return the inodes of the listening sockets in `sockets`, except those in `but`."""
     found: set[int] = set()
     for fd, inode in sockets:
         if inode in but:
@@ -135,7 +155,7 @@ def _listening(sockets: list[tuple[int, int]], but: set[int]) -> set[int]:
 
 
 def _watched_by(epoll: int) -> dict[int, int]:
-    """fd and inode of every file in an epoll instance."""
+    """Return the inode, by fd, of every file that an epoll instance watches."""
     try:
         with open(f"/proc/self/fdinfo/{epoll}", "rb", buffering=0) as file:
             text = file.read()
@@ -145,6 +165,8 @@ def _watched_by(epoll: int) -> dict[int, int]:
 
 
 def _shut_down(fd: int, inode: int, peer_port: int | None) -> bool:
+    """Shut down `fd` if it is a TCP connection with this inode and, if given, this peer port. Returns whether it
+    was."""
     try:
         copy = os.dup(fd)
     except OSError:
@@ -153,7 +175,7 @@ def _shut_down(fd: int, inode: int, peer_port: int | None) -> bool:
         if os.fstat(copy).st_ino != inode:
             os.close(copy)
             return False
-        # The class in C: `socket.socket` costs half as much again, and rank 0 has a connection to every rank.
+        # Use the C class: `socket.socket` is 50% slower, and rank 0 has a connection to every rank.
         connection = socket.SocketType(fileno=copy)
     except OSError:
         os.close(copy)

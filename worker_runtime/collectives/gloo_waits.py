@@ -1,14 +1,29 @@
-"""Ends waits that gloo has forgotten.
+"""Ends waits that gloo has lost track of.
 
-When a connection breaks while gloo answers the peer's "I am ready" with the data, the operation is in none of gloo's
-lists. Its waiter then sleeps until its timeout, half an hour by default (with torch 2.13 about one SIGKILL in fifteen
-left a survivor in `UnboundBuffer::waitSend`). gloo has a function that ends such a wait,
-`UnboundBuffer::abortWaitSend`, and torch exports it, but not the buffer.
+The bug
+-------
+Before gloo sends data, the receiver announces that it is ready. If the connection breaks while the sender is answering
+that announcement, the operation is in none of gloo's lists of pending operations, so the error never reaches it. Its
+thread sleeps until the group's timeout, 30 minutes by default, and shutting down sockets (`gloo.py`) has no effect.
+With torch 2.13, about one SIGKILL in fifteen left a surviving rank in `UnboundBuffer::waitSend`.
 
-So the buffer is found by its waiter. The kernel shows on which futex each of our threads sleeps. That is at a known
-place in a condition variable, which is at a known place in the buffer. The buffer counts only if it begins with the
-address of its class's table of virtual functions, and only if the same thread sleeps there in two looks. With another
-libc or gloo, where the places differ, nothing is done, and the process is replaced after
+The workaround
+--------------
+`UnboundBuffer::abortWaitSend` and `abortWaitRecv` end such a wait, and torch's library exports both. But they need the
+buffer's address, which nothing exposes. It is computed from the sleeping thread:
+
+1. /proc/self/task/*/syscall shows which threads are in the futex system call, and the address of each futex.
+2. The futex is at one of a few offsets in a `pthread_cond_t`, which is at one of two offsets in the buffer. Subtracting
+   these gives eight candidate addresses.
+3. A C++ object with virtual methods starts with a pointer to its class's vtable. A candidate is an `UnboundBuffer` only
+   if it starts with the vtable address that the library exports.
+
+Why this is safe
+----------------
+Most sleeping threads have nothing to do with gloo, so most candidates are arbitrary addresses. They are read through
+/proc/self/mem, where a bad address gives an error instead of a segmentation fault. A wait is ended only if two
+consecutive scans find the same thread on the same futex, so a wait that is about to end and free its buffer is left
+alone. With a libc or gloo whose offsets differ, no candidate matches, and the agent replaces the process after
 `recovery_timeout`.
 """
 
@@ -22,12 +37,11 @@ from typing import Any
 from ...protocol.host import futex
 
 FUTEX_IN_CONDITION = (32, 36, 40, 44)
-"""Offsets of the words in pthread_cond_t on which its waiters sleep, for all versions of glibc."""
+"""The byte offsets in `pthread_cond_t` of the futex words that waiters sleep on, across glibc versions."""
 
 RECEIVE_CONDITION, SEND_CONDITION = 0x58, 0x88
-"""Offsets of the condition variables in an UnboundBuffer: they follow the pointer to its virtual functions, the data's
-address and size, the context (16 bytes), a spare byte (8) and the mutex (40).
-"""
+"""The byte offsets of the condition variables in an UnboundBuffer. They follow the vtable pointer, the data's address
+and size (8 bytes each), the context (16), a padded spare byte (8) and the mutex (40)."""
 
 _CLASS = "N4gloo9transport3tcp13UnboundBuffer"
 SYMBOLS = _TABLE, _ABORT_SEND, _ABORT_RECEIVE = (
@@ -35,23 +49,23 @@ SYMBOLS = _TABLE, _ABORT_SEND, _ABORT_RECEIVE = (
     f"_Z{_CLASS}13abortWaitSendEv",
     f"_Z{_CLASS}13abortWaitRecvEv",
 )
-"""What torch's library has to export."""
+"""The mangled names that torch's library must export."""
 _TABLE_HEADER = 16
-"""An object points behind the first two words of its class's table."""
+"""An object's vtable pointer skips the table's first two words (offset to top and type info)."""
 
 Sleeper = tuple[int, int]
-"""A thread and the futex that it sleeps on."""
+"""A thread id, and the address of the futex that the thread sleeps on."""
 
 
 class LostWaits:
-    """Finds threads that wait at the same place in two calls of `end`."""
+    """Ends gloo waits that persist across two calls of `end`. Use it only after an abort: it ends healthy waits too."""
 
     def __init__(self) -> None:
         self._seen: set[Sleeper] = set()
         self._library: Any = None
 
     def end(self) -> int:
-        """End the waits that have lasted since the last call. Returns how many there were."""
+        """End the waits that have lasted since the previous call, and return their number."""
         if futex.NUMBER is None or "torch" not in sys.modules:
             return 0
         sleepers = set(_sleepers())
@@ -60,7 +74,7 @@ class LostWaits:
         return 0 if library is None else sum(_wake(library, address) for _, address in lasting)
 
     def _torch(self) -> Any:
-        """The library that contains gloo, if torch has loaded it."""
+        """Return the library that contains gloo, or None if torch has not loaded it."""
         if self._library is None:
             file: str | None = getattr(sys.modules.get("torch"), "__file__", None)
             if file is not None:
@@ -79,12 +93,13 @@ def _sleepers() -> Iterator[Sleeper]:
         with suppress(OSError, ValueError, IndexError):
             with open(f"/proc/self/task/{thread}/syscall", "rb", buffering=0) as file:
                 words = file.read(256).split()
+            # The file holds the system call's number and then its arguments, or the word "running".
             if int(words[0]) == futex.NUMBER:
                 yield int(thread), int(words[1], 16)
 
 
 def _wake(library: Any, address: int) -> bool:
-    """End the wait on the futex at `address`, if it is that of a buffer of gloo."""
+    """End the wait on the futex at `address` if that is inside a gloo buffer. Returns whether it was."""
     try:
         table = ctypes.addressof(ctypes.c_char.in_dll(library, _TABLE)) + _TABLE_HEADER
         ways = (
@@ -103,7 +118,7 @@ def _wake(library: Any, address: int) -> bool:
 
 
 def _word_at(address: int) -> int | None:
-    """The 8 bytes at `address`, None if nothing is there."""
+    """Return the 8 bytes at `address` as an integer, or None if the address is not mapped."""
     with suppress(OSError, OverflowError, ValueError):
         memory = os.open("/proc/self/mem", os.O_RDONLY | os.O_CLOEXEC)
         try:

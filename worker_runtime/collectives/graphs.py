@@ -2,8 +2,8 @@
 
 NCCL's abort does not return while a graph that has captured one of the communicator's operations exists
 (`commDestroySync` in NCCL's init.cc). Tracebacks, reference cycles and `torch.compile` keep graphs alive, so waiting
-for the garbage collector is not enough. Whether a graph contains a collective is not visible, so every graph counts
-that was captured while the process had a communicator.
+for the garbage collector is not enough. Whether a graph contains a collective is not visible, so this applies to
+every graph that was captured while the process had a communicator.
 """
 
 import functools

@@ -1,15 +1,15 @@
-"""Replaces functions of torch while a resilient function runs: these three, and those of `waits.py`.
+"""Monkey-patches torch while a resilient function runs: these functions, and those in `waits.py` and `graphs.py`.
 
-- `_new_process_group_helper`: the sockets that it opens are those that an abort shuts down (see `gloo`). The group
-  keeps the timeout that the trainer has asked for.
-- `_create_c10d_store`: torch's client tries to connect in C++ for 5 to 30 minutes, where no signal is handled. It gets
-  short attempts instead, one after the other, so that an interrupt can come between them.
-- `DistributedDataParallel.__init__`: the model lets go of its process group last, or the function may never return.
+- `_new_process_group_helper`: records the sockets that an abort must shut down (see `gloo.py`). The group keeps the
+  trainer's timeout.
+- `_create_c10d_store`: torch's client tries to connect for 5 to 30 minutes in C++, where no signal handler runs. The
+  patch makes a series of short attempts instead, so that an interrupt can be raised between them.
+- `DistributedDataParallel.__init__`: makes the model release its process group last, to avoid a deadlock.
 
-`torch.compile` is told to leave our code alone: it would compile whatever runs below a function of the trainer's.
+perdure's own code is excluded from `torch.compile`, which would otherwise trace it when a compiled function calls it.
 
-Each is replaced when the trainer has imported its module, and restored afterwards. If another package has
-replaced them meanwhile they stay, and only pass calls on. torch is never imported from here.
+Each patch is applied once the trainer has imported its module, and is removed afterwards. If another package has
+patched the same function in the meantime, the wrapper stays and only forwards calls. This module never imports torch.
 """
 
 import codecs
@@ -34,33 +34,33 @@ from .gloo import GlooConnections
 from .teardown import note_group
 
 Maker = Callable[[Callable[..., Any]], Callable[..., Any]]
-"""Makes the function that takes the place of another one."""
+"""Takes an original function and returns its replacement."""
 
 PIPELINE = re.compile(r"pipeline|(^|_)pp($|_)", re.IGNORECASE)
-"""How trainers describe the groups of a pipeline: Megatron's PIPELINE_MODEL_PARALLEL_GROUP, mesh_pp of a DeviceMesh."""
+"""Matches the descriptions of pipeline groups: Megatron's PIPELINE_MODEL_PARALLEL_GROUP, a DeviceMesh's mesh_pp."""
 
 HELPER = ("torch.distributed.distributed_c10d", "_new_process_group_helper")
 STORE = ("torch.distributed.rendezvous", "_create_c10d_store")
 DDP = ("torch.nn.parallel.distributed", "DistributedDataParallel.__init__")
 
 COMPILER_RULES = "torch._dynamo.trace_rules"
-"""The module that says which files `torch.compile` leaves alone."""
+"""The module that lists the files which `torch.compile` skips."""
 
 NOWHERE = ModuleType("nowhere")
-"""Stands for a module or a class that there is not."""
+"""A placeholder for a missing module or class."""
 
 ATTEMPT_S = 1.0
-"""One attempt of torch's client to connect to the store."""
+"""The timeout of one attempt to connect to the store."""
 FIRST_RETRY_S = 0.001
 LAST_RETRY_S = 0.2
-"""First and longest pause between two looks whether the store is served."""
+"""The initial and the longest interval between checks of whether the store is listening."""
 
-# Python imports this codec for its first connection. That takes 3 ms, for which all ranks would wait for a reserve.
+# Python imports this codec on its first connection. All ranks would wait those 3 ms for a promoted hot spare.
 codecs.lookup("idna")
 
 
 class TorchHooks:
-    """The replaced functions; they are in place between `install` and `remove`."""
+    """The patches of torch, which are active between `install` and `remove`. Also an import hook on `sys.meta_path`."""
 
     def __init__(
         self,
@@ -69,14 +69,16 @@ class TorchHooks:
         makers: Mapping[tuple[str, str], Maker] | None = None,
         note_stage: Callable[[int], None] = lambda stage: None,
     ) -> None:
-        """
-        watchers: functions by the name of a module; each is called with the module as soon as that is imported
-        note_nccl: gets the timeout of each NCCL group, in seconds
-        note_stage: gets the place of this rank in its pipeline, when the group for that is made
-        makers: of further functions, by module and name; a method has its class before it (`Work.wait`)
+        """Prepare the patches without applying them.
+
+        Args:
+            watchers: Callbacks by module name. Each is called with its module once that is imported.
+            note_nccl: Receives the timeout of each NCCL group, in seconds.
+            makers: Further patches, by module and attribute path, such as `Work.wait`.
+            note_stage: Receives this rank's pipeline stage when its pipeline group is created.
         """
         self.connections: GlooConnections | None = None
-        """Those of the present round; None between two rounds."""
+        """The connections of the current round, or None between rounds."""
         self._note_nccl = note_nccl
         self._note_stage = note_stage
         self._hard_s = math.inf
@@ -85,14 +87,14 @@ class TorchHooks:
         self.store_port = 0
         """The port of the round's store."""
         self.hosts_store = False
-        """Whether this process serves that store until the round is over, whatever the trainer does with its own."""
+        """Whether perdure hosts the store in this process, which keeps it alive for the whole round."""
         self._makers = {HELPER: self._around_helper, STORE: self._around_store, DDP: _around_ddp, **(makers or {})}
         self._wrapped: dict[tuple[str, str], tuple[Callable[..., Any], Callable[..., Any]]] = {}
-        """The original and ours."""
+        """The original function and its replacement, for each applied patch."""
         self._watchers = {COMPILER_RULES: _leave_us_alone, **(watchers or {})}
 
     def limit(self, settings: Settings) -> None:
-        """Take the timeouts of the job."""
+        """Record the job's `hard_timeout`, against which NCCL timeouts are checked."""
         self._hard_s = settings.hard_timeout
 
     def install(self) -> None:
@@ -117,7 +119,7 @@ class TorchHooks:
     def find_spec(
         self, fullname: str, path: Sequence[str] | None, target: ModuleType | None = None
     ) -> importlib.machinery.ModuleSpec | None:
-        """Find the module as usual, and replace its functions when it has been executed."""
+        """Find the module as usual, and arrange to patch it after it has been executed."""
         if fullname not in self._modules():
             return None
         spec = importlib.machinery.PathFinder.find_spec(fullname, path, target)
@@ -133,7 +135,6 @@ class TorchHooks:
 
     def _wrap(self, module: ModuleType) -> None:
         for key, maker in self._makers.items():
-            # A version of torch without this name works, too; an abort then finds fewer sockets.
             if key[0] != module.__name__ or key in self._wrapped or self not in sys.meta_path:
                 continue
             owner, last = _owner(module, key[1])
@@ -173,8 +174,9 @@ class TorchHooks:
             if port != self.store_port:
                 return original(hostname, port, rank, world_size, timeout, *args, **kwargs)
             if rank == 0:
-                # As under torchrun, rank 0 does not wait here for the others: torch would look for them every 10 ms.
-                # But a store that only the trainer holds might be gone before the last rank comes.
+                # As under torchrun, rank 0 does not wait for the other ranks here, which torch does by polling every 10
+                # ms. It must wait if only the trainer holds the store, which might be freed before the last rank
+                # connects.
                 return original(hostname, port, rank, 1 if self.hosts_store else world_size, timeout, *args, **kwargs)
             deadline = time.monotonic() + timeout.total_seconds()
             while True:
@@ -194,7 +196,7 @@ class TorchHooks:
 
 
 def _group_in(made: Any) -> Any:
-    """made: what torch's function has returned, mostly (group, store)"""
+    """Return the group in the result of `_new_process_group_helper`, which is usually (group, store)."""
     return cast(Any, made)[0] if isinstance(made, tuple) else made
 
 
@@ -202,9 +204,10 @@ def _around_ddp(original: Callable[..., Any]) -> Callable[..., Any]:
     @functools.wraps(original)
     def initialize(self: object, *args: Any, **kwargs: Any) -> None:
         original(self, *args, **kwargs)
-        # After `destroy_process_group` the model has the last references to its group, and Python drops attributes in
-        # order. If the reducer's is the last, it waits for gloo's threads with the GIL held, and they need that to free
-        # the tensors of the last collective. The group's own Python object gives up the GIL for that wait.
+        # After `destroy_process_group` the model holds the last references to its group, and Python drops attributes in
+        # insertion order. If the reducer's reference goes last, it joins gloo's threads with the GIL held, while they
+        # need the GIL to free the last collective's tensors. The group's Python object releases the GIL for that join,
+        # so move it to the end.
         attributes = vars(self)
         if "process_group" in attributes:
             attributes["process_group"] = attributes.pop("process_group")
@@ -218,17 +221,23 @@ def _leave_us_alone(rules: Any) -> None:
 
 
 def _owner(module: ModuleType | None, path: str) -> tuple[Any, str]:
-    """Whose attribute `path` is, and its last name."""
+    """Return the object that holds the last attribute of the dotted `path`, and that attribute's name."""
     *classes, last = path.split(".")
     return functools.reduce(lambda owner, name: getattr(owner, name, NOWHERE), classes, module or NOWHERE), last
 
 
 def check_nccl_group(made: Any, hard_s: float) -> float:
-    """Refuse an NCCL group whose watchdog would end healthy processes before perdure does anything.
+    """Refuse an NCCL group whose watchdog would kill healthy processes before perdure can react.
 
-    made: what torch's function has returned
-    hard_s: the setting hard_timeout
-    Returns the group's timeout; 0 if it is none of NCCL. Raises ConfigurationError.
+    Args:
+        made: The result of `_new_process_group_helper`.
+        hard_s: The setting `hard_timeout`.
+
+    Returns:
+        The group's timeout in seconds, or 0 if it is not an NCCL group.
+
+    Raises:
+        ConfigurationError: If the group is refused.
     """
     group: Any = cast(Any, made)[0] if isinstance(made, tuple) else made
     if not hasattr(group, "_get_backend"):
@@ -238,8 +247,8 @@ def check_nccl_group(made: Any, hard_s: float) -> float:
         backend: Any = group._get_backend(torch.device("cuda"))
         name = str(backend.name())
     except (AttributeError, RuntimeError):
-        return 0.0  # no backend for devices, or one that has no name
-    # By name: since torch 2.15 `nccl` has another class.
+        return 0.0  # no CUDA backend, or one without a name
+    # Compare names, because `nccl` has a different class since torch 2.15.
     if name not in LEGACY_BACKENDS | NCCL2_BACKENDS:
         return 0.0
     timeout_s: float = backend.options._timeout.total_seconds()
@@ -249,11 +258,11 @@ def check_nccl_group(made: Any, hard_s: float) -> float:
 
 
 def _wait_until_served(host: str, port: int, deadline: float) -> None:
-    """Wait until `host:port` accepts a connection, or until the deadline: torch's client then raises the error."""
+    """Wait until `host:port` accepts a connection. At the deadline, return and let torch's client raise the error."""
     pause = FIRST_RETRY_S
     while time.monotonic() < deadline:
         with suppress(OSError):
             socket.create_connection((host, port), timeout=max(deadline - time.monotonic(), 0.001)).close()
             return
-        time.sleep(pause)  # not in an `except` block, whose end an interrupt would wait for
+        time.sleep(pause)  # outside any `except` block, where an interrupt would be deferred
         pause = min(pause * 2, LAST_RETRY_S)

@@ -1,17 +1,17 @@
-"""Clears what torch and other packages remember of ranks, groups and meshes when a round is over.
+"""Resets the global caches in which torch and other packages keep ranks, groups and meshes between rounds.
 
-In the next round a process may have another rank and other peers, and it has other process groups under the old names.
-Caches by a name or a mesh are then wrong without an error: DTensor operations took the coordinate of the earlier rank
-from one.
+In the next round a process may have another rank and other peers, and its new process groups reuse the old names. A
+cache that is keyed by a group name or a mesh is then silently wrong. For example, DTensor operations would use the
+previous rank's coordinate.
 
-- `MEMORIES` lists these caches, and how each is cleared: between any two rounds, since the groups are gone even if the
-  rank is the same. Packages that are not imported are left out.
-- Meshes of earlier rounds are *expired*: they equal no other mesh any more. Caches of other threads (autograd has one
-  for each device) and of the user cannot be cleared from here; so a lookup with a new mesh finds nothing old in them.
-- An expired mesh that the script still uses raises an error if the process has another rank or world size now, because
-  its coordinate is wrong. If not, the log has a warning.
-- `CODE` is cleared only where it must be, since it costs compilations: compiled code contains rank, world size and
-  meshes as constants.
+- `MEMORIES` lists these caches and how to reset each. They are reset after every round, because the groups are gone
+  even if the rank stays the same. Packages that are not imported are skipped.
+- Meshes of earlier rounds are *expired*: they no longer compare equal to new meshes. So a lookup with a new mesh cannot
+  hit an old entry in the caches that are out of reach: the user's, and those of other threads such as autograd's.
+- Using an expired mesh raises an error if the rank or world size has changed, because its coordinate is wrong.
+  Otherwise it logs a warning.
+- Compiled code contains the rank, the world size and meshes as constants. Recompiling is expensive, so `CODE` is reset
+  only when one of these may be stale.
 """
 
 import copyreg
@@ -31,7 +31,7 @@ Note = Callable[[str, str], None]
 
 MESH_MODULE = "torch.distributed.device_mesh"
 KILL_LIMIT_S = 5.0
-"""How long the process that writes torch's checkpoints may take to die."""
+"""How long to wait for torch's asynchronous checkpoint process to die."""
 
 LOOKS = (
     "get_all_groups",
@@ -41,28 +41,28 @@ LOOKS = (
     "_is_current_rank_part_of_mesh",
     "_sym_get_coordinate",
 )
-"""Methods of a mesh whose results belong to its round. Not each version of torch has all of them."""
+"""The DeviceMesh methods whose results are valid for one round only. Some versions of torch lack some of them."""
 
 
 @dataclass(frozen=True, slots=True)
 class Remembered:
-    """One memory that outlives a round."""
+    """One global cache that outlives a round."""
 
     what: str
-    """Its name for the log."""
+    """The cache's name in the log."""
     module: str
-    """The module that has it."""
+    """The module that holds the cache."""
     forget: Callable[[Any], object]
-    """Clears it; gets that module."""
+    """Resets the cache, given its module."""
     since: tuple[int, int] = (2, 8)
-    """The first version of torch that has it."""
+    """The first version of torch that has the cache."""
 
     def applies(self, torch: tuple[int, ...]) -> bool:
         return self.module.partition(".")[0] != "torch" or torch >= self.since
 
 
 def _set(value: object, *names: str) -> Callable[[Any], None]:
-    """Set globals of the module."""
+    """Return a reset that sets the module's globals `names` to `value`."""
 
     def forget(module: Any) -> None:
         for name in names:
@@ -73,7 +73,7 @@ def _set(value: object, *names: str) -> Callable[[Any], None]:
 
 
 def _cleared(*names: str) -> Callable[[Any], None]:
-    """Empty dicts, lists or sets of the module."""
+    """Return a reset that empties the module's containers `names`."""
 
     def forget(module: Any) -> None:
         for name in names:
@@ -83,7 +83,7 @@ def _cleared(*names: str) -> Callable[[Any], None]:
 
 
 def _called(path: str, *args: object) -> Callable[[Any], None]:
-    """Call a function of the module, by its dotted name in it."""
+    """Return a reset that calls the module's function at the dotted `path`."""
 
     def forget(module: Any) -> None:
         found = module
@@ -96,7 +96,7 @@ def _called(path: str, *args: object) -> Callable[[Any], None]:
 
 def _forget_output_specs(module: Any) -> None:
     cache = module.DTensor._op_dispatcher.sharding_propagator.propagate_op_sharding
-    # Each thread has such a cache; this is the main thread's. Until torch 2.9 it contains a functools cache.
+    # The cache is thread-local, so this clears the main thread's. Up to torch 2.9 it wraps a functools cache.
     (cache if hasattr(cache, "cache_clear") else cache.cache).cache_clear()
 
 
@@ -107,7 +107,7 @@ def _forget_tensor_meta(module: Any) -> None:
 
 def _forget_mesh_context(module: Any) -> None:
     context = module._mesh_resources
-    # The main thread's stack of `with mesh:`, and until torch 2.9 the table of meshes that were cut from others.
+    # Holds the main thread's stack of `with mesh:` and, up to torch 2.9, the table of submeshes.
     context.__dict__.clear()
     context.__init__()
 
@@ -122,7 +122,7 @@ def _end_save_process(module: Any) -> None:
     made = module._CHECKPOINT_PROCESS
     module._CHECKPOINT_PROCESS = None
     if made is not None:
-        # It cannot finish: it is in a process group with those of the other ranks, some of which may be gone.
+        # The process cannot finish, because it shares a process group with those of other ranks, which may be dead.
         made._save_process.kill()
         made._save_process.join(KILL_LIMIT_S)
 
@@ -140,8 +140,8 @@ def _forget_deepspeed_groups(module: Any) -> None:
 
 
 def _forget_lightning_rank(module: Any) -> None:
-    # This rank decides whether the process writes logs and checkpoints. Lightning sets it again with its strategy, and
-    # until then it would be that of the round before.
+    # This value decides whether the process writes logs and checkpoints. It would keep the previous round's rank until
+    # Lightning sets up its strategy.
     if hasattr(module.rank_zero_only, "rank"):
         module.rank_zero_only.rank = int(os.environ["RANK"])
 
@@ -188,17 +188,17 @@ MEMORIES = (
         _end_save_process,
     ),
     Remembered(
-        "names of workers of RPC",
+        "RPC's worker names",
         "torch.distributed.rpc.api",
         _cleared("_ALL_WORKER_NAMES", "_all_gather_sequence_id"),
     ),
-    Remembered("how often RPC was set up", "torch.distributed.rpc", _set(0, "_init_counter")),
-    Remembered("groups of compilation", "torch._dynamo.distributed", _set(None, "_COMPILE_PG", "_GUARD_PG")),
-    Remembered("the group of compilation", "torch._dynamo.distributed", _set(None, "_COMPILE_SYNC_PG"), since=(2, 15)),
+    Remembered("RPC's initialization counter", "torch.distributed.rpc", _set(0, "_init_counter")),
+    Remembered("Dynamo's process groups", "torch._dynamo.distributed", _set(None, "_COMPILE_PG", "_GUARD_PG")),
+    Remembered("Dynamo's sync group", "torch._dynamo.distributed", _set(None, "_COMPILE_SYNC_PG"), since=(2, 15)),
     Remembered(
-        "the group of autotuning", "torch._inductor.distributed_autotune", _set(None, "_AUTOTUNE_PG"), since=(2, 11)
+        "Inductor's autotuning group", "torch._inductor.distributed_autotune", _set(None, "_AUTOTUNE_PG"), since=(2, 11)
     ),
-    # ---- beside torch ----
+    # ---- other packages ----
     Remembered("Megatron's groups", "megatron.core.parallel_state", _called("destroy_model_parallel")),
     Remembered("Megatron's buffers", "megatron.core.parallel_state", _called("destroy_global_memory_buffer")),
     Remembered(
@@ -223,21 +223,21 @@ MEMORIES = (
     Remembered("the state of accelerate", "accelerate.state", _called("AcceleratorState._reset_state", True)),
     Remembered("gradient accumulation of accelerate", "accelerate.state", _called("GradientState._reset_state")),
 )
-"""Cleared when a round is over and its groups are destroyed."""
+"""Reset after a round's process groups are destroyed."""
 
 ENTRIES = (
     Remembered("Lightning's rank", "lightning_utilities.core.rank_zero", _forget_lightning_rank),
     Remembered("Lightning's rank", "lightning_fabric.utilities.rank_zero", _forget_lightning_rank),
     Remembered("Lightning's rank", "lightning.fabric.utilities.rank_zero", _forget_lightning_rank),
 )
-"""Set again before a round begins."""
+"""Updated before each round."""
 
-CODE = (Remembered("code that was compiled", "torch._dynamo", _called("reset")),)
-"""Cleared if the process has another rank or world size now, or has made a mesh: compiled code may contain them."""
+CODE = (Remembered("compiled code", "torch._dynamo", _called("reset")),)
+"""Reset if the rank or world size has changed or the last round created a mesh."""
 
 
 class Memories:
-    """What this process remembers of its rounds. There is one object for all resilient functions: see `of_process`."""
+    """Resets the global caches between rounds. All resilient functions share one instance: see `of_process`."""
 
     _one: "ClassVar[Memories | None]" = None
 
@@ -251,33 +251,33 @@ class Memories:
 
     @classmethod
     def of_process(cls, note: Note) -> "Memories":
-        """The object of this process. note: gets level and text of a line for the log"""
+        """Return this process's instance. `note` receives the level and text of a log line."""
         if cls._one is None:
             cls._one = cls(note)
         cls._one._note = note
         return cls._one
 
     def watch(self, module: ModuleType) -> None:
-        """torch's module of meshes is imported: keep track of the meshes that are made."""
+        """Start tracking new meshes. `module` is torch's `device_mesh`."""
         self._meshes.watch(module)
 
     def unwatch(self) -> None:
-        """The resilient function has ended: restore what was changed in torch."""
+        """Undo the changes to torch at the end of a resilient function."""
         self._meshes.unwatch()
         self._tag.restore()
 
     def forget(self) -> None:
-        """A round is over and its groups are destroyed."""
+        """Reset the caches after a round's process groups have been destroyed."""
         self._all(MEMORIES)
         self._meshes.retire()
         self._forgotten = True
 
     def enter(self, round: int, rank: int, world_size: int) -> None:
-        """A round begins. The environment has its variables already."""
+        """Prepare for a round. Its environment variables must already be set."""
         seat = RankHere(round, rank, world_size)
         moved = self._seat is not None and not self._seat.same_place(seat)
         if not self._forgotten:
-            self.forget()  # the round before was completed, and this is the first one of another resilient function
+            self.forget()  # an earlier resilient function completed, so its last round was not cleaned up
         if moved or self._meshes.any_made:
             self._all(CODE)
         try:
@@ -301,14 +301,15 @@ class Memories:
                 self._tell(f"{memory.what} ({memory.module})", error)
 
     def _tell(self, what: str, error: Exception) -> None:
-        """Log, once for each memory, that it could not be cleared."""
+        """Log, once per cache, that the cache could not be reset."""
         if what not in self._told:
             self._told.add(what)
-            self._note("warning", f"{what} cannot be forgotten between rounds: {type(error).__name__}: {error}")
+            self._note("warning", f"{what} cannot be reset between rounds: {type(error).__name__}: {error}")
 
 
 class _CacheTag:
-    """Gives each rank keys of its own for compiled code on disk, which contains the rank and is found without it."""
+    """Adds the rank to the keys of torch's on-disk compile cache. The code contains the rank, but torch's key does
+    not."""
 
     def __init__(self) -> None:
         self._users: str | None = None
@@ -330,7 +331,7 @@ class _CacheTag:
 
 @dataclass(frozen=True, slots=True)
 class RankHere:
-    """The place of this process in one round."""
+    """This process's rank assignment in one round."""
 
     round: int
     rank: int
@@ -344,7 +345,7 @@ class RankHere:
 
 
 class _Meshes:
-    """The meshes that this process has made."""
+    """Tracks the meshes that this process creates."""
 
     def __init__(self) -> None:
         self._kind: Any = None
@@ -352,11 +353,11 @@ class _Meshes:
         self._original: Callable[..., None] | None = None
         self._wrapper: Callable[..., None] | None = None
         self._made: dict[int, weakref.ref[Any]] = {}
-        """Those of this round."""
+        """The meshes of the current round."""
         self._retired: dict[int, weakref.ref[Any]] = {}
-        """Those of the round that is just over."""
+        """The meshes of the round that has just ended."""
         self.any_made = False
-        """Whether this round has made any. They may be gone by now, while compiled code still contains them."""
+        """Whether this round has created a mesh. Compiled code may refer to a mesh even after it was freed."""
         self._expiries = 0
         self._now = _Now()
 
@@ -388,10 +389,11 @@ class _Meshes:
         self._original = None
 
     def retire(self) -> None:
-        """The round is over. Its meshes expire when the next one begins: finalize hooks may still use them."""
+        """Retire the round's meshes. They expire only when the next round begins, because finalize hooks may use
+        them."""
         self._retired.update(self._made)
         self._made.clear()
-        # Whoever keeps a mesh must not keep the threads and sockets of its groups, round after round.
+        # A mesh that the trainer keeps must not keep its groups' threads and sockets alive.
         groups: list[object] = []
         for reference in list(self._retired.values()):
             registry: dict[str, object] = getattr(reference(), "_pg_registry", {})
@@ -401,7 +403,8 @@ class _Meshes:
             release(groups)
 
     def expire(self, seat: RankHere, note: Note) -> None:
-        """The next round begins at `seat`: from now on retired meshes equal no other, and a use of them is reported."""
+        """Expire the retired meshes: they no longer equal new meshes, and their use is reported. `seat` is the new
+        assignment."""
         before, self._now.seat, self._now.note = self._now.seat, seat, note
         self._expiries += 1
         self.any_made = False
@@ -409,8 +412,8 @@ class _Meshes:
             mesh = reference()
             if mesh is None:
                 continue
-            # torch compares this when it compares meshes, and in the guards of compiled code. It sets it only if ranks
-            # are threads of one process, which those of perdure are not.
+            # Mesh equality and the guards of compiled code include `_thread_id`. torch itself sets it only if ranks are
+            # threads of one process, which is never the case under perdure.
             mesh._thread_id = -self._expiries
             mesh._perdure_seat = before
             mesh.__class__ = self._expired()
@@ -427,12 +430,12 @@ class _Meshes:
 
 
 def _itself(mesh: Any, *memo: object) -> Any:
-    """An expired mesh is copied as itself: a copy would not be expired."""
+    """Copy an expired mesh by returning it, because a real copy would not be expired."""
     return mesh
 
 
 def _reduced(mesh: Any, kind: Any, protocol: int) -> Any:
-    """Pickle an expired mesh as a normal one, since the process that loads it has other rounds."""
+    """Pickle an expired mesh as a normal one, because expiry has no meaning in the process that loads it."""
     state = {**mesh.__getstate__(), "_thread_id": None}
     state.pop("_perdure_seat", None)
     make: Any = vars(copyreg)["_reconstructor"]  # `__newobj__` needs the class that the mesh has now
@@ -440,7 +443,7 @@ def _reduced(mesh: Any, kind: Any, protocol: int) -> Any:
 
 
 class _Now:
-    """Where this process is now, for the methods of expired meshes."""
+    """The current rank assignment, for the methods of expired meshes."""
 
     def __init__(self) -> None:
         self.seat: RankHere | None = None
@@ -449,14 +452,14 @@ class _Now:
 
 
 def _told(original: Callable[..., Any], now: _Now) -> Callable[..., Any]:
-    """The method `original` of an expired mesh."""
+    """Wrap the DeviceMesh method `original` so that it raises or warns when called on an expired mesh."""
 
     @functools.wraps(original)
     def look(mesh: Any, *args: Any, **kwargs: Any) -> Any:
         made: RankHere | None = getattr(mesh, "_perdure_seat", None)
         text = (
-            f"a DeviceMesh of {made} is used in {now.seat}: its groups are destroyed. Make meshes, and what is made "
-            "with them (DTensors, models), anew in each round"
+            f"a DeviceMesh of {made} is used in {now.seat}: its groups are destroyed. Create meshes, and the DTensors "
+            "and models that use them, inside the training function in every round"
         )
         if made is None or now.seat is None or not made.same_place(now.seat):
             raise RuntimeError(text)

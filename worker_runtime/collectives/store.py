@@ -1,8 +1,8 @@
-"""The rendezvous store of one round: a port that each rank opens at the gate, and the TCPStore of rank 0 on it.
+"""The rendezvous store of one round: each rank reserves a port at the restart barrier, and rank 0 serves on its port.
 
-The socket listens from the gate on. So no other process can take the port, and a peer that connects early waits instead
-of being refused. The store is not started at the gate: a process may never hear of a round in which it was to be rank
-0, and what its peers had written then would mislead those of the next round.
+The socket listens from the barrier on, so no other process can take the port, and an early peer waits instead of being
+refused. The TCPStore itself starts only with the round. A process may never learn of a round in which it was to be rank
+0, and the keys that its peers wrote then would corrupt the next round's rendezvous.
 """
 
 import contextlib
@@ -12,11 +12,11 @@ import sys
 from typing import Any
 
 BACKLOG = 4096
-"""Connections that may wait for the store; the kernel allows at most net.core.somaxconn."""
+"""The listen backlog. The kernel caps it at net.core.somaxconn."""
 
 
 class Port:
-    """A TCP port of this host, on all interfaces, held for the next round."""
+    """A listening TCP socket on all interfaces, which reserves a port for the next round."""
 
     def __init__(self, preferred: int = 0) -> None:
         """Listen on the port `preferred`, or on any free one if that is 0 or in use."""
@@ -28,7 +28,7 @@ class Port:
         self.number: int = held.getsockname()[1]
 
     def take_over(self) -> int:
-        """The listening fd, which belongs to the caller from now on; -1 if there is none."""
+        """Transfer ownership of the listening fd to the caller. Returns -1 if it is already closed or transferred."""
         held, self._held = self._held, None
         return held.detach() if held is not None else -1
 
@@ -46,9 +46,9 @@ def _listen(number: int) -> socket.socket:
 
 
 def host_store(port: Port | None, address: str, number: int) -> Any:
-    """Serve the round's store at `address:number`, on rank 0. None if torch is not imported: then the trainer does it.
+    """Start the round's TCPStore at `address:number` on rank 0, using the socket of `port` if it has that number.
 
-    port: the port that this process holds, if it does; it is used if its number is `number`
+    Returns None if torch is not imported yet. The trainer's `init_process_group` then starts the store.
     """
     distributed = sys.modules.get("torch.distributed")
     if distributed is None or not distributed.is_available():
@@ -74,7 +74,7 @@ def host_store(port: Port | None, address: str, number: int) -> Any:
 
 
 def _close_if_open(fd: int, inode: int) -> None:
-    """A store that fails after its server has started has closed the socket, and `fd` may be another file by now."""
+    """Close `fd` if it still has `inode`. A store that failed after starting its server has closed it already."""
     with contextlib.suppress(OSError):
         if os.fstat(fd).st_ino == inode:
             os.close(fd)

@@ -1,6 +1,6 @@
-"""Between two rounds: destroys the process groups, runs the finalize hooks and releases cached GPU memory.
+"""Cleans up between rounds: destroys process groups, runs finalize hooks and releases cached GPU memory.
 
-After a failure here (`Unfit`) the process exits: in the next round it would fail again, and all ranks with it.
+After a failure here (`Unfit`) the process exits, because it would fail the next round for all ranks.
 """
 
 import gc
@@ -28,15 +28,15 @@ GROUP_TABLES = (
     "pg_flight_recorder_hooks",
     "comms",
 )
-"""Where torch.distributed keeps its groups; destroy_process_group empties the same ones."""
+"""The attributes of `c10d._world` that hold process groups. `destroy_process_group` clears the same ones."""
 
 DESTROY_LIMIT_S = 30.0
-"""How long a garbage collection may take, or the destruction of the groups that an earlier function has left."""
+"""The timeout for a garbage collection, and for destroying the groups that an earlier function left behind."""
 RELEASE_LIMIT_S = 5.0
-"""How long gloo's destructors may take at the end of a resilient function."""
+"""The timeout for gloo's destructors at the end of a resilient function."""
 RELEASE_LOOK_S = 0.1
 STALE_LIMIT = 3
-"""Rounds whose process groups may wait for the garbage collector, which walks through all objects of the process."""
+"""How many rounds' process groups may stay uncollected. A full garbage collection is too slow to run every round."""
 
 
 class Unfit(Exception):
@@ -53,7 +53,7 @@ class TeardownFailed(Unfit):
 
 
 def destroy_groups(limit_s: float = DESTROY_LIMIT_S) -> None:
-    """Destroy every process group. They were aborted before, so no other rank is waited for. Raises Unfit."""
+    """Destroy every process group. They are already aborted, so this does not wait for other ranks. Raises Unfit."""
     distributed: Any = sys.modules.get("torch.distributed")
     c10d: Any = sys.modules.get("torch.distributed.distributed_c10d")
     if distributed is None or c10d is None:
@@ -61,8 +61,8 @@ def destroy_groups(limit_s: float = DESTROY_LIMIT_S) -> None:
     _restore_excepthook()
     _collect_stale()
     if not distributed.is_initialized():
-        # An init_process_group that has failed half-way has used up a group's name. In the next round this rank would
-        # use another name than the others, and they would wait for each other under different keys of the store.
+        # An init_process_group that failed partway has used up a group name. Without this reset, the rank would use
+        # different store keys than the other ranks in the next round, and all would hang.
         c10d._world.group_count = 0
         # If it was interrupted before the new group became the default one, the group is still registered.
         release([*c10d._world.pg_map.items()])
@@ -71,8 +71,8 @@ def destroy_groups(limit_s: float = DESTROY_LIMIT_S) -> None:
         # Functional collectives find groups by name in C++.
         getattr(c10d, "_unregister_all_process_groups", lambda: None)()
         return
-    # A destructor of gloo waits for gloo's threads, which takes 10 ms. So the last references are dropped in another
-    # thread, and the next round need not wait.
+    # gloo's destructor takes 10 ms to join its threads. Drop the last references in another thread, so that the next
+    # round need not wait.
     last = [*c10d._world.pg_map.items()]
 
     def destroy() -> None:
@@ -80,28 +80,31 @@ def destroy_groups(limit_s: float = DESTROY_LIMIT_S) -> None:
         distributed.destroy_process_group()
 
     try:
-        # It waits for gloo's threads, and one of them may be in a wait that gloo has forgotten.
+        # This joins gloo's threads, one of which may be in a lost wait (see `gloo_waits.py`).
         bounded(destroy, limit_s, "destroy_process_group", LostWaits().end, afterwards=last.clear)
     except Exception as error:
         raise TeardownFailed(f"process groups cannot be destroyed: {type(error).__name__}: {error}") from error
 
 
 _stale: list[weakref.WeakSet[object]] = [weakref.WeakSet()]
-"""The groups of each round of which something has kept any, and lastly those of the present one."""
+"""One set of live groups for each earlier round that still has any. The last set is the current round's."""
 
 
 def note_group(group: object) -> None:
-    """torch has made it. For a rank that is no member that is a number."""
+    """Track a new process group. On non-member ranks torch returns an integer instead, which is ignored."""
     with suppress(TypeError):
         _stale[-1].add(group)
 
 
 def _collect_stale() -> None:
-    """FSDP's modules hold their groups, with threads and sockets, in circles. Beside torch's million objects Python
-    hardly ever looks at old ones by itself."""
+    """Run a garbage collection if too many rounds have left groups alive.
+
+    FSDP modules keep their groups, with their threads and sockets, in reference cycles. With torch's million long-lived
+    objects, Python rarely collects the oldest generation by itself.
+    """
     _stale[:] = filter(None, _stale)
     if len(_stale) > STALE_LIMIT:
-        del _stale[:-1]  # what the trainer keeps on purpose must not cost a collection in every round
+        del _stale[:-1]  # groups that the trainer keeps must not cause a collection in every round
         bounded(gc.collect, DESTROY_LIMIT_S, "garbage collection", LostWaits().end)
     _stale.append(weakref.WeakSet())
 
@@ -121,7 +124,7 @@ def _note_releasing(thread: threading.Thread) -> None:
 
 
 def await_released() -> None:
-    """Wait for gloo's destructors: an interpreter that exits while one runs ends by SIGABRT."""
+    """Wait for gloo's destructors, because the process gets SIGABRT if the interpreter exits while one is running."""
     deadline = monotonic() + RELEASE_LIMIT_S
     waits = LostWaits()
     for thread in _releasing:
@@ -132,7 +135,7 @@ def await_released() -> None:
 
 
 def _restore_excepthook() -> None:
-    # Each init_process_group puts a hook of its own around sys.excepthook, and torch never removes it.
+    # Each init_process_group wraps sys.excepthook again, and torch never removes the wrapper.
     hook = sys.excepthook
     while getattr(hook, "__name__", "") == "_distributed_excepthook":
         cells = dict(zip(hook.__code__.co_freevars, hook.__closure__ or (), strict=True))

@@ -1,1 +1,1 @@
-"""The runtime in a rank: the loop around the training function, and the connection to the agent."""
+"""The runtime inside a rank: the restart loop around the training function, and the connection to the agent."""

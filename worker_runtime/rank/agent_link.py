@@ -1,12 +1,13 @@
-"""The rank's end of its socket to the agent, and the runtime thread that listens on it.
+"""The rank's socket to the agent, and the runtime thread that reads it.
 
-The thread blocks only in its poll, so that interrupts, the agent's death and the automatic stamp are handled at once.
-Every thread may send: one packet is one message. When the agent is gone the job does not know this process any more,
-and it ends.
+The thread blocks only in `poll`, so it handles interrupts, the agent's death and the automatic heartbeat promptly. Any
+thread may send, because each message is one packet. If the agent dies, this process is no longer part of the job and
+exits.
 
-The automatic stamp shows that the main thread runs Python. In each interval the runtime thread queues one call that the
-interpreter makes in the main thread between two bytecodes: a C function that raises a semaphore. When the call has been
-made, the thread writes the stamp and queues the next one. So the stamp of a main thread that is stuck in C grows old.
+The automatic heartbeat (the *stamp*) shows that the main thread is executing Python. In each interval the runtime
+thread queues a pending call, `sem_post`, which the interpreter runs in the main thread between two bytecodes. Only
+after that call has run does the thread write a new stamp and queue the next call. So the stamp goes stale while the
+main thread is stuck in native code.
 """
 
 import contextlib
@@ -57,17 +58,17 @@ from .interrupt import FunctionCall, Interrupter
 from .supervision import Supervision
 
 GATE_STAMP_S = 0.25
-"""The interval of automatic stamps before the first round, where they are not judged."""
+"""The stamp interval before the first round, when stamps are not checked."""
 SEND_LIMIT_S = 60.0
-"""How long the agent may take to read a message."""
+"""The timeout for the agent to read a message."""
 FLUSH_LIMIT_S = 0.5
-"""How long stdout and stderr may take to be flushed when the process leaves."""
+"""The timeout for flushing stdout and stderr before the process exits."""
 NOTE_LIMIT = 2_000
-"""Characters of a line for the log."""
+"""The maximum length of a log message, in characters."""
 
 
 class _RoundToRun(Protocol):
-    """What the runtime thread needs of a `RoundRun`: the means to interrupt it."""
+    """The part of `RoundRun` that the runtime thread needs to interrupt it."""
 
     @property
     def call(self) -> FunctionCall: ...
@@ -77,14 +78,14 @@ RunT = TypeVar("RunT", bound=_RoundToRun)
 
 _libc = ctypes.CDLL(None)
 _semaphore = (ctypes.c_long * 8)()
-"""A sem_t. It is never freed, since a queued call may be made after the runtime has ended."""
+"""A sem_t. It is never freed, because a queued call may run after the runtime has ended."""
 _libc.sem_init(ctypes.byref(_semaphore), 0, 0)
 _SEM_POST = ctypes.cast(_libc.sem_post, ctypes.c_void_p)
 _queued = False
 
 
 def _queue_call() -> bool:
-    """Queue a call for the main thread, unless the last one has not been made yet: then return False."""
+    """Queue a pending call for the main thread. Returns False instead if the previous one has not run yet."""
     global _queued
     if _queued and _libc.sem_trywait(ctypes.byref(_semaphore)) != 0:
         return False
@@ -93,34 +94,34 @@ def _queue_call() -> bool:
 
 
 class AgentLink(Generic[RunT]):
-    """The connection to the agent."""
+    """The connection to the agent. The `on_*` callbacks run in the runtime thread and must not block."""
 
     def __init__(self, supervised: Supervision, new_run: Callable[[Enter], RunT]) -> None:
-        """new_run: makes what runs a round, in the runtime thread"""
+        """`new_run` creates the object that runs a round. It is called in the runtime thread."""
         self.orders: queue.SimpleQueue[RunT | Enter | Interrupt | Finish] = queue.SimpleQueue()
-        """What the main thread reads at the gate: a round to run, a reserve's seat, the end of a round or job."""
+        """For the main thread: a round to run, an assignment as hot spare, or the end of a round or of the job."""
         self.interrupter = Interrupter(self.wake, self.note)
         self.on_drop: Callable[[tuple[SaveId, ...]], None] = lambda saves: None
-        """Called in the runtime thread with saves that cannot become complete any more; it must return at once."""
+        """Called with checkpoints that can no longer be completed."""
         self.on_question: Callable[[TellParameters], HashedParameters] = lambda asked: HashedParameters(
             asked.round, asked.step, ""
         )
-        """Called in the runtime thread when the controller compares parameters; it must return at once."""
+        """Called when the controller asks for parameter hashes."""
         self.on_step_fault: Callable[[PlannedFault], None] = lambda fault: None
-        """Called in the runtime thread with a fault on purpose that concerns one step of the round."""
+        """Called with a fault to inject into one step of the round."""
         self.on_stamp: Callable[[], None] = lambda: None
-        """Called in the runtime thread at each automatic stamp."""
+        """Called at each stamp interval."""
         self.on_stop: Callable[[HoldSteps | StopAt], None] = lambda order: None
-        """Called in the runtime thread with the messages of an orderly stop; it must return at once."""
+        """Called with the messages of an orderly stop."""
         self.blocked_watch: BlockedWatch | None = None
-        """That of the latest round."""
+        """The `BlockedWatch` of the latest round."""
         self._supervised = supervised
         self._new_run = new_run
         self._socket = socket.socket(fileno=supervised.socket_fd)
         self._page = supervised.page
         self._interval_s = GATE_STAMP_S
         self._began_ns = 0
-        """Wall time at which the round began."""
+        """The wall time at which the round began."""
         self._bell = -1
         self._closing = False
         self._thread = threading.Thread(target=self._run, name="perdure-runtime", daemon=True)
@@ -134,7 +135,7 @@ class AgentLink(Generic[RunT]):
         self._thread.start()
 
     def close(self) -> None:
-        """End the thread. The socket stays open, for the next resilient function."""
+        """Stop the runtime thread. The socket stays open for the next resilient function."""
         self._closing = True
         self.wake()
         self._thread.join()
@@ -144,7 +145,7 @@ class AgentLink(Generic[RunT]):
         self._socket.detach()
 
     def _after_fork(self) -> None:
-        """In a forked child: close the connection, which is the parent's."""
+        """Close the parent's connection in a forked child."""
         self._socket.close()
         if self._bell >= 0:
             os.close(self._bell)
@@ -159,7 +160,7 @@ class AgentLink(Generic[RunT]):
     # ---- sending, from any thread ---------------------------------------------------------------------------
 
     def send(self, message: FromRank) -> None:
-        """Send now. If the agent is gone the message is dropped, and the runtime thread ends this process."""
+        """Send `message`. If the agent is gone, the message is dropped and the runtime thread ends this process."""
         packet = self._encoder.encode(message)
         deadline = monotonic() + SEND_LIMIT_S
         while True:
@@ -170,14 +171,14 @@ class AgentLink(Generic[RunT]):
                 waiter = select.poll()
                 waiter.register(self._socket, select.POLLOUT)
                 if not waiter.poll(max(deadline - monotonic(), 0) * 1000):
-                    self._leave(f"the agent has read nothing for {SEND_LIMIT_S:g} s")
+                    self._leave(f"the agent has not read any message for {SEND_LIMIT_S:g} s")
                     return  # the connection is being closed: the message is dropped
             except OSError:
                 return
 
     def note(self, level: str, text: str) -> None:
-        """A line for the job's log; on stderr if the agent does not read it at once. What is no trouble concerns all
-        ranks alike, and is logged once."""
+        """Send a line to the job's log, or print it to stderr if the socket is full or closed. Lines of level `info`
+        are the same on all ranks and are logged once."""
         text = clean(text)[:NOTE_LIMIT]
         try:
             self._socket.send(self._encoder.encode(LogLine("rank", text, level, once=level == "info")))
@@ -185,7 +186,7 @@ class AgentLink(Generic[RunT]):
             say(text)
 
     def warn_once(self, text: str) -> None:
-        """Log a warning that every rank may have. The job's log gets it once."""
+        """Send a warning that the job's log shows once, however many ranks send it."""
         self.send(LogLine("compatibility", clean(text)[:NOTE_LIMIT], "warning", once=True))
 
     # ---- the runtime thread ---------------------------------------------------------------------------------
@@ -194,9 +195,9 @@ class AgentLink(Generic[RunT]):
         try:
             self._serve()
         except BaseException as error:
-            # Without this thread the rank would get no order any more, and wait for ever.
-            self.note("error", f"the runtime's thread failed, a defect of perdure: {traceback.format_exc()}")
-            self._leave(f"the runtime's thread failed: {type(error).__name__}: {error}")
+            # Without this thread the rank would wait for the agent's messages forever.
+            self.note("error", f"the runtime thread failed, which is a bug in perdure: {traceback.format_exc()}")
+            self._leave(f"the runtime thread failed: {type(error).__name__}: {error}")
 
     def _serve(self) -> None:
         poll = select.poll()
@@ -240,7 +241,7 @@ class AgentLink(Generic[RunT]):
             try:
                 order = self._decoder.decode(packet)
             except msgspec.DecodeError as error:
-                self.note("error", f"a message of {len(packet)} bytes from the agent cannot be read: {error}")
+                self.note("error", f"cannot decode a message of {len(packet)} bytes from the agent: {error}")
                 continue
             self._obey(order)
 
@@ -270,7 +271,7 @@ class AgentLink(Generic[RunT]):
             self._interval_s = stamp_interval(order.settings)
             self._began_ns = time_ns()
             add_missing(os.environ, order.environ)
-            # Here and not in the main thread: an Interrupt may follow at once, and must find the round.
+            # Create the run in this thread, because an Interrupt may follow immediately and must find it.
             run = self._new_run(order)
             self.interrupter.begin(run.call)
             self.orders.put(run)
@@ -279,11 +280,11 @@ class AgentLink(Generic[RunT]):
 
     def _begin_to_locate(self, question: int) -> None:
         print_now(self._page.words[W_STACKS_FILE])
-        # In a thread of its own: it may wait for a lock of torch's that the main thread holds.
+        # Use a separate thread, because the lookup may block on a torch lock that the main thread holds.
         locating = threading.Thread(target=self._locate, args=(question,), name="perdure-locate", daemon=True)
         try:
             locating.start()
-        except RuntimeError:  # there can be no further thread: that is no reason to end this process
+        except RuntimeError:  # running out of threads must not end this process
             self.send(Located(question, (), ()))
 
     def _break_down(self, fault: PlannedFault) -> None:
@@ -295,16 +296,16 @@ class AgentLink(Generic[RunT]):
     def _locate(self, question: int) -> None:
         try:
             found = operations(self._began_ns, ask_device=True)
-        except Exception as error:  # another version of torch, say
-            self.note("warning", f"cannot tell in which operations this rank is: {type(error).__name__}: {error}")
+        except Exception as error:  # for example on an untested version of torch
+            self.note("warning", f"cannot list this rank's pending collectives: {type(error).__name__}: {error}")
             found = Operations()
         self.send(Located(question, found.begun, found.entered))
 
     def _leave(self, why: str) -> None:
         if self._closing:
             return
-        say(f"{why}: this process (pid {os.getpid()}) leaves with code {int(ExitCode.CONTROLLER_LOST)}")
-        # The main thread may hang with a stream locked, so flushing gets a thread and a moment.
+        say(f"{why}: this process (pid {os.getpid()}) exits with code {int(ExitCode.CONTROLLER_LOST)}")
+        # Flush in another thread with a timeout, because a hung main thread may hold a stream's lock.
         flush = threading.Thread(target=_flush, name="perdure-flush", daemon=True)
         flush.start()
         flush.join(FLUSH_LIMIT_S)
@@ -312,7 +313,7 @@ class AgentLink(Generic[RunT]):
 
 
 def stamp_interval(settings: Settings) -> float:
-    """Seconds between two automatic stamps: short enough to find a hang within 50 ms after its limit."""
+    """Return the stamp interval in seconds: a twentieth of `soft_timeout`, between 10 and 250 ms."""
     return min(max(settings.soft_timeout / 20, 0.01), 0.25)
 
 

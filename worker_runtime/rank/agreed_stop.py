@@ -1,22 +1,22 @@
-"""A rank's part in an orderly stop: it holds, reports the last step it has passed, and is told after which to leave.
+"""A rank's side of an orderly stop: it holds, reports the last step that it passed, and receives the step to stop at.
 
-A step is *passed* when `should_stop` has returned False for it, or the checkpointer's `due` without a word of an end.
-All leave after the first step that no rank has passed. So a rank's answer must count every step that it has passed or
-passes later.
+A step is *passed* when `should_stop`, or the checkpointer's `due`, has let the trainer continue beyond it. All ranks
+stop after the first step that no rank has passed. So a rank's report must include every step that it has passed or is
+about to pass.
 
-That holds without a lock in the trainer's innermost loop:
+This works without a lock in the trainer's innermost loop:
 
     main thread      (1) passed = step    (2) held? no: return False; yes: wait until the last step is agreed on
-    runtime thread   (3) held = True      (4) answer with `passed`
+    runtime thread   (3) held = True      (4) report `passed`
 
-If (2) finds `held` False, it came before (3). So (1) came before (4), and the answer counts the step. If (2) finds it
-True, the step is not passed, and the agreement decides about it, whether (4) has counted it or not. The four are single
-loads and stores of attributes, which the interpreter's lock puts into one order. Without that lock there would have to
-be a fence between (1) and (2).
+If (2) reads False, it ran before (3). So (1) ran before (4), and the report includes the step. If (2) reads True, the
+step is not passed and the agreement decides, whether or not (4) included it. All four are single attribute loads and
+stores, which the GIL puts in a total order. Without the GIL, a fence would be needed between (1) and (2).
 
 A trainer may call `should_stop` again with a step that it has passed, for example in each batch of an evaluation. The
-rank then *parks*: it waits in that call and reports so. If all ranks are parked at once, the controller lowers the stop
-step to the finished one (`controller/core/policies/parking.py`). Otherwise it lets them go on to the agreed step.
+rank then *parks*: it waits in that call and reports that it does. If all ranks are parked at once, the controller
+lowers the stop step to the finished step (`controller/core/policies/parking.py`). Otherwise they continue to the agreed
+step.
 
 Some loops call `should_stop` several times in every step and do not save after the later calls. So a rank parks only in
 a call beyond the number that every earlier step had, or in a repeated call during declared long work.
@@ -33,7 +33,7 @@ FIRST_USUAL_CALLS = 2
 
 
 class AgreedStop:
-    """The stop of one round."""
+    """The state of the stop agreement in one round."""
 
     __slots__ = (
         "_answer",
@@ -54,31 +54,31 @@ class AgreedStop:
     )
 
     def __init__(self, limit: float = inf) -> None:
-        """limit: after this step all ranks leave without being asked"""
+        """All ranks stop after step `limit` even without a stop request."""
         self.limit = limit
         self.held = False
-        """No further step is passed."""
+        """Whether the rank must not pass any further step."""
         self.passed = -1
         self.step: int | None = None
-        """The step after which all ranks leave, once it is agreed on."""
+        """The step after which all ranks stop, once it is agreed on."""
         self.left = False
-        """The trainer was told that `step` was the last one."""
+        """Whether `should_stop` has returned True for `step`."""
         self.signalled = False
-        """The trainer's own handler was sent the stop signal, so the trainer may leave at a step of its choice."""
+        """Whether the trainer's own handler was sent the stop signal, so that the trainer may stop at any step."""
         self.allowed = 0
         """Repeated calls up to this number do not park."""
         self.park: Callable[[int, bool], None] | None = None
-        """Waits in a repeated call. Gets the number of the call, and whether an ordinary step has no such call."""
+        """Waits in a repeated call. Receives the number of the call, and whether ordinary steps have fewer calls."""
         self._asked: int | None = None
         """The step of the latest call."""
         self._calls = 0
-        """Calls of `should_stop` with that step."""
+        """The number of `should_stop` calls with step `_asked`."""
         self._reached = self._reached_before = 0
         """The highest value of `_calls` in that step, after and before the latest call; see `uncount`."""
         self._usual = inf
         """The lowest final value of `_reached` among earlier steps."""
         self._answer: int | None = None
-        # Not an Event, which is Python code: an interrupt could leave its lock taken, and the runtime thread waiting.
+        # Not an Event: that is Python code, so an interrupt could leak its lock and block the runtime thread.
         self._bell: SimpleQueue[None] = SimpleQueue()
 
     # ---- the trainer's thread ---------------------------------------------------------------------------------
@@ -97,7 +97,7 @@ class AgreedStop:
         return not self.held
 
     def uncount(self) -> None:
-        """The latest call came from `due`. It shares its number with the next `should_stop`, so that both agree."""
+        """Discount the latest call, which came from `due`, so that the next `should_stop` gives the same answer."""
         self._calls -= 1
 
     def ends_with(self, step: int) -> bool:
@@ -121,7 +121,7 @@ class AgreedStop:
     # ---- the runtime thread -----------------------------------------------------------------------------------
 
     def hold(self) -> int:
-        """Pass no further step. Returns the last one that was passed, and the same with each call."""
+        """Stop passing steps. Returns the last passed step, which is the same on every call."""
         self.held = True
         if self._answer is None:
             self._answer = max(-1, min(self.passed, STEP_MAX - 1))
@@ -133,7 +133,7 @@ class AgreedStop:
         return max(self._calls - 1, 0) if self._asked == self.passed else 0
 
     def settle(self, step: int, allowed: int = 0) -> None:
-        """Take the controller's decision. A later one may lower the step, or allow more repeated calls."""
+        """Apply the controller's decision. A later decision may lower the step or allow more repeated calls."""
         self.step = step if self.step is None else min(step, self.step)
         self.allowed = max(allowed, self.allowed)
         self.wake()

@@ -1,6 +1,6 @@
 """Finds a main thread that the abort has not unblocked, so that its process is replaced instead of waited for.
 
-After the abort, a main thread is in doubt while
+After the abort, `recovery_timeout` applies to the main thread while
 
 - it is in a function of torch.distributed, for example in the initialisation of a communicator;
 - it runs no Python and the GPU has not finished its queued work, as in `.item()` behind a collective that goes on;
@@ -45,7 +45,7 @@ class BlockedWatch:
         self._probe: threading.Thread | None = None
 
     def look(self, *, ran_python: bool) -> None:
-        """Update the deadlines. `ran_python`: whether the main thread has run Python since the last call."""
+        """Update the deadlines. `ran_python` is whether the main thread has run Python since the last call."""
         step = self._doubt(ran_python)
         if step != self._step:
             self._deadlines.end(self._step)

@@ -1,4 +1,4 @@
-"""What a rank does to itself for a chaos plan, in its main thread, in the middle of the training function."""
+"""Injects the faults of a chaos plan that a rank executes itself, in the main thread of the training function."""
 
 import ctypes
 import gc
@@ -13,11 +13,22 @@ EXIT_CODE = 3
 
 
 class InjectedFault(PerdureError, RuntimeError):
-    """Raised on purpose."""
+    """Raised in the training function by a fault of kind `exception` in a fault injection plan.
+
+    Do not catch it: it stands in for a real error, to test that the job recovers.
+
+    Example:
+        ```toml
+        [[fault]]
+        kind = "exception"
+        rank = 1
+        step = 60
+        ```
+    """
 
 
 def suffer(fault: PlannedFault, note: Callable[[str, str], None]) -> None:
-    """Do what the plan says. Most kinds do not return. note: gets level and text of a line for the log"""
+    """Inject `fault`. Most kinds do not return. `note` receives the level and text of a log line."""
     match fault.kind:
         case ChaosKind.EXCEPTION:
             raise InjectedFault(f"fault {fault.number} of the chaos plan")
@@ -37,7 +48,7 @@ def _spin() -> NoReturn:
 
 
 def _hold_interpreter() -> None:
-    """Wait for a lock that this thread has itself, which no signal ends. A PyDLL call keeps the interpreter's lock."""
+    """Deadlock on a mutex while holding the GIL, which a PyDLL call does not release. No signal ends the wait."""
     libc = ctypes.PyDLL(None)
     mutex = ctypes.create_string_buffer(64)  # all zeros: a pthread_mutex_t of the normal kind
     libc.pthread_mutex_lock(mutex)
@@ -45,9 +56,9 @@ def _hold_interpreter() -> None:
 
 
 def _flip_parameter(draw: int) -> str:
-    """Make one value of the model wrong; which, in words."""
+    """Corrupt one parameter value, and return a description for the log."""
     torch: Any = sys.modules.get("torch")
-    # By type first: to ask any object for its class wakes some that warn of their own use.
+    # Filter by `type()` first: `isinstance` reads `__class__`, which makes some deprecated objects warn.
     tensors = [each for each in gc.get_objects() if issubclass(type(each), torch.Tensor)] if torch else []
     found = [each for each in tensors if isinstance(each, torch.nn.Parameter) and _local_part(each).numel()]
     if not found:
@@ -56,7 +67,7 @@ def _flip_parameter(draw: int) -> str:
 
 
 def flip(parameter: Any, draw: int) -> int:
-    """Flip the highest bit of the exponent of one value; which of them."""
+    """Flip the highest exponent bit of one element of `parameter`, and return the element's index."""
     torch: Any = sys.modules["torch"]
     flat = _local_part(parameter.data).view(-1)
     number = draw % flat.numel()
@@ -66,6 +77,6 @@ def flip(parameter: Any, draw: int) -> int:
 
 
 def _local_part(parameter: Any) -> Any:
-    from ..results.signature import local_part  # which imports torch
+    from ..results.signature import local_part  # imports torch
 
     return local_part(parameter)

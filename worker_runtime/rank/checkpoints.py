@@ -1,7 +1,8 @@
-"""A process's `Checkpointer`, made when a training function first asks for it.
+"""Owns the process's `Checkpointer`, which is created when a training function first uses it.
 
-It stays for all rounds, with its buffers and its writer process. The controller hears what becomes of saves.
-If the job has no folder for checkpoints the log says so once, and nothing is saved: the trainer need not be changed.
+The checkpointer, its buffers and its writer process last for all rounds. The outcome of each save is reported to the
+controller. If the job has no checkpoint directory, a warning is logged once and saves do nothing, so the trainer runs
+unchanged.
 """
 
 import sys
@@ -23,17 +24,17 @@ if TYPE_CHECKING:
     from ...checkpoint_io.api.checkpointer import Checkpointer
 
 PAUSE_LIMIT_S = 86_400.0
-"""The longest wait of a save, for a job without save_timeout."""
+"""The longest that a save may wait in a job without `save_timeout`."""
 STORE_LIMIT_S = 5.0
-"""How long the round's store may take to answer."""
+"""The timeout for a reply from the round's store."""
 NO_FOLDER = (
-    "round.checkpointer: the job has no folder for checkpoints, so nothing is saved; "
-    "set save in perdure.toml, or --save of perdure run, to a folder that all nodes see"
+    "round.checkpointer: the job has no checkpoint directory, so nothing is saved; "
+    "set save in perdure.toml, or --save of perdure run, to a directory that all nodes can access"
 )
 
 
 class RoundOfSaves(Protocol):
-    """The `Round`, as far as saves need it."""
+    """The part of `Round` that the checkpointer needs."""
 
     index: int
     rank: int
@@ -49,15 +50,15 @@ class RoundOfSaves(Protocol):
 
 
 def refusal(index: int, what: str) -> RuntimeError:
-    """The error for a use of a `Round` that is over. what: the name that was used."""
+    """Return the error for using member `what` of a `Round` that is over."""
     return RuntimeError(
-        f"round.{what}: round {index} is over, its training function has been left; use the Round that the function "
-        f"was called with last, and end threads that hold an older one (while not round.over: ...)"
+        f"round.{what}: round {index} is over, because its training function has exited; use the Round of the "
+        f"current call, and stop threads that hold an older one (while not round.over: ...)"
     )
 
 
 class Checkpoints:
-    """Makes and keeps the checkpointer. `drop` is for the runtime thread, the other methods for the main thread."""
+    """Creates and keeps the checkpointer. `drop` runs in the runtime thread, the other methods in the main thread."""
 
     def __init__(
         self,
@@ -66,15 +67,17 @@ class Checkpoints:
         called: Callable[[int], object] = lambda step: None,
         agent: int = -1,
     ) -> None:
-        """
-        tell: gets what becomes of each save, but for what the writer process has told the agent itself
-        note: gets level and text of a line for the log
-        called: gets the step of each call of `save`, by which the controller finds ranks that have skipped one
-        agent: the descriptor of the socket to the agent
+        """Set up the callbacks.
+
+        Args:
+            tell: Receives the outcome of each save, unless the writer process has sent it to the agent directly.
+            note: Receives the level and text of a log line.
+            called: Receives the step of each `save` call, so that the controller can find ranks that skipped one.
+            agent: The file descriptor of the socket to the agent.
         """
         self._agent = agent
         self._settings: CheckpointSettings | None = None
-        """None if the job has no folder for checkpoints."""
+        """None if the job has no checkpoint directory."""
         self._tell = tell
         self._note = note
         self._called = called
@@ -83,25 +86,25 @@ class Checkpoints:
         self._checkpointer: Checkpointer | None = None
         self._told_of: RoundOfSaves | None = None
         self._saved_step = -1
-        """The step of the latest call of `save` in the present round."""
+        """The step of the latest `save` call in the current round."""
         self._cancelled: set[SaveId] = set()
-        """Cancelled saves of the present round. The runtime thread adds to them, the main thread reads them."""
+        """The cancelled saves of the current round. The runtime thread adds to them and the main thread reads them."""
         self._handing = threading.Lock()
-        """Keeps `drop` from using a checkpointer that is being closed. Held for moments only."""
+        """Keeps `drop` from using a checkpointer that is being closed. Held only briefly."""
 
     def begin(self, enter: Enter, round: RoundOfSaves, stop: AgreedStop) -> None:
-        """A round begins. Unfinished saves of earlier rounds are dropped."""
+        """Start a round. Unfinished saves of earlier rounds are dropped."""
         self._enter, self._stop, self._saved_step = enter, stop, -1
         settings = CheckpointSettings.of(enter.settings, enter.node, enter.keys)
         if settings != self._settings:
-            self.close()  # a new controller has other settings
+            self.close()  # a new controller may have different settings
         self._settings = settings
-        self._cancelled = set()  # no save of this round is cancelled before the agent knows that it is entered
+        self._cancelled = set()  # no cancellation for this round can arrive before `Entered` is sent
         if self._checkpointer is not None:
             self._tell_round(self._checkpointer, round)
 
     def get(self, round: RoundOfSaves) -> "Checkpointer":
-        """The checkpointer, for `round`."""
+        """Return the checkpointer, bound to `round`."""
         made = self._checkpointer
         if made is None:
             made = self._checkpointer = self._make()
@@ -110,10 +113,10 @@ class Checkpoints:
         return made
 
     def drop(self, saves: tuple[SaveId, ...]) -> None:
-        """Give up saves that other ranks have not made, and do not begin them.
+        """Cancel saves that other ranks have skipped, whether or not they have started here.
 
-        This first adds them to the cancelled ones, then stops the writer. `save` first hands its image to the writer,
-        then looks whether the save is cancelled. So one of the two always notices.
+        This method marks them as cancelled and then stops the writer. `save` hands its staging buffer to the writer and
+        then checks the mark. So at least one of the two notices the other.
         """
         self._cancelled.update(saves)
         with self._handing:
@@ -137,13 +140,13 @@ class Checkpoints:
         self._called(step)
 
     def finish(self) -> None:
-        """Wait until all saves are durable, for at most `save_timeout`. To be called when all ranks have returned: the
-        limit for the return of the last one is shorter."""
+        """Wait up to `save_timeout` until all checkpoints are durable. Call this after all ranks have returned, because
+        the timeout for the last rank's return is shorter."""
         if self._checkpointer is not None:
             self._checkpointer.finish()
 
     def end_round(self) -> None:
-        """The function was left: end the exchange with other ranks. Writing goes on."""
+        """Stop communicating with other ranks after the function has exited. Writes continue."""
         if self._checkpointer is not None:
             self._checkpointer.end_round()
 
@@ -158,7 +161,7 @@ class Checkpoints:
         if settings is None:
             self._note("warning", NO_FOLDER)
             settings = CheckpointSettings(node="")
-        from ...checkpoint_io.api.checkpointer import Checkpointer  # imports torch, which the trainer has by now
+        from ...checkpoint_io.api.checkpointer import Checkpointer  # the trainer has imported torch by now
 
         return Checkpointer(settings, self._tell, self._note, self._agent)
 
@@ -189,15 +192,15 @@ class Checkpoints:
 
 
 class _LastStep:
-    """The step after which all ranks leave the round: the checkpointer has it saved."""
+    """Makes the checkpointer save the step after which all ranks stop."""
 
     def __init__(self, round: RoundOfSaves, stop: AgreedStop) -> None:
         self._round, self._stop = round, stop
         self._saved_after = STEP_MAX
 
     def must_save(self, step: int) -> bool:
-        """Whether `step` is the one. A function that goes on after it, since it never asks `should_stop`, is left when
-        it asks this again."""
+        """Return whether `step` is the last step. Raises AllLeave at the following step, to end a training function
+        that never calls `should_stop`."""
         stops = self._round.should_stop(step)
         self._stop.uncount()
         if not stops:
@@ -216,7 +219,7 @@ class _LastStep:
 def _section_of(round: RoundOfSaves) -> AbstractContextManager[None]:
     if threading.current_thread() is not threading.main_thread():
         raise RuntimeError(
-            "round.checkpointer.save works in the main thread only: no other one is interrupted when the round ends"
+            "round.checkpointer.save works in the main thread only: other threads are not interrupted when a round ends"
         )
     if round.over:
         raise refusal(round.index, "checkpointer.save")
@@ -224,8 +227,8 @@ def _section_of(round: RoundOfSaves) -> AbstractContextManager[None]:
 
 
 def _store_of(enter: Enter) -> Any:
-    """One try to connect to the round's store. It is short because the interpreter must not exit while a thread is in
-    torch's C++ code, and torch's pauses make it last up to three times its limit."""
+    """Make one attempt to connect to the round's store. The timeout is short because the interpreter must not exit
+    while a thread is in torch's C++ code, and torch's retries can take three times the timeout."""
     distributed = sys.modules["torch.distributed"]
     limit = timedelta(seconds=ATTEMPT_S)
     store = distributed.TCPStore(enter.master_addr, enter.master_port, is_master=False, timeout=limit)

@@ -1,7 +1,7 @@
-"""DataLoaders that were made outside of the training function and keep their workers (`persistent_workers`).
+"""Repairs DataLoaders with `persistent_workers` that were created outside the training function.
 
-Such a loader begins each epoch by asking its workers for an answer. If an interrupt or the death of a worker ends that
-wait, the loader takes late answers for data, in all later rounds. So it gets new workers.
+Such a loader starts each epoch by waiting for an acknowledgement from its workers. If an interrupt or a worker's death
+ends that wait, the loader mistakes late acknowledgements for data in all later rounds. So it needs new workers.
 """
 
 import traceback
@@ -10,7 +10,7 @@ from .failure import chain
 
 
 def renew_workers(error: BaseException) -> None:
-    """Remove the workers of each loader whose wait was ended by `error`, which has left the training function."""
+    """Discard the workers of each loader whose start of an epoch was cut short by `error`."""
     for each in chain(error):
         for frame, _ in traceback.walk_tb(each.__traceback__):
             if frame.f_code.co_name != "_reset":

@@ -1,7 +1,7 @@
-"""`perdure.resilient`: the loop around the training function.
+"""`perdure.resilient`: the restart loop around the training function.
 
-One pass: Ready at the gate -> Enter -> the function -> back to the gate, or Returned -> Finish. All that belongs to one
-round is in a `RoundRun`, which is dropped with the round.
+The process sends `Ready`, waits at the restart barrier for `Enter`, and calls the function. After a fault it goes back
+to the barrier. Otherwise it sends `Returned` and waits for `Finish`. All per-round state is in a `RoundRun`.
 """
 
 import functools
@@ -54,23 +54,61 @@ def resilient(
     finalize: Sequence[Hook] = (),
     health_check: Sequence[Hook] = (),
 ) -> Any:
-    """Run `function(round, ...)` again in every round, until it has returned on all ranks.
+    """Decorate a training function so that it restarts in the same process after a fault on any rank.
 
-    The call returns what the function returned, or None on a reserve that was never needed. If the function calls
-    `sys.exit(0)` on all ranks, the job is complete too, and the call raises SystemExit on ranks and reserves.
+    Each attempt is a *round*. After a fault, perdure raises `RoundInterrupted` in the function on every rank, destroys
+    the process groups and calls the function again, until it has returned on all ranks. The rank and world size may
+    change between rounds, so create process groups, models and data loaders inside the function.
 
-    function: a callable, but no coroutine function or generator. Its parameter that is named `round` or annotated with
-        `Round`, or else its first one, gets the `Round`; the arguments of the call are for the others.
-    abort: called before the function is interrupted, in another thread and for at most 10 s each: to unblock it
-    finalize: called in the main thread between the function's end and the next round; after an error the process exits
-    health_check: called after `finalize`; after an error or False the process exits
+    Call the decorated function from the main thread, without the `round` argument. Outside of `perdure run` it prints a
+    notice and runs once; use `require` to make that an error.
+
+    Args:
+        function: The training function or method. It receives the `Round` in the parameter that is named `round` or
+            annotated with `Round`, or else in its first parameter.
+        abort: Hooks that unblock the function when a round fails, for example by closing a connection. They run in
+            another thread before the interrupt, and each is given 10 s. Errors are logged.
+        finalize: Hooks that clean up after a failed round. They run in the main thread, after the process groups are
+            destroyed. If one raises an exception, the process exits.
+        health_check: Hooks that run after `finalize`, in another thread, and are given 60 s each. If one raises an
+            exception, times out or returns False, the process exits.
+
+    Returns:
+        The decorated function. It returns the result of `function`, or None on a hot spare that was never needed.
+
+    Raises:
+        TypeError: If `function` is a class, coroutine function or generator, has no parameter for the `Round`, or is
+            called with arguments that do not match its signature.
+        RuntimeError: If the decorated function is called outside the main thread or inside another resilient function.
+        SystemExit: From the decorated function, with the job's exit code, if the job ends without completing. If
+            `function` calls `sys.exit(0)` on all ranks, the job completes and ranks and hot spares exit with code 0.
+
+    Example:
+        ```python
+        @perdure.resilient
+        def train(round, steps):
+            torch.distributed.init_process_group()
+            model, optimizer = build()
+            state = {"model": model, "optimizer": optimizer}
+            done = round.checkpointer.restore(state) or 0
+            for step in range(done + 1, steps + 1):
+                train_step(model, optimizer, step)
+                round.ping(step)
+                if round.checkpointer.due(step):
+                    round.checkpointer.save(step, state)
+                if round.should_stop(step):
+                    break
+
+
+        train(steps=10_000)
+        ```
     """
     if function is None:
         return functools.partial(resilient, abort=abort, finalize=finalize, health_check=health_check)
     hooks = Hooks(tuple(abort), tuple(finalize), HealthChecks(tuple(health_check)))
     given: Any = function
     if isinstance(given, staticmethod | classmethod):
-        # @resilient stands above @staticmethod or @classmethod: decorate the function inside.
+        # @resilient was applied on top of @staticmethod or @classmethod, so decorate the underlying function.
         kind: Any = type(given)  # pyright: ignore[reportUnknownVariableType, reportUnknownArgumentType]
         return kind(_resilient(given.__func__, hooks))  # pyright: ignore[reportUnknownArgumentType, reportUnknownMemberType]
     return _resilient(given, hooks)
@@ -98,11 +136,11 @@ class _Running:
 
 @contextmanager
 def _only_one(name: str) -> Generator[None]:
-    """Refuse a resilient function inside of another one: a process has one seat."""
+    """Refuse nested resilient functions, because a process has only one rank assignment."""
     if _Running.name is not None:
         raise RuntimeError(
             f"{name} was called inside of {_Running.name}: functions decorated with perdure.resilient do not nest; "
-            f"call the undecorated one, or this one when the other has returned"
+            f"remove the inner decorator, or call the functions one after the other"
         )
     _Running.name = name
     pid = os.getpid()
@@ -125,7 +163,7 @@ def _supervised() -> Supervision | None:
     try:
         return supervision()
     except NotSupervised as error:
-        say(f"not supervised, runs once and is not restarted: {error}")
+        say(f"not supervised, so the training function runs once and is not restarted: {error}")
         return None
 
 
@@ -138,7 +176,7 @@ class _NoAbort:
 
 
 def _lone_round() -> Round:
-    """Round 0 without an agent; its beat page is private memory."""
+    """Return round 0 for a process without an agent. Its heartbeat page is private memory."""
     words = memoryview(bytearray(beats.PAGE_BYTES)).cast("q")
     rank, world_size = int(os.environ.get("RANK", 0)), int(os.environ.get("WORLD_SIZE", 1))
     return Round(
@@ -225,7 +263,7 @@ class _SupervisedCall:
         return None if order.code == 0 else _leave(order)
 
     def _at_gate(self, ready: Ready) -> RoundRun | Finish:
-        """Report that this process is at the gate, and wait for a seat or the end of the job."""
+        """Report that this process is at the restart barrier, and wait for a rank assignment or the end of the job."""
         self._close_port()
         self._port = Port(int(os.environ.pop(FIRST_PORT, 0)))
         self._link.send(msgspec.structs.replace(ready, port=self._port.number))
@@ -233,10 +271,10 @@ class _SupervisedCall:
             order = self._link.orders.get()
             if isinstance(order, RoundRun | Finish):
                 return order
-            # Else it is a late interrupt of a round that was left already, or a reserve's seat: wait on.
+            # Ignore a late interrupt for a finished round, and an assignment as hot spare.
 
     def _returned(self, round_run: RoundRun) -> RoundRun | Finish | None:
-        """The function has returned: wait for the other ranks. None if the round was ended by a fault meanwhile."""
+        """Report the function's return and wait for the other ranks. Returns None if a fault ends the round first."""
         self._link.send(round_run.report_of_return())
         while True:
             order = self._link.orders.get()
@@ -246,7 +284,7 @@ class _SupervisedCall:
                 return None
 
     def _tell_ctrl_c(self) -> None:
-        # If it came in the training function, `RoundRun` has told the agent.
+        # `RoundRun` has already reported a Ctrl-C that arrived inside the training function.
         if os.getpid() == self._around.pid and self._page.read().dying != beats.EXITING:
             self._page.last_words(beats.EXITING, ExitCode.INTERRUPTED)
             self._link.send(Leaving(ExitCode.INTERRUPTED))
@@ -261,12 +299,12 @@ class _SupervisedCall:
         self._page.last_words(beats.EXITING, ExitCode.FAILED)
         self._link.send(ready)
         self._link.send(Leaving(ExitCode.FAILED, ready.fault))
-        say(f"this process leaves: {ready.fault.message}")
+        say(f"this process is exiting: {ready.fault.message}")
         raise SystemExit(int(ExitCode.FAILED))
 
 
 def _leave(order: Finish) -> NoReturn:
-    if os.environ.get("PERDURE_SLOT", "").endswith("/0"):  # one rank of each agent says it
+    if os.environ.get("PERDURE_SLOT", "").endswith("/0"):  # print once per agent
         reason = order.reason.partition("\n")[0].removesuffix(":")
         say(f"the job ends with code {order.code}: {reason}")
     raise SystemExit(order.code)

@@ -1,11 +1,11 @@
-"""Watches a rank's process outside of its resilient functions: its script goes on, or its interpreter exits.
+"""Watches a rank outside its resilient functions, while the script continues or the interpreter exits.
 
-Both may last for ever: an exit waits for threads that are no daemons, for children (a DataLoader's worker that hangs)
-and for `atexit` handlers. So the agent is told when the interpreter begins to exit, where `exit_timeout` begins, and
-now and then where the main thread is.
+Either may take forever: an exit waits for non-daemon threads, for children such as a hung DataLoader worker, and for
+`atexit` handlers. So the rank notifies the agent when the interpreter starts to exit, which starts `exit_timeout`, and
+periodically reports the main thread's location.
 
-The beginning of an exit is noticed by a function that `threading._shutdown`, the first step of the exit, calls; or by a
-thread, if another such function is called before and waits. In a forked child nothing is watched.
+The start of the exit is detected by a callback of `threading._shutdown`, the first step of the exit. If an earlier
+callback blocks, the watcher thread detects it instead. Forked children are not watched.
 """
 
 import _sitebuiltins
@@ -28,24 +28,23 @@ from ..shared.beat_page import BeatPage
 from .failure import exit_status, is_user_code
 
 FIRST_LOOK_S = 1.0
-"""The pause before the main thread's place is reported first; it doubles each time,"""
+"""The delay before the first report of the main thread's location. It doubles after each report."""
 LONGEST_PAUSE_S = 600.0
-"""up to this."""
+"""The longest interval between two reports."""
 THREADS_SHOWN = 4
 THREAD = "perdure-exit"
 
 
 class _AskedCode:
-    """The exit code for which the script has asked."""
+    """The exit code that the script has requested."""
 
     code: int | None = None
     pid = 0
-    """The process in which `hear_exits` was called; 0 if it was not."""
+    """The process that called `hear_exits`, or 0."""
 
 
 def hear_exits() -> None:
-    """Note the code of each call of `sys.exit` or `exit`. The interpreter gives it to the kernel only at the very end,
-    and a process that hangs before is killed."""
+    """Patch `sys.exit` and `exit` to record their code, which is otherwise lost if the exit hangs and is killed."""
     if _AskedCode.pid:
         return
     _AskedCode.pid = os.getpid()
@@ -71,15 +70,15 @@ def _note(arguments: tuple[Any, ...]) -> None:
 
 
 def at_exit(begins: Callable[[], None]) -> None:
-    """Have `begins` called when the interpreter begins to exit, before it waits for threads."""
+    """Call `begins` when the interpreter starts to exit, before it waits for threads."""
     register = cast("Callable[..., None] | None", getattr(threading, "_register_atexit", None))
     if register is not None:
-        with suppress(RuntimeError):  # it has begun already
+        with suppress(RuntimeError):  # the exit has already started
             register(begins)
 
 
 class ExitWatch:
-    """Watches one process. `rest` and `resume` are for its main thread."""
+    """Watches one process. Only the main thread calls `rest` and `resume`."""
 
     def __init__(self, socket_fd: int, page: BeatPage) -> None:
         self._fd = socket_fd
@@ -91,14 +90,14 @@ class ExitWatch:
         at_exit(self.begins)
 
     def rest(self) -> None:
-        """A resilient function is called: stop watching."""
+        """Stop watching, because a resilient function is starting."""
         thread, self._thread = self._thread, None
         self._changed.set()
         if thread is not None and os.getpid() == self._pid:
             thread.join()
 
     def resume(self) -> None:
-        """The resilient function was left: watch again."""
+        """Start watching again after a resilient function has exited."""
         at_exit(self.begins)
         hear_exits()
         _AskedCode.code = None
@@ -108,7 +107,7 @@ class ExitWatch:
             self._thread.start()
 
     def begins(self) -> None:
-        """The interpreter has begun to exit."""
+        """Report to the agent, once, that the interpreter has started to exit."""
         if self._told or os.getpid() != self._pid:
             return
         self._told = True
@@ -118,7 +117,7 @@ class ExitWatch:
             self._send(Lingers(where_is_main(exiting=True)))
 
     def _code(self) -> int:
-        """The exit code, as far as it is known: that of the script's own `raise SystemExit` is not."""
+        """Return the expected exit code. The code of a direct `raise SystemExit` in the script is not visible here."""
         beat = self._page.read()
         if beat.dying == beats.EXITING:
             return beat.code
@@ -152,7 +151,7 @@ class ExitWatch:
 
 
 def where_is_main(*, exiting: bool) -> str:
-    """The place of the main thread; if the interpreter exits, also the threads for which it may wait."""
+    """Describe the main thread's location and, if `exiting`, the threads that the exit may be waiting for."""
     frames: dict[int, Any] = sys._current_frames()  # pyright: ignore[reportPrivateUsage]
     text = _place(frames.get(threading.main_thread().ident or 0))
     if not exiting:
@@ -165,7 +164,7 @@ def where_is_main(*, exiting: bool) -> str:
 
 
 def _place(frame: FrameType | None) -> str:
-    """`file:line` of the innermost frame of the user's code, and of the innermost one at all."""
+    """Return the `file:line` of the innermost user frame and of the innermost frame overall."""
     if frame is None:
         return "outside of any Python code"
     innermost = _name(frame)

@@ -1,4 +1,4 @@
-"""Turns exceptions and frames into a `Fault`. That has only names and texts: no frame, and no tensor, stays alive."""
+"""Converts exceptions and frames to a `Fault`, which holds only text and so keeps no frame or tensor alive."""
 
 import os
 import sysconfig
@@ -32,7 +32,7 @@ def is_user_code(code: CodeType) -> bool:
 
 
 def user_place(frame: FrameType | None) -> str:
-    """`file:line` of the innermost frame of the user's code; of the innermost one at all if there is none."""
+    """Return the `file:line` of the innermost user frame, or of the innermost frame if none is user code."""
     innermost = frame
     while frame is not None:
         if is_user_code(frame.f_code):
@@ -50,7 +50,7 @@ def frame_in_collective(frame: FrameType | None) -> bool:
 
 
 def chain(error: BaseException) -> Iterator[BaseException]:
-    """`error` and its causes and contexts, newest first."""
+    """Yield `error` and its causes and contexts, newest first."""
     seen: set[int] = set()
     current: BaseException | None = error
     while current is not None and id(current) not in seen and len(seen) < CHAIN_LIMIT:
@@ -60,9 +60,9 @@ def chain(error: BaseException) -> Iterator[BaseException]:
 
 
 def _what_failed(error: BaseException) -> BaseException:
-    """The failed restore from which `error` was raised, since its message says what to do; else `error`.
+    """Return the restore error that caused `error`, because its message names the fix, or else `error` itself.
 
-    A restore that had failed before (`__context__`) does not count: the trainer may have gone on without it.
+    Only `__cause__` counts. With `__context__`, the trainer may have handled the failed restore and continued.
     """
     each: BaseException | None = error
     for _ in range(CHAIN_LIMIT):
@@ -86,7 +86,7 @@ def _place_of_error(error: BaseException) -> tuple[str, bool]:
 
 
 def is_peer_error(error: BaseException) -> bool:
-    """Whether `error`, or what led to it, is an error that a rank gets when another rank is gone."""
+    """Return whether `error` or an exception in its chain is typical of losing another rank."""
     return any(_is_peer_error(each) for each in chain(error))
 
 
@@ -98,7 +98,7 @@ def _message(error: BaseException) -> str:
     try:
         return clean(str(error))
     except Exception as broken:
-        return f"(its message cannot be made: {type(broken).__name__})"
+        return f"(cannot format the message: {type(broken).__name__})"
 
 
 def _detail(error: BaseException) -> str:
@@ -108,18 +108,18 @@ def _detail(error: BaseException) -> str:
     try:
         return clip(clean("".join(traceback.format_exception(type(error), error, at))), DETAIL_LIMIT)
     except Exception as broken:
-        return f"(its traceback cannot be made: {type(broken).__name__})"
+        return f"(cannot format the traceback: {type(broken).__name__})"
 
 
 class Witness:
-    """Makes the faults of this process. In each, `index` is the round and `step` the last that was pinged."""
+    """Builds this process's fault reports. In each method, `index` is the round and `step` the last pinged step."""
 
     def __init__(self, slot: Slot, generation: int) -> None:
         self._slot = slot
         self._generation = generation
 
     def exception(self, error: BaseException, index: int, step: int, *, entered: bool = True) -> Fault:
-        """The training function failed with `error`."""
+        """Return the fault for an exception from the training function."""
         what = _what_failed(error)
         name = type(what).__name__
         text = _message(what)
@@ -140,14 +140,14 @@ class Witness:
         )
 
     def exit(self, error: BaseException, code: int, index: int, step: int) -> Fault:
-        """The training function asked for the process to end with `code`."""
+        """Return the fault for a training function that exits the process with `code`."""
         place, _ = _place_of_error(error)
         return Fault(
             slot=self._slot,
             generation=self._generation,
             round=index,
             kind=FaultKind.EXIT,
-            message=clip(f"{type(error).__name__}: the process leaves with code {code}", USER_TEXT_LIMIT),
+            message=clip(f"{type(error).__name__}: the process exits with code {code}", USER_TEXT_LIMIT),
             code=code,
             error=type(error).__name__,
             place=place,
@@ -155,21 +155,21 @@ class Witness:
         )
 
     def unhealthy(self, what: str, detail: str, index: int, step: int) -> Fault:
-        """A finalize step or a health check failed: this process is not fit for another round."""
+        """Return the fault for a failed finalize hook or health check, after which the process must not be reused."""
         message = clip(clean(what), USER_TEXT_LIMIT)
         kind = FaultKind.HEALTH_CHECK
         return Fault(self._slot, self._generation, index, kind, message, clip(clean(detail), DETAIL_LIMIT), step=step)
 
 
 def forget(error: BaseException) -> None:
-    """Clear the frames that `error` keeps alive, so that their tensors are freed now and not by the next collection."""
+    """Clear the frames that `error` references, so that their tensors are freed without a garbage collection."""
     for each in chain(error):
         traceback.clear_frames(each.__traceback__)
         each.__traceback__ = None
 
 
 def exit_status(error: BaseException) -> int:
-    """The exit code that the interpreter makes of `SystemExit` or `KeyboardInterrupt`."""
+    """Return the process exit code that results from a `SystemExit` or `KeyboardInterrupt`."""
     if isinstance(error, KeyboardInterrupt):
         return 130
     code = getattr(error, "code", None)

@@ -1,4 +1,4 @@
-"""What the program has imported until its first gate, from the notes of `startup/sitecustomize`."""
+"""Reports the script's imports up to its first restart barrier, as recorded by `startup/sitecustomize`."""
 
 import os
 import sys
@@ -14,9 +14,10 @@ LIMIT = RANK_MESSAGE_LIMIT // 2
 
 
 def take_notes() -> Imported | None:
-    """End the taking of notes and return them; None in a forked process and in a second resilient function.
+    """Stop recording imports, and return the record.
 
-    Also None in a process that was started as an unmodified script, because it has sent each note already.
+    Returns None in a forked process, in a second resilient function, and in a process that was started as an unmodified
+    script, which has already sent each import.
     """
     watch: Any = next((finder for finder in sys.meta_path if type(finder).__name__ == "ImportWatch"), None)
     if watch is None:
@@ -28,8 +29,8 @@ def take_notes() -> Imported | None:
     try:
         size = len(msgspec.msgpack.encode(imported))
     except UnicodeEncodeError:
-        return Imported(cut="sys.path has an entry that is no text")
-    return imported if size <= LIMIT else Imported(cut=f"what it imports does not fit into {LIMIT} bytes")
+        return Imported(cut="sys.path has an entry that is not valid UTF-8")
+    return imported if size <= LIMIT else Imported(cut=f"the list of imports exceeds {LIMIT} bytes")
 
 
 def imported_of(
@@ -39,13 +40,13 @@ def imported_of(
     paths: tuple[str, ...],
     cut: str,
 ) -> Imported:
-    """The imports of libraries, each with all changes of the environment since the one before."""
+    """Return the library imports, each with the environment changes since the previous one."""
     last = {name: index for index, (name, _) in enumerate(steps)}
     kept: list[Step] = []
     before: dict[bytes, bytes | None] = {}
     for index, (name, step_changes) in enumerate(steps):
         before.update(step_changes)
-        # If a name comes twice, the first import has failed, or was only a lookup.
+        # If a name occurs twice, the first import failed or was only a lookup.
         if last[name] == index and name in sys.modules and is_library(name):
             kept.append(Step(name, tuple(before.items())))
             before = {}

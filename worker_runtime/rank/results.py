@@ -1,4 +1,4 @@
-"""What `Round.replayable` and `Round.validate` work with. torch is imported when a trainer first uses them."""
+"""The state behind `Round.replayable` and `Round.validate`. torch is imported on their first use."""
 
 from collections import defaultdict
 from collections.abc import Callable, Iterator
@@ -23,10 +23,10 @@ T = TypeVar("T")
 
 
 class Results:
-    """Of one process, for all of its rounds."""
+    """Result validation for one process, across all its rounds."""
 
     present: "ClassVar[Results | None]" = None
-    """Those of the round that this process is in."""
+    """The instance in use while a round is running."""
 
     def __init__(
         self,
@@ -34,16 +34,18 @@ class Results:
         note: Callable[[str, str], None],
         tell_struck: Callable[[StepStruck], None] = lambda struck: None,
     ) -> None:
-        """
-        tell: gets what the controller is to know of a step
-        note: gets level and text of a line for the log
-        tell_struck: gets what became of a fault on purpose
+        """Set up the callbacks.
+
+        Args:
+            tell: Receives the report on a checked step, for the controller.
+            note: Receives the level and text of a log line.
+            tell_struck: Receives the outcome of an injected fault.
         """
         self.faults = StepFaults(tell_struck)
         self._tell = tell
         self._note = note
         self._may_ask = False
-        """Another round can follow, with the step on another device."""
+        """Whether a restart is allowed, so that another device can rerun a step."""
         self._round = 0
         self._pinged = -1
         """The last step that `look` has seen."""
@@ -54,41 +56,41 @@ class Results:
         self._determinism: Determinism | None = None
         self._baselines: defaultdict[str, Baseline] | None = None
         self._every: int | None = None
-        """Steps between two comparisons of parameters; None: there are none."""
+        """The number of steps between parameter comparisons, or None if they are off."""
         self._hashes: ParameterHashes | None = None
         self._tell_hash: Callable[[ModelHash], None] = lambda told: None
 
     def begin(self, enter: Enter, tell_hash: Callable[[ModelHash], None]) -> None:
-        """A round begins. tell_hash: gets what the controller compares with other ranks"""
+        """Start a round. `tell_hash` receives the parameter hashes that the controller compares across ranks."""
         Results.present = self
         self._tell_hash, self._hashes = tell_hash, None
         self._every = enter.settings.replica_check_interval if enter.world_size > 1 else None
         self._round, self._doubted = enter.round, enter.doubted
         self._mode, self._replay_every = enter.settings.rerun_mode, enter.settings.replay_every
         self._steps = self._determinism = None
-        self._baselines = None  # it may begin far behind the last one
+        self._baselines = None  # the round may resume from a much earlier step
         self._may_ask = enter.settings.num_in_job_restarts != 0
         self._pinged = -1
         self.faults.begin(enter.chaos)
 
     def look(self, step: int) -> None:
-        """The runtime thread comes by, and the rank has pinged `step`: does the trainer run its steps here at all?"""
+        """Report step faults as missed if the trainer advances without checked steps. Runs in the runtime thread."""
         if self._steps is None and step >= 0:
             if 0 <= self._pinged < step:
                 off = self._mode == "disabled"
                 why = "rerun_mode is disabled" if off else "the trainer runs its steps without round.replayable"
-                self.faults.miss_all(f"{why}, so none of them can be made wrong")
+                self.faults.miss_all(f"{why}, so no step can be corrupted")
             self._pinged = step
 
     def end_round(self) -> None:
-        """The function was left."""
+        """Log the determinism statistics and drop the round's state."""
         Results.present = None
         if self._determinism is not None and self._determinism.steps:
             self._note("info", str(self._determinism))
         self._steps = self._determinism = None
 
     def run(self, step: int, data: Iterator[T], modules: "tuple[nn.Module, ...]") -> Iterator[Iterator[T]]:
-        """Give the batches of a step, once for each time that it is to run."""
+        """Yield the batches of `step` once for each run of the step."""
         from ..results.step_snapshot import check_modules
 
         check_modules("round.replayable(step, data, model)", modules)
@@ -96,7 +98,7 @@ class Results:
         return self.compared(step, modules, runs)
 
     def compared(self, step: int, modules: "tuple[nn.Module, ...]", runs: Iterator[T]) -> Iterator[T]:
-        """Give `runs`; then tell the hash of the parameters with which `step` begins, if it is due."""
+        """Yield from `runs`, then report the hash of the parameters before the optimizer step, if it is due."""
         yield from runs
         if self._every is None or not modules:
             return
@@ -107,18 +109,18 @@ class Results:
         if step < self._hashes.last:
             self._every = None
             text = f"round.replayable got step {step} after step {self._hashes.last}, so parameters are not compared"
-            self._note("warning", f"{text} for the rest of the round: count steps through all epochs")
+            self._note("warning", f"{text} for the rest of the round: keep counting steps across epochs")
         elif self._hashes.is_due(step):
             try:
                 told = self._hashes.read(step, modules)
-            except (RuntimeError, TypeError) as error:  # of a kind that has no bits to look at
+            except (RuntimeError, TypeError) as error:  # a tensor type whose raw bytes cannot be read
                 self._every = None
                 self._note("info", f"parameters of this model cannot be compared: {type(error).__name__}: {error}")
             else:
                 self._tell_hash(told)
 
     def answer(self, question: TellParameters) -> HashedParameters:
-        """In the runtime thread."""
+        """Return the parameter hashes that the controller asks for. Runs in the runtime thread."""
         hashes = self._hashes
         return HashedParameters(question.round, question.step, "") if hashes is None else hashes.answer(question)
 
@@ -133,7 +135,7 @@ class Results:
         same: bool = False,
     ) -> None:
         if rejects is None and not fatal:
-            raise ValueError(f"round.validate({check!r}, fatal=False) is about what `rejects` finds: give that, too")
+            raise ValueError(f"round.validate({check!r}, fatal=False) applies only to `rejects`: pass `rejects` too")
         if self._mode != "disabled":
             from ..results.checks import Rule
 
@@ -143,7 +145,7 @@ class Results:
             steps.validate(check, value, rule)
 
     def steps(self, *, twice: bool | None = None) -> "CheckedSteps":
-        """Of the present round. twice: each runs so; if it is not given, `rerun_mode` says it"""
+        """Return the round's `CheckedSteps`. `twice` runs every step twice, and defaults to what `rerun_mode` sets."""
         if twice is None:
             twice = self._mode == "report_determinism_stats"
         if self._steps is None or twice != (self._determinism is not None):

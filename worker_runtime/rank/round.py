@@ -1,10 +1,10 @@
-"""`Round`: what the training function gets of the round that it runs in.
+"""`Round`: the training function's handle on the current round.
 
-`ping` and `section` are called in the innermost loop of a trainer: they write to the beat page and do nothing else.
+`ping` and `section` run in the trainer's innermost loop, so they only write to the heartbeat page.
 
-A round is over when its function has been left. A thread that still has the `Round` must not act for the next one. So
-`end_round` replaces the beat page by private memory, where `ping`, `section` and `pause` have no effect; `atomic`,
-`should_stop` and `checkpointer` raise an error.
+A round is over once its training function has exited. A thread that still holds the `Round` must not affect the next
+round. So `end_round` replaces the heartbeat page with private memory, where `ping`, `section` and `pause` have no
+effect, and makes the other methods raise an error.
 """
 
 from collections.abc import Callable, Generator, Iterator, Sequence
@@ -51,29 +51,40 @@ T = TypeVar("T")
 DEFAULT_SECTIONS = tuple(limits_of(Settings().rank_section_timeouts))
 
 WAIT_LIMIT_S = 86_400.0
-"""Longer than any wait until the last step of an orderly stop is agreed on."""
+"""An upper bound on the wait for all ranks to agree on the last step of an orderly stop."""
 
 
 class UnknownSection(PerdureError, ValueError):
-    """A section without a limit. No retry helps: the program or the configuration is to be changed."""
+    """`Round.section` was called with a name that has no timeout.
+
+    A restart cannot fix this error. Correct the name, or add it to the setting `rank_section_timeouts`.
+
+    Example:
+        `round.section("evaluation")` requires this line in `perdure.toml`:
+
+        ```toml
+        rank_section_timeouts = { evaluation = 600 }
+        ```
+    """
 
 
 class Section:
-    """One named section of a round. One object is used for every entry: the stack of open sections is in the page."""
+    """The context manager of one named section. It is reentrant, because open sections are kept in the heartbeat
+    page."""
 
     __slots__ = ("_number", "_spent", "_used", "_words")
 
     def __init__(self, words: "memoryview[int]", number: int, name: str) -> None:
-        """number: of `name` in the page."""
+        """`number` is the index of `name` in the heartbeat page."""
         self._words = words
         self._number = number
         self._spent = W_IN_SECTIONS + number
-        # perdure opens that one itself, for each save.
+        # perdure itself opens "checkpointing" for each save, so it does not show that the trainer uses sections.
         self._used = name != "checkpointing"
 
     def __enter__(self) -> None:
         now = monotonic_ns()
-        # From here to the last store no other thread runs, so all stores go into the page of one round.
+        # No thread switch can occur until the last store, so all stores go to the same round's page.
         words = self._words
         depth = words[W_DEPTH]
         if depth < SECTIONS_RECORDED:
@@ -81,7 +92,7 @@ class Section:
             words[at] = self._number
             words[at + 1] = now
         words[self._spent] -= now - words[W_WAITED]
-        # Last, so that the reader sees only sections that are complete.
+        # Store the depth last, so that the agent never sees a half-written entry.
         words[W_DEPTH] = depth + 1
         if not depth and now - words[W_LEFT] > SHORT_NS:
             note_outside(words, now)
@@ -114,7 +125,7 @@ class _Atomic:
 
     def __enter__(self) -> None:
         if get_ident() != main_thread().ident:
-            raise RuntimeError("round.atomic() works in the main thread only: no other thread is ever interrupted")
+            raise RuntimeError("round.atomic() works in the main thread only: other threads are never interrupted")
         if self.over:
             raise refusal(self._call.index, "atomic")
         self._call.enter_atomic()
@@ -128,18 +139,32 @@ def _number(step: SupportsIndex, call: str) -> int:
         return index(step)
     except TypeError:
         what = f"{type(step).__name__}: {step!r:.80}"
-        raise TypeError(f"round.{call} takes a whole number as step, not {what}") from None
+        raise TypeError(f"round.{call} takes an integer as step, not {what}") from None
 
 
 class Round:
-    """One round, as seen by one of its ranks.
+    """One attempt at running the training function, as seen by one rank.
 
-    index: the number of the round, from 0
-    rank, world_size, local_rank, local_world_size: of this process in this round only
-    resume: the save from which all ranks resume (`resume.step`), chosen by the controller; None if there is none
+    `resilient` creates a `Round` for each attempt and passes it to the function. Once the function has exited, the
+    round is over: `ping`, `section` and `pause` have no effect, and `atomic`, `should_stop`, `checkpointer`,
+    `replayable` and `validate` raise RuntimeError.
 
-    When the training function has been left the round is over: then `ping`, `section` and `pause` have no effect, and
-    `atomic`, `should_stop`, `checkpointer`, `replayable` and `validate` raise RuntimeError.
+    Attributes:
+        index: The number of the round, starting at 0.
+        rank: The global rank of this process. It may differ in the next round, as may the next three attributes.
+        world_size: The number of ranks in this round.
+        local_rank: The rank of this process on its node.
+        local_world_size: The number of ranks on this node.
+        resume: The checkpoint that the controller chose for all ranks to resume from, or None if there is none.
+            `resume.step` is its step.
+
+    Example:
+        ```python
+        @perdure.resilient
+        def train(round: perdure.Round):
+            torch.cuda.set_device(round.local_rank)
+            sampler = DistributedSampler(dataset, round.world_size, round.rank)
+        ```
     """
 
     __slots__ = (
@@ -173,7 +198,7 @@ class Round:
         resume: Resume | None = None,
         sections: Sequence[str] = DEFAULT_SECTIONS,
     ) -> None:
-        """sections: the names in the page, in order."""
+        """For perdure's own use. `sections` lists the section names in the order of the heartbeat page `words`."""
         self.index = call.index
         self.rank = rank
         self.world_size = world_size
@@ -191,7 +216,15 @@ class Round:
 
     @property
     def over(self) -> bool:
-        """Whether the training function has been left. A thread that it has started should end then."""
+        """Whether the training function of this round has exited. Threads that it started should stop then.
+
+        Example:
+            ```python
+            def prefetch():
+                while not round.over:
+                    batches.put(load_batch())
+            ```
+        """
         return self._atomic.over
 
     def __repr__(self) -> str:
@@ -208,39 +241,76 @@ class Round:
 
         Raises:
             TypeError: If `step` is not an integer.
+
+        Example:
+            ```python
+            for step in range(first, last + 1):
+                train_step()
+                round.ping(step)
+            ```
         """
         now = monotonic_ns()
-        # From here on no other thread runs (but in `step.__index__`), so both words go into the page of one round.
+        # No thread switch can occur below (except in `step.__index__`), so all stores go to the same round's page.
         words = self._words
         try:
             words[W_STEP] = step  # pyright: ignore[reportArgumentType, reportCallIssue]
         except ValueError:
-            # More than 64 bits: that is no reason for a trainer to fail.
+            # A step that does not fit into 64 bits must not fail the trainer.
             words[W_STEP] = STEP_MAX
         except TypeError:
-            raise TypeError(f"round.ping(step) takes a whole number, not {type(step).__name__}: {step!r:.80}") from None
+            raise TypeError(f"round.ping(step) takes an integer, not {type(step).__name__}: {step!r:.80}") from None
         words[W_PING] = now
         words[SPENT_THEN] = words[SPENT]
 
     def section(self, name: str) -> Section:
-        """A context manager that says what the rank does: `setup`, `step`, `checkpointing`, or any name with a limit in
-        `rank_section_timeouts`. May be nested. A section that is open for longer than its limit is a hang. In the main
-        thread only: it is that thread which is judged.
+        """Mark a phase of training that has its own timeout.
+
+        A rank that stays in a section for longer than that timeout is considered hung. Sections may be nested.
+
+        Args:
+            name: `"setup"`, `"step"`, `"checkpointing"`, or another name in the setting `rank_section_timeouts`.
+
+        Returns:
+            A context manager.
+
+        Raises:
+            UnknownSection: If `name` has no timeout.
+            RuntimeError: If called outside the main thread. Hang detection watches only the main thread.
+
+        Example:
+            ```python
+            with round.section("step"):
+                train_step()
+            ```
         """
         if get_ident() != self._thread and not self.over:
-            raise RuntimeError("round.section() works in the main thread only: no other thread is judged")
+            raise RuntimeError("round.section() works in the main thread only: other threads are not checked for hangs")
         try:
             return self._sections[name]
         except (KeyError, TypeError):
             known = ", ".join(self._sections)
-            fix = f"set rank_section_timeouts = {{ {name} = 90 }}, say" if isinstance(name, str) else "give a name"  # pyright: ignore[reportUnnecessaryIsInstance]
-            raise UnknownSection(f"section {name!r} has no limit; {known} have one: {fix}") from None
+            fix = f"set rank_section_timeouts = {{ {name} = 90 }}" if isinstance(name, str) else "pass a string"  # pyright: ignore[reportUnnecessaryIsInstance]
+            raise UnknownSection(f"section {name!r} has no timeout (known sections: {known}): {fix}") from None
 
     def atomic(self) -> _Atomic:
-        """A context manager in which the round is not ended: interrupts and aborts of communicators wait for its end.
+        """Protect a block of code from being interrupted.
 
-        For steps that must be completed, such as the write of a checkpoint. May be nested. Keep it short: after a fault
-        the other ranks wait for it.
+        If the round fails during the block, the interrupt and the abort of communicators wait until the block ends.
+        Keep it short, because the restart of all ranks waits too. Blocks may be nested. On a GPU, entering the
+        outermost block first waits for the work that is queued on the current streams.
+
+        Returns:
+            A context manager.
+
+        Raises:
+            RoundInterrupted: On entry or exit, if the round has failed.
+            RuntimeError: On entry, outside the main thread or if the round is over.
+
+        Example:
+            ```python
+            with round.atomic():
+                torch.save(metrics, "metrics.pt")
+            ```
         """
         return self._atomic
 
@@ -254,8 +324,19 @@ class Round:
         Args:
             max: The longest expected duration, in seconds. After it, the usual timeouts apply again.
 
+        Returns:
+            A context manager.
+
         Raises:
             ValueError: If `max` is not a positive number of seconds.
+
+        Example:
+            ```python
+            if round.rank == 0:
+                with round.pause(max=1800):
+                    build_index(dataset)
+            torch.distributed.barrier()
+            ```
         """
         if not 0 < max < 1e9:
             raise ValueError(f"round.pause(max={max!r}) takes a positive number of seconds")
@@ -267,28 +348,62 @@ class Round:
             yield
         finally:
             words = self._words  # private memory, if the round has ended meanwhile
-            words[W_RESUMED] = monotonic_ns()  # first, so that a reader sees that the time in the pause does not count
+            words[W_RESUMED] = monotonic_ns()  # first, so that the agent never counts the pause as idle time
             words[W_PAUSE_UNTIL], words[W_PAUSE_MAX] = before
 
     @property
     def checkpointer(self) -> "Checkpointer":
-        """Saves and restores this rank's state, by `save`, `restore` and `due`. It is the same object in all rounds."""
+        """The `Checkpointer` that saves and restores this rank's state. It is the same object in every round.
+
+        Raises:
+            RuntimeError: If the round is over.
+
+        Example:
+            ```python
+            done = round.checkpointer.restore(state) or 0
+            for step in range(done + 1, steps + 1):
+                train_step()
+                if round.checkpointer.due(step):
+                    round.checkpointer.save(step, state)
+            ```
+        """
         if self.over:
             raise refusal(self.index, "checkpointer")
         return self._checkpoints.get(self)
 
     def replayable(self, step: SupportsIndex, data: Iterator[T], *modules: "nn.Module") -> Iterator[Iterator[T]]:
-        """For a `for` loop around the forward and backward pass of `step`, which gives that step's batches of `data`.
+        """Loop over the forward and backward pass of one step, so that the step can be rerun to detect corruption.
 
+        The loop body normally runs once. If `validate` rejects a value on any rank, the body runs again on all ranks
+        with the same batches, random numbers and module buffers. A second rejection ends the round. All ranks must call
+        this method for the same steps. Keep the optimizer step outside the loop.
+
+        Args:
+            step: The number of the training step.
+            data: An iterator over batches.
+            *modules: The modules that the step trains.
+
+        Returns:
+            An iterator with one item for each run of the step. Each item is an iterator over the step's batches.
+
+        Raises:
+            CannotReplay: If the step cannot be rerun, for example because `data` is not an iterator.
+            ResultRejected: If a value of this rank is rejected in the rerun too.
+            PeerResultRejected: If that happens on another rank.
+            StepsDiffer: If the ranks are at different steps.
+            ValuesDiffer: If a value checked with `same=True` differs between ranks.
+            TypeError: If `step` is not an integer.
+            RuntimeError: If the round is over, or if these loops are nested.
+
+        Example:
+            ```python
+            optimizer.zero_grad()
             for batches in round.replayable(step, data, model):
                 loss = model(next(batches))
                 loss.backward()
                 round.validate("loss", loss)
             optimizer.step()
-
-        The body runs once. If any rank has rejected a result it runs again on all of them, with the same batches,
-        random numbers and buffers of `modules`. What is rejected again ends the round. All ranks must go through the
-        same steps.
+            ```
         """
         if self.over:
             raise refusal(self.index, "replayable")
@@ -304,23 +419,55 @@ class Round:
         fatal: bool = True,
         same: bool = False,
     ) -> None:
-        """Have a result of the step checked when it is over: one number, which must be finite.
+        """Check a value that was computed inside a `replayable` loop. NaN and infinity are rejected.
 
-        spikes: a value far above the last ones is a reason to run the step again; if it comes again, training goes on.
-        rejects: gets the value, and returns whether it is wrong.
-        fatal: if it is False, training goes on with a value that `rejects` finds wrong once another device has had the
-            chance to compute it.
-        same: all ranks check it and have the same value, such as a learning rate; a rank with another one fails.
+        The value is read at the end of the loop body, so this call does not wait for the GPU.
+
+        Args:
+            check: A name for the value, used in the log.
+            value: A number, or a tensor with one element.
+            spikes: Rerun the step if the value is far above recent ones. If the spike repeats, training continues.
+            rejects: An additional test, which receives the value and returns True if it is wrong.
+            fatal: If False, training continues with a value that `rejects` refuses, once another device has had the
+                chance to recompute the step.
+            same: Require the same value on all ranks, as for a learning rate. A rank with a different value fails.
+
+        Raises:
+            ValueError: If `value` is not a single number, or if `fatal=False` is passed without `rejects`.
+            RuntimeError: If called outside a `replayable` loop, or if the round is over.
+
+        Example:
+            ```python
+            round.validate("loss", loss, spikes=True)
+            round.validate("gradient norm", norm, rejects=lambda value: value > 100, fatal=False)
+            ```
         """
         if self.over:
             raise refusal(self.index, "validate")
         self._results.validate(check, value, spikes=spikes, rejects=rejects, fatal=fatal, same=same)
 
     def should_stop(self, step: SupportsIndex) -> bool:
-        """Whether to leave the function after `step`. It is True for the same step on all ranks.
+        """Return whether the training function should return after `step`, for example because of preemption.
 
-        To be called in every step, with the same growing number on all ranks. When the job is asked to stop, a call may
-        wait a moment, until all ranks have said how far they are.
+        Call this in every step, with the same increasing numbers on all ranks. After a stop request, the call may block
+        briefly while the ranks agree on the last step.
+
+        Args:
+            step: The number of the step that has just finished.
+
+        Returns:
+            True at the same step on all ranks.
+
+        Raises:
+            TypeError: If `step` is not an integer.
+            RuntimeError: If the round is over.
+
+        Example:
+            ```python
+            if round.should_stop(step):
+                round.checkpointer.save(step, state)
+                return
+            ```
         """
         number = _number(step, "should_stop(step)")
         return not self._stop.passes(number) and self._is_last(number)
@@ -334,20 +481,20 @@ class Round:
         self._stop.held = True  # so that `should_stop` calls `_is_last`, which raises
 
     def _is_last(self, step: int) -> bool:
-        """The job is to stop: wait until the last step is agreed on."""
+        """Wait until the ranks have agreed on the last step, and return whether that is `step`."""
         stop = self._stop
         if self.over:
             raise refusal(self.index, "should_stop")
         if step >= stop.limit:
             return True
         if stop.step is None:
-            # The controller ends this wait after termination_grace_time; if there is none, the agent does after
-            # controller_timeout. It is no hang.
+            # This wait is not a hang. The controller ends it after termination_grace_time, and without a controller the
+            # agent ends it after controller_timeout.
             with self.pause(max=WAIT_LIMIT_S):
                 self._call.await_stop()
         return stop.ends_with(step)
 
 
 def end_round(round: Round) -> None:
-    """The training function has been left: make `round` useless for threads that still have it."""
+    """Disable `round` after its training function has exited, because other threads may still hold it."""
     round._leave_page()  # pyright: ignore[reportPrivateUsage]

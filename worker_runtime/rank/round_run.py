@@ -1,11 +1,14 @@
-"""One round in this process, by the main thread: prepare, call the training function, judge how it ended, clean up.
+"""Runs one round in the main thread: prepares it, calls the training function, classifies the outcome, cleans up.
 
-An exception of the training function is judged in this order: in a forked child it goes on, since that is no rank;
-SystemExit and KeyboardInterrupt end the process; after an interrupt it counts as a consequence of that; any other one
-is a fault, which is reported before the clean-up.
+An exception from the training function is classified in this order:
 
-A SystemExit with code 0, or with any code after the trainer's handler got the stop signal, is held back: the rank waits
-for the others as after a return, and exits afterwards.
+1. In a forked child it propagates, because the child is not a rank.
+2. SystemExit and KeyboardInterrupt end the process.
+3. After an interrupt, any other exception counts as a consequence of the interrupt.
+4. Otherwise it is a fault, which is reported before the cleanup.
+
+A SystemExit is deferred if its code is 0 or the trainer's handler has received the stop signal. The rank then waits for
+the other ranks, as after a return, and exits afterwards.
 """
 
 import os
@@ -65,7 +68,7 @@ from .supervision import Supervision
 
 
 def last_step_of(enter: Enter) -> float:
-    """After which all ranks leave, by `exit_interval`: its next multiple after the step that they resume from."""
+    """Return the first multiple of `exit_interval` after the resume step, or infinity if that is not set."""
     every = enter.settings.exit_interval
     first = enter.resume.step if enter.resume is not None else 0
     return inf if every is None else (first // every + 1) * every
@@ -80,7 +83,7 @@ class Hooks(NamedTuple):
 
 
 class Surroundings:
-    """What lasts for all rounds of one call of a resilient function."""
+    """The objects that all rounds of one call of a resilient function share."""
 
     def __init__(self, supervised: Supervision, hooks: Hooks) -> None:
         self.hooks = hooks
@@ -111,13 +114,13 @@ class Surroundings:
         self.stop_signal = StopSignal(self.page.words, lambda number: self.link.send(Signalled(number)))
         self._probe = WaitProbe(self.page)
         self._stop_orders: StopOrders | None = None
-        """Of the latest round."""
+        """The stop handling of the latest round."""
         self.link.on_stop = self._stop
         self.link.on_stamp = self._look
         self.pid = os.getpid()
-        """A forked child has another one."""
+        """The pid of the rank, for detecting forked children."""
         self.shown = ""
-        """The traceback that was shown last."""
+        """The traceback that was printed last."""
 
     def first_ready(self) -> Ready:
         """Run the checks that precede the first rank assignment, and return the report for the agent."""
@@ -152,21 +155,21 @@ class Surroundings:
 
 
 class RoundRun:
-    """One round. The runtime thread makes it when `Enter` arrives, so that an `Interrupt` right after it finds it."""
+    """One round. The runtime thread creates it on `Enter`, so that an immediately following `Interrupt` finds it."""
 
     def __init__(self, enter: Enter, around: Surroundings) -> None:
         self.enter = enter
         self.returned = False
-        """The training function has returned, and no interrupt came."""
+        """Whether the training function returned without an interrupt being requested."""
         self.value: Any = None
-        """What it has returned."""
+        """The function's return value."""
         self.exit: SystemExit | None = None
-        """The exit that left the training function and is held back."""
+        """The deferred SystemExit that ended the function."""
         self.fault: Fault | None = None
-        """Why it has failed, unless an interrupt was the cause."""
+        """The function's failure, unless an interrupt caused it."""
         self._around = around
         self._sections = tuple(limits_of(enter.settings.rank_section_timeouts))
-        """The names of those that may be opened."""
+        """The names of the sections that have a timeout."""
         self._connections = GlooConnections(enter.master_port, enter.world_size)
         self._deadlines = StepDeadlines(around.link.send, enter.settings.recovery_timeout)
         self._abort = RoundAbort(around.hooks.abort, self._connections, around.link.note, self._deadlines)
@@ -178,12 +181,12 @@ class RoundRun:
         self._store: Any = None
         self._left_at = 0.0
         self._had_gradients = True
-        """torch's mode when the function was called."""
+        """Whether torch's grad mode was enabled when the function was called."""
 
     # ---- in the function ------------------------------------------------------------------------------------
 
     def run(self, function: Callable[[Round], Any], port: Port | None) -> None:
-        """Run the training function. Raises only what ends the process."""
+        """Run the training function. Raises only exceptions that end the process."""
         call = self.call
         entered = False
         try:
@@ -286,7 +289,7 @@ class RoundRun:
         forget(error)
 
     def _say_failure(self, fault: Fault) -> None:
-        """Print the fault to stderr, with its traceback unless that was shown for the fault before."""
+        """Print the fault to stderr. The traceback is omitted if the previous fault had the same one."""
         around, text = self._around, fault.detail.strip()
         same = text == around.shown
         around.shown = text
@@ -294,7 +297,7 @@ class RoundRun:
         say(f"{who} as before: {shortened(fault.message, USER_TEXT_LIMIT)}" if same else f"{who}:\n{text}")
 
     def _follows(self, error: SystemExit) -> bool:
-        # As in `except RuntimeError: sys.exit(1)` around an aborted collective: a consequence of the interrupt.
+        # `except RuntimeError: sys.exit(1)` around an aborted collective is a consequence of the interrupt.
         return self.call.wanted is not None and error.__context__ is not None
 
     def _last_words(self, error: BaseException) -> None:
@@ -303,17 +306,17 @@ class RoundRun:
         fault = self._around.witness.exit(error, code, self.enter.round, self._step)
         self._around.link.send(Leaving(code, fault))
 
-    # ---- out of it ------------------------------------------------------------------------------------------
+    # ---- after the function ---------------------------------------------------------------------------------
 
     def report_of_return(self) -> Returned:
-        """Return the message for the agent after the function has returned, or has raised an exit that is held back."""
+        """Return the message for the agent after the function has returned or raised a deferred exit."""
         code = None if self.exit is None else exit_status(self.exit)
         return Returned(self.enter.round, left=self.call.stop.left, exit_code=code)
 
     def exit_if_asked(self) -> None:
-        """The round has ended without completing: carry out an exit that was held back, and report it as a fault.
+        """Carry out a deferred exit and report it as a fault, because the round ended without completing.
 
-        An exit in answer to `should_stop` is dropped, because the rank is needed in the next round.
+        An exit in response to `should_stop` is dropped, because the rank is needed in the next round.
         """
         if self.exit is not None and not self.call.stop.left:
             self._last_words(self.exit)
@@ -337,7 +340,7 @@ class RoundRun:
         around.checkpoints.end_round()
         self._connections.close()
         around.torch.connections = None
-        if torch := _torch():  # the function may have been left in the middle of an evaluation
+        if torch := _torch():  # the function may have been interrupted during an evaluation
             torch.set_grad_enabled(self._had_gradients)
         mark = monotonic()
         fault = self.fault
@@ -369,7 +372,7 @@ class RoundRun:
         )
 
     def end(self) -> None:
-        """The function has returned on all ranks. Its process groups are left to the rest of the script."""
+        """Finish a round that completed on all ranks. The process groups stay usable for the rest of the script."""
         self._around.checkpoints.end_round()
         self._connections.close()
         self._around.torch.connections = None
@@ -380,14 +383,14 @@ class RoundRun:
 
 
 class _Left:
-    """The process groups that a completed resilient function has left, with the store that rank 0 hosts for them.
+    """The process groups that a completed resilient function left behind, and the store that rank 0 hosts for them.
 
-    They last until a round of the next resilient function begins: then all ranks are at the gate, and none uses them
-    any more. With them `init_process_group` would fail there.
+    They would make `init_process_group` fail in the next resilient function. So they are destroyed when its first round
+    begins, at which point all ranks have passed the restart barrier and no longer use them.
     """
 
     groups = False
-    """There are any."""
+    """Whether any groups were left behind."""
     store: Any = None
 
     @classmethod
@@ -398,7 +401,7 @@ class _Left:
 
 
 def _torch() -> Any:
-    """None unless the trainer has imported it."""
+    """Return the torch module, or None if the trainer has not imported it."""
     torch = sys.modules.get("torch")
     return torch if hasattr(torch, "set_grad_enabled") else None
 

@@ -1,17 +1,38 @@
-"""Where an interrupt may be raised in the main thread, and where it must wait: read from the stack.
+"""Decides from the main thread's stack whether it is safe to raise an interrupt there.
 
-The interpreter looks for signals after a call, at the beginning of a function and at the end of a loop's body. At some
-of these places no code could clean up after an exception:
+An exception from a signal handler can appear where no ordinary exception could. Even this correct code is exposed:
 
-- within an import: torch and others cannot be imported again after an import that was cut short;
-- between the call that takes a lock and the `try` or `with` that releases it: the lock would stay taken for ever;
-- in the standard library's code around its own locks and child processes (`logging`, `queue`, `subprocess`), and in
-  torch's data loader, whose lists must agree with its workers;
-- in `__enter__`, after which `__exit__` would not be called, and in `__exit__`, which would not be completed;
-- in `__del__` and in what the garbage collector calls, where the interpreter drops exceptions;
-- in the handler of another signal, which may have come at any of these places, and in a trace or profile function,
-  which Python removes if it raises;
-- in a `finally` block that was reached without an exception: it would not be completed (see `finishes`).
+    lock.acquire()
+    # An exception here leaves the lock held forever.
+    try:
+        ...
+    finally:
+        lock.release()
+
+After Ctrl-C that rarely matters, because the process exits. A rank runs further rounds, and one leaked `logging` lock
+would hang them all. So an interrupt is deferred at these places:
+
+- In an import. torch and other packages cannot be imported again after a partial import.
+- Between a call that may acquire a lock and the `try` or `with` that releases it.
+- In standard library code that manages locks or child processes (`logging`, `queue`, `subprocess`), and in torch's
+  DataLoader, whose bookkeeping must match its workers. User code that these call is safe again.
+- In `__enter__`, because `__exit__` would not be called, and in `__exit__`, which would not complete.
+- In `__del__`, garbage collector callbacks and the wait before a fork, where Python discards exceptions.
+- In another signal's handler, which may itself have interrupted any of these places.
+- In a trace or profile function, which Python uninstalls if it raises.
+- In a `finally` block that was entered without an exception, which would not complete (see `finishes`).
+
+Most of these are recognized by the file or function name of a frame. The second and the last need the bytecode, and
+rely on three properties of CPython 3.11 and later:
+
+1. The interpreter checks for signals only after a call, at the start of a function and at a backward jump. A signal
+   handler therefore runs only there, or inside a blocking call that the signal has woken.
+2. Entering a `try` or `with` block executes no instruction. Each code object has an *exception table*, which maps
+   ranges of instructions to their handlers.
+3. Instructions are two bytes each, and some are followed by CACHE entries. Offsets in this module are in bytes.
+
+The analysis does not know which calls acquire locks, so it treats every call directly before a `try` as if it did. A
+false alarm only delays the interrupt. This module gives the reason to wait, and `interrupt.py` decides how long.
 """
 
 import dis
@@ -33,14 +54,14 @@ from .failure import is_user_code
 
 
 class HoldReason(enum.Enum):
-    """Why an interrupt has to wait."""
+    """Why an interrupt must be deferred. The values appear in the log."""
 
     FORK = "a fork"
-    """It waits for a thread of ours, within a limit; Python would drop the interrupt there, and fork at once."""
+    """A bounded wait for one of perdure's threads. Python would discard the interrupt there and fork immediately."""
     IMPORT = "an import"
     LOCK = "code that may have just taken a lock"
     TAKES_LOCK = "a call that may take a lock"
-    """Nobody can tell from the stack whether it still waits for the lock, or has it."""
+    """The stack does not show whether the call is still waiting for the lock or has acquired it."""
 
 
 _IMPORT = "<frozen importlib._bootstrap>"
@@ -66,20 +87,25 @@ _WITH_LOCKS = tuple(
 )
 _DATA_LOADER = f"{os.sep}torch{os.sep}utils{os.sep}data{os.sep}"
 _DECORATED = "inner"
-"""contextlib's frame below a function that a context manager decorates: it lasts as long as that function."""
+"""contextlib's wrapper around a function that a context manager decorates. It is exempt, because it stays on the stack
+for the whole call."""
 
 SCAN_LIMIT = 64
-"""Instructions that are looked at in search of a `try`: there are few between it and the call that takes the lock."""
+"""The maximum number of instructions to scan for a `try`, which normally follows the acquiring call closely."""
 
 
 def hold(frame: FrameType | None, edge: CodeType, handlers: frozenset[CodeType] = frozenset()) -> HoldReason | None:
-    """Why an interrupt at `frame`, the innermost one, has to wait; None if it need not.
+    """Return why an interrupt must be deferred, or None if `frame` is a safe point.
 
-    edge: the code that has called the training function: its frame and those below do not count
-    handlers: the result of `codes_of_handlers`
+    Args:
+        frame: The innermost frame of the interrupted code.
+        edge: The code that called the training function. Its frame and its callers are ignored.
+        handlers: The result of `codes_of_handlers`.
     """
     tracers = {_code_of(sys.gettrace()), _code_of(sys.getprofile())}
     lock = takes = _waits_for_try(frame, edge) or (frame is not None and frame.f_code.co_name in _ENTERS)
+    # Library frames count only up to the innermost frame of user code. Otherwise a trainer that runs entirely under
+    # `multiprocessing`, for example, would have no safe point.
     library = not _is_wait(frame)
     while frame is not None and frame.f_code is not edge:
         code = frame.f_code
@@ -96,7 +122,7 @@ def hold(frame: FrameType | None, edge: CodeType, handlers: frozenset[CodeType] 
 
 
 def imported(frame: FrameType | None, edge: CodeType) -> tuple[str, FrameType | None]:
-    """Name of the module that is being imported at `frame`, and the frame with the import statement."""
+    """Return the name of the outermost module being imported at `frame`, and the frame with its import statement."""
     name, asked = "", None
     while frame is not None and frame.f_code is not edge:
         if frame.f_code.co_filename == _IMPORT and frame.f_code.co_name == "_find_and_load":
@@ -105,12 +131,12 @@ def imported(frame: FrameType | None, edge: CodeType) -> tuple[str, FrameType | 
     return name, asked
 
 
-# `signal.getsignal` tries to make an enum of each answer, and every restart would wait for that.
+# `signal.getsignal` tries to convert each result to an enum, which would slow down every restart.
 _handler_of_signal: Callable[[int], object] = sys.modules["_signal"].getsignal
 
 
 def codes_of_handlers() -> frozenset[CodeType]:
-    """The code of all signal handlers but perdure's own, and of what the garbage collector calls."""
+    """Return the code objects of garbage collector callbacks and of all signal handlers except the interrupt's."""
     handlers = filter(callable, map(_handler_of_signal, range(1, signal.NSIG)))
     codes = {_code_of(each) for each in (*handlers, *gc.callbacks)}
     return frozenset(code for code in codes if code is not None and code.co_filename not in (__file__, _INTERRUPT))
@@ -139,7 +165,10 @@ _SELECTS = frozenset({kind.select.__code__ for kind in (selectors.SelectSelector
 
 
 def _is_wait(frame: FrameType | None) -> bool:
-    """Whether this frame of the standard library waits in such a way that an exception does no harm."""
+    """Return whether `frame` is a standard library wait that an exception leaves in a consistent state.
+
+    These are `Thread.join`, `select`, and the `try` block of `Condition.wait`, whose `finally` reacquires the lock.
+    """
     if frame is None:
         return False
     code = frame.f_code
@@ -152,7 +181,10 @@ def _is_wait(frame: FrameType | None) -> bool:
 
 
 def finishes(frame: FrameType | None, edge: CodeType) -> bool:
-    """Whether a `finally` block is at work without an exception, so that `sys.exception` does not show it."""
+    """Return whether any frame is in a `finally` block that was entered without an exception.
+
+    `sys.exception` reveals the other cleanup blocks, but not these.
+    """
     while frame is not None and frame.f_code is not edge:
         if frame.f_code.co_exceptiontable and _in_finally(frame.f_code, frame.f_lasti):
             return True
@@ -162,8 +194,12 @@ def finishes(frame: FrameType | None, edge: CodeType) -> bool:
 
 @functools.lru_cache(maxsize=1024)
 def _in_finally(code: CodeType, at: int) -> bool:
-    """Whether the instruction is in a `finally` block. Such a block is compiled once for each way that leads to it: all
-    copies have the same place in the source, and one of them handles exceptions."""
+    """Return whether the instruction at offset `at` is in a `finally` block that was entered without an exception.
+
+    No opcode marks such a block. But the compiler emits its body once for each way to reach it: falling through,
+    `return`, `break`, and an exception. All copies have the same source position. So the instruction qualifies if it is
+    not in an exception handler itself, but has a copy that is.
+    """
     raw = code.co_code
     at = _begin(raw, at)
     places = list(code.co_positions())
@@ -174,22 +210,26 @@ def _in_finally(code: CodeType, at: int) -> bool:
 
 
 def _handles(code: CodeType, at: int | None) -> bool:
-    """Whether an exception is being handled at this instruction, in this code."""
+    """Return whether the instruction at offset `at` is part of an exception handler in `code`.
+
+    The exception table shows this indirectly. The compiler protects the body of each handler with a stub that restores
+    the previous exception and begins with COPY. The handler of an ordinary `try` begins with PUSH_EXC_INFO. So follow
+    the table outwards from `at` until it leads to such a stub, or ends.
+    """
     raw, seen = code.co_code, set[int]()
     while at is not None and at not in seen:
         seen.add(at)
         at = _handler_of(code, at)
         if at is None or dis.opname[raw[at]] == "COPY":
-            # The handler of an exception that is raised in a handler begins with a COPY.
             return at is not None
         if dis.opname[raw[at]] == "PUSH_EXC_INFO":
-            # The instruction is in a `try`. Look on from its handler, which is where the whole `try` statement is.
+            # An ordinary `try`. Skip the stub of its own handler, and continue with what encloses the statement.
             at = _handler_of(code, at)
     return False
 
 
 def _handler_of(code: CodeType, at: int) -> int | None:
-    """The handler of an exception that is raised at this instruction; None if the code has none."""
+    """Return the offset of the handler for an exception raised at offset `at`, or None if `code` has none."""
     return next((target for start, end, target in _tries(code) if start <= at < end), None)
 
 
@@ -197,8 +237,11 @@ def _handler_of(code: CodeType, at: int) -> int | None:
 
 
 def _waits_for_try(frame: FrameType | None, edge: CodeType) -> bool:
-    """Whether the innermost frame is at a call, and a `try` or `with` begins before the interpreter looks for signals
-    again; in that frame, or in its caller if the frame returns before."""
+    """Return whether `frame` is at a call after which a `try` or `with` begins before the next signal check.
+
+    If the frame returns first, its caller is examined in the same way. That covers wrappers which end in `return
+    self._lock.acquire()`.
+    """
     while frame is not None and frame.f_code is not edge:
         found = _next_of(frame.f_code, frame.f_lasti)
         if found is not _Next.RETURN:
@@ -208,7 +251,7 @@ def _waits_for_try(frame: FrameType | None, edge: CodeType) -> bool:
 
 
 class _Next(enum.Enum):
-    """What follows a call before the interpreter looks for signals again."""
+    """What follows a call before the interpreter's next signal check."""
 
     TRY = enum.auto()
     RETURN = enum.auto()
@@ -217,8 +260,8 @@ class _Next(enum.Enum):
 
 @functools.lru_cache(maxsize=256)
 def _tries(code: CodeType) -> tuple[tuple[int, int, int], ...]:
-    """Start, end and handler of each `try` and `with` block of `code`, in bytes."""
-    # Typeshed does not know `exception_entries`. In a later Python without them no block is found.
+    """Return the exception table of `code` as (start, end, handler) offsets."""
+    # Typeshed lacks `exception_entries`. If a later Python drops it, no block is found and `compatibility.py` warns.
     entries: Any = getattr(dis.Bytecode(code), "exception_entries", ())
     return tuple((entry.start, entry.end, entry.target) for entry in entries)
 
@@ -229,6 +272,8 @@ def _next_of(code: CodeType, at: int) -> _Next:
     at = _begin(raw, at)
     if at < 0 or not _is_call(dis.opname[raw[at]]):
         return _Next.OTHER
+    # Follow both sides of every branch after the call, as in `if lock.acquire(timeout=1): try: ...`. Each path ends at
+    # its first signal check or return. Only blocks that do not already contain the call count.
     begins = [(start, end) for start, end, _ in _tries(code) if not start <= at < end]
     todo, seen, found = [_after(raw, at)], set[int](), _Next.OTHER
     while todo and len(seen) < SCAN_LIMIT:
@@ -245,6 +290,7 @@ def _next_of(code: CodeType, at: int) -> _Next:
             if _looks_for_signals(name) or name.startswith(("RETURN_", "RAISE", "RERAISE")):
                 break
             if "JUMP" in name:
+                # A forward jump, counted in instructions. Backward jumps have ended the path above.
                 todo.append(following + 2 * argument)
                 if name == "JUMP_FORWARD":
                     break
@@ -253,14 +299,14 @@ def _next_of(code: CodeType, at: int) -> _Next:
 
 
 def _begin(raw: bytes, at: int) -> int:
-    """The instruction at which a frame is: in a call of another frame, `at` is behind that instruction."""
+    """Return the offset of a frame's current instruction. During a Python call, `f_lasti` may point at its caches."""
     while at > 0 and dis.opname[raw[at]] == "CACHE":
         at -= 2
     return at
 
 
 def _is_call(name: str) -> bool:
-    # Not BEFORE_WITH, after which the interpreter does not look for signals: one found there came before the lock.
+    # BEFORE_WITH is not included. No signal check follows it, so a handler that runs there precedes the acquisition.
     return name.startswith(("CALL", "PRECALL")) and not name.startswith("CALL_INTRINSIC")
 
 
@@ -272,7 +318,7 @@ _STOPS = frozenset({"RESUME", "SEND", "YIELD_VALUE", "FOR_ITER"})
 
 
 def _after(raw: bytes, at: int) -> int:
-    """The instruction that follows the one at `at`. In Python 3.11 a call is two instructions, PRECALL and CALL."""
+    """Return the offset of the next instruction. In Python 3.11, PRECALL and CALL together count as one."""
     split = dis.opname[raw[at]] == "PRECALL"
     at += 2
     while at < len(raw) and dis.opname[raw[at]] == "CACHE":

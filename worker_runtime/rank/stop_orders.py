@@ -18,7 +18,7 @@ ORDINARY_SECTIONS = frozenset({"setup", "step", "checkpointing"})
 
 
 class StopOrders:
-    """`obey` and `signal_trainer` are for the runtime thread, `park` for the thread that calls `should_stop`."""
+    """`obey` and `signal_trainer` run in the runtime thread, and `park` in the thread that calls `should_stop`."""
 
     def __init__(
         self,
@@ -36,7 +36,7 @@ class StopOrders:
         self._job_ends = False
 
     def obey(self, order: HoldSteps | StopAt) -> None:
-        """Act on a message of the agent. Messages for another round are ignored."""
+        """Handle a stop message from the agent. Messages for another round are ignored."""
         call, stop = self._call, self._call.stop
         if order.round != call.index:
             return
@@ -56,10 +56,10 @@ class StopOrders:
             self._signal.forward(number)
 
     def park(self, round: Round, repeat: int, unusual: bool) -> None:
-        """Wait in a repeated call of `should_stop` until the controller has lowered the stop step or lets the rank on.
+        """Wait in a repeated call of `should_stop` until the controller has lowered the stop step or releases the rank.
 
         Args:
-            round: The round that was asked.
+            round: The current round.
             repeat: The number of the call among the repeated ones.
             unusual: Whether ordinary steps have fewer calls.
 

@@ -1,11 +1,12 @@
-"""The signal by which a scheduler asks a job to save and leave (`exit_signal`): a rank passes it on, and goes on.
+"""Handles the signal with which a scheduler asks a job to save and exit (`exit_signal`).
 
-Slurm sends it to every process at once, others to any one of them. Its default action would kill the rank, and with it
-what the job has done since its last save. So the rank tells its agent, and the whole job stops after a common step.
-A handler of the trainer's own is left alone, and gets the signal when the job is asked to end by any other route.
+Slurm sends the signal to every process at once, and other schedulers to any one of them. The default action would kill
+the rank and lose the progress since the last checkpoint. Instead the rank reports the signal to its agent and
+continues, and the whole job stops after a common step. If the trainer has its own handler, that handler stays in place,
+and also receives the signal when the stop is requested in another way.
 
-The workers of a DataLoader get the signal, too, and torch has them die of it unless their own rank sends it. With
-`exit_signal_handler_for_dataloader` they do so only then.
+DataLoader workers receive the signal too, and torch lets it kill them. With `exit_signal_handler_for_dataloader` they
+ignore it unless their own rank has sent it.
 """
 
 import mmap
@@ -21,19 +22,16 @@ from ...protocol.settings import Settings
 from ..shared.beat_page import W_OUTLIVES
 
 LOADER_SIGNALS = "torch.utils.data._utils.signal_handling"
-"""The module of torch by which a DataLoader's worker takes its signals."""
+"""The torch module that installs the signal handlers of a DataLoader worker."""
 _TAKE_SIGNALS = "_set_worker_signal_handlers"
 _PID_BYTES = 4
 
 
 class StopSignal:
-    """`take` and `give_back` are for the main thread, the other methods for any thread."""
+    """Only the main thread calls `take` and `give_back`. Any thread may call the other methods."""
 
     def __init__(self, words: "memoryview[int]", tell: Callable[[int], object]) -> None:
-        """
-        words: of the beat page
-        tell: gets the number of the signal when it has come
-        """
+        """`words` is the heartbeat page. `tell` is called with the signal number when the signal arrives."""
         self._words = words
         self._tell = tell
         self._pid = os.getpid()
@@ -43,13 +41,13 @@ class StopSignal:
         self._forwarded = False
 
     def take(self, settings: Settings) -> None:
-        """Handle the job's signal from now on, if it handles one and the trainer does not."""
+        """Install the handler for `exit_signal`, if the settings ask for one and the trainer has none."""
         self._exit_signal = signal.Signals[settings.exit_signal]
         wanted = self._exit_signal if settings.exit_signal_handler else 0
         if wanted == self._number and (not wanted or signal.getsignal(wanted) is not signal.SIG_DFL):
             return
         self.give_back()
-        # The agent has its ranks ignore warnings until somebody handles them.
+        # The agent starts ranks with the scheduler's warning signals ignored, so SIG_IGN means "no handler" there.
         if wanted and signal.getsignal(wanted) is (signal.SIG_IGN if wanted in WARNINGS else signal.SIG_DFL):
             self._before = signal.signal(wanted, self._heard)
             self._number = wanted
@@ -62,7 +60,7 @@ class StopSignal:
         self.watch()
 
     def watch(self) -> None:
-        """Note for the agent whether SIGTERM would end this process: the trainer may have taken it since."""
+        """Record for the agent whether perdure still handles SIGTERM. The trainer may have replaced the handler."""
         self._words[W_OUTLIVES] = self._number == signal.SIGTERM and signal.getsignal(signal.SIGTERM) == self._heard
 
     def handled_by_trainer(self) -> int:
@@ -82,24 +80,24 @@ class StopSignal:
         if os.getpid() == self._pid:
             if not self._forwarded:  # a handler that calls the previous one must not turn a requeue into an end
                 self._tell(number)
-        elif number not in WARNINGS:  # a forked child that is no worker of a DataLoader
+        elif number not in WARNINGS:  # a forked child other than a DataLoader worker
             signal.signal(number, signal.SIG_DFL)
             os.kill(os.getpid(), number)
 
 
 class LoaderWorkers:
-    """Has the workers of DataLoaders outlive a SIGTERM that is not their own rank's."""
+    """Makes DataLoader workers survive a SIGTERM that does not come from their own rank."""
 
     def __init__(self) -> None:
         self.protects = True
         self._ended = mmap.mmap(-1, mmap.PAGESIZE)
-        """The pids of children that this process has ended by SIGTERM, which they see, too; the oldest are replaced.
-        Its own pid stands for all of them."""
+        """A ring buffer, shared with the children, of the pids to which this process has sent SIGTERM. Its own pid
+        stands for all children."""
         self._count = 0
         self._undo: list[Callable[[], None]] = []
 
     def watch(self, module: ModuleType) -> None:
-        """Take part in what `module`, which is LOADER_SIGNALS, does in each worker."""
+        """Patch the workers' signal setup in `module` (LOADER_SIGNALS), and record which children are terminated."""
         original: Callable[[], None] | None = getattr(module, _TAKE_SIGNALS, None)
         if original is None or self._undo:
             return
@@ -124,7 +122,7 @@ class LoaderWorkers:
         ]
 
     def unwatch(self) -> None:
-        """Workers that are still there die of SIGTERM again: by that Python ends them when it exits."""
+        """Undo the patches, and let SIGTERM kill the remaining workers again, as Python's exit requires."""
         for undo in self._undo:
             undo()
         self._undo.clear()
@@ -136,7 +134,7 @@ class LoaderWorkers:
         self._count += 1
 
     def _outlive(self, parent: int) -> None:
-        """In the worker: SIGTERM has come."""
+        """Handle SIGTERM in a worker: exit only if the rank has sent it or has died."""
         pids = memoryview(self._ended[:]).cast("i")
         if os.getppid() != parent or parent in pids or os.getpid() in pids:
-            os._exit(0)  # as torch has it
+            os._exit(0)  # as torch's own handler does

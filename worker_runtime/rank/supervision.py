@@ -1,6 +1,6 @@
-"""Whether an agent supervises this process, and what the process has inherited from it: a socket and a beat page.
+"""Detects whether an agent supervises this process, and holds the socket and heartbeat page inherited from it.
 
-A forked child (a DataLoader worker, say) is no rank: it must not use them.
+A forked child, such as a DataLoader worker, is not a rank and must not use them.
 """
 
 import gc
@@ -22,11 +22,22 @@ FIX = "start it with `perdure run -- python YOUR_SCRIPT`"
 
 
 class NotSupervised(PerdureError, RuntimeError):
-    """No agent supervises this process, so nothing would restart it."""
+    """This process was not started by `perdure run`, so it would not be restarted after a fault.
+
+    Raised by `require`. The message gives the reason.
+
+    Example:
+        ```python
+        try:
+            perdure.require()
+        except perdure.NotSupervised as error:
+            logging.warning("training without fault tolerance: %s", error)
+        ```
+    """
 
 
 class Supervision:
-    """What this process has inherited from its agent; it lasts as long as the process. Raises NotSupervised."""
+    """The resources inherited from the agent, kept for the life of the process. Raises NotSupervised."""
 
     def __init__(self, environ: Mapping[str, str]) -> None:
         try:
@@ -37,7 +48,7 @@ class Supervision:
         except KeyError as missing:
             raise NotSupervised(f"{missing.args[0]} is not set; {FIX}") from None
         except ValueError as error:
-            raise NotSupervised(f"the environment of perdure is damaged ({error}); {FIX}") from None
+            raise NotSupervised(f"a PERDURE_* environment variable is invalid ({error}); {FIX}") from None
         self._check_socket()
         try:
             self.page = BeatPage.attach(page_fd)
@@ -53,7 +64,7 @@ class Supervision:
         os.set_inheritable(page_fd, False)
 
     def let_go(self) -> None:
-        """In a forked child: give up page and socket."""
+        """Release the heartbeat page and the socket in a forked child."""
         self.page.detach_after_fork()
         if self.on_fork is not None:
             self.on_fork()
@@ -61,7 +72,7 @@ class Supervision:
             os.close(self.socket_fd)
 
     def _check_socket(self) -> None:
-        # A child that was started by exec has the environment of the rank, and another file under that number or none.
+        # A child started by exec inherits the rank's environment, but the descriptor is closed or is another file.
         try:
             probe = socket.socket(fileno=os.dup(self.socket_fd))
         except OSError:
@@ -72,7 +83,7 @@ class Supervision:
 
 
 class _ThisProcess:
-    """The page is mapped once and never unmapped: a trainer may keep a `Round` for ever."""
+    """Process-wide state. The heartbeat page is never unmapped, because a trainer may keep a `Round` forever."""
 
     supervision: Supervision | None = None
     forked = False
@@ -87,7 +98,7 @@ def _after_fork() -> None:
 
 
 def supervision() -> Supervision:
-    """The supervision of this process. Raises NotSupervised if there is none."""
+    """Return this process's `Supervision`. Raises NotSupervised if no agent started the process."""
     if _ThisProcess.supervision is None:
         _ThisProcess.supervision = Supervision(os.environ)
         os.register_at_fork(after_in_child=_after_fork)
@@ -97,9 +108,9 @@ def supervision() -> Supervision:
 
 
 def tell_early_exit() -> None:
-    """Have the agent told if this process begins to exit before it has called any resilient function.
+    """Arrange to notify the agent if this process starts to exit before it has called a resilient function.
 
-    Only the rank itself does so. It leads a session; its children may have its environment, but not that.
+    Children inherit the rank's environment, so the rank itself is recognized by being the session leader.
     """
     pid = os.getpid()
     if "PERDURE_RANK_FD" not in os.environ or os.getsid(0) != pid:
@@ -115,7 +126,20 @@ def tell_early_exit() -> None:
 
 
 def require() -> None:
-    """Raise NotSupervised, which says what to do, if no agent supervises this process."""
+    """Check that this process runs under `perdure run`.
+
+    Without this check, a `resilient` function in an unsupervised process prints a notice and runs once.
+
+    Raises:
+        NotSupervised: If no perdure agent started this process. That includes children of a rank.
+
+    Example:
+        ```python
+        if __name__ == "__main__":
+            perdure.require()
+            train()
+        ```
+    """
     supervision()
 
 

@@ -1,9 +1,9 @@
-"""Finds the code that has caught an interrupt and gone on, from the stack at the raise and the stack now.
+"""Finds the code that swallowed an interrupt, by comparing the stack at the raise with the current stack.
 
-Each frame that is gone since has either passed the exception on, or caught it and returned. The innermost one that was
-in a `try` whose `except` takes a BaseException has caught it. If there is none, the innermost frame that is still there
-has, unless it is asyncio's: an event loop keeps the exception of a task for the code that awaits it. Frames are
-remembered by identity and line: a reference would keep their tensors alive.
+Each frame that has disappeared since the raise either propagated the exception, or caught it and returned. The culprit
+is the innermost of them that was in a `try` whose `except` catches BaseException. Otherwise it is the innermost
+surviving frame, unless that belongs to asyncio: an event loop stores a task's exception for the code that awaits it.
+Frames are recorded by id and location, because a reference would keep their tensors alive.
 """
 
 import dis
@@ -19,7 +19,7 @@ _EVENT_LOOP = os.path.join(sysconfig.get_path("stdlib"), "asyncio", "")
 
 
 class Spot(NamedTuple):
-    """Where one frame of the stack was."""
+    """The location of one stack frame."""
 
     identity: int
     code: CodeType
@@ -28,7 +28,7 @@ class Spot(NamedTuple):
 
 
 def spots(frame: FrameType | None) -> list[Spot]:
-    """The stack, innermost frame first."""
+    """Return the locations of all frames, innermost first."""
     found: list[Spot] = []
     while frame is not None:
         found.append(Spot(id(frame), frame.f_code, frame.f_lasti, name_of_frame(frame)))
@@ -37,10 +37,7 @@ def spots(frame: FrameType | None) -> list[Spot]:
 
 
 def swallower(then: list[Spot], now: list[Spot]) -> str:
-    """`file:line` of the frame that has caught the exception; empty if it cannot be found.
-
-    then, now: the stack at the raise, and the present one
-    """
+    """Return the `file:line` that caught the exception raised at stack `then`, or an empty string if unknown."""
     there = {(spot.identity, spot.code) for spot in now}
     gone = list(takewhile(lambda spot: (spot.identity, spot.code) not in there, then))
     for spot in gone:
@@ -51,7 +48,7 @@ def swallower(then: list[Spot], now: list[Spot]) -> str:
 
 
 def _catches(spot: Spot) -> bool:
-    # Typeshed does not know `exception_entries`. In a later Python without them no `except` is found.
+    # Typeshed lacks `exception_entries`. If a later Python drops it, no `except` is found.
     bytecode: Any = dis.Bytecode(spot.code)
     instructions = {each.offset: each for each in bytecode}
     order = sorted(instructions)
@@ -65,7 +62,7 @@ def _catches(spot: Spot) -> bool:
 
 
 def _takes_all(handler: list[dis.Instruction]) -> bool:
-    """Whether these instructions, the first of a handler, are `except:` or an `except` that names BaseException."""
+    """Return whether `handler` begins with a bare `except`, or one that names BaseException or RoundInterrupted."""
     if handler[0].opname == "POP_TOP":
         return True
     until_match = list(takewhile(lambda each: each.opname != "CHECK_EXC_MATCH", handler))

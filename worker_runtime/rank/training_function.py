@@ -1,8 +1,8 @@
-"""The function that `perdure.resilient` decorates: checks it, and finds the parameter for the `Round`.
+"""Validates the function that `perdure.resilient` decorates, and finds its parameter for the `Round`.
 
-The `Round` goes to the parameter that is named `round` or annotated with `Round`, wherever that is, or else to the
-first one; so methods work, too. A function that cannot work is refused where it is decorated or called: later each rank
-would report the error as a fault of the training.
+The `Round` goes to the parameter that is named `round` or annotated with `Round`, or else to the first parameter after
+`self`. An unusable function is refused when it is decorated or called, because later every rank would report the error
+as a training fault.
 """
 
 import inspect
@@ -17,7 +17,7 @@ _POSITIONAL = (inspect.Parameter.POSITIONAL_ONLY, inspect.Parameter.POSITIONAL_O
 _LAZY = (
     (inspect.iscoroutinefunction, "a coroutine function (async def)", "call asyncio.run(...) inside a plain function"),
     (inspect.isasyncgenfunction, "an asynchronous generator", "call asyncio.run(...) inside a plain function"),
-    (inspect.isgeneratorfunction, "a generator (it contains yield)", "collect what it yields, and return that"),
+    (inspect.isgeneratorfunction, "a generator (it contains yield)", "collect the values and return them"),
 )
 
 
@@ -33,29 +33,30 @@ class TrainingFunction:
         try:
             self._signature = inspect.signature(function)
         except (TypeError, ValueError):
-            self._signature = inspect.signature(_any)  # a function in C checks its arguments itself
-        # An instance may be a coroutine function, too, by its __call__.
+            self._signature = inspect.signature(_any)  # a C function checks its own arguments
+        # A callable instance is a coroutine function or generator if its __call__ is one.
         called = inspect.getattr_static(type(function), "__call__", None)
         for is_lazy, what, fix in _LAZY:
             if is_lazy(function) or is_lazy(called):
-                self._refuse(f"it is {what}, of which a call runs nothing; {fix}")
+                self._refuse(f"it is {what}, so calling it does not run its body; {fix}")
         self._at, self._parameter = self._place(list(self._signature.parameters.values()))
 
     def bind(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Callable[[Round], Any]:
-        """A callable that runs the function with these arguments and a `Round`. Raises TypeError if they do not fit."""
+        """Return a callable that takes a `Round` and runs the function. Raises TypeError if the arguments do not
+        match."""
         signature, parameter = self._signature, self._parameter
         assert isinstance(signature, inspect.Signature)
         if parameter is not None and parameter.name in kwargs:
-            self._refuse(f"the argument {parameter.name} was given by the caller; leave it out, perdure gives it")
+            self._refuse(f"the caller passed the argument {parameter.name}; omit it, because perdure passes it")
         try:
             signature.bind(*self._placed(None, args), **self._named(None, args, kwargs))
         except TypeError as error:
-            self._refuse(f"the arguments of the call do not fit: {error}; {self._given()}")
+            self._refuse(f"the arguments do not match its signature: {error}; {self._given()}")
         return partial(self._run, args, kwargs)
 
     def _given(self) -> str:
         name = self._parameter.name if self._parameter is not None else NAME
-        return f"{name} is not among them, perdure gives it"
+        return f"omit {name}, because perdure passes it"
 
     def _run(self, args: tuple[Any, ...], kwargs: dict[str, Any], round: Round) -> Any:
         value = self._function(*self._placed(round, args), **self._named(round, args, kwargs))
@@ -63,7 +64,7 @@ class TrainingFunction:
             kind = type(value).__name__
             if not inspect.isasyncgen(value):
                 value.close()  # else Python would warn that it was never awaited
-            self._refuse(f"it returned a {kind}, of which nothing has run; run it inside, and return the result")
+            self._refuse(f"it returned a {kind} that has not run; run that inside the function and return the result")
         return value
 
     def _placed(self, round: Round | None, args: tuple[Any, ...]) -> tuple[Any, ...]:
@@ -75,7 +76,7 @@ class TrainingFunction:
         return {**kwargs, parameter.name: round} if parameter and (at is None or at > len(args)) else kwargs
 
     def _place(self, parameters: list[inspect.Parameter]) -> tuple[int | None, inspect.Parameter | None]:
-        """The position of the `Round` among the arguments, None if it is passed by name, and its parameter."""
+        """Return the position of the `Round` argument (None if it is passed by keyword) and its parameter."""
         named = (each for each in parameters if each.name == NAME)
         annotated = (each for each in parameters if _is_round(each.annotation))
         first = (each for each in parameters[_is_self(parameters) :][:1] if _must_be_given(each))
@@ -90,7 +91,7 @@ class TrainingFunction:
     def _refuse(self, why: str) -> NoReturn:
         raise TypeError(
             f"perdure.resilient cannot run {self.name}{self._signature}: {why}. "
-            f"It must look like `def train({NAME}, ...)`, as a method like `def train(self, {NAME}, ...)`"
+            f"It must look like `def train({NAME}, ...)`, or as a method like `def train(self, {NAME}, ...)`"
         ) from None
 
 

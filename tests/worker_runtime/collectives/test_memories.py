@@ -219,7 +219,7 @@ def test_what_a_version_does_not_have_is_told_once_and_the_rest_is_forgotten(mon
     memories = Memories(lambda level, text: notes.append(f"{level}: {text}"))
     memories.forget()
     memories.forget()
-    assert [note.partition(" cannot be forgotten between rounds: AttributeError")[0] for note in notes] == [
+    assert [note.partition(" cannot be reset between rounds: AttributeError")[0] for note in notes] == [
         "warning: Megatron's groups (megatron.core.parallel_state)",
         "warning: Megatron's buffers (megatron.core.parallel_state)",
     ]

@@ -196,7 +196,7 @@ def test_a_step_is_a_whole_number(step: str) -> None:
         train()
         """) as rank:
         rank.start()
-        assert "round.should_stop(step) takes a whole number" in rank.expect(Raised).fault.message
+        assert "round.should_stop(step) takes an integer" in rank.expect(Raised).fault.message
 
 
 @pytest.fixture

@@ -53,5 +53,5 @@ def test_a_round_that_begins_anew_has_no_spikes_because_the_last_one_had_come_fa
 
 def test_what_is_not_fatal_must_be_something_that_the_trainer_rejects() -> None:
     results = Results(lambda checked: None, lambda level, text: None)
-    with pytest.raises(ValueError, match="give that, too"):
+    with pytest.raises(ValueError, match="pass `rejects` too"):
         results.validate("loss", 1.0, spikes=True, rejects=None, fatal=False)

@@ -201,7 +201,7 @@ def test_what_cannot_run_is_refused_where_it_is_decorated(function: Any, why: st
         ((), {}, "missing a required argument: 'a'"),
         ((1, 2, 3), {}, "too many positional arguments"),
         ((1,), {"c": 3}, "unexpected keyword argument 'c'"),
-        ((1,), {"round": 3}, "round was given by the caller"),
+        ((1,), {"round": 3}, "the caller passed the argument round"),
     ],
 )
 def test_a_call_that_does_not_fit_is_refused_before_a_round_begins(args: Any, kwargs: Any, why: str) -> None:
@@ -215,7 +215,7 @@ def test_what_comes_back_without_having_run_is_refused() -> None:
         (blind(generator), "generator"),
         (blind(asynchronous_generator), "async_generator"),
     ):
-        with pytest.raises(TypeError, match=f"it returned a {kind}, of which nothing has run"):
+        with pytest.raises(TypeError, match=f"it returned a {kind} that has not run"):
             resilient(function)()
     assert resilient(lambda round: asyncio.run(coroutine(round)))() is None
 
