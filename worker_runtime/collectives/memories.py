@@ -20,6 +20,7 @@ import os
 import sys
 import weakref
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass
 from types import ModuleType
 from typing import Any, ClassVar, cast
@@ -146,6 +147,18 @@ def _forget_lightning_rank(module: Any) -> None:
         module.rank_zero_only.rank = int(os.environ["RANK"])
 
 
+def _reset_compiled_code(dynamo: Any) -> None:
+    """Call `torch._dynamo.reset`, unless Dynamo has seen no code since the last reset.
+
+    DTensors and optimizers import Dynamo even if nothing is compiled. With CUDA, `reset` then imports Inductor, which
+    would add seconds to the first recovery. `reset` itself uses `input_codes` to find the compiled functions.
+    """
+    with suppress(AttributeError):  # on a version of torch without this list, always reset
+        if not dynamo.convert_frame.input_codes.seen:
+            return
+    dynamo.reset()
+
+
 MEMORIES = (
     Remembered("output specs of DTensor operations", "torch.distributed.tensor", _forget_output_specs),
     Remembered(
@@ -232,7 +245,7 @@ ENTRIES = (
 )
 """Updated before each round."""
 
-CODE = (Remembered("compiled code", "torch._dynamo", _called("reset")),)
+CODE = (Remembered("compiled code", "torch._dynamo", _reset_compiled_code),)
 """Reset if the rank or world size has changed or the last round created a mesh."""
 
 

@@ -109,6 +109,34 @@ def test_a_compiled_function_knows_its_rank_and_a_kept_mesh_is_refused() -> None
             assert f"a DeviceMesh of round 1 (rank {seat} of 2) is used in round 2" in message, message
 
 
+NEVER_COMPILES = """
+    from unittest import mock
+    from torch.distributed.device_mesh import init_device_mesh
+    from torch.distributed.tensor import Shard, distribute_tensor
+    from perdure.worker_runtime.collectives.memories import Memories
+    dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
+    memories = Memories(print)
+    memories.watch(dist.device_mesh)
+    memories.enter(0, 0, 1)
+    weight = distribute_tensor(torch.ones(2), init_device_mesh("cpu", (1,)), [Shard(0)]).requires_grad_()
+    weight.sum().backward()
+    torch.optim.AdamW([weight]).step()
+    memories.forget()
+    assert "torch._dynamo" in sys.modules
+    before = set(sys.modules)
+    with mock.patch("torch.cuda.is_available", return_value=True):
+        memories.enter(1, 1, 2)
+    print(len(set(sys.modules) - before), "new modules")
+"""
+
+
+@pytest.mark.slow
+def test_recovery_imports_no_compiler_if_nothing_was_compiled() -> None:
+    with trainer(NEVER_COMPILES, torch=True) as rank:
+        code, stdout, stderr = rank.end()
+        assert (code, stdout) == (0, "0 new modules\n"), stderr
+
+
 LEFT_BEHIND = """
     import warnings; warnings.simplefilter("ignore")
     from torch.distributed.device_mesh import init_device_mesh
