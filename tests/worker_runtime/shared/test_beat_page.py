@@ -96,9 +96,10 @@ def test_steps_of_every_kind(page: BeatPage, round: Round, step: int, shown: int
 
 
 def test_wrong_names_and_values_are_refused_where_they_are_made(round: Round) -> None:
-    with pytest.raises(ValueError, match="'stpe' has no limit; setup, step, checkpointing have one: set rank_sec"):
+    unknown = r"'stpe' has no timeout \(known sections: setup, step, checkpointing\): set rank_sec"
+    with pytest.raises(ValueError, match=unknown):
         round.section("stpe")
-    with pytest.raises(TypeError, match="whole number"):
+    with pytest.raises(TypeError, match="an integer"):
         round.ping(1.5)  # pyright: ignore[reportArgumentType]
     for seconds in (0, -1, float("nan"), float("inf")):
         with pytest.raises(ValueError, match="positive number of seconds"), round.pause(max=seconds):
