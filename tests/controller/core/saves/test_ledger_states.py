@@ -5,7 +5,6 @@ import random
 import msgspec
 import pytest
 
-from perdure.controller.core.state.events import Tick
 from perdure.controller.core.state.phase import IllegalTransition, JobPhase
 from perdure.controller.core.state.saves import OnTier, TierState
 from perdure.protocol.checkpoints import SaveEvent
@@ -66,9 +65,8 @@ def test_reports_in_any_order_cause_only_legal_transitions() -> None:
 def test_commit_order_may_outlive_its_deleted_checkpoint(outcome: str) -> None:
     core = SavingHarness().open()
     save = core.written(10, DURABLE)
+    core.written(20, LOCAL)  # so that the next round does not wait for the commit
     core.restart()
-    core.now += 100.0
-    core.do(Tick())
     core.say("n0", core.save_report(save, SaveEvent.PRUNED, DURABLE))
     assert save not in core.state.saves.records
     if outcome == "fails":
