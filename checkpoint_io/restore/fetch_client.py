@@ -103,7 +103,7 @@ class Fetching:
 
     def _refuse_if_closed(self) -> None:
         if self._closed:
-            raise OSError("the restore is over")
+            raise OSError("the restore has already ended")
 
 
 class _Broken(Exception):
@@ -140,13 +140,13 @@ class _FetchProcess:
                 return answer
         except TimeoutError:
             self.end(0)
-            raise _Broken(f"no answer in {limit_s:g} s; the process for it was killed") from None
+            raise _Broken(f"no answer in {limit_s:g} s; the fetch process was killed") from None
         except BadFetchPacket as error:
             self.end(0)
-            raise _Broken(f"the process for it says what it must not: {error}") from None
+            raise _Broken(f"the fetch process sent an invalid reply: {error}") from None
         except OSError:
             pass  # it is gone
-        raise _Broken(f"the process for it {self.end(END_S)}")
+        raise _Broken(f"the fetch process {self.end(END_S)}")
 
     def hang_up(self) -> None:
         """It reads its end, and so does whoever waits for its answer."""
@@ -161,7 +161,7 @@ class _FetchProcess:
             if not has_ended(self._pidfd, within_s):
                 kill(self._pidfd)
                 has_ended(self._pidfd, END_S)
-            self._how = collect(self._pidfd) or "is stuck in the kernel, killed"
+            self._how = collect(self._pidfd) or "was sent SIGKILL but is stuck in the kernel"
             pidfd, self._pidfd = self._pidfd, -1
             os.close(pidfd)
         return self._how

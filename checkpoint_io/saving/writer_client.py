@@ -314,14 +314,14 @@ class Writer:
         already is a ValueError."""
         order = msgspec.structs.replace(order, local_dir=_full(order.local_dir), durable_dir=_full(order.durable_dir))
         if order.local_dir is None and order.durable_dir is None:
-            raise ValueError(f"{order.save}: no tier is given to be written; give local_dir, durable_dir, or both")
+            raise ValueError(f"{order.save}: no tier to write to; pass local_dir, durable_dir, or both")
         with self._open():
             if any(order.save in child.flights for child in self._children):
-                raise ValueError(f"{order.save} is being written already; save each step once in a round")
+                raise ValueError(f"{order.save} is already being written; save each step at most once per round")
             try:
                 self._give(order)
             except (WriterRefused, OSError, BadWriterPacket) as error:
-                reason = "it reads no more orders" if isinstance(error, BlockingIOError) else str(error)
+                reason = "it has stopped reading requests" if isinstance(error, BlockingIOError) else str(error)
                 for tier in order.tiers:
                     self._told.append(Failed(order.save, tier, f"the writer process cannot be used: {reason}"))
                 self._told.append(ImageReleased(order.save, order.image))
@@ -371,7 +371,7 @@ class Writer:
         if self._pid != os.getpid():
             raise RuntimeError(f"this writer belongs to process {self._pid}; a forked child cannot save")
         if self._closed:
-            raise RuntimeError("the writer is closed: nothing can be saved any more")
+            raise RuntimeError("cannot save: the checkpoint writer is closed")
         return self._lock
 
     def _ring(self) -> None:
@@ -385,7 +385,7 @@ class Writer:
             return self._children[-1]
         if pause_s := self._restarts.pause_s(monotonic()):
             deaths = self._restarts.deaths
-            raise WriterRefused(f"it died {deaths} times in a row; another is started {pause_s:.0f} s from now")
+            raise WriterRefused(f"it died {deaths} times in a row; the next restart is allowed in {pause_s:.0f} s")
         child = Child(self._agent)
         self._children.append(child)
         self._ring()
@@ -443,9 +443,7 @@ class Writer:
             except Exception:
                 # Without this thread nothing is heard any more: it goes on.
                 with suppress(Exception):
-                    self._note(
-                        "error", f"the checkpoint writer's thread: a defect of perdure: {traceback.format_exc()}"
-                    )
+                    self._note("error", f"bug in perdure's checkpoint writer thread: {traceback.format_exc()}")
 
     def _turn(self) -> bool:
         """Wait for the next thing, and see to it; False when all is over."""
@@ -492,7 +490,7 @@ class Writer:
             except ConnectionError:
                 reply = None
             except BadWriterPacket as error:
-                self._lose(child, f"the writer process said what it must not: {error}")
+                self._lose(child, f"the writer process sent an invalid message: {error}")
                 reply = None
             if reply is None:
                 child.socket.close()
@@ -512,7 +510,7 @@ class Writer:
         self._children.remove(child)
         why = f"{child.lost}; {how}" if child.lost else f"the writer process died: {how}"
         if not self._closed:
-            text = f"checkpoints: {why}; another one is started for the next save"
+            text = f"checkpoints: {why}; restarting it for the next checkpoint"
             self._told.append(LogLine("checkpoints", text, "warning"))
         self._lose(child, why)
         self._told.extend([*child.fail(why), *child.release()])
@@ -537,7 +535,7 @@ class Writer:
                 self._reap(child)
                 return
             # Its images are not released: it may read them yet.
-            text = f"checkpoints: process {child.pid} is stuck in the kernel, killed"
+            text = f"checkpoints: writer process {child.pid} was sent SIGKILL but is stuck in the kernel"
             self._told.append(LogLine("checkpoints", text, "warning"))
             self._children.remove(child)
             child.close()
@@ -551,7 +549,7 @@ class Writer:
             try:
                 self._on_fact(told)
             except Exception:
-                self._note("error", f"checkpoints: {told} was not taken: {traceback.format_exc()}")
+                self._note("error", f"checkpoints: error while handling {told}: {traceback.format_exc()}")
 
     def after_fork(self) -> None:
         """In a forked child of the trainer. Locks are left alone: whoever held them is not here."""

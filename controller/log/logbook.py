@@ -110,7 +110,7 @@ class Logbook:
         return readable(self._gap(count), self._host)
 
     def _stream_gap(self, count: int) -> bytes:
-        return readable(self._gap(count, f", which nobody read in time; {READABLE_NAME} has them"), self._host)
+        return readable(self._gap(count, f": this stream was not read in time; see {READABLE_NAME}"), self._host)
 
     def _structured_gap(self, count: int) -> bytes:
         return structured(self._gap(count), {"missing": count})

@@ -72,7 +72,7 @@ class Descriptor(LogTarget):
         poll.register(self.fd, select.POLLOUT)
         if not poll.poll(self._patience_s * 1000):
             self._patience_s = 0.0
-            raise OSError(errno.EAGAIN, "nobody reads it")
+            raise OSError(errno.EAGAIN, "it is not being read")
         self._patience_s = _PATIENCE_S
 
     def _forget(self, begun: int) -> None:

@@ -53,7 +53,7 @@ async def keep_controller(
         except OSError as error:  # no memory for a further process, say: the ranks are to train on
             why = f"the controller cannot be started ({error.strerror})"
             if why != told:
-                log(f"{why}; it is tried again every {RETRY_S:g} s")
+                log(f"{why}; retrying every {RETRY_S:g} s")
             told = why
             await trio.sleep(RETRY_S)
             continue
@@ -67,12 +67,12 @@ async def keep_controller(
         restarts, window_s = (failures, FAILURE_WINDOW_S) if failed else (deaths, RESTART_WINDOW_S)
         restarts.died(now)
         if restarts.pause_s(now):
-            log(f"the controller died {restarts.deaths} times within {window_s:g} s; it is not started again")
+            log(f"the controller died {restarts.deaths} times within {window_s:g} s; not restarting it again")
             if failed:
                 refused(code)
             return
-        how = "failed, with the traceback above" if failed else f"was killed by signal {-code}"
-        log(f"the controller (pid {pid}) {how}; starting it again")
+        how = "failed with the traceback above" if failed else f"was killed by signal {-code}"
+        log(f"the controller (pid {pid}) {how}; restarting it")
 
 
 def _start(command: Sequence[str]) -> int:

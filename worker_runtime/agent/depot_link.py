@@ -147,7 +147,7 @@ class DepotLink:
             await self._over.wait()
             return
         left = ", ".join(str(order.save) for order in self._publishing)
-        self._write("error", f"depot: not ended in time{f'; not published: {left}' if left else ''}")
+        self._write("error", f"the checkpoint daemon did not exit in time{f'; not committed: {left}' if left else ''}")
 
     # ---- a process --------------------------------------------------------------------------------------------
 
@@ -164,15 +164,16 @@ class DepotLink:
             now = trio.current_time()
             restarts.died(now)
             if restarts.pause_s(now):
-                await self._do_without(f"the depot {why}, the {restarts.deaths}th time within {RESTART_WINDOW_S:g} s")
+                count = f"{restarts.deaths} failures within {RESTART_WINDOW_S:g} s"
+                await self._do_without(f"the checkpoint daemon {why} ({count})")
                 continue
-            self._write("warning", f"depot: {why}; another one is started")
+            self._write("warning", f"the checkpoint daemon {why}; restarting it")
             await trio.sleep(RESTART_PAUSE_S)
 
     async def _do_without(self, why: str) -> None:
         """Answer every order as failed for WITHOUT_S seconds, so that the controller does not wait for it."""
-        pause = f"another one is started in {WITHOUT_S:g} s, until then this agent publishes and copies no checkpoint"
-        self._write("error", f"depot: {why}; {pause}")
+        pause = f"restarting it in {WITHOUT_S:g} s; until then this agent cannot commit or replicate checkpoints"
+        self._write("error", f"{why}; {pause}")
         assert self._begin is not None
         told: frozenset[Publish | Replicate] = frozenset()
         until = trio.current_time() + WITHOUT_S
@@ -192,7 +193,7 @@ class DepotLink:
         try:
             self.pid, ours = self._launch()
         except OSError as error:
-            return f"cannot be started: {error}"
+            return f"could not be started: {error}"
         pidfd = os.pidfd_open(self.pid)
         ours.setblocking(False)
         stream = trio.SocketStream(trio.socket.from_stdlib_socket(ours))
@@ -210,7 +211,7 @@ class DepotLink:
             stream.socket.close()
             await reap(self.pid, pidfd)
             self.pid = 0
-        return f"was killed by signal {-code}" if code is not None and code < 0 else f"ended with code {code}"
+        return f"was killed by signal {-code}" if code is not None and code < 0 else f"exited with code {code}"
 
     def _launch(self) -> tuple[int, socket.socket]:
         """Start a depot. Returns its pid, claimed, and the agent's end of its socket. Raises OSError."""
@@ -256,7 +257,7 @@ class DepotLink:
             while (frame := await frames.next()) is not None:
                 self._hear(frame)
         except BadFrame as error:
-            self._write("error", f"depot: said what cannot be read, and is killed: {error}")
+            self._write("error", f"killing the checkpoint daemon, which sent an invalid message: {error}")
             os.kill(self.pid, signal.SIGKILL)
         self._listened.set()
 

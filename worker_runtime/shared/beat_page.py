@@ -240,7 +240,7 @@ def map_page(address: int | None, flags: int, fd: int) -> int:
     found = _libc.mmap(address, PAGE_BYTES, mmap.PROT_READ | mmap.PROT_WRITE, flags, fd, 0)
     if found == _MAP_FAILED:
         code = ctypes.get_errno()
-        raise OSError(code, f"cannot map the beat page (fd {fd}): {os.strerror(code)}")
+        raise OSError(code, f"cannot map the heartbeat page (fd {fd}): {os.strerror(code)}")
     return found
 
 
@@ -281,12 +281,12 @@ class BeatPage:
         """Map the page behind an inherited fd, in the rank. Raises ValueError if it is no beat page of this version."""
         size = os.fstat(fd).st_size
         if size != PAGE_BYTES:
-            raise ValueError(f"fd {fd} is not a beat page: it has {size} bytes, not {PAGE_BYTES}")
+            raise ValueError(f"fd {fd} is not a heartbeat page: it has {size} bytes, not {PAGE_BYTES}")
         page = cls(fd)
         if page.words[W_MAGIC] != MAGIC:
             found = page.words[W_MAGIC]
             page.unmap()
-            raise ValueError(f"fd {fd} is not a beat page of this version: magic {found:#x}, not {MAGIC:#x}")
+            raise ValueError(f"fd {fd} is not a heartbeat page of this version: magic {found:#x}, not {MAGIC:#x}")
         return page
 
     def begin_round(self, index: int, settings: Settings, world_size: int = 1) -> None:

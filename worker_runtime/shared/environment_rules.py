@@ -136,7 +136,7 @@ def judge(
     if not nccl2(environ, stack.torch):
         found += judge_legacy(effective, settings)
     if settings is not None and settings.restart_mode != "process":
-        rule = f"{NVLS} is 0: NVLink SHARP memory is not released when a communicator is aborted"
+        rule = f"{NVLS} must be 0: NVLink SHARP memory is not released when a communicator is aborted"
         fix = f"unset {NVLS}, or keep it and set restart_mode=process"
         found += _variable(effective, NVLS, effective[NVLS] == "0", rule, fix)
     return found + judge_versions(stack)
@@ -156,8 +156,8 @@ def _variable(environ: Mapping[str, str], name: str, is_right: bool, rule: str, 
 def judge_error_handling(environ: Mapping[str, str]) -> list[Violation]:
     """Check the mode of the NCCL watchdog. Modes 1 and 2 abort communicators, and modes 1 and 3 end the process."""
     rule = (
-        f"{ERROR_HANDLING} is 0 in a resilient job: in other modes torch's watchdog ends healthy processes, or aborts "
-        "a collective without stopping the training, which could then save its incomplete result"
+        f"{ERROR_HANDLING} must be 0 in a resilient job: in other modes torch's watchdog ends healthy processes, or "
+        "aborts a collective without stopping the training, which could then save its incomplete result"
     )
     fix = f"export {ERROR_HANDLING}=0, and do not set it in the script"
     return _variable(environ, ERROR_HANDLING, environ.get(ERROR_HANDLING) == "0", rule, fix)
@@ -166,7 +166,7 @@ def judge_error_handling(environ: Mapping[str, str]) -> list[Violation]:
 def judge_legacy(environ: Mapping[str, str], settings: Settings | None) -> list[Violation]:
     """Check the variables that only ProcessGroupNCCL reads, and not ProcessGroupNCCL2."""
     is_right = environ.get(RETHROW, "1").lower() in FALSE_WORDS
-    rule = f"{RETHROW} is 0: otherwise torch's watchdog rethrows CUDA errors and ends the process"
+    rule = f"{RETHROW} must be 0: otherwise torch's watchdog rethrows CUDA errors and ends the process"
     found = _variable(environ, RETHROW, is_right, rule, f"export {RETHROW}=0")
     return found if settings is None else [*found, *judge_nccl_monitor(environ, settings)]
 
@@ -183,7 +183,7 @@ def judge_nccl_monitor(environ: Mapping[str, str], settings: Settings) -> list[V
     return [
         Violation(
             ("hard_timeout",),
-            f"hard_timeout < {name}: torch kills the process by itself when that has passed",
+            f"hard_timeout < {name}: otherwise torch kills a hung process before perdure can recover it",
             f"lower hard_timeout, or export {name}={int(settings.hard_timeout * 2)}",
             f"hard_timeout = {show(settings.hard_timeout)}, {given(environ, name)} (torch's default: 480)",
         )
@@ -208,7 +208,7 @@ def judge_timeout(timeout_s: float, settings: Settings) -> list[Violation]:
     return [
         Violation(
             ("hard_timeout",),
-            "hard_timeout < the timeout of each NCCL process group: when that passes, torch ends all its processes",
+            "hard_timeout < the timeout of each NCCL process group: when that expires, torch kills the group's ranks",
             f"pass timeout=timedelta(seconds={int(settings.hard_timeout * 2)}) to init_process_group and new_group, "
             "or lower hard_timeout",
             f"hard_timeout = {show(settings.hard_timeout)}, process group timeout = {show(float(timeout_s))}",
@@ -221,7 +221,7 @@ def judge_versions(stack: Stack) -> list[Violation]:
     for name, text, least in (("torch", stack.torch, MIN_TORCH), ("NCCL", stack.nccl, MIN_NCCL)):
         if text is not None and numbers(text) < least:
             wanted = ".".join(map(str, least))
-            rule = f"{name} is {wanted} or newer: perdure does not abort the communicators of older ones"
+            rule = f"{name} must be {wanted} or newer: perdure cannot abort the communicators of older versions"
             found.append(Violation((), rule, f"install {name} {wanted} or newer", f"{name} {text}"))
     return found
 
@@ -244,12 +244,12 @@ def judge_slurm(environ: Mapping[str, str]) -> list[Violation]:
     if "SLURM_STEP_ID" not in environ:
         return []
     if "TORCHX_MAX_RETRIES" in environ:  # perdure's plugin unsets it
-        rule = "in jobs of NeMo-Run srun kills all tasks when one fails, unless perdure's plugin is there"
-        fix = "pass plugins=[FaultTolerancePlugin()] of perdure.launchers.nemo_run"
+        rule = "a NeMo-Run job needs perdure's plugin: without it, srun kills all tasks when one fails"
+        fix = "pass plugins=[FaultTolerancePlugin()] from perdure.launchers.nemo_run"
         return [Violation((), rule, fix, given(environ, "TORCHX_MAX_RETRIES"))]
     rules = (
-        ("SLURM_KILL_BAD_EXIT", "srun does not kill the step when one task fails", "--kill-on-bad-exit=0"),
-        ("SLURM_WAIT", "srun does not kill the step some seconds after the first task ended", "--wait=0"),
+        ("SLURM_KILL_BAD_EXIT", "srun must not kill the step when one task fails", "--kill-on-bad-exit=0"),
+        ("SLURM_WAIT", "srun must not kill the step after its first task exits", "--wait=0"),
     )
     return [
         Violation((), rule, f"unset {name}, and start with srun {option}", given(environ, name))

@@ -84,13 +84,13 @@ class ImportWatch:
         """Without a wait: a program is not held up by an agent that stands still."""
         assert self._agent is not None
         if self._socket is None or self._identity() != self._socket:
-            self.cut = "its agent cannot be told"
+            self.cut = "the socket to the agent was closed"
             return
         try:
             os.set_blocking(self._agent, False)
             os.write(self._agent, packet)
         except OSError:
-            self.cut = "its agent does not listen"
+            self.cut = "the agent is not reading its socket"
 
     def _identity(self) -> "tuple[int, int] | None":
         """Of the socket to the agent; None if there is none. Whoever has started this program (`sudo`, say) may have
@@ -137,16 +137,16 @@ class ImportWatch:
     def _elsewhere(self) -> str:
         """Why the fork server could not repeat an import at this point; empty if it can."""
         if len(self.steps) >= LIMIT:
-            return f"it looked for more than {LIMIT} modules"
+            return f"the script looked up more than {LIMIT} modules"
         if any(finder not in self._finders and not self.is_library(_home(finder)) for finder in sys.meta_path):
-            return "it put an import hook in place before an import"
+            return "the script installed an import hook before an import"
         if os.sched_getaffinity(0) != self._cpus:
-            return "it changed the CPUs that it may run on, before an import"
+            return "the script changed its CPU affinity before an import"
         if os.getcwd() != self._cwd:
-            return "it changed its directory before an import"
+            return "the script changed its working directory before an import"
         known = [entry for entry in sys.path if entry in self._base]
         if known != self._base:
-            return "it took something out of sys.path before an import"
+            return "the script removed an entry from sys.path before an import"
         last = max((i for i, entry in enumerate(sys.path) if entry in self._base), default=0)
         self.paths += [entry for entry in sys.path[:last] if entry not in self._base and entry not in self.paths]
         return ""

@@ -231,7 +231,7 @@ def test_a_silent_depot_is_given_up_in_time(silent: Site, monkeypatch: pytest.Mo
 
 def test_a_process_that_is_killed_costs_one_shard(silent: Site) -> None:
     with silent.fetching() as made:
-        with once_begun(kill), pytest.raises(OSError, match=r"reading from tcp://.* the process for it was killed by"):
+        with once_begun(kill), pytest.raises(OSError, match=r"reading from tcp://.* the fetch process was killed by"):
             made.fetch(SAVE, silent.places[0])
         assert helpers() == set()
         silent.depot.go_on()
@@ -276,7 +276,7 @@ def test_a_process_that_hangs_costs_one_shard(site: Site, monkeypatch: pytest.Mo
         (first,) = helpers()
         os.kill(first, signal.SIGSTOP)
         started = time.monotonic()
-        with pytest.raises(OSError, match=r"no answer in 1 s; the process for it was killed"):
+        with pytest.raises(OSError, match=r"no answer in 1 s; the fetch process was killed"):
             made.fetch(SAVE, site.places[1])
         assert time.monotonic() - started < 15
     with site.fetching() as made:
@@ -286,7 +286,7 @@ def test_a_process_that_hangs_costs_one_shard(site: Site, monkeypatch: pytest.Mo
 def test_a_process_that_does_not_start(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(fetching, "COMMAND", ("/bin/sh", "-c", "exit 3"))
     before = descriptors()
-    with site.fetching() as made, pytest.raises(OSError, match="the process for it ended with exit code 3"):
+    with site.fetching() as made, pytest.raises(OSError, match="the fetch process ended with exit code 3"):
         made.fetch(SAVE, site.places[0])
     monkeypatch.setattr(fetching, "COMMAND", (str(site.root / "none"),))
     with site.fetching() as made, pytest.raises(FileNotFoundError):
@@ -296,7 +296,7 @@ def test_a_process_that_does_not_start(site: Site, monkeypatch: pytest.MonkeyPat
 
 def test_one_that_says_what_it_must_not(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(fetching, "COMMAND", ("/bin/sh", "-c", "echo nonsense >&0; exec cat"))
-    with site.fetching() as made, pytest.raises(OSError, match="says what it must not: 9 bytes that are no answer"):
+    with site.fetching() as made, pytest.raises(OSError, match="sent an invalid reply: 9 bytes that are no answer"):
         made.fetch(SAVE, site.places[0])
 
 
@@ -322,8 +322,8 @@ def test_what_is_closed_starts_nothing_and_lets_nobody_wait(silent: Site) -> Non
         assert not thread.is_alive()
         assert helpers() == set()
     assert len(errors) == WORLD
-    assert "the process for it ended with exit code 0" in errors[0]
-    assert errors[1:] == ["the restore is over"] * (WORLD - 1)
+    assert "the fetch process ended with exit code 0" in errors[0]
+    assert errors[1:] == ["the restore has already ended"] * (WORLD - 1)
 
 
 # ---- the interrupt --------------------------------------------------------------------------------------------

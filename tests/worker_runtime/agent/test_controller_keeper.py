@@ -34,7 +34,7 @@ def test_a_start_that_the_system_refuses_is_tried_again(
 
     run(main)
     assert codes == [3]
-    assert said == ["the controller cannot be started (Cannot allocate memory); it is tried again every 0 s"]
+    assert said == ["the controller cannot be started (Cannot allocate memory); retrying every 0 s"]
 
 
 @pytest.mark.parametrize(
@@ -61,4 +61,4 @@ def test_a_controller_that_fails_is_started_again_unless_it_always_does(
     run(main)
     assert codes == [code]
     assert len(started.read_text()) == starts
-    assert len([text for text in said if "failed, with the traceback above; starting it again" in text]) == starts - 1
+    assert len([text for text in said if "failed with the traceback above; restarting it" in text]) == starts - 1

@@ -115,7 +115,7 @@ def test_a_folder_that_cannot_be_written_is_told_before_anything_else(run: Run, 
 
     run(main)
     assert agent.unwritable == [BadFolder(Tier.DURABLE, f"cannot make {bad.save}: Not a directory")]
-    assert not [line for line in agent.lines if "another one is started" in line]
+    assert not [line for line in agent.lines if "restarting it" in line]
 
 
 def test_at_the_end_what_is_unfinished_is_deleted_and_nothing_else(run: Run, agent: Agent, until: Until) -> None:
@@ -157,7 +157,7 @@ def test_a_depot_that_is_killed_is_replaced_and_told_again(run: Run, agent: Agen
             await depot.finish()
 
     run(main)
-    assert any("was killed by signal 9; another one is started" in line for line in agent.lines)
+    assert any("was killed by signal 9; restarting it" in line for line in agent.lines)
 
 
 def test_an_agent_without_a_free_descriptor_goes_on_and_tries_again(
@@ -179,7 +179,7 @@ def test_an_agent_without_a_free_descriptor_goes_on_and_tries_again(
             await depot.finish()
 
     run(main)
-    assert "Too many open files; another one is started" in agent.lines[0]
+    assert "Too many open files; restarting it" in agent.lines[0]
 
 
 def test_where_no_depot_can_live_every_order_is_answered(
@@ -203,7 +203,7 @@ def test_where_no_depot_can_live_every_order_is_answered(
         (SaveEvent.UNPUBLISHED, -1, ""),
         (SaveEvent.FAILED, 3, "n0"),
     ]
-    assert len([line for line in agent.lines if "ended with code" in line]) == depot_link.RESTARTS + 1
+    assert len([line for line in agent.lines if "exited with code" in line]) == depot_link.RESTARTS + 1
 
 
 def test_a_frozen_depot_holds_up_nobody(run: Run, agent: Agent, until: Until, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -225,7 +225,7 @@ def test_a_frozen_depot_holds_up_nobody(run: Run, agent: Agent, until: Until, mo
             assert trio.current_time() - started < 2
 
     run(main)
-    assert agent.lines == [f"depot: not ended in time; not published: {SAVE}"]
+    assert agent.lines == [f"the checkpoint daemon did not exit in time; not committed: {SAVE}"]
 
 
 def test_it_carries_the_agents_token(run: Run, agent: Agent, env: dict[str, str], until: Until) -> None:

@@ -93,14 +93,14 @@ def test_more_slots_than_gpus(slots: int, gpus: int, warns: bool) -> None:
 @pytest.mark.parametrize(
     ("environ", "stack", "settings", "rule"),
     [
-        ({"TORCH_NCCL_RETHROW_CUDA_ERRORS": "1"}, GPU, Settings(), "TORCH_NCCL_RETHROW_CUDA_ERRORS is 0"),
-        ({"NCCL_NVLS_ENABLE": "2"}, GPU, Settings(), "NCCL_NVLS_ENABLE is 0"),
+        ({"TORCH_NCCL_RETHROW_CUDA_ERRORS": "1"}, GPU, Settings(), "TORCH_NCCL_RETHROW_CUDA_ERRORS must be 0"),
+        ({"NCCL_NVLS_ENABLE": "2"}, GPU, Settings(), "NCCL_NVLS_ENABLE must be 0"),
         ({"TORCH_NCCL_HEARTBEAT_TIMEOUT_SEC": "90"}, GPU, Settings(), "hard_timeout < TORCH_NCCL_HEARTBEAT"),
-        ({}, Stack(cuda=True, torch="2.7.1", nccl="2.28.9"), Settings(), "torch is 2.8 or newer"),
-        ({}, Stack(cuda=True, torch="2.13.0", nccl="2.26.1"), Settings(), "NCCL is 2.26.2 or newer"),
-        ({"SLURM_STEP_ID": "0", "SLURM_KILL_BAD_EXIT": "1"}, Stack(), Settings(), "srun does not kill the step when"),
-        ({"SLURM_STEP_ID": "0", "TORCHX_MAX_RETRIES": "0"}, Stack(), Settings(), "in jobs of NeMo-Run srun kills all"),
-        ({"SLURM_STEP_ID": "0", "SLURM_WAIT": "30"}, Stack(), Settings(), "srun does not kill the step some seconds"),
+        ({}, Stack(cuda=True, torch="2.7.1", nccl="2.28.9"), Settings(), "torch must be 2.8 or newer"),
+        ({}, Stack(cuda=True, torch="2.13.0", nccl="2.26.1"), Settings(), "NCCL must be 2.26.2 or newer"),
+        ({"SLURM_STEP_ID": "0", "SLURM_KILL_BAD_EXIT": "1"}, Stack(), Settings(), "srun must not kill the step when"),
+        ({"SLURM_STEP_ID": "0", "TORCHX_MAX_RETRIES": "0"}, Stack(), Settings(), "a NeMo-Run job needs perdure"),
+        ({"SLURM_STEP_ID": "0", "SLURM_WAIT": "30"}, Stack(), Settings(), "srun must not kill the step after"),
     ],
 )
 def test_each_rule(environ: dict[str, str], stack: Stack, settings: Settings, rule: str) -> None:

@@ -195,7 +195,7 @@ class Imports:
         elif torch is not None and torch.cuda.is_initialized():
             self.why = "initialises CUDA when it is imported"
         elif more:
-            self.why = f"holds {more[0]} when it has been imported"
+            self.why = f"keeps {more[0]} open after it is imported"
         elif _threads() > threads and _threads_after_fork() > 1:
             self.why = "starts a thread when it is imported"
         self.failed = module if self.why else ""
@@ -271,11 +271,11 @@ def _shadowing(request: Request, paths: list[str]) -> str:
     """Why a fresh interpreter would import other modules than those imported here; empty if it would not."""
     target = target_of(request.command, request.cwd)
     if target is None:
-        return "not a command that can be forked"
+        return "the command is not a Python script or module of this interpreter"
     folders = [os.path.join(request.cwd, path) for path in paths]
     for folder in dict.fromkeys([_first_path(target, request.cwd), *folders]):
         if name := _shadowed(folder):
-            return f"{os.path.join(folder, name)} stands before the library {name!r}"
+            return f"{os.path.join(folder, name)} shadows the library {name!r}"
     return ""
 
 

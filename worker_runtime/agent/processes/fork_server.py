@@ -80,7 +80,7 @@ class ForkServer:
         with trio.move_on_after(PATIENCE_S if self._serving else 0) as wait:
             await self.ready.wait()
         if wait.cancelled_caught and self._serving:
-            self._log(f"fork server: still imports after {PATIENCE_S:g} s; this rank is started the plain way")
+            self._log(f"fork server: still importing after {PATIENCE_S:g} s; starting this rank without it")
         return self.ready.is_set()
 
     def _not_ready(self) -> None:
@@ -104,16 +104,16 @@ class ForkServer:
             except _PreloadFailed as error:
                 self._leave_out(error, one=attempt + 1 < RESTARTS)
             except (OSError, ForkRefused) as error:
-                self._log(f"fork server: {error}; ranks are started the plain way meanwhile")
-        self._log(f"fork server: gave up after {RESTARTS + 1} attempts; ranks are started the plain way")
+                self._log(f"fork server: {error}; ranks start without the fork server until it is restarted")
+        self._log(f"fork server: gave up after {RESTARTS + 1} attempts; ranks start without it from now on")
 
     def _leave_out(self, error: "_PreloadFailed", *, one: bool) -> None:
         if one and error.module:
             self.preload = self.preload.without(error.module)
-            self._log(f"fork server: {error}; new processes import it themselves")
+            self._log(f"fork server: {error}; this module is not preloaded")
         else:
             self.preload = self.preload.without_rest()
-            self._log(f"fork server: {error}; new processes import all but torch and numpy themselves")
+            self._log(f"fork server: {error}; only torch and numpy are preloaded")
 
     async def _serve_once(self) -> None:
         ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
@@ -163,7 +163,7 @@ class ForkServer:
                 greeting = await self._receive()
             except ForkRefused:
                 if self.preload.rest:
-                    raise _PreloadFailed("it died while it imported what the first process had imported") from None
+                    raise _PreloadFailed("the server died while preloading the script's modules") from None
                 raise
             for name, error in greeting["missing"].items():
                 self._log(f"fork server: {name} could not be imported ({error}); ranks import it themselves")
@@ -172,14 +172,14 @@ class ForkServer:
             self.ready.set()
             return
         if self.preload.rest:
-            raise _PreloadFailed(f"its imports took longer than {READY_S:.0f} s")
-        raise ForkRefused(f"its imports took longer than {READY_S:.0f} s")
+            raise _PreloadFailed(f"preloading took longer than {READY_S:.0f} s")
+        raise ForkRefused(f"preloading took longer than {READY_S:.0f} s")
 
     async def _receive(self) -> Any:
         assert self._sock is not None
         data = await self._sock.recv(LIMIT)
         if not data:
-            raise ForkRefused("it died")
+            raise ForkRefused("the server died")
         return json.loads(data)
 
     async def fork(self, command: Sequence[str], env: Mapping[str, str], descriptors: tuple[int, ...]) -> int:
@@ -192,12 +192,12 @@ class ForkServer:
         """
         async with self._lock:
             if not self.ready.is_set():
-                raise ForkRefused("it is not ready")
+                raise ForkRefused("the server is not ready")
             go_read, go_write = os.pipe()
             try:
                 return await self._ask(command, env, (*descriptors, go_read), go_write)
             except (OSError, ForkRefused) as error:
-                self._log(f"fork server: {error}; this rank is started the plain way")
+                self._log(f"fork server: {error}; starting this rank without the fork server")
                 raise ForkRefused(str(error)) from None
             finally:
                 os.close(go_read)
@@ -218,7 +218,7 @@ class ForkServer:
             pid: int = reply["pid"]
             entry = read_entry(pid)
             if entry is None or entry.parent != os.getpid():
-                raise ForkRefused(f"process {pid} did not become a child of this one, which must be a subreaper")
+                raise ForkRefused(f"process {pid} did not become a child of the agent, which must be a subreaper")
             claim_child(pid)
             # No await from the claim to the end: either both happen, the claim and the start, or none.
             os.write(go, b"g")

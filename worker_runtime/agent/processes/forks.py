@@ -88,7 +88,7 @@ class Forks:
         if preload is None or self._nursery is None:
             return
         if preload.cut:
-            self._log(f"fork server: new processes import most things themselves: {preload.cut}")
+            self._log(f"fork server: most modules cannot be preloaded: {preload.cut}")
         self._preload = preload
         self._server = ForkServer(self._environ, self._log, preload)
         self._scope = trio.CancelScope()
@@ -116,5 +116,5 @@ class Forks:
         why = disagreement(server.preload, told)
         if why and (slot, why) not in self._complained:
             self._complained.add((slot, why))
-            self._log(f"{slot} is started the plain way, slower than from the fork server: {why}")
+            self._log(f"{slot} starts without the fork server, which is slower: {why}")
         return None if why else server

@@ -40,7 +40,7 @@ async def keep_guard(
         try:
             pid, write = _launch()
         except OSError as error:
-            log(f"no guard ({error}): if this agent is killed, its ranks live on until they notice")
+            log(f"cannot start the guard process ({error}): if this agent is killed, its ranks may keep running")
             task_status.started()
             return
         pidfd = os.pidfd_open(pid)
@@ -48,7 +48,7 @@ async def keep_guard(
             _tell(write, token.encode() + b"\n")
             task_status.started()
             await trio.lowlevel.wait_readable(pidfd)
-            log(f"guard: process {pid} died; another is started")
+            log(f"the guard process (pid {pid}) died; restarting it")
         finally:
             is_done = is_over() or has_ended(pidfd)
             if is_done:

@@ -116,7 +116,7 @@ async def _wait_for_print(process: RankProcess, number: int) -> str:
         at_work = any(int(state[mask], 16) >> (number - 1) & 1 for mask in ("SigPnd", "ShdPnd", "SigBlk"))
         if not at_work and _read_stacks(process):
             return ""
-    return "runs no signal handlers (in the kernel, or the machine is busy)"
+    return "does not run signal handlers (blocked in the kernel, or the machine is overloaded)"
 
 
 def _status(pid: int) -> dict[str, str]:

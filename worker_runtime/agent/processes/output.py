@@ -156,7 +156,7 @@ class LogFolder:
                 self._wake.notify()
                 return
             self.dropped += len(data)
-        self._fail(f"{self.folder} is slower than the ranks print")
+        self._fail(f"the ranks print faster than {self.folder} can be written")
 
     def close(self, within_s: float) -> None:
         """Write what waits, for at most `within_s`; the rest is lost. Blocks."""
@@ -168,7 +168,7 @@ class LogFolder:
     def _fail(self, why: str) -> None:
         first, self.error = not self.error, why
         if first:
-            self._told("warning", f"copies of what is printed are incomplete: {why}")
+            self._told("warning", f"the per-rank output files are incomplete: {why}")
 
     def _work(self) -> None:
         with suppress(OSError):

@@ -139,17 +139,17 @@ def with_next(told: Imported, next: Importing) -> Imported:
 def disagreement(preload: Preload, told: Imported | None) -> str:
     """Why a process that reported `told` must not be forked from a server with `preload`; empty if it may."""
     if told is None:
-        return "its first process has not told what it imports"
+        return "the slot's first process has not reported its imports"
     ours = _at_import((step.module, step.environ) for step in preload.steps)
     theirs = _at_import(_environments(told))
     if "torch" in ours and "torch" not in theirs:
-        return told.cut or "it had not imported torch"
+        return told.cut or "the script had not imported torch"
     for module in ours.keys() & theirs.keys():
         names = {name for name in {**ours[module], **theirs[module]} if not _same(name, ours[module], theirs[module])}
         if names:
-            return f"it had other values of {_listed(names)} when {module} was imported"
+            return f"the script had different values of {_listed(names)} when {module} was imported"
     if preload.paths != told.paths:
-        return "it had another sys.path"
+        return "the script had a different sys.path"
     return ""
 
 

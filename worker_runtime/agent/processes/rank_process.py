@@ -286,15 +286,15 @@ def _explain(error: OSError, command: Sequence[str], slot: Slot) -> str:
             missing = "script" if program.endswith(".py") else "program"
             fix = f"there is no such {missing}" if "/" in program or missing == "script" else "it is not on PATH"
         case errno.EACCES:
-            fix = f"it is not executable; `chmod +x {program}`, or put its interpreter before it"
+            fix = f"it is not executable; run `chmod +x {program}`, or name its interpreter first"
         case errno.ENOEXEC:
-            fix = "it is not a program for this machine, or a script without a `#!` line; put its interpreter before it"
+            fix = "it was built for another machine, or is a script without a `#!` line; name its interpreter first"
         case errno.E2BIG:
             fix = "the command and the environment together are too long"
         case errno.EAGAIN | errno.ENOMEM:
             fix = "the host is out of processes or memory (`ulimit -u`, the cgroup's pids.max)"
         case _:
-            fix = "see the reason before"
+            fix = "check the command"
     return f"cannot start rank {slot}: {program!r}: {error.strerror or error}: {fix}"
 
 

@@ -132,7 +132,7 @@ class Screen:
             far = self._moving or self._file.size or time.monotonic() - self._moved_at > STALLED_S
             if not left or not far:
                 return ""
-        return f"{left} bytes of {self.name} are not shown yet; what nobody reads now is left in {self.unshown}"
+        return f"{left} bytes of {self.name} are not shown yet; unread output will be saved in {self.unshown}"
 
     def close(self) -> str:
         """Show what waits, as long as somebody reads it. Returns a line for the log if anything could not be shown.
@@ -150,10 +150,10 @@ class Screen:
         last = threading.Thread(target=self._file.remove if shown else self._leave_rest, daemon=True)
         last.start()
         last.join(LEAVE_S)
-        said = f"{self.lost} bytes of what was printed to {self.name} were dropped" if self.lost else ""
+        said = f"{self.lost} bytes of {self.name} were dropped" if self.lost else ""
         if not shown:
-            where = f"could not be kept: {self._file.error}" if self._file.error else f"is in {self.unshown}"
-            said = f"nobody reads {self.name}: the end of what was printed there {where}{'; ' if said else ''}{said}"
+            where = f"could not be saved: {self._file.error}" if self._file.error else f"is in {self.unshown}"
+            said = f"{self.name} is not being read: its remaining output {where}{'; ' if said else ''}{said}"
         return said
 
     def _left(self) -> int:
@@ -177,7 +177,7 @@ class Screen:
                 self._stale = True
                 self._changed.notify_all()
         if caught_up:
-            self._told("info", f"{self.name} is read again: what had to wait has been shown")
+            self._told("info", f"{self.name} is being read again, and all buffered output has been shown")
         with self._changed:
             while not self._file.size:
                 if self._gone or (self._closed and not self._spilling and not self._memory):
@@ -225,7 +225,7 @@ class Screen:
             self.lost += self._left()
             self._memory.clear()
             self._waiting = 0
-        self._told("warning", f"{self.name} has lost its reader ({error.strerror}): what is printed there is dropped")
+        self._told("warning", f"{self.name} has lost its reader ({error.strerror}): further output is dropped")
 
     # ---- the spiller ------------------------------------------------------------------------------------------
 
@@ -256,14 +256,14 @@ class Screen:
             self._moving = 0
             first, self._behind = not self._behind, self._behind or kept
         if first and kept:
-            where = f"what is printed there waits in {self._file.path}"
+            where = f"its output is buffered in {self._file.path}"
             self._told("warning", f"{self.name} is read slowly or not at all: {where}")
         if not kept or self._file.size > FILE_BYTES:
             self._drop(0 if kept else sum(map(len, batch)))
 
     def _drop(self, size: int) -> None:
         """The file is full or cannot be written: take nothing until all that waits has been shown."""
-        why = self._file.error or f"{FILE_BYTES >> 20} MB are the limit"
+        why = self._file.error or f"the buffer is limited to {FILE_BYTES >> 20} MB"
         with self._changed:
             self.lost += size
             self._gap += size

@@ -232,7 +232,7 @@ def test_a_dead_or_hung_server_costs_only_its_speed(
             assert await end_of(command, env, server) == (4, "")
 
     run(main)
-    assert any("plain way" in line for line in lines)
+    assert any("without the fork server" in line for line in lines)
 
 
 def test_who_no_longer_waits_for_the_imports_is_told(
@@ -251,7 +251,7 @@ def test_who_no_longer_waits_for_the_imports_is_told(
             nursery.cancel_scope.cancel()
 
     run(main)
-    assert lines == ["fork server: still imports after 0 s; this rank is started the plain way"]
+    assert lines == ["fork server: still importing after 0 s; starting this rank without it"]
 
 
 def test_a_module_that_cannot_be_imported_is_named(run: Run, env: dict[str, str], tmp_path: Path) -> None:

@@ -194,4 +194,4 @@ def test_an_agent_without_a_free_descriptor_goes_on_without_a_guard(run: Run, mo
 
     run(main)
     assert len(said) == 1
-    assert "no guard" in said[0]
+    assert "cannot start the guard" in said[0]

@@ -99,7 +99,7 @@ os.environ["LAST"] = "d"
     ("change", "word"),
     [
         ("os.chdir('/')", "directory"),
-        ("os.sched_setaffinity(0, {min(os.sched_getaffinity(0))})", "CPUs"),
+        ("os.sched_setaffinity(0, {min(os.sched_getaffinity(0))})", "CPU affinity"),
         ("sys.path.pop(1)", "sys.path"),
         ("class Mine:\n    def find_spec(*_): pass\nsys.meta_path.append(Mine())", "hook"),
     ],
@@ -143,7 +143,7 @@ import colorsys, wave
         Importing("json", (), paths),
         Importing("decimal", ((b"INSIDE", b"b"),), paths),
         Importing("fractions", ((b"THEN", b"\xff"),), paths),
-        Importing("colorsys", (), paths, "it changed its directory before an import"),
+        Importing("colorsys", (), paths, "the script changed its working directory before an import"),
     ]
 
 
@@ -221,8 +221,8 @@ def test_who_had_something_else_set_is_told_by_the_names_alone() -> None:
     preload = preload_of(TOLD, AUTO)
     assert disagreement(preload, TOLD) == ""
     other = imported(("json", {b"A": b"1"}), ("torch", {b"OMP_NUM_THREADS": b"secret"}))
-    assert disagreement(preload, other) == "it had other values of OMP_NUM_THREADS when torch was imported"
-    assert "its first process" in disagreement(preload, None)
+    assert disagreement(preload, other) == "the script had different values of OMP_NUM_THREADS when torch was imported"
+    assert "slot's first process" in disagreement(preload, None)
     assert "torch" in disagreement(preload, imported(("json", {b"A": b"1"})))
     assert "elsewhere" in disagreement(preload, imported(("json", {b"A": b"1"}), cut="elsewhere"))
     late = imported(("json", {b"A": b"1"}), ("torch", {b"OMP_NUM_THREADS": b"2", b"CUDA_VISIBLE_DEVICES": b"7"}))
@@ -262,7 +262,7 @@ def test_a_slot_that_differs_is_started_the_plain_way_and_the_server_follows_the
 
     run(main)
     assert len(lines) == 1
-    assert "n0/1 is started the plain way" in lines[0]
+    assert "n0/1 starts without the fork server" in lines[0]
     assert "SEED" in lines[0]
 
 
