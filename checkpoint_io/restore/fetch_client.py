@@ -1,15 +1,15 @@
-"""Brings shards of other nodes here for one restore of a rank: the rank's side of its fetching process.
+"""The rank's side of the fetch process, which copies shards from other nodes during one restore.
 
 Rules:
-- One process does it for the whole restore, since each costs the start of an interpreter: started at the first shard,
-  given one after the other, ended with the restore. Ranks do not load ZeroMQ.
-- A process that dies, says what it must not, or has not answered GRACE_S after its deadline fails the shard it was
-  at, and no other: it is ended, and the next shard gets a new one. So does the next shard after an exception (the
-  interrupt of the round) that left one in the middle.
-- The rank's end of a socket is all that keeps the process alive, so it never outlives the rank. It is a plain child:
-  whoever kills the rank's tree kills it too.
-- The interrupt may come anywhere in the main thread, but not between the start of a process and our knowledge of it.
-  `close` may be torn, and is to be called again then.
+- Fetching runs in a separate process, so that ranks do not load ZeroMQ. Starting an interpreter is slow, so one process
+  serves the whole restore: it starts with the first shard and fetches one shard at a time.
+- If the process dies, sends an invalid reply or misses its deadline by GRACE_S, only the current shard fails and the
+  next one gets a new process. The process is also replaced if an exception, such as the round's interrupt, abandoned a
+  request.
+- The process exits when the rank's end of the socket closes, so it never outlives the rank. It is an ordinary child, so
+  killing the rank's process tree also kills it.
+- The interrupt may be raised anywhere in the main thread, except between starting the process and storing its handle.
+  If `close` is interrupted, call it again.
 """
 
 import os
@@ -27,16 +27,16 @@ from ..settings import CheckpointSettings
 from ..state.round_context import RoundContext
 
 FETCH_S = 600.0
-"""For one shard of another node. A depot that is silent is given up much sooner, by the process itself."""
+"""The timeout for fetching one shard. The process gives up much sooner on a checkpoint daemon that sends nothing."""
 GRACE_S = 5.0
-"""How much later than its deadline the process may answer."""
+"""How long after its deadline the process may still reply."""
 END_S = 2.0
-"""For the process to end by itself, and remove what is unfinished. One that was killed is given as much to be gone."""
+"""How long the process may take to remove partial files and exit, and then again to die of SIGKILL."""
 COMMAND = (sys.executable, "-P", "-m", "perdure.checkpoint_io.fetch.process")
 
 
 class Fetching:
-    """The `fetch` of one restore. `close` it whatever happens."""
+    """Fetches remote shards for one restore. Always call `close`."""
 
     def __init__(
         self,
@@ -50,17 +50,17 @@ class Fetching:
         self._tell = tell
         self._limit_s = limit_s
         self._one = threading.Lock()
-        """One task at a time. A restore looks for shards in several threads."""
+        """Serialises requests, because a restore looks up shards from several threads."""
         self._process: _FetchProcess | None = None
         self._closed = False
 
     def fetch(self, save: SaveId, place: ShardPlace) -> None:
-        """Bring the shard from `place` into this node's folder of the local tier. Raises OSError if it cannot."""
+        """Copy the shard from `place` into this node's local tier. Raises OSError on failure."""
         settings, context = self._settings, self._context
         task = FetchTask(place.address, save, place.rank, str(settings.local), self._limit_s, settings.keys)
         limit_s = self._limit_s + GRACE_S
         try:
-            # A large shard takes its time, which is no hang.
+            # Pause hang detection, because a large shard can take long.
             with self._one, context.pause(limit_s):
                 answer = self._present().ask(encode(task), limit_s)
         except (BadFetchPacket, _Broken) as error:
@@ -68,23 +68,23 @@ class Fetching:
         if answer.error:
             raise OSError(answer.error)
         world_size = context.resume.world_size if context.resume is not None else 0
-        # It is one more copy, which must be known to be deleted one day.
+        # Report the new replica, so that the controller can delete it later.
         self._tell(
             SaveReport(save, SaveEvent.WRITTEN, Tier.LOCAL, place.rank, settings.node, world_size, nbytes=answer.nbytes)
         )
 
     def close(self) -> None:
-        """End the process; a fetch that is under way in another thread fails at once."""
+        """Stop the process. A fetch that is running in another thread fails immediately."""
         self._closed = True
         process = self._process
         if process is not None:
             process.hang_up()
             with self._one:
-                # One that has nothing to do has nothing to remove either, and need not be waited for.
+                # An idle process has no partial files to remove, so kill it without waiting.
                 process.end(END_S if process.busy else 0)
 
     def _present(self) -> "_FetchProcess":
-        """The process, if it can be given a task; else a new one."""
+        """Return the current process if it can take a request, or else start a new one."""
         self._refuse_if_closed()
         if self._process is not None:
             if self._process.is_ready():
@@ -94,7 +94,7 @@ class Fetching:
         with self._context.atomic() if is_main else nullcontext():
             self._process = process = _FetchProcess()
         try:
-            # Once more: `close` found no process if it came before there was this one.
+            # Check again, because a concurrent `close` may have run before the process was stored.
             self._refuse_if_closed()
         except OSError:
             process.end(END_S)
@@ -107,11 +107,11 @@ class Fetching:
 
 
 class _Broken(Exception):
-    """A process was of no use any more, and is gone. The text says why."""
+    """The fetch process failed and has been stopped. The message gives the reason."""
 
 
 class _FetchProcess:
-    """One process, which does one task after the other."""
+    """A fetch process, which handles one request at a time."""
 
     def __init__(self) -> None:
         ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
@@ -129,7 +129,7 @@ class _FetchProcess:
         return not self.busy and self._pidfd >= 0 and not has_ended(self._pidfd)
 
     def ask(self, task: bytes, limit_s: float) -> FetchAnswer:
-        """Raises _Broken."""
+        """Send an encoded request and wait up to `limit_s` seconds for the reply. Raises _FetchFailed."""
         self.busy = True
         try:
             self._socket.settimeout(limit_s)
@@ -145,16 +145,16 @@ class _FetchProcess:
             self.end(0)
             raise _Broken(f"the fetch process sent an invalid reply: {error}") from None
         except OSError:
-            pass  # it is gone
+            pass  # the process has exited
         raise _Broken(f"the fetch process {self.end(END_S)}")
 
     def hang_up(self) -> None:
-        """It reads its end, and so does whoever waits for its answer."""
+        """Shut down the socket, so that the fetch process and any thread waiting for its reply see EOF."""
         with suppress(OSError):
             self._socket.shutdown(socket.SHUT_RDWR)
 
     def end(self, within_s: float) -> str:
-        """Have it gone, killed if it does not end within so long; how it ended. May be called again."""
+        """Stop the process, killing it after `within_s` seconds, and describe how it ended. Idempotent."""
         self.hang_up()
         self._socket.close()
         if self._pidfd >= 0:

@@ -1,19 +1,19 @@
-"""The trainer's side of its writer process: orders go out at once, what became of them is called back.
+"""The trainer's side of its writer process: sends requests without blocking, and reports outcomes by callback.
 
 Rules:
-- No call waits for a disk. A process that does not answer is killed when the deadline of a save has passed, and
-  replaced at the next save; training goes on.
-- The process is a plain child: it descends from the rank, so whoever kills the rank's tree kills it too. The trainer's
-  own end of the socket is the only thing that keeps it alive.
-- An image is released when the process says so, or when the process is surely gone. One that is killed but stuck in
-  the kernel keeps its images until the kernel lets it go: nothing may be overwritten while it may still be read.
-- Each save has one outcome for each tier, whatever happens: Written, or Failed with the reason. A dead process is
-  noticed at once.
-- A process that dies again and again without a single success is started at growing intervals only; saves meanwhile
-  fail with that reason.
-- What happens is told by one thread, in order; it holds no lock meanwhile. It sleeps until there is something to hear
-  or a deadline passes.
-- A forked child of the trainer closes what it has inherited, and may not use it.
+- No call waits for a disk. A process that misses a checkpoint's deadline is killed, and replaced for the next
+  checkpoint. Training continues.
+- The process exits when the trainer's end of the socket closes. It is an ordinary child, so killing the rank's process
+  tree also kills it.
+- A staging buffer (`image`) is released only when the process reports that, or has exited. A killed process that is
+  stuck in the kernel keeps its buffers, because they must not be overwritten while it may still read them.
+- Every checkpoint gets exactly one outcome per tier: `Written`, or `Failed` with the reason. The death of the process
+  is detected immediately.
+- A process that keeps dying without writing anything is restarted with exponential backoff. Checkpoints fail with that
+  reason in the meantime.
+- One thread runs all callbacks, in order and without holding a lock. It sleeps until a reply arrives or a deadline
+  passes.
+- A forked child of the trainer closes the inherited descriptors and cannot use the writer.
 """
 
 import os
@@ -59,38 +59,39 @@ from ..writer.messages import (
 )
 
 Outcome = Written | Failed | Damaged | ImageReleased | Hashed
-"""What became of a save, and of its image."""
+"""The result of a checkpoint write, or the release of its staging buffer."""
 
 MODULE = "perdure.checkpoint_io.writer.process"
 
 GRACE_S = 2.0
-"""Given on top of a save's deadline: the process keeps the deadline itself, if it can."""
+"""Extra time after a checkpoint's deadline, because a responsive process enforces the deadline itself."""
 ABANDON_LIMIT_S = 60.0
-"""How long an abandoned save may keep its image."""
+"""How long an abandoned checkpoint may keep its staging buffer."""
 STOP_LIMIT_S = 7.0
-"""For the process to remove what is unfinished, at the end."""
+"""How long the process may take to remove partial files at shutdown."""
 FREE_DEATHS = 3
-"""In a row, after which the next start is put off: by FIRST_PAUSE_S, and twice as long each time."""
+"""After this many consecutive deaths the next start is delayed by FIRST_PAUSE_S, doubling with each further death."""
 FIRST_PAUSE_S = 10.0
 LONGEST_PAUSE_S = 600.0
 DEFECTS = 10
-"""Of the thread that hears the process, after which it ends."""
+"""The number of unexpected exceptions after which the monitor thread exits."""
 
 
 class WriterRefused(Exception):
-    """No process is started now."""
+    """The writer process cannot be restarted yet, because of the backoff."""
 
 
 @dataclass(slots=True)
 class SaveInFlight:
-    """A save that a writer process has been given.
+    """A checkpoint that has been sent to a writer process.
 
-    order: without its values, which may be large, and are the process's by now.
-    due: when the process is taken for stuck, by the monotonic clock.
-    left: tiers of which an outcome has still to be told.
-    silent: tiers of which the process has not said its last word, whether anybody waits for that or not.
-    reads: the process may still read the image.
-    abandoned: nobody waits.
+    Attributes:
+        order: The request without its values, which may be large and have already been sent.
+        due: The monotonic time at which the process is considered stuck.
+        left: The tiers whose outcome has yet to be reported to the caller.
+        silent: The tiers for which the process has not sent a final result, including those of an abandoned checkpoint.
+        reads: Whether the process may still read the staging buffer.
+        abandoned: Whether the caller no longer waits for the outcome.
     """
 
     order: WriteSave
@@ -102,26 +103,29 @@ class SaveInFlight:
 
     @property
     def awaited(self) -> bool:
-        """Whether anything waits for the process to get on with it."""
+        """Whether the caller still waits for an outcome or for the staging buffer."""
         return bool(self.left) or self.reads
 
     def where(self) -> str:
-        """The path from which an answer is missing."""
+        """Return the directory of the first tier that has no result."""
         tier = self.left[0] if self.left else self.order.tiers[-1]
         return str(self.order.local_dir if tier is Tier.LOCAL else self.order.durable_dir)
 
 
 class Child:
-    """One process, and what it has been given. Not thread-safe: `Writer` holds its lock around every use.
+    """One writer process and its pending work. Not thread-safe: `Writer` holds its lock around every use.
 
-    layouts, images: numbers of those that were sent to it.
-    ready: it has said that it runs.
-    lost: why it gets no more work, and what is reported of the work that it had; empty while it is fine.
-    ends: when it must be gone, once it was asked to end.
+    Attributes:
+        layouts: The ids of the layouts sent to the process.
+        images: The ids of the staging buffers sent to the process.
+        ready: Whether the process has reported that it is running.
+        lost: Why the process gets no more work, which is also the reason for its pending checkpoints to fail. Empty
+            while it is healthy.
+        ends: The monotonic time by which the process must exit, once it has been asked to.
     """
 
     def __init__(self, agent: int) -> None:
-        """Start it. Raises OSError. agent: see `Writer`."""
+        """Start the process. See `Writer` for `agent`. Raises OSError."""
         ours, theirs = socket_pair()
         try:
             with theirs:
@@ -140,7 +144,7 @@ class Child:
         self.ends = inf
 
     def take(self, reply: FromWriter) -> Outcome | LogLine | None:
-        """What is to be told of a reply."""
+        """Update the pending work from a reply, and return what to report to the caller, if anything."""
         if isinstance(reply, WriterReady):
             self.ready = True
             return None
@@ -152,7 +156,7 @@ class Child:
         if isinstance(reply, ImageReleased):
             told, flight.reads = flight.reads, False
         else:
-            # A shard that is there is worth to be known even when nobody waits for it any more.
+            # Report a written shard even if its checkpoint was abandoned, because the files exist.
             told = reply.tier in flight.left or (flight.abandoned and isinstance(reply, Written))
             flight.left = tuple(tier for tier in flight.left if tier is not reply.tier)
             flight.silent.discard(reply.tier)
@@ -161,7 +165,7 @@ class Child:
         return reply if told else None
 
     def abandon(self, epoch: int, round: int, limit: float) -> None:
-        """Forget what is not of this round. The images must be released by `limit`."""
+        """Abandon the checkpoints of other rounds. Their staging buffers must be released by the time `limit`."""
         for save, flight in self.flights.items():
             if (save.epoch, save.round) != (epoch, round):
                 flight.abandoned = True
@@ -170,7 +174,7 @@ class Child:
         self._pass_on(Abandon(epoch, round))
 
     def drop(self, save: SaveId) -> None:
-        """What is missing of `save` is not wanted any more. The process answers for it, when nothing is left of it."""
+        """Cancel the unwritten tiers of `save`. The process replies once it has removed the partial files."""
         flight = self.flights.get(save)
         if flight is not None and flight.left:
             self._pass_on(DropSave(save))
@@ -180,25 +184,25 @@ class Child:
             self._pass_on(order)
 
     def _pass_on(self, order: Abandon | DropSave | AssignWriters) -> None:
-        with suppress(OSError):  # it is dead, or stuck and known by its deadlines
+        with suppress(OSError):  # a dead or stuck process is detected by its pidfd or deadline
             send(self.socket, encode(order))
 
     def forget_image(self, image: int) -> None:
-        """Another memory is known by this number now: nothing is said of the former one's release."""
+        """Forget the buffer with the id `image`, which is being reused. Its release is not reported."""
         self.images.discard(image)
         for flight in self.flights.values():
             if flight.order.image == image:
                 flight.reads = False
 
     def fail(self, why: str) -> list[Outcome]:
-        """Give up what is missing."""
+        """Return a `Failed` outcome for every pending tier, and stop waiting for them."""
         told: list[Outcome] = [Failed(save, tier, why) for save, flight in self.flights.items() for tier in flight.left]
         for flight in self.flights.values():
             flight.left = ()
         return told
 
     def release(self) -> list[Outcome]:
-        """It is gone: nobody reads its images any more."""
+        """Return an `ImageReleased` outcome for every staging buffer that the exited process still held."""
         told: list[Outcome] = [
             ImageReleased(save, flight.order.image) for save, flight in self.flights.items() if flight.reads
         ]
@@ -206,13 +210,13 @@ class Child:
         return told
 
     def next_due(self) -> float:
-        """When to look at it again if it does not come forward."""
+        """Return the monotonic time of the process's next deadline."""
         if self.lost:
             return self.ends
         return min((flight.due for flight in self.flights.values() if flight.awaited), default=inf)
 
     def stuck(self, now: float) -> str:
-        """Where it is stuck, empty if it is not known to be."""
+        """Describe an overdue checkpoint, or return an empty string if there is none."""
         for save, flight in self.flights.items():
             if flight.awaited and now >= flight.due:
                 return f"no answer from {flight.where()} for {now - flight.order.began:.1f} s about {save}"
@@ -228,7 +232,8 @@ class Child:
 def _launch(descriptor: int, agent: int) -> int:
     command = [sys.executable, "-P", "-m", MODULE, str(descriptor), str(agent)]
     passed = (descriptor, agent) if agent >= 0 else (descriptor,)
-    # Until the process ignores what asks a job to stop, it is kept from it. And no interrupt cuts its start short.
+    # Block all signals: in the child until it ignores the job's stop signals, and here so that the round's interrupt
+    # cannot abort the start.
     return start(command, stdout=subprocess.DEVNULL, pass_fds=passed, blocking=signal.valid_signals())
 
 
@@ -244,40 +249,43 @@ os.register_at_fork(after_in_child=_after_fork)
 
 
 class Writer:
-    """The writer process of this rank, and those that came before it and are not gone yet."""
+    """Manages this rank's writer process, and its predecessors that have not exited yet."""
 
     def __init__(self, on_fact: Callable[[Outcome], None], note: Callable[[str, str], None], agent: int = -1) -> None:
-        """agent: the descriptor of this rank's socket to its agent, which hears there what has been written; -1 if
-        there is none."""
+        """
+        Args:
+            on_fact: Called with each outcome.
+            note: Logs a message, given its level and text.
+            agent: The descriptor of the rank's socket to its agent, on which the process reports written shards, or -1.
+        """
         self._agent = agent
         self._on_fact = on_fact
         self._note = note
         self._lock = threading.Lock()
-        """Guards all that follows."""
+        """Protects the attributes below."""
         self._children: list[Child] = []
-        """Those that are not reaped yet; the last one is the present one, if it is not lost."""
+        """The processes that have not been reaped. The last one is the current process, unless it is lost."""
         self._layouts: dict[int, bytes] = {}
         self._images: dict[int, tuple[int, int]] = {}
-        """Descriptor (ours) and size."""
+        """For each staging buffer, a descriptor that this object owns and the size in bytes."""
         self._told: deque[Outcome | LogLine] = deque()
-        """What is to be called back."""
+        """Outcomes and log messages that wait for their callback."""
         self._restarts = RestartLimiter(FREE_DEATHS - 1, first_pause_s=FIRST_PAUSE_S, longest_pause_s=LONGEST_PAUSE_S)
         self._wakes = 0.0
-        """When the thread looks at deadlines next."""
+        """When the monitor thread next checks the deadlines."""
         self._closed = False
-        self._drops: deque[SaveId] = deque()  # not under the lock, for which `drop` must not wait
+        self._drops: deque[SaveId] = deque()  # not protected by the lock, because `drop` must not block
         self._assignments: deque[AssignWriters] = deque()
         self._pid = os.getpid()
         self._bell = -1
-        """Wakes the thread; -1 while there is none."""
+        """The eventfd that wakes the monitor thread, or -1 if the thread is not running."""
         self._thread = threading.Thread(target=self._run, name="perdure-writer", daemon=True)
         _writers.add(self)
 
-    # ---- orders, from any thread ----------------------------------------------------------------------------
+    # ---- requests, from any thread ------------------------------------------------------------------------------
 
     def start(self) -> None:
-        """Start the thread and the process, unless that is done. A process that cannot be started is tried again at the
-        first save."""
+        """Start the thread and the process. Idempotent. A failed process start is retried at the first checkpoint."""
         with self._open():
             if self._thread.ident is None:
                 self._bell = os.eventfd(0, os.EFD_CLOEXEC | os.EFD_NONBLOCK)
@@ -286,7 +294,7 @@ class Writer:
                 self._thread.start()
 
     def use_layout(self, layout: UseLayout) -> None:
-        """Make a layout known. The newest LAYOUTS are remembered, for a process that has to be replaced."""
+        """Register a layout. The newest LAYOUTS layouts are kept, to be sent to a replacement process."""
         data = encode(layout)
         with self._open():
             self._layouts.pop(layout.layout, None)
@@ -298,8 +306,7 @@ class Writer:
             self._introduce_now(layout.layout, None)
 
     def use_image(self, image: int, descriptor: int, size: int) -> None:
-        """Make the memory behind `descriptor` known as `image`. Whatever was known so is none of our business any
-        more: nothing is said of its release."""
+        """Register `descriptor` as the staging buffer `image`. The release of a buffer it replaces is not reported."""
         with self._open():
             former = self._images.get(image)
             self._images[image] = (os.dup(descriptor), size)
@@ -310,8 +317,10 @@ class Writer:
             self._introduce_now(None, image)
 
     def write(self, order: WriteSave) -> None:
-        """Give a save to the process. Whatever goes wrong is an outcome, called back later; a save that is in flight
-        already is a ValueError."""
+        """Send a checkpoint to the process. Failures are reported later, as outcomes.
+
+        Raises ValueError if the request names no tier, or if the checkpoint is already being written.
+        """
         order = msgspec.structs.replace(order, local_dir=_full(order.local_dir), durable_dir=_full(order.durable_dir))
         if order.local_dir is None and order.durable_dir is None:
             raise ValueError(f"{order.save}: no tier to write to; pass local_dir, durable_dir, or both")
@@ -328,15 +337,14 @@ class Writer:
                 self._ring()
 
     def abandon(self, epoch: int, round: int) -> None:
-        """Drop every save that is not of this epoch and round. Of those, only the release of images is told, and what
-        was written before this came."""
+        """Abandon all checkpoints of other rounds. Only their buffer releases and completed shards are reported."""
         with self._open():
             for child in self._children:
                 child.abandon(epoch, round, monotonic() + ABANDON_LIMIT_S)
             self._ring()
 
     def drop(self, saves: Iterable[SaveId]) -> None:
-        """Give up what is not written of these, if anything. Waits for nobody; not to be called after `close`."""
+        """Cancel the unwritten tiers of `saves` without blocking. Do not call this after `close`."""
         self._drops.extend(saves)
         self._ring()
 
@@ -346,7 +354,7 @@ class Writer:
         self._ring()
 
     def close(self) -> None:
-        """End the process; what was not finished is told."""
+        """Stop the process, and report unfinished checkpoints as failed."""
         if self._pid != os.getpid() or self._closed:
             return
         with self._lock:
@@ -355,7 +363,7 @@ class Writer:
                 self._lose(child, "the job ended before it was written")
             self._ring()
         if self._thread.is_alive():
-            # The process may be stuck in the kernel: then it is left behind, killed.
+            # A process that is stuck in the kernel is sent SIGKILL and left behind.
             self._thread.join(STOP_LIMIT_S + 2 * GRACE_S)
         with self._lock:
             for descriptor, _ in self._images.values():
@@ -376,11 +384,11 @@ class Writer:
 
     def _ring(self) -> None:
         if self._bell >= 0:
-            with suppress(OSError):  # it rings already
+            with suppress(OSError):  # a wake-up is already pending
                 os.eventfd_write(self._bell, 1)
 
     def _present(self) -> Child:
-        """The process that takes orders, started if there is none."""
+        """Return the current process, starting one if needed."""
         if self._children and not self._children[-1].lost:
             return self._children[-1]
         if pause_s := self._restarts.pause_s(monotonic()):
@@ -399,7 +407,7 @@ class Writer:
                 send(child.socket, encode(order))
                 break
             except ConnectionError:
-                # It died and the thread has not noticed yet.
+                # The process died and the monitor thread has not noticed yet.
                 self._lose(child, "the writer process died")
                 if not again:
                     raise
@@ -409,7 +417,7 @@ class Writer:
             self._ring()
 
     def _introduce(self, child: Child, layout: int | None, image: int | None) -> None:
-        """Send what an order is going to name and the process does not know."""
+        """Send the layout and the staging buffer, unless the process already has them."""
         if layout in self._layouts and layout not in child.layouts:
             send(child.socket, self._layouts[layout])
             child.layouts.add(layout)
@@ -419,20 +427,20 @@ class Writer:
             child.images.add(image)
 
     def _introduce_now(self, layout: int | None, image: int | None) -> None:
-        """Ahead of the first order, if it can be. If not, the order finds out."""
+        """Try to send a layout or buffer ahead of the first request. On failure, the request sends it."""
         with suppress(OSError):
             if self._children and not self._children[-1].lost:
                 self._introduce(self._children[-1], layout, image)
 
     def _lose(self, child: Child, why: str) -> None:
-        """Give it no more work and wait for its end; what it had is reported once."""
+        """Mark the process as lost, so that it gets no more work, and count its death once."""
         if child.lost:
             return
         child.lost = why
         if not self._closed:
             self._restarts.died(monotonic())
 
-    # ---- the thread -----------------------------------------------------------------------------------------
+    # ---- the monitor thread -------------------------------------------------------------------------------------
 
     def _run(self) -> None:
         for _ in range(DEFECTS):
@@ -441,12 +449,12 @@ class Writer:
                     pass
                 return
             except Exception:
-                # Without this thread nothing is heard any more: it goes on.
+                # Keep running, because no outcome is reported without this thread.
                 with suppress(Exception):
                     self._note("error", f"bug in perdure's checkpoint writer thread: {traceback.format_exc()}")
 
     def _turn(self) -> bool:
-        """Wait for the next thing, and see to it; False when all is over."""
+        """Wait for one event and handle it. Return False once the writer is closed and no process is left."""
         self._sleep()
         with self._lock:
             now = monotonic()
@@ -494,7 +502,7 @@ class Writer:
                 reply = None
             if reply is None:
                 child.socket.close()
-                # It has nothing to say any more, and no business but to end.
+                # The process is useless without its socket.
                 kill(child.pidfd)
                 break
             if isinstance(reply, Written):
@@ -534,7 +542,7 @@ class Writer:
             if has_ended(child.pidfd, GRACE_S):
                 self._reap(child)
                 return
-            # Its images are not released: it may read them yet.
+            # Do not release the staging buffers, because the process may still read them.
             text = f"checkpoints: writer process {child.pid} was sent SIGKILL but is stuck in the kernel"
             self._told.append(LogLine("checkpoints", text, "warning"))
             self._children.remove(child)
@@ -552,7 +560,7 @@ class Writer:
                 self._note("error", f"checkpoints: error while handling {told}: {traceback.format_exc()}")
 
     def after_fork(self) -> None:
-        """In a forked child of the trainer. Locks are left alone: whoever held them is not here."""
+        """Close the inherited descriptors in a forked child. Takes no lock, because its holder does not exist here."""
         for child in self._children:
             child.close()
         for descriptor, _ in self._images.values():

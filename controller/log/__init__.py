@@ -1,1 +1,1 @@
-"""The job's log, for people and for programs."""
+"""The job's log, as readable text and as JSON lines."""

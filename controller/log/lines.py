@@ -1,12 +1,13 @@
-"""The format of the log's lines, for people and for programs.
+"""Formats log records as readable lines and as JSON lines.
 
-For people a line has columns, also for `grep 'round 7 '`, `grep n2/1` or `grep ERROR`:
+A readable line has fixed columns, so that `grep 'round 7 '`, `grep n2/1` and `grep ERROR` work:
 
     2026-11-30 03:12:45.120 ERROR round 7   rank 3 (n2/1)   FAULT      killed by SIGKILL, step 4120
 
-One event is one complete line, however long. Line breaks and other control characters in the text are escaped.
+One event is one line, with line breaks and other control characters escaped. Only a runaway text of more than
+DETAIL_LIMIT characters is shortened, in the middle and with a marker.
 
-For programs a line is one JSON object with all fields. `seq` gives the order of the lines, since wall time may jump.
+A JSON line is one object with all fields. `seq` gives the order of the records, because the wall clock may jump.
 """
 
 from datetime import datetime
@@ -18,7 +19,7 @@ from ...protocol.faults import DETAIL_LIMIT
 from ...protocol.host.text import clean, clip
 
 LINE_LIMIT = 262_144
-"""Bytes of the largest JSON line; the fields of a larger one are left out and named."""
+"""The maximum size of a JSON line in bytes. A larger record keeps only the names of its extra fields."""
 
 _LEVEL_WIDTH = 5
 _ROUND_WIDTH = 9
@@ -46,10 +47,11 @@ class LogRecord(msgspec.Struct, frozen=True):
 
 
 def readable(line: LogRecord, own_host: str, more: str = "") -> bytes:
-    """Format a record as one line of the human-readable log.
+    """Format a record as one line of the readable log.
 
-    own_host: the controller's host, which is omitted; any host is omitted if the record has a slot
-    more: a remark to append to the text
+    Args:
+        own_host: The controller's host, which is omitted. Any host is omitted if the record has a slot.
+        more: A remark to append to the text.
     """
     level = _LEVEL_NAMES.get(line.level, line.level.upper())
     round_ = "" if line.round is None else f"round {line.round}"
@@ -68,7 +70,7 @@ def readable(line: LogRecord, own_host: str, more: str = "") -> bytes:
 
 
 def _without(who: str, text: str) -> str:
-    """`text` without `who` at its beginning, which the column before it shows already."""
+    """Remove a leading `who` from `text`, because the line has a column for it."""
     rest = text.removeprefix(who) if who else text
     return rest.removeprefix(":").removeprefix(" ") if rest[:1] in (":", " ") else text
 
@@ -83,7 +85,7 @@ def _who(line: LogRecord, own_host: str) -> str:
 
 
 def one_line(text: str) -> str:
-    """`text` with all that is not printable escaped: line ends, terminal controls, direction marks."""
+    """Escape all unprintable characters, such as line breaks, terminal controls and direction marks."""
     if text.isprintable():
         return text
     return "".join(c if c.isprintable() else _escape(c) for c in text)
@@ -95,7 +97,7 @@ def _escape(character: str) -> str:
 
 
 def structured(line: LogRecord, fields: dict[str, Any]) -> bytes:
-    """`line` and `fields` for programs. A field with the name of a column is left out."""
+    """Format a record and its extra `fields` as a JSON line. A field named like a column is ignored."""
     columns: dict[str, Any] = {"time": line.at.isoformat(timespec="milliseconds"), **msgspec.structs.asdict(line)}
     del columns["at"]
     columns["text"] = clip(line.text, DETAIL_LIMIT)
@@ -112,7 +114,7 @@ def structured(line: LogRecord, fields: dict[str, Any]) -> bytes:
 
 
 def _on_one_line(encoded: bytes) -> bytes:
-    """Escape the further characters at which Python's `splitlines` and others split lines; JSON does not."""
+    """Escape the Unicode line separators, which JSON allows in strings but `str.splitlines` splits at."""
     for raw, escaped in ((b"\xc2\x85", b"\\u0085"), (b"\xe2\x80\xa8", b"\\u2028"), (b"\xe2\x80\xa9", b"\\u2029")):
         encoded = encoded.replace(raw, escaped)
     return encoded + b"\n"

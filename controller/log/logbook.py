@@ -1,7 +1,7 @@
-"""The logbook of a job: its lines go to `perdure.log`, to `perdure.jsonl` with all fields, and to stderr.
+"""The job's logger, which writes to `perdure.log`, to stderr and, with all fields, to `perdure.jsonl`.
 
-The loop of the controller only formats a line and puts it into queues. Each output has a thread of its own, so that a
-frozen terminal holds up neither the files nor the job. `outputs.py` says what happens to lines that cannot be written.
+The controller's event loop only formats a line and queues it. Each output has its own thread, so that a stalled
+terminal delays neither the files nor the job. See `outputs.py` for lines that cannot be written.
 """
 
 import itertools
@@ -25,13 +25,14 @@ _TIMEOUT_EVENTS = frozenset({"hang", "fault", "kill", "killed", "observed", "nod
 
 
 class Logbook:
-    """The outputs of one log. `line` may be called from any thread; it never blocks and never raises."""
+    """Writes one job's log. `line` is thread-safe, and never blocks or raises."""
 
     def __init__(self, directory: Path | None, job: str, host: str, stream: TextIO | None = None) -> None:
         """
-        directory: for the two files; None for no files
-        host: the controller's
-        stream: gets all lines but those of level `debug`
+        Args:
+            directory: The directory for the two log files, or None to write no files.
+            host: The controller's host name.
+            stream: Receives all readable lines except those of level `debug`.
         """
         self._job = job
         self._host = host
@@ -58,12 +59,13 @@ class Logbook:
         host: str | None = None,
         **fields: Any,
     ) -> None:
-        """Log a line.
+        """Log one event.
 
-        event: its kind, a single word
-        text: of several lines people get the first one; the others become the field `detail` of the JSON log
-        level: `debug`, `info`, `warning` or `error`
-        fields: further fields of the JSON log
+        Args:
+            event: The event name, a single word.
+            text: The message. Lines after the first, such as a traceback, go to the JSON field `detail`.
+            level: `debug`, `info`, `warning` or `error`.
+            fields: Extra fields for the JSON log.
         """
         more = ""
         if event in _TIMEOUT_EVENTS:
@@ -87,11 +89,11 @@ class Logbook:
 
     @property
     def lost(self) -> dict[str, int]:
-        """How many lines each output has lost, by its name; without those that have lost none."""
+        """The number of dropped lines by output name, for the outputs that dropped any."""
         return {output.name: output.lost for output in self._outputs if output.lost}
 
     def close(self, deadline_s: float = 2.0) -> None:
-        """Write what waits, for at most `deadline_s` seconds. Later lines are lost."""
+        """Flush the queues for at most `deadline_s` seconds. Lines logged afterwards are dropped."""
         deadline = time.monotonic() + deadline_s
         for output in self._outputs:
             output.close(deadline)

@@ -1,8 +1,8 @@
-"""One output of the log: a file, a FIFO or a stream, with a bounded queue and a thread of its own.
+"""One output of the log (a file, FIFO or stream), with a bounded queue and its own thread.
 
-If it is full or broken, or its reader is gone or frozen, neither the caller nor another output waits. A line that
-cannot be written is dropped and counted, and the first loss is reported on stderr. Each later line is a new try; before
-the first that succeeds stands a line with the number of missing ones.
+An output that is full, broken or not being read blocks neither the caller nor the other outputs. A line that cannot be
+written is dropped and counted, and the first loss is reported on stderr. Every later line is tried again, and the first
+one that succeeds is preceded by a line with the number of missing lines.
 """
 
 import contextlib
@@ -21,17 +21,17 @@ from typing import Any, TextIO
 from ...protocol.host.line_state import VARIABLE, LineWriter, ends_mid_line
 
 QUEUE_LIMIT = 8 << 20
-"""Bytes of lines that may wait for one output."""
+"""The capacity of one output's queue in bytes."""
 
 _PATIENCE_S = 1.0
-"""How long a line waits for a reader that does not read. After that the next lines do not wait."""
+"""How long a write waits for a stalled reader. After one timeout, writes fail immediately until the reader resumes."""
 
 _CHUNK = select.PIPE_BUF
-"""Bytes that a pipe takes without blocking once it is writable."""
+"""The number of bytes that a writable pipe accepts without blocking."""
 
 
 class LogTarget:
-    """A destination. `write` writes everything or raises OSError; after half a line the next write begins a new one."""
+    """A destination. `write` writes all data or raises OSError. After a partial write, the next starts a new line."""
 
     name = "the log"
 
@@ -39,11 +39,11 @@ class LogTarget:
         raise NotImplementedError
 
     def close(self) -> None:
-        """Close it, without blocking."""
+        """Close the destination without blocking."""
 
 
 class Descriptor(LogTarget):
-    """A file descriptor. Unless it is a regular file, it is written to only when it is writable."""
+    """A file descriptor. Anything but a regular file is polled before each write."""
 
     def __init__(self, name: str, fd: int) -> None:
         self.name = name
@@ -76,7 +76,7 @@ class Descriptor(LogTarget):
         self._patience_s = _PATIENCE_S
 
     def _forget(self, begun: int) -> None:
-        """Half a line may have been written: cut it off, or else begin the next write with a line end."""
+        """Clean up after a partial line: truncate a regular file, or else start the next write with a newline."""
         if not begun:
             return
         self._torn = True
@@ -87,7 +87,7 @@ class Descriptor(LogTarget):
 
 
 class LogFile(LogTarget):
-    """A file, opened by its path for the first write and again after every error."""
+    """A file that is opened at the first write and reopened after every error."""
 
     def __init__(self, path: Path) -> None:
         self.name = str(path)
@@ -96,7 +96,7 @@ class LogFile(LogTarget):
 
     def write(self, data: bytes) -> None:
         if self._open is None:
-            # O_NONBLOCK: a FIFO that is full or has no reader gives an error. It has no effect on a regular file.
+            # With O_NONBLOCK a FIFO that is full or has no reader raises an error. Regular files ignore the flag.
             flags = os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC | os.O_NONBLOCK
             self._open = Descriptor(self.name, os.open(self._path, flags, 0o600))
             if ends_mid_line(self._path):  # a killed writer may have left half a line
@@ -125,12 +125,12 @@ class OpenStream(LogTarget):
         try:
             self._stream.write(data.decode())
             self._stream.flush()
-        except Exception as error:  # an object of the caller's may raise anything
+        except Exception as error:  # the caller's stream object may raise anything
             raise OSError(errno.EIO, str(error)) from error
 
 
 def target_of(stream: TextIO) -> LogTarget:
-    """The target for a stream: its descriptor if it has one, since the Python object has locks and buffers."""
+    """Return the target for `stream`, preferring its descriptor because the Python object has locks and buffers."""
     try:
         return Descriptor(str(getattr(stream, "name", "the log stream")), stream.fileno())
     except (OSError, AttributeError, ValueError):
@@ -143,10 +143,10 @@ def _line_writer(fd: int) -> LineWriter:
 
 
 class Output:
-    """A target with its queue and its thread."""
+    """A target with its queue and writer thread."""
 
     def __init__(self, target: LogTarget, gap: Callable[[int], bytes]) -> None:
-        """gap: makes a line that reports so many lost ones"""
+        """`gap` formats the line that reports a given number of dropped lines."""
         self.name = target.name
         self.lost = 0
         self._target = target
@@ -157,7 +157,7 @@ class Output:
         self._waiting = 0
         self._closing = False
         self._changed = threading.Condition()
-        # A daemon: one that hangs in a frozen file system must not keep the process from ending.
+        # A daemon thread, so that a hung file system cannot keep the process from exiting.
         self._thread = threading.Thread(target=self._run, name=f"log {self.name}", daemon=True)
         self._thread.start()
 
@@ -171,7 +171,7 @@ class Output:
             self._changed.notify()
 
     def close(self, deadline: float) -> None:
-        """Write what waits, until `deadline` (time.monotonic) at the latest. The rest is counted as lost."""
+        """Flush the queue until `deadline` (`time.monotonic`), and count the remaining lines as lost."""
         with self._changed:
             self._closing = True
             self._changed.notify()
@@ -217,7 +217,7 @@ class Output:
 
 
 def _say(text: str) -> None:
-    """Write a line to this process's stderr, if that does not block."""
+    """Write a line to this process's stderr, unless that would block."""
     stream: Any = sys.__stderr__
     with contextlib.suppress(Exception):
         fd: int = stream.fileno()

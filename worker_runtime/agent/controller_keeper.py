@@ -1,9 +1,9 @@
-"""Keeps a controller running as a child of the agent, for a job on this one machine.
+"""Runs the controller as a child of the agent, for a single-node job or after a failover.
 
-The controller runs in a session of its own. So Ctrl-C in the terminal reaches only the agent, which asks the controller
-once to end the job. A controller that dies, be it of an exception, is started again and recovers from its journal; the
-ranks train on meanwhile. One that ends by itself has ended the job, and so has one that fails again and again: its
-successors would find the same in the journal.
+The controller has its own session, so Ctrl-C in the terminal reaches only the agent, which sends it one request to end
+the job. A controller that is killed or crashes is restarted and recovers from its journal while the ranks keep
+training. A normal exit means that the job has ended. Repeated crashes also end the job, because every successor would
+replay the same journal.
 """
 
 import os
@@ -19,15 +19,15 @@ from ...protocol.host.line_state import VARIABLE, state_path
 from .processes.reaper import claim_child, reap
 
 RESTARTS = 5
-"""How often a controller may die within RESTART_WINDOW_S, or fail within FAILURE_WINDOW_S."""
+"""The maximum number of restarts after a signal within RESTART_WINDOW_S, or after a crash within FAILURE_WINDOW_S."""
 
 RESTART_WINDOW_S = 60.0
 FAILURE_WINDOW_S = 6 * 3600.0
-"""How long it counts that one has ended by an exception: the journal may bring that back each time, after a while."""
+"""The window for counting crashes. It is long because replaying the journal may trigger the same crash much later."""
 RETRY_S = 1.0
-"""The pause after a start that the system has refused."""
+"""The delay before retrying when the system refuses a new process or descriptor."""
 FAREWELL_S = 5.0
-"""How long the controller may take to write the verdict after the agent is done."""
+"""How long the controller may take to write `verdict.json` after the agent has finished."""
 
 
 async def keep_controller(
@@ -37,20 +37,21 @@ async def keep_controller(
     is_over: Callable[[], bool],
     farewell: Callable[[], int | None],
 ) -> None:
-    """Run the controller until it ends by itself.
+    """Run the controller, restarting it as needed, until it exits normally or has died too often.
 
-    command: starts the controller
-    log: gets lines for the log
-    refused: gets the exit code of a controller that has ended by itself, or fails again and again
-    is_over: whether the controller has ended the job; its exit code is the job's then, whatever it is
-    farewell: returns the signal with which the controller is to end when this task is cancelled; None for no signal
+    Args:
+        command: The command that starts the controller.
+        log: Logs a warning.
+        on_exit: Called with the exit code after a normal exit or too many crashes.
+        is_over: Returns whether the controller has ended the job. If so, no exit code counts as a crash.
+        stop_signal: Returns the signal to send to the controller when this task is cancelled, or None.
     """
     deaths, failures = RestartLimiter(RESTARTS, RESTART_WINDOW_S), RestartLimiter(RESTARTS, FAILURE_WINDOW_S)
     told = ""
     while True:
         try:
             pid = claim_child(_start(command))
-        except OSError as error:  # no memory for a further process, say: the ranks are to train on
+        except OSError as error:  # for example out of memory; the ranks keep training
             why = f"the controller cannot be started ({error.strerror})"
             if why != told:
                 log(f"{why}; retrying every {RETRY_S:g} s")
@@ -76,12 +77,12 @@ async def keep_controller(
 
 
 def _start(command: Sequence[str]) -> int:
-    """With SIGINT blocked until the controller handles it: a Python that starts prints a traceback, or loses it."""
+    """Start with SIGINT blocked: during startup, Python would print a traceback for it or lose it."""
     return start(command, env={**os.environ, VARIABLE: state_path()}, own_session=True, blocking={signal.SIGINT})
 
 
 async def _open(pid: int) -> int:
-    """A pidfd of our own child, as soon as there is a descriptor for it."""
+    """Return a pidfd for the child `pid`, retrying until a descriptor is available."""
     while True:
         try:
             return os.pidfd_open(pid)
@@ -90,7 +91,7 @@ async def _open(pid: int) -> int:
 
 
 async def _wait(pid: int, farewell: Callable[[], int | None]) -> int:
-    """The exit code of the controller, or minus its signal. After a cancellation it has FAREWELL_S to finish."""
+    """Return the controller's exit code or negated signal number. On cancellation, give it EXIT_WAIT_S to exit."""
     pidfd = await _open(pid)
     try:
         await trio.lowlevel.wait_readable(pidfd)

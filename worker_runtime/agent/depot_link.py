@@ -1,13 +1,12 @@
-"""The agent's side of its depot: keeps one running, sends it orders, and passes its answers to the controller.
+"""The agent's side of its checkpoint daemon: keeps it running, sends it orders, and forwards its replies.
 
-The depot (`checkpoint_io/depot`) is the process that touches the file systems of checkpoints, so that a file system
-that hangs never holds up the agent. It is started once a controller has accepted this agent, if the job keeps
-checkpoints. It runs in a session of its own, carries the agent's token, by which the guard finds it, and ends when its
-socket closes.
+The daemon (`checkpoint_io/depot`) does the agent's IO on checkpoint file systems, so that a hung file system never
+blocks the agent. If the job saves checkpoints, the daemon starts once a controller has accepted the agent. It has its
+own session, carries the agent's token so that the guard finds it, and exits when its socket closes.
 
-Nothing here waits for the depot: all its orders are one state, sent when the depot can take it. A depot that dies is
-replaced and gets the same orders. After too many deaths there is none for a while, and all orders are answered as
-failed, so that the controller does not wait for them.
+Sending never blocks the agent: the orders are one desired state, and the latest is sent when the daemon can receive it.
+A daemon that dies is replaced and gets the same orders. After too many deaths the restart is delayed, and meanwhile all
+orders are reported as failed, so that the controller does not wait for them.
 """
 
 import os
@@ -51,27 +50,26 @@ from .options import AgentOptions
 from .processes.reaper import claim_child, reap
 
 RESTARTS = 5
-"""How often a depot may die within RESTART_WINDOW_S."""
+"""The maximum number of restarts without backoff within RESTART_WINDOW_S."""
 
 RESTART_WINDOW_S = 60.0
 RESTART_PAUSE_S = 0.2
 WITHOUT_S = 60.0
-"""How long none is started when one has died too often."""
+"""The restart delay after too many deaths."""
 
 FINISH_S = 5.0
-"""How long the depot may take, at the end of the job, to publish and delete what is ordered."""
+"""How long the daemon may take to finish its commits and deletions at the end of the job."""
 
 FAREWELL_S = 1.0
-"""How long it may take to end after that, or if there is nothing to do."""
+"""How long the daemon may take to exit once it has no work left."""
 
 
 STOCKTAKERS = 4
-"""So many agents, the first ones of the job, list the saves of the durable tier, where all agents see the same. More
-than one, since an agent may be lost."""
+"""How many of the job's first agents scan the shared durable tier. More than one, because an agent may be lost."""
 
 
 class DepotLink:
-    """Keeps one agent's depot. The callables run in the agent's trio thread and return at once."""
+    """Supervises one agent's checkpoint daemon. The callbacks run in the trio thread and must not block."""
 
     def __init__(
         self,
@@ -80,9 +78,10 @@ class DepotLink:
         write: Callable[[str, str], None],
     ) -> None:
         """
-        environ: the depot's whole environment, with PERDURE_TOKEN
-        deliver: gets messages for the controller
-        write: gets level and text of a line for the log
+        Args:
+            environ: The daemon's complete environment, including PERDURE_TOKEN.
+            deliver: Sends a message to the controller.
+            write: Logs a message, given its level and text.
         """
         self._environ = dict(environ)
         self._deliver = deliver
@@ -91,45 +90,45 @@ class DepotLink:
         self._session = 0
         self._orders = NO_ORDERS
         self._publishing: set[Publish] = set()
-        """Orders to publish that have no answer yet."""
+        """The commit orders that have no reply yet."""
         self._finishing = False
         self._changed = False
-        """The present depot was killed because `_begin` has changed."""
+        """Whether the current daemon was killed because `_begin` changed."""
         self._bell = trio.Event()
-        """Rings when there is something to send."""
+        """Set when there is something to send."""
         self._listened = trio.Event()
-        """All that the depot has sent is read."""
+        """Set when all of the daemon's messages have been read."""
         self._over = trio.Event()
         self.pid = 0
-        """The present depot's pid, 0 if there is none."""
+        """The current daemon's pid, or 0 if none is running."""
 
-    # ---- what the agent calls ---------------------------------------------------------------------------------
+    # ---- called by the agent ------------------------------------------------------------------------------------
 
     @property
     def begun(self) -> bool:
         return self._begin is not None
 
     def order(self, orders: DepotOrders) -> None:
-        """Replace the depot's orders."""
+        """Replace the daemon's orders."""
         self._orders = orders
         self._publishing = set(orders.publish)
         self._bell.set()
 
     def begin_session(self) -> None:
-        """A controller has just accepted this agent: the depot is to list its saves for it."""
+        """Make the daemon report its checkpoint inventory to the controller that has just accepted this agent."""
         self._session += 1
         self._bell.set()
 
     def change(self, begin: Begin) -> None:
-        """Replace the depot if a new controller has other settings for it, or sees this host under another address."""
+        """Restart the daemon if a new controller has changed its settings or this host's address."""
         if begin == self._begin or self._finishing:
             return
         self._begin, self._changed = begin, True
         if self.pid:
-            os.kill(self.pid, signal.SIGKILL)  # its orders stay, and are carried out by the next one
+            os.kill(self.pid, signal.SIGKILL)  # the next daemon gets the same orders
 
     async def serve(self, begin: Begin) -> None:
-        """Keep a depot running until `finish` or a cancellation."""
+        """Keep a daemon running until `finish` or cancellation."""
         self._begin = begin
         try:
             await self._keep_serving()
@@ -137,7 +136,7 @@ class DepotLink:
             self._over.set()
 
     async def finish(self) -> None:
-        """The job is over: let the depot carry out its last orders, for at most FINISH_S, and end."""
+        """At the end of the job, give the daemon up to FINISH_S for its last orders, and wait for it to exit."""
         if self._begin is None:
             return
         self._finishing = True
@@ -149,7 +148,7 @@ class DepotLink:
         left = ", ".join(str(order.save) for order in self._publishing)
         self._write("error", f"the checkpoint daemon did not exit in time{f'; not committed: {left}' if left else ''}")
 
-    # ---- a process --------------------------------------------------------------------------------------------
+    # ---- the daemon process -------------------------------------------------------------------------------------
 
     async def _keep_serving(self) -> None:
         restarts = RestartLimiter(RESTARTS, RESTART_WINDOW_S, first_pause_s=WITHOUT_S)
@@ -171,7 +170,7 @@ class DepotLink:
             await trio.sleep(RESTART_PAUSE_S)
 
     async def _do_without(self, why: str) -> None:
-        """Answer every order as failed for WITHOUT_S seconds, so that the controller does not wait for it."""
+        """Report every order as failed for BACKOFF_S seconds, so that the controller does not wait for a reply."""
         pause = f"restarting it in {WITHOUT_S:g} s; until then this agent cannot commit or replicate checkpoints"
         self._write("error", f"{why}; {pause}")
         assert self._begin is not None
@@ -188,7 +187,7 @@ class DepotLink:
                 await self._bell.wait()
 
     async def _serve_once(self, begin: Begin) -> str:
-        """Run one depot until it ends. Returns how it ended, in words."""
+        """Run one daemon until it exits, and describe how it ended."""
         self._listened = trio.Event()
         try:
             self.pid, ours = self._launch()
@@ -214,7 +213,7 @@ class DepotLink:
         return f"was killed by signal {-code}" if code is not None and code < 0 else f"exited with code {code}"
 
     def _launch(self) -> tuple[int, socket.socket]:
-        """Start a depot. Returns its pid, claimed, and the agent's end of its socket. Raises OSError."""
+        """Start and claim a daemon. Return its pid and the agent's end of its socket. Raises OSError."""
         ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_STREAM)
         try:
             pid = start(
@@ -232,7 +231,7 @@ class DepotLink:
         return claim_child(pid), ours
 
     async def _speak(self, stream: trio.SocketStream, begin: Begin) -> None:
-        """Send the orders whenever they have changed."""
+        """Send the orders whenever they change."""
         sent: Order | None = None
         try:
             await send_frame(stream, encode(begin))
@@ -242,14 +241,14 @@ class DepotLink:
                 if order != sent:
                     await send_frame(stream, encode(order))
                     sent = order
-                    continue  # they may have changed meanwhile
+                    continue  # the orders may have changed during the send
                 await self._bell.wait()
             order = Order(self._session, self._orders)
             if order != sent:
-                await send_frame(stream, encode(order))  # the last orders may have come together with the end
+                await send_frame(stream, encode(order))  # new orders may have arrived together with `finish`
             await send_frame(stream, encode(FinishDepot(FINISH_S)))
         except trio.BrokenResourceError:
-            pass  # the depot is dead, which `_serve_once` sees by its pidfd
+            pass  # the daemon died, which `_serve_once` detects through its pidfd
 
     async def _listen(self, stream: trio.SocketStream) -> None:
         frames = Frames(stream)
@@ -283,11 +282,12 @@ class DepotLink:
 def begin_of(
     options: AgentOptions, settings: Settings, host: str, keys: JobKeys | None, job: JobIdentity | None = None
 ) -> Begin | None:
-    """The first message to a depot of this agent; None if the job keeps no checkpoints.
+    """Return the first message for this agent's daemon, or None if the job saves no checkpoints.
 
-    host: this host's address, as other nodes reach it
-    keys: of the present connection to the controller; None for plain text
-    job: the identity under which the depot claims the directories
+    Args:
+        host: The address at which other nodes reach this host.
+        keys: The keys of the current controller connection, or None if it is not encrypted.
+        job: The identity under which the daemon claims the checkpoint directories.
     """
     save, local = settings.save, settings.non_persistent_local_ckpt_dir
     if save is None and local is None:

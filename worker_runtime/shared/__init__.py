@@ -1,1 +1,1 @@
-"""What ranks and their agent both use: the beat page, the watch for deaths, the rules for the environment."""
+"""Code that both the ranks and their agent use: the heartbeat page, death detection and environment rules."""

@@ -1,14 +1,26 @@
-"""The beat page: 8192 bytes of memory in which a rank notes its progress for its agent.
+"""The heartbeat page: 8192 bytes of shared memory in which a rank records its progress for its agent.
 
-There is one writer (the rank) and one reader (the agent), without locks. Every word has 64 bits and is written with one
-store, so the reader sees the old or the new value. Words that are written at different rates are in different cache
-lines. Time stamps are nanoseconds of CLOCK_MONOTONIC, which both processes share.
+Reporting a step costs the rank a few memory stores and no system call. The agent polls the page, and can read it even
+while the rank holds the GIL, is stopped or is dead.
 
-The first half says what the rank is at, and which limits count for it: the agent writes them before the process starts,
-so a program without the runtime knows them, too. The second half has how long things took (`section_times.py`).
+The page is an array of signed 64-bit words, indexed by the `W_` constants. Timestamps are nanoseconds of
+CLOCK_MONOTONIC, which both processes share, and 0 means "never". Words that are written at different rates are in
+different cache lines.
 
-The page is a memfd, so no file can be left behind. Its size is sealed: a rank that truncated it would kill the agent by
-SIGBUS.
+There are no locks, because a rank that hung while holding one would block the agent. Instead:
+
+- The rank is the only writer while it runs, and the agent only reads.
+- Each word is written with one store, so the agent sees either its old or its new value.
+- A reading of several words is not atomic. Where that matters, the order of stores is chosen so that an intermediate
+  state is harmless: a counter is written after its entry, and a half-moved section looks too recent, never overdue.
+- The agent bounds every index that it reads, because a faulty rank may overwrite the page with anything.
+
+The first half holds the rank's current state and its timeouts. The agent writes the timeouts before the process starts,
+so a script without perdure's runtime has them too. The second half holds measured durations (`section_times.py`), and
+the last 64 bytes hold the mutex of `death_watch.py`.
+
+The page is a memfd, so no file can be left behind. Its size is sealed, because a rank that truncated it would kill the
+agent with SIGBUS.
 """
 
 import ctypes
@@ -25,15 +37,15 @@ from ...protocol.settings import Settings
 
 PAGE_BYTES = 8192
 MAGIC = 0x3154_4145_4250_0007
-"""The version of the layout below."""
+"""Identifies a heartbeat page and the version of its layout."""
 
 SECTIONS_RECORDED = 16
-"""Open sections that the page has room for; deeper ones are only counted."""
+"""How many nested open sections the page records. Deeper ones are only counted."""
 
 WARM_UP = 3
-"""So many sections of each name may take longer: the first steps compile, the first save makes its buffers."""
+"""How many initial sections of each name may take longer, because they compile code or allocate buffers."""
 
-# Values of W_DYING: whether the process was about to exit, or its function had failed.
+# Values of W_DYING: running normally, about to exit, or the training function raised.
 ALIVE, EXITING, RAISED = 0, 1, 2
 
 # Word indices; eight words are one cache line.
@@ -41,7 +53,7 @@ W_MAGIC = 0
 W_STEP = 8
 W_PING = 9
 W_HEARTBEAT = 10
-"""When a client of the trainer's sent its last heartbeat in this round."""
+"""When the trainer's heartbeat client last sent a heartbeat in this round."""
 W_AUTO = 16
 W_IN_COLLECTIVE = 17
 """When the main thread was last probed, if it was in a collective then; otherwise 0. See `wait_probe.py`."""
@@ -52,79 +64,79 @@ W_PAUSE_MAX = 26
 """The `max` of the innermost open pause, in nanoseconds; 0 outside of a pause."""
 W_ROUND = 32
 W_ENTERED = 33
-"""When the round began; 0 in a script without a resilient function."""
+"""When the round began, or 0 in an unmodified script."""
 W_DYING = 40
 W_CODE = 41
 W_DEPTH = 48
 W_LEFT = 49
-"""When a section was left last in this round."""
+"""When a section last ended in this round."""
 W_USED = 50
-"""1 if the trainer has left others than `checkpointing` in this round, and may also take its time outside of them."""
+"""1 once a section other than `checkpointing` has ended in this round. The out-of-section timeout then applies."""
 W_WATCHED = 51
-"""Since when the trainer has a client that sends heartbeats and sections; 0: it has none."""
+"""When the trainer created a client that reports heartbeats and sections, or 0 if it has none."""
 W_SECTIONS = 56
-"""From here on, for each open section, outermost first: its number among the names, and when it was entered."""
+"""The start of two words per open section, outermost first: the index of its name, and when it was entered."""
 
 W_SAVES = 96
-"""The number of calls of `save` in this round; then, for each of the last ones: its step, and the step pinged last."""
+"""The number of `save` calls in this round, followed by a ring buffer of (saved step, last pinged step) pairs."""
 
 W_STACKS = 120
-"""The signal at which the rank prints the stacks of its threads, 0 if there is none;"""
+"""The signal that makes the rank dump its stacks, or 0 if there is none."""
 W_STACKS_FILE = 121
-"""and the descriptor of the file to which it does, 0 if there is none."""
+"""The rank's descriptor of the file that receives stack dumps, or 0 if there is none."""
 W_LISTENS = 122
-"""When the runtime thread ran Python last: it cannot while another thread holds the interpreter's lock."""
+"""When the runtime thread last ran. It cannot run while another thread holds the GIL."""
 W_OUTLIVES = 124
-"""1 while the rank does not die of SIGTERM, since that asks for the end of the whole job."""
+"""1 while the rank handles SIGTERM as a request to stop the whole job, instead of dying."""
 W_NAMES = 128
-"""From here on the names of sections, NAME_WORDS words each, so that whoever reads the page needs no other settings."""
+"""The start of the section names, NAME_WORDS words each. With them a reader of the page needs no settings."""
 NAME_WORDS = LIMIT_NAME_BYTES // 8
 W_ENTRIES = W_NAMES + LIMITS_MOST * NAME_WORDS
-"""From here on, for each name, how often this process has left a section of it, in all rounds."""
+"""The start of one word per name: how many such sections this process has completed, over all rounds."""
 W_LIMITS = W_ENTRIES + LIMITS_MOST
-"""From here on the limit of each name, in nanoseconds; 0 if it has none."""
+"""The start of one word per name: its timeout in nanoseconds, or 0 if it has none."""
 W_OUTSIDE_LIMIT = W_LIMITS + LIMITS_MOST
 W_FIRST_HEARTBEAT_LIMIT = W_OUTSIDE_LIMIT + 1
 W_HEARTBEAT_LIMIT = W_OUTSIDE_LIMIT + 2
 W_LEARNS = W_OUTSIDE_LIMIT + 3
-"""1 if the job learns limits from how long things take."""
+"""1 if the job learns timeouts from measured durations."""
 W_WORLD = W_OUTSIDE_LIMIT + 4
-"""The number of ranks of the round."""
+"""The round's world size."""
 W_SHORTEST_LIMIT = W_OUTSIDE_LIMIT + 5
 """The shortest timeout that can apply to the rank."""
 
 W_SPENT = 216
-"""From here on where the time of the main thread went in this round, in nanoseconds; see `step_times.py`."""
+"""The start of the main thread's time totals for this round, in nanoseconds; see `step_times.py`."""
 W_WAITED = W_SPENT
-"""It waited for other ranks, in collectives."""
+"""Time spent waiting for other ranks in collectives."""
 W_LOADING = W_SPENT + 1
-"""It waited for its data loader."""
+"""Time spent waiting for the data loader."""
 W_COLLECTING = W_SPENT + 2
-"""It collected garbage."""
+"""Time spent in garbage collection."""
 W_STAGE = W_SPENT + 3
-"""No time: the rank's stage of its pipeline, from 1 on; 0 if there is none, as far as is known."""
+"""The rank's pipeline stage, starting at 1, or 0 if none is known. This word is not a time."""
 W_IN_SECTIONS = W_SPENT + 8
-"""From here on, for each name: it was in a section of it, and did not wait for other ranks."""
+"""The start of one word per name: time spent in such sections, excluding waits for other ranks."""
 SPENT_WORDS = 8 + LIMITS_MOST
 W_SPENT_THEN = W_SPENT + SPENT_WORDS
-"""From here on the same as it was at the last ping."""
+"""The start of a copy of the W_SPENT words, made at the last ping."""
 
 W_TIMES = 512
-"""From here on, for each name, how many of its sections took how long: TIME_STEPS words; see `section_times.py`."""
+"""The start of one duration histogram per name, with TIME_STEPS buckets each; see `section_times.py`."""
 TIME_STEPS = 28
 W_FIRST = W_TIMES + LIMITS_MOST * TIME_STEPS
-"""From here on, for each name, the longest of this process's first sections."""
+"""The start of one word per name: the longest of this process's warm-up sections."""
 W_FIRST_OUTSIDE = W_FIRST + LIMITS_MOST
 W_OUTSIDE = W_FIRST_OUTSIDE + 1
-"""The longest time between two sections: of the first ones, and of those after them."""
+"""The longest time between two sections, during warm-up (W_FIRST_OUTSIDE) and after it (W_OUTSIDE)."""
 W_FIRST_GAP = W_FIRST_OUTSIDE + 2
 W_GAP = W_FIRST_OUTSIDE + 3
-"""The longest time before a first heartbeat, and between two."""
+"""The longest wait for a first heartbeat (W_FIRST_GAP), and the longest gap between two heartbeats (W_GAP)."""
 W_HEARTBEATS = W_FIRST_OUTSIDE + 4
 """How many heartbeats this process has sent."""
 TIMES_END = W_HEARTBEATS + 1
 W_GROUP_TIMEOUT = TIMES_END
-"""The least timeout of an NCCL process group that this process has made, in nanoseconds; 0 if it has made none."""
+"""The shortest timeout of this process's NCCL process groups in nanoseconds, or 0 if it has created none."""
 
 STEP_MAX = (1 << 63) - 1
 
@@ -135,38 +147,38 @@ class OpenSection(NamedTuple):
     name: str
     entered_ns: int
     before: int
-    """How many of this name the process has completed."""
+    """How many sections with this name the process has completed."""
 
 
 class BeatReading(NamedTuple):
-    """The page at one instant. Time stamps are nanoseconds of CLOCK_MONOTONIC, 0 if there was none in this round."""
+    """A snapshot of the page. Timestamps are CLOCK_MONOTONIC nanoseconds, or 0 for "not in this round"."""
 
     step: int
-    """The last that was pinged; -1 if none was."""
+    """The last pinged step, or -1 before the first ping."""
     ping_ns: int
     auto_ns: int
-    """The automatic stamp: the main thread ran Python then."""
+    """The automatic heartbeat: when the main thread was last seen running Python code."""
     pause_until_ns: int
-    """The end of a pause, past or to come: from then on time counts."""
+    """When the latest pause ended or will end. Timeouts count from then."""
     round: int
     sections: tuple[OpenSection, ...]
-    """Open ones, outermost first."""
+    """The open sections, outermost first."""
     left_ns: int
-    """When a section was left last."""
+    """When a section last ended."""
     uses_sections: bool
-    """The trainer has used others than `checkpointing`."""
+    """Whether the trainer has used a section other than `checkpointing`."""
     completed: int
-    """How many sections the process has left, in all rounds."""
+    """How many sections the process has completed, over all rounds."""
     heartbeat_ns: int
-    """When a client of the trainer's sent the last heartbeat."""
+    """When the trainer's heartbeat client last sent a heartbeat."""
     watched_ns: int
-    """Since when the trainer has such a client."""
+    """When the trainer created its heartbeat client."""
     dying: int
     """ALIVE, EXITING or RAISED."""
     code: int
     """The exit code, if `dying` is EXITING."""
     saves: tuple[tuple[int, int], ...] = ()
-    """See `RankBeat`. All saves before the ping of `step` are among them."""
+    """See `RankBeat`. Includes the `save` calls made before the ping of `step`."""
     entered_ns: int = 0
     """When the round began."""
     in_collective_ns: int = 0
@@ -176,12 +188,12 @@ class BeatReading(NamedTuple):
 
 
 def _nanoseconds(limit_s: float) -> int:
-    """0 where there is no limit: none that somebody may have written as one, of 300 years, has room in a word."""
+    """Convert a timeout to nanoseconds. Return 0 (no timeout) if it overflows a word, at about 300 years."""
     return 0 if limit_s * 1e9 > STEP_MAX else int(limit_s * 1e9)
 
 
 def note_save(words: "memoryview[int]", step: int) -> None:
-    """Note in the page's `words` that `save` is called."""
+    """Record a call of `save` for `step` in the page."""
     count = words[W_SAVES]
     at = W_SAVES + 1 + 2 * (count % SAVES_REMEMBERED)
     words[at], words[at + 1] = step, words[W_STEP]
@@ -196,9 +208,9 @@ def _saves(words: "memoryview[int]") -> tuple[tuple[int, int], ...]:
 
 
 def open_outermost(words: "memoryview[int]", number: int, now: int) -> None:
-    """Open a section that need not be left before those that are open already. number: of its name
+    """Open a section with the name index `number` that may end later than the sections that are already open.
 
-    Those of a `Round` are left in order, the last one first, so this one is put around all of them.
+    A `Round` closes its sections in stack order, so this one is inserted at the bottom of the stack.
     """
     depth = words[W_DEPTH]
     for place in reversed(range(min(depth, SECTIONS_RECORDED - 1))):
@@ -209,7 +221,7 @@ def open_outermost(words: "memoryview[int]", number: int, now: int) -> None:
 
 
 def close_outermost(words: "memoryview[int]", number: int) -> int:
-    """Leave the outermost section of the name `number`. Returns when it was entered."""
+    """Close the outermost section with the name index `number`, and return when it was entered."""
     depth = words[W_DEPTH]
     recorded = range(min(depth, SECTIONS_RECORDED))
     found = next((place for place in recorded if words[W_SECTIONS + 2 * place] == number), len(recorded) - 1)
@@ -221,7 +233,7 @@ def close_outermost(words: "memoryview[int]", number: int) -> int:
 
 
 def _move_section(words: "memoryview[int]", place: int, to: int) -> None:
-    # The time first: between the two stores a reader sees a section that is too young, or none that is overdue.
+    # Store the time first, so that a reader between the two stores does not see a section as overdue.
     words[W_SECTIONS + 2 * to + 1] = words[W_SECTIONS + 2 * place + 1]
     words[W_SECTIONS + 2 * to] = words[W_SECTIONS + 2 * place]
 
@@ -236,7 +248,7 @@ _MAP_FAILED = ctypes.c_void_p(-1).value
 
 def map_page(address: int | None, flags: int, fd: int) -> int:
     """Map a page and return its address. Raises OSError."""
-    # Not Python's mmap: that keeps a duplicate of the fd open, and cannot be replaced in place after a fork.
+    # Python's mmap would keep a duplicate of the descriptor open, and cannot be remapped in place after a fork.
     found = _libc.mmap(address, PAGE_BYTES, mmap.PROT_READ | mmap.PROT_WRITE, flags, fd, 0)
     if found == _MAP_FAILED:
         code = ctypes.get_errno()
@@ -249,7 +261,7 @@ def unmap_page(address: int) -> None:
 
 
 class BeatPage:
-    """One mapping of a beat page."""
+    """One mapping of a heartbeat page."""
 
     __slots__ = ("_address", "fd", "words")
 
@@ -262,7 +274,7 @@ class BeatPage:
 
     @classmethod
     def create(cls, name: str = "perdure-beat") -> "BeatPage":
-        """Make a page, in the agent. Its fd is not inheritable."""
+        """Create a page, in the agent. Its descriptor is not inheritable."""
         fd = os.memfd_create(name, os.MFD_CLOEXEC | os.MFD_ALLOW_SEALING)
         try:
             os.ftruncate(fd, PAGE_BYTES)
@@ -278,7 +290,7 @@ class BeatPage:
 
     @classmethod
     def attach(cls, fd: int) -> "BeatPage":
-        """Map the page behind an inherited fd, in the rank. Raises ValueError if it is no beat page of this version."""
+        """Map an inherited page, in the rank. Raises ValueError if `fd` is not a heartbeat page of this version."""
         size = os.fstat(fd).st_size
         if size != PAGE_BYTES:
             raise ValueError(f"fd {fd} is not a heartbeat page: it has {size} bytes, not {PAGE_BYTES}")
@@ -290,7 +302,7 @@ class BeatPage:
         return page
 
     def begin_round(self, index: int, settings: Settings, world_size: int = 1) -> None:
-        """Empty the page for a new round. The round's number is written last."""
+        """Reset the page for a new round. The round number is written last."""
         words = self.words
         now = monotonic_ns()
         words[W_DEPTH] = words[W_LEFT] = words[W_USED] = 0
@@ -307,10 +319,10 @@ class BeatPage:
         words[W_ROUND] = index
 
     def set_terms(self, settings: Settings, world_size: int) -> None:
-        """Write down which sections may be opened, and all limits.
+        """Write the section names and all timeouts.
 
-        A process keeps its counts from round to round, unless a new controller has other names, or the number of ranks
-        has changed: then its work takes another time.
+        Counts and measured durations carry over between rounds. They are reset if the names change, or if the world
+        size changes, which alters the duration of the work.
         """
         words, sections = self.words, limits_of(settings.rank_section_timeouts)
         end = W_NAMES + LIMITS_MOST * NAME_WORDS
@@ -330,23 +342,23 @@ class BeatPage:
         words[W_LEARNS] = int(settings.calc_ft_timeouts)
 
     def note_group(self, timeout_s: float) -> None:
-        """The trainer has made an NCCL process group with this timeout."""
+        """Record the timeout of a new NCCL process group."""
         known, new = self.words[W_GROUP_TIMEOUT], int(timeout_s * 1e9)
         self.words[W_GROUP_TIMEOUT] = min(known or new, new)
 
     def note_stage(self, stage: int) -> None:
-        """The rank is in a pipeline, and has this place there, from 0 on."""
+        """Record the rank's zero-based pipeline stage."""
         self.words[W_STAGE] = stage + 1
 
     def last_words(self, dying: int, code: int) -> None:
-        """Note how the training function was left. dying: EXITING or RAISED; code: the exit code with EXITING."""
+        """Record how the training function ended: `dying` is RAISED, or EXITING with the exit code `code`."""
         self.words[W_CODE] = code
         self.words[W_DYING] = dying
 
     def read(self) -> BeatReading:
-        """Read the page. The rank may write between two words, so they may differ by one beat."""
+        """Return a snapshot. The rank may write meanwhile, so its fields may be one update apart."""
         words = self.words
-        pause_until = words[W_PAUSE_UNTIL]  # first: its end is noted before this is reset
+        pause_until = words[W_PAUSE_UNTIL]  # read first: the rank sets W_RESUMED before it clears this word
         depth = min(max(words[W_DEPTH], 0), SECTIONS_RECORDED)
         left_ns = words[W_LEFT]
         sections = tuple(
@@ -374,23 +386,23 @@ class BeatPage:
         )
 
     def section_name(self, number: int) -> str:
-        # A defective rank may overwrite its page with anything: the agent must go on.
+        # The modulo keeps the index in range even if a faulty rank has overwritten its page.
         at = W_NAMES + number % LIMITS_MOST * NAME_WORDS
         return self.words[at : at + NAME_WORDS].tobytes().rstrip(b"\0").decode("ascii", "replace")
 
     def detach_after_fork(self) -> None:
-        """In a forked child: replace the page by private memory, at the same address.
+        """In a forked child, replace the page with private memory at the same address.
 
-        A `ping` of the child then has no effect, and is not taken for one of its parent.
+        A `ping` in the child then has no effect, instead of counting as the parent's progress.
         """
         map_page(self._address, mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS | _MAP_FIXED, -1)
 
     def unmap(self) -> None:
-        """Drop the mapping; the fd stays open. Access to `words` then raises ValueError."""
+        """Unmap the page but keep the descriptor open. Accessing `words` then raises ValueError."""
         self.words.release()
         unmap_page(self._address)
 
     def close(self) -> None:
-        """Drop the mapping and close the fd."""
+        """Unmap the page and close the descriptor."""
         self.unmap()
         os.close(self.fd)

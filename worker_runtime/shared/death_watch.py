@@ -1,13 +1,12 @@
-"""Tells the agent that a rank begins to die, before the kernel frees the rank's memory.
+"""Notifies the agent as soon as a rank starts to die, before the kernel has freed the rank's memory.
 
-The sockets of a dying process are closed only after its memory is freed: 300 ms later with 2 GB, many seconds later
-with 100 GB. But first of all the kernel gives up the robust mutexes of each dying thread, and wakes their waiters. So
-the rank's main thread holds such a mutex for life, in the last bytes of its beat page, and a thread of the agent waits
-for it.
+A dying process's sockets close only after its memory is freed: after 300 ms with 2 GB, and after many seconds with 100
+GB. Robust mutexes are released much earlier, when their thread starts to exit. So the rank's main thread locks a robust
+mutex at the end of its heartbeat page and never unlocks it, and a thread in the agent waits on the mutex.
 
-The mutex begins with its futex word (glibc's pthread_mutex_t). That is 0 until the rank holds the mutex, then the
-number of its thread with WAITERS. OWNER_DIED is set by the kernel at death and at exec, so the agent checks which one
-it was; and by the agent, to end its own thread.
+glibc's pthread_mutex_t starts with its futex word. The word is 0 until the rank locks the mutex, and then holds the
+thread id and WAITERS. The kernel sets OWNER_DIED both at death and at exec, so the agent checks which one happened. The
+agent also sets that bit itself to stop its waiting thread.
 """
 
 import ctypes
@@ -19,7 +18,7 @@ from ...protocol.host import futex
 from .beat_page import PAGE_BYTES, map_page, unmap_page
 
 OFFSET = PAGE_BYTES - 64
-"""Where the mutex is in the page: it has 40 bytes on x86-64, 48 on aarch64."""
+"""The offset of the mutex in the page. It takes 40 bytes on x86-64 and 48 on aarch64."""
 WAITERS = 0x80000000
 OWNER_DIED = 0x40000000
 
@@ -27,7 +26,7 @@ _libc = ctypes.CDLL(None)
 
 
 def hold(descriptor: int) -> bool:
-    """Take the mutex in the beat page `descriptor`, once, in the rank's main thread. False if this machine has none."""
+    """Lock the mutex in the page `descriptor`, once, in the rank's main thread. Return False if unsupported."""
     if futex.NUMBER is None:
         return False
     address = map_page(None, MAP_SHARED, descriptor) + OFFSET  # never unmapped: the kernel uses this address at death
@@ -40,14 +39,14 @@ def hold(descriptor: int) -> bool:
         return False
     if _libc.pthread_mutex_lock(mutex):
         return False
-    # The kernel wakes waiters only if this bit says that there are any.
+    # The kernel wakes waiters only if this bit is set.
     ctypes.c_uint32.from_address(address).value |= WAITERS
     futex.wake(address)
     return True
 
 
 class LastBreath:
-    """The agent's side: calls `told`, in a thread of its own, when OWNER_DIED is set."""
+    """The agent's side: calls `callback` from a background thread when OWNER_DIED is set."""
 
     def __init__(self, descriptor: int, told: Callable[[], None]) -> None:
         self._told = told
@@ -57,7 +56,7 @@ class LastBreath:
             self._base = map_page(None, MAP_SHARED, descriptor)
             try:
                 threading.Thread(target=self._watch, name="perdure-last-breath", daemon=True).start()
-            except RuntimeError:  # no more threads are allowed here: its death is learned when the kernel tells it
+            except RuntimeError:  # the thread limit is reached; the pidfd still reports the death, later
                 self._over = True
                 unmap_page(self._base)
 
@@ -72,7 +71,7 @@ class LastBreath:
             unmap_page(self._base)
 
     def stop(self) -> None:
-        """End the thread, which calls `told` before."""
+        """Stop the thread, which calls `callback` before it exits."""
         with self._lock:
             if not self._over:
                 ctypes.c_uint32.from_address(self._base + OFFSET).value |= OWNER_DIED

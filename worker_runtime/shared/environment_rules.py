@@ -31,12 +31,12 @@ NCCL_MONITOR_TIMEOUT = 480.0
 """torch's default of TORCH_NCCL_HEARTBEAT_TIMEOUT_SEC."""
 
 NCCL2_SINCE = (2, 15)
-"""Since this torch `nccl` means ProcessGroupNCCL2; in the version before it had to be asked for."""
+"""From this torch version on, `nccl` means ProcessGroupNCCL2. In NCCL2_OFFERED it is opt-in."""
 NCCL2_OFFERED = (2, 14)
 
 LEGACY_BACKENDS = frozenset({"nccl"})
 NCCL2_BACKENDS = frozenset({"nccl2", "nccl-lazy"})
-"""`name()` of the backends of torch's older class and of its newer one."""
+"""The backend `name()` values of ProcessGroupNCCL (legacy) and of ProcessGroupNCCL2."""
 
 ERROR_HANDLING = "TORCH_NCCL_ASYNC_ERROR_HANDLING"
 OLD_ERROR_HANDLING = "NCCL_ASYNC_ERROR_HANDLING"
@@ -55,10 +55,10 @@ class Stack(msgspec.Struct, frozen=True):
     """What is installed on a machine."""
 
     cuda: bool = False
-    """Ranks can see a GPU."""
+    """Whether the ranks can see a GPU."""
     torch: str | None = None
     nccl: str | None = None
-    """The versions of torch and NCCL, None if unknown."""
+    """The NCCL version. This and `torch` are None if unknown."""
 
 
 def observe(environ: Mapping[str, str], devices: Callable[[], list[str]] = lambda: os.listdir("/dev")) -> Stack:
@@ -71,7 +71,7 @@ def observe(environ: Mapping[str, str], devices: Callable[[], list[str]] = lambd
 
 
 def installed(distribution: str) -> str | None:
-    # An eighth of what a rank takes to start, and only agents ask.
+    # Imported here because it would add an eighth to a rank's startup time, and only agents need it.
     from importlib.metadata import PackageNotFoundError, version
 
     try:
@@ -143,7 +143,7 @@ def judge(
 
 
 def nccl2(environ: Mapping[str, str], torch: str | None) -> bool:
-    """Whether `nccl` means ProcessGroupNCCL2. Its watchdog has other variables than that of the older class."""
+    """Whether `nccl` means ProcessGroupNCCL2, whose watchdog reads different variables than the legacy class."""
     version = numbers(torch or "")[:2]
     chosen = environ.get("TORCH_DIST_USE_NCCL2")
     return chosen != "0" if version >= NCCL2_SINCE else version >= NCCL2_OFFERED and chosen == "1"
@@ -172,7 +172,7 @@ def judge_legacy(environ: Mapping[str, str], settings: Settings | None) -> list[
 
 
 def judge_nccl_monitor(environ: Mapping[str, str], settings: Settings) -> list[Violation]:
-    """torch's heartbeat monitor ends the process after a timeout; perdure has to act before."""
+    """Check that `hard_timeout` expires before torch's heartbeat monitor kills the process."""
     name = MONITOR_TIMEOUT
     if environ.get("TORCH_NCCL_ENABLE_MONITORING", "1").lower() in FALSE_WORDS or settings.hard_timeout == OFF:
         return []
@@ -202,7 +202,7 @@ def judge_process_group(
 
 
 def judge_timeout(timeout_s: float, settings: Settings) -> list[Violation]:
-    """After this timeout the watchdog of ProcessGroupNCCL ends the process; perdure has to act before."""
+    """Check that `hard_timeout` expires before the group's timeout, at which torch's watchdog kills the process."""
     if settings.hard_timeout == OFF or timeout_s > settings.hard_timeout:
         return []
     return [
@@ -240,7 +240,7 @@ def too_few_gpus(slots: int, gpus: int) -> str:
 
 
 def judge_slurm(environ: Mapping[str, str]) -> list[Violation]:
-    """In a step: srun must not end the other tasks when one ends."""
+    """Inside a Slurm step, check that srun will not kill the other tasks when one exits."""
     if "SLURM_STEP_ID" not in environ:
         return []
     if "TORCHX_MAX_RETRIES" in environ:  # perdure's plugin unsets it

@@ -1,10 +1,10 @@
-"""Where the threads of a rank stand, printed to a file in memory: nobody's stderr has it.
+"""Dumps a rank's thread stacks to an in-memory file, so that they do not clutter stderr.
 
-While Python runs, the runtime thread prints them: it holds the interpreter's lock, so no thread moves meanwhile. If
-none runs, since a call into C holds the lock and does not return, a signal's handler prints them, by `faulthandler` and
-in C. That is safe because nothing moves then either; else it could read a frame that is just being freed.
+Normally the runtime thread writes the dump. It holds the GIL, so no stack changes meanwhile. If a C call holds the GIL
+and does not return, `faulthandler`'s signal handler writes the dump instead. That handler reads frames without the GIL,
+which is safe only in this situation: while Python code runs, it could read a frame that is being freed.
 
-The rank notes the signal and the descriptor of the file in its beat page, and the agent reads the file through /proc.
+The rank records the signal and the file's descriptor in its heartbeat page, and the agent reads the file through /proc.
 """
 
 import faulthandler
@@ -26,20 +26,20 @@ _PACKAGE = Path(__file__).parents[2]
 _ROOMS = ("worker_runtime", "protocol", "checkpoint_io")
 _PATHS = ("stdlib", "platstdlib", "purelib", "platlib")
 _LIBRARIES = (*(f"{_PACKAGE / room}/" for room in _ROOMS), *(f"{sysconfig.get_path(name)}/" for name in _PATHS))
-"""Where what is no program of the user's lies."""
+"""The path prefixes of code that is not the user's: perdure, the standard library and installed packages."""
 
 
 class StacksChannel(NamedTuple):
-    """signal: at which a process prints its stacks; 0 if every one has a handler already. file: the descriptor."""
+    """The signal that triggers a dump (0 if no real-time signal was free), and the descriptor of the dump file."""
 
     signal: int
     file: int
 
 
 def register() -> StacksChannel:
-    """Make the file, and have the stacks printed to it at a signal."""
+    """Create the dump file, and register a dump handler for a free real-time signal."""
     file = os.memfd_create(_FILE_NAME, os.MFD_CLOEXEC)
-    # So that the next stacks begin at its begin, when it has been emptied.
+    # With O_APPEND the next dump starts at offset 0 after the agent has truncated the file.
     fcntl.fcntl(file, fcntl.F_SETFL, fcntl.fcntl(file, fcntl.F_GETFL) | os.O_APPEND)
     for number in range(signal.SIGRTMIN + 1, signal.SIGRTMAX):
         if signal.getsignal(number) is signal.SIG_DFL:
@@ -49,7 +49,7 @@ def register() -> StacksChannel:
 
 
 def is_for_stacks(path: str) -> bool:
-    """Whether the descriptor `/proc/PID/fd/N` still is that file: a program may close what it has not opened."""
+    """Whether `/proc/PID/fd/N` is still the dump file. A script may close descriptors that it did not open."""
     try:
         return os.readlink(path).startswith(f"/memfd:{_FILE_NAME}")
     except OSError:
@@ -63,24 +63,21 @@ def print_now(file: int) -> None:
 
 
 def for_people(printed: str) -> str:
-    """The same stacks, the main thread's first, without that of the thread that has printed them."""
+    """Reorder a dump with the main thread first, and omit the thread that wrote it."""
     begins = [match.start() for match in _THREAD.finditer(printed)]
     threads = [printed[begin:end].strip() for begin, end in pairwise([*begins, len(printed)])]
     return "\n\n".join(thread for thread in reversed(threads) if f" in {print_now.__name__}" not in thread)
 
 
 class MainStand(NamedTuple):
-    """Where the main thread stands: `file:line` and function; empty if that is not known."""
+    """The main thread's `file:line` and function name. Both are empty if unknown."""
 
     place: str = ""
     function: str = ""
 
 
 def main_thread_of(printed: str) -> MainStand:
-    """Where the main thread stands in the program, or else in a library.
-
-    printed: by a process; the result is empty if there are no stacks in it.
-    """
+    """Return the main thread's innermost frame in the user's code, or else its innermost frame, from a dump."""
     threads = [match.start() for match in _THREAD.finditer(printed)]
     if not threads:
         return MainStand()

@@ -1,12 +1,12 @@
-"""Where the time of a rank's main thread goes, step by step: counted in the beat page, told with the heartbeats.
+"""Accounts for the time of a rank's main thread per step, in the heartbeat page. Sent with the agent's heartbeats.
 
-In synchronous training every step takes all ranks the same time, since they wait for the slowest one. That one is known
-by waiting least. So the page has a total of the time that the main thread has waited for other ranks; whoever waits for
-them adds to it (`collectives/waits.py`). What is left of a step is the rank's own work.
+In synchronous training a step takes the same time on all ranks, because they wait for the slowest one. The straggler is
+the rank that waits least. The page therefore holds the total time spent waiting for other ranks, which
+`collectives/waits.py` adds to. The rest of a step is the rank's own work.
 
-The total of a section's name is kept without a place for each open section: the clock of the rank's own work (the time,
-less what was waited) is subtracted when a section is entered, and added when it is left. So the total of a name with an
-open section is far below 0, by the reading of that clock at the entry.
+Section totals need no storage per open section. The work clock (the current time minus the total wait) is subtracted
+from a name's total when a section starts, and added when it ends. While a section is open its total is thus very
+negative, and `_total` corrects that by adding the work clock.
 """
 
 from ...protocol.reports.step_times import StepTimes
@@ -27,13 +27,13 @@ from .beat_page import (
 
 SPENT = slice(W_SPENT, W_SPENT + SPENT_WORDS)
 SPENT_THEN = slice(W_SPENT_THEN, W_SPENT_THEN + SPENT_WORDS)
-"""A ping copies the first part of the page to the second, so that its reader sees whole steps."""
+"""Each ping copies SPENT to SPENT_THEN, so that the agent sees totals of whole steps."""
 
 
 def step_times(words: "memoryview[int]", index: int = 0) -> StepTimes | None:
-    """What the last ping has left of the rank in slot `index`; None before the first one of the round.
+    """Return the totals at the last ping of the rank in slot `index`, or None before the round's first ping.
 
-    The rank may write at the same time: then a part is of the ping before, and the next reading makes up for it.
+    If the rank writes concurrently, some values are from the previous ping. The next reading corrects them.
     """
     at = words[W_PING]
     if not at:
@@ -57,9 +57,9 @@ def step_times(words: "memoryview[int]", index: int = 0) -> StepTimes | None:
 
 
 def _total(spent: int, work: int) -> int:
-    """The time in sections of one name. work: the clock of the rank's own work, at the ping"""
+    """Return the time spent in sections of one name. `work` is the work clock at the ping."""
     for _ in range(SECTIONS_RECORDED):
         if spent > -work // 2:
             break
         spent += work  # a section of this name is open
-    return max(spent, 0)  # what a device has waited is known late, and may be more than the section took
+    return max(spent, 0)  # device waits are reported late and may exceed the section's duration

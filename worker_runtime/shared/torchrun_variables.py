@@ -1,4 +1,4 @@
-"""The environment variables by which torchrun describes a rank's place in the job."""
+"""The environment variables that torchrun sets to describe a rank's place in the job."""
 
 from ...protocol.messages.agent_rank import Enter
 
@@ -9,7 +9,7 @@ SPARE = "PERDURE_SPARE"
 """Set to 1 in a process that was started without a rank, until it gets one."""
 
 FIRST_PORT = "PERDURE_FIRST_PORT"
-"""Set for the process that is to be rank 0 of the first round: the port on which it should serve that round's store."""
+"""The port on which to serve the first round's store. Set only for the process that will be rank 0."""
 
 
 def torchrun_variables(enter: Enter) -> dict[str, str]:

@@ -1,1 +1,1 @@
-"""The folder that the agent puts first in a rank's PYTHONPATH, for its `sitecustomize`. It is not used as a package."""
+"""The directory that the agent prepends to a rank's PYTHONPATH for its `sitecustomize`. Not used as a package."""

@@ -1,15 +1,14 @@
-"""Notes which libraries a rank's program imports, in which order and in which environment.
+"""Records which libraries a rank's script imports, in which order and with which environment.
 
-The interpreter runs this file before the program, because the agent has put this folder first in PYTHONPATH. It takes
-the folder out again, runs the `sitecustomize` that would have been run otherwise, and puts a finder into
-`sys.meta_path` that finds nothing and takes notes. At the first gate the runtime reads them and removes the finder.
+The interpreter runs this module before the script, because the agent prepends its directory to PYTHONPATH. The module
+removes the directory again, runs the `sitecustomize` that it shadowed, and installs a recording finder in
+`sys.meta_path`. The runtime reads the record and removes the finder at the first restart barrier. An unmodified script
+never reaches that barrier, so each of its imports is sent to the agent immediately.
 
-The fork server then imports the same libraries in the same way (see `agent/processes/preload`). Imports by a library
-are not noted, since the library repeats them there. Those by the user's own modules are.
+The fork server replays the recorded imports (see `agent/processes/preload.py`). Imports made by the user's modules are
+recorded. Imports made by a library are not, because importing the library repeats them.
 
-A plain program comes to no gate, so each of its notes is sent to the agent as soon as it is taken.
-
-This file imports only what a fresh interpreter has loaded anyway, so that the program sees no difference.
+This module imports only what a fresh interpreter has already loaded, so that the script sees no difference.
 """
 
 import os
@@ -27,25 +26,25 @@ else:
     import _signal  # `signal` is not loaded yet
 
 ALWAYS = ("numpy", "torch")
-"""Noted even if a library imports them: variables that they read at import have an effect on the results."""
+"""Recorded even when a library imports them, because the variables that they read at import affect results."""
 
 LIMIT = 10_000
-"""Notes at most: a program may look for a missing module again and again."""
+"""The maximum number of recorded imports. A script may look up a missing module repeatedly."""
 
 Changes = list[tuple[bytes, bytes | None]]
-"""Variables of the environment with their new values, None for those that were deleted."""
+"""Environment variables with their new values. None means deleted."""
 
 
 class ImportWatch:
-    """The finder that takes the notes."""
+    """The meta path finder that records imports."""
 
     def __init__(self) -> None:
         self.steps: list[tuple[str, Changes]] = []
-        """The imports, each with the changes of the environment since the one before."""
+        """The imports, each with the environment changes since the previous one."""
         self.paths: list[str] = []
-        """Entries that the program has put before the libraries in `sys.path`."""
+        """The entries that the script put ahead of the libraries in `sys.path`."""
         self.cut = ""
-        """Why no more notes are taken; empty while they are."""
+        """Why recording has stopped, or an empty string while it continues."""
         self._environ = dict(os.environb)
         self._base = list(sys.path)
         self._cwd = os.getcwd()
@@ -53,7 +52,7 @@ class ImportWatch:
         self._cpus = os.sched_getaffinity(0)
         self._open: list[str] = []
         self._agent = int(os.environ["PERDURE_RANK_FD"]) if "PERDURE_ROUND" in os.environ else None
-        """The socket to the agent, if notes are sent. Only a plain program is in a round from the start."""
+        """The socket to the agent in an unmodified script (only those start with PERDURE_ROUND set), else None."""
         self._socket = self._identity()
         folders = [os.path.dirname(os.__file__), *site.getsitepackages(), site.USER_SITE or ""]
         folders += [each for entry in os.environ.get("PYTHONPATH", "").split(os.pathsep) for each in _installed(entry)]
@@ -62,14 +61,14 @@ class ImportWatch:
     def find_spec(
         self, fullname: str, path: "Sequence[str] | None", target: "ModuleType | None" = None
     ) -> "ModuleSpec | None":
-        """Note that `fullname` is about to be imported, and find nothing, or what the next finder has found."""
+        """Record the import of `fullname`. The result is None or that of a later finder, so imports are unaffected."""
         if self.cut or (self._in_library() and fullname not in ALWAYS):
             return None
         self._note(fullname)
         return None if self._agent is None else self._tell(fullname, path, target)
 
     def _tell(self, fullname: str, path: "Sequence[str] | None", target: "ModuleType | None") -> "ModuleSpec | None":
-        """Send the newest note if it is of a library, or the last one. Returns where the module is."""
+        """Find the module and return its spec. Report it to the agent if it is a library or recording just stopped."""
         assert self._agent is not None
         after = sys.meta_path[sys.meta_path.index(self) + 1 :]
         found = (finder.find_spec(fullname, path, target) for finder in after if hasattr(finder, "find_spec"))
@@ -81,7 +80,7 @@ class ImportWatch:
         return spec
 
     def _send(self, packet: bytes) -> None:
-        """Without a wait: a program is not held up by an agent that stands still."""
+        """Send without blocking, so that a suspended agent does not stall the script."""
         assert self._agent is not None
         if self._socket is None or self._identity() != self._socket:
             self.cut = "the socket to the agent was closed"
@@ -93,8 +92,10 @@ class ImportWatch:
             self.cut = "the agent is not reading its socket"
 
     def _identity(self) -> "tuple[int, int] | None":
-        """Of the socket to the agent; None if there is none. Whoever has started this program (`sudo`, say) may have
-        closed it, or the program itself: then the next file that is opened has its number."""
+        """Return the device and inode of the agent's socket, or None if the descriptor is not a socket.
+
+        The script or a wrapper such as `sudo` may have closed it, and another file may have reused its number.
+        """
         try:
             about = os.fstat(-1 if self._agent is None else self._agent)
         except OSError:
@@ -117,25 +118,25 @@ class ImportWatch:
         return any(self.is_library(name) for name in self._open)
 
     def is_library(self, name: str) -> bool:
-        """Whether the loaded module `name` is the standard library's or an installed one, not the user's own."""
+        """Whether the loaded module `name` belongs to the standard library or an installed package."""
         return self.is_from_library(getattr(sys.modules.get(name), "__spec__", None))
 
     def is_from_library(self, spec: "ModuleSpec | None") -> bool:
-        """The same of the module that `spec` describes."""
+        """Whether `spec` describes a module of the standard library or an installed package."""
         origin = getattr(spec, "origin", None) or next(
             iter(getattr(spec, "submodule_search_locations", None) or ()), ""
         )
         return origin in ("built-in", "frozen") or os.path.realpath(origin).startswith(self._folders)
 
     def changes(self) -> Changes:
-        """Changes of the environment since the last call."""
+        """Return the environment changes since the last call."""
         former, self._environ = self._environ, dict(os.environb)
         now = self._environ
         gone: Changes = [(name, None) for name in former if name not in now]
         return gone + [(name, value) for name, value in now.items() if former.get(name) != value]
 
     def _elsewhere(self) -> str:
-        """Why the fork server could not repeat an import at this point; empty if it can."""
+        """Return why the fork server could not replay an import made now, or an empty string if it could."""
         if len(self.steps) >= LIMIT:
             return f"the script looked up more than {LIMIT} modules"
         if any(finder not in self._finders and not self.is_library(_home(finder)) for finder in sys.meta_path):
@@ -153,8 +154,10 @@ class ImportWatch:
 
 
 def _installed(entry: str) -> list[str]:
-    """The folders of libraries in an entry of PYTHONPATH, by which a cluster's `module load` brings them. Beside what
-    `pip install --target` has put there may lie the user's own modules."""
+    """Return the library directories in a PYTHONPATH entry, such as one added by a cluster's `module load`.
+
+    A `pip install --target` directory may also hold the user's modules, so only its installed packages count.
+    """
     if os.path.basename(os.path.normpath(entry)) in ("site-packages", "dist-packages"):
         return [entry]
     try:
@@ -165,7 +168,7 @@ def _installed(entry: str) -> list[str]:
 
 
 def importing(module: str, changes: Changes, paths: list[str], cut: str) -> bytes:
-    """The message `Importing` as msgpack: the library for that is not loaded here."""
+    """Encode the `Importing` message as MessagePack by hand, because msgspec must not be imported here."""
     changed = _list([_list([_bytes(name), b"\xc0" if value is None else _bytes(value)]) for name, value in changes])
     values = {"type": _text("importing"), "module": _text(module), "changes": changed}
     values |= {"paths": _list([_text(path) for path in paths]), "cut": _text(cut)}
@@ -190,12 +193,12 @@ def _list(values: list[bytes]) -> bytes:
 
 
 def _home(finder: object) -> str:
-    """The module that defines a finder, which is a class or an object."""
+    """Return the name of the module that defines `finder`, which may be a class or an instance."""
     return (finder if isinstance(finder, type) else type(finder)).__module__
 
 
 def _step_aside() -> None:
-    """Remove this folder from sys.path and PYTHONPATH, and run the interpreter's own `sitecustomize`."""
+    """Remove this directory from sys.path and PYTHONPATH, and run the `sitecustomize` that this one shadowed."""
     here = os.path.dirname(os.path.abspath(__file__))
     sys.path[:] = [entry for entry in sys.path if entry != here]
     before = os.environ.pop("PERDURE_PYTHONPATH", None)
@@ -212,7 +215,7 @@ def _step_aside() -> None:
 
 
 def _ignore_warnings() -> None:
-    """By SIGUSR1 and SIGUSR2 schedulers warn every process of a job, and by default they kill."""
+    """Ignore SIGUSR1 and SIGUSR2, which schedulers send to every process as a warning and which kill by default."""
     for number in (_signal.SIGUSR1, _signal.SIGUSR2):
         if _signal.getsignal(number) == _signal.SIG_DFL:
             _signal.signal(number, _signal.SIG_IGN)

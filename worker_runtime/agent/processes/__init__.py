@@ -1,1 +1,1 @@
-"""Starting, watching and ending the processes of one host, and passing on their output."""
+"""Starts, monitors and kills the processes of one host, and forwards their output."""

@@ -1,11 +1,21 @@
-"""The fork server's process, and what a fork of it does to become a rank.
+"""The fork server process, and the code that turns one of its forks into a rank.
 
-The server imports what ranks import, in the environment that they had, then answers requests until the agent is gone.
-A rank must not notice the server: environment, arguments, directory, streams, `__main__` and the first entry of
-`sys.path` are those of a fresh interpreter, and so is the end by an uncaught exception. A library that starts threads
-or processes or opens sockets while it is imported is not imported here, since a fork has no threads.
+The server imports the ranks' libraries once, with the environment that the ranks had at each import. It then forks a
+rank for each request until the agent closes the socket. `fork_server.py` describes the protocol.
 
-The agent imports this file for its constants, so it uses only the standard library.
+A forked rank must behave like a freshly started interpreter, although it never calls exec. So:
+
+- `_become` installs the rank's streams, working directory and environment, and reseeds the random generators, which
+  would otherwise be identical in all forks. It also rewrites what /proc shows as the command line and environment.
+- `_execute` does what `python script.py` or `python -m module` does: it sets up `__main__`, `sys.argv` and
+  `sys.path[0]`, and reports an uncaught exception without the server's frames.
+- Only the calling thread survives a fork, and open descriptors are shared between all forks. `Imports` therefore
+  rejects a library whose import starts a thread or process, opens a socket or a writable file, or initialises CUDA. An
+  import cannot be undone, so the server exits and the agent starts another one without that library.
+- `_shadowing` refuses a request if one of the user's files has the name of a preloaded module, because a fresh
+  interpreter would import the user's file.
+
+The agent imports this module for its constants, so it uses only the standard library.
 """
 
 import builtins
@@ -33,14 +43,15 @@ BOOT = (
     "import sys; sys.path[:1] = [p for p in sys.path[:1] if p]; "
     "from perdure.worker_runtime.agent.processes.fork_child import main; main()"
 )
-"""The server's program. The current directory leaves sys.path, since a trainer's files there would shadow libraries."""
+"""The server's `-c` program. It removes the working directory from sys.path, where user files could shadow libraries.
+"""
 LIMIT = 1 << 20
-"""Bytes of the largest request: a command and an environment."""
+"""The maximum size of a request in bytes. A request holds a command and an environment."""
 MARK_NAME = "PERDURE_MARK"
 MARK_ROOM = 240
-"""Bytes kept free in the server's initial environment for a rank's marks (see `_show_marks`)."""
+"""Bytes reserved in the server's initial environment for a rank's marks; see `_show_marks`."""
 TITLE_ROOM = 600
-"""Bytes kept free in the server's initial arguments for a rank's command line."""
+"""Bytes reserved in the server's initial arguments for a rank's command line; see `_show_title`."""
 HARMLESS = frozenset({"/dev/null", "/dev/urandom", "/dev/random", "/dev/zero"})
 """Files that forks may share."""
 MODULE_ENDS = tuple(importlib.machinery.all_suffixes())
@@ -48,7 +59,7 @@ RANK_NAMES = ("PERDURE_SLOT", "PERDURE_GENERATION")
 
 
 class PythonTarget(NamedTuple):
-    """What a Python command runs: a module, or a script with its path."""
+    """The module or script that a Python command runs."""
 
     name: str
     is_module: bool
@@ -57,7 +68,7 @@ class PythonTarget(NamedTuple):
 
 
 def target_of(command: Sequence[str], cwd: str) -> PythonTarget | None:
-    """What `command` runs, if it is this interpreter with a script or module and no option but -u; else None."""
+    """Parse `python [-u] script.py ...` or `python [-u] -m module ...` for this interpreter, or return None."""
     if not command or not _is_this_interpreter(command[0]):
         return None
     rest = list(command[1:])
@@ -75,7 +86,7 @@ def target_of(command: Sequence[str], cwd: str) -> PythonTarget | None:
 
 
 def _is_this_interpreter(program: str) -> bool:
-    """Whether `program` is the same binary in the same folder: virtual environments differ only in their folder."""
+    """Whether `program` is this binary in this directory. Virtual environments differ only in the directory."""
     path = shutil.which(program)
     if path is None or not os.path.basename(path).startswith("python"):
         return False
@@ -88,26 +99,27 @@ def _is_this_interpreter(program: str) -> bool:
 
 
 class Request(NamedTuple):
-    """A rank to be made."""
+    """A request to fork a rank."""
 
     id: int
     command: list[str]
     env: dict[str, str]
     cwd: str
     descriptors: list[int]
-    """Rank socket, beat page, stderr, stdout if it has one of its own, and the pipe from which it reads its start."""
+    """In order: the rank's socket, its heartbeat page, stderr, stdout (unless inherited) and the start pipe."""
 
 
 def main() -> None:
-    """Run the server; in a fork of it, the rank."""
+    """Run the server. In a forked process, go on to run the rank."""
     for number in (signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR2):
-        signal.signal(number, signal.SIG_IGN)  # schedulers send them to every process of the job
+        signal.signal(number, signal.SIG_IGN)  # schedulers send these to every process of the job
     sock = socket.socket(fileno=int(sys.argv[1]))
     preload = json.loads(sock.recv(LIMIT))
     with _silent(), _few_collections():
         imports = Imports(preload["paths"])
         imports.run(preload["steps"])
-    # Later collections leave out what is imported: they would write to its pages, and each fork would copy them.
+    # Exclude the imported objects from future collections, which would write to their pages and so make every fork copy
+    # them.
     gc.collect()
     gc.freeze()
     _reply(sock, {"missing": imports.missing, "failed": imports.failed, "why": imports.why})
@@ -122,20 +134,20 @@ def main() -> None:
 
 @contextmanager
 def _few_collections() -> Generator[None]:
-    """Collect garbage seldom: during imports there is hardly any, and the search takes a tenth of their time."""
+    """Make garbage collection rare. During imports it finds almost nothing but takes a tenth of the time."""
     usual = gc.get_threshold()
     rare = (1_000_000, *usual[1:])
     gc.set_threshold(*rare)
     try:
         yield
     finally:
-        if gc.get_threshold() == rare:  # else a module has set it, as it would in a rank
+        if gc.get_threshold() == rare:  # keep a threshold that a module set, as a fresh process would
             gc.set_threshold(*usual)
 
 
 @contextmanager
 def _silent() -> Generator[None]:
-    """Drop what libraries print to stdout while they are imported: the first processes have printed it."""
+    """Discard what libraries print to stdout on import, because the first rank processes already printed it."""
     kept = os.dup(1)
     nowhere = os.open(os.devnull, os.O_WRONLY)
     os.dup2(nowhere, 1)
@@ -149,16 +161,16 @@ def _silent() -> Generator[None]:
 
 
 class Imports:
-    """Imports the server's modules."""
+    """Preloads modules, and checks that the process is still safe to fork."""
 
     def __init__(self, paths: list[str]) -> None:
-        """paths: put before the libraries in sys.path"""
+        """`paths` is prepended to `sys.path` while modules other than the base modules are imported."""
         self.missing: dict[str, str] = {}
-        """Modules that could not be imported, with the error."""
+        """The error for each base module that could not be imported."""
         self.failed = self.why = ""
-        """A module that must not be imported here, and the reason."""
+        """The module that cannot be preloaded, and the reason. Both are empty if there is none."""
         self.made: dict[str, str | None] = {}
-        """Variables that the libraries have set in the environment, None if deleted: a rank gets them, too."""
+        """Environment variables that the imports set (None if deleted). Forked ranks get the same changes."""
         self._paths = paths
 
     def run(self, steps: list[dict[str, Any]]) -> None:
@@ -213,7 +225,7 @@ def _threads() -> int:
 
 
 def _threads_after_fork() -> int:
-    """The number of threads after a fork: some libraries (OpenBLAS) end theirs for it, and those do no harm."""
+    """Return the thread count after a trial fork. Libraries such as OpenBLAS safely stop their threads for a fork."""
     with warnings.catch_warnings():
         warnings.simplefilter("ignore")
         pid = os.fork()
@@ -224,7 +236,7 @@ def _threads_after_fork() -> int:
 
 
 def _held() -> list[str]:
-    """Children and open files that forks must not share, in words: all but files that are only read."""
+    """Describe the child processes and open files that forks must not share. Read-only files are allowed."""
     found: list[str] = []
     for fd in os.listdir("/proc/self/fd"):
         try:
@@ -232,7 +244,7 @@ def _held() -> list[str]:
             flags = fcntl.fcntl(int(fd), fcntl.F_GETFL)
             name = os.readlink(f"/proc/self/fd/{fd}")
         except OSError:
-            continue  # the descriptor of this very listing
+            continue  # the descriptor that `listdir` used
         read_only = stat.S_ISREG(info.st_mode) and flags & os.O_ACCMODE == os.O_RDONLY
         if not read_only and not stat.S_ISDIR(info.st_mode) and name not in HARMLESS:
             found.append(name)
@@ -247,7 +259,7 @@ def _reply(sock: socket.socket, message: dict[str, Any]) -> None:
 
 
 def _serve(sock: socket.socket, paths: list[str]) -> Request | None:
-    """Answer requests until the agent is gone; then return None. In the new process, return its request."""
+    """Serve requests. Return the request in each forked process, and None in the server once the agent is gone."""
     while True:
         try:
             data, descriptors, _, _ = socket.recv_fds(sock, LIMIT, 5)
@@ -268,7 +280,7 @@ def _serve(sock: socket.socket, paths: list[str]) -> Request | None:
 
 
 def _shadowing(request: Request, paths: list[str]) -> str:
-    """Why a fresh interpreter would import other modules than those imported here; empty if it would not."""
+    """Return why a fresh interpreter would not import the preloaded modules, or an empty string if it would."""
     target = target_of(request.command, request.cwd)
     if target is None:
         return "the command is not a Python script or module of this interpreter"
@@ -280,7 +292,7 @@ def _shadowing(request: Request, paths: list[str]) -> str:
 
 
 def _shadowed(folder: str) -> str:
-    """The name of an imported library that has a namesake in `folder`; empty if there is none."""
+    """Return the name of a preloaded module that a file or package in `folder` shadows, or an empty string."""
     try:
         with os.scandir(folder) as entries:
             names = {e.name.partition(".")[0] for e in entries if e.name.endswith(MODULE_ENDS) or _is_package(e)}
@@ -298,9 +310,9 @@ def _is_package(entry: "os.DirEntry[str]") -> bool:
 
 
 def _fork_twice() -> tuple[int, str]:
-    """Make a process whose parent is gone, so that it becomes a child of the agent.
+    """Fork through an intermediate process that exits, so that the agent (a subreaper) adopts the new process.
 
-    Returns (0, "") in the new process; here its pid and "", or 0 and an error.
+    Returns `(0, "")` in the new process. In the server, returns `(pid, "")` or `(0, error)`.
     """
     read, write = os.pipe()
     try:
@@ -322,9 +334,9 @@ def _fork_twice() -> tuple[int, str]:
 
 
 def _fork_and_leave(write: int) -> None:
-    """In the process between: fork, write the new pid to `write`, and exit. Returns in the new process only."""
+    """In the intermediate process: fork, send the new pid to `write`, and exit. Only the new process returns."""
     try:
-        os.setsid()  # the server's group is killed when the server ends
+        os.setsid()  # leave the server's process group, which is killed when the server exits
         pid = os.fork()
         if pid == 0:
             return
@@ -338,9 +350,9 @@ def _fork_and_leave(write: int) -> None:
 
 
 def _become(request: Request, made: dict[str, str | None]) -> PythonTarget:
-    """Turn this process into the rank. Returns what it is to run. Exits if the agent does not allow the start.
+    """Set up this fork as the rank and return what it should run. Exit if the agent does not confirm the start.
 
-    made: see `Imports`
+    `made` is `Imports.made`.
     """
     signal.signal(signal.SIGTERM, signal.SIG_DFL)  # the server ignores it
     rank_socket, beat_page, error_write, *output, go = request.descriptors
@@ -373,13 +385,12 @@ def _become(request: Request, made: dict[str, str | None]) -> PythonTarget:
 
 
 def _seed() -> None:
-    """Seed the global generators of numpy and torch, as a fresh process does: else all forks would draw the same.
-    Python seeds its own after each fork."""
+    """Reseed the global generators of numpy and torch. Python reseeds `random` after a fork by itself."""
     numpy_random, torch = sys.modules.get("numpy.random"), sys.modules.get("torch")
     if numpy_random is not None:
         numpy_random.seed()
     if torch is not None:
-        torch.default_generator.seed()  # not `torch.seed`: the generators of devices begin with a constant
+        torch.default_generator.seed()  # not `torch.seed`: in a fresh process, device seeds are a constant
 
 
 def _unbuffer() -> None:
@@ -393,17 +404,17 @@ def _unbuffer() -> None:
 
 
 def _initial_memory() -> tuple[int, int, int]:
-    """Addresses of this process's initial arguments (start, end) and environment (start); see proc_pid_stat(5)."""
+    """Return the start and end address of the initial arguments and the start of the environment (proc_pid_stat(5))."""
     with open("/proc/self/stat", "rb") as file:
         fields = file.read().rpartition(b")")[2].split()
     return int(fields[45]), int(fields[46]), int(fields[47])
 
 
 def _show_marks(env: dict[str, str]) -> None:
-    """Make /proc/PID/environ show the rank's slot and generation, by which its tree is found.
+    """Make /proc/PID/environ show the rank's slot and generation, which identify its process tree (see `tree.py`).
 
-    The kernel shows the memory that held the environment at exec, which `setenv` does not change. The server was
-    started with a variable of MARK_ROOM bytes there, which nothing uses any more: the marks replace it.
+    The kernel shows the memory that held the environment at exec, and `setenv` does not change that memory. The server
+    is therefore started with a placeholder variable of MARK_ROOM bytes, which this function overwrites.
     """
     with open("/proc/self/environ", "rb") as file:
         offset = (b"\0" + file.read()).find(b"\0" + MARK_NAME.encode() + b"=")
@@ -418,12 +429,12 @@ def _show_title(command: list[str]) -> None:
     start, end, _ = _initial_memory()
     room = end - start
     title = " ".join(command).encode("utf-8", "surrogateescape")[: room - 2]
-    # A last byte that is not zero tells the kernel that this is a title: it then shows the text up to the first zero.
+    # If the last byte is not zero, the kernel assumes `setproctitle` and shows the text up to the first zero.
     ctypes.memmove(start, title.ljust(room - 1, b"\0") + b".", room)
 
 
 def _first_path(target: PythonTarget, cwd: str) -> str:
-    """The first entry of sys.path in a fresh interpreter that runs `target`."""
+    """Return `sys.path[0]` of a fresh interpreter that runs `target`."""
     if target.is_module:
         return os.path.realpath(cwd)
     return os.path.dirname(os.path.realpath(os.path.join(cwd, target.name)))

@@ -1,13 +1,17 @@
-"""Forks ranks from a process that has imported torch already: a restart then takes milliseconds, not seconds.
+"""Forks ranks from a process that has already imported torch, so that a restart takes milliseconds instead of seconds.
 
-The server (`fork_child.py`) is a child of the agent. For each rank it forks twice: the new process is an orphan and so
-becomes a child of the agent, which is a subreaper. The fork waits for a byte from the agent before it becomes the rank,
-so that none is left running if the agent is cancelled or dies in between.
+This is the agent's side. The server (`fork_child.py`) is a child of the agent, and they exchange JSON over a socket:
 
-A forked rank must be the same as one that was started by exec ("the plain way"). So the server runs only `python
-script.py ...` and `python -m module ...` of this very interpreter, in an environment that differs from its own in
-nothing that is read at import. It imports what the first processes imported, in their order and with the environment
-that they had then (see `preload`). If the server refuses, fails or does not answer, a rank is started the plain way.
+1. The agent sends the modules to preload (see `preload.py`), and the server replies when it has imported them.
+2. For each rank the agent sends the command, the environment and the rank's descriptors, including a start pipe.
+3. The server forks twice. The new process is thus an orphan and is adopted by the agent, which is a subreaper. The
+   agent can then wait for it like for any other child, and the rank survives the server's death.
+4. The server replies with the pid. The agent claims the child and writes one byte to the start pipe. If the agent is
+   cancelled or dies first, the fork reads end of file and exits, so no unsupervised rank is left running.
+
+A forked rank must behave like one started by exec. The server therefore runs only `python script.py` and `python -m
+module` with this interpreter, and only if the environment differs from the server's in no variable that a library may
+read at import. If the server refuses, fails or does not reply, the rank is started by exec.
 """
 
 import array
@@ -30,21 +34,21 @@ from .reaper import claim_child, reap
 from .tree import read_entry, send
 
 READY_S = 300.0
-"""How long the imports may take."""
+"""The timeout for preloading."""
 PATIENCE_S = 10.0
-"""After so long a rank that waits for the imports is started the plain way."""
+"""How long a rank's start waits for preloading before it falls back to exec."""
 REPLY_S = 5.0
-"""How long a fork may take."""
+"""The timeout for one fork request."""
 RESTARTS = 3
-"""How often a server that died is replaced."""
+"""How many times a failed server is replaced."""
 
 
 class ForkRefused(Exception):
-    """The fork server did not make the rank; the text says why."""
+    """The fork server did not start the rank. The message gives the reason."""
 
 
 class _PreloadFailed(Exception):
-    """The server cannot import more than the base. module: the one that it cannot, if that is known."""
+    """Preloading failed for a module outside the base set. `module` names it, if known."""
 
     def __init__(self, text: str, module: str = "") -> None:
         super().__init__(f"{module} {text}".strip())
@@ -52,7 +56,7 @@ class _PreloadFailed(Exception):
 
 
 class ForkServer:
-    """The agent's side. `serve` runs as a task. `fork` may be called when `can_fork` and `wait_ready` return True."""
+    """A handle for a fork server. Run `serve` as a task, and call `fork` if `can_fork` and `wait_ready` are true."""
 
     def __init__(
         self, env: Mapping[str, str], log: Callable[[str], None], preload: Preload, cwd: str | None = None
@@ -65,18 +69,18 @@ class ForkServer:
         self._lock = trio.Lock()
         self._request = 0
         self.ready = trio.Event()
-        """Set while it can fork."""
+        """Set while the server accepts requests."""
         self._serving = False
         self.pid = 0
         self._start = 0
 
     def can_fork(self, command: Sequence[str], env: Mapping[str, str]) -> bool:
-        """Whether this server can run `command` with the environment `env`, once it has imported everything."""
+        """Whether this server can run `command` with the environment `env`, once preloading has finished."""
         names = {name for name in {*env, *self._env} if not is_late(name)}
         return target_of(command, self._cwd) is not None and all(env.get(n) == self._env.get(n) for n in names)
 
     async def wait_ready(self) -> bool:
-        """Wait for the imports, for at most PATIENCE_S: a rank that is started the plain way would begin with them."""
+        """Return whether the server is ready, waiting up to PATIENCE_S because exec would repeat the same imports."""
         with trio.move_on_after(PATIENCE_S if self._serving else 0) as wait:
             await self.ready.wait()
         if wait.cancelled_caught and self._serving:
@@ -84,12 +88,12 @@ class ForkServer:
         return self.ready.is_set()
 
     def _not_ready(self) -> None:
-        """Wake the tasks that wait for the server: they look again whether it is ready."""
+        """Clear `ready`, and wake the waiting tasks so that they see it."""
         former, self.ready = self.ready, trio.Event()
         former.set()
 
     async def serve(self) -> None:
-        """Keep a server running. One that dies is replaced, RESTARTS times."""
+        """Keep a server running, replacing it up to RESTARTS times."""
         self._serving = True
         try:
             await self._keep_serving()
@@ -139,7 +143,7 @@ class ForkServer:
             self._not_ready()
             self._sock.close()
             with suppress(ProcessLookupError):
-                os.killpg(self.pid, signal.SIGKILL)  # with processes that a library has started there
+                os.killpg(self.pid, signal.SIGKILL)  # including processes that a library started
             await reap(self.pid, pidfd)
 
     def _launch(self, descriptor: int) -> int:
@@ -155,7 +159,7 @@ class ForkServer:
         )
 
     async def _greet(self) -> None:
-        """Tell the server what to import, and wait until it has."""
+        """Send the modules to preload, and wait until the server has imported them."""
         assert self._sock is not None
         with trio.move_on_after(READY_S):
             try:
@@ -183,12 +187,14 @@ class ForkServer:
         return json.loads(data)
 
     async def fork(self, command: Sequence[str], env: Mapping[str, str], descriptors: tuple[int, ...]) -> int:
-        """Make a process that runs `command`. Returns its pid, claimed. Raises ForkRefused.
+        """Fork a process that runs `command`, claim it from the reaper, and return its pid.
 
-        env: its whole environment
-        descriptors: its socket, beat page and stderr, and its stdout unless that is the server's own
+        Args:
+            env: The process's complete environment.
+            descriptors: Its socket, heartbeat page, stderr and, unless it inherits the server's, stdout.
 
-        A server that does not answer in REPLY_S is killed, and `serve` starts another one.
+        Raises:
+            ForkRefused: No process was started. A server that did not reply within REPLY_S is also replaced.
         """
         async with self._lock:
             if not self.ready.is_set():
@@ -211,7 +217,7 @@ class ForkServer:
         with trio.move_on_after(REPLY_S):
             await self._sock.sendmsg([json.dumps(request).encode()], rights)
             reply = await self._receive()
-            while reply["id"] != self._request:  # the answer to a request that was cancelled
+            while reply["id"] != self._request:  # skip replies to cancelled requests
                 reply = await self._receive()
             if reply["error"]:
                 raise ForkRefused(reply["error"])
@@ -220,7 +226,7 @@ class ForkServer:
             if entry is None or entry.parent != os.getpid():
                 raise ForkRefused(f"process {pid} did not become a child of the agent, which must be a subreaper")
             claim_child(pid)
-            # No await from the claim to the end: either both happen, the claim and the start, or none.
+            # There is no await between the claim and this write, so a cancellation cannot separate them.
             os.write(go, b"g")
             return pid
         self._not_ready()

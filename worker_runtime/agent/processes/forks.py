@@ -1,4 +1,4 @@
-"""Decides which ranks come from the fork server, and what that server imports."""
+"""Decides which ranks are forked from the fork server, and which modules the server preloads."""
 
 import os
 from collections.abc import Callable, Mapping, Sequence
@@ -12,11 +12,11 @@ from .fork_server import ForkServer
 from .preload import Preload, disagreement, most_alike, with_next
 
 SETTLED_S = 2.0
-"""After so long without a further import a plain program has probably begun its work."""
+"""An unmodified script that has imported nothing for this long is assumed to have finished importing."""
 
 
 class Forks:
-    """One fork server for all slots. It is replaced when it suits the first process of no slot any more."""
+    """Manages the fork server that all slots share, and replaces it when its imports match no slot."""
 
     def __init__(self, environ: Mapping[str, str], command: Sequence[str], log: Callable[[str], None]) -> None:
         self._environ = dict(environ)
@@ -27,19 +27,19 @@ class Forks:
         self._nursery: trio.Nursery | None = None
         self._server: ForkServer | None = None
         self._servers: list[ForkServer] = []
-        """Those that run, the oldest first: earlier ones stand in for one that still imports."""
+        """The running servers, oldest first. An older server is used while a newer one is still importing."""
         self._preload: Preload | None = None
-        """What the server was told to import."""
+        """The imports requested from the newest server."""
         self._scope = trio.CancelScope()
         self._importing: dict[Slot, tuple[int, Imported]] = {}
-        """What plain programs have imported so far, with the generation of the process."""
+        """For each slot with an unmodified script, the process's generation and its imports so far."""
         self._settling = trio.CancelScope()
         self._settled = 0
-        """How often they seemed to be through with that."""
+        """How many times the unmodified scripts appeared to have finished importing."""
         self._complained: set[tuple[Slot, str]] = set()
 
     def told(self, slot: Slot, imported: Imported) -> None:
-        """The first process of `slot` has come to its gate and says what it has imported."""
+        """Record the imports that the first process of `slot` reported at the restart barrier."""
         self._told[slot] = imported
         server = self._server
         if server is None or all(disagreement(server.preload, each) for each in self._told.values()):
@@ -47,7 +47,7 @@ class Forks:
             self._begin()
 
     def importing(self, slot: Slot, generation: int, next: Importing) -> None:
-        """A plain program in `slot` imports a library."""
+        """Record one import of the unmodified script in `slot`."""
         known, so_far = self._importing.get(slot, (generation, Imported()))
         self._importing[slot] = generation, with_next(so_far if known == generation else Imported(), next)
         self._settling.cancel()
@@ -56,17 +56,17 @@ class Forks:
             self._nursery.start_soon(self._settle, self._settling)
 
     async def _settle(self, scope: trio.CancelScope) -> None:
-        """Take the imports as told when there has been no further one for a while.
+        """Start a server for the recorded imports once no new import has arrived for a while.
 
-        The server does not begin earlier: its imports would slow down those of the ranks. One that began too early is
-        replaced, after twice the time.
+        Starting earlier would slow down the ranks' own imports. If more imports arrive later, the server is replaced,
+        and the wait doubles each time.
         """
         with scope:
             await trio.sleep(SETTLED_S * 2**self._settled)
             self._settled += 1
             for slot, (_, imported) in self._importing.items():
                 known = self._told.get(slot)
-                if known is None or len(imported.steps) >= len(known.steps):  # else it was ended while it imported
+                if known is None or len(imported.steps) >= len(known.steps):  # otherwise it died while importing
                     self._told[slot] = imported
             if most_alike([*self._told.values()], self._wanted) != self._preload:
                 former = self._scope
@@ -75,9 +75,9 @@ class Forks:
                 self._nursery.start_soon(self._relieve, former, self._server)
 
     def start(self, nursery: trio.Nursery, wanted: str | None) -> None:
-        """Start the server, once the first round runs: before that its imports would slow down those of the ranks.
+        """Start the server. Call this once the first round runs, so that it does not slow down the ranks' imports.
 
-        wanted: the setting `preload`
+        `wanted` is the value of the `preload` setting.
         """
         if self._nursery is None and self._forkable:
             self._nursery, self._wanted = nursery, wanted
@@ -95,7 +95,7 @@ class Forks:
         self._nursery.start_soon(self._serve, self._server, self._scope)
 
     async def _relieve(self, former: trio.CancelScope, successor: ForkServer | None) -> None:
-        """End a server when the next one has imported everything."""
+        """Stop the previous server once its successor has finished importing."""
         while successor is not None and not successor.ready.is_set():
             await successor.ready.wait()
         former.cancel()
@@ -107,11 +107,12 @@ class Forks:
         self._servers.remove(server)
 
     def server_for(self, slot: Slot) -> ForkServer | None:
-        """The server that may fork a new process of `slot`; None if it has to be started by exec."""
+        """Return the server that may fork a process for `slot`, or None if the process must be started by exec."""
         server = next((each for each in reversed(self._servers) if each.ready.is_set()), self._server)
         if server is None:
             return None
-        # A plain program may come into a slot that had none before: it is the same program.
+        # A slot that has not run the unmodified script yet uses the imports of another slot, which runs the same
+        # script.
         told = self._told.get(slot) or next((each for _, each in self._importing.values()), None)
         why = disagreement(server.preload, told)
         if why and (slot, why) not in self._complained:

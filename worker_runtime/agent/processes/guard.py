@@ -1,9 +1,10 @@
-"""The guard: a small process that ends the agent's ranks if the agent is killed, so that no orphan holds a GPU.
+"""The guard: a small process that kills the ranks if the agent is killed, so that no orphan keeps holding a GPU.
 
-It reads a pipe from the agent, which the kernel closes however the agent dies. If the agent has not said goodbye
-before, the guard ends every process with the agent's token in its environment: SIGTERM, a short grace, SIGKILL.
+The guard reads a pipe from the agent, which the kernel closes however the agent dies. Unless the agent wrote GOODBYE
+first, the guard sends SIGTERM, and after a grace period SIGKILL, to every process that has the agent's token in its
+environment.
 
-The agent's side is in `guarding.py`. This file and `tree.py` are all that the guard's process loads.
+The agent's side is `guarding.py`. The guard process loads only this module and `tree.py`.
 """
 
 import os
@@ -15,14 +16,14 @@ from .tree import is_exiting, kill_all, marked, send
 GOODBYE = b"goodbye\n"
 GRACE_S = 1.0
 HUNT_S = 20.0
-"""After so long the guard gives up."""
+"""How long the guard keeps trying to kill the processes."""
 PAUSE_S = 0.02
 
 
 def main() -> None:
-    """The guard's program. Standard input is the pipe; its first line is the token."""
+    """Run the guard. Standard input is the agent's pipe, whose first line is the token."""
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2):
-        # A signal to all processes of the job must not end the guard before the agent.
+        # A signal sent to every process of the job must not kill the guard before the agent.
         signal.signal(number, signal.SIG_IGN)
     said = b""
     while chunk := os.read(0, 4096):
@@ -33,7 +34,7 @@ def main() -> None:
 
 
 def hunt(mark: bytes) -> None:
-    """End every process with `mark` (`NAME=value`) in its environment."""
+    """Terminate, then kill, every process with `mark` (`NAME=value`) in its environment."""
     started = time.monotonic()
     for entry in marked((mark,)):
         send(entry.key, signal.SIGTERM)
@@ -48,4 +49,4 @@ BOOT = (
     "import sys, types; p = types.ModuleType('perdure_guard'); p.__path__ = [sys.argv[1]]; "
     "sys.modules['perdure_guard'] = p; from perdure_guard.guard import main; main()"
 )
-"""Runs `main` in a package made of this folder alone: the real package would import more."""
+"""The guard's `-c` program. It loads this directory as a standalone package, because `perdure` would import more."""

@@ -1,4 +1,4 @@
-"""The agent's side of the guard (`guard.py`): keeps one running, and tells it of an orderly end."""
+"""The agent's side of the guard (`guard.py`): keeps a guard running, and dismisses it when the agent exits cleanly."""
 
 import os
 import subprocess
@@ -13,13 +13,13 @@ from .guard import BOOT, GOODBYE
 from .reaper import claim_child, reap, release_child
 
 RESTART_PAUSE_S = 0.1
-"""The pause between a guard that died and the next one."""
+"""The minimum delay before a dead guard is replaced."""
 RESTARTS = 3
-"""So many guards are replaced at once; then the pauses grow,"""
+"""How many guards are replaced without backoff."""
 FIRST_PAUSE_S, LONGEST_PAUSE_S = 10.0, 600.0
-"""from the first to the second length."""
+"""The first and the maximum backoff delay."""
 FAREWELL_S = 1.0
-"""How long the guard may take to end after a goodbye."""
+"""How long the guard may take to exit after GOODBYE."""
 
 
 async def keep_guard(
@@ -29,11 +29,10 @@ async def keep_guard(
     *,
     task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED,
 ) -> None:
-    """Guard every process with PERDURE_TOKEN=`token` in its environment, until cancelled.
+    """Keep a guard running for the processes whose PERDURE_TOKEN is `token`, until cancelled.
 
-    is_over: whether no rank is left then. If not, this agent ends by an error, and the guard does its work.
-
-    A guard that dies is replaced.
+    Args:
+        is_over: Returns whether all ranks are gone. If they are not at cancellation, the guard is left to kill them.
     """
     restarts = RestartLimiter(RESTARTS, first_pause_s=FIRST_PAUSE_S, longest_pause_s=LONGEST_PAUSE_S)
     while True:
@@ -58,7 +57,7 @@ async def keep_guard(
                 with trio.move_on_after(FAREWELL_S, shield=True):
                     await trio.lowlevel.wait_readable(pidfd)
                 await reap(pid, pidfd)
-            else:  # it has work to do now, and ends by itself
+            else:  # the guard now kills the ranks, then exits
                 release_child(pid)
                 os.close(pidfd)
         task_status = trio.TASK_STATUS_IGNORED
@@ -67,12 +66,12 @@ async def keep_guard(
 
 
 def _launch() -> tuple[int, int]:
-    """Start a guard. Returns its pid, claimed, and the writing end of its pipe. Raises OSError."""
+    """Start and claim a guard. Return its pid and the write end of its pipe. Raises OSError."""
     read, write = os.pipe()
     try:
         pid = start(
             [sys.executable, "-S", "-E", "-s", "-c", BOOT, os.path.dirname(os.path.abspath(__file__))],
-            # Without the token, so that the guard does not find itself. Some Pythons do not start without the other.
+            # Omit the token, so that the guard does not kill itself. Some Python builds need LD_LIBRARY_PATH.
             env={name: os.environ[name] for name in ("LD_LIBRARY_PATH",) if name in os.environ},
             stdin=read,
             stdout=subprocess.DEVNULL,

@@ -1,14 +1,14 @@
-"""A TCP port that the agent holds for a program which will serve its store there."""
+"""Reserves a TCP port for a script that will serve its store there."""
 
 import errno
 import socket
 
 
 class HeldPort:
-    """A port of this host that nobody else gets, until `close`, and that a program may listen on meanwhile.
+    """Reserves a port on this host until `close`, while still allowing the script to listen on it.
 
-    The socket is bound and does not listen. Linux then lets another one listen on the port if both have SO_REUSEADDR,
-    as those of torch's store have, and gives it to nobody who asks for any free port.
+    The socket is bound but does not listen. Linux then never hands out the port as a free one, but lets another socket
+    listen on it if both set SO_REUSEADDR, as torch's store does.
     """
 
     def __init__(self) -> None:
@@ -16,7 +16,7 @@ class HeldPort:
         self.number: int = self._socket.getsockname()[1]
 
     def has_listener(self) -> bool:
-        """Return whether a program listens on the port. Linux then refuses a further bind, so no connection is made."""
+        """Whether a process listens on the port. This tries another bind, so the listener sees no connection."""
         try:
             _bind(self._socket.family, self._socket.getsockname()[0], self.number).close()
         except OSError as error:

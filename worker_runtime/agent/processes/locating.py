@@ -1,9 +1,10 @@
-"""Finds out where a rank is that hangs, or that may wait for one that does.
+"""Finds out where a rank is blocked, when it hangs or may be waiting for a rank that hangs.
 
-Its runtime thread is asked, which prints the stacks of all threads and tells in which operations of torch.distributed
-the rank is. If that thread does not get the interpreter's lock, a signal's handler prints the stacks (see `stacks`). A
-stopped process does neither, nor does one that the kernel holds: of these `py-spy` reads the stacks from the outside,
-if it is installed.
+Three methods are tried in order:
+
+1. The rank's runtime thread dumps the stacks of all threads and reports the pending torch.distributed operations.
+2. If that thread cannot get the GIL, a signal handler dumps the stacks (see `shared/stacks.py`).
+3. If the process is stopped or blocked in the kernel, `py-spy` reads the stacks from outside, if it is installed.
 """
 
 import os
@@ -27,23 +28,23 @@ from .rank_process import Question, RankProcess
 from .tree import send
 
 PRINT_S = 0.5
-"""How long a rank may take to print its stacks."""
+"""How long the signal handler may take to dump the stacks."""
 FIRST_LOOK_S, LAST_LOOK_S = 0.001, 0.02
-"""First and longest pause between two looks whether it has."""
+"""The first and the maximum polling interval while waiting for the dump."""
 READ_BYTES = 1 << 20
-"""Of what it prints."""
+"""The maximum number of bytes read from a dump."""
 SPY_S = 2.0
-"""How long py-spy may take."""
+"""The timeout for py-spy."""
 ANSWER_S = 2.0
-"""How long the runtime thread may take to tell."""
+"""The timeout for the runtime thread's reply."""
 SILENT_S = 0.5
-"""A runtime thread that has not run for so long does not get the interpreter's lock, most likely;"""
+"""A runtime thread that has not run for this long probably cannot get the GIL."""
 LAST_CHANCE_S = 0.1
-"""then it may take so long."""
+"""The reply timeout for a runtime thread that has not run for SILENT_S."""
 
 
 async def locate(process: RankProcess, say: Callable[[Locate], None]) -> tuple[Position, str]:
-    """Where `process` is, and its stacks. say: sends the rank a message.
+    """Return the position and the stacks of `process`. `send_request` sends a message to the rank.
 
     Raises OSError if the process is gone.
     """
@@ -66,7 +67,7 @@ async def locate(process: RankProcess, say: Callable[[Locate], None]) -> tuple[P
 
 
 async def _ask(process: RankProcess, say: Callable[[Locate], None]) -> Located | None:
-    """Have the runtime thread tell; None if it does not run, or not in time."""
+    """Query the runtime thread. Return None if it does not reply in time."""
     if path := _stacks_file(process):
         os.truncate(path, 0)
     if process.finished:
@@ -80,7 +81,7 @@ async def _ask(process: RankProcess, say: Callable[[Locate], None]) -> Located |
 
 
 def _stacks_file(process: RankProcess) -> str:
-    """The file to which `process` prints its stacks; empty if it has none."""
+    """Return the path of the file to which `process` dumps its stacks, or an empty string if it has none."""
     path = "" if process.finished else f"/proc/{process.pid}/fd/{process.beats.words[W_STACKS_FILE]}"
     return path if path and is_for_stacks(path) else ""
 
@@ -94,16 +95,16 @@ def _read_stacks(process: RankProcess) -> str:
 
 
 async def _signal(process: RankProcess) -> str:
-    """Have a signal's handler print the stacks. Returns why it did not; empty if it did."""
+    """Signal the rank to dump its stacks. Return why it did not, or an empty string on success."""
     number = 0 if process.finished else process.beats.words[W_STACKS]
     if not signal.SIGRTMIN < number < signal.SIGRTMAX or not _stacks_file(process):
-        return "cannot print its stacks"  # a program without a resilient function, or one that has closed the file
+        return "cannot print its stacks"  # an unmodified script, or a script that closed the file
     send(process.key, number)
     return await _wait_for_print(process, number)
 
 
 async def _wait_for_print(process: RankProcess, number: int) -> str:
-    """Wait until the handler of a signal has printed. Returns why it has not; empty if it has."""
+    """Wait for the signal handler's dump. Return why there is none, or an empty string on success."""
     pause_s = FIRST_LOOK_S
     until = time.monotonic() + PRINT_S
     while time.monotonic() < until:
@@ -112,7 +113,7 @@ async def _wait_for_print(process: RankProcess, number: int) -> str:
         state = _status(process.pid)
         if state["State"][:1] in ("T", "t"):
             return "is stopped (SIGSTOP, or a debugger)"
-        # Pending until the handler begins, but for a moment, and blocked until it ends.
+        # The signal is pending until just before the handler starts, and blocked until the handler returns.
         at_work = any(int(state[mask], 16) >> (number - 1) & 1 for mask in ("SigPnd", "ShdPnd", "SigBlk"))
         if not at_work and _read_stacks(process):
             return ""
@@ -120,18 +121,18 @@ async def _wait_for_print(process: RankProcess, number: int) -> str:
 
 
 def _status(pid: int) -> dict[str, str]:
-    """`/proc/PID/status`, of the main thread."""
+    """Parse `/proc/PID/status`, which describes the main thread."""
     lines = Path(f"/proc/{pid}/status").read_text(errors="replace").splitlines()
     return {name: value.strip() for name, _, value in (line.partition(":") for line in lines)}
 
 
 def find_spy() -> str | None:
-    """The command `py-spy`, beside this Python or on PATH; None if it is not installed."""
+    """Return the path of `py-spy`, next to this interpreter or on PATH, or None if it is not installed."""
     return shutil.which("py-spy", path=os.pathsep.join((str(Path(sys.executable).parent), os.environ.get("PATH", ""))))
 
 
 async def _spy(pid: int) -> str:
-    """The stacks that py-spy finds, as faulthandler prints them; empty without py-spy, or if it fails."""
+    """Return py-spy's dump in faulthandler's format, or an empty string if py-spy is missing or fails."""
     found = find_spy()
     if found is None:
         return ""
@@ -144,7 +145,7 @@ async def _spy(pid: int) -> str:
 
 
 class SpyFrame(msgspec.Struct):
-    """A frame, as py-spy tells it."""
+    """A frame in py-spy's JSON output."""
 
     name: str
     filename: str
@@ -152,7 +153,7 @@ class SpyFrame(msgspec.Struct):
 
 
 class SpyThread(msgspec.Struct):
-    """A thread, as py-spy tells it, with its innermost frame first."""
+    """A thread in py-spy's JSON output, innermost frame first."""
 
     thread_id: int
     frames: list[SpyFrame]
@@ -160,10 +161,7 @@ class SpyThread(msgspec.Struct):
 
 
 def as_printed(told: bytes, pid: int) -> str:
-    """The stacks of the process `pid` as faulthandler prints them.
-
-    told: by py-spy; of what another version may say instead nothing is taken, and the result is empty
-    """
+    """Convert py-spy's JSON for process `pid` to faulthandler's format. An unknown schema gives an empty string."""
     try:
         threads = msgspec.json.decode(told, type=list[SpyThread])
     except msgspec.MsgspecError:

@@ -1,10 +1,10 @@
-"""Tells an OOM kill from a plain SIGKILL.
+"""Distinguishes an OOM kill from an ordinary SIGKILL.
 
-The kernel's OOM killer leaves no mark on its victim, only a count in the victim's memory cgroup: `oom_kill` in cgroup
-v1 `memory.oom_control` and v2 `memory.events`. So the count is read when a rank starts, and again when it was killed.
+The kernel's OOM killer does not mark its victim. It only increments `oom_kill` in the victim's memory cgroup
+(`memory.oom_control` in cgroup v1, `memory.events` in v2). The counter is read when a rank starts and after it dies.
 
-Ranks usually share one cgroup, so each rise of the count explains one death only. `look`, called with each heartbeat,
-leaves out a rise that the rank has outlived (a DataLoader child was the victim).
+Ranks usually share one cgroup, so each increment is attributed to at most one death. `look`, which is called on every
+heartbeat, discards increments that the rank survived, for example because a DataLoader worker was the victim.
 """
 
 import time
@@ -13,7 +13,7 @@ from ....protocol.host.memory import memory_group
 from .tree import is_exiting
 
 SETTLE_S = 1.0
-"""A rise of the count that a process has outlived for so long was not its own death."""
+"""A process that survives an increment for this long was not its victim."""
 
 _COUNTERS: dict[str, "_Counter"] = {}
 
@@ -24,14 +24,14 @@ class _Counter:
     def __init__(self, path: str) -> None:
         self.path = path
         self.claimed: set[int] = set()
-        """Counts whose rise was taken for the death of a rank."""
+        """The counter values that were already attributed to a rank's death."""
 
     def read(self) -> int:
         return read_count(self.path)
 
 
 def read_count(path: str) -> int:
-    """`oom_kill N` in `path`; 0 if there is no such line or file."""
+    """Return N from the line `oom_kill N` in `path`, or 0 if the line or the file is missing."""
     try:
         with open(path, "rb") as file:
             rows = [line.split() for line in file]
@@ -41,7 +41,7 @@ def read_count(path: str) -> int:
 
 
 def count_file(pid: int) -> str | None:
-    """The file with the count of `pid`'s memory cgroup; None where the kernel has none."""
+    """Return the path of the OOM counter of `pid`'s memory cgroup, or None if there is none."""
     group = memory_group(pid)
     if group is None:
         return None
@@ -50,7 +50,7 @@ def count_file(pid: int) -> str | None:
 
 
 class OomWatch:
-    """The OOM kills around one process."""
+    """Tracks the OOM kills in the cgroup of one process."""
 
     def __init__(self, pid: int) -> None:
         self.pid = pid
@@ -65,7 +65,7 @@ class OomWatch:
         return self._counter is not None
 
     def look(self) -> None:
-        """Leave out the rises that the process has outlived by SETTLE_S. To be called now and then while it lives."""
+        """Discard increments that the process has survived by SETTLE_S. Call this periodically while it runs."""
         if self._counter is None:
             return
         now = time.monotonic()
@@ -76,8 +76,7 @@ class OomWatch:
         self._seen = (now, self._counter.read())
 
     def claim(self) -> bool:
-        """Whether the OOM killer has sent the SIGKILL of which the process died. To be called once: the rise of the
-        count then belongs to this death."""
+        """Return whether the OOM killer killed the process. Call this only once, because it consumes an increment."""
         if self._counter is None:
             return False
         for rise in range(self._base + 1, self._counter.read() + 1):

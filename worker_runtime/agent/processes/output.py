@@ -1,11 +1,11 @@
-"""The ranks' output: passed on as it comes; the end of stderr is kept for the report of a death.
+"""Forwards the ranks' output, and keeps the tail of each rank's stderr for the fault report.
 
-Passing on may block or fail (a reader that stalls, a full disk, a dead file server). The agent's loop and the ranks
-must not notice, so each destination has a bounded queue and threads of its own: a `Screen` for this process's stdout
-and stderr, a `LogFolder` for copies.
+Forwarding can block or fail (a stalled reader, a full disk, a dead file server) and must not affect the agent's event
+loop or the ranks. Each destination therefore has a bounded queue and its own threads: a `Screen` for the agent's stdout
+or stderr, and a `LogFolder` for per-rank output files.
 
-A rank's streams are pipes. Where this process's stdout is a terminal, ranks get a terminal of their own as stdout: with
-a pipe Python would print only when a buffer is full, and without colours and progress bars.
+A rank's streams are pipes. If the agent's stdout is a terminal, each rank gets a pseudo-terminal as stdout, because
+Python block-buffers a pipe and libraries turn off colours and progress bars on one.
 """
 
 import errno
@@ -31,37 +31,37 @@ from .screen import Screen, Told
 
 KEEP_BYTES = 65_536
 KEEP_LINES = 200
-"""What is kept of stderr at most."""
+"""The maximum size of the stderr tail."""
 CHUNK = 65_536
-"""Bytes of one read: what a Linux pipe holds."""
+"""The size of one read, which is the capacity of a Linux pipe."""
 PARTIAL_S = 0.2
 PARTIAL_BYTES = 65_536
-"""After so long, or with so many bytes, a line without an end is passed on."""
+"""An unfinished line is forwarded after this time or at this length."""
 QUEUE_BYTES = 4 << 20
-"""Bytes that may wait for a `LogFolder`."""
+"""The capacity of a `LogFolder`'s queue."""
 OPEN_FILES = 64
-"""Files that a `LogFolder` keeps open."""
+"""The maximum number of files that a `LogFolder` keeps open."""
 
 
 class Outlet(Protocol):
-    """A destination of output. `put` never waits."""
+    """A destination for output, whose `put` never blocks."""
 
     def put(self, name: str, data: bytes, /) -> None: ...
 
 
 @dataclass(frozen=True, slots=True)
 class Outlets:
-    """Where the output of an agent's ranks goes."""
+    """The destinations for the output of an agent's ranks."""
 
     stdout: tuple[Outlet, ...] | None = None
-    """None: the ranks have this process's own stdout."""
+    """None if the ranks inherit the agent's stdout."""
     stderr: tuple[Outlet, ...] = ()
     terminal: int = -1
-    """The descriptor of a terminal, if the ranks' stdout is to be one like it; -1 for a pipe."""
+    """The descriptor of the terminal that each rank's stdout should imitate, or -1 to use a pipe."""
 
 
 class AgentOutput:
-    """This process's stdout and stderr, to which the ranks and the agent print, and the copies in a folder."""
+    """The agent's stdout and stderr, which the ranks share, and the optional per-rank output files."""
 
     def __init__(self, run_dir: Path, agent: str, told: Told) -> None:
         self._told = told
@@ -77,7 +77,7 @@ class AgentOutput:
         self._former: list[LogFolder] = []
 
     def copy_to(self, folder: str | None) -> None:
-        """Copy the output of ranks that are started from now on to files in `folder`; None for no copies."""
+        """Copy the output of ranks started from now on to files in `folder`. None turns copying off."""
         if folder == (None if self._folder is None else self._folder.folder):
             return
         if self._folder is not None:
@@ -95,7 +95,7 @@ class AgentOutput:
         )
 
     def say(self, line: str) -> None:
-        """Print a line of the agent's own to stderr. After `close` it is dropped if it cannot be written at once."""
+        """Print one of the agent's messages to stderr. After `close`, drop what cannot be written without blocking."""
         if 2 in self._screens:
             data = line.encode("utf-8", "backslashreplace") + b"\n"
             if not self._closed:
@@ -107,11 +107,11 @@ class AgentOutput:
                     data = data[writer.write(data[: select.PIPE_BUF - 1]) :]
 
     def held_up(self) -> list[str]:
-        """Lines for the log about output that nobody reads, before `close` waits for a reader."""
+        """Return a warning for each stream whose reader is far behind. Call this before `close`, which may wait."""
         return [said for screen in self._screens.values() if (said := screen.held_up())]
 
     def close(self) -> list[str]:
-        """Pass on what waits, for a limited time. Returns lines for the log about the rest. Blocks."""
+        """Flush all buffers, blocking for a limited time. Return warnings about output that was not shown."""
         self._closed = True
         for folder in filter(None, (self._folder, *self._former)):
             folder.close(1.0)
@@ -119,7 +119,7 @@ class AgentOutput:
 
 
 def _is_read(descriptor: int) -> bool:
-    """Whether output to `descriptor` goes to a reader: it is open, and not /dev/null or the like."""
+    """Whether `descriptor` is open and is not a device like /dev/null."""
     try:
         mode = os.fstat(descriptor).st_mode
     except OSError:
@@ -128,16 +128,17 @@ def _is_read(descriptor: int) -> bool:
 
 
 class LogFolder:
-    """Writes to files in a folder, in a daemon thread that may block. Output that does not fit into the queue or cannot
-    be written is dropped and counted.
+    """Appends to files in one directory from a daemon thread.
+
+    Output that does not fit in the queue or cannot be written is dropped and counted.
     """
 
     def __init__(self, folder: str, told: Told = lambda level, text: None) -> None:
         self.folder = folder
         self.dropped = 0
-        """Bytes that were lost."""
+        """The number of bytes dropped."""
         self.error = ""
-        """Why, the last time."""
+        """The most recent reason for dropping output."""
         self._told = told
         self._files: dict[str, int] = {}
         self._waiting: deque[tuple[str, bytes]] = deque()
@@ -159,7 +160,7 @@ class LogFolder:
         self._fail(f"the ranks print faster than {self.folder} can be written")
 
     def close(self, within_s: float) -> None:
-        """Write what waits, for at most `within_s`; the rest is lost. Blocks."""
+        """Flush the queue, blocking for at most `within_s` seconds. The rest is lost."""
         with self._wake:
             self._closed = True
             self._wake.notify()
@@ -188,7 +189,7 @@ class LogFolder:
             os.close(descriptor)
 
     def _write(self, name: str, data: bytes) -> int:
-        """Write `data`. Returns how many bytes could not be written."""
+        """Write `data` and return the number of bytes that could not be written."""
         rest = memoryview(data)
         try:
             descriptor = self._file(name)
@@ -208,24 +209,24 @@ class LogFolder:
 
 
 class RankStream:
-    """The reading end of one stream of one rank.
+    """The read end of a rank's stdout or stderr.
 
-    One task calls `pump`; it may be cancelled and called again. Output is passed on in whole lines, so that those of
-    several ranks do not mix; a line without an end follows after PARTIAL_S, and a progress bar at once.
+    One task at a time calls `pump`, which may be cancelled and called again. Output is forwarded in whole lines, so
+    that lines of different ranks do not mix. An unfinished line is forwarded after PARTIAL_S, a progress bar at once.
     """
 
     def __init__(self, descriptor: int, name: str, outlets: tuple[Outlet, ...] = ()) -> None:
         self.name = name
         self.total = 0
-        """Bytes read so far,"""
+        """The number of bytes read."""
         self.fed_at = time.monotonic()
-        """and when it was last; at first, since when there is the stream."""
+        """When output last arrived, or when the stream was created."""
         self._outlets = outlets
         self._stream = trio.lowlevel.FdStream(descriptor)
         self._begun = b""
 
     async def pump(self) -> None:
-        """Read until no process has the writing end open any more."""
+        """Forward output until every process has closed the write end."""
         try:
             while True:
                 with trio.move_on_after(PARTIAL_S if self._begun else float("inf")) as waiting:
@@ -236,7 +237,7 @@ class RankStream:
                 if waiting.cancelled_caught:
                     self._flush()
         except trio.BrokenResourceError as error:
-            # EIO is the end of a terminal that no process has open any more.
+            # A pseudo-terminal reports end of file as EIO.
             if not isinstance(error.__cause__, OSError) or error.__cause__.errno != errno.EIO:
                 raise
         except trio.ClosedResourceError:
@@ -266,13 +267,13 @@ class RankStream:
             outlet.put(self.name, data)
 
     def close(self) -> None:
-        """Close the reading end: a process that still writes to the stream gets SIGPIPE or an error."""
+        """Close the read end. A process that still writes to the stream gets SIGPIPE or EPIPE."""
         self._flush()
         self._stream.close()
 
 
 class StderrTail(RankStream):
-    """A rank's stderr; keeps its last KEEP_LINES lines or KEEP_BYTES bytes."""
+    """A rank's stderr, of which the last KEEP_LINES lines or KEEP_BYTES bytes are kept."""
 
     def __init__(self, descriptor: int, name: str, outlets: tuple[Outlet, ...] = ()) -> None:
         super().__init__(descriptor, name, outlets)
@@ -288,15 +289,16 @@ class StderrTail(RankStream):
         super().feed(chunk)
 
     def text(self) -> str:
-        """The kept lines; of a progress bar, which redraws its line, only the last state."""
+        """Return the tail. Only the last state of a progress bar is included."""
         kept = bytes(self._kept[-KEEP_BYTES:])
         lines = [line.rstrip(b"\r").rpartition(b"\r")[2] for line in kept.split(b"\n")]
         return b"\n".join(lines[-KEEP_LINES:]).decode("utf-8", "backslashreplace").strip("\n")
 
 
 def open_channel(like: int) -> tuple[int, int]:
-    """A reading and a writing end: of a terminal like that behind the descriptor `like`, or of a pipe if `like` is -1
-    or there is no free terminal.
+    """Return the read and write ends of a pseudo-terminal with the window size of the terminal `like`.
+
+    Returns a pipe instead if `like` is -1 or no pseudo-terminal is available.
     """
     if like < 0:
         return os.pipe()
@@ -305,7 +307,7 @@ def open_channel(like: int) -> tuple[int, int]:
     except OSError:
         return os.pipe()
     with suppress(OSError, termios.error):
-        # Raw: output passes unchanged, and the terminal at the end of the way interprets it.
+        # Raw mode passes output unchanged, for the real terminal to interpret.
         tty.setraw(theirs)
         fcntl.ioctl(theirs, termios.TIOCSWINSZ, fcntl.ioctl(like, termios.TIOCGWINSZ, bytes(8)))
     return ours, theirs

@@ -1,9 +1,9 @@
-"""What the fork server imports, and whether a slot's rank may be forked from it. Pure.
+"""Computes what the fork server preloads, and whether a slot's rank may be forked from it. No IO.
 
-A forked rank has the server's libraries, so these must have been imported in the environment that the rank would have
-had. The first process of each slot reports what it imported, in which order and after which changes of its environment
-(`Imported`). The server does the same. A slot whose process had another environment is started the plain way. Values
-of variables are compared and never logged: they may be secrets.
+A forked rank inherits the server's libraries, so the server must import them with the environment that the rank would
+have had. The first process of each slot reports its imports in order, with the environment changes before each one
+(`Imported`), and the server replays them. A slot whose environment differed is started by exec. Values of environment
+variables are never logged, because they may be secrets.
 """
 
 from collections.abc import Iterator, Sequence
@@ -28,13 +28,13 @@ LATE_NAMES = frozenset(
     }
 )
 LATE_PREFIXES = ("PERDURE_", "ROLE_", "TORCHELASTIC_")
-"""Variables in which a rank may differ from the server: no library reads them at import."""
+"""Variables that may differ between a rank and the server, because no library reads them at import."""
 
 BASE = frozenset({"numpy", "torch"})
-"""Packages that the server imports if ranks use them, whatever the setting `preload` is."""
+"""Packages that are preloaded whenever the ranks use them, regardless of the `preload` setting."""
 OURS = ("perdure.worker_runtime.rank.entry",)
 WITH_TORCH = ("numpy", "torch.distributed", "torch._dynamo")
-"""Imported together with torch. torch._dynamo: every optimizer imports it on first use, with 800 more modules."""
+"""Modules preloaded with torch. Every optimizer imports torch._dynamo, and 800 more modules, on first use."""
 AUTO = "auto"
 
 Environment = dict[str, str | None]
@@ -45,9 +45,9 @@ class PreloadStep(msgspec.Struct, frozen=True):
 
     module: str
     environ: Environment = {}
-    """Variables to be set before it; None for those to be deleted."""
+    """Environment variables to set before the import. None deletes a variable."""
     base: bool = True
-    """It is part of the base, without which the server is of no use."""
+    """Whether the module is in the base set, without which the server is useless."""
 
 
 class Preload(msgspec.Struct, frozen=True):
@@ -55,25 +55,25 @@ class Preload(msgspec.Struct, frozen=True):
 
     steps: tuple[PreloadStep, ...] = ()
     paths: tuple[str, ...] = ()
-    """Entries before the libraries in `sys.path`, for the user's own modules."""
+    """The entries that the script put ahead of the libraries in `sys.path`."""
     cut: str = ""
-    """Why the process that reported its imports could not report all of them; empty if it did."""
+    """Why the recording of imports stopped early, or an empty string if it is complete."""
 
     def message(self) -> dict[str, Any]:
         return msgspec.to_builtins(self)
 
     @property
     def rest(self) -> tuple[str, ...]:
-        """What is imported besides the base."""
+        """The preloaded modules outside the base set."""
         return tuple(step.module for step in self.steps if not step.base)
 
     def without(self, module: str) -> "Preload":
-        """All but one."""
+        """Return a copy that does not import `module`."""
         steps = [msgspec.structs.replace(s, module="") if s.module == module else s for s in self.steps]
         return msgspec.structs.replace(self, steps=tuple(_filtered(steps, with_rest=True)))
 
     def without_rest(self) -> "Preload":
-        """The base alone, with the environment that it had."""
+        """Return a copy that imports only the base set, each module with an unchanged environment."""
         return msgspec.structs.replace(self, steps=tuple(_filtered(self.steps)))
 
 
@@ -82,12 +82,12 @@ def is_late(name: str) -> bool:
 
 
 def plain(*modules: str) -> Preload:
-    """These modules, with an environment in which nothing is changed."""
+    """Return a preload of `modules` without environment changes."""
     return Preload(tuple(PreloadStep(module) for module in modules))
 
 
 def preload_of(told: Imported, wanted: str | None) -> Preload:
-    """What to import for ranks like the one that reported `told`. wanted: the setting `preload`."""
+    """Return the preload for ranks with the imports `reported`. `wanted` is the value of the `preload` setting."""
     named = () if wanted in (None, AUTO) else tuple(str(wanted).split(","))
     steps: list[PreloadStep] = []
     for module, environ in _environments(told):
@@ -106,7 +106,7 @@ def preload_of(told: Imported, wanted: str | None) -> Preload:
 
 
 def _filtered(steps: Sequence[PreloadStep], *, with_rest: bool = False) -> Iterator[PreloadStep]:
-    """The steps that import a module, each with the changes of the environment since the one before."""
+    """Yield the steps to keep, merging the environment changes of each skipped step into the next kept one."""
     before: Environment = {}
     for step in steps:
         before = {**before, **step.environ}
@@ -130,14 +130,14 @@ def _text(data: bytes) -> str:
 
 
 def with_next(told: Imported, next: Importing) -> Imported:
-    """What a plain program has imported, with what it imports now."""
+    """Return the imports of an unmodified script with one more import appended."""
     if next.cut:
         return msgspec.structs.replace(told, cut=next.cut)
     return msgspec.structs.replace(told, steps=(*told.steps, Step(next.module, next.changes)), paths=next.paths)
 
 
 def disagreement(preload: Preload, told: Imported | None) -> str:
-    """Why a process that reported `told` must not be forked from a server with `preload`; empty if it may."""
+    """Return why a process with the imports `reported` must not be forked from `preload`, or an empty string."""
     if told is None:
         return "the slot's first process has not reported its imports"
     ours = _at_import((step.module, step.environ) for step in preload.steps)
@@ -163,7 +163,7 @@ def _listed(names: set[str]) -> str:
 
 
 def _at_import(steps: Any) -> dict[str, Environment]:
-    """For each module, all changes of the environment until it was imported."""
+    """Map each module to all environment changes made before its import."""
     environ: Environment = {}
     found: dict[str, Environment] = {}
     for module, changes in steps:
@@ -173,7 +173,7 @@ def _at_import(steps: Any) -> dict[str, Environment]:
 
 
 def most_alike(told: Sequence[Imported], wanted: str | None) -> Preload | None:
-    """The preload that suits most of the processes that reported; None if there are none."""
+    """Return the preload that is compatible with the most reports, or None if there are no reports."""
     best, most = None, 0
     for each in told:
         preload = preload_of(each, wanted)

@@ -1,8 +1,8 @@
-"""The processes of ranks: starting one, waiting for its end, ending it with all that it has started.
+"""Starts a rank's process, waits for it to exit, and kills it together with its descendants.
 
-A rank leads a session of its own. It inherits its socket, its beat page and the standard streams, nothing else. It is
-started from the agent's main thread, since a process inherits some things from a thread. A dead rank stays a zombie
-until `finish`: so long no other process gets its pid or its session's number, by which its orphans are found.
+A rank leads its own session and inherits only its socket, its heartbeat page and the standard streams. It is started
+from the agent's main thread, because a child inherits per-thread attributes such as the signal mask. A dead rank stays
+a zombie until `finish`, so that its pid and session id, which identify its orphans, are not reused.
 """
 
 import errno
@@ -33,19 +33,17 @@ from .reaper import claim_child, orphans, release_child
 from .tree import ProcessEntry, command_of, family, is_exiting, is_living, kill_all, open_process, rank_marks, send
 
 DRAIN_S = 0.25
-"""How long to wait for the last output of a dead rank. Its children may hold the pipe open for ever."""
+"""How long to wait for a dead rank's remaining output. Its children may keep the pipe open indefinitely."""
 KILL_WAIT_S = 10.0
-"""How long a process may take to begin to die of SIGKILL. One that takes longer hangs in the kernel (dead file server,
-driver).
-"""
+"""A process that has not started to exit this long after SIGKILL is stuck in the kernel (a file server or driver)."""
 TEARDOWN_WAIT_S = 60.0
-"""How long a dying process may take to give back its memory."""
+"""How long an exiting process may take to free its memory."""
 DYING_WAIT_S = 1.0
-"""How long the other threads of a process may take to begin to die after its main thread."""
+"""How long after the main thread's death the other threads may take to start exiting."""
 CHILDREN_SHOWN = 3
-"""Processes that one line of the log names."""
+"""The maximum number of child processes that a log message names."""
 SOCKET_BUFFER = 1 << 20
-"""Bytes of messages that may wait in each direction of a rank's socket."""
+"""The buffer size in bytes for each direction of a rank's socket."""
 
 TERMINATED = "terminated"
 KILLED = "killed"
@@ -54,15 +52,15 @@ UNKILLABLE = "unkillable"
 NO_OUTLETS = Outlets()
 
 STARTUP = Path(__file__).resolve().parent.parent.parent / "startup"
-"""The folder with the `sitecustomize` that a rank's Python runs."""
+"""The directory with the `sitecustomize` module that runs in every rank."""
 
 
 class SpawnError(Exception):
-    """A rank cannot be started. The text says why, and what to do."""
+    """A rank cannot be started. The message gives the reason and the fix."""
 
 
 class Question:
-    """Asked of a rank's runtime thread: in which operations is it?"""
+    """A request for a rank's runtime thread to report its pending operations."""
 
     def __init__(self, number: int = 0) -> None:
         self.number = number
@@ -70,14 +68,14 @@ class Question:
         self.answered = trio.Event()
 
     def hear(self, answer: Located) -> None:
-        if answer.question == self.number:  # a thread that did not run answers late
+        if answer.question == self.number:  # ignore late replies to earlier requests
             self.answer = answer
             self.answered.set()
 
 
 @dataclass
 class RankProcess:
-    """One process in one slot. The owner calls `wait_exit` in a task of its own, and `finish` afterwards."""
+    """The process in one slot. Its owner runs `wait_exit` in a separate task and then calls `finish`."""
 
     slot: Slot
     generation: int
@@ -86,24 +84,24 @@ class RankProcess:
     """The agent's end of the socket, non-blocking."""
     beats: BeatPage
     stdout: RankStream | None
-    """None if the rank has the agent's own."""
+    """None if the rank inherits the agent's stdout."""
     stderr: StderrTail
     pidfd: int
     marks: tuple[bytes, ...]
     """`NAME=value` pairs in the environment of every process of its tree."""
     oom: OomWatch
     dying: trio.Event
-    """Set when the process begins to die. If its memory is large, that is long before `wait_exit` returns."""
+    """Set when the process starts to exit. With a lot of memory, that is long before `wait_exit` returns."""
     breath: LastBreath
-    """Watches for that."""
+    """The watcher that sets `dying`."""
     forked: bool
-    """It came from the fork server."""
+    """Whether the fork server started the process."""
     code: int | None = None
-    """Its exit code, or minus its signal; None while it lives."""
+    """The exit code or negated signal number, or None while the process runs."""
     finished: bool = False
-    """`finish` has closed everything above."""
+    """Whether `finish` has closed the process's descriptors and heartbeat page."""
     question: Question = field(default_factory=Question)
-    """What its runtime thread was asked last."""
+    """The most recent request to the runtime thread."""
 
     @property
     def pid(self) -> int:
@@ -114,21 +112,21 @@ class RankProcess:
         return self.identity.pid, self.identity.start
 
     def printed_at(self) -> float:
-        """When it has printed something last, or was started; never ago if it prints past this agent."""
+        """Return when the rank last printed or was started, or infinity if the agent does not see its stdout."""
         if self.stdout is None:
             return float("inf")
         return max(self.stdout.fed_at, self.stderr.fed_at)
 
     def is_exiting(self) -> bool:
-        """Whether it will never run user code again. If its memory is large, that is true long before its exit."""
+        """Whether the process will never run user code again. This may be true long before it has exited."""
         return self.code is not None or is_exiting(self.pid)
 
     def kill_at_once(self) -> list[tuple[int, int]]:
-        """Send SIGKILL to its whole tree, without waiting. Returns (pid, start time) of each process that got it."""
+        """Send SIGKILL to the whole process tree without waiting, and return the keys of the signalled processes."""
         return kill_all(self.family, 0 if self.finished else self.pid)
 
     def children(self) -> str:
-        """The living processes that it has started, in words; empty if there are none."""
+        """Describe the rank's live descendants for a log message. Return an empty string if there are none."""
         pids = sorted(entry.pid for entry in self.family() if entry.pid != self.pid)
         named = [f"{pid} ({command_of(pid)})" for pid in pids[:CHILDREN_SHOWN]]
         if len(pids) > CHILDREN_SHOWN:
@@ -136,8 +134,8 @@ class RankProcess:
         return f"children: {', '.join(named)}" if named else ""
 
     def family(self) -> list[ProcessEntry]:
-        """The living processes of its tree, with itself."""
-        # What a dead process leaves comes to this one. A look at all processes of the host holds up the next round.
+        """Return the live processes of the rank's tree, including the rank."""
+        # The agent adopts a dead rank's children. If there are none, skip the scan of /proc, which delays a restart.
         if self.code is not None and not orphans():
             return []
         return family(self.key, self.marks)
@@ -154,15 +152,18 @@ async def spawn(
     settings: Settings | None = None,
     world_size: int = 0,
 ) -> RankProcess:
-    """Start a rank.
+    """Start a rank, from the fork server if possible and otherwise by exec.
 
-    command: is run from the fork server if that can do it, else by exec
-    generation: the how manyth process of the slot it is, from 1
-    env: the whole environment, with PERDURE_TOKEN; PERDURE_SLOT and PERDURE_GENERATION are added
-    outlets: where the rank's output goes
-    settings, world_size: of the job's present round, for a program that has no runtime to be told by
+    Args:
+        generation: The number of this process among the slot's processes, starting at 1.
+        env: The complete environment, including PERDURE_TOKEN. PERDURE_SLOT and PERDURE_GENERATION are added.
+        outlets: The destinations for the rank's output.
+        settings: The current settings, written to the heartbeat page for a script without perdure's runtime.
+        world_size: The current world size, written to the page with `settings`.
 
-    Raises SpawnError, and OSError if its socket, page or pipes cannot be made.
+    Raises:
+        SpawnError: The command cannot be executed.
+        OSError: The socket, heartbeat page or pipes cannot be created.
     """
     await trio.lowlevel.checkpoint()
     if "PERDURE_TOKEN" not in env:
@@ -211,7 +212,7 @@ class Streams:
     stdout: RankStream | None
     stderr: StderrTail
     theirs: tuple[int, ...]
-    """The rank's ends: that of stderr, and that of stdout unless it has the agent's own."""
+    """The write ends: stderr, then stdout unless the rank inherits the agent's."""
 
     @classmethod
     def open(cls, name: str, outlets: Outlets) -> "Streams":
@@ -238,7 +239,7 @@ class Streams:
 
 
 def _abandon(pid: int) -> None:
-    """Kill a child whose `RankProcess` cannot be made (no descriptor is free, say), and leave it to the reaper."""
+    """Kill a child whose `RankProcess` could not be created, and leave it to the reaper."""
     os.kill(pid, signal.SIGKILL)
     release_child(pid)
 
@@ -250,9 +251,9 @@ async def _start(
     descriptors: tuple[int, ...],
     fork_server: ForkServer | None,
 ) -> tuple[int, bool]:
-    """Start the process from the fork server or by exec. Returns its pid, claimed, and whether it was forked."""
+    """Fork or exec the process and claim it. Return its pid and whether it was forked."""
     if fork_server is not None and fork_server.can_fork(command, env) and await fork_server.wait_ready():
-        with suppress(ForkRefused):  # the reason is in the log
+        with suppress(ForkRefused):  # the reason was logged
             return await fork_server.fork(command, env, descriptors), True
     return _execute(command, slot, env, descriptors), False
 
@@ -272,7 +273,7 @@ def _execute(command: Sequence[str], slot: Slot, env: dict[str, str], descriptor
                 stderr=error_write,
                 pass_fds=(rank_socket, beat_page),
                 own_session=True,
-                ignoring=() if is_python else WARNINGS,  # Python does it by our `sitecustomize`
+                ignoring=() if is_python else WARNINGS,  # our `sitecustomize` ignores them in Python
             )
         )
     except OSError as error:
@@ -299,11 +300,11 @@ def _explain(error: OSError, command: Sequence[str], slot: Slot) -> str:
 
 
 def _teller(pid: int, dying: trio.Event) -> Callable[[], None]:
-    """What `LastBreath` calls, in another thread: it sets `dying` if `pid` dies, and not if it calls exec."""
+    """Return the `DeathWatch` callback, which runs in another thread and sets `dying` unless `pid` only called exec."""
     token = trio.lowlevel.current_trio_token()
 
     def told() -> None:
-        # The main thread may be the first to die; the others follow as soon as the scheduler lets them.
+        # The main thread may die first. The others follow as soon as they are scheduled.
         until = time.monotonic() + DYING_WAIT_S
         while not (gone := is_exiting(pid)) and time.monotonic() < until:
             time.sleep(0.001)
@@ -315,9 +316,9 @@ def _teller(pid: int, dying: trio.Event) -> Callable[[], None]:
 
 
 async def wait_exit(process: RankProcess) -> int:
-    """Wait for the end of `process`, and pass on its output meanwhile. Returns its exit code, or minus its signal.
+    """Forward the output of `process` until it exits, and return its exit code or negated signal number.
 
-    For one task at a time. The process stays a zombie, and the rest of its tree may live: `finish` ends both.
+    Only one task may call this at a time. The process stays a zombie and its descendants keep running until `finish`.
     """
     if process.code is not None:
         return process.code
@@ -334,7 +335,7 @@ async def wait_exit(process: RankProcess) -> int:
 
 
 async def _pump(process: RankProcess, drained: trio.Event) -> None:
-    """Pass on the output of a process until no process of its tree can print any more."""
+    """Forward the output of `process` until its whole tree has closed the streams."""
     async with trio.open_nursery() as nursery:
         nursery.start_soon(process.stderr.pump)
         if process.stdout is not None:
@@ -343,19 +344,22 @@ async def _pump(process: RankProcess, drained: trio.Event) -> None:
 
 
 async def kill(process: RankProcess, grace_s: float) -> str:
-    """End the whole tree of `process`, which may be dead itself: SIGTERM, `grace_s` seconds, SIGKILL. A rank that takes
-    SIGTERM for a wish to the whole job gets SIGKILL at once: by default the other one would end it as surely.
+    """Send SIGTERM to the tree of `process`, which may already be dead, and SIGKILL after `grace_s` seconds.
 
-    Returns TERMINATED if SIGTERM was enough, KILLED if not, UNKILLABLE if a process outlives SIGKILL: then this node is
-    not to be trusted. When cancelled it sends SIGKILL at once.
+    A rank that treats SIGTERM as a request to stop the whole job gets SIGKILL instead. Cancellation sends SIGKILL to
+    the whole tree immediately.
+
+    Returns:
+        TERMINATED if SIGTERM was enough, KILLED if SIGKILL was needed, or UNKILLABLE if a process survived SIGKILL,
+            which means that the node is unhealthy.
     """
     try:
-        # The rank first: it should die of this signal, not because its children have died of theirs.
+        # Signal the rank first, so that it dies of this signal and not of its children's deaths.
         members = sorted((entry.key for entry in process.family()), key=lambda key: key != process.key)
         if not members:
             return TERMINATED
         for key in members:
-            # SIGTERM before SIGCONT: a stopped process then runs its handler first, and nothing else.
+            # Send SIGTERM before SIGCONT, so that a stopped process runs its handler before any other code.
             send(key, signal.SIGKILL if key == process.key and process.beats.words[W_OUTLIVES] else signal.SIGTERM)
             send(key, signal.SIGCONT)
         await _wait_gone(members, grace_s)
@@ -377,7 +381,7 @@ async def kill_tree_now(process: RankProcess) -> str:
 
 
 async def _wait_gone(keys: Sequence[tuple[int, int]], within_s: float) -> list[tuple[int, int]]:
-    """Wait until the processes `keys` are dead, for at most `within_s`. Returns those that still live."""
+    """Wait up to `within_s` seconds for the processes `keys` to exit, and return the survivors."""
     with trio.move_on_after(within_s):
         for key in keys:
             handle = open_process(key)
@@ -391,9 +395,9 @@ async def _wait_gone(keys: Sequence[tuple[int, int]], within_s: float) -> list[t
 
 
 async def finish(process: RankProcess, grace_s: float) -> str:
-    """End what is left of the tree of `process`, collect it, and close all that is open for it.
+    """Kill the rest of the tree of `process` as `kill` does, reap the process, and close its descriptors.
 
-    Returns what `kill` returns. Output is still passed on. When cancelled it kills at once. May be called twice.
+    Output is forwarded meanwhile. Returns the result of `kill`. Idempotent.
     """
     if process.finished:
         return TERMINATED
@@ -413,7 +417,7 @@ def _let_go(process: RankProcess) -> None:
     with suppress(ChildProcessError):
         code = exit_code(process.pidfd)
         process.code = code if process.code is None else process.code
-    # The reaper collects a child that is not dead yet (unkillable, or `finish` was cancelled).
+    # The reaper handles a child that is still alive, because it is unkillable or `finish` was cancelled.
     release_child(process.pid)
     trio.lowlevel.notify_closing(process.pidfd)
     os.close(process.pidfd)
@@ -427,7 +431,7 @@ def _let_go(process: RankProcess) -> None:
 
 
 def watched(environ: dict[str, str]) -> dict[str, str]:
-    """`environ`, changed so that Python runs our `sitecustomize`, which restores PYTHONPATH before the program runs."""
+    """Return `environ` with our `sitecustomize` on PYTHONPATH. It restores PYTHONPATH before the script runs."""
     before = environ.get("PYTHONPATH")
     path = str(STARTUP) if not before else f"{STARTUP}{os.pathsep}{before}"
     kept = {} if before is None else {"PERDURE_PYTHONPATH": before}

@@ -1,7 +1,7 @@
-"""Collects the dead orphans of the ranks: the agent is a subreaper, so they become its children.
+"""Reaps the ranks' orphans, which become children of the agent because it is a subreaper (or PID 1).
 
-A child that other code waits for must be claimed (`claim_child`) when it is started, without an await between: the
-reaper leaves it alone. This works as PID 1, too, where the kernel sends every orphan.
+Code that waits for a child itself must call `claim_child` right after starting it, with no await in between. The reaper
+skips claimed children.
 """
 
 import ctypes
@@ -23,7 +23,7 @@ _claimed: set[int] = set()
 
 
 def claim_child(pid: int) -> int:
-    """Keep the reaper from collecting the child `pid`. Returns `pid`."""
+    """Prevent the reaper from reaping the child `pid`, and return `pid`."""
     _claimed.add(pid)
     return pid
 
@@ -33,18 +33,18 @@ def release_child(pid: int) -> None:
 
 
 async def reap(pid: int, pidfd: int) -> None:
-    """Kill a claimed child with SIGKILL, collect it, close `pidfd`. A cancellation does not stop this."""
+    """Kill and reap a claimed child, and close `pidfd`. Shielded from cancellation."""
     kill(pidfd)
     with trio.move_on_after(REAP_S, shield=True):
         await trio.lowlevel.wait_readable(pidfd)
     with suppress(ChildProcessError):
         exit_code(pidfd)
-    release_child(pid)  # if it takes longer to die, the reaper collects it
+    release_child(pid)  # the reaper handles a child that dies later
     os.close(pidfd)
 
 
 def become_subreaper() -> None:
-    """From now on every orphan among the descendants of this process becomes its child."""
+    """Make this process adopt all orphans among its descendants."""
     libc = ctypes.CDLL(None, use_errno=True)
     if libc.prctl(PR_SET_CHILD_SUBREAPER, ctypes.c_ulong(1), 0, 0, 0) != 0:
         number = ctypes.get_errno()
@@ -52,22 +52,22 @@ def become_subreaper() -> None:
 
 
 def children() -> list[int]:
-    """The pids of this process's children, zombies included."""
+    """Return the pids of this process's children, including zombies."""
     found: list[int] = []
     for thread in os.listdir("/proc/self/task"):
-        # The kernel lists children by thread. Those of a thread that ended belong to another one now.
+        # The kernel lists children per thread. When a thread exits, another thread inherits its children.
         with suppress(FileNotFoundError, ProcessLookupError), open(f"/proc/self/task/{thread}/children") as file:
             found.extend(int(pid) for pid in file.read().split())
     return found
 
 
 def orphans() -> list[int]:
-    """The children that are not claimed, zombies included."""
+    """Return the unclaimed children, including zombies."""
     return [pid for pid in children() if pid not in _claimed]
 
 
 def reap_orphans() -> int:
-    """Collect every dead child that is not claimed. Returns how many there were."""
+    """Reap all unclaimed children that have exited, and return their number."""
     count = 0
     for pid in orphans():
         with suppress(ChildProcessError):
@@ -76,7 +76,7 @@ def reap_orphans() -> int:
 
 
 async def reaper(*, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-    """Collect orphans whenever SIGCHLD comes, until cancelled."""
+    """Reap orphans on every SIGCHLD, until cancelled."""
     with trio.open_signal_receiver(signal.SIGCHLD) as wakes:
         reap_orphans()
         task_status.started()

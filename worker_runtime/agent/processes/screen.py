@@ -1,16 +1,16 @@
-"""This process's stdout or stderr, with a buffer before it for the output of ranks and agent.
+"""A non-blocking buffer in front of the agent's stdout or stderr, for the output of the ranks and the agent.
 
-The reader of the stream may stall (a paused terminal, a pager, a full pipe) or go away. The agent's loop and the ranks
-must not notice. So output passes through memory and, when that is full, through a file in the run directory:
+The stream's reader may stall (a paused terminal, a pager, a full pipe) or exit. Neither may block the agent's event
+loop or the ranks, so output is queued in memory and overflows into a spill file in the run directory:
 
     put ── memory ──(spiller)── file ──(writer)── stream
 
-* `put` never waits. Two threads do: the writer for the reader, the spiller for the disk.
-* Memory and file are bounded. Output that fits into neither is dropped, and a line in its place says how much.
-* A reader that comes back gets everything, in order. At the end of the job it has a moment for that; the rest is left
-  in a file that the log names.
-* A line that one rank has begun is ended before another rank's output follows, except for progress bars, which begin
-  with a carriage return.
+- `put` never blocks. Only the writer thread waits for the reader, and only the spiller thread waits for the disk.
+- Memory and file are bounded. Output that fits in neither is dropped and replaced by a line that gives its size.
+- A reader that resumes receives the buffered output in order. Output that is still unread shortly after the job ends is
+  saved in a file, whose path is logged.
+- One rank's unfinished line is ended before another rank's output follows, unless that output is a progress bar (it
+  starts with a carriage return).
 """
 
 import os
@@ -27,82 +27,84 @@ from pathlib import Path
 from ....protocol.host.line_state import LineWriter
 
 MEMORY_BYTES = 8 << 20
-"""Output in memory beyond this is moved to the file; it may be twice as much while the disk does not answer."""
+"""Queued output above this size moves to the spill file. Memory holds up to twice as much while the disk is slow."""
 FILE_BYTES = 256 << 20
-"""The longest that the file may get."""
+"""The maximum size of the spill file."""
 CHUNK = select.PIPE_BUF
-"""Bytes of one write to a pipe or terminal: a pipe takes all of them or none."""
+"""The size of one write to a pipe or terminal. A pipe accepts this many bytes atomically."""
 LARGE_CHUNK = 1 << 18
-"""Bytes of one write to a regular file, and of one read from the buffer's file."""
+"""The size of one write to a regular file, and of one read from the spill file."""
 RETRY_S = 1.0
-"""The pause after a write to a full disk."""
+"""The delay before a failed write to a regular file is retried."""
 STALLED_S = 1.0
-"""`close` gives up a reader that takes nothing for so long,"""
+"""`close` stops waiting for a reader that has read nothing for this long."""
 LAST_S = 30.0
-"""and any reader after so long."""
+"""The longest that `close` waits for a reader that is still reading."""
 LEAVE_S = 5.0
-"""How long `close` waits for the disk that takes the rest."""
+"""How long `close` waits for the unread output to be saved to disk."""
 
 Told = Callable[[str, str], None]
-"""Level and text of a line for the log; called from any thread."""
+"""A callback that logs a message, given its level and text. Any thread may call it."""
 
 
 class Screen:
-    """One stream."""
+    """Buffers the output for one stream."""
 
     def __init__(self, name: str, descriptor: int, folder: Path, prefix: str, told: Told, state: str = "") -> None:
         """
-        name: `stdout` or `stderr`
-        folder, prefix: the buffer's file is there, with this beginning of its name, while it is needed
-        state: the path of the line state that this stream shares with other writers; see `LineWriter`
+        Args:
+            name: `stdout` or `stderr`.
+            folder: The directory for the spill file, which exists only while it is needed.
+            prefix: The start of the spill file's name.
+            state: The path of the line state that this stream shares with other writers; see `LineWriter`.
         """
         self.name = name
         self.unshown = folder / f"{prefix}.{name}.unshown"
-        """The file for output that could not be shown."""
+        """The file in which `close` saves unread output."""
         self.lost = 0
-        """Bytes that were dropped."""
+        """The number of bytes dropped."""
         self._fd = descriptor
         self._lines = LineWriter(descriptor, b"%d" % descriptor, state)
         self._chunk = LARGE_CHUNK if stat.S_ISREG(os.fstat(descriptor).st_mode) else CHUNK
         self._told = told
         self._memory: deque[bytes] = deque()
         self._waiting = 0
-        """Bytes in memory."""
+        """The number of bytes in `_memory`."""
         self._file = _Backlog(folder / f"{prefix}.{name}.waiting")
         self._spilling = False
-        """The spiller is busy with the file."""
+        """Whether the spiller is writing or removing the spill file."""
         self._moving = 0
-        """Bytes that the spiller is writing to the file."""
+        """The number of bytes that the spiller is writing."""
         self._behind = False
-        """The file was written to, and not all of it has been shown."""
+        """Whether output was spilled and the reader has not caught up since."""
         self._stale = False
-        """All of the file has been shown, so the spiller is to remove it."""
+        """Whether the spiller should remove the spill file, because all of it has been shown."""
         self._rest = memoryview(b"")
-        """What the writer is writing."""
+        """The part of the writer's current piece that is not written yet."""
         self._reading = False
-        """The writer is taking its next piece from the file."""
+        """Whether the writer is reading its next piece from the spill file."""
         self._open_by = ""
-        """The owner of a line without an end; empty if the last line has one."""
+        """The source that left the last line unfinished, or an empty string."""
         self._gap = 0
-        """Bytes that were dropped since the last `put` that was taken."""
+        """The number of bytes dropped since `put` last accepted data."""
         self._gone = False
-        """There is no reader any more."""
+        """Whether the reader has exited or was given up."""
         self._closed = False
         self._full = False
-        """Nothing is taken until all that waits has been shown."""
+        """Whether `put` drops everything until the reader has caught up."""
         self._dropping = False
-        """The log says already that output is dropped."""
+        """Whether the warning about dropped output has been logged."""
         self._moved_at = time.monotonic()
-        """When the reader has last taken something, or had everything."""
+        """When the reader last read something or was fully caught up."""
         self._changed = threading.Condition()
         self._spiller: threading.Thread | None = None
         self._writer = threading.Thread(target=self._write_all, name=f"perdure-{name}", daemon=True)
         self._writer.start()
 
-    # ---- from any thread, without waiting ---------------------------------------------------------------------
+    # ---- called from any thread ---------------------------------------------------------------------------------
 
     def put(self, owner: str, data: bytes) -> None:
-        """Show `data` that `owner`, a rank's stream or the agent, has printed."""
+        """Queue `data` without blocking. `owner` identifies its source: a rank's stream or the agent."""
         with self._changed:
             if self._gone or self._closed or self._waiting + len(data) > 2 * MEMORY_BYTES or self._full:
                 self.lost += len(data)
@@ -115,18 +117,18 @@ class Screen:
                 data = b"\n" + data
             self._open_by = "" if data.endswith(b"\n") else owner
             if not self._left():
-                self._moved_at = time.monotonic()  # the reader has everything up to now
+                self._moved_at = time.monotonic()  # the reader was caught up until now
             self._memory.append(data)
             self._waiting += len(data)
             if self._waiting > MEMORY_BYTES and self._spiller is None:
                 spiller = threading.Thread(target=self._spill, name=f"perdure-kept-{self.name}", daemon=True)
-                with suppress(RuntimeError):  # no more threads are allowed here now: the next output tries again
+                with suppress(RuntimeError):  # the thread limit is reached; the next `put` retries
                     spiller.start()
                     self._spiller = spiller
             self._changed.notify_all()
 
     def held_up(self) -> str:
-        """A line for the log if the job ends while the reader is far behind; else empty."""
+        """Return a warning for the end of the job if the reader is far behind, else an empty string."""
         with self._changed:
             left = self._left()
             far = self._moving or self._file.size or time.monotonic() - self._moved_at > STALLED_S
@@ -135,9 +137,9 @@ class Screen:
         return f"{left} bytes of {self.name} are not shown yet; unread output will be saved in {self.unshown}"
 
     def close(self) -> str:
-        """Show what waits, as long as somebody reads it. Returns a line for the log if anything could not be shown.
+        """Flush the buffer while the reader keeps reading, and save the rest in a file.
 
-        Blocks for at most LAST_S + LEAVE_S.
+        Blocks for at most LAST_S + LEAVE_S. Returns a warning if any output was not shown, else an empty string.
         """
         with self._changed:
             self._closed = True
@@ -162,14 +164,14 @@ class Screen:
     # ---- the writer -------------------------------------------------------------------------------------------
 
     def _write_all(self) -> None:
-        # A terminal may stop background processes that write to it (`stty tostop`); this one must go on.
+        # With `stty tostop`, a background process that writes to the terminal is stopped unless it blocks SIGTTOU.
         signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTTOU})
         while self._take_next():
             if not self._show():
                 return
 
     def _take_next(self) -> bool:
-        """Wait for output, and move it into `_rest`. False if no more will come."""
+        """Wait for output and move it into `_rest`. Return False if there will be no more."""
         with self._changed:
             caught_up = self._behind and not self._file.size and not self._spilling
             if caught_up:
@@ -197,7 +199,7 @@ class Screen:
         return True
 
     def _show(self) -> bool:
-        """Write `_rest` to the stream. False if its reader is gone."""
+        """Write `_rest` to the stream. Return False if the reader has exited."""
         while self._rest:
             try:
                 self._rest = self._rest[self._lines.write(self._piece()) :]
@@ -209,12 +211,12 @@ class Screen:
                 if self._chunk == CHUNK:
                     self._reader_left(error)
                     return False
-                time.sleep(RETRY_S)  # a full disk, say
+                time.sleep(RETRY_S)  # the disk may be full
             self._moved_at = time.monotonic()
         return True
 
     def _piece(self) -> bytes:
-        """What is written next: whole lines if possible, since the controller may write to the same stream."""
+        """Return the next bytes to write: whole lines if possible, because the controller may share the stream."""
         piece = bytes(self._rest[: self._chunk])
         end = piece.rfind(b"\n") + 1
         return piece[:end] if end else piece
@@ -230,7 +232,7 @@ class Screen:
     # ---- the spiller ------------------------------------------------------------------------------------------
 
     def _spill(self) -> None:
-        """Move the output in memory to the file whenever it is too much, until `close`."""
+        """Move queued output to the spill file whenever it exceeds MEMORY_BYTES, until `close`."""
         while True:
             with self._changed:
                 self._spilling = False
@@ -262,7 +264,7 @@ class Screen:
             self._drop(0 if kept else sum(map(len, batch)))
 
     def _drop(self, size: int) -> None:
-        """The file is full or cannot be written: take nothing until all that waits has been shown."""
+        """Count `size` bytes as lost, and drop new output until the reader has emptied the spill file."""
         why = self._file.error or f"the buffer is limited to {FILE_BYTES >> 20} MB"
         with self._changed:
             self.lost += size
@@ -274,9 +276,9 @@ class Screen:
             )
 
     def _leave_rest(self) -> None:
-        """Put everything that was not shown into the file `unshown`."""
+        """Save all unread output in the file `unshown`."""
         with self._changed:
-            # What is on its way into the file, or out of it, is in no place where it would be found.
+            # Data in transit to or from the spill file is in neither memory nor the file, so wait for it.
             if not self._changed.wait_for(lambda: not self._spilling and not self._reading, LEAVE_S):
                 self.lost += self._moving
             self._gone = True
@@ -286,23 +288,23 @@ class Screen:
 
 
 class _Backlog:
-    """A file that is written at its end and read from its beginning, by one reader at a time."""
+    """The spill file: a FIFO queue on disk, with one reader at a time."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
         self.error = ""
-        """Why it could not be written the last time."""
+        """The error of the last write, or an empty string if it succeeded."""
         self._fd = -1
         self._read = 0
         self._written = 0
 
     @property
     def size(self) -> int:
-        """Bytes that are still to be read."""
+        """The number of unread bytes."""
         return self._written - self._read
 
     def append(self, batch: list[bytes]) -> bool:
-        """Write `batch`. False if not all of it could be written: then none of it counts."""
+        """Append all of `batch` and return True, or append nothing and return False."""
         at = self._written
         try:
             if self._fd < 0:
@@ -324,11 +326,11 @@ class _Backlog:
             data = os.pread(self._fd, min(size, self.size), self._read)
         except OSError:
             data = b""
-        self._read += len(data) or self.size  # if the file cannot be read, its content is given up
+        self._read += len(data) or self.size  # skip the contents of an unreadable file
         return data
 
     def leave(self, path: Path, before: bytes, after: list[bytes]) -> bool:
-        """Write `before`, the content that was not read yet, and `after` to another file. False if that fails."""
+        """Write `before`, the unread contents and `after` to `path`. Return whether that succeeded."""
         try:
             with open(path, "wb") as file:
                 file.write(before)

@@ -1,11 +1,13 @@
-"""Process trees: which processes belong to a rank, and how all of them are ended.
+"""Finds and kills the processes that belong to a rank.
 
-A process is named by (pid, start time), and signalled through a pidfd whose start time was checked after it was opened:
-so a stranger with a reused pid is never hit. A rank's tree is every process that descends from it, is in its session,
-or has its marks in its environment (a grandchild that has double-forked into a session of its own has nothing else).
-All are stopped before one is killed, so that none escapes by a fork.
+A process is identified by its key, `(pid, start time)`. Signals go through a pidfd whose start time is checked after
+opening, so an unrelated process that reuses the pid is never signalled.
 
-Little of the standard library is imported: the guard (`guard.py`), a small process, runs this file.
+A rank's tree is every process that descends from the rank, is in its session, or has its marks (see `rank_marks`) in
+the environment. Only the marks identify a daemon that double-forked into its own session. All processes are stopped
+before any is killed, so that none escapes by forking.
+
+The guard process (`guard.py`) loads this module and must stay small, so keep the imports few.
 """
 
 import os
@@ -18,13 +20,13 @@ PF_DYING = 0x4 | 0x8 | 0x200
 """Flags of a thread that never runs user code again: PF_EXITING, PF_POSTCOREDUMP, PF_DUMPCORE (linux/sched.h)."""
 
 ENVIRON_LIMIT = 1 << 20
-"""Bytes read of one process's environment."""
+"""The maximum number of bytes read from a process's environment."""
 
 COMMAND_LIMIT = 40
-"""Bytes of a command that the log shows."""
+"""How many bytes of a child's command line a log message quotes."""
 
 SWEEP_LIMIT = 50
-"""Scans of one kill at most. Each stops what it finds, so two are enough for all but a fork bomb."""
+"""The maximum number of scans in `kill_all`. Each scan stops what it finds, so only a fork bomb needs more than two."""
 
 
 class ProcessEntry:
@@ -33,7 +35,7 @@ class ProcessEntry:
     __slots__ = ("dead", "flags", "group", "parent", "pid", "session", "start")
 
     def __init__(self, pid: int, stat: bytes) -> None:
-        # The command's name may hold anything, brackets and spaces too: fields are counted from the last bracket.
+        # The command name may contain spaces and parentheses, so count fields from the last parenthesis.
         fields = stat.rpartition(b")")[2].split()
         self.pid = pid
         self.dead = fields[0] in (b"Z", b"X")
@@ -52,7 +54,7 @@ Table = dict[int, ProcessEntry]
 
 
 def read_entry(pid: int) -> ProcessEntry | None:
-    """The process `pid`; None if there is none."""
+    """Return the /proc entry of `pid`, or None if there is no such process."""
     try:
         with open(f"/proc/{pid}/stat", "rb") as file:
             return ProcessEntry(pid, file.read())
@@ -61,16 +63,16 @@ def read_entry(pid: int) -> ProcessEntry | None:
 
 
 def snapshot() -> Table:
-    """Every process of this machine (of this pid namespace)."""
+    """Return all processes in this pid namespace."""
     found = (read_entry(int(name)) for name in os.listdir("/proc") if name.isdigit())
     return {entry.pid: entry for entry in found if entry is not None}
 
 
 def is_exiting(pid: int) -> bool:
-    """Whether `pid` will never run user code again: dying, a zombie, or gone.
+    """Whether `pid` will never run user code again, because it is dying, a zombie or gone.
 
-    pidfd, wait and closed sockets show a death only when the memory is freed, after about 0.12 ms per MB; the flags
-    that are read here show it at once. The main thread may be dead while others run, so all of them are looked at.
+    A pidfd, `wait` and closed sockets report a death only after the memory is freed, at about 0.12 ms per MB. The
+    thread flags show it immediately. All threads are checked, because others may outlive the main thread.
     """
     leader = read_entry(pid)
     if leader is None:
@@ -94,7 +96,7 @@ def _is_dying_thread(pid: int, thread: str) -> bool:
 
 
 def command_of(pid: int) -> str:
-    """The first words of the command of `pid`, for people; its short name if it has none."""
+    """Return the start of `pid`'s command line for a log message, or its short name if the command line is empty."""
     for name, separator in (("cmdline", b"\0"), ("comm", b"\n")):
         try:
             with open(f"/proc/{pid}/{name}", "rb") as file:
@@ -107,7 +109,7 @@ def command_of(pid: int) -> str:
 
 
 def has_marks(pid: int, marks: Iterable[bytes]) -> bool:
-    """Whether the environment with which `pid` was started holds every one of `marks` (`NAME=value`)."""
+    """Whether the initial environment of `pid` contains all `marks` (`NAME=value`)."""
     try:
         with open(f"/proc/{pid}/environ", "rb") as file:
             environment = set(file.read(ENVIRON_LIMIT).split(b"\0"))
@@ -117,7 +119,7 @@ def has_marks(pid: int, marks: Iterable[bytes]) -> bool:
 
 
 def rank_marks(token: str, slot: str, generation: int) -> tuple[bytes, ...]:
-    """What the environment of every process of one rank holds."""
+    """Return the environment entries that all processes of one rank inherit."""
     return (
         f"PERDURE_TOKEN={token}".encode(),
         f"PERDURE_SLOT={slot}".encode(),
@@ -126,7 +128,7 @@ def rank_marks(token: str, slot: str, generation: int) -> tuple[bytes, ...]:
 
 
 def descendants(table: Table, root: int) -> set[int]:
-    """The pids in `table` below `root`, without `root`."""
+    """Return the pids of all descendants of `root` in `table`, excluding `root`."""
     children: dict[int, list[int]] = {}
     for entry in table.values():
         children.setdefault(entry.parent, []).append(entry.pid)
@@ -141,10 +143,10 @@ def descendants(table: Table, root: int) -> set[int]:
 
 
 def family(root: tuple[int, int], marks: tuple[bytes, ...]) -> list[ProcessEntry]:
-    """The living processes of the tree of `root` (pid, start time), with `root` itself.
+    """Return the live processes in the tree of the process with the key `root`, including that process.
 
-    Orphans are looked for below this process only, which must be a subreaper. Once `root` is collected, only the marks
-    count: its pid may be another process's.
+    Orphans are searched only among the descendants of this process, which must be a subreaper. After `root` has been
+    reaped its pid may be reused, so only the marks are used.
     """
     table = snapshot()
     pid, start = root
@@ -163,25 +165,25 @@ def family(root: tuple[int, int], marks: tuple[bytes, ...]) -> list[ProcessEntry
 
 
 def marked(marks: tuple[bytes, ...]) -> list[ProcessEntry]:
-    """The living processes of the whole machine with `marks` in their environment, without this one."""
+    """Return all other live processes on this machine that have `marks` in their environment."""
     me = os.getpid()
     return [e for e in snapshot().values() if e.pid != me and not e.dead and has_marks(e.pid, marks)]
 
 
 def is_living(key: tuple[int, int]) -> bool:
-    """Whether the process `key` (pid, start time) is there and no zombie."""
+    """Whether the process `key` (pid, start time) exists and is not a zombie."""
     entry = read_entry(key[0])
     return entry is not None and entry.start == key[1] and not entry.dead
 
 
 def open_process(key: tuple[int, int]) -> int | None:
-    """A pidfd of the process `key` (pid, start time); None if it is gone, or another one has its pid."""
+    """Return a pidfd for the process `key` (pid, start time), or None if it is gone or its pid was reused."""
     pid, start = key
     try:
         handle = os.pidfd_open(pid)
     except OSError:
         return None
-    # The pidfd names one process for good: if that has the right start time now, no signal can hit another one.
+    # A pidfd always refers to the same process, so one check of the start time after opening is enough.
     entry = read_entry(pid)
     if entry is None or entry.start != start:
         os.close(handle)
@@ -190,7 +192,7 @@ def open_process(key: tuple[int, int]) -> int | None:
 
 
 def send(key: tuple[int, int], number: int) -> bool:
-    """Signal the process `key` (pid, start time). False if it is gone or may not be signalled."""
+    """Signal the process `key` (pid, start time). Return False if it is gone or may not be signalled."""
     handle = open_process(key)
     if handle is None:
         return False
@@ -204,13 +206,14 @@ def send(key: tuple[int, int], number: int) -> bool:
 
 
 def kill_all(find: Callable[[], list[ProcessEntry]], pinned: int = 0, within_s: float = 1.0) -> list[tuple[int, int]]:
-    """Kill every process that `find` returns, until it returns no new ones. Returns (pid, start time) of each.
+    """Kill the processes that `find` returns, and return their keys without waiting for them to exit.
 
-    Does not wait for their end. All are stopped first, since a stopped process cannot fork. Process groups get their
-    signals as a whole, which no fork bomb outruns.
+    Processes are stopped until `find` returns no new ones, and only then killed, because a stopped process cannot fork.
+    Process groups are also signalled as a whole, which a fork bomb cannot outrun.
 
-    pinned: a process that is not collected meanwhile, so that its group may be signalled even if it is dead
-    within_s: after so long no further ones are looked for
+    Args:
+        pinned: A child that the caller has not reaped, so that its group is safe to signal even if it is dead.
+        within_s: How long to keep searching for new processes.
     """
     until = time.monotonic() + within_s
     frozen: set[tuple[int, int]] = set()
