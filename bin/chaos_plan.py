@@ -1,26 +1,26 @@
-"""Reads a chaos plan, and draws from its seed whatever it leaves to chance.
+"""Parses a fault injection plan and makes its random choices from a seed.
 
-seed = 7                        # the same seed strikes the same ranks in the same order
+seed = 7                        # the same seed hits the same ranks in the same order
 
 [[fault]]
 kind = "sigkill"                # see `ChaosKind`
-rank = 1                        # without it one is drawn, each time
+rank = 1                        # default: a random rank each time
 step = 90                       # due when a rank has reached this step
 
 [[fault]]
-kind = ["exception", "exit"]    # each time one of them is drawn
+kind = ["exception", "exit"]    # one is chosen at random each time
 times = 20
-mtbf = "30s"                    # the mean time between two of them
+mtbf = "30s"                    # mean time between faults
 
 [[fault]]
 kind = "slow_rank"
-after = "10s"                   # due when all ranks have run for so long
+after = "10s"                   # due when all ranks have run for this long
 lasts = "5s"
 
 [[fault]]
-kind = "wrong_value"            # in this step, and not after it
+kind = "wrong_value"            # injected in exactly this step
 step = 120
-check = "loss"                  # as the trainer calls it in `round.validate`
+check = "loss"                  # the name that the trainer passes to `round.validate`
 change = "sign"                 # see `Change`; a number multiplies the value
 verdict = "persistent"          # see `Recurrence`
 """
@@ -35,14 +35,14 @@ from ..protocol.config.knobs import seconds_of
 from ..protocol.control.chaos import LASTING, OF_STEPS, Change, ChaosKind, PlannedFault, Recurrence
 
 LASTS_S = 10.0
-"""How long a fault lasts that is over after a while, unless the plan says it."""
+"""Default duration in seconds of a temporary fault."""
 DRAWS = 1 << 62
 MOST = 10_000
-"""Faults that one plan may have."""
+"""Maximum number of faults in a plan."""
 
 
 class BadPlan(ValueError):
-    """The plan cannot be used. The text names everything that is wrong."""
+    """The plan is invalid. The message lists every problem."""
 
 
 class FaultLine(msgspec.Struct, forbid_unknown_fields=True):
@@ -65,28 +65,28 @@ class FaultLine(msgspec.Struct, forbid_unknown_fields=True):
 
 
 class PlanFile(msgspec.Struct, forbid_unknown_fields=True):
-    """What a plan's file says."""
+    """The contents of a plan file."""
 
     fault: list[FaultLine]
     seed: int | None = None
 
 
 def read_plan(text: str, seed: int) -> tuple[PlannedFault, ...]:
-    """The faults of a plan. seed: where the plan has none. Raises BadPlan."""
+    """Parse a plan and return its faults. `seed` is used if the plan has none. Raises BadPlan."""
     try:
         plan = msgspec.convert(tomllib.loads(text), PlanFile)
     except msgspec.ValidationError as error:
         for name, values in (("change", Change), ("verdict", Recurrence)):
             if f".{name}`" in str(error):
                 number = " or a number" if values is Change else ""
-                raise BadPlan(f"{error}; it is one of {', '.join(each.value for each in values)}{number}") from None
+                raise BadPlan(f"{error}; use one of {', '.join(each.value for each in values)}{number}") from None
         known = ", ".join(kind.value for kind in ChaosKind)
-        raise BadPlan(f"{error}; each [[fault]] has a kind ({known}), and one of step, after and mtbf") from None
+        raise BadPlan(f"{error}; each [[fault]] needs a kind ({known}), and one of step, after and mtbf") from None
     except tomllib.TOMLDecodeError as error:
-        raise BadPlan(f"it is no TOML: {error}") from None
-    wrong = [f"fault {number}: {why}" for number, line in enumerate(plan.fault, 1) for why in _what_is_wrong(line)]
+        raise BadPlan(f"invalid TOML: {error}") from None
+    wrong = [f"fault {number}: {why}" for number, line in enumerate(plan.fault, 1) for why in _problems(line)]
     if not plan.fault or sum(line.times or 1 for line in plan.fault) > MOST:
-        wrong.append(f"a plan has 1 to {MOST} faults")
+        wrong.append(f"a plan must have 1 to {MOST} faults")
     if wrong:
         raise BadPlan("; ".join(wrong))
     random = Random(seed if plan.seed is None else plan.seed)
@@ -94,35 +94,35 @@ def read_plan(text: str, seed: int) -> tuple[PlannedFault, ...]:
     return tuple(msgspec.structs.replace(fault, number=number) for number, fault in enumerate(drawn, 1))
 
 
-def _what_is_wrong(line: FaultLine) -> list[str]:
+def _problems(line: FaultLine) -> list[str]:
     wrong: list[str] = []
     if sum(each is not None for each in (line.step, line.after, line.mtbf)) != 1:
-        wrong.append("give one of step, after and mtbf, which say when it strikes")
+        wrong.append("give one of step, after and mtbf to set when the fault is injected")
     if line.times is not None and (line.mtbf is None or line.times < 1):
-        wrong.append("times is 1 or more, and needs mtbf: what strikes several times needs a time between")
+        wrong.append("times must be at least 1 and needs mtbf, the mean time between the faults")
     if not line.kinds:
-        wrong.append("kind names none")
+        wrong.append("kind must not be empty")
     if line.lasts is not None and not LASTING.intersection(line.kinds):
-        wrong.append(f"lasts is for {', '.join(sorted(LASTING))}")
+        wrong.append(f"lasts applies only to {', '.join(sorted(LASTING))}")
     for name in ("after", "mtbf", "lasts"):
         given: Any = getattr(line, name)
         if given is not None and not (seconds_of(given) or 0.0) > 0.0:
-            wrong.append(f'{name} = {given!r} is no time: write for example {name} = "30s"')
+            wrong.append(f'{name} = {given!r} is not a positive duration: write for example {name} = "30s"')
     for name in ("rank", "step"):
         if (getattr(line, name) or 0) < 0:
-            wrong.append(f"{name} is 0 or more")
-    return wrong + _what_is_wrong_of_steps(line)
+            wrong.append(f"{name} must be at least 0")
+    return wrong + _step_fault_problems(line)
 
 
-def _what_is_wrong_of_steps(line: FaultLine) -> list[str]:
+def _step_fault_problems(line: FaultLine) -> list[str]:
     wrong: list[str] = []
     of_steps, kinds = OF_STEPS.intersection(line.kinds), ", ".join(sorted(OF_STEPS))
     if of_steps and line.step is None:
-        wrong.append(f"step is needed by {kinds}: it is the one that is wrong")
+        wrong.append(f"step is needed by {kinds}: it selects the step to corrupt")
     if not of_steps and (line.change is not None or line.verdict is not None):
-        wrong.append(f"change and verdict are for {kinds}")
+        wrong.append(f"change and verdict apply only to {kinds}")
     if (ChaosKind.WRONG_VALUE in line.kinds) != bool(line.check):
-        wrong.append('check = "loss" or the like is needed by wrong_value, and by no other kind')
+        wrong.append('wrong_value needs a check, such as check = "loss", and no other kind accepts one')
     return wrong
 
 

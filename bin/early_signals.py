@@ -1,4 +1,4 @@
-"""The signals that end a job, before the command's event loop listens for them."""
+"""Handles termination signals until the command's event loop takes them over."""
 
 import os
 import signal
@@ -8,11 +8,14 @@ from ..protocol.exit_codes import code_of_signal
 from ..protocol.host.signals import WARNINGS, ending_signals
 
 before_end: set[Callable[[], object]] = set()
-"""What a command wants done first when a signal ends it at once. It must take a second at most."""
+"""Cleanup callbacks that run before an early signal ends the process. Each must finish within a second."""
 
 
 def end_at_once() -> None:
-    """While nothing has been started: let these signals end the process, with the job's exit code and no traceback."""
+    """Make termination signals exit immediately, with the job's exit code and no traceback.
+
+    Use this only while no child process has been started.
+    """
 
     def end(number: int, _frame: object) -> None:
         for tidy in before_end:
@@ -25,7 +28,7 @@ def end_at_once() -> None:
 
 
 def hold() -> list[int]:
-    """Before anything is started: keep these signals for the event loop. Each one that comes is added to the list."""
+    """Record termination signals in the returned list, for the event loop. Call this before starting children."""
     held: list[int] = []
     for number in (*ending_signals(), *WARNINGS):
         signal.signal(number, lambda number, _frame: held.append(number))

@@ -1,4 +1,4 @@
-"""`perdure inspect JOURNAL`: prints the story of a job, which may be running."""
+"""`perdure inspect JOURNAL`: prints the history of a running or finished job."""
 
 import argparse
 import os
@@ -15,14 +15,14 @@ from ..protocol.exit_codes import ExitCode
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
-        "journal", type=Path, metavar="JOURNAL", help="a journal, or the run directory (or attempt-N in it) it is in"
+        "journal", type=Path, metavar="JOURNAL", help="A journal file, a run directory, or its attempt-N directory."
     )
-    parser.add_argument("--round", type=int, metavar="N", help="only this round, without any cut")
-    parser.add_argument("--json", action="store_true", help="one JSON object a line for each round")
+    parser.add_argument("--round", type=int, metavar="N", help="Show only round N, in full detail.")
+    parser.add_argument("--json", action="store_true", help="Print one line of JSON per round.")
 
 
 def main(args: argparse.Namespace) -> int:
-    """Print the story. Returns 0, or 1 if the journal is missing or damaged."""
+    """Print the job history. Returns 0, or 1 if the journal is missing or damaged."""
     try:
         story = read_story(find_journal(args.journal))
         lines = _lines(story, args)
@@ -34,27 +34,27 @@ def main(args: argparse.Namespace) -> int:
             print(line)
         sys.stdout.flush()
     except BrokenPipeError:
-        # The reader (`head`, say) is gone. Without this Python would print an error when it flushes at the end.
+        # The reader, such as `head`, has exited. Redirect stdout so that Python's final flush does not fail.
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
     if story.trouble:
-        print(f"perdure inspect: {story.trouble}; what is told above comes before that place", file=sys.stderr)
+        print(f"perdure inspect: {story.trouble}; the history above ends at that point", file=sys.stderr)
         return int(ExitCode.FAILED)
     return int(ExitCode.COMPLETED)
 
 
 def _lines(story: JobStory, args: argparse.Namespace) -> Iterator[str]:
-    chapters = _chosen(story, args.round)
+    chapters = _selected_rounds(story, args.round)
     if args.json:
         return (encode_round(story, chapter).decode() for chapter in chapters)
     return tell(story) if args.round is None else tell_round(story, chapters[0])
 
 
-def _chosen(story: JobStory, number: int | None) -> list[Chapter]:
-    """The round `number`; if that is None all rounds, or the time before the first if there is none."""
+def _selected_rounds(story: JobStory, number: int | None) -> list[Chapter]:
+    """Return round `number`. For None, return all rounds, or the startup phase if no round has begun."""
     if number is None:
         return story.rounds or story.chapters
     chapter = story.chapter(number)
     if chapter is not None:
         return [chapter]
     known = f"rounds 0 to {len(story.rounds) - 1}" if story.rounds else "no round"
-    raise LookupError(f"there is no round {number} in {story.path}; it tells of {known}")
+    raise LookupError(f"there is no round {number} in {story.path}; the journal has {known}")

@@ -1,8 +1,8 @@
-"""The `perdure` command: finds the subcommand and runs it.
+"""The `perdure` command, which dispatches to a subcommand.
 
-A subcommand is a module `<name>_command.py` with `add_arguments(parser)` and `main(args) -> exit code`. Only the one
-that is asked for is imported, so that `perdure run` starts quickly. Options cannot be abbreviated: the meaning of an
-abbreviation would change when an option is added.
+A subcommand is a module `<name>_command.py` with `add_arguments(parser)` and `main(args) -> exit code`. Only the
+requested module is imported, so that `perdure run` starts quickly. Options cannot be abbreviated, because adding an
+option could change the meaning of an abbreviation.
 """
 
 import argparse
@@ -19,18 +19,18 @@ from . import early_signals
 from .options import Parser, nearest
 
 COMMANDS = {
-    "run": "start the agent of this node, and the controller too when the job has just this one machine",
-    "controller": "start the controller of a job whose agents run elsewhere",
-    "slurm": "print the batch script of a job, and say what of the site would hurt it",
-    "doctor": "find what would hurt a job on this machine, or under srun on all of its machines",
+    "run": "start and supervise this node's ranks; for a single-node job, also start the controller",
+    "controller": "start the controller of a multi-node job",
+    "slurm": "print a Slurm batch script, and warn about cluster settings that would harm the job",
+    "doctor": "check this node, or all nodes under srun, for problems that would break a job",
     "selftest": "inject real faults into a small job on this node, or under srun on several, and check the recovery",
-    "inspect": "tell the story of a job from its journal",
-    "stop": "have a running job save and end",
-    "drain": "have a running job go on without a node or rank, which it loses no step for",
-    "reload": "have a running job go on in new processes, with the program as it is now",
-    "grow": "have a running job go on with the ranks that have come since",
-    "chaos": "break a running job on purpose, by a plan, and tell what came of it",
-    "checkpoints": "list the checkpoints of a job, verify them, delete old ones, or copy one out",
+    "inspect": "show a job's history of rounds, faults and recoveries",
+    "stop": "save a checkpoint and stop a running job",
+    "drain": "remove a node or rank from a running job without losing a step",
+    "reload": "restart a running job in new processes, to pick up changes to the script",
+    "grow": "add newly joined ranks to a running job",
+    "chaos": "inject faults from a plan into a running job, and report the outcomes",
+    "checkpoints": "list, verify, prune or copy checkpoints",
 }
 MODULES = {
     "inspect": "inspect_command",
@@ -48,7 +48,7 @@ class Command(Protocol):
 
 
 def load(name: str) -> Command:
-    # Nothing of what is imported is garbage; to look for it would take a fifth of the time.
+    # Imports create no garbage, and collecting during them would take a fifth of the import time.
     collects = gc.isenabled()
     gc.disable()
     try:
@@ -64,12 +64,12 @@ USAGES = {
     "slurm": "perdure slurm [options] -- COMMAND",
     "doctor": "perdure doctor [options]",
 }
-"""Short usages for commands that have an option for each knob: an error message must stay on the screen."""
+"""Short usage lines for commands with an option per setting, so that an error message stays on the screen."""
 
 
 def build_parsers(chosen: str | None) -> tuple[Parser, dict[str, Parser]]:
-    """The main parser, and that of each command. Only `chosen` has its arguments, since only its module is imported."""
-    parser = Parser(prog="perdure", description="Keeps a distributed PyTorch job alive.")
+    """Return the main parser and each command's parser. Only the `chosen` command is imported and gets arguments."""
+    parser = Parser(prog="perdure", description="Keep a distributed PyTorch job alive.")
     parser.add_argument("--version", action="version", version=f"perdure {__version__}")
     commands = parser.add_subparsers(dest="command", required=True, metavar="COMMAND")
     parsers: dict[str, Parser] = {}
@@ -84,7 +84,7 @@ def build_parsers(chosen: str | None) -> tuple[Parser, dict[str, Parser]]:
 
 
 def main(argv: Sequence[str] | None = None) -> int:
-    """Run the command. An exception that nobody has caught is a defect of perdure, and no exit code of a trainer."""
+    """Run the command and return its exit code. An uncaught exception is a bug in perdure and gives INTERNAL."""
     try:
         return _run(argv)
     except Exception:
@@ -99,11 +99,11 @@ def _run(argv: Sequence[str] | None) -> int:
     chosen = words[0] if words and words[0] in COMMANDS else None
     parser, parsers = build_parsers(chosen)
     if words and words[0].startswith("--") and words[0] not in ("--help", "--version"):
-        parser.error(f"{words[0]} stands before the command: write `perdure run {words[0]} ...`")
+        parser.error(f"{words[0]} must come after the command: write `perdure run {words[0]} ...`")
     if words and not words[0].startswith("-") and chosen is None:
-        parser.error(f"there is no command {words[0]}{_instead_of(words[0])}")
+        parser.error(f"unknown command {words[0]}{_suggestion(words[0])}")
     if argv is None:
-        gc.freeze()  # what was imported stays: no collection need look at it, in a round or at the exit
+        gc.freeze()  # exclude imported objects from later collections, in rounds and at exit
     args, unknown = parser.parse_known_args(words)
     if unknown:
         (parsers[chosen] if chosen else parser).refuse(unknown, words)
@@ -116,11 +116,11 @@ def _run(argv: Sequence[str] | None) -> int:
         return int(ExitCode.USAGE)
 
 
-def _instead_of(word: str) -> str:
+def _suggestion(word: str) -> str:
     if word.endswith(".py"):
         return f": write `perdure run -- python {word}`"
     meant = nearest(word, COMMANDS)
-    return f"; did you mean {meant}?" if meant else f": {', '.join(COMMANDS)}"
+    return f"; did you mean {meant}?" if meant else f"; choose from {', '.join(COMMANDS)}"
 
 
 if __name__ == "__main__":

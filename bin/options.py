@@ -1,8 +1,7 @@
-"""The parser of command lines: for an unknown option it names the right one.
+"""An argument parser that suggests a replacement for each unknown option.
 
-For an option of torchrun that is the option with the same effect here, for any other one the most similar. A wrong
-command line ends with ExitCode.USAGE and not with argparse's 2, which is the exit code of a trainer with wrong
-arguments.
+For a torchrun option it names perdure's equivalent, and otherwise the most similar option. A bad command line exits
+with ExitCode.USAGE, because argparse's code 2 is what a trainer with bad arguments exits with.
 """
 
 import argparse
@@ -16,40 +15,39 @@ from ..protocol.exit_codes import ExitCode
 TORCHRUN: dict[str, str] = {
     "nproc-per-node": "write --nproc {value}",
     "nnodes": "write --agents {value}",
-    "max-restarts": "write --num-in-job-restarts {value}, which counts anew when there was progress",
-    "monitor-interval": "leave it out: the kernel tells of an exit at once, and nothing polls for it",
-    "start-method": "leave it out: processes are forked from one that has torch, or started by exec",
+    "max-restarts": "write --num-in-job-restarts {value}; training progress resets that count",
+    "monitor-interval": "leave it out: process exits are detected immediately, without polling",
+    "start-method": "leave it out: processes are forked from a server that has imported torch, or started by exec",
     "role": "leave it out: there are no roles, every rank runs the same command",
-    "redirects": "write --monitor-process-logdir FOLDER, for what ranks write",
-    "tee": "write --monitor-process-logdir FOLDER, for what ranks write",
+    "redirects": "write --monitor-process-logdir DIR to copy the ranks' output to files",
+    "tee": "write --monitor-process-logdir DIR to copy the ranks' output to files",
     "local-addr": "write --advertise NAME, an option of `perdure controller`",
-    "run-path": "leave it out: a script is run by Python",
+    "run-path": "leave it out: scripts always run in a Python interpreter",
     "term-timeout": "write --termination-grace-time {value}",
     "workers-stop-timeout": "write --termination-grace-time {value}",
     "shutdown-timeout": "write --termination-grace-time {value}",
-    "ft-workload-check-interval": "leave it out: a rank is looked at when a limit can have passed",
+    "ft-workload-check-interval": "leave it out: a rank is checked whenever one of its timeouts is due",
     "ft-rank-termination-signal": "leave it out: ranks get SIGTERM, and SIGKILL after termination_grace_time",
-    "ft-restart-policy": "leave it out: a fault of any rank begins a new round",
+    "ft-restart-policy": "leave it out: a fault on any rank restarts all ranks",
     "ft-restart-check-interval": "leave it out: nothing polls for restarts",
-    "ft-cfg-path": "write the limits into perdure.toml, or --config FILE",
-    "ignore-missing-fault-tol-cfg": "leave it out: a configuration file may always be missing",
+    "ft-cfg-path": "put the timeouts in perdure.toml, or use --config FILE",
+    "ignore-missing-fault-tol-cfg": "leave it out: perdure.toml is optional",
 }
-"""Options of torchrun and ft_launcher that `perdure run` does not take, and those that it takes and other commands do
-not: what stands in their place."""
+"""Advice for torchrun and ft_launcher options that the current command does not accept."""
 
 
 SWITCHES = frozenset({"run-path", "ignore-missing-fault-tol-cfg"})
-"""Those of them that take no value."""
+"""The options in TORCHRUN that take no value."""
 
 SHORT = {"r": "redirects", "t": "tee"}
 
 
 HELP_COLUMNS, OPTION_COLUMNS = 100, 36
-"""The width of `--help`, and of its column with the options."""
+"""The total width of `--help`, and the width of its option column."""
 
 
 def readable_help(prog: str) -> argparse.HelpFormatter:
-    """Formats `--help` with one line for each option, if the terminal is wide enough."""
+    """Return a formatter with a wide option column, limited to HELP_COLUMNS."""
     columns = min(shutil.get_terminal_size((HELP_COLUMNS, 0)).columns, HELP_COLUMNS)
     return argparse.HelpFormatter(prog, max_help_position=OPTION_COLUMNS, width=columns)
 
@@ -65,15 +63,18 @@ class Parser(argparse.ArgumentParser):
         self.exit(int(ExitCode.USAGE), f"{usage}{self.prog}: {message}\n")
 
     def refuse(self, unknown: Sequence[str], words: Sequence[str]) -> NoReturn:
-        """Exit with an error about the `unknown` ones among the `words` of the command line."""
+        """Exit with one error that covers all `unknown` options. `words` is the whole command line."""
         known = [option for action in self._actions for option in action.option_strings]
         flags = [word for word in unknown if word.startswith("-")] or list(unknown)
         if any(action.nargs == argparse.REMAINDER for action in self._actions):
             flags = list(dict.fromkeys([*flags, *self._before_the_program(words[1:], known)]))
-        self.error("; ".join(answer(flag, words, known) for flag in flags))
+        self.error("; ".join(unknown_option_message(flag, words, known) for flag in flags))
 
     def _before_the_program(self, words: Sequence[str], known: Sequence[str]) -> list[str]:
-        """The unknown options in front of the program. argparse takes the value of the first one for the program."""
+        """Return the unknown options that precede the program.
+
+        argparse misses some, because it mistakes the value of the first unknown option for the program.
+        """
         found: list[str] = []
         at = 0
         while at < len(words) and words[at].startswith("-") and words[at] != "--":
@@ -91,13 +92,13 @@ class Parser(argparse.ArgumentParser):
 
 
 def nearest(name: str, known: Iterable[str]) -> str | None:
-    """The known name that is most similar to `name`; None if none is similar."""
+    """Return the known name that is most similar to `name`, or None if none is similar."""
     found = difflib.get_close_matches(name, known, n=1, cutoff=0.6)
     return found[0] if found else None
 
 
-def answer(word: str, words: Sequence[str], known: Sequence[str]) -> str:
-    """The error for an option that does not exist. words: the whole command line; known: options that exist"""
+def unknown_option_message(word: str, words: Sequence[str], known: Sequence[str]) -> str:
+    """Return the error message for the unknown option `word`, given the command line and the valid options."""
     flag, given, value = word.partition("=")
     after = words[words.index(word) + 1 :] if word in words else ()
     if not given and after and not after[0].startswith("-"):
@@ -111,5 +112,5 @@ def answer(word: str, words: Sequence[str], known: Sequence[str]) -> str:
         return f"{flag} is an option of ft_launcher, and has no effect here: leave it out"
     meant = nearest("--" + name, known)
     if meant is not None:
-        return f"there is no option {flag}; did you mean {meant}?"
-    return f"there is no option {flag}; --help lists all of them"
+        return f"unknown option {flag}; did you mean {meant}?"
+    return f"unknown option {flag}; see --help"

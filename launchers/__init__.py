@@ -1,1 +1,1 @@
-"""How a job gets onto a cluster: its batch script, what the site makes of it, and the plugins of other launchers."""
+"""Cluster integration: the Slurm batch script, checks of Slurm's configuration, and NeMo-Run plugins."""

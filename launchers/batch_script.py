@@ -1,6 +1,6 @@
-"""Makes a job's batch script for Slurm out of the example, the one that the documentation shows and the tests run.
+"""Generates a Slurm batch script from the example that the manual shows and the tests run.
 
-Only what a job may choose is replaced, line by line; the rest stays as it was tested.
+Only the job-specific lines are replaced, so the rest stays exactly as tested.
 """
 
 import re
@@ -13,27 +13,27 @@ import msgspec
 EXAMPLE = Path(__file__).resolve().parents[1] / "examples" / "slurm" / "job.sbatch"
 
 CPUS_OF_A_RANK = 4
-"""As in the example: for the trainer and its data loader."""
+"""CPUs per rank, for the trainer and its data loader, as in the example."""
 
 
 class JobRequest(msgspec.Struct, frozen=True):
-    """What a job asks of Slurm, and what it runs."""
+    """The resources, command and settings of a Slurm job."""
 
     nodes: int
-    """All of them, reserves included."""
+    """The number of nodes, including hot spares."""
     nproc: int
     """Ranks on each node."""
     notice_s: int
-    """How long before its time limit the job is told."""
+    """Seconds before the time limit at which Slurm signals the job."""
     program: Sequence[str]
     knobs: Mapping[str, str]
-    """Values of knobs, by environment variable."""
+    """Values of settings, keyed by environment variable."""
     options: Mapping[str, str] = {}
-    """Further options of sbatch with their values, such as `--partition`; they count in place of the script's own."""
+    """Additional sbatch options, such as `--partition`, with their values. They override those in the example."""
 
 
 def batch_script(request: JobRequest, example: str) -> str:
-    """The whole script. example: the text of EXAMPLE"""
+    """Return the batch script for `request`. `example` is the text of EXAMPLE."""
     options = {
         "--nodes": f"{request.nodes}",
         "--cpus-per-task": f"{request.nproc * CPUS_OF_A_RANK}",
@@ -80,15 +80,15 @@ srun() {{
 
 
 def srun_function() -> str:
-    """A shell function in the place of `srun`, for batch scripts that other tools write.
+    """Return a shell function that replaces `srun` in batch scripts that other tools generate.
 
-    An `srun` whose last option is LAST starts the agents. The function runs the controller beside them and ends the
-    script with the job's exit code, as the example does, of which it is made. Any other `srun` is as ever.
+    An `srun` whose last option is LAST starts the agents. For that call, the function also runs the controller and
+    exits with the job's exit code, using code taken from the example script. Other `srun` calls are passed through.
     """
     _, begin, body = EXAMPLE.read_text().partition("export SLURM_OOM_KILL_STEP")
     body = _replace(r"^grep (?:.*\n)+?\n", "", begin + body)
     body = _replace(r"^if \[ (?:.*\n)+?srun .* &$", '"$srun" "$@" &', body)
     body = _replace(r"perdure controller &$", '"$srun" "${same[@]}" perdure controller &', body)
-    # Slurm tells the controller's step by itself, and srun would only kill it.
+    # Slurm signals the controller's step directly; forwarding SIGTERM to its srun would only kill it.
     body = _replace(r"; pass_on TERM' TERM$", "' TERM", body)
     return f"{AROUND_SRUN}{body}}}\n"

@@ -1,4 +1,4 @@
-"""Plugins for NeMo-Run with the fields and defaults of Megatron Bridge's, and perdure in the place of ft_launcher.
+"""NeMo-Run plugins that mirror Megatron Bridge's, but launch the job with perdure instead of ft_launcher.
 
 ```python
 from perdure.launchers.nemo_run import FaultTolerancePlugin, PreemptionPlugin
@@ -6,8 +6,8 @@ from perdure.launchers.nemo_run import FaultTolerancePlugin, PreemptionPlugin
 run.run(task, executor=executor, plugins=[FaultTolerancePlugin(), PreemptionPlugin()])
 ```
 
-NeMo-Run writes the batch script, in which srun kills all tasks when one fails, and a job is queued again whatever its
-exit code was. So the plugins put a function in the place of srun that does what perdure's own batch script does.
+In NeMo-Run's batch script, srun kills all tasks when one fails, and the job is requeued regardless of its exit code.
+The plugins therefore replace srun with a shell function that behaves like perdure's own batch script.
 """
 # NeMo-Run is not installed everywhere, and has no types for much of what is used here.
 # pyright: reportMissingImports=false, reportMissingTypeStubs=false, reportUntypedBaseClass=false
@@ -28,16 +28,28 @@ from .batch_script import LAST, srun_function
 
 
 class UnsupportedJob(PerdureError, ValueError):
-    """perdure cannot run this job. The text says why and what to do."""
+    """perdure cannot run this NeMo-Run job. The message gives the reason and the fix."""
 
 
 @dataclass(kw_only=True)
 class FaultTolerancePlugin(run.Plugin):
-    """The job runs under perdure, with these knobs.
+    """Run a NeMo-Run task on Slurm under perdure, instead of torchrun or ft_launcher.
 
-    enable_ft_package: False leaves the job as it is.
-    script_args_converter_fn: returns further arguments for the script; it is called with this plugin, which has the
-        attributes that Megatron Bridge passes to it. Without one the script gets none: perdure needs none.
+    Args:
+        enable_ft_package: If False, leave the task unchanged.
+        calc_ft_timeouts: Learn section and heartbeat timeouts from measured durations.
+        num_in_job_restarts: Maximum number of restarts in a row without training progress.
+        num_job_retries_on_failure: Maximum number of requeues in a row without training progress.
+        initial_rank_heartbeat_timeout: Seconds to wait for a rank's first heartbeat.
+        rank_heartbeat_timeout: Maximum seconds between two heartbeats of a rank.
+        script_args_converter_fn: Returns extra arguments for the script. It receives this plugin, which has the
+            attributes that Megatron Bridge passes. By default no arguments are added, because perdure needs none.
+
+    Raises:
+        UnsupportedJob: From `setup`, if the executor is not a `SlurmExecutor`, or is grouped or heterogeneous.
+
+    Example:
+        >>> run.run(task, executor=executor, plugins=[FaultTolerancePlugin(num_in_job_restarts=5)])
     """
 
     enable_ft_package: bool = True
@@ -52,7 +64,7 @@ class FaultTolerancePlugin(run.Plugin):
         if not self.enable_ft_package:
             return
         run_under_perdure(task, executor)
-        set_knobs(
+        export_settings(
             executor,
             calc_ft_timeouts=self.calc_ft_timeouts,
             num_in_job_restarts=self.num_in_job_restarts,
@@ -65,12 +77,23 @@ class FaultTolerancePlugin(run.Plugin):
 
 @dataclass(kw_only=True)
 class PreemptionPlugin(run.Plugin):
-    """The job saves, leaves and is queued again `preempt_time` seconds before its time limit, or when it is preempted.
+    """Save a checkpoint, exit and requeue the job before its time limit or when it is preempted.
 
-    enable_exit_handler: False has signals end ranks at once, for scripts that handle them by themselves.
-    enable_exit_handler_for_data_loader: False has them end workers of data loaders, whose ranks then fail before they
-        have saved. That is the default of Megatron Bridge, and not here.
-    script_args_converter_fn: as in FaultTolerancePlugin.
+    This plugin also runs the task under perdure, with or without `FaultTolerancePlugin`.
+
+    Args:
+        preempt_time: Seconds before the time limit at which the job starts to save and exit.
+        enable_exit_handler: If False, perdure does not handle the preemption signal in ranks. Use this for scripts that
+            handle it themselves.
+        enable_exit_handler_for_data_loader: If False, the signal kills DataLoader workers, so their ranks fail before
+            saving. Unlike in Megatron Bridge, the default is therefore True.
+        script_args_converter_fn: See `FaultTolerancePlugin`.
+
+    Raises:
+        UnsupportedJob: From `setup`, as in `FaultTolerancePlugin`.
+
+    Example:
+        >>> run.run(task, executor=executor, plugins=[PreemptionPlugin(preempt_time=120)])
     """
 
     preempt_time: int = 60
@@ -81,13 +104,13 @@ class PreemptionPlugin(run.Plugin):
     def setup(self, task: "run.Partial | run.Script", executor: "run.Executor") -> None:
         run_under_perdure(task, executor)
         executor.signal = f"B:USR1@{self.preempt_time}"
-        set_knobs(executor, preempt_time=self.preempt_time, exit_signal_handler=self.enable_exit_handler)
+        export_settings(executor, preempt_time=self.preempt_time, exit_signal_handler=self.enable_exit_handler)
         if self.enable_exit_handler:
-            set_knobs(executor, exit_signal_handler_for_dataloader=self.enable_exit_handler_for_data_loader)
+            export_settings(executor, exit_signal_handler_for_dataloader=self.enable_exit_handler_for_data_loader)
         add_arguments(task, self)
 
 
-def set_knobs(executor: "run.Executor", **values: int) -> None:
+def export_settings(executor: "run.Executor", **values: int) -> None:
     executor.env_vars.update({KNOBS[name].variable: str(value).lower() for name, value in values.items()})
 
 
@@ -97,14 +120,15 @@ def add_arguments(task: "run.Partial | run.Script", plugin: run.Plugin) -> None:
 
 
 def run_under_perdure(task: "run.Partial | run.Script", executor: "run.Executor") -> None:
-    """Have perdure start the ranks of this task. Each plugin asks for it, in any order. Raises UnsupportedJob."""
+    """Make perdure start the task's ranks. Idempotent, because each plugin calls it. Raises UnsupportedJob."""
     function = srun_function()
     if not isinstance(executor, run.SlurmExecutor):
         raise UnsupportedJob(
-            f"{type(executor).__name__} is no SlurmExecutor: there write `perdure run` into the command"
+            f"{type(executor).__name__} is not a SlurmExecutor: with other executors, put `perdure run` in the "
+            "task's command"
         )
     if executor.run_as_group or executor.heterogeneous:
-        raise UnsupportedJob("several tasks in one Slurm job have one script, and perdure one job: add each by itself")
+        raise UnsupportedJob("grouped and heterogeneous Slurm jobs are not supported: add each task as a separate job")
     if function in (executor.setup_lines or ""):
         return
     start = f"perdure run --nproc {executor.nproc_per_node()} --"
@@ -119,7 +143,7 @@ def run_under_perdure(task: "run.Partial | run.Script", executor: "run.Executor"
     executor.additional_parameters = {"no_kill": True, **(executor.additional_parameters or {})}
     executor.setup_lines = f"{executor.setup_lines or ''}\n{function}"
 
-    # All nodes see the task's folder; a container gets it under the name that it has outside.
+    # All nodes share the task's directory. Mount it at the same path inside the container.
     folder = os.path.join(executor.tunnel.job_dir, os.path.basename(executor.job_dir))
     if executor.container_image is not None:
         executor.container_mounts.append(f"{folder}:{folder}")

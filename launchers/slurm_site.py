@@ -1,7 +1,7 @@
-"""What Slurm says of a batch script and of itself, and what of that would hurt a job.
+"""Queries Slurm's configuration and warns about settings that would harm a job.
 
-Users cannot change how a site has configured Slurm, but they can override many defaults. Those that the batch script
-overrides are not mentioned.
+Users cannot reconfigure the cluster, but they can override many defaults. Defaults that the batch script already
+overrides are not reported.
 """
 
 import re
@@ -13,41 +13,41 @@ import msgspec
 from ..protocol.exit_codes import ExitCode
 
 ANSWER_S = 20.0
-"""How long Slurm may take for an answer. Its commands try for a minute and more to reach a controller that is down."""
+"""Timeout of a Slurm command in seconds. The commands retry for over a minute if slurmctld is down."""
 
 
 class NoSlurm(Exception):
-    """There is no Slurm to ask. The text says why."""
+    """Slurm is not installed or does not respond. The message gives the reason."""
 
 
 class JobRefused(Exception):
-    """Slurm would not take the job. The text has its reason."""
+    """Slurm would reject the job. The message contains Slurm's reason."""
 
 
 class Site(msgspec.Struct, frozen=True):
-    """What `scontrol show` prints of a site, by name."""
+    """The fields that `scontrol show` prints for a cluster."""
 
     config: Mapping[str, str]
     partition: Mapping[str, str]
-    """Of the partition in which the job would run."""
+    """The fields of the partition in which the job would run."""
 
 
 def read_site(script: str) -> Site:
-    """Ask Slurm about itself and a batch script. Raises NoSlurm, JobRefused."""
-    config = _fields(_ask("scontrol", "show", "config").splitlines())
-    found = re.search(r"in partition (\S+)", _ask("sbatch", "--test-only", script=script))
-    record = _ask("scontrol", "show", "--oneliner", "partition", found[1]) if found else ""
+    """Read the configuration of the cluster and of the script's partition. Raises NoSlurm, JobRefused."""
+    config = _fields(_run("scontrol", "show", "config").splitlines())
+    found = re.search(r"in partition (\S+)", _run("sbatch", "--test-only", script=script))
+    record = _run("scontrol", "show", "--oneliner", "partition", found[1]) if found else ""
     return Site(config, _fields(record.split()))
 
 
 def _fields(parts: list[str]) -> dict[str, str]:
-    """`NAME = VALUE` in each part."""
+    """Parse parts of the form `NAME = VALUE`."""
     pairs = [part.partition("=") for part in parts]
     return {name.strip(): value.strip() for name, _, value in pairs}
 
 
-def _ask(*command: str, script: str | None = None) -> str:
-    """What a command of Slurm prints. script: its standard input"""
+def _run(*command: str, script: str | None = None) -> str:
+    """Run a Slurm command with `script` as its standard input, and return its output."""
     try:
         done = subprocess.run(
             command,
@@ -58,33 +58,33 @@ def _ask(*command: str, script: str | None = None) -> str:
             timeout=ANSWER_S,
         )
     except OSError as error:
-        raise NoSlurm(f"cannot run {command[0]} ({error.strerror}); call this where jobs are submitted") from None
+        raise NoSlurm(f"cannot run {command[0]} ({error.strerror}); run this command on a login node") from None
     except subprocess.TimeoutExpired:
-        raise NoSlurm(f"{command[0]} has not answered for {ANSWER_S:g} s; see with `scontrol ping`") from None
+        raise NoSlurm(f"{command[0]} has not answered for {ANSWER_S:g} s; check with `scontrol ping`") from None
     if done.returncode:
         lines = [line.removeprefix(f"{command[0]}: error: ") for line in done.stdout.splitlines() if line]
-        raise (NoSlurm if script is None else JobRefused)(f"{command[0]} says: {'; '.join(lines)}")
+        raise (NoSlurm if script is None else JobRefused)(f"{command[0]} failed: {'; '.join(lines)}")
     return done.stdout
 
 
 def judge(site: Site, script: str, notice_s: float) -> Iterator[str]:
-    """What will hurt the job of this batch script, each with what to do.
+    """Yield a warning, with its fix, for each cluster setting that would harm the job.
 
-    notice_s: the time that the job needs to save and leave
+    `notice_s` is the time in seconds that the job needs to save a checkpoint and exit.
     """
-    yield from _judge_exit_codes(site.config)
-    yield from _judge_preemption(site, notice_s)
+    yield from _check_exit_codes(site.config)
+    yield from _check_preemption(site, notice_s)
     if "gpu" in site.config.get("GresTypes", "").split(",") and not re.search(
         r"^#SBATCH --(gpu|gres)", script, re.MULTILINE
     ):
-        yield "this site has GPUs, and the script asks for none: add --sbatch gpus-per-node=N"
-    yield from _judge_memory(site, script)
+        yield "this cluster has GPUs, but the script requests none: add --sbatch gpus-per-node=N"
+    yield from _check_memory(site, script)
     if (ports := site.config.get("SrunPortRange", "0-0")) not in ("0-0", ""):
-        text = f"SrunPortRange={ports}: perhaps no other ports are open between nodes, and perdure uses any free ones"
-        yield f"{text}; `srun perdure doctor` in an allocation tells"
+        text = f"SrunPortRange={ports}: other ports may be blocked between nodes, but perdure uses arbitrary free ports"
+        yield f"{text}; check with `srun perdure doctor` in an allocation"
 
 
-def _judge_memory(site: Site, script: str) -> Iterator[str]:
+def _check_memory(site: Site, script: str) -> Iterator[str]:
     if re.search(r"^#SBATCH --mem(=| |-per-)", script, re.MULTILINE):
         return
     names = ("DefMemPerGPU", "DefMemPerCPU", "DefMemPerNode")
@@ -94,37 +94,37 @@ def _judge_memory(site: Site, script: str) -> Iterator[str]:
         yield f"{text}: add --sbatch mem=0 for all memory of each node"
 
 
-def _judge_exit_codes(config: Mapping[str, str]) -> Iterator[str]:
+def _check_exit_codes(config: Mapping[str, str]) -> Iterator[str]:
     again = [code for code in ExitCode if code != ExitCode.REQUEUE and _has(config.get("RequeueExit", ""), code)]
     if again:
         codes = ", ".join(f"{code.value} ({code.name})" for code in again)
-        fix = "have the administrators take all codes but 75 out of it"
-        yield f"RequeueExit: Slurm queues a job again that has ended for good, with code {codes}; {fix}"
+        fix = "ask the administrators to remove all codes except 75"
+        yield f"RequeueExit: Slurm would requeue a job that ended permanently with code {codes}; {fix}"
     if _has(config.get("RequeueExitHold", ""), ExitCode.REQUEUE):
-        yield "RequeueExitHold has 75: a job that is to be queued again is held; `scontrol release JOBID` lets it run"
+        yield "RequeueExitHold has 75: a job that asks to be requeued is held; `scontrol release JOBID` lets it run"
 
 
 def _has(codes: str, code: int) -> bool:
-    """Whether `code` is among `16,90-95`."""
+    """Whether `code` is in a list of codes and ranges, such as `16,90-95`."""
     found = re.findall(r"(\d+)(?:-(\d+))?", codes)
     return any(int(first) <= code <= int(last or first) for first, last in found)
 
 
-def _judge_preemption(site: Site, notice_s: float) -> Iterator[str]:
+def _check_preemption(site: Site, notice_s: float) -> Iterator[str]:
     config, partition = site.config, site.partition
     mode = partition.get("PreemptMode", config.get("PreemptMode", "OFF"))
     if config.get("PreemptType", "preempt/none") == "preempt/none" or mode == "OFF":
         return
     name = partition.get("PartitionName", "")
     if mode == "CANCEL":
-        yield f"a job that is preempted in partition {name} is cancelled, not queued again; choose another partition"
+        yield f"a job that is preempted in partition {name} is cancelled, not requeued; choose another partition"
     seconds = sum(_seconds(text) for text in (partition.get("GraceTime", ""), config.get("KillWait", "")))
     if mode in ("CANCEL", "REQUEUE") and seconds < notice_s:
         text = f"a job that is preempted in partition {name} is killed after {seconds} s (GraceTime and KillWait)"
-        yield f"{text}, not {notice_s:g} s; let it save often"
+        yield f"{text}, but needs {notice_s:g} s (preempt_time); save checkpoints often"
 
 
 def _seconds(text: str) -> int:
-    """`30`, or `30 sec`."""
+    """Parse `30` or `30 sec`; return 0 for anything else."""
     found = re.match(r"\d+", text)
     return int(found[0]) if found else 0

@@ -1,4 +1,4 @@
-"""What is said: names, faults, settings, messages, and the sockets that carry them.
+"""Definitions that all processes share: names, faults, settings, messages and their transport.
 
-Nothing here decides anything and nothing here imports the rest of perdure.
+This package makes no decisions about a job and imports nothing from the rest of perdure.
 """

@@ -1,8 +1,8 @@
-"""What is said of checkpoints: which save, where its parts are, what became of them, what is to be done with them.
+"""The checkpoint types that processes exchange: IDs, shard locations, reports and orders.
 
-A *save* is one attempt to save one step: (step, epoch, round). Its *shards* are one for each rank of the round's world.
-A shard is *written* when its bytes are durable where it was written; a save whose shards are all written on a tier is
-*complete* there; a complete save on the durable tier is *published* by its rename to `iter_NNNNNNN`.
+A checkpoint (`SaveId`) is one attempt to save one step, and has one *shard* per rank. A shard is *written* once its
+bytes are synced to storage. A checkpoint is *complete* on a tier once all its shards are written there. A complete
+checkpoint on the durable tier is *committed* (`Publish`) by renaming its directory to `iter_NNNNNNN`.
 """
 
 import hashlib
@@ -16,28 +16,28 @@ from .host.text import spans
 
 
 class Tier(str, Enum):
-    """Where a shard lies."""
+    """The storage tier of a shard."""
 
     LOCAL = "local"
-    """A folder of the node's own: fast, gone with the node."""
+    """A directory on the node's own disk: fast, but lost with the node."""
     DURABLE = "durable"
-    """A folder that all nodes see."""
+    """A directory that all nodes share."""
 
 
 GIVEN_UP = "given up: another rank did not save it"
-"""Why a rank has not written its shard of a save that could not be complete any more. Says nothing new to anybody."""
+"""The failure reason of a shard that was cancelled because its checkpoint could no longer complete. Not logged."""
 
 
 def due_tiers(step: int, local_every: int | None, durable_every: int | str | None) -> list[Tier]:
-    """The tiers whose interval, non_persistent_save_interval or save_interval, is a number and has a save at `step`."""
+    """Return the tiers whose numeric interval (non_persistent_save_interval, save_interval) is due at `step`."""
     intervals = ((Tier.LOCAL, local_every), (Tier.DURABLE, durable_every))
     return [tier for tier, every in intervals if isinstance(every, int) and step > 0 and step % every == 0]
 
 
 class SaveId(msgspec.Struct, frozen=True, array_like=True, order=True, gc=False):
-    """One attempt to save a step.
+    """Identifies one attempt to save a step.
 
-    epoch: which journal `round` belongs to: rounds start at 0 again when a job starts with a new journal.
+    epoch: Identifies the journal that `round` belongs to, because rounds restart at 0 with each new journal.
     """
 
     step: int
@@ -49,10 +49,10 @@ class SaveId(msgspec.Struct, frozen=True, array_like=True, order=True, gc=False)
 
 
 def left_behind(saves: Iterable[SaveId], *, youngest: int = -1) -> set[SaveId]:
-    """Those that a later job has gone back behind, as it was told to (`ckpt_step`): what that has saved from there on
-    is the branch that counts. It has gone back if it has saved a smaller step.
+    """Return the checkpoints on an abandoned branch of training.
 
-    youngest: the epoch that is the last one, whatever the clocks say that epochs are from.
+    A checkpoint is abandoned if a later job saved a smaller step, which means that the user rolled back with
+    `ckpt_step`. Epochs are ordered by their timestamps, except that the epoch `youngest` always counts as the latest.
     """
     least: dict[int, int] = {}
     given = list(saves)
@@ -67,38 +67,38 @@ def left_behind(saves: Iterable[SaveId], *, youngest: int = -1) -> set[SaveId]:
 
 
 class SaveEvent(str, Enum):
-    """What became of a shard (`rank` >= 0) or of a whole save (`rank` -1)."""
+    """An event of one shard (`rank` >= 0) or of a whole checkpoint (`rank` = -1)."""
 
     WRITTEN = "written"
-    """A shard: its bytes are durable."""
+    """A shard was synced to storage."""
     FAILED = "failed"
-    """A shard: it could not be written. `why`."""
+    """A shard could not be written; see `why`."""
     BAD = "bad"
-    """A shard, or a whole save: it was found unusable when it was read. `why`."""
+    """A shard or a checkpoint turned out to be unusable when it was read; see `why`."""
     PUBLISHED = "published"
-    """A save on the durable tier: it has its final name."""
+    """A durable checkpoint was committed."""
     UNPUBLISHED = "unpublished"
-    """A save on the durable tier: publishing it failed. `why`."""
+    """Committing a durable checkpoint failed; see `why`."""
     DELAYED = "delayed"
-    """A save on the durable tier: publishing it fails on this node, which goes on trying. `why`."""
+    """Committing a durable checkpoint failed on this node, which keeps retrying; see `why`."""
     CERTIFIED = "certified"
-    """A published save: it is marked as certified."""
+    """A committed checkpoint was marked as certified."""
     PRUNED = "pruned"
-    """A save on a tier (of `node`, where that is local): it is deleted."""
+    """A checkpoint was deleted from a tier; for the local tier, from `node`."""
 
 
 class SaveReport(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
-    """Something that happened to a save. True for ever; telling it twice changes nothing.
+    """A checkpoint event. Reports are permanent facts, so processing one twice changes nothing.
 
-    rank: of the save's own world, whose size is `world_size`.
-    node: where, for the local tier; empty for the durable.
-    nbytes: the shard's size.
-    digest: of the shard's sidecar, which holds those of its files; of a published save: of all sidecars, see
+    rank: The shard's rank in the world that saved it, which had `world_size` ranks.
+    node: The node, for the local tier; empty for the durable tier.
+    nbytes: The shard's size.
+    digest: The digest of the shard's sidecar, which holds its files' digests. For a committed checkpoint, the result of
         `digest_of_save`.
-    seconds: how long it took, from the call of `save`.
-    function: which of its job's resilient functions (0, 1, ...) made it; told of what was found in a folder.
-    alone: the save goes to no other tier; told by ranks of their own shards.
-    unconfirmed: the shard was found in a local directory in which no checkpoint has been complete yet.
+    seconds: The time since `save` was called.
+    function: The index of the resilient function that saved it. Set only for checkpoints found by a scan.
+    alone: The checkpoint goes to no other tier. Set only by ranks, for their own shards.
+    unconfirmed: The shard was found in a local directory in which no checkpoint has been complete yet.
     """
 
     save: SaveId
@@ -117,7 +117,7 @@ class SaveReport(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
 
 
 class SaveReports(msgspec.Struct, frozen=True, tag="save_reports"):
-    """What became of checkpoints, as a rank or a depot tells its agent, and the agent the controller."""
+    """Checkpoint events, sent from a rank or checkpoint daemon to its agent, and on to the controller."""
 
     reports: tuple[SaveReport, ...]
 
@@ -147,7 +147,7 @@ class JobIdentity(msgspec.Struct, frozen=True):
 
 
 class ShardPlace(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """Where one shard of a save can be read on the local tier: `node`, and the address of its depot."""
+    """A node that holds the local shard of `rank`, and the address of that node's checkpoint daemon."""
 
     rank: int
     node: str
@@ -155,9 +155,9 @@ class ShardPlace(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class ShardHolder(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """Which shards of a save are on one node.
+    """The shards of a checkpoint that one node holds.
 
-    spans: runs of ranks: the first one, and how many.
+    spans: Ranges of consecutive ranks, each as (first rank, count).
     """
 
     node: str
@@ -166,11 +166,11 @@ class ShardHolder(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class FaultRate(msgspec.Struct, frozen=True, array_like=True):
-    """How often a job has failed so far, by which its saves are spaced.
+    """The job's failure statistics, from which `save_interval = auto` derives the checkpoint interval.
 
-    faults: rounds that were ended by one.
-    worked_s: how long the ranks were in the training function, in all.
-    recovery_s: from a fault until all ranks were there again, on average.
+    faults: The number of rounds that ended in a fault.
+    worked_s: The total time spent in the training function.
+    recovery_s: The mean time from a fault until all ranks were running again.
     """
 
     faults: int = 0
@@ -182,14 +182,14 @@ NO_FAULTS = FaultRate()
 
 
 class Resume(msgspec.Struct, frozen=True, omit_defaults=True):
-    """From which save all ranks of a round resume.
+    """The checkpoint from which all ranks of a round resume.
 
-    world_size: of the world that saved it.
-    digest: of the save (`digest_of_save`), empty if this job did not see it written.
-    durable: it is published on the durable tier.
-    local: it is complete on the local tier; `holders` then says where the shards are, but for those that are on the
-        reader's own node alone.
-    partial: it says so only of shards that the reader saved itself, by their numbers; others are read from the durable
+    world_size: The world size that saved the checkpoint.
+    digest: The result of `digest_of_save`; empty if an earlier job wrote the checkpoint.
+    durable: The checkpoint is committed on the durable tier.
+    local: The checkpoint is complete on the local tier. `holders` then locates the shards, except those that exist only
+        on the reader's own node.
+    partial: `holders` covers only the shards with the reader's own rank numbers; the others are read from the durable
         tier.
     """
 
@@ -207,7 +207,7 @@ class Resume(msgspec.Struct, frozen=True, omit_defaults=True):
 
     @property
     def places(self) -> tuple[ShardPlace, ...]:
-        """What `holders` says, shard by shard. Of a shard the preferred place comes first."""
+        """`holders`, expanded to one entry per shard replica. The preferred replica of each shard comes first."""
         return tuple(
             ShardPlace(rank, holder.node, holder.address)
             for holder in self.holders
@@ -217,27 +217,28 @@ class Resume(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 def holders_of(places: Iterable[ShardPlace]) -> tuple[ShardHolder, ...]:
-    """The same in few words: ranks of one node mostly follow each other. Of a shard the first place stays the first."""
+    """Compress shard locations into rank ranges per node, keeping the order of each shard's replicas."""
     seen: dict[int, int] = {}
     by_node: dict[tuple[int, str, str], list[int]] = {}
     for place in places:
         choice = seen[place.rank] = seen.get(place.rank, -1) + 1
         by_node.setdefault((choice, place.node, place.address), []).append(place.rank)
-    # Sorted by choice only: all first places come before all second ones.
+    # Sort by choice only, so that all preferred replicas precede all second choices.
     return tuple(
         ShardHolder(node, address, tuple((first, last - first + 1) for first, last in spans(sorted(ranks))))
         for (_, node, address), ranks in sorted(by_node.items(), key=lambda each: each[0][0])
     )
 
 
-# ---- what an agent's depot is to do ---------------------------------------------------------------------------
+# ---- orders for an agent's checkpoint daemon ------------------------------------------------------------------
 
 
 class Publish(msgspec.Struct, frozen=True, array_like=True):
-    """Give a complete save on the durable tier its final name. `digest`: see `digest_of_save`.
+    """Commit a complete durable checkpoint by giving it its final name.
 
-    over: the save that has this name now and must make room, whatever it looks like: it was found unusable, or is of an
-        earlier job.
+    digest: The result of `digest_of_save`.
+    over: The checkpoint that has this name now and must be replaced even if it looks valid, because it was found
+        unusable or belongs to an earlier job.
     """
 
     save: SaveId
@@ -247,27 +248,27 @@ class Publish(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Prune(msgspec.Struct, frozen=True, array_like=True):
-    """Delete a save from a tier: this node's part of it, where that is local; published or not, where it is durable."""
+    """Delete a checkpoint: this node's local shards, or the whole durable checkpoint, committed or not."""
 
     save: SaveId
     tier: Tier
 
 
 class Certify(msgspec.Struct, frozen=True, array_like=True):
-    """Mark a published save: its parameters were the same on all replicas, and training went on well after it."""
+    """Mark a committed checkpoint as certified: parameter replicas agreed, and training continued well after it."""
 
     save: SaveId
 
 
 class Replicate(msgspec.Struct, frozen=True, array_like=True):
-    """Fetch a shard of another node's local tier to this node's."""
+    """Copy a shard from another node's local tier to this node's."""
 
     save: SaveId
     place: ShardPlace
 
 
 class Sweep(msgspec.Struct, frozen=True, array_like=True):
-    """The job is over: delete every save of `epoch` from a tier that is neither published nor one of `keep`."""
+    """At the end of the job, delete all checkpoints of `epoch` from a tier that are neither committed nor in `keep`."""
 
     epoch: int
     tier: Tier
@@ -275,10 +276,10 @@ class Sweep(msgspec.Struct, frozen=True, array_like=True):
 
 
 class DepotOrders(msgspec.Struct, frozen=True, omit_defaults=True):
-    """All that one agent's depot should have done; an order stands until a report says that it is done.
+    """The desired state of one checkpoint daemon. An order is repeated until a report confirms it.
 
-    sweep: what is to be done last, when the agent's ranks have left; no report tells of it.
-    confirmed: a local checkpoint has been complete; see `checkpoint_io/folder/unconfirmed.py`.
+    sweep: Run last, after the agent's ranks have exited, and never confirmed.
+    confirmed: A local checkpoint has been complete; see `checkpoint_io/folder/unconfirmed.py`.
     """
 
     publish: tuple[Publish, ...] = ()
@@ -293,5 +294,5 @@ NO_ORDERS = DepotOrders()
 
 
 def digest_of_save(sidecars: Iterable[bytes]) -> bytes:
-    """One digest for a whole save, from the digests of its sidecars in order of rank."""
+    """Return the digest of a whole checkpoint, given the digests of its sidecars in rank order."""
     return hashlib.blake2b(b"".join(sidecars), digest_size=16).digest()

@@ -1,7 +1,7 @@
-"""What can go wrong with a rank, and what is known of it when it does.
+"""The kinds of rank failure, and the evidence recorded for each.
 
-A `Fault` is evidence, stated by the one who saw it. Who is to blame is decided in the controller
-(`controller/core/state/blame.py`), from all evidence of a round.
+A `Fault` is evidence from the process that observed it. The controller determines the root cause from all evidence of a
+round (`controller/core/state/blame.py`).
 """
 
 from enum import Enum
@@ -11,12 +11,12 @@ import msgspec
 from .names import Slot
 
 DETAIL_LIMIT = 16_384
-"""Characters kept of a traceback or of the last stderr lines; what is longer is cut in the middle, with a mark."""
+"""Maximum characters of a traceback or stderr tail. The middle of a longer text is replaced by a marker."""
 NO_RESTORE = frozenset({"StateMismatch", "Untrusted", "RepeatedSample"})
-"""Exceptions of a restore: the trainer and the checkpoint do not go together. No round changes that, nor does an older
-checkpoint."""
+"""Exceptions that mean that the trainer and the checkpoint are incompatible. Neither a restart nor an older checkpoint
+would help."""
 DYING = "is dying; the kernel is still freeing its memory"
-"""The message of a death whose signal or exit code is not known yet."""
+"""The message for a dying process whose signal or exit code is not known yet."""
 
 RECOVERY_FAILED = "RecoveryFailed"
 """`Fault.error` of a rank whose abort or teardown has failed or blocked."""
@@ -25,7 +25,7 @@ DEVICE_FAULT = "DeviceFault"
 
 
 class FaultKind(str, Enum):
-    """Every kind of fault. The value is what logs, metrics and the journal say."""
+    """The kind of a fault. The values appear in logs, metrics and the journal."""
 
     EXCEPTION = "exception"
     EXIT = "exit"
@@ -38,27 +38,25 @@ class FaultKind(str, Enum):
     BARRIER_LATE = "barrier_late"
     HEALTH_CHECK = "health_check"
     WRONG_PARAMETERS = "wrong_parameters"
-    """It holds other parameters than its replicas."""
+    """The rank's parameters differ from those of its replicas."""
 
 
 class Fault(msgspec.Struct, frozen=True, omit_defaults=True):
     """One piece of evidence that a rank failed.
 
-    slot, generation, round: which process, in which round (NO_ROUND: before its first).
-    kind: what was seen.
-    message: one line for people.
-    detail: traceback or last stderr lines, at most DETAIL_LIMIT characters.
-    code: exit code (EXIT), signal number (SIGNAL, OOM) or 0.
-    error: the exception's type name, if there was one.
-    place: `file:line` of the innermost frame that is the user's, if known. Part of the failure's signature.
-    step: the last step that the rank reached, -1 if it never said.
-    entered: whether the training function had been entered by this process.
-    peer_error: the failure is what a rank sees when *another* one is gone (connection reset, collective timed out).
-    in_collective: the main thread was inside a collective when it was interrupted or judged.
-    stale_s: for hangs, seconds without progress at the time of judging.
-    interpreter_runs: for hangs, only the work stood still, while the main thread ran Python: it did not wait in C for
-        somebody else.
-    reused: the process had been in an earlier round.
+    slot, generation, round: The process and its round; NO_ROUND before its first round.
+    message: A one-line description for the log.
+    detail: The traceback or stderr tail, at most DETAIL_LIMIT characters.
+    code: The exit code (EXIT), the signal number (SIGNAL, OOM) or 0.
+    error: The exception's type name, if any.
+    place: `file:line` of the innermost frame in user code, if known. Part of the failure's signature.
+    step: The last step that the rank reported, or -1.
+    entered: The process had entered the training function.
+    peer_error: The error is a symptom of another rank's failure, such as a connection reset or a collective timeout.
+    in_collective: The main thread was in a collective when it was interrupted or found to hang.
+    stale_s: For hangs, the seconds without progress at detection.
+    interpreter_runs: For hangs, the main thread was running Python code, so it was not blocked waiting for a peer.
+    reused: The process had taken part in an earlier round.
     """
 
     slot: Slot
@@ -80,5 +78,5 @@ class Fault(msgspec.Struct, frozen=True, omit_defaults=True):
 
     @property
     def signature(self) -> str:
-        """What makes two failures 'the same': kind, error, code and place, but never the slot, step or message."""
+        """The key that identifies a repeated failure: kind, error, code and place, but not slot, step or message."""
         return ":".join((self.kind.value, self.error, str(self.code), self.place))

@@ -1,8 +1,8 @@
-"""Who is who: the names by which every process and every statement of a job is known.
+"""The identifiers of agents, processes and rounds.
 
-A *slot* is one place for a rank on an agent. Processes come and go in a slot; its *generation* counts them, from 1.
-(slot, generation) names one process for the whole job; a pid alone never does, since the kernel reuses them.
-A *round* is one life of the training function on one set of ranks, counted from 0.
+A *slot* is a place for one rank process on an agent. Its *generation* counts the processes that have occupied it, from
+1. (slot, generation) identifies one process for the whole job, which a pid cannot do because the kernel reuses pids. A
+*round* is one run of the training function on one set of ranks, counted from 0.
 """
 
 from typing import NewType
@@ -17,7 +17,7 @@ NO_ROUND = -1
 """The round of a process that has not yet run the training function."""
 
 RESERVE = -1
-"""The rank of a slot that waits as a warm reserve."""
+"""The rank value of a hot spare."""
 
 
 def slot_name(agent: AgentName, index: int) -> Slot:

@@ -30,15 +30,15 @@ from .pruning import chosen_for_step, delete, outdated
 from .verifying import verify
 
 ACTIONS = {
-    "list": "what there is; also without any action",
-    "verify": "compare every byte with its digest; exit code 1 if anything is bad",
-    "prune": "delete old checkpoints, and what is left of saves that were never finished",
-    "copy": "copy a published checkpoint into another folder, verified while it is copied",
+    "list": "list all checkpoints (the default action)",
+    "verify": "check every byte against its digest, and exit with code 1 if anything is damaged",
+    "prune": "delete old checkpoints, and the remains of unfinished ones",
+    "copy": "copy a committed checkpoint to another directory, verifying it on the way",
 }
 
 
 class Failure(Exception):
-    """The command cannot be carried out. The text says why, and what to do. code: the exit code"""
+    """The command failed. The message gives the reason and the fix, and `code` is the exit code."""
 
     def __init__(self, message: str, code: ExitCode = ExitCode.FAILED) -> None:
         super().__init__(message)
@@ -50,7 +50,7 @@ class Stopped(BaseException):
 
 
 class TierFolders(msgspec.Struct, frozen=True):
-    """The folders of the durable and the local tier; None for a tier that is left out."""
+    """The directories of the durable and the local tier; None for a tier that is not used."""
 
     save: Path | None
     local: Path | None
@@ -63,41 +63,57 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     add_folders(parser)
     add_json(parser)
     actions = parser.add_subparsers(dest="action", metavar="ACTION")
-    made: dict[str, argparse.ArgumentParser] = {}
+    parsers: dict[str, argparse.ArgumentParser] = {}
     for name, summary in ACTIONS.items():
         description = summary[0].upper() + summary[1:] + "."
-        made[name] = actions.add_parser(name, help=summary, description=description, allow_abbrev=False)
-        add_folders(made[name])
+        parsers[name] = actions.add_parser(name, help=summary, description=description, allow_abbrev=False)
+        add_folders(parsers[name])
     for name in ("list", "verify"):
-        add_json(made[name])
-        made[name].add_argument("--step", type=int, metavar="N", help="only this step")
-    which = made["prune"].add_mutually_exclusive_group(required=True)
-    which.add_argument("--keep", type=whole_number, metavar="K", help="on each tier keep the K newest complete ones")
-    which.add_argument("--step", type=int, metavar="N", help="delete this step, and nothing else")
-    made["prune"].add_argument("--yes", action="store_true", help="do it; without, only say what would be deleted")
-    made["copy"].add_argument("--step", type=int, metavar="N", required=True, help="which one")
-    made["copy"].add_argument("to", metavar="TO", help="the folder that will have the copy in it")
+        add_json(parsers[name])
+        parsers[name].add_argument("--step", type=int, metavar="N", help="Select only step N.")
+    which = parsers["prune"].add_mutually_exclusive_group(required=True)
+    which.add_argument(
+        "--keep", type=whole_number, metavar="K", help="Keep the K newest complete checkpoints on each tier."
+    )
+    which.add_argument("--step", type=int, metavar="N", help="Delete only step N.")
+    parsers["prune"].add_argument("--yes", action="store_true", help="Really delete. The default is a dry run.")
+    parsers["copy"].add_argument("--step", type=int, metavar="N", required=True, help="Copy the checkpoint of step N.")
+    parsers["copy"].add_argument("to", metavar="TO", help="The directory in which to create the copy.")
     for name in ("prune", "copy"):
-        made[name].add_argument("--force", action="store_true", help="change a directory even if a running job owns it")
+        parsers[name].add_argument(
+            "--force", action="store_true", help="Change a directory even if a running job owns it."
+        )
 
 
 def add_folders(parser: argparse.ArgumentParser) -> None:
-    # An option may stand before the action or after it. Without SUPPRESS the place without it would set its default.
+    # These options may come before or after the action. SUPPRESS keeps one parser's default from overwriting the
+    # other's value.
     missing = argparse.SUPPRESS
-    parser.add_argument("--save", metavar="DIR", default=missing, help="the durable tier (default: as configured)")
-    parser.add_argument("--local", metavar="DIR", default=missing, help="the local tier, with a folder for each node")
-    parser.add_argument("--config", metavar="FILE", default=missing, help="read this file instead of perdure.toml")
+    parser.add_argument(
+        "--save", metavar="DIR", default=missing, help="Directory of durable checkpoints. (default: the save setting)"
+    )
+    parser.add_argument(
+        "--local",
+        metavar="DIR",
+        default=missing,
+        help="Directory of local checkpoints, with one subdirectory per node.",
+    )
+    parser.add_argument(
+        "--config", metavar="FILE", default=missing, help="Read settings from FILE instead of perdure.toml."
+    )
 
 
 def add_json(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
-        "--json", action="store_true", default=argparse.SUPPRESS, help="one JSON object a line for each save"
+        "--json", action="store_true", default=argparse.SUPPRESS, help="Print one line of JSON per checkpoint."
     )
 
 
 def whole_number(text: str) -> int:
     if not text.isdecimal() or int(text) < 1:
-        raise argparse.ArgumentTypeError(f"{text!r} is not 1 or more: the newest complete checkpoint is never deleted")
+        raise argparse.ArgumentTypeError(
+            f"{text!r} is not a positive integer: the newest complete checkpoint is never deleted"
+        )
     return int(text)
 
 
@@ -110,7 +126,7 @@ def main(args: argparse.Namespace) -> int:
     """
     try:
         folders = find_folders(args)
-        return int(DOES[args.action or "list"](args, folders))
+        return int(HANDLERS[args.action or "list"](args, folders))
     except ConfigurationError as error:
         print(f"perdure checkpoints: {error}", file=sys.stderr)
         return int(ExitCode.USAGE)
@@ -122,18 +138,18 @@ def main(args: argparse.Namespace) -> int:
 
 
 def find_folders(args: argparse.Namespace) -> TierFolders:
-    """The folders that the options name; without such options, those of the configuration."""
+    """Return the directories given on the command line, or else the configured ones."""
     save, local = getattr(args, "save", None), getattr(args, "local", None)
     named = save is not None or local is not None
     if not named:
         settings = configuration.load(args, os.environ, Path.cwd()).settings
         save, local = settings.save, settings.non_persistent_local_ckpt_dir
     if save is None and local is None:
-        fix = "name one with --save or --local, or start this where perdure.toml is"
-        raise Failure(f"there is no folder to look at, no configuration names one; {fix}", ExitCode.USAGE)
-    folders = TierFolders(there(save, named), there(local, named))
+        fix = "pass --save or --local, or run this command in the directory of perdure.toml"
+        raise Failure(f"no checkpoint directory is configured; {fix}", ExitCode.USAGE)
+    folders = TierFolders(existing_directory(save, named), existing_directory(local, named))
     if folders == TierFolders(None, None):
-        raise Failure("there is nothing to look at; the job's first save makes these folders")
+        raise Failure("no checkpoint directory exists yet; the job's first checkpoint creates them")
     return folders
 
 
@@ -145,10 +161,11 @@ def directory(given: str) -> Path:
         raise Failure(str(error), ExitCode.USAGE) from None
 
 
-def there(folder: str | None, named: bool) -> Path | None:
-    """The folder; None if it is configured and not here, since this may be another machine than the job's.
+def existing_directory(folder: str | None, named: bool) -> Path | None:
+    """Return `folder` as a path, or None if it is unset or missing on this host.
 
-    named: whether an option names it; then Failure is raised if it is not here
+    A configured directory may be missing because the job runs on other hosts. If the user `named` it on the command
+    line, a missing directory raises Failure.
     """
     if folder is None:
         return None
@@ -156,8 +173,8 @@ def there(folder: str | None, named: bool) -> Path | None:
     if path.is_dir():
         return path
     if named:
-        raise Failure(f"{path} is not a folder on this machine; correct the path", ExitCode.USAGE)
-    print(f"perdure checkpoints: {path} is configured, and not on this machine", file=sys.stderr)
+        raise Failure(f"{path} is not a directory on this machine; correct the path", ExitCode.USAGE)
+    print(f"perdure checkpoints: {path} is configured, but does not exist on this machine", file=sys.stderr)
     return None
 
 
@@ -165,12 +182,12 @@ def there(folder: str | None, named: bool) -> Path | None:
 
 
 def do_list(args: argparse.Namespace, folders: TierFolders) -> ExitCode:
-    show(chosen(folders, getattr(args, "step", None)), args, folders)
+    show(select_rows(folders, getattr(args, "step", None)), args, folders)
     return ExitCode.COMPLETED
 
 
 def do_verify(args: argparse.Namespace, folders: TierFolders) -> ExitCode:
-    rows = chosen(folders, args.step)
+    rows = select_rows(folders, args.step)
     with tqdm(total=sum(map(bytes_to_read, rows)), unit="B", unit_scale=True, disable=None, leave=False) as bar:
         for row in rows:
             bar.set_description(f"step {row.step}, {row.tier.value}")
@@ -185,34 +202,34 @@ def do_verify(args: argparse.Namespace, folders: TierFolders) -> ExitCode:
 def do_prune(args: argparse.Namespace, folders: TierFolders) -> ExitCode:
     rows = read_rows(folders.save, folders.local)
     if args.step is None:
-        doomed = outdated(rows, args.keep)
+        to_delete = outdated(rows, args.keep)
     else:
-        doomed, why = chosen_for_step(rows, args.step)
-        if not doomed:
+        to_delete, why = chosen_for_step(rows, args.step)
+        if not to_delete:
             raise Failure(why)
     if args.yes and not args.force:
-        refuse_owned({folder.parent for row in doomed for folder in row.folders}, "stop the job first")
+        refuse_owned({folder.parent for row in to_delete for folder in row.folders}, "stop the job first")
     problems: list[str] = []
-    for row in tqdm(doomed, unit="save", disable=None if args.yes else True, leave=False):
+    for row in tqdm(to_delete, unit="checkpoint", disable=None if args.yes else True, leave=False):
         verb = "deleting" if args.yes else "would delete"
-        tell(f"{verb} {row.name}: {row.tier.value}, {size(row.nbytes)}, {span(row.age)} old")
+        print_lines(f"{verb} {row.name}: {row.tier.value}, {size(row.nbytes)}, {span(row.age)} old")
         problems += delete(row, folders.save) if args.yes else []
     for problem in problems:
         print(f"perdure checkpoints: {problem}", file=sys.stderr)
-    if not doomed:
-        tell("there is nothing to delete")
+    if not to_delete:
+        print_lines("there is nothing to delete")
     elif not args.yes:
-        tell("nothing was deleted; add --yes to do it")
+        print_lines("nothing was deleted; add --yes to do it")
     return ExitCode.FAILED if problems else ExitCode.COMPLETED
 
 
 def do_copy(args: argparse.Namespace, folders: TierFolders) -> ExitCode:
     to = directory(args.to)
     if folders.save is None:
-        raise Failure("only a published checkpoint can be copied; name the durable tier's folder with --save")
+        raise Failure("only durable checkpoints can be copied; pass their directory with --save")
     folder = folders.save / published_name(args.step)
     if not folder.exists():
-        raise Failure(f"step {args.step} is not published; {steps_of(read_rows(folders.save, None))}")
+        raise Failure(f"step {args.step} has no committed checkpoint; {steps_of(read_rows(folders.save, None))}")
     source = PublishedSource(folder)
     if not args.force:
         refuse_owned([to], "copy to another directory")
@@ -220,7 +237,7 @@ def do_copy(args: argparse.Namespace, folders: TierFolders) -> ExitCode:
     with signals_raise(), bar:
         final = copy(source, to, bar.update)
         without_key = take_key(source, to)
-    tell(f"copied step {args.step}, {size(source.manifest.nbytes)}, every byte verified: {final}")
+    print_lines(f"copied step {args.step}, {size(source.manifest.nbytes)}, every byte verified: {final}")
     if without_key:
         print(f"perdure checkpoints: {without_key}", file=sys.stderr)
     return ExitCode.COMPLETED
@@ -234,7 +251,7 @@ def refuse_owned(directories: Iterable[Path], fix: str) -> None:
             raise Failure(f"{text}: {fix}, or add --force", ExitCode.DIRECTORY_IN_USE)
 
 
-DOES: dict[str, Callable[[argparse.Namespace, TierFolders], ExitCode]] = {
+HANDLERS: dict[str, Callable[[argparse.Namespace, TierFolders], ExitCode]] = {
     "list": do_list,
     "verify": do_verify,
     "prune": do_prune,
@@ -244,7 +261,7 @@ DOES: dict[str, Callable[[argparse.Namespace, TierFolders], ExitCode]] = {
 
 @contextmanager
 def signals_raise() -> Generator[None]:
-    """A signal that asks for the end raises Stopped in the block, so that an unfinished copy is deleted."""
+    """Make termination signals raise Stopped within the block, so that an unfinished copy is cleaned up."""
     before = {
         number: signal.signal(number, stop) for number in ENDING if signal.getsignal(number) is not signal.SIG_IGN
     }
@@ -259,7 +276,7 @@ def stop(number: int, _frame: FrameType | None) -> NoReturn:
     raise Stopped(number)
 
 
-def chosen(folders: TierFolders, step: int | None) -> list[Row]:
+def select_rows(folders: TierFolders, step: int | None) -> list[Row]:
     rows = read_rows(folders.save, folders.local)
     if step is None:
         return rows
@@ -271,28 +288,28 @@ def chosen(folders: TierFolders, step: int | None) -> list[Row]:
 def steps_of(rows: Iterable[Row]) -> str:
     steps = sorted({row.step for row in rows if row.complete})
     shown = ", ".join(map(str, steps[-10:]))
-    return f"complete are {'..., ' if len(steps) > 10 else ''}{shown}" if steps else "no step is complete"
+    return f"complete steps: {'..., ' if len(steps) > 10 else ''}{shown}" if steps else "no step is complete"
 
 
 def bytes_to_read(row: Row) -> int:
-    """A local save is read on every node that has it."""
+    """Return the bytes that verifying `row` reads, counting every replica of a local checkpoint."""
     return sum(found.nbytes for found in row.found)
 
 
 def show(rows: list[Row], args: argparse.Namespace, folders: TierFolders) -> None:
     if getattr(args, "json", False):
-        tell(*encode(rows))
+        print_lines(*encode(rows))
     elif rows:
-        tell(*table(rows))
+        print_lines(*table(rows))
     else:
-        tell(f"no checkpoints in {folders}")
+        print_lines(f"no checkpoints in {folders}")
 
 
-def tell(*lines: str) -> None:
+def print_lines(*lines: str) -> None:
     try:
         for line in lines:
             tqdm.write(line)
         sys.stdout.flush()
     except BrokenPipeError:
-        # The reader (`head`, say) is gone. Without this Python would print an error when it flushes at the end.
+        # The reader, such as `head`, has exited. Redirect stdout so that Python's final flush does not fail.
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())

@@ -1,7 +1,7 @@
-"""Copies a published checkpoint to another folder, completely or not at all.
+"""Copies a committed checkpoint to another directory, atomically.
 
-The copy is made in a folder with the name of an unfinished save. Each file is compared with its digest, then the folder
-is synced and renamed. Only perdure's own files are copied, and no existing one is changed.
+The copy is built under the name of an unfinished checkpoint. Each file is checked against its digest, then the
+directory is synced and renamed. Only perdure's own files are copied, and no existing file is changed.
 """
 
 import os
@@ -19,31 +19,31 @@ from ...checkpoint_io.format.sidecar import CHUNK, BadFormat, DataFile, digest_o
 from ...protocol.host.files import delete_tree, rename_durably, sync_folder, write_all, write_atomic
 
 Progress = Callable[[int], object]
-"""Gets the number of bytes that were read since its last call."""
+"""A callback that receives the number of bytes read since its last call."""
 
 
 class CopyError(Exception):
-    """The copy cannot be made. The text says why, and what to do."""
+    """The copy failed. The message gives the reason and the fix."""
 
 
 class PublishedSource:
-    """A published checkpoint, complete by its manifest, its sidecars and its files' sizes. Raises CopyError."""
+    """A committed checkpoint whose manifest, sidecars and file sizes agree. The constructor raises CopyError."""
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
         found = look_published(folder)
         if found is None:
-            raise CopyError(f"{folder} is not there")
+            raise CopyError(f"{folder} does not exist")
         if found.kind is FoundKind.FOREIGN:
-            raise CopyError(f"{folder} was not written by perdure and has no digests to verify a copy by; use cp -r")
+            raise CopyError(f"{folder} was not written by perdure and has no digests to verify a copy with; use cp -r")
         if not found.usable:
-            raise CopyError(f"{folder} is not a good checkpoint: {found.why}")
+            raise CopyError(f"{folder} is not a valid checkpoint: {found.why}")
         try:
             self.manifest = read_manifest(folder)
             self.save = self.manifest.save
             sidecars = list(read_all(folder, self.save, self.manifest.world_size))
         except (BadFormat, OSError) as error:
-            raise CopyError(f"{folder} is not a good checkpoint: {error}") from error
+            raise CopyError(f"{folder} is not a valid checkpoint: {error}") from error
         self.sidecars = [each.sidecar for each in sidecars]
         self.digests = [each.digest for each in sidecars]
 
@@ -53,7 +53,7 @@ class PublishedSource:
                 yield names.data_name(sidecar.rank, number), file
 
     def small_files(self) -> Iterator[tuple[str, bytes]]:
-        """Names and contents of all other files, verified. Raises CopyError, OSError."""
+        """Yield the name and content of each metadata file, checked against its digest. Raises CopyError, OSError."""
         digests: list[bytes] = []
         for sidecar in self.sidecars:
             name = names.sidecar_name(sidecar.rank)
@@ -64,22 +64,22 @@ class PublishedSource:
             raise CopyError(f"the sidecars in {self.folder} were changed while they were copied")
         content = (self.folder / names.DCP_METADATA).read_bytes()
         if digest_of(content).hex() != self.manifest.metadata:
-            raise CopyError(f"{self.folder / names.DCP_METADATA} is damaged: its digest is not the published one")
+            raise CopyError(f"{self.folder / names.DCP_METADATA} is damaged: its digest differs from the manifest")
         yield names.DCP_METADATA, content
         for name in (names.MCORE_METADATA, names.MANIFEST):
             yield name, (self.folder / name).read_bytes()
 
 
 def copy(source: PublishedSource, to: Path, progress: Progress) -> Path:
-    """Copy `source` into the folder `to`. Returns the path of the copy. Raises CopyError."""
+    """Copy `source` into the directory `to`, and return the path of the copy. Raises CopyError."""
     final = to / names.published_name(source.save.step)
     unfinished = to / names.saving_name(source.save)
     if to.exists() and not to.is_dir():
-        raise CopyError(f"{to} is not a folder; name the folder that the copy is to be in")
+        raise CopyError(f"{to} is not a directory; pass the directory in which to create the copy")
     try:
         to.mkdir(parents=True, exist_ok=True)
         if final.exists():
-            raise CopyError(f"{final} is there already; name another folder, or delete it first")
+            raise CopyError(f"{final} already exists; choose another directory, or delete it first")
         check_room(source, to)
         unfinished.mkdir()
     except FileExistsError as error:
@@ -91,15 +91,17 @@ def copy(source: PublishedSource, to: Path, progress: Progress) -> Path:
         sync_folder(unfinished)
         rename_durably(unfinished, final)
     except (OSError, NoBundle) as error:
-        raise CopyError(f"the copy was given up and deleted: {error}") from error
+        raise CopyError(f"the copy failed and was deleted: {error}") from error
     finally:
         delete_tree(unfinished)
     return final
 
 
 def take_key(source: PublishedSource, to: Path) -> str:
-    """Add the keys of the source's folder to `to` if the checkpoint has sealed values, which are not trusted without
-    them. Returns a warning if that fails; else empty."""
+    """Add the source directory's keys to `to` if the checkpoint has sealed values, which need them to be trusted.
+
+    Returns a warning if that fails, otherwise an empty string.
+    """
     if not any(sidecar.seal for sidecar in source.sidecars):
         return ""
     try:
@@ -112,7 +114,9 @@ def take_key(source: PublishedSource, to: Path) -> str:
 def check_room(source: PublishedSource, to: Path) -> None:
     free, needed = shutil.disk_usage(to).free, source.manifest.nbytes
     if free < needed:
-        raise CopyError(f"{to} has {free} bytes free, the checkpoint needs {needed}; make room, or name another folder")
+        raise CopyError(
+            f"{to} has {free} bytes free, the checkpoint needs {needed}; free some space, or choose another directory"
+        )
 
 
 def fill(source: PublishedSource, folder: Path, progress: Progress) -> None:
@@ -124,7 +128,7 @@ def fill(source: PublishedSource, folder: Path, progress: Progress) -> None:
 
 
 def copy_data(path: Path, target: Path, file: DataFile, progress: Progress) -> None:
-    """Copy a file of data, and compare each piece with its digest. Raises CopyError."""
+    """Copy a data file, checking each chunk against its digest. Raises CopyError."""
     with open(path, "rb") as reader, open(target, "xb", buffering=0) as writer:
         size = 0
         for number, digest in enumerate(file.digests):

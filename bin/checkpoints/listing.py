@@ -1,7 +1,7 @@
-"""Lists the saves of both tiers, as a table for people or as JSON for programs.
+"""Lists the checkpoints of both tiers, as a table or as JSON.
 
-On the durable tier each folder is a save. On the local tier the shards of a save are in the folders of several nodes.
-If each node has a disk of its own, only one node's are found here, which is no damage.
+On the durable tier each directory is one checkpoint. On the local tier a checkpoint's shards are spread over the
+directories of several nodes. If each node has its own disk, only one node's shards are visible, which is not damage.
 """
 
 import json
@@ -16,40 +16,40 @@ from ...checkpoint_io.folder.catalog import FoundKind, FoundSave, scan_durable, 
 from ...protocol.checkpoints import SaveId, Tier
 from ...protocol.host.text import counted, size
 
-HEADS = ("step", "tier", "size", "complete", "verified", "certified", "world", "replicas", "age", "folder")
+HEADERS = ("step", "tier", "size", "complete", "verified", "certified", "world", "replicas", "age", "folder")
 NUMBERS = frozenset({"step", "size", "world", "replicas", "age"})
 """Columns that are aligned to the right."""
 
 
 class Row(msgspec.Struct, kw_only=True):
-    """One save on one tier."""
+    """One checkpoint on one tier."""
 
     step: int
     save: SaveId | None
     tier: Tier
     kind: FoundKind
     found: tuple[FoundSave, ...]
-    """Its entries in the catalog: one on the durable tier, one for each shard on the local tier."""
+    """Catalog entries: one on the durable tier, one per shard on the local tier."""
     folders: tuple[Path, ...]
-    """Its folders: one on the durable tier, one for each node on the local tier."""
+    """Directories: one on the durable tier, one per node on the local tier."""
     nbytes: int
     complete: bool
-    """A job could resume from the files that are visible here."""
+    """Whether a job could resume from the files that are visible on this host."""
     damaged: bool
-    """It was finished once, and is not good any more."""
+    """Whether the checkpoint was once complete but is no longer valid."""
     why: str
-    """Why it is damaged or not complete; empty if neither."""
+    """The reason why the checkpoint is damaged or incomplete, otherwise empty."""
     world_size: int
     age: float
-    """Seconds since one of its files was changed."""
+    """Seconds since any file of the checkpoint was modified."""
     replicas: int | None = None
-    """The number of nodes that have the rarest of its shards; None on the durable tier."""
+    """The number of nodes that hold the least replicated shard; None on the durable tier."""
     verified: bool | None = None
-    """Whether all bytes are good; None if they were not read."""
+    """Whether all bytes match their digests; None if they were not read."""
     certified: bool = False
-    """Replicas agreed after it, and for a while; known on the durable tier alone."""
+    """Whether parameter replicas kept agreeing for a while after this step. Known only on the durable tier."""
     problems: tuple[str, ...] = ()
-    """What is wrong with them."""
+    """The problems that verification found."""
 
     @property
     def good(self) -> bool:
@@ -66,14 +66,13 @@ class Row(msgspec.Struct, kw_only=True):
         return next(iter(self.folders))
 
 
-# ---- from the folders -----------------------------------------------------------------------------------------
+# ---- scanning -------------------------------------------------------------------------------------------------
 
 
 def read_rows(save: Path | None, local: Path | None) -> list[Row]:
-    """All saves, the newest step last.
+    """Return the checkpoints in the durable directory `save` and the local directory `local`, oldest step first.
 
-    save, local: the folders of the durable and the local tier; None for a tier that is left out
-    Raises OSError if a folder cannot be read.
+    A tier whose directory is None is skipped. Raises OSError if a directory cannot be read.
     """
     durable = [] if save is None else [durable_row(found) for found in scan_durable(save) if found.step >= 0]
     own = [] if local is None else local_rows(local)
@@ -83,8 +82,8 @@ def read_rows(save: Path | None, local: Path | None) -> list[Row]:
 def durable_row(found: FoundSave) -> Row:
     known = found.kind is FoundKind.PUBLISHED and found.nbytes
     nbytes, age = (found.nbytes, found.age) if known else measure(found.path)
-    # A bad save that was renamed to make room for a good one of the same step needs no attention.
-    gave_way = found.kind is FoundKind.OTHER and found.bad
+    # A bad checkpoint that was renamed to make room for a good one of the same step needs no attention.
+    superseded = found.kind is FoundKind.OTHER and found.bad
     return Row(
         step=found.step,
         save=found.save,
@@ -94,7 +93,7 @@ def durable_row(found: FoundSave) -> Row:
         folders=(found.path,),
         nbytes=nbytes,
         complete=found.usable,
-        damaged=not found.usable and found.kind is not FoundKind.SAVING and not gave_way,
+        damaged=not found.usable and found.kind is not FoundKind.SAVING and not superseded,
         why=found.why,
         world_size=found.world_size,
         age=age,
@@ -119,7 +118,9 @@ def local_row(save: SaveId, founds: list[FoundSave]) -> Row:
     world = max(each.world_size for each in founds)
     missing = [rank for rank in range(world) if not usable.get(rank)]
     bad = [each for each in founds if each.kind is FoundKind.SHARD and not each.usable]
-    why = "; ".join([*(f"rank {each.rank} on {each.node}: {each.why}" for each in bad), *lacking(missing, world)])
+    why = "; ".join(
+        [*(f"rank {each.rank} on {each.node}: {each.why}" for each in bad), *describe_missing(missing, world)]
+    )
     measured = [measure(folder) for folder in folders]
     complete = world > 0 and not missing
     return Row(
@@ -143,8 +144,8 @@ def ranks_of(founds: Iterable[FoundSave]) -> list[int]:
     return sorted({each.rank for each in founds if each.kind is FoundKind.SHARD})
 
 
-def lacking(missing: list[int], world: int) -> list[str]:
-    """The number of missing shards and their ranks, in words."""
+def describe_missing(missing: list[int], world: int) -> list[str]:
+    """Describe the missing shards and their ranks."""
     if not missing or not world:
         return []
     shown = ", ".join(map(str, missing[:8])) + (", ..." if len(missing) > 8 else "")
@@ -152,7 +153,7 @@ def lacking(missing: list[int], world: int) -> list[str]:
 
 
 def measure(folder: Path) -> tuple[int, float]:
-    """The bytes in the files of a folder, and the seconds since one of them or the folder was changed."""
+    """Return the total bytes of a directory's files, and the seconds since the latest modification."""
     nbytes, newest = 0, 0.0
     try:
         newest = folder.stat().st_mtime
@@ -161,24 +162,24 @@ def measure(folder: Path) -> tuple[int, float]:
                 status = entry.stat(follow_symlinks=False)
                 nbytes, newest = nbytes + status.st_size, max(newest, status.st_mtime)
     except OSError:
-        pass  # it is being deleted, or cannot be read, which `why` says
+        pass  # being deleted, or unreadable, which `why` already reports
     return nbytes, max(0.0, time.time() - newest)
 
 
-# ---- for people and machines ----------------------------------------------------------------------------------
+# ---- output ---------------------------------------------------------------------------------------------------
 
 
 def table(rows: Sequence[Row]) -> list[str]:
-    """A line with the heads, then one for each row."""
-    cells = [HEADS, *map(cells_of, rows)]
-    widths = [max(len(line[column]) for line in cells) for column in range(len(HEADS))]
+    """Return a header line and one line per row."""
+    cells = [HEADERS, *map(cells_of, rows)]
+    widths = [max(len(line[column]) for line in cells) for column in range(len(HEADERS))]
     return [join(line, widths) for line in cells]
 
 
 def join(cells: Sequence[str], widths: Sequence[int]) -> str:
     placed = [
         cell.rjust(width) if head in NUMBERS else cell.ljust(width)
-        for head, cell, width in zip(HEADS, cells, widths, strict=True)
+        for head, cell, width in zip(HEADERS, cells, widths, strict=True)
     ]
     return "  ".join(placed).rstrip()
 
@@ -188,7 +189,7 @@ def cells_of(row: Row) -> tuple[str, ...]:
         str(row.step),
         row.tier.value,
         size(row.nbytes),
-        whole(row),
+        completeness(row),
         {None: "-", True: "yes", False: "NO"}[row.verified],
         "yes" if row.certified else "-",
         str(row.world_size or "?"),
@@ -198,14 +199,14 @@ def cells_of(row: Row) -> tuple[str, ...]:
     )
 
 
-def whole(row: Row) -> str:
+def completeness(row: Row) -> str:
     if row.complete:
         return f"yes, but {row.why}" if row.why else "yes"
     return f"{'BAD' if row.damaged else 'no'}: {row.why}"
 
 
 def encode(rows: Iterable[Row]) -> list[str]:
-    """One JSON object a line."""
+    """Return one line of JSON per row."""
     return [json.dumps(described(row)) for row in rows]
 
 
@@ -230,7 +231,7 @@ def described(row: Row) -> dict[str, object]:
 
 
 def span(seconds: float) -> str:
-    """A time in one unit, such as `5 min`."""
+    """Format a duration with a single unit, such as `5 min`."""
     for limit, unit, length in ((100, "s", 1), (100 * 60, "min", 60), (48 * 3600, "h", 3600)):
         if seconds < limit:
             return f"{seconds / length:.0f} {unit}"

@@ -1,10 +1,13 @@
-"""Chooses what `perdure checkpoints prune` deletes, and deletes it.
+"""Selects and deletes checkpoints for `perdure checkpoints prune`.
 
-The newest complete save of each tier is never deleted. On the local tier one node's folder does not show whether a save
-is complete, so there one good shard is enough; since the rest may be nowhere, the newest save that has all its shards
-here stays too. Unfinished saves are deleted if they were not written to for an hour, but not those that lack only their
-final name, which the next job gives them; a save that is marked as bad only if its step is named; files that perdure
-has not written never.
+Rules:
+1. The newest complete checkpoint of each tier is never deleted.
+2. One node's local directory cannot show whether a checkpoint is complete, so one valid shard counts as complete.
+   Because the other shards may be lost, the newest checkpoint with all shards visible is kept too.
+3. Unfinished checkpoints are deleted after an hour without writes, unless only their final rename is missing, which the
+   next job performs.
+4. A checkpoint that is marked as bad is deleted only if its step is given explicitly.
+5. Files that perdure did not write are never deleted.
 """
 
 from collections.abc import Sequence
@@ -18,24 +21,26 @@ from ...protocol.host.files import delete_tree
 from .listing import Row
 
 UNDER_WAY_S = 3600.0
-"""An unfinished save that has changed within so many seconds may be one under way."""
+"""An unfinished checkpoint that was modified within this many seconds may still be in progress."""
 
 
 def outdated(rows: Sequence[Row], keep: int) -> list[Row]:
-    """On each tier, all complete saves but those of the `keep` newest steps, and old unfinished ones."""
-    doomed: list[Row] = []
+    """Return each tier's complete checkpoints except the `keep` newest steps, plus stale unfinished ones."""
+    to_delete: list[Row] = []
     for tier in Tier:
         mine = [row for row in rows if row.tier is tier]
         kept = newest(mine, keep)
-        doomed += [row for row in mine if counts(row) and row.step not in kept]
-        doomed += [row for row in mine if unfinished(row) and row.age > UNDER_WAY_S and not lacks_its_name(row)]
-    return doomed
+        to_delete += [row for row in mine if resumable(row) and row.step not in kept]
+        to_delete += [row for row in mine if unfinished(row) and row.age > UNDER_WAY_S and not awaits_commit(row)]
+    return to_delete
 
 
 def newest(rows: Sequence[Row], count: int) -> set[int]:
-    """The steps of one tier's `count` newest saves, and of the newest one that is complete in what is visible here; of
-    each resilient function, since a job that is started again needs them all."""
-    good = [row for row in rows if counts(row)]
+    """Return the steps of a tier's `count` newest checkpoints, and of the newest with all shards visible.
+
+    Each resilient function is counted separately, because a restarted job needs the checkpoints of all of them.
+    """
+    good = [row for row in rows if resumable(row)]
     steps: set[int] = set()
     for function in {row.found[0].function for row in good}:
         mine = [row for row in good if row.found[0].function == function]
@@ -47,45 +52,45 @@ def newest(rows: Sequence[Row], count: int) -> set[int]:
 
 
 def chosen_for_step(rows: Sequence[Row], step: int) -> tuple[list[Row], str]:
-    """The saves of `step` that may be deleted, and why others may not."""
+    """Return the checkpoints of `step` that may be deleted, and the reasons for keeping the others."""
     there = [row for row in rows if row.step == step]
     if not there:
-        return [], f"there is nothing of step {step}"
+        return [], f"there is no checkpoint of step {step}"
     reasons: list[str] = []
-    doomed: list[Row] = []
+    to_delete: list[Row] = []
     for row in there:
-        if not ours(row):
+        if not written_by_perdure(row):
             reasons.append(f"{row.name} was not written by perdure: delete it by hand")
             continue
-        if counts(row) and row.step in newest([each for each in rows if each.tier is row.tier], 1):
+        if resumable(row) and row.step in newest([each for each in rows if each.tier is row.tier], 1):
             reasons.append(
-                f"{row.name} is the newest complete one of the {row.tier.value} tier, which is never deleted"
+                f"{row.name} is the newest complete checkpoint of the {row.tier.value} tier, which is never deleted"
             )
         elif unfinished(row) and row.age <= UNDER_WAY_S:
-            reasons.append(f"{row.name} was written to within the last hour and may be a save under way")
+            reasons.append(f"{row.name} was written to within the last hour and may still be in progress")
         else:
-            doomed.append(row)
-    return doomed, "; ".join(reasons)
+            to_delete.append(row)
+    return to_delete, "; ".join(reasons)
 
 
-def counts(row: Row) -> bool:
-    """Whether a job could resume from it, perhaps with shards of other nodes."""
+def resumable(row: Row) -> bool:
+    """Whether a job could resume from `row`, possibly with shards from other nodes."""
     if row.kind is FoundKind.FOREIGN:
         return False
     return row.complete or (row.tier is Tier.LOCAL and any(found.usable for found in row.found))
 
 
-def ours(row: Row) -> bool:
-    gave_way = row.tier is Tier.DURABLE and any(found.bad for found in row.found)
-    return row.tier is Tier.LOCAL or row.kind in (FoundKind.PUBLISHED, FoundKind.SAVING) or gave_way
+def written_by_perdure(row: Row) -> bool:
+    superseded = row.tier is Tier.DURABLE and any(found.bad for found in row.found)
+    return row.tier is Tier.LOCAL or row.kind in (FoundKind.PUBLISHED, FoundKind.SAVING) or superseded
 
 
 def unfinished(row: Row) -> bool:
-    return row.kind is FoundKind.SAVING or (row.tier is Tier.LOCAL and not counts(row) and not row.damaged)
+    return row.kind is FoundKind.SAVING or (row.tier is Tier.LOCAL and not resumable(row) and not row.damaged)
 
 
-def lacks_its_name(row: Row) -> bool:
-    """Whether all shards of an unpublished save are written, or may be: they cannot be read now."""
+def awaits_commit(row: Row) -> bool:
+    """Whether an uncommitted checkpoint has all its shards, or might have because they are unreadable right now."""
     if row.kind is not FoundKind.SAVING or row.save is None:
         return False
     try:
@@ -95,7 +100,7 @@ def lacks_its_name(row: Row) -> bool:
 
 
 def delete(row: Row, save: Path | None) -> list[str]:
-    """Delete a save. Returns the errors, in words."""
+    """Delete a checkpoint and return the error messages."""
     if row.kind is FoundKind.PUBLISHED and row.save is not None and save is not None:
         late: list[str] = []
         return prune(save, row.save, row.tier, warn=late.append) + late

@@ -1,4 +1,4 @@
-"""Compares every byte of a save with its digests."""
+"""Checks every byte of a checkpoint against its digests."""
 
 from collections.abc import Callable, Iterator
 from contextlib import suppress
@@ -10,16 +10,15 @@ from ...checkpoint_io.format.sidecar import BadFormat, Sidecar
 from .listing import Row
 
 Progress = Callable[[int], object]
-"""Gets the number of bytes that were read since its last call."""
+"""A callback that receives the number of bytes read since its last call."""
 
 
 def verify(row: Row, progress: Progress) -> None:
-    """Set `verified` and `problems` of a row. They stay as they are if the save has no digests, is unfinished, or was
-    deleted meanwhile."""
+    """Set `row.verified` and `row.problems`, unless the checkpoint has no digests, is unfinished or was deleted."""
     if row.kind is FoundKind.PUBLISHED:
-        row.problems = tuple(of_published(row.folder, progress))
+        row.problems = tuple(committed_problems(row.folder, progress))
     elif row.kind is FoundKind.SHARD:
-        row.problems = tuple(of_shards(row, progress))
+        row.problems = tuple(shard_problems(row, progress))
     else:
         return
     if not any(folder.exists() for folder in row.folders):
@@ -30,7 +29,7 @@ def verify(row: Row, progress: Progress) -> None:
     row.verified = not row.problems
 
 
-def of_published(folder: Path, progress: Progress) -> Iterator[str]:
+def committed_problems(folder: Path, progress: Progress) -> Iterator[str]:
     done = 0
     for step in verify_save(folder):
         progress(step.done - done)
@@ -39,8 +38,8 @@ def of_published(folder: Path, progress: Progress) -> Iterator[str]:
             yield step.problem
 
 
-def of_shards(row: Row, progress: Progress) -> Iterator[str]:
-    """The problems of all copies of all shards that are visible here."""
+def shard_problems(row: Row, progress: Progress) -> Iterator[str]:
+    """Yield the problems of every shard replica that is visible on this host."""
     sidecars: dict[int, Sidecar] = {}
     for found in row.found:
         if found.kind is FoundKind.SHARD:

@@ -1,7 +1,7 @@
-"""`perdure chaos PLAN.toml`: breaks a running job on purpose, and tells what came of it.
+"""`perdure chaos PLAN.toml`: injects faults into a running job and reports the outcomes.
 
-The plan goes to the job's controller, which accepts it only from somebody who has the job's keys; these are in its run
-directory, readable for its owner alone. From then on the job has it, and this command only waits: it may be ended.
+The plan is sent to the controller, which requires the job's keys. These are in the run directory, readable only by its
+owner. Once the plan is accepted, this command only waits, and interrupting it does not cancel the plan.
 """
 
 import argparse
@@ -22,20 +22,24 @@ from ...protocol.exit_codes import ExitCode
 from ..chaos_plan import BadPlan, read_plan
 from . import live_job
 
-LOOK_S = 0.2
-"""The pause between two looks at the job's log: no file system tells other machines of a change."""
+POLL_S = 0.2
+"""Seconds between polls of the job log. Shared file systems do not notify other nodes of changes."""
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
-        "plan", type=Path, nargs="?", metavar="PLAN.toml", help="what to break; without it only the report is printed"
+        "plan",
+        type=Path,
+        nargs="?",
+        metavar="PLAN.toml",
+        help="The faults to inject. Without a plan, only report earlier injections.",
     )
     live_job.add_arguments(parser)
-    parser.add_argument("--json", action="store_true", help="the report as one JSON object a line for each fault")
+    parser.add_argument("--json", action="store_true", help="Print one line of JSON per fault.")
 
 
 def main(args: argparse.Namespace) -> int:
-    """Have the plan carried out and print the report. Returns 0 if every fault of it has struck."""
+    """Submit the plan and print the report. Returns 0 if every planned fault was injected."""
     run_dir = live_job.run_dir_of(args)
     if run_dir is None:
         return int(ExitCode.USAGE)
@@ -55,8 +59,8 @@ def main(args: argparse.Namespace) -> int:
         return int(ExitCode.FAILED)
     for line in map(_encode, found) if args.json else tell_outcomes(found):
         print(line)
-    struck = sum(not outcome.missed for outcome in found)
-    return int(ExitCode.COMPLETED if struck >= len(faults) else ExitCode.FAILED)
+    injected = sum(not outcome.missed for outcome in found)
+    return int(ExitCode.COMPLETED if injected >= len(faults) else ExitCode.FAILED)
 
 
 def _encode(outcome: object) -> str:
@@ -69,7 +73,7 @@ def _size_of_log(run_dir: Path) -> int:
 
 
 def _follow(run_dir: Path, since: int) -> None:
-    """Show what is done to the job, until the plan is over, or the job."""
+    """Print fault injection events from the log until the plan or the job ends."""
     rest = b""
     while True:
         with open(run_dir / STRUCTURED_NAME, "rb") as file:
@@ -82,4 +86,4 @@ def _follow(run_dir: Path, since: int) -> None:
                 print(line["text"], file=sys.stderr)
             elif line["event"] in ("chaos_over", "ended"):
                 return
-        time.sleep(LOOK_S)
+        time.sleep(POLL_S)

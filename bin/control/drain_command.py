@@ -1,4 +1,4 @@
-"""`perdure drain NODE|RANK`: a running job saves and goes on without a node or a rank, whose processes end."""
+"""`perdure drain NODE|RANK`: saves a checkpoint, stops a node or rank, and continues the job without it."""
 
 import argparse
 
@@ -7,10 +7,10 @@ from . import live_job
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("target", metavar="NODE|RANK", help="a node's name, or the number of a rank")
+    parser.add_argument("target", metavar="NODE|RANK", help="The name of a node, or the number of a rank.")
     live_job.add_arguments(parser)
 
 
 def main(args: argparse.Namespace) -> int:
-    done = f"the job saves, and goes on without {args.target}"
+    done = f"the job will save a checkpoint and continue without {args.target}"
     return live_job.request(args, Action.DRAIN, done, target=args.target)

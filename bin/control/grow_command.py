@@ -1,4 +1,4 @@
-"""`perdure grow`: a running job saves and goes on with the ranks that have come since its round began."""
+"""`perdure grow`: saves a checkpoint and adds the ranks that joined during the current round."""
 
 import argparse
 
@@ -11,4 +11,4 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def main(args: argparse.Namespace) -> int:
-    return live_job.request(args, Action.GROW, "the job saves, and goes on with more ranks")
+    return live_job.request(args, Action.GROW, "the job will save a checkpoint and continue with more ranks")

@@ -1,4 +1,4 @@
-"""`perdure reload`: a running job saves and goes on in new processes, which run the program as it is now."""
+"""`perdure reload`: saves a checkpoint and continues in new processes, which load the current code."""
 
 import argparse
 
@@ -11,4 +11,4 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def main(args: argparse.Namespace) -> int:
-    return live_job.request(args, Action.RELOAD, "the job saves, and goes on in new processes")
+    return live_job.request(args, Action.RELOAD, "the job will save a checkpoint and continue in new processes")

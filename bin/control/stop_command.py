@@ -1,4 +1,4 @@
-"""`perdure stop`: all ranks of a running job save the same step and leave, and the job ends."""
+"""`perdure stop`: makes all ranks save a checkpoint of the same step, then ends the job."""
 
 import argparse
 
@@ -9,11 +9,13 @@ from . import live_job
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
-        "--requeue", action="store_true", help="with exit code 75, by which the job is queued again (default: 143)"
+        "--requeue", action="store_true", help="End the job with exit code 75 instead of 143, so that it is requeued."
     )
     live_job.add_arguments(parser)
 
 
 def main(args: argparse.Namespace) -> int:
     code = ExitCode.REQUEUE if args.requeue else ExitCode.TERMINATED
-    return live_job.request(args, Action.STOP, "the job ends, after a last save if it keeps checkpoints", code=code)
+    return live_job.request(
+        args, Action.STOP, "the job will stop, after a final checkpoint if checkpoints are enabled", code=code
+    )

@@ -1,4 +1,4 @@
-"""Checks the run directory as a controller would use it: its owner, its locks, and how long it takes to keep a line."""
+"""Checks the run directory's mount options, locking and sync latency, which the controller depends on."""
 
 import time
 from collections.abc import Iterator
@@ -10,7 +10,7 @@ from ...protocol.host.mounts import mount_of
 from .report import Diagnosis
 
 SYNC_S = 1.0
-"""How long a small file may take to be durable."""
+"""Warn if writing and syncing a small file takes more than this many seconds."""
 
 
 def lock_name(folder: Path) -> Path:
@@ -18,7 +18,7 @@ def lock_name(folder: Path) -> Path:
 
 
 def check_folder(folder: Path) -> Iterator[Diagnosis]:
-    """folder: a run directory that can be written to"""
+    """Check the mount options and the speed of a writable run directory."""
     if mount := mount_of(folder.resolve()):
         yield from check_mount(folder, mount.options)
     yield from check_speed(folder)
@@ -28,7 +28,7 @@ def check_mount(folder: Path, options: frozenset[str]) -> Iterator[Diagnosis]:
     if text := describe_local_locks(folder, options):
         yield Diagnosis(text)
     if "soft" in options:
-        text = f"{folder} is mounted with `soft`, so what is written is lost while its server does not answer"
+        text = f"{folder} is mounted with `soft`, so writes are lost while its server is unreachable"
         yield Diagnosis(f"{text}: mount it with `hard`", is_error=False)
 
 
@@ -41,17 +41,17 @@ def check_speed(folder: Path) -> Iterator[Diagnosis]:
         remove_file(trial)
     took = time.monotonic() - begin
     if took > SYNC_S:
-        text = f"{folder} takes {took:.1f} s to keep a small file, and every fault waits for one"
+        text = f"{folder} takes {took:.1f} s to sync a small file, which delays every recovery"
         yield Diagnosis(f"{text}: choose another --run-dir, on a faster file system", is_error=False)
 
 
 def check_lock(folder: Path) -> Diagnosis | None:
-    """Whether this node sees that another one holds the lock."""
+    """Return a diagnosis if this node can take the lock that the first node holds."""
     try:
         Lease.acquire(lock_name(folder), "perdure doctor").release()
     except LeaseHeld:
         return None
     except LeaseError as error:
         return Diagnosis(str(error))
-    text = f"locks in {folder} count on one node only, so two controllers could lead one job"
-    return Diagnosis(f"{text}: mount it with locks that all nodes see, or choose another --run-dir")
+    text = f"locks in {folder} are local to each node, so two controllers could run the same job"
+    return Diagnosis(f"{text}: mount it with cluster-wide locking, or choose another --run-dir")

@@ -1,6 +1,6 @@
-"""`perdure doctor`: finds out what would hurt a job here, before a job does; under `srun` on all nodes at once.
+"""`perdure doctor`: checks this node, or all nodes under `srun`, for problems that would break a job.
 
-Prints one line for each diagnosis, with its fix. On several nodes the first one prints for all of them.
+Prints one line per problem, with its fix. With several nodes, the first node prints the results of all.
 """
 
 import argparse
@@ -28,35 +28,37 @@ from .report import Diagnosis, NodeReport, diagnoses_of, judge, names
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
-    ranks = "ranks on each machine (default: 1)"
+    ranks = "Check for a job with N ranks per node. (default: 1)"
     parser.add_argument("--nproc", type=torchrun_options.ranks, default=1, metavar="N", help=ranks)
-    parser.add_argument("--run-dir", metavar="DIR", help="the one that the job is to have (default: perdure-runs/ID)")
+    parser.add_argument(
+        "--run-dir", metavar="DIR", help="The run directory that the job will use. (default: perdure-runs/ID)"
+    )
     configuration.add_arguments(parser)
 
 
 def main(args: argparse.Namespace) -> int:
-    """Look, and tell. Returns 1 if anything would break a job, else 0."""
+    """Run the checks and print the results. Returns 1 if anything would break a job, otherwise 0."""
     place = find_place(os.environ, None, None)
     folder = find_run_dir(os.environ, args.run_dir, place.job)
     count = place.agents if in_slurm_step(os.environ) else 1
-    report = NodeReport(place.agent, tuple(look(args)), facts(os.environ))
+    report = NodeReport(place.agent, tuple(check_node(args)), facts(os.environ))
     try:
         RunDirectory.open(folder)
         report = report.with_diagnoses(*check_folder(folder))
         if count > 1 and place.order > 0:
             trio.run(join, folder, report)
             return int(ExitCode.COMPLETED)
-        reports = lead(folder, report, count)
+        reports = collect_reports(folder, report, count)
     except (RunDirectoryError, LeaseError, LeaseHeld, NotMet) as error:
         reports = [report.with_diagnoses(Diagnosis(str(error)))]
     finally:
         if not (args.run_dir or "PERDURE_RUN_DIR" in os.environ):
             remove_empty(folder)
-    return tell(reports, count if place.order == 0 else 1)
+    return print_reports(reports, count if place.order == 0 else 1)
 
 
-def look(args: argparse.Namespace) -> Iterator[Diagnosis]:
-    """What is wrong with the configuration and this machine."""
+def check_node(args: argparse.Namespace) -> Iterator[Diagnosis]:
+    """Yield the problems of the configuration and of this node."""
     settings = Settings()
     try:
         chosen = configuration.load(args, os.environ, Path.cwd())
@@ -67,8 +69,8 @@ def look(args: argparse.Namespace) -> Iterator[Diagnosis]:
     yield from check(os.environ, settings, args.nproc)
 
 
-def lead(folder: Path, report: NodeReport, count: int) -> list[NodeReport]:
-    """On the first node: the reports of all that have come."""
+def collect_reports(folder: Path, report: NodeReport, count: int) -> list[NodeReport]:
+    """On the first node, hold the lock and collect the reports of all nodes that connect in time."""
     with Lease.acquire(lock_name(folder), "perdure doctor"):
         others = trio.run(gather, folder, count - 1) if count > 1 else []
         remove_file(lock_name(folder))
@@ -76,22 +78,22 @@ def lead(folder: Path, report: NodeReport, count: int) -> list[NodeReport]:
 
 
 def remove_empty(folder: Path) -> None:
-    """Remove a run directory that was only made to be looked at, and the folder of all of them."""
+    """Remove a run directory that was created only for the checks, and its parent, if they are empty."""
     with suppress(OSError):
         folder.rmdir()
         folder.parent.rmdir()
 
 
-def tell(reports: list[NodeReport], count: int) -> int:
+def print_reports(reports: list[NodeReport], count: int) -> int:
     reports = sorted(reports, key=lambda report: report.node)
     found = list(judge(reports))
     if missing := count - len(reports):
-        text = f"{missing} of {count} did not come within {WITHIN_S:g} s: see what they say themselves"
+        text = f"{missing} of {count} nodes did not report within {WITHIN_S:g} s: see their own output"
         found.insert(0, ("all", Diagnosis(text)))
     for where, diagnosis in found:
         print(f"{'ERROR' if diagnosis.is_error else 'warning'} {where}: {diagnosis.text}")
     errors = sum(diagnosis.is_error for _, diagnosis in found)
-    said = f"{counted(errors, 'error')}, {counted(len(found) - errors, 'warning')}" if found else "nothing is wrong"
+    summary = f"{counted(errors, 'error')}, {counted(len(found) - errors, 'warning')}" if found else "no problems found"
     versions = ", ".join(f"{name} {reports[0].facts[name]}" for name in ("perdure", "Python", "torch"))
-    print(f"looked at {names([report.node for report in reports])}: {said} ({versions})")
+    print(f"checked {names([report.node for report in reports])}: {summary} ({versions})")
     return int(ExitCode.FAILED if errors else ExitCode.COMPLETED)

@@ -1,6 +1,6 @@
-"""Checks one machine for what its ranks and its agent will need, before a job finds out.
+"""Checks that a node has what its agent and ranks will need.
 
-What the agent itself checks at its start is asked of the same functions.
+Checks that the agent also runs at startup call the same functions.
 """
 
 import os
@@ -25,20 +25,20 @@ from .report import Diagnosis, diagnoses_of
 from .torch_check import torch_problems
 
 SHARED_MEMORY = 1 << 30
-"""Bytes of /dev/shm below which NCCL and data loaders fail; a container gets 64 MB unless it is told otherwise."""
+"""The size of /dev/shm in bytes below which NCCL and data loaders fail. Containers default to 64 MB."""
 
 NAME_S = 1.0
-"""How long a name server may take for an answer."""
+"""Warn if a reverse DNS lookup takes more than this many seconds."""
 ANSWER_S = 10.0
 
 COMMUNICATION = ("NCCL_", "TORCH_NCCL_", "GLOO_", "UCX_")
-"""How the names of variables begin that set how ranks talk to each other."""
+"""Prefixes of the environment variables that configure communication between ranks."""
 
 DRIVER = Path("/proc/driver/nvidia/version")
 
 
 def facts(environ: Mapping[str, str]) -> dict[str, str]:
-    """What should be the same on every node of a job."""
+    """Return the versions and variables that should be identical on all nodes."""
     stack = observe(environ)
     found = {
         "perdure": __version__,
@@ -56,7 +56,7 @@ def facts(environ: Mapping[str, str]) -> dict[str, str]:
 
 
 def check(environ: Mapping[str, str], settings: Settings, nproc: int) -> Iterator[Diagnosis]:
-    """Everything that is wrong with this machine. nproc: the ranks that it is to run"""
+    """Yield the problems of this node for running `nproc` ranks."""
     yield from (Diagnosis(text) for text in (requirements.missing(), requirements.too_few_files(nproc)) if text)
     stack = observe(environ)
     yield from diagnoses_of(judge(environ, stack, settings))
@@ -69,46 +69,48 @@ def check(environ: Mapping[str, str], settings: Settings, nproc: int) -> Iterato
 
 
 def check_memory(shm: os.statvfs_result, lockable: int) -> Iterator[Diagnosis]:
-    """shm: of /dev/shm. lockable: bytes that a process may lock in memory"""
+    """Check the size of /dev/shm (`shm`) and the locked-memory limit (`lockable`, in bytes)."""
     nbytes = shm.f_blocks * shm.f_frsize
     if nbytes < SHARED_MEMORY:
         text = f"/dev/shm has only {size(nbytes)}, and NCCL and data loaders share memory there"
         yield Diagnosis(f"{text}: give the container more (docker run --shm-size=16g)")
     if lockable != resource.RLIM_INFINITY and Path("/sys/class/infiniband").exists():
-        fix = "have the limit lifted (ulimit -l unlimited; LimitMEMLOCK= of slurmd or the container)"
+        fix = "remove the limit (ulimit -l unlimited; LimitMEMLOCK= of slurmd or the container)"
         yield Diagnosis(
-            f"a process may lock {size(lockable)} of memory, and InfiniBand needs all that it sends from: {fix}"
+            f"a process may lock only {size(lockable)} of memory, but InfiniBand must lock all its buffers: {fix}"
         )
 
 
 def check_interfaces(environ: Mapping[str, str], there: set[str]) -> Iterator[Diagnosis]:
-    """Variables that name the network interfaces that ranks are to use. there: those of this machine"""
+    """Check that NCCL_SOCKET_IFNAME and GLOO_SOCKET_IFNAME match one of this node's interfaces, `there`."""
     for name in ("NCCL_SOCKET_IFNAME", "GLOO_SOCKET_IFNAME"):
         wanted = environ.get(name, "")
-        if not wanted or wanted.startswith("^"):  # all but those
+        if not wanted or wanted.startswith("^"):  # ^ starts a list of exclusions
             continue
-        # NCCL takes a word for the beginning of a name, unless = stands before it.
+        # NCCL matches prefixes, unless the list starts with =.
         begins = name.startswith("NCCL") and not wanted.startswith("=")
         words = wanted.removeprefix("=").split(",")
         if not any(each == word or (begins and each.startswith(word)) for each in there for word in words):
-            yield Diagnosis(f"{name}={wanted} is no interface of this machine: name one of {', '.join(sorted(there))}")
+            yield Diagnosis(
+                f"{name}={wanted} matches no interface of this machine: use one of {', '.join(sorted(there))}"
+            )
 
 
 def check_slurm(environ: Mapping[str, str]) -> Iterator[Diagnosis]:
-    """In a step: agents ask Slurm when the machine with the batch script is lost."""
+    """In a Slurm step, check for the commands that agents need when the batch host is lost."""
     lacking = [
         name for name in ("squeue", "scancel", "scontrol") if shutil.which(name, path=environ.get("PATH")) is None
     ]
     if "SLURM_STEP_ID" in environ and lacking:
-        text = f"{', '.join(lacking)} cannot be called here, so the job ends if its first machine is lost"
+        text = f"{', '.join(lacking)} not found on this node, so the job ends if its first node is lost"
         yield Diagnosis(f"{text}: put Slurm's commands into PATH", is_error=False)
 
 
 def check_names() -> Iterator[Diagnosis]:
-    """Whether names are found quickly: torch's store asks for the name of each address that it connects to."""
+    """Check that reverse DNS is fast, because torch's store looks up every address that it connects to."""
     address = host_address()
     if ":" not in address:
-        address = f"::ffff:{address}"  # as torch connects; a line of /etc/hosts with the plain address does not answer
+        address = f"::ffff:{address}"  # the form torch uses; a plain IPv4 entry in /etc/hosts does not match it
 
     def look_up() -> str:
         begin = time.monotonic()
@@ -117,7 +119,7 @@ def check_names() -> Iterator[Diagnosis]:
         took = time.monotonic() - begin
         return f"took {took:.1f} s" if took > NAME_S else ""
 
-    if said := within(ANSWER_S, look_up, f"got no answer for {ANSWER_S:g} s"):
-        fix = "write the nodes into /etc/hosts in this form, or repair the name service"
-        text = f"the question for the name of {address} {said}, and torch asks it whenever a rank connects"
+    if delay := within(ANSWER_S, look_up, f"got no answer for {ANSWER_S:g} s"):
+        fix = "add the nodes to /etc/hosts with addresses in this form, or repair the name service"
+        text = f"the reverse DNS lookup of {address} {delay}, and torch repeats it whenever a rank connects"
         yield Diagnosis(f"{text}: {fix}", is_error=False)

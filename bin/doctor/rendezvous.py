@@ -1,7 +1,8 @@
-"""Brings the nodes of a job together as their agents would be: by a file in the run directory, and then by TCP.
+"""Connects the nodes of `perdure doctor` as a job would: through a file in the run directory, then over TCP.
 
-The first node writes the file and listens. Each other one finds it there, compares clocks, tells what it has found, and
-is called back: so it is known that ports are open both ways. A node that does not come is named, and says itself why.
+The first node writes the file and listens. Each other node reads the file, compares clocks and sends its report. The
+first node then connects back, which proves that ports are open in both directions. A node that cannot connect prints
+the reason itself.
 """
 
 import secrets
@@ -20,27 +21,27 @@ from .directory_checks import check_lock
 from .report import Diagnosis, NodeReport
 
 WITHIN_S = 60.0
-"""For all nodes to come."""
+"""Seconds to wait for all nodes to connect."""
 CONNECT_S = 5.0
 LOOK_AGAIN_S = 0.2
 LINE_LIMIT = 1 << 20
 
 
 class NotMet(Exception):
-    """This node could not tell the first one what it has found. The text says why and what to do."""
+    """This node could not send its report to the first node. The message gives the reason and the fix."""
 
 
 class MeetingPoint(msgspec.Struct, frozen=True):
-    """Where a node listens; that of the first one is in the file."""
+    """The address at which a node listens. The first node's is stored in the run directory."""
 
     address: str
     port: int
     token: str
-    """Who knows it can read the run directory, and so belongs to the job."""
+    """A secret that proves that a peer can read the run directory, and so belongs to the job."""
 
 
 class Arrival(msgspec.Struct, frozen=True):
-    """What a node sends."""
+    """A node's report, and the address at which the first node can connect back."""
 
     report: NodeReport
     listens: MeetingPoint
@@ -51,13 +52,13 @@ def meeting_file(folder: Path) -> Path:
 
 
 async def gather(folder: Path, count: int) -> list[NodeReport]:
-    """On the first node: the reports of `count` others, or of those that come in time."""
+    """On the first node, return the reports of `count` other nodes, or of those that connect in time."""
     reports: list[NodeReport] = []
     complete = trio.Event()
     listener, point = await _listen(host_address())
 
     async def meet(stream: trio.SocketStream) -> None:
-        with suppress(trio.BrokenResourceError, msgspec.MsgspecError):  # that node says by itself what was wrong
+        with suppress(trio.BrokenResourceError, msgspec.MsgspecError):  # the peer reports its own error
             async with stream:
                 if await _line(stream) != point.token.encode():
                     return
@@ -78,7 +79,7 @@ async def gather(folder: Path, count: int) -> list[NodeReport]:
 
 
 async def join(folder: Path, report: NodeReport) -> None:
-    """On each other node. Raises NotMet."""
+    """Send `report` to the first node. Raises NotMet."""
     point = await find_point(folder)
     if lock := await trio.to_thread.run_sync(check_lock, folder):
         report = report.with_diagnoses(lock)
@@ -88,9 +89,9 @@ async def join(folder: Path, report: NodeReport) -> None:
                 asked = time.time()
                 await stream.send_all(point.token.encode() + b"\n")
                 theirs = float(await _line(stream))
-                # The first node read its clock at some moment between our two looks.
+                # The first node read its clock at some time between our two readings.
                 ahead_s = max(0.0, asked - theirs) + min(0.0, time.time() - theirs)
-                # The kernel takes connections for it; nobody has to accept them.
+                # The kernel completes the callback's handshake, so the listener need not accept.
                 listener, here = await _listen(stream.socket.getsockname()[0])
                 async with listener:
                     arrival = Arrival(msgspec.structs.replace(report, ahead_s=ahead_s), here)
@@ -99,11 +100,11 @@ async def join(folder: Path, report: NodeReport) -> None:
     except (OSError, trio.BrokenResourceError, trio.TooSlowError, ValueError) as error:
         why = f"{error}" or f"no answer within {WITHIN_S:g} s"
         where = f"{point.address}:{point.port}"
-        raise NotMet(f"cannot talk to the first node at {where} ({why}): open all ports between the nodes") from error
+        raise NotMet(f"cannot reach the first node at {where} ({why}): open all ports between the nodes") from error
 
 
 async def find_point(folder: Path) -> MeetingPoint:
-    """Where the first node listens. Raises NotMet."""
+    """Wait for the first node's file and return its address. Raises NotMet."""
     with trio.move_on_after(WITHIN_S):
         while True:
             with suppress(FileNotFoundError):
@@ -113,11 +114,11 @@ async def find_point(folder: Path) -> MeetingPoint:
             await trio.sleep(LOOK_AGAIN_S)
     mount = mount_of(folder.resolve())
     on = f" (here it is on {mount.kind} at {mount.at})" if mount else ""
-    raise NotMet(f"the first node's file did not come up in {folder}{on}: choose a --run-dir that all nodes share")
+    raise NotMet(f"the first node's file did not appear in {folder}{on}: choose a --run-dir that all nodes share")
 
 
 async def _call_back(arrival: Arrival) -> NodeReport:
-    """Its report, with a diagnosis more if it cannot be reached."""
+    """Connect back to a node and return its report, with an added diagnosis if the connection fails."""
     address, port = arrival.listens.address, arrival.listens.port
     try:
         with trio.fail_after(CONNECT_S):
@@ -135,7 +136,7 @@ async def _listen(address: str) -> tuple[trio.SocketListener, MeetingPoint]:
 
 
 async def _line(stream: trio.SocketStream) -> bytes:
-    """The next line; shorter if the connection ends before."""
+    """Read a line, which is incomplete if the connection closes first."""
     line = bytearray()
     while not line.endswith(b"\n") and len(line) < LINE_LIMIT and (more := await stream.receive_some()):
         line += more

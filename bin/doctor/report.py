@@ -1,4 +1,4 @@
-"""What `perdure doctor` finds on each node, and from that what it says of all. Pure."""
+"""The per-node results of `perdure doctor`, and pure functions that merge them."""
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 
@@ -8,21 +8,21 @@ from ...protocol.config.rules import Violation
 from ...protocol.host.text import counted
 
 SHOWN = 4
-"""Names in a list, until the others are only counted."""
+"""The number of node names to list before the rest are only counted."""
 
 SKEW_S = 1.0
-"""By how much clocks may differ."""
+"""The tolerated clock skew between nodes, in seconds."""
 
 MUST_AGREE = frozenset({"perdure", "Python", "torch", "NCCL"})
-"""Facts that make ranks fail where they differ. Other differences may be meant."""
+"""Versions that must match across nodes. Other differences may be intentional, and are only warnings."""
 
 
 class Diagnosis(msgspec.Struct, frozen=True):
-    """One thing that is wrong, and what to do, in one line."""
+    """One problem and its fix, in one line."""
 
     text: str
     is_error: bool = True
-    """A job would fail or lose its protection; otherwise it may get slower, or stranger."""
+    """True if a job would fail or lose fault tolerance; False if it might only be slower or behave oddly."""
 
 
 def diagnoses_of(wrong: Iterable[Violation]) -> Iterator[Diagnosis]:
@@ -31,21 +31,21 @@ def diagnoses_of(wrong: Iterable[Violation]) -> Iterator[Diagnosis]:
 
 
 class NodeReport(msgspec.Struct, frozen=True):
-    """What is known of one node."""
+    """The results of the checks on one node."""
 
     node: str
     diagnoses: tuple[Diagnosis, ...]
     facts: Mapping[str, str]
-    """What should be the same on all nodes: versions, and variables of the environment."""
+    """Versions and environment variables that should be identical on all nodes."""
     ahead_s: float = 0.0
-    """By how much its clock is ahead of the first node's, at least."""
+    """A lower bound, in seconds, on how far this node's clock is ahead of the first node's (negative: behind)."""
 
     def with_diagnoses(self, *diagnoses: Diagnosis) -> "NodeReport":
         return msgspec.structs.replace(self, diagnoses=(*self.diagnoses, *diagnoses))
 
 
 def judge(reports: Sequence[NodeReport]) -> Iterator[tuple[str, Diagnosis]]:
-    """Every diagnosis once, each with the names of its nodes; errors first."""
+    """Yield each distinct diagnosis with the names of its nodes, errors first."""
     nodes: dict[Diagnosis, list[str]] = {}
     for report in reports:
         for diagnosis in report.diagnoses:
@@ -62,16 +62,16 @@ def differences(reports: Sequence[NodeReport]) -> Iterator[Diagnosis]:
             values.setdefault(report.facts.get(fact, "not set"), []).append(report.node)
         if len(values) > 1:
             shown = "; ".join(f"{value} on {names(nodes)}" for value, nodes in values.items())
-            yield Diagnosis(f"{fact} is {shown}: use one for all nodes", fact in MUST_AGREE)
+            yield Diagnosis(f"{fact} is {shown}: make it the same on all nodes", fact in MUST_AGREE)
     late = [report for report in reports if abs(report.ahead_s) > SKEW_S]
     if late:
         worst = max(late, key=lambda report: abs(report.ahead_s))
         text = f"clocks are off on {names([report.node for report in late])}, by {worst.ahead_s:+.1f} s on {worst.node}"
-        yield Diagnosis(f"{text}, and times in the log mislead: run chrony or ntpd on every node", is_error=False)
+        yield Diagnosis(f"{text}, so log timestamps are misleading: run chrony or ntpd on every node", is_error=False)
 
 
 def names(nodes: Sequence[str]) -> str:
-    """`n0, n1 and n2`; of many the first ones and a number."""
+    """Format node names as `n0, n1 and n2`, abbreviating a long list."""
     if len(nodes) > SHOWN + 1:
         return f"{', '.join(nodes[:SHOWN])} and {counted(len(nodes) - SHOWN, 'other')}"
     *first, last = nodes

@@ -1,4 +1,4 @@
-"""`perdure controller`: leads a job whose agents run elsewhere (beside srun in a batch script, say)."""
+"""`perdure controller`: runs the controller of a multi-node job, typically beside srun in a batch script."""
 
 import argparse
 import functools
@@ -35,7 +35,7 @@ from ...protocol.transport.wire import WireError
 from .. import configuration, early_signals
 from .launcher import find_job, find_node, find_run_dir
 
-REFUSALS = (
+USER_ERRORS = (
     ConfigurationError,
     EndpointError,
     JournalError,
@@ -45,33 +45,48 @@ REFUSALS = (
     RunDirectoryError,
     WireError,
 )
-"""Errors that a user can correct; any other one is a defect of perdure and gets a traceback."""
+"""Errors that a user can correct. Any other error is a bug in perdure and prints a traceback."""
 
 COLLECT_AFTER = 50_000
-"""New objects. A round of a large job makes some ten thousand that live for moments and form no cycles. By default they
-would bring about a walk through the whole heap, in the midst of a recovery."""
+"""Allocations between garbage collections. A round of a large job creates tens of thousands of short-lived objects
+without cycles, which at the default threshold would trigger a full collection in the middle of a recovery."""
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("--job", metavar="ID", help="the job's id (default: PERDURE_JOB, Slurm's, or a random one)")
-    parser.add_argument("--run-dir", metavar="DIR", help="shared by all machines of the job (default: perdure-runs/ID)")
-    parser.add_argument("--agents", type=int, default=0, metavar="N", help="agents to wait for (default: they know)")
-    parser.add_argument("--host", default="*", help="address to listen on (default: all)")
-    parser.add_argument("--port", type=int, default=0, help="TCP port to listen on (default: any free one)")
+    parser.add_argument("--job", metavar="ID", help="Job ID. (default: PERDURE_JOB, SLURM_JOB_ID or a random ID)")
     parser.add_argument(
-        "--advertise", default="", metavar="NAME", help="how agents reach this host (default: its address)"
+        "--run-dir",
+        metavar="DIR",
+        help="Directory for logs and job state, shared by all nodes. (default: perdure-runs/ID)",
     )
     parser.add_argument(
-        "--plain-text", action="store_true", help="no encryption and no keys: only on a network you trust"
+        "--agents",
+        type=int,
+        default=0,
+        metavar="N",
+        help="Wait for N agents. (default: the number that the agents report)",
     )
-    # The pid of an agent that starts a controller, for itself or in place of one that has died.
+    parser.add_argument("--host", default="*", help="Listen on this address. (default: all addresses)")
+    parser.add_argument("--port", type=int, default=0, help="Listen on this TCP port. (default: any free port)")
+    parser.add_argument(
+        "--advertise",
+        default="",
+        metavar="NAME",
+        help="Host name or address that agents connect to. (default: this host's address)",
+    )
+    parser.add_argument(
+        "--plain-text",
+        action="store_true",
+        help="Disable encryption and authentication. Use this only on a trusted network.",
+    )
+    # The pid of the agent that started this controller, for a single-node job or for failover.
     parser.add_argument("--owner", type=int, default=0, help=argparse.SUPPRESS)
     parser.add_argument("--deputy", action="store_true", help=argparse.SUPPRESS)
     configuration.add_arguments(parser)
 
 
 def main(args: argparse.Namespace) -> int:
-    """Lead the job to its end. Returns its exit code."""
+    """Run the controller until the job ends, and return the job's exit code."""
     early_signals.before_end.add(let_trials_finish)
     if args.deputy:
         return _take_over(args)
@@ -79,37 +94,38 @@ def main(args: argparse.Namespace) -> int:
         chosen = configuration.load(args, os.environ, Path.cwd())
         job = find_job(os.environ, args.job)
         directory = RunDirectory.open(find_run_dir(os.environ, args.run_dir, job))
-        # Each agent tries the tiers on its own machine; this may be another one.
+        # Agents test the checkpoint directories themselves, because the controller's host may not mount them.
         configuration.try_folders(chosen, ("ft_state_dir", *((SAVE, LOCAL) if args.agents == 1 else ())))
         who, end = f"controller of job {job}", None
         try:
             lease = Lease.acquire(directory.lock, who)
         except LeaseHeld as held:
             lease = _stand_by(held, who, directory)
-            end = JobEnd.read(directory.verdict)  # none if the deputy has died
+            end = JobEnd.read(directory.verdict)  # None if the failover controller died
         with lease:
-            return _lead(args, chosen, job, directory) if end is None else end.code
-    except REFUSALS as error:
+            return _run_controller(args, chosen, job, directory) if end is None else end.code
+    except USER_ERRORS as error:
         refusals: list[BaseException] = [error]
     except BaseExceptionGroup as group:
-        known, rest = group.split(REFUSALS)
+        known, rest = group.split(USER_ERRORS)
         if known is None or rest is not None:
             raise
         refusals = _leaves(known)
     for error in refusals:
         print(f"perdure controller: {error}", file=sys.stderr)
-    _tell_agents(args, str(refusals[0]))
+    _write_startup_failure(args, str(refusals[0]))
     return int(ExitCode.USAGE)
 
 
 def _stand_by(held: LeaseHeld, who: str, directory: RunDirectory) -> Lease:
-    """The lease, once the deputy that has it ends: agents have found the job without a controller, and started one.
+    """Wait for a failover controller, which agents started before this one came up, to exit. Return the lease.
 
-    Raises LeaseHeld if another one has it.
+    Raises:
+        LeaseHeld: If the holder is not a failover controller of the current attempt.
     """
     if held.holder is None or held.holder.deputy_in < scheduled_attempt(os.environ.get):
         raise held
-    text = f"{held.holder.describe()} leads the job; this controller waits until that ends"
+    text = f"{held.holder.describe()} leads the job; this controller waits until it exits"
     print(f"perdure controller: {text}", file=sys.stderr, flush=True)
 
     def ignore(*_: object) -> None:
@@ -120,35 +136,36 @@ def _stand_by(held: LeaseHeld, who: str, directory: RunDirectory) -> Lease:
 
 
 def _take_over(args: argparse.Namespace) -> int:
-    """Go on with a job that has lost its controller, with the settings that it has. Returns its exit code."""
+    """Continue a job that has lost its controller, with the job's current settings. Returns its exit code."""
     job = find_job(os.environ, args.job)
     try:
         directory = RunDirectory.open(find_run_dir(os.environ, args.run_dir, job))
         attempt = directory.unfinished_attempt()
         with Lease.acquire(directory.lock, f"deputy controller of job {job}", deputy_in=attempt):
-            # Looked at once more: the job may have ended before this process had the lease.
+            # Check again, because the job may have ended before this process got the lease.
             endpoint = Endpoint.read(directory.endpoint)
             if directory.verdict.exists() or endpoint is None or endpoint.attempt != attempt:
                 return int(ExitCode.USAGE)
             args.plain_text, args.port = not endpoint.server_public, endpoint.port
-            return _lead(args, None, job, directory)
+            return _run_controller(args, None, job, directory)
     except LeaseHeld as held:
-        if held.holder is None or not held.holder.deputy_in:  # else another agent was faster
+        if held.holder is None or not held.holder.deputy_in:  # otherwise another agent won the failover
             print(f"perdure controller: this agent cannot take over: {held}", file=sys.stderr)
-    except REFUSALS as error:
+    except USER_ERRORS as error:
         print(f"perdure controller: this agent cannot take over: {error}", file=sys.stderr)
     return int(ExitCode.USAGE)
 
 
-def _tell_agents(args: argparse.Namespace, why: str) -> None:
-    """Write a verdict for the agents that wait for this controller.
+def _write_startup_failure(args: argparse.Namespace, why: str) -> None:
+    """Write verdict.json, so that agents stop waiting for a controller that could not start.
 
-    Not if another controller leads the job, or has led it and crashed: then the ranks train, and wait for the next one.
+    Nothing is written if another controller runs the job or crashed while running it, because those ranks are still
+    training and wait for the next controller.
     """
     known = args.run_dir or args.job or {"PERDURE_RUN_DIR", "PERDURE_JOB", "SLURM_JOB_ID"} & os.environ.keys()
     if args.owner or not known:
         return
-    with suppress(*REFUSALS):
+    with suppress(*USER_ERRORS):
         job = find_job(os.environ, args.job)
         directory = RunDirectory.open(find_run_dir(os.environ, args.run_dir, job))
         with Lease.acquire(directory.lock, f"controller of job {job}"):
@@ -158,16 +175,16 @@ def _tell_agents(args: argparse.Namespace, why: str) -> None:
                 directory.write_verdict(int(ExitCode.USAGE), f"the controller could not start: {first}", why)
 
 
-def _lead(
+def _run_controller(
     args: argparse.Namespace, chosen: configuration.Configuration | None, job: str, directory: RunDirectory
 ) -> int:
-    """chosen: None leaves the job the settings that are in its journal"""
+    """Run the controller while holding the lease. With `chosen=None`, keep the settings from the journal."""
     signalled = early_signals.hold()
     attempt = attempt_number(directory, os.environ.get)
     logbook = Logbook(directory.path, job, socket.gethostname(), sys.stderr)
     try:
         if chosen is not None:
-            _tell_settings(chosen, logbook)
+            _log_settings(chosen, logbook)
         if args.agents != 1 and (unsafe := local_locks(directory.path)):
             logbook.line("lease", unsafe, level="warning")
         keys = None if args.plain_text else keys_from_environment(os.environ) or create_keys(directory.keys)
@@ -178,7 +195,9 @@ def _lead(
             text = f"the job had lost its controller: the agent on {find_node(os.environ)} has started this one"
             logbook.line("deputy", text, level="warning")
             if "SLURM_STEP_ID" in os.environ:
-                text = "if srun is gone, too, that agent cancels the Slurm job at its end: nobody else would end it"
+                text = (
+                    "if srun was lost too, that agent will cancel the Slurm job when training ends, to free the nodes"
+                )
                 logbook.line("deputy", text)
         where = (args.host, args.port, args.advertise, args.owner)
         past = Past() if memory.recovered else past_of(directory, logbook)
@@ -211,18 +230,18 @@ def _lead(
         logbook.close()
 
 
-def _tell_settings(chosen: configuration.Configuration, logbook: Logbook) -> None:
+def _log_settings(chosen: configuration.Configuration, logbook: Logbook) -> None:
     for line in chosen.lines:
         logbook.line("setting", line, level="debug")
     if chosen.changed:
-        said = ", ".join(f"{name}={value} ({chosen.sources[name]})" for name, value in chosen.changed.items())
-        logbook.line("settings", f"settings that differ from the defaults: {said}")
+        changed = ", ".join(f"{name}={value} ({chosen.sources[name]})" for name, value in chosen.changed.items())
+        logbook.line("settings", f"settings that differ from the defaults: {changed}")
 
 
 def retries_of(settings: Settings, sources: Mapping[str, str], environ: Mapping[str, str]) -> Settings:
-    """`settings`, without retries where nobody has asked for any and no scheduler could queue the job again.
+    """Return `settings` with job retries disabled, unless the user set them or Slurm can requeue the job.
 
-    Who starts a job by hand is to get the code of its failure.
+    A job that was started by hand should exit with the code of its failure, not with the requeue code.
     """
     if "num_job_retries_on_failure" in sources or "SLURM_JOB_ID" in environ:
         return settings

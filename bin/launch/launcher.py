@@ -1,6 +1,6 @@
-"""Finds this agent's place in the job: from the command line, PERDURE_* variables, and those of a Slurm step.
+"""Determines this agent's identity from the command line, PERDURE_* variables and Slurm's variables.
 
-A step is known by SLURM_STEP_ID: in an allocation the batch shell has SLURM_PROCID=0 as well.
+A Slurm step is recognized by SLURM_STEP_ID, because the batch shell also has SLURM_PROCID=0.
 """
 
 import os
@@ -17,57 +17,57 @@ from ...protocol.names import AgentName
 
 @dataclass(frozen=True, slots=True)
 class AgentIdentity:
-    """An agent's place in the job."""
+    """The names and indices that identify an agent within its job."""
 
     job: str
     node: str
     agent: AgentName
     group: str
-    """The nodes with the same group are near each other."""
+    """The topology group. Nodes in the same group are close to each other in the network."""
     order: int
-    """The number of this agent among all, from 0."""
+    """The index of this agent in the job, from 0."""
     agents: int
-    """How many agents the job has."""
+    """The number of agents in the job."""
     local_id: int = 0
-    """The number of this agent on its node, from 0."""
+    """The index of this agent on its node, from 0."""
     tasks_on_node: int = 1
-    """How many agents this node has."""
+    """The number of agents on this node."""
     alone: bool = False
-    """This agent has to start the controller."""
+    """Whether this is the job's only agent and must start the controller."""
 
 
 def find_place(environ: Mapping[str, str], job: str | None, agents: int | None) -> AgentIdentity:
-    """The place of this agent. job, agents: from the command line, if they are given there"""
+    """Return this agent's identity. `job` and `agents` are the command line's values, if given."""
     job_id = find_job(environ, job)
     node = find_node(environ)
-    said = agents or _number(environ.get("PERDURE_AGENTS"))
+    requested = agents or _number(environ.get("PERDURE_AGENTS"))
     group = environ.get("PERDURE_NODE_GROUP", "") or environ.get("SLURM_TOPOLOGY_ADDR", "").rpartition(".")[0]
     if not in_slurm_step(environ):
-        return AgentIdentity(job_id, node, AgentName(node), group, 0, said or 1, alone=(said or 1) == 1)
+        return AgentIdentity(job_id, node, AgentName(node), group, 0, requested or 1, alone=(requested or 1) == 1)
     tasks = _tasks_on_node(environ)
     local_id = _number(environ.get("SLURM_LOCALID")) or 0
     name = node if tasks == 1 else f"{node}.{local_id}"
-    count = said or _number(environ.get("SLURM_STEP_NUM_TASKS")) or _number(environ.get("SLURM_NTASKS")) or 1
+    count = requested or _number(environ.get("SLURM_STEP_NUM_TASKS")) or _number(environ.get("SLURM_NTASKS")) or 1
     order = _number(environ.get("SLURM_PROCID")) or 0
     # In a step the controller is started beside srun, unless --agents or PERDURE_AGENTS is 1.
-    return AgentIdentity(job_id, node, AgentName(name), group, order, count, local_id, tasks, alone=said == 1)
+    return AgentIdentity(job_id, node, AgentName(name), group, order, count, local_id, tasks, alone=requested == 1)
 
 
 def find_node(environ: Mapping[str, str]) -> str:
-    """The name of this machine. Several nodes of a Slurm cluster may be one host."""
+    """Return this node's name. Slurm's name takes precedence, because several Slurm nodes may share a host."""
     return environ.get("PERDURE_NODE") or environ.get("SLURMD_NODENAME") or socket.gethostname()
 
 
 def find_job(environ: Mapping[str, str], job: str | None) -> str:
-    """The job's id, from the command line, PERDURE_JOB or Slurm, or a random one for a job on this machine alone."""
+    """Return the job ID from the command line, PERDURE_JOB or Slurm, or else a random ID for a single-node job."""
     return job or environ.get("PERDURE_JOB") or environ.get("SLURM_JOB_ID") or f"local-{secrets.token_hex(4)}"
 
 
 def find_run_dir(environ: Mapping[str, str], given: str | None, job: str) -> Path:
-    """The run directory, from the command line or PERDURE_RUN_DIR, or `perdure-runs/JOB` in the current one.
+    """Return the run directory from the command line or PERDURE_RUN_DIR, or else `./perdure-runs/JOB`.
 
     Raises:
-        ConfigurationError: If it is a URL.
+        ConfigurationError: If the run directory is a URL.
     """
     named = given or environ.get("PERDURE_RUN_DIR") or os.path.join("perdure-runs", job)
     if fix := url_fix(named):
@@ -76,7 +76,7 @@ def find_run_dir(environ: Mapping[str, str], given: str | None, job: str) -> Pat
 
 
 def is_job_named(environ: Mapping[str, str], job: str | None, run_dir: str | None) -> bool:
-    """Whether it was said which job is meant, by its id or its run directory."""
+    """Whether the command line or the environment identifies a job, by ID or by run directory."""
     return any((job, run_dir, *(environ.get(name) for name in ("PERDURE_RUN_DIR", "PERDURE_JOB", "SLURM_JOB_ID"))))
 
 
@@ -89,7 +89,7 @@ def _number(text: str | None) -> int | None:
 
 
 def _tasks_on_node(environ: Mapping[str, str]) -> int:
-    """This node's share of SLURM_STEP_TASKS_PER_NODE, `2(x3),1` for instance."""
+    """Return this node's entry in SLURM_STEP_TASKS_PER_NODE, which has the form `2(x3),1`."""
     index = _number(environ.get("SLURM_NODEID")) or 0
     for part in environ.get("SLURM_STEP_TASKS_PER_NODE", "1").split(","):
         tasks, _, times = part.partition("(x")

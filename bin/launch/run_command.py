@@ -1,4 +1,4 @@
-"""`perdure run [options] -- python train.py ...`: runs this machine's agent, and a controller if there is none."""
+"""`perdure run [options] -- python train.py ...`: runs this node's agent, and the controller if needed."""
 
 import argparse
 import os
@@ -24,25 +24,31 @@ from .launcher import AgentIdentity, find_place, find_run_dir
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
-    count = "ranks that this agent starts, or gpu, cpu or auto (default: 1)"
+    count = "Start N ranks on this node; gpu, cpu or auto starts one per device. (default: 1)"
     parser.add_argument("--nproc", type=torchrun_options.ranks, default=1, metavar="N", help=count)
     parser.add_argument(
         "--plain",
         action=argparse.BooleanOptionalAction,
-        help="the command calls no function with @perdure.resilient (default: found out from its source)",
+        help="Treat COMMAND as an unmodified script, without @perdure.resilient. (default: detected from its source)",
     )
-    parser.add_argument("--job", metavar="ID", help="the job's id (default: PERDURE_JOB, Slurm's, or a random one)")
-    parser.add_argument("--run-dir", metavar="DIR", help="shared by all machines of the job (default: perdure-runs/ID)")
+    parser.add_argument("--job", metavar="ID", help="Job ID. (default: PERDURE_JOB, SLURM_JOB_ID or a random ID)")
+    parser.add_argument(
+        "--run-dir",
+        metavar="DIR",
+        help="Directory for logs and job state, shared by all nodes. (default: perdure-runs/ID)",
+    )
     parser.add_argument(
         "--agents",
         type=int,
         metavar="N",
-        help="agents in the whole job (default: a Slurm step's tasks, elsewhere 1); 1 that was not taken from Slurm "
-        "makes this agent start the controller too",
+        help="Number of agents in the job, usually one per node. With 1, this agent also starts the controller, "
+        "unless that number came from Slurm. (default: the tasks of the Slurm step, otherwise 1)",
     )
     torchrun_options.add_arguments(parser)
     configuration.add_arguments(parser)
-    parser.add_argument("program", nargs=argparse.REMAINDER, metavar="-- COMMAND", help="what a rank runs")
+    parser.add_argument(
+        "program", nargs=argparse.REMAINDER, metavar="-- COMMAND", help="The command that each rank runs."
+    )
 
 
 def main(args: argparse.Namespace) -> int:
@@ -55,11 +61,11 @@ def main(args: argparse.Namespace) -> int:
         place = find_place(os.environ, args.job, args.agents)
         stack = observe(os.environ)
         run_dir = find_run_dir(os.environ, args.run_dir, place.job)
-        # A controller that is started elsewhere has settings of its own: the agent checks the rules with them later.
-        counts = settings if place.alone else None
+        # A controller on another host has its own settings; the agent checks these rules once it receives them.
+        effective = settings if place.alone else None
         plain = not calls_resilient(command, Path.cwd(), os.environ) if args.plain is None else args.plain
-        wrong = judge(os.environ, stack, counts, plain=plain)
-        wrong += _wrong_arguments(args.nproc, place, command) + _no_folder(run_dir)
+        wrong = judge(os.environ, stack, effective, plain=plain)
+        wrong += _argument_violations(args.nproc, place, command) + _run_dir_violations(run_dir)
         if place.alone and args.nproc > 0:
             wrong += size_violations(settings, args.nproc)
         if wrong:
@@ -100,45 +106,51 @@ def main(args: argparse.Namespace) -> int:
     return trio.run(Agent(options).run)
 
 
-def _wrong_arguments(nproc: int, place: AgentIdentity, command: list[str]) -> list[Violation]:
+def _argument_violations(nproc: int, place: AgentIdentity, command: list[str]) -> list[Violation]:
     found: list[Violation] = []
     if nproc < 1:
-        found.append(Violation((), "at least one rank", "give --nproc 1 or more", f"--nproc {nproc}"))
+        found.append(Violation((), "a node needs at least one rank", "give --nproc 1 or more", f"--nproc {nproc}"))
     if place.agents < 1:
-        found.append(Violation((), "at least one agent", "give --agents 1 or more", f"--agents {place.agents}"))
+        found.append(
+            Violation((), "a job needs at least one agent", "give --agents 1 or more", f"--agents {place.agents}")
+        )
     if launcher := torchrun_options.launcher_in(command):
-        rule = "perdure run starts the ranks: another launcher would start a world of its own in the place of each"
-        fix = f"leave out {launcher}, its options can stay: perdure run [options] train.py"
+        rule = "perdure run starts the ranks itself, so a second launcher would start a separate job in each rank"
+        fix = f"remove {launcher} but keep its options: perdure run [options] train.py"
         found.append(Violation((), rule, fix, shlex.join(command)))
     if not command:
         found.append(
-            Violation((), "a command to run", "end the line with `-- python train.py ...`", "nothing after --")
+            Violation((), "a command is required", "end the line with `-- python train.py ...`", "nothing after --")
         )
     return found
 
 
-def _no_folder(run_dir: Path) -> list[Violation]:
-    """An error if the run directory can never be made. A missing one is no error: the controller makes it, or its file
-    system is mounted later."""
+def _run_dir_violations(run_dir: Path) -> list[Violation]:
+    """Return a violation if the run directory can never be created.
+
+    A missing directory is fine, because the controller creates it, or its file system is mounted later.
+    """
     for path in (run_dir, *run_dir.parents):
         try:
             if stat.S_ISDIR(os.stat(path).st_mode):
                 break
-            why = f"{path} is no folder"
+            why = f"{path} is not a directory"
         except (FileNotFoundError, NotADirectoryError):
             continue
         except OSError as error:
             why = f"{path}: {error.strerror}"
-        rule = f"the run directory is a folder that all machines see, or can be made: {why}"
-        return [Violation((), rule, "name another one with --run-dir", f"run directory {run_dir}")]
+        rule = f"the run directory must exist or be creatable, on storage that all nodes share: {why}"
+        return [Violation((), rule, "choose another directory with --run-dir", f"run directory {run_dir}")]
     return []
 
 
 def _controller_command(
     place: AgentIdentity, run_dir: Path, chosen: configuration.Configuration, args: argparse.Namespace
 ) -> tuple[str, ...]:
-    """The command of a controller with this agent's configuration. For this machine alone it listens on 127.0.0.1, and
-    ends with this agent."""
+    """Return the command that starts a controller with this agent's configuration.
+
+    For a single-node job, the controller listens on 127.0.0.1 and exits with this agent.
+    """
     knobs = [*(["--config", args.config] if args.config else []), *chosen.command_line()]
     command = _controller_of(place, run_dir, "--agents", str(place.agents), *knobs)
     return (*command, "--host", "127.0.0.1", "--owner", str(os.getpid())) if place.alone else command

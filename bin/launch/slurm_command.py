@@ -1,6 +1,6 @@
-"""`perdure slurm [options] -- COMMAND`: prints a job's batch script, and says what of the site would hurt the job.
+"""`perdure slurm [options] -- COMMAND`: prints a batch script and warns about harmful cluster settings.
 
-The script goes to stdout and all else to stderr, so that `perdure slurm ... | sbatch` submits it.
+Only the script goes to stdout, so that `perdure slurm ... | sbatch` submits it.
 """
 
 import argparse
@@ -17,32 +17,34 @@ from ...protocol.config.rules import ConfigurationError, Violation, size_violati
 from ...protocol.exit_codes import ExitCode
 from .. import configuration
 
-OURS = {"--nodes": "--nodes N", "--signal": "--preempt-time TIME"}
-"""Options of sbatch that follow from those of ours, which have further effects in the script."""
+DERIVED_OPTIONS = {"--nodes": "--nodes N", "--signal": "--preempt-time TIME"}
+"""sbatch options that must be set through a perdure option, because other parts of the script depend on them."""
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("--nodes", type=count, default=1, metavar="N", help="machines that train (default: 1)")
-    parser.add_argument("--nproc", type=count, default=1, metavar="K", help="ranks on each of them (default: 1)")
-    reserves = "further machines, whose ranks wait to replace lost ones (default: none)"
+    parser.add_argument("--nodes", type=count, default=1, metavar="N", help="Train on N nodes. (default: 1)")
+    parser.add_argument("--nproc", type=count, default=1, metavar="K", help="Start K ranks per node. (default: 1)")
+    reserves = "Allocate R extra nodes as hot spares. (default: none)"
     parser.add_argument("--reserves", type=count, default=0, metavar="R", help=reserves)
-    further = "an option of sbatch, such as time=8:00:00; may be given several times"
+    further = "Add an sbatch option, such as time=8:00:00. May be repeated."
     parser.add_argument("--sbatch", type=sbatch_option, action="append", default=[], metavar="NAME=VALUE", help=further)
     configuration.add_arguments(parser)
-    parser.add_argument("program", nargs=argparse.REMAINDER, metavar="-- COMMAND", help="what a rank runs")
+    parser.add_argument(
+        "program", nargs=argparse.REMAINDER, metavar="-- COMMAND", help="The command that each rank runs."
+    )
 
 
 def count(text: str) -> int:
     if not text.isdecimal() or int(text) < 1:
-        raise argparse.ArgumentTypeError(f"{text!r} is not 1 or more")
+        raise argparse.ArgumentTypeError(f"{text!r} is not a positive integer")
     return int(text)
 
 
 def sbatch_option(text: str) -> tuple[str, str]:
-    """The name of a long option and its value; the dashes may be missing."""
+    """Parse `NAME=VALUE` or `--NAME=VALUE` into a long sbatch option and its value."""
     found = re.fullmatch(r"(?:--)?([a-z][a-z-]+)(?:=(.+))?", text)
     if found is None:
-        raise argparse.ArgumentTypeError(f"{text!r} is no long option of sbatch; write for example partition=gpu")
+        raise argparse.ArgumentTypeError(f"{text!r} is not a long option of sbatch; write for example partition=gpu")
     return f"--{found[1]}", found[2] or ""
 
 
@@ -53,21 +55,21 @@ def main(args: argparse.Namespace) -> int:
         script = batch_script(request, EXAMPLE.read_text())
         print(script, end="", flush=True)
         for line in judge(read_site(script), script, request.notice_s):
-            tell(line)
+            print_error(line)
     except NoSlurm as error:
-        tell(f"the site was not checked: {error}")
+        print_error(f"the cluster's configuration was not checked: {error}")
     except (ConfigurationError, JobRefused) as error:
-        tell(str(error))
+        print_error(str(error))
         return int(ExitCode.USAGE)
     return int(ExitCode.COMPLETED)
 
 
-def tell(text: str) -> None:
+def print_error(text: str) -> None:
     print(f"perdure slurm: {text}", file=sys.stderr)
 
 
 def request_of(args: argparse.Namespace) -> JobRequest:
-    """What the options ask for. Raises ConfigurationError."""
+    """Build the job request from the command line. Raises ConfigurationError."""
     program: list[str] = args.program[1:] if args.program[:1] == ["--"] else args.program
     wrong = list(wrong_options(args, program))
     if wrong:
@@ -90,12 +92,12 @@ def request_of(args: argparse.Namespace) -> JobRequest:
 
 def wrong_options(args: argparse.Namespace, program: list[str]) -> Iterator[Violation]:
     if not program:
-        yield Violation((), "a command to run", "end the line with `-- python train.py ...`", "nothing after --")
+        yield Violation((), "a command is required", "end the line with `-- python train.py ...`", "nothing after --")
     if args.reserves and args.active_world_size is not None:
-        rule = "with --reserves the ranks of all other machines run"
+        rule = "--reserves already sets active_world_size, to --nodes times --nproc"
         given = f"--reserves {args.reserves}, --active-world-size {args.active_world_size}"
         yield Violation((), rule, "leave out one of the two", given)
     for name, value in args.sbatch:
-        if name in OURS:
-            rule = "the script has this option from one of perdure's"
-            yield Violation((), rule, f"write {OURS[name]} in its place", f"--sbatch {name[2:]}={value}")
+        if name in DERIVED_OPTIONS:
+            rule = "perdure derives this sbatch option from one of its own options"
+            yield Violation((), rule, f"write {DERIVED_OPTIONS[name]} instead", f"--sbatch {name[2:]}={value}")

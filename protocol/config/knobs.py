@@ -1,7 +1,7 @@
-"""What a knob is, and how it is written: how a text or a TOML value becomes its value.
+"""Describes a setting (`Knob`) and parses its value from text or TOML.
 
-A value is never bent into shape: a wrong type, a zero where time must pass and a misspelt name are errors that say what
-to write instead. `off` (also `none`, `null`) is allowed only where doing without has a meaning.
+Values are never coerced: a wrong type, a zero timeout or a misspelled name is an error that suggests a fix. `off` (or
+`none` or `null`) is accepted only by settings that can be disabled.
 """
 
 import math
@@ -19,36 +19,35 @@ from ..host.urls import URL_RULE, url_fix
 Value = str | int | float | bool | None
 
 OFF = math.inf
-"""The value of a time limit that is switched off: nothing takes longer, so comparisons need no special case."""
+"""The value of a disabled timeout. No duration exceeds it, so comparisons need no special case."""
 
 
 class KnobKind(Enum):
-    """What a knob's value is."""
+    """The type of a setting's value. Each enum value is the description used in error messages."""
 
-    DURATION = "a time: seconds as a number, or a text such as 90s, 2m, 500ms or 1.5h"
+    DURATION = "a duration: a number of seconds, or a string such as 90s, 2m, 500ms or 1.5h"
     COUNT = "a whole number"
     FLAG = "true or false"
     CHOICE = "one of a few words"
-    FOLDER = "an absolute path of a folder, since agents run in different folders"
-    MODULES = "names of modules, with commas between them, or auto"
-    LIMITS = "a time for each name, such as step=90s,setup=10m"
+    FOLDER = "an absolute path, because agents may have different working directories"
+    MODULES = "a comma-separated list of modules, or auto"
+    LIMITS = "a duration for each section name, such as step=90s,setup=10m"
     SHARE = "a number between 0 and 1"
 
 
 class Knob(msgspec.Struct, frozen=True):
-    """What is declared of a knob beside its field's name, type and default.
+    """The metadata of a setting, attached to its field in `Settings`.
 
-    meaning: what it does, for `--help` and docs/configuration.md.
-    group: heading of the group that begins with this knob.
-    off: what the value `off` means; empty: `off` is no value of this knob.
-    zero: zero is a value of this time or number.
-    less_than: other knobs that must have a larger value, each with the reason.
-    needs: other knobs without which this one has no effect (`a or b`: without both), each with the reason.
-    foreign: values that other frameworks know under this name, each with what to write here instead.
-    kind: only a field whose type is `str` says it; that of others follows from the type.
-
-    name, default, choices: those of the field; `knobs_of` fills them in. A number may have choices, too: words that
-        stand for one which the job finds itself.
+    Attributes:
+        meaning: The help text, for `--help` and the manual.
+        group: The heading of the group that starts with this setting.
+        off: What the value `off` does; empty if `off` is not allowed.
+        zero: Whether zero is allowed.
+        less_than: Settings that must be larger than this one, each with the reason.
+        needs: Settings without which this one has no effect, each with the reason. `a or b` requires either.
+        foreign: Values that other frameworks use for this setting, each with the advice to show.
+        kind: Declared only for `str` fields; otherwise derived from the field's type.
+        name, default, choices: Filled in from the field by `knobs_of`. A number may also have choices, such as `auto`.
     """
 
     meaning: str
@@ -73,7 +72,7 @@ class Knob(msgspec.Struct, frozen=True):
 
 
 def knobs_of(settings: type[msgspec.Struct]) -> dict[str, Knob]:
-    """The knobs that the fields of `settings` declare, by name: each complete, with its group."""
+    """Return the knobs declared by the fields of `settings`, by name, with all derived attributes filled in."""
     knobs: dict[str, Knob] = {}
     group = ""
     for field in msgspec.structs.fields(settings):
@@ -96,7 +95,7 @@ DURATION = re.compile(r"\s*([+-]?(?:\d+\.?\d*|\.\d+)(?:[eE][+-]?\d+)?)\s*([a-zA-
 
 
 class Unusable(ValueError):
-    """A value that a knob does not allow. rule: what is allowed. fix: what to write."""
+    """A value is invalid for its setting. `rule` states what is allowed, and `fix` what to write instead."""
 
     def __init__(self, rule: str, fix: str) -> None:
         super().__init__(f"{rule}; {fix}")
@@ -105,10 +104,10 @@ class Unusable(ValueError):
 
 
 def parse(knob: Knob, given: object, *, text: bool) -> Value:
-    """The value of `knob` that `given` stands for.
+    """Parse `given` as a value of `knob`, or raise Unusable.
 
-    text: it comes from the environment or the command line, where all is text; from a file a number must be a number.
-        Raises Unusable.
+    `text` is True for the environment and the command line, where every value is a string. In TOML, integers and
+    booleans must have their native type.
     """
     try:
         if isinstance(given, str) and given.strip().lower() in OFF_WORDS and knob.kind is not KnobKind.FLAG:
@@ -117,9 +116,9 @@ def parse(knob: Knob, given: object, *, text: bool) -> Value:
         if value is None:
             kinds = (*([] if knob.kind is KnobKind.CHOICE else [knob.kind.value]), *knob.choices)
             kind = " or ".join(kinds)
-            raise Unusable(f"{knob.name} is {kind}", EXAMPLES[knob.kind].format(knob.name, show(knob.default)))
+            raise Unusable(f"{knob.name} must be {kind}", EXAMPLES[knob.kind].format(knob.name, show(knob.default)))
         if knob.kind in (KnobKind.DURATION, KnobKind.COUNT) and value not in knob.choices:
-            check_least(knob, value)
+            check_minimum(knob, value)
         return value
     except Unusable as error:
         known = knob.foreign.get(str(given).strip().lower())
@@ -133,7 +132,7 @@ EXAMPLES = {
     KnobKind.COUNT: "write for example {} = 8",
     KnobKind.FLAG: "write {} = true, or false, without quotes",
     KnobKind.CHOICE: "write {} = {}",
-    KnobKind.FOLDER: 'write it from "/" on',
+    KnobKind.FOLDER: 'write a path that starts with "/"',
     KnobKind.MODULES: 'write for example {} = "transformers,datasets"',
     KnobKind.SHARE: "write for example {} = {}",
     KnobKind.LIMITS: 'write for example {} = "step=90s,setup=10m", or in the file {{ step = 90, setup = "10m" }}',
@@ -144,13 +143,15 @@ def off_value(knob: Knob) -> Value:
     if knob.off:
         return OFF if knob.kind is KnobKind.DURATION else None
     if knob.zero and knob.kind is KnobKind.COUNT:
-        raise Unusable(f"{knob.name} is {knob.kind.value}", f"write {knob.name} = 0")
-    why = "every wait has an end" if knob.kind is KnobKind.DURATION else "there is no doing without it"
-    raise Unusable(f"{knob.name} cannot be off: {why}", f"give a value, or leave it out for {show(knob.default)}")
+        raise Unusable(f"{knob.name} must be {knob.kind.value}", f"write {knob.name} = 0")
+    why = "every wait needs a timeout" if knob.kind is KnobKind.DURATION else "it always needs a value"
+    raise Unusable(
+        f"{knob.name} cannot be off: {why}", f"give a value, or leave it out for the default, {show(knob.default)}"
+    )
 
 
 def value_of(knob: Knob, given: object, *, text: bool) -> Value:
-    """`given` as a value of the knob's kind, None if it is none."""
+    """Convert `given` to the kind of `knob`, or return None if that is impossible."""
     word = given.strip().lower() if isinstance(given, str) else ""
     match knob.kind:
         case KnobKind.DURATION:
@@ -194,7 +195,7 @@ def seconds_of(given: object) -> float | None:
 
 
 def share_of(given: object) -> str | None:
-    """The number as a text, which `float` reads: a float is a time."""
+    """Return a fraction in (0, 1) as text, or None. Text is used because float settings are durations."""
     try:
         share = float(given) if isinstance(given, int | float | str) and not isinstance(given, bool) else math.nan
     except ValueError:
@@ -203,31 +204,33 @@ def share_of(given: object) -> str | None:
 
 
 def modules_of(knob: Knob, given: object) -> str | None:
-    """The names with commas between them; in a file a list is allowed, too."""
+    """Normalize a comma-separated string or a TOML list of module names; return None if it is invalid."""
     words: list[object] = [*given.split(",")] if isinstance(given, str) else [*given] if isinstance(given, list) else []  # pyright: ignore[reportUnknownArgumentType]
     names = [word.strip() if isinstance(word, str) else "" for word in words]
     if not names or not all(part.isidentifier() for name in names for part in name.split(".")):
         return None
     if "auto" in names and len(names) > 1:
-        raise Unusable(f"{knob.name} is auto or names, not both", f"leave out auto, or write {knob.name} = auto")
+        raise Unusable(
+            f"{knob.name} must be auto or module names, not both", f"leave out auto, or write {knob.name} = auto"
+        )
     return ",".join(dict.fromkeys(names))
 
 
 LIMITS_MOST = 16
-"""Names with a limit: the beat page of a rank has room for so many."""
+"""Maximum number of sections with a timeout, limited by the size of a rank's heartbeat page."""
 LIMIT_NAME_BYTES = 24
 LIMIT_NAME = re.compile(rf"[A-Za-z][\w.-]{{,{LIMIT_NAME_BYTES - 1}}}", re.ASCII)
 
 
 @cache
 def limits_of(text: str) -> Mapping[str, float]:
-    """The times, in seconds, that the value of a knob of the kind LIMITS stands for, by name."""
+    """Parse a normalized LIMITS value into timeouts in seconds, by section name."""
     pairs = (pair.partition("=") for pair in text.split(","))
     return MappingProxyType({name: OFF if limit == "off" else float(limit) for name, _, limit in pairs})
 
 
 def changed_limits(knob: Knob, given: object) -> str | None:
-    """The default with the given limits in place of those of the same names, or beside them."""
+    """Merge the given section timeouts into the defaults; return None if they are invalid."""
     if isinstance(given, str):
         pairs = [pair.partition("=") for pair in given.split(",")]
         given = {name.strip(): limit.strip() for name, _, limit in pairs}
@@ -240,28 +243,28 @@ def changed_limits(knob: Knob, given: object) -> str | None:
             return None
         limits[name] = seconds
     if len(limits) > LIMITS_MOST:
-        rule = f"{knob.name} has at most {LIMITS_MOST} names, {', '.join(limits_of(str(knob.default)))} among them"
-        raise Unusable(rule, "give one name to sections that do the same")
+        rule = f"{knob.name} allows at most {LIMITS_MOST} names, including {', '.join(limits_of(str(knob.default)))}"
+        raise Unusable(rule, "use one name for similar sections")
     return written_limits(limits)
 
 
 def written_limits(limits: Mapping[str, float]) -> str:
-    """The reverse of `limits_of`."""
+    """Format section timeouts; the inverse of `limits_of`."""
     return ",".join(f"{name}={'off' if limit == OFF else f'{limit:g}'}" for name, limit in limits.items())
 
 
-def check_least(knob: Knob, value: Value) -> None:
+def check_minimum(knob: Knob, value: Value) -> None:
     assert isinstance(value, int | float)
     if value > 0 or (value == 0 and knob.zero):
         return
-    fix = 'write "off" to do without it' if knob.off else f"leave it out for {show(knob.default)}"
+    fix = 'write "off" to disable it' if knob.off else f"leave it out for the default, {show(knob.default)}"
     if knob.kind is KnobKind.DURATION:
-        raise Unusable(f"{knob.name} is {'0 or more' if knob.zero else 'more than 0'} seconds", fix)
-    raise Unusable(f"{knob.name} is {0 if knob.zero else 1} or more", fix)
+        raise Unusable(f"{knob.name} must be {'0 or more' if knob.zero else 'more than 0'} seconds", fix)
+    raise Unusable(f"{knob.name} must be {0 if knob.zero else 1} or more", fix)
 
 
 def show(value: object) -> str:
-    """A value as a person writes it."""
+    """Format the value of a setting for display."""
     if value is None or value == OFF:
         return "off"
     if isinstance(value, bool):

@@ -1,8 +1,7 @@
-"""What must hold between knobs, and the one error that names everything that does not.
+"""Checks the rules between settings, and reports all violations in one error.
 
-Most rules are declared with the knobs, as `less_than` and `needs`; those of another form are functions here. A
-contradiction is never resolved silently: somebody would find out days later which of two limits won. All violations are
-collected, from every source, and reported together, each with the values, the rule and the fix.
+Most rules are declared with the settings, as `less_than` and `needs`; the rest are functions here. A conflict is never
+resolved silently, because the user would find out only days later which value won.
 """
 
 from collections.abc import Iterable, Iterator, Mapping
@@ -20,12 +19,13 @@ NOWHERE: Mapping[str, str] = MappingProxyType({})
 
 
 class Violation(msgspec.Struct, frozen=True):
-    """One thing that is wrong.
+    """One configuration error.
 
-    knobs: which ones.
-    rule: what must hold.
-    fix: what to do.
-    given: the values, and where they are from.
+    Attributes:
+        knobs: The names of the settings involved.
+        rule: The rule that was broken.
+        fix: What the user should do.
+        given: The offending values and their sources.
     """
 
     knobs: tuple[str, ...]
@@ -38,7 +38,7 @@ class Violation(msgspec.Struct, frozen=True):
 
 
 class ConfigurationError(PerdureError):
-    """The configuration cannot be used. Nothing was started."""
+    """The configuration is invalid, and nothing was started. `violations` lists every problem with its fix."""
 
     def __init__(self, violations: Iterable[Violation]) -> None:
         self.violations = tuple(violations)
@@ -50,7 +50,7 @@ class ConfigurationError(PerdureError):
 
 
 def violations(settings: Settings, sources: Mapping[str, str] = NOWHERE) -> list[Violation]:
-    """Everything that contradicts something else in `settings`; `sources` says where each knob's value is from."""
+    """Return all conflicts within `settings`. `sources` maps each explicitly set name to its source."""
     found = [
         *order_violations(settings),
         *need_violations(settings, sources),
@@ -61,18 +61,18 @@ def violations(settings: Settings, sources: Mapping[str, str] = NOWHERE) -> list
 
 
 def size_violations(settings: Settings, ranks: int) -> list[Violation]:
-    """What asks for more ranks than the job has, `ranks` of them, reserves included."""
+    """Return the settings that require more than the job's `ranks`, which includes hot spares."""
     found: list[Violation] = []
     for name in ("active_world_size", "min_world_size", "world_size_multiple_of"):
         value = getattr(settings, name)
         if value is not None and value > ranks:
             fix = f"lower {name} to {ranks} or less, or start more ranks"
-            found.append(Violation((name,), f"{name} is at most the number of ranks, here {ranks}", fix))
+            found.append(Violation((name,), f"{name} must not exceed the number of ranks, which is {ranks}", fix))
     return [cite(violation, settings, NOWHERE) for violation in found]
 
 
 def order_violations(settings: Settings) -> Iterator[Violation]:
-    """Knobs that are not `less_than` another one. A limit that is off takes part in no such rule."""
+    """Yield violations of `less_than` rules. A setting that is off is exempt."""
     for smaller, knob in KNOBS.items():
         for larger, why in knob.less_than.items():
             low, high = getattr(settings, smaller), getattr(settings, larger)
@@ -82,7 +82,7 @@ def order_violations(settings: Settings) -> Iterator[Violation]:
 
 
 def need_violations(settings: Settings, sources: Mapping[str, str]) -> Iterator[Violation]:
-    """Knobs that somebody wants without any that they need: not the default, or given and not off."""
+    """Yield violations of `needs` rules, for settings that differ from the default or were explicitly enabled."""
     for name, knob in KNOBS.items():
         value = getattr(settings, name)
         if value == knob.default and not (name in sources and value):
@@ -94,22 +94,22 @@ def need_violations(settings: Settings, sources: Mapping[str, str]) -> Iterator[
                 yield Violation((name, *others), f"{name} needs {needed}: {why}", fix)
 
 
-SET = {KnobKind.FOLDER: "name a folder with {}", KnobKind.FLAG: "set {} to true", KnobKind.COUNT: "set {}"}
-"""How to have what another knob needs."""
+SET = {KnobKind.FOLDER: "set {} to a directory", KnobKind.FLAG: "set {} to true", KnobKind.COUNT: "set {}"}
+"""The fix for a missing prerequisite, by its kind."""
 
 
 def world_violations(settings: Settings) -> Iterator[Violation]:
-    """Rules between the numbers of ranks that hold however many there are."""
+    """Yield conflicts between the world size settings that do not depend on the job's size."""
     active, least, step = settings.active_world_size, settings.min_world_size, settings.world_size_multiple_of
     if active is None:
         return
     if active < least:
-        rule = "min_world_size <= active_world_size: no more ranks than active_world_size ever run"
+        rule = "min_world_size <= active_world_size: at most active_world_size ranks train"
         fix = f"lower min_world_size to {active} or less, or raise active_world_size to {least} or more"
         yield Violation(("min_world_size", "active_world_size"), rule, fix)
     if active % step:
         below, above = active // step * step, (active // step + 1) * step
-        rule = "active_world_size is a multiple of world_size_multiple_of"
+        rule = "active_world_size must be a multiple of world_size_multiple_of"
         fix = f"set active_world_size to {f'{below} or {above}' if below else above}"
         yield Violation(("active_world_size", "world_size_multiple_of"), rule, fix)
 
@@ -118,25 +118,25 @@ def other_violations(settings: Settings) -> Iterator[Violation]:
     if settings.save is not None and settings.non_persistent_local_ckpt_dir is not None:
         save, local = PurePosixPath(settings.save), PurePosixPath(settings.non_persistent_local_ckpt_dir)
         if save.is_relative_to(local):
-            rule = f"save is not in {LOCAL}: one is seen by all nodes, the other is each node's own"
-            yield Violation((SAVE, LOCAL), rule, f"name another folder for {LOCAL}, on a disk of the node")
+            rule = f"save must not be inside {LOCAL}: save is shared by all nodes, and the other is local to each"
+            yield Violation((SAVE, LOCAL), rule, f"set {LOCAL} to another directory, on the node's own disk")
     if settings.save_interval in KNOBS["save_interval"].choices and settings.most_recent_k is None:
-        rule = f"save_interval = {settings.save_interval} needs most_recent_k: so many saves would fill the folder"
+        rule = f"save_interval = {settings.save_interval} needs most_recent_k: frequent checkpoints would fill the disk"
         yield Violation(("save_interval", "most_recent_k"), rule, "set most_recent_k, to 5 for example")
-    # Not among `needs`: who writes down the default, or `off`, contradicts nothing.
+    # These are not `needs` rules, because explicitly setting the default, or `off`, is no conflict.
     if not settings.respawn and settings.preload not in (None, KNOBS["preload"].default):
-        rule = "preload needs respawn: it is about the processes that are started in dead slots"
+        rule = "preload needs respawn: only replacement processes use preloaded modules"
         yield Violation(("preload", "respawn"), rule, "leave out preload, or set respawn to true")
     if not settings.respawn and settings.restart_mode == "process":
         rule = "restart_mode = process needs respawn: every restart starts new processes"
         yield Violation(("restart_mode", "respawn"), rule, "set restart_mode to auto, or set respawn to true")
     if settings.replay_every is not None and settings.rerun_mode == "disabled":
-        rule = "replay_every needs a rerun_mode: with disabled no step runs twice"
+        rule = "replay_every needs a rerun_mode: no step is rerun while rerun_mode is disabled"
         yield Violation(("replay_every", "rerun_mode"), rule, "leave out replay_every, or rerun_mode")
 
 
 def cite(violation: Violation, settings: Settings, sources: Mapping[str, str]) -> Violation:
-    """`violation` with its knobs' values, and where they are from, as what was given."""
+    """Return `violation` with `given` set to the values and sources of its settings."""
     values: list[str] = []
     for name in violation.knobs:
         source = f" ({sources[name]})" if name in sources else ""

@@ -1,4 +1,4 @@
-"""The limits of sections and heartbeats that a job has learned, and what it learns them from."""
+"""Learned section and heartbeat timeouts, and the measurements that they are learned from."""
 
 from collections.abc import Callable
 
@@ -9,19 +9,20 @@ from .knobs import OFF, limits_of, written_limits
 
 OUTSIDE = "outside of sections"
 BETWEEN_HEARTBEATS = "between heartbeats"
-"""Names of what has a limit and is no section: no section can be called so."""
+"""Names of the timed intervals that are not sections. They contain spaces, so no section name can collide."""
 
 ENOUGH = 16
-"""So many durations tell what is usual."""
+"""The number of samples needed to estimate a usual duration."""
 
 
 class SeenTime(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """How long one thing took in a process.
+    """The measured durations of one kind of interval in one process.
 
-    name: a section's, OUTSIDE or BETWEEN_HEARTBEATS.
-    count: how often it was seen, up to ENOUGH, the first times left out.
-    usual_s: hardly any took longer.
-    first_s: the longest of the first times.
+    Attributes:
+        name: A section name, OUTSIDE or BETWEEN_HEARTBEATS.
+        count: The number of samples after warm-up, capped at ENOUGH.
+        usual_s: A duration that almost no sample exceeded.
+        first_s: The longest warm-up sample.
     """
 
     name: str
@@ -30,18 +31,19 @@ class SeenTime(msgspec.Struct, frozen=True, array_like=True, gc=False):
     first_s: float
 
     def with_other(self, other: "SeenTime") -> "SeenTime":
-        """The same of two processes: what the slower one needs counts."""
+        """Merge with the measurements of another process, keeping the larger values."""
         usual_s, first_s = max(self.usual_s, other.usual_s), max(self.first_s, other.first_s)
         return SeenTime(self.name, max(self.count, other.count), usual_s, first_s)
 
 
 class LearnedLimits(msgspec.Struct, frozen=True, omit_defaults=True):
-    """What one run has learned for the next one like it.
+    """The timeouts that one run has learned, for later runs of the same job.
 
-    program, world_size, configured: runs that are alike: what the ranks run, how many they are, and the limits that
-        were set.
-    learned: when, for people.
-    limits: in seconds, by the name of a section or of a knob. What is missing is off.
+    Attributes:
+        program, world_size, configured: The ranks' command, their number and the configured timeouts. Learned timeouts
+            apply only to runs that match in all three.
+        learned: When the timeouts were learned, for human readers.
+        limits: Timeouts in seconds, by section or setting name. A missing timeout is off.
     """
 
     program: str
@@ -51,22 +53,22 @@ class LearnedLimits(msgspec.Struct, frozen=True, omit_defaults=True):
     limits: dict[str, float] = {}
 
     def is_for(self, other: "LearnedLimits") -> bool:
-        """Whether both are for the same runs."""
+        """Whether both have the same program, world size and configured timeouts."""
         ours, theirs = ((each.program, each.world_size, each.configured) for each in (self, other))
         return ours == theirs
 
     def check(self) -> None:
-        """Raise ValueError if a limit is none: people may write this."""
+        """Raise ValueError if a timeout is not positive and finite. Users may edit the file by hand."""
         for name, limit in self.limits.items():
             if not 0 < limit < OFF:
-                raise ValueError(f"the limit of {name} is more than 0 seconds, not {limit:g}")
+                raise ValueError(f"the timeout of {name} must be more than 0 seconds, not {limit:g}")
 
     def changed(self, change: Callable[[str, float], float]) -> "LearnedLimits":
-        """The same with other limits: what `change` makes of each name and limit."""
+        """Return a copy with each timeout replaced by `change(name, timeout)`."""
         return msgspec.structs.replace(self, limits={name: change(name, limit) for name, limit in self.limits.items()})
 
     def applied_to(self, settings: Settings) -> Settings:
-        """`settings` with these limits in place of those that were set."""
+        """Return `settings` with the learned timeouts replacing the configured ones."""
         sections = limits_of(settings.rank_section_timeouts)
         text = written_limits({name: self.limits.get(name, limit) for name, limit in sections.items()})
         others = {name: self.limits.get(name, getattr(settings, name)) for name in OTHERS}
@@ -74,11 +76,11 @@ class LearnedLimits(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 OTHERS = ("rank_out_of_section_timeout", "initial_rank_heartbeat_timeout", "rank_heartbeat_timeout")
-"""The knobs with a limit that can be learned, beside `rank_section_timeouts`."""
+"""The settings other than `rank_section_timeouts` whose timeouts can be learned."""
 
 
 def limits_in(settings: Settings, program: str, world_size: int) -> LearnedLimits:
-    """The limits that can be learned, as they are in `settings`."""
+    """Return the current values in `settings` of the timeouts that can be learned."""
     limits = {**limits_of(settings.rank_section_timeouts), **{name: getattr(settings, name) for name in OTHERS}}
     finite = {name: limit for name, limit in limits.items() if limit != OFF}
     return LearnedLimits(program, world_size, configured_limits(settings), limits=finite)
@@ -92,11 +94,11 @@ def shortest_timeout(settings: Settings) -> float:
 
 
 def limit_set(settings: Settings, name: str) -> float:
-    """The limit of a section, or the value of a knob."""
+    """Return the configured timeout for a section or setting name."""
     return getattr(settings, name) if name in OTHERS else limits_of(settings.rank_section_timeouts).get(name, OFF)
 
 
 def configured_limits(settings: Settings) -> str:
-    """The limits that can be learned, as one text."""
+    """Return the configured values of all learnable timeouts as one string."""
     others = (f"{name}={getattr(settings, name):g}" for name in OTHERS)
     return ",".join((settings.rank_section_timeouts, *others))

@@ -1,8 +1,8 @@
-"""Faults on purpose: what a chaos plan says, and what a job is told of it.
+"""The types and messages of fault injection.
 
-`perdure chaos PLAN.toml` draws whatever the plan leaves to chance from the plan's seed, and gives the job a list of
-`PlannedFault`s. The job's controller keeps it in its journal, decides when each one is due, and has it carried out by
-the process that can: the agent, the rank or itself.
+`perdure chaos PLAN.toml` makes the plan's random choices from its seed and sends the job a list of `PlannedFault`s. The
+controller records the list in its journal and decides when each fault is due. The agent, the rank or the controller
+itself then injects it.
 """
 
 from enum import Enum
@@ -11,41 +11,41 @@ import msgspec
 
 
 class ChaosKind(str, Enum):
-    """What can be done to a job. The value is what a plan says."""
+    """A kind of fault that can be injected. The values are the names used in plans."""
 
     EXCEPTION = "exception"
     """The training function raises an error."""
     EXIT = "exit"
-    """A rank leaves with code 3."""
+    """A rank exits with code 3."""
     SIGKILL = "sigkill"
     SIGSTOP = "sigstop"
-    """A rank stands still, all of its threads."""
+    """All threads of a rank are suspended."""
     GIL_HELD = "gil_held"
-    """The main thread waits in C for ever and does not give the interpreter to other threads."""
+    """The main thread blocks forever in C code while holding the GIL."""
     ENDLESS_LOOP = "endless_loop"
-    """The main thread runs Python for ever and gets nowhere."""
+    """The main thread runs a Python loop forever, without progress."""
     SLOW_RANK = "slow_rank"
-    """A rank runs only a fifth of the time, for a while."""
+    """A rank temporarily runs only a fifth of the time."""
     WRONG_RESULT = "wrong_result"
-    """One bit of one parameter of the model flips, as in broken memory."""
+    """One bit of a model parameter flips, as with faulty memory."""
     WRONG_VALUE = "wrong_value"
-    """A step gives another value to one of its checks."""
+    """A step passes a corrupted value to one of its checks."""
     WRONG_PARAMETER = "wrong_parameter"
-    """A step computes with one value of a parameter that is wrong."""
+    """A step computes with one corrupted parameter element."""
     WRONG_GRADIENTS = "wrong_gradients"
-    """What a rank adds to the gradients of a step is wrong."""
+    """A rank's contribution to a step's gradients is corrupted."""
     NODE_LOSS = "node_loss"
-    """All processes of one node are dead at once, its agents among them."""
+    """All processes of one node, including its agents, are killed at once."""
     NETWORK_CUT = "network_cut"
-    """An agent has no connection to the controller for a while."""
+    """An agent is temporarily disconnected from the controller."""
     CONTROLLER_LOSS = "controller_loss"
     """The controller is killed."""
     DISK_FULL = "disk_full"
-    """The kernel refuses what a rank's writer writes, for a while."""
+    """Writes of a rank's checkpoint writer temporarily fail."""
     DISK_FROZEN = "disk_frozen"
-    """A rank's writer stands still, as one does that waits for its disk, for a while."""
+    """A rank's checkpoint writer is temporarily suspended, as if its disk hung."""
     BIT_FLIP = "bit_flip"
-    """One bit of the newest shard that a node can find flips on the disk."""
+    """One bit flips on disk in the newest shard that a node can find."""
 
 
 LASTING = frozenset(
@@ -56,19 +56,19 @@ LASTING = frozenset(
         ChaosKind.DISK_FROZEN,
     }
 )
-"""Kinds that are over after a while."""
+"""Kinds that end by themselves after a duration."""
 
 HARMLESS = LASTING | {ChaosKind.WRONG_RESULT, ChaosKind.CONTROLLER_LOSS, ChaosKind.BIT_FLIP}
-"""Kinds that need not end a round."""
+"""Kinds that do not necessarily end a round."""
 
 OF_SAVES = frozenset({ChaosKind.DISK_FULL, ChaosKind.DISK_FROZEN, ChaosKind.BIT_FLIP})
-"""Kinds for jobs that save."""
+"""Kinds that apply only to jobs with checkpoints."""
 
 OF_NODES = frozenset({ChaosKind.NODE_LOSS, ChaosKind.NETWORK_CUT, ChaosKind.BIT_FLIP})
-"""Kinds that strike a node; all others but CONTROLLER_LOSS strike a rank."""
+"""Kinds that target a node. All others except CONTROLLER_LOSS target a rank."""
 
 OF_STEPS = frozenset({ChaosKind.WRONG_VALUE, ChaosKind.WRONG_PARAMETER, ChaosKind.WRONG_GRADIENTS})
-"""Kinds that make one step of one rank wrong, which the rank is told before it comes to that step."""
+"""Kinds that corrupt one step of one rank. The rank receives them before it reaches that step."""
 
 IN_THE_TRAINER = OF_STEPS | frozenset(
     {
@@ -79,46 +79,46 @@ IN_THE_TRAINER = OF_STEPS | frozenset(
         ChaosKind.WRONG_RESULT,
     }
 )
-"""Kinds that the main thread of a rank does to itself."""
+"""Kinds that a rank injects itself, in its main thread."""
 
 
 class Change(str, Enum):
-    """What becomes of a value. A number in its place multiplies it."""
+    """How a value is corrupted. A plan may instead give a number, by which the value is multiplied."""
 
     NAN = "nan"
     SIGN = "sign"
-    """It gets the other sign."""
+    """The sign is inverted."""
     BIT = "bit"
-    """The highest bit of its exponent flips."""
+    """The highest exponent bit flips."""
     BITS = "bits"
-    """About half of its bits flip."""
+    """About half of the bits flip."""
 
 
 class Recurrence(str, Enum):
-    """When a step is wrong again; named by the verdict to which the job is to come."""
+    """When a corruption recurs if its step is rerun. Each value is the diagnosis that the job should reach."""
 
     TRANSIENT = "transient"
-    """Never."""
+    """The corruption never recurs."""
     PERSISTENT = "persistent"
-    """Each time that the same device computes it, in later rounds as well."""
+    """The corruption recurs on the same device, also in later rounds."""
     CORRECT = "correct"
-    """Each time, on any device."""
+    """The corruption recurs on every device."""
 
 
 class PlannedFault(msgspec.Struct, frozen=True, omit_defaults=True):
-    """One fault of a plan. It strikes once, unless `verdict` says more.
+    """One fault of a plan. It is injected once, unless `verdict` makes it recur.
 
-    number: in its plan, from 1.
-    step: it is due when a rank has reached this step; -1: when all ranks have run for `after_s` seconds since the plan
-        was accepted, without the time between rounds.
-    rank: whom it strikes, or whose node; -1: `draw` decides.
-    draw: a random number, from which follows whatever else is left to chance.
-    lasts_s: how long, where `kind` is one of LASTING.
+    number: The position in the plan, from 1.
+    step: The fault is due when a rank reaches this step. With -1, it is due once all ranks have run for `after_s`
+        seconds since the plan was accepted, not counting the time between rounds.
+    rank: The target rank, or a rank on the target node. With -1, `draw` selects it.
+    draw: A random number from which all remaining random choices are derived.
+    lasts_s: The duration, for kinds in LASTING.
 
-    Where `kind` is one of OF_STEPS, `step` itself is struck:
-    check: whose value is wrong, for WRONG_VALUE.
-    change: what becomes of the value, the parameter or the gradients.
-    device: which one it has struck; empty until then.
+    Kinds in OF_STEPS corrupt exactly `step`, and also use:
+    check: The name of the check whose value is corrupted, for WRONG_VALUE.
+    change: How the value, parameter or gradients are corrupted.
+    device: The device on which the fault was first injected; empty until then.
     """
 
     number: int
@@ -134,16 +134,16 @@ class PlannedFault(msgspec.Struct, frozen=True, omit_defaults=True):
     device: str = ""
 
     def rank_in(self, world_size: int) -> int:
-        """Whom it strikes in a round of so many ranks."""
+        """Return the target rank in a round of `world_size` ranks."""
         return self.rank if self.rank >= 0 else self.draw % world_size
 
 
 class StepStruck(msgspec.Struct, frozen=True, tag="step_struck", omit_defaults=True):
-    """A rank says what became of a fault of its steps.
+    """A rank's report on injecting a fault into one of its steps.
 
-    number: of the fault.
-    device: which one was to compute the step.
-    missed: why nothing was changed; empty if something was.
+    number: The fault's number in the plan.
+    device: The device that computes the step.
+    missed: The reason why nothing was corrupted; empty on success.
     """
 
     number: int
@@ -152,9 +152,9 @@ class StepStruck(msgspec.Struct, frozen=True, tag="step_struck", omit_defaults=T
 
 
 class ChaosPlan(msgspec.Struct, frozen=True, tag="chaos"):
-    """Sent to the controller by `perdure chaos`, until it is answered.
+    """A plan that `perdure chaos` sends to the controller until it gets a reply.
 
-    name: another one for each plan, so that the same one is never taken twice.
+    name: A unique ID, so that a resent plan is not applied twice.
     """
 
     name: str

@@ -1,4 +1,4 @@
-"""What the owner of a running job can ask of it, by `perdure stop`, `drain`, `reload` and `grow`."""
+"""The requests that `perdure stop`, `drain`, `reload` and `grow` send to a running job."""
 
 from enum import Enum
 
@@ -7,22 +7,22 @@ import msgspec
 
 class Action(str, Enum):
     STOP = "stop"
-    """All ranks leave after a common step, which they save, and the job ends."""
+    """All ranks save a checkpoint of the same step, and the job ends."""
     DRAIN = "drain"
-    """The same, and another round follows without a node or rank, whose processes end."""
+    """Save a checkpoint, stop the processes of a node or rank, and start a new round without them."""
     RELOAD = "reload"
-    """Another round follows, in which every rank is a new process."""
+    """Save a checkpoint and start a new round with a new process for every rank."""
     GROW = "grow"
-    """Another round follows, with the ranks that have come since the last one was planned."""
+    """Save a checkpoint and start a new round that includes the ranks that joined during this one."""
 
 
 class OperatorRequest(msgspec.Struct, frozen=True, tag="operator", omit_defaults=True):
-    """Sent to the controller until it is answered.
+    """A request that is resent to the controller until it replies.
 
-    name: another one for each request, so that the same one is never taken twice.
-    who: who asks, for the log.
-    target: DRAIN: a node, or the number of a rank.
-    code: STOP: with which the job ends.
+    name: A unique ID, so that a resent request is not applied twice.
+    who: The requesting user, for the log.
+    target: For DRAIN, a node name or a rank number.
+    code: For STOP, the job's exit code.
     """
 
     name: str

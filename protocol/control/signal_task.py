@@ -1,4 +1,4 @@
-"""Hears signals in a trio task. Apart from `host/signals`, which knows no trio."""
+"""Receives signals in a trio task. Separate from `host/signals`, which must not import trio."""
 
 import signal
 from collections.abc import Callable, Collection, Iterable
@@ -13,10 +13,9 @@ async def hear_signals(
     *,
     task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED,
 ) -> None:
-    """Call `heard` with the number of each signal, for ever.
+    """Call `heard` with the number of each `wanted` signal, until cancelled.
 
-    wanted: the signals that are heard
-    early: those that came before this task began
+    The signals in `early`, which arrived before this task started, are delivered first.
     """
     with trio.open_signal_receiver(*wanted) as received:
         for number in early:

@@ -1,4 +1,4 @@
-"""A name for a process that stays unique: the kernel reuses pids."""
+"""Process identifiers that stay unique although the kernel reuses pids."""
 
 import os
 from functools import cache
@@ -7,25 +7,25 @@ import msgspec
 
 
 class ProcessId(msgspec.Struct, frozen=True, array_like=True):
-    """One process of one machine, unique for ever."""
+    """Identifies one process across all hosts and reboots."""
 
     boot: str
     """The kernel's boot id."""
     pid: int
-    """As the agent sees it."""
+    """The pid in the agent's pid namespace."""
     start: int
-    """When it started, in clock ticks after boot: field 22 of /proc/PID/stat."""
+    """The start time in clock ticks after boot: field 22 of /proc/PID/stat."""
 
 
 @cache
 def boot_id() -> str:
-    """The kernel's random id of this boot."""
+    """Return the kernel's random ID for this boot."""
     with open("/proc/sys/kernel/random/boot_id") as file:
         return file.read().strip()
 
 
 def identify(pid: int) -> ProcessId:
-    """The process that has `pid` now; its `start` is 0 if there is none."""
+    """Return the ID of the process that currently has `pid`. Its `start` is 0 if there is no such process."""
     return ProcessId(boot_id(), pid, start_time(pid) or 0)
 
 
@@ -34,33 +34,33 @@ def this_process() -> ProcessId:
 
 
 def start_time(pid: int) -> int | None:
-    """When `pid` started, in clock ticks after boot; None if there is no such process."""
-    return _look_at(pid)[1]
+    """Return the start time of `pid` in clock ticks after boot, or None if there is no such process."""
+    return _read_stat(pid)[1]
 
 
 def state_of(process: ProcessId) -> str:
-    """Its state as a letter of ps(1), such as `S` or `Z`; empty if there is no such process on this machine."""
+    """Return the ps(1) state letter of `process`, such as `S` or `Z`; empty if it does not exist on this host."""
     if process.boot != boot_id():
         return ""
-    state, start = _look_at(process.pid)
+    state, start = _read_stat(process.pid)
     return state if process.start == start else ""
 
 
 def is_alive(process: ProcessId) -> bool:
-    """Whether `process` lives on this machine; a zombie does not."""
+    """Whether `process` exists on this host and is not a zombie."""
     return state_of(process) not in ("", "Z", "X")
 
 
 def is_stopped(pid: int) -> bool:
     """Return whether a process is stopped by a signal such as SIGSTOP."""
-    return _look_at(pid)[0] == "T"
+    return _read_stat(pid)[0] == "T"
 
 
-def _look_at(pid: int) -> tuple[str, int | None]:
-    """State and start time."""
+def _read_stat(pid: int) -> tuple[str, int | None]:
+    """Return the state letter and start time from /proc/PID/stat, or ("", None)."""
     try:
         with open(f"/proc/{pid}/stat", "rb") as file:
-            # The command's name may hold anything, brackets and spaces too: fields are counted from the last bracket.
+            # The command name may contain spaces and parentheses, so count fields from the last `)`.
             fields = file.read().rpartition(b")")[2].split()
         return fields[0].decode(), int(fields[19])
     except (OSError, IndexError, ValueError):

@@ -1,4 +1,4 @@
-"""Numbers and texts in messages for people."""
+"""Formats numbers and text for log and error messages."""
 
 import re
 import signal
@@ -15,17 +15,17 @@ The limit only guards against huge values. The log messages themselves are never
 
 
 def counted(number: int, word: str) -> str:
-    """`1 rank`, `3 ranks`."""
+    """Format a count with its noun: `1 rank`, `3 ranks`."""
     return f"{number} {plural(number, word)}"
 
 
 def plural(number: int, word: str) -> str:
-    """`rank` of one, `ranks` of any other number."""
+    """Return `word`, with an `s` appended unless `number` is 1."""
     return word if number == 1 else f"{word}s"
 
 
 def size(nbytes: int) -> str:
-    """`1.2 GB`: a number of bytes in three digits at most, in powers of 1,000."""
+    """Format a byte count in decimal units, such as `1.2 GB`."""
     if nbytes < 1000:
         return f"{nbytes} B"
     amount, units = nbytes / 1000, iter(("kB", "MB", "GB", "TB"))
@@ -36,14 +36,14 @@ def size(nbytes: int) -> str:
 
 
 def lasting(seconds: float) -> str:
-    """`0.8 s`, `41 s`, `12 min`, `3.5 h`."""
+    """Format a duration, such as `0.8 s`, `41 s`, `12 min` or `3.5 h`."""
     if seconds < 100:
         return f"{seconds:.1f} s" if seconds < 9.95 else f"{seconds:.0f} s"
     return f"{seconds / 60:.0f} min" if seconds < 6000 else f"{seconds / 3600:.1f} h"
 
 
 def spans(numbers: Iterable[int]) -> list[tuple[int, int]]:
-    """Numbers in ascending order as runs without a gap, each with its first and last: 0, 1, 2, 7 are (0, 2), (7, 7)."""
+    """Group ascending numbers into consecutive (first, last) ranges: 0, 1, 2, 7 gives (0, 2), (7, 7)."""
     found: list[tuple[int, int]] = []
     for number in numbers:
         if found and number == found[-1][1] + 1:
@@ -54,7 +54,7 @@ def spans(numbers: Iterable[int]) -> list[tuple[int, int]]:
 
 
 def signal_name(number: int) -> str:
-    """`SIGKILL`; `signal 40` of one that has no name."""
+    """Return a signal's name, such as `SIGKILL`, or `signal 40` if it has none."""
     try:
         return signal.Signals(number).name
     except ValueError:
@@ -62,12 +62,12 @@ def signal_name(number: int) -> str:
 
 
 def clean(text: str) -> str:
-    """`text` as UTF-8 can express it: lone surrogates (a file name that is not UTF-8) become escapes (`\\udcff`)."""
+    """Make `text` encodable as UTF-8 by escaping lone surrogates, which come from non-UTF-8 file names."""
     return text.encode("utf-8", "backslashreplace").decode("utf-8")
 
 
 def clip(text: str, limit: int) -> str:
-    """`text` in at most `limit` characters: head and tail are kept, and a mark between them says how much was cut."""
+    """Shorten `text` to `limit` characters by replacing its middle with a marker that gives the amount cut."""
     if len(text) <= limit:
         return text
     mark = f"\n... [{len(text) - limit} characters cut] ...\n"
@@ -76,9 +76,9 @@ def clip(text: str, limit: int) -> str:
 
 
 def shortened(text: str, limit: int) -> str:
-    """The first line of `text` in at most `limit` columns; `...` at its end if anything was cut.
+    """Return the first line of `text` in at most `limit` columns, ending in `...` if anything was cut.
 
-    A number stays whole or goes: `step 10...` would be read as step 10.
+    A number is never split, because `step 10...` would be misread as step 10.
     """
     line, _, rest = text.strip().partition("\n")
     if columns(line) <= limit and not rest:
@@ -92,7 +92,7 @@ def shortened(text: str, limit: int) -> str:
 
 
 def columns(text: str) -> int:
-    """How wide `text` is on a terminal, at most: letters of East Asia and most emoji take two columns."""
+    """Return an upper bound on the terminal width of `text`. East Asian characters and most emoji are two columns."""
     if text.isascii():
         return len(text)
     return sum(2 if unicodedata.east_asian_width(character) in "WF" else 1 for character in text)

@@ -4,13 +4,13 @@ import re
 from functools import cache
 
 TESTED_TORCH = ((2, 13), (2, 14), (2, 15))
-"""2.13 and 2.15 with the whole suite, 2.14 with parts of it. Other versions run too, with a warning in the log."""
+"""2.13 and 2.15 were tested with the whole suite, 2.14 with parts of it. Other versions run, but log a warning."""
 TESTED_PYTHON = ((3, 11), (3, 12), (3, 13))
 
 
 @cache
 def numbers(version: str) -> tuple[int, ...]:
-    """The leading numbers of a version: 2.13.0+cpu -> (2, 13, 0)."""
+    """Return the leading numbers of a version: 2.13.0+cpu gives (2, 13, 0)."""
     found = re.match(r"\d+(?:\.\d+)*", version)
     return tuple(int(part) for part in found[0].split(".")) if found else ()
 

@@ -1,1 +1,1 @@
-"""What processes say to each other, and how it becomes bytes."""
+"""The messages between perdure's processes, and their encoding."""

@@ -1,10 +1,10 @@
-"""What an agent and its depot say to each other, and what a depot's clients say to it.
+"""Messages between a checkpoint daemon (depot) and its agent, and between the daemon and clients that read shards.
 
-* Agent and depot share a pair of connected stream sockets that nobody else has. The agent's orders are states, so only
-  the newest one that is not yet sent matters.
-* A client asks by a save's id, a rank and the number of a file, never by a path: no request can name another file.
+The agent and the daemon share a private stream socket pair. Orders describe desired state, so only the newest unsent
+one matters.
 
-Everything that comes from outside is typed, and its length is checked before it is decoded.
+A client identifies a file by checkpoint ID, rank and file number, never by path, so it cannot request any other file.
+All input is length-checked and then decoded into typed structs.
 """
 
 from collections.abc import Iterable, Iterator, Sequence
@@ -32,39 +32,38 @@ from ..run_files.keys import JobKeys
 from .log_line import LogLine
 
 FRAME_LIMIT = 4 << 20
-"""Bytes of the longest frame between agent and depot; the orders of one agent come in a directive of at most 1 MiB."""
+"""Maximum bytes of a frame between agent and daemon. An agent's orders arrive in a directive of at most 1 MiB."""
 
 REPORTS_AT_ONCE = 2000
-"""Reports in one message of a depot: they go on to the controller as they are, and its messages are bounded."""
+"""Maximum reports per message, because the agent forwards each message unchanged to the controller."""
 
 READ_LIMIT = 1 << 20
-"""Bytes that one request may ask for."""
+"""Maximum bytes that one read may request."""
 
 REPLY_LIMIT = READ_LIMIT + 1024
-"""Bytes of the longest reply."""
+"""Maximum bytes of a reply."""
 
 WINDOW = 8
-"""Requests that one client may have unanswered; those beyond are refused."""
+"""Maximum outstanding requests per client; further ones are refused."""
 
 SIDECAR = -1
-"""The number of the sidecar, among a shard's files."""
+"""The file number that denotes a shard's sidecar."""
 
 RANK_LIMIT = 1 << 24
 FILE_LIMIT = 16
 
-# ---- agent -> depot -------------------------------------------------------------------------------------------
+# ---- agent -> checkpoint daemon -------------------------------------------------------------------------------
 
 
 class Begin(msgspec.Struct, frozen=True, tag="begin"):
-    """The first message.
+    """The first message, which configures the daemon.
 
-    save, local: the folders of the tiers; None: there is none.
-
-    limit_s: how long one order may take.
-    host: where others reach this node.
+    save, local: The durable and the local directory; None for an unused tier.
+    limit_s: The timeout of one order.
+    host: The address at which other nodes reach this node.
     keys: None if the job runs in plain text.
-    durable: this depot is one of those that look through the durable tier.
-    job, agent: in whose name the depot claims the directories; without them it claims nothing.
+    durable: This daemon is one of those that scan the durable tier.
+    job, agent: The owner for which the daemon claims the directories. Without them it claims nothing.
     """
 
     node: str
@@ -79,10 +78,10 @@ class Begin(msgspec.Struct, frozen=True, tag="begin"):
 
 
 class Order(msgspec.Struct, frozen=True, tag="order"):
-    """All that should be done.
+    """The daemon's complete desired state.
 
-    session: with each new one, whoever gives the orders knows nothing of this depot: it takes stock again, and does
-        again what still stands.
+    session: A new value means that the controller knows nothing about this daemon, which then rescans its directories
+        and repeats the outstanding orders.
     """
 
     session: int
@@ -90,16 +89,16 @@ class Order(msgspec.Struct, frozen=True, tag="order"):
 
 
 class FinishDepot(msgspec.Struct, frozen=True, tag="finish"):
-    """The job is over: publish what is ordered, for so long at most, and end."""
+    """The job is over: finish the ordered commits within `within_s` seconds, then exit."""
 
     within_s: float
 
 
-# ---- depot -> agent -------------------------------------------------------------------------------------------
+# ---- checkpoint daemon -> agent -------------------------------------------------------------------------------
 
 
 class FoundSaves(msgspec.Struct, frozen=True, tag="found"):
-    """What the depot found when it looked. See `protocol.messages.Stock`."""
+    """The daemon's checkpoint inventory; see `controller_agent.Stock`."""
 
     address: str
     reports: tuple[SaveReport, ...]
@@ -116,14 +115,11 @@ AnOrder = Publish | Prune | Certify | Replicate
 ToDepot = Begin | Order | FinishDepot
 FromDepot = FoundSaves | Tried | SaveReports | LogLine
 
-# ---- client -> depot, and back --------------------------------------------------------------------------------
+# ---- client <-> checkpoint daemon -----------------------------------------------------------------------------
 
 
 class Read(msgspec.Struct, frozen=True, array_like=True, tag=1):
-    """Give me `length` bytes from `offset` of file `number` of a shard.
-
-    id: the reply has it too.
-    """
+    """Request `length` bytes at `offset` in file `number` of a shard. The reply repeats `id`."""
 
     id: int
     save: SaveId
@@ -134,9 +130,7 @@ class Read(msgspec.Struct, frozen=True, array_like=True, tag=1):
 
 
 class Piece(msgspec.Struct, frozen=True, array_like=True, tag=2):
-    """size: of the whole file.
-    data: as much as there is, at most what was asked for.
-    """
+    """The reply to a Read. `size` is the whole file's size, and `data` is shorter than requested at its end."""
 
     id: int
     size: int
@@ -148,7 +142,7 @@ class No(msgspec.Struct, frozen=True, array_like=True, tag=3):
     why: str
 
 
-# ---- what is told of orders -----------------------------------------------------------------------------------
+# ---- describing orders and their failures ---------------------------------------------------------------------
 
 
 def describe(order: AnOrder) -> str:
@@ -164,7 +158,7 @@ def describe(order: AnOrder) -> str:
 
 
 def failures(orders: Iterable[AnOrder], node: str, why: str) -> tuple[SaveReport, ...]:
-    """What is told of orders that failed. Of a save that could not be deleted there is nothing to tell: it is there."""
+    """Return the reports for failed orders. A failed deletion needs none, because the checkpoint still exists."""
     reports: list[SaveReport] = []
     for order in orders:
         if isinstance(order, Publish):
@@ -176,11 +170,11 @@ def failures(orders: Iterable[AnOrder], node: str, why: str) -> tuple[SaveReport
     return tuple(reports)
 
 
-# ---- bytes ----------------------------------------------------------------------------------------------------
+# ---- encoding -------------------------------------------------------------------------------------------------
 
 
 class BadFrame(ValueError):
-    """Bytes that are no message of these."""
+    """The received bytes are not a valid checkpoint daemon message."""
 
 
 _encoder = msgspec.msgpack.Encoder()
@@ -191,7 +185,7 @@ _replies: msgspec.msgpack.Decoder[Piece | No] = msgspec.msgpack.Decoder(cast(Any
 
 
 def encode(message: ToDepot | FromDepot | Read | Piece | No) -> bytes:
-    """Does not fail on names of files that are not UTF-8, of which reasons may speak."""
+    """Encode a message, escaping any non-UTF-8 file names in its error texts."""
     try:
         return _encoder.encode(message)
     except UnicodeEncodeError:
@@ -217,7 +211,7 @@ def decode_from_depot(data: bytes) -> FromDepot:
 
 
 def decode_read(data: bytes) -> Read:
-    """A request whose numbers are such as files of checkpoints have."""
+    """Decode a read request. Raises BadFrame if a number is out of range."""
     read = _decoded(_reads, data)
     sane = (
         0 <= read.rank < RANK_LIMIT
@@ -226,7 +220,7 @@ def decode_read(data: bytes) -> Read:
         and 0 < read.length <= READ_LIMIT
     )
     if not sane:
-        raise BadFrame(f"a request for what no shard has: {read}")
+        raise BadFrame(f"read request out of range: {read}")
     return read
 
 
@@ -238,10 +232,10 @@ def _decoded(decoder: "msgspec.msgpack.Decoder[Any]", data: bytes) -> Any:
     try:
         return decoder.decode(data)
     except (msgspec.MsgspecError, ValueError, RecursionError) as error:
-        raise BadFrame(f"{len(data)} bytes that are no message of a depot: {error}") from None
+        raise BadFrame(f"{len(data)} bytes are not a valid checkpoint daemon message: {error}") from None
 
 
 def in_parts(reports: Sequence[SaveReport]) -> Iterator[tuple[SaveReport, ...]]:
-    """All of them, in messages that are not too long; nothing if there are none."""
+    """Split `reports` into chunks of at most REPORTS_AT_ONCE."""
     for start in range(0, len(reports), REPORTS_AT_ONCE):
         yield tuple(reports[start : start + REPORTS_AT_ONCE])

@@ -1,7 +1,7 @@
-"""Every message between an agent and the worker runtime in one of its ranks.
+"""Messages between an agent and the runtime in one of its ranks.
 
-They travel over a private pair of connected SOCK_SEQPACKET sockets, inherited by the rank: one message a packet,
-ordered, never lost while both live, and the kernel tells each side at once when the other is gone.
+They travel over a private SOCK_SEQPACKET socket pair that the rank inherits. Each packet is one message, delivery is
+ordered and reliable, and each side sees at once when the other exits.
 """
 
 import msgspec
@@ -17,22 +17,21 @@ from ..settings import Settings
 from .log_line import LogLine
 
 RANK_MESSAGE_LIMIT = 131_072
-"""Bytes of the largest packet."""
+"""Maximum bytes of a packet."""
 
 # ---- rank -> agent --------------------------------------------------------------------------------------------
 
 
 class Ready(msgspec.Struct, frozen=True, tag="ready", omit_defaults=True):
-    """At the gate.
+    """The process is idle at the restart barrier.
 
-    round: the last one entered.
-    port: held open for the next round's store.
-
-    fault: why this process came back from `round`; None if it was merely interrupted, or never ran.
-    where: `file:line` at which the interrupt found the main thread.
-    in_collective: whether that was in a collective.
-    swallowed: `file:line`s that caught the interrupt and went on.
-    timings: seconds spent in abort, unwind, finalize, health.
+    round: The last round that it entered.
+    port: A port that it holds open for the next round's store.
+    fault: The failure that ended its part in `round`; None if it was only interrupted, or never ran.
+    where: The main thread's `file:line` when the interrupt arrived.
+    in_collective: Whether the main thread was in a collective at that time.
+    swallowed: Each `file:line` that caught the interrupt and continued.
+    timings: Seconds spent in abort, unwind, finalize and the health check.
     """
 
     round: int = NO_ROUND
@@ -45,13 +44,13 @@ class Ready(msgspec.Struct, frozen=True, tag="ready", omit_defaults=True):
 
 
 class Entered(msgspec.Struct, frozen=True, tag="entered"):
-    """The training function is entered for `round`."""
+    """The rank has entered the training function for `round`."""
 
     round: int
 
 
 class Raised(msgspec.Struct, frozen=True, tag="raised"):
-    """The training function failed. Comes before the clean-up, so that peers learn of it at once; `Ready` follows."""
+    """The training function raised. Sent before cleanup, so that peers are interrupted at once; `Ready` follows."""
 
     fault: Fault
 
@@ -59,8 +58,8 @@ class Raised(msgspec.Struct, frozen=True, tag="raised"):
 class Returned(msgspec.Struct, frozen=True, tag="returned"):
     """The training function of `round` returned.
 
-    left: this rank was told to leave it after the step on which all had agreed. Without that its work is complete.
-    exit_code: the function raised SystemExit with this code; None if it returned.
+    left: The rank returned because it was asked to stop at the agreed step, not because training is complete.
+    exit_code: The code of the SystemExit that the function raised; None if it returned normally.
     """
 
     round: int
@@ -69,11 +68,11 @@ class Returned(msgspec.Struct, frozen=True, tag="returned"):
 
 
 class Passed(msgspec.Struct, frozen=True, tag="passed"):
-    """Answer to HoldSteps.
+    """The reply to HoldSteps.
 
-    step: the last one for which `should_stop` returned False in `round`, -1 if none.
-    repeats: how many more times `should_stop` was called with that step.
-    own_handler: the trainer has installed its own handler for the stop signal.
+    step: The last step for which `should_stop` returned False in `round`, or -1.
+    repeats: How many more times `should_stop` was called with that step.
+    own_handler: The trainer has installed its own handler for the stop signal.
     """
 
     round: int
@@ -90,7 +89,7 @@ class Parked(msgspec.Struct, frozen=True, tag="parked"):
 
 
 class Located(msgspec.Struct, frozen=True, tag="located"):
-    """Answer to Locate: the operations of torch.distributed that the rank is in, and has entered (see `Position`)."""
+    """The reply to Locate: the rank's pending and last entered torch.distributed operations (see `Position`)."""
 
     question: int
     begun: tuple[Operation, ...]
@@ -98,19 +97,18 @@ class Located(msgspec.Struct, frozen=True, tag="located"):
 
 
 class Leaving(msgspec.Struct, frozen=True, tag="leaving"):
-    """Last words: this process is about to exit, on its own will. `fault` says why, if the training function was
-    left."""
+    """The process is about to exit voluntarily. `fault` gives the reason, if it left the training function."""
 
     code: int
     fault: Fault | None = None
 
 
 class Recovering(msgspec.Struct, frozen=True, tag="recovering", omit_defaults=True):
-    """The step of an in-process recovery that the rank is in. The agent replaces a process whose step is overdue.
+    """The current step of an in-process recovery. The agent replaces a process whose step is overdue.
 
-    step: its description for the log; empty if no step is under way any more.
-    elapsed_s: how long it has taken so far.
-    failed: it has failed, `step` says how, and the process is to be replaced at once.
+    step: A description for the log; empty once no step is in progress.
+    elapsed_s: The time spent in the step so far.
+    failed: The step failed as described in `step`, and the process must be replaced at once.
     """
 
     step: str
@@ -119,33 +117,27 @@ class Recovering(msgspec.Struct, frozen=True, tag="recovering", omit_defaults=Tr
 
 
 class Exiting(msgspec.Struct, frozen=True, tag="exiting"):
-    """The interpreter of this process has begun to exit.
-
-    code: with which one, as far as that is known.
-    """
+    """The interpreter has begun to exit, with `code` as far as it is known."""
 
     code: int
 
 
 class Lingers(msgspec.Struct, frozen=True, tag="lingers"):
-    """No function of perdure's is under way.
-
-    where: what the main thread does, for people.
-    """
+    """The process is still alive outside perdure's functions. `where` describes what its main thread is doing."""
 
     where: str
 
 
 class Signalled(msgspec.Struct, frozen=True, tag="signalled"):
-    """This process has got the signal by which the whole job is asked to stop."""
+    """The process received the signal that asks the whole job to stop."""
 
     number: int
 
 
 class Step(msgspec.Struct, frozen=True, array_like=True):
-    """One import of the program's.
+    """One import made by the script.
 
-    changes: variables of the environment that were set since the one before, or deleted (None).
+    changes: Environment variables that were set, or deleted (None), since the previous import.
     """
 
     module: str
@@ -153,11 +145,11 @@ class Step(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Imported(msgspec.Struct, frozen=True, tag="imported"):
-    """What the program of this process had imported when it first came to the gate, told once, before `Ready`.
+    """The script's imports up to its first arrival at the restart barrier. Sent once, before `Ready`.
 
-    changes: of the environment, after the last step.
-    paths: what it had put before libraries into `sys.path`.
-    cut: why what came after the last step is not told; empty if all is.
+    changes: Environment changes after the last import.
+    paths: The entries that the script put in `sys.path` ahead of the libraries.
+    cut: The reason why later imports are omitted; empty if the list is complete.
     """
 
     steps: tuple[Step, ...] = ()
@@ -167,10 +159,10 @@ class Imported(msgspec.Struct, frozen=True, tag="imported"):
 
 
 class Importing(msgspec.Struct, frozen=True, tag="importing"):
-    """A plain program, which comes to no gate, is about to import `module`, the next of its libraries.
+    """An unmodified script, which never reaches the restart barrier, is about to import the library `module`.
 
-    changes: variables of the environment that were set since the one before, or deleted (None).
-    paths, cut: as in `Imported`; with `cut` nothing follows.
+    changes: Environment variables that were set, or deleted (None), since the previous import.
+    paths, cut: As in `Imported`. No further message follows one with `cut`.
     """
 
     module: str
@@ -183,19 +175,18 @@ class Importing(msgspec.Struct, frozen=True, tag="importing"):
 
 
 class Enter(msgspec.Struct, frozen=True, tag="enter", omit_defaults=True):
-    """Take this seat: set the environment and call the training function.
+    """A rank assignment: set the environment and call the training function.
 
-    rank is RESERVE for a process that stays at the gate.
-
-    epoch, function, resume: for saves of this round, and from which save it resumes.
-    settings: the job's, as its controller has them: so all ranks of a round act on the same ones, whenever their
-        processes were started.
-    doubted: steps of which the rank says when it accepts their results.
-    chaos: faults that it does to its own steps.
-    faults: how often the job has failed before.
-    node: the rank's, and keys: where the job's keys.json is; both for checkpoints.
-    environ: variables that a resilient function needs and that the process was not started with.
-    group_rank, group_world_size: the number of the rank's node, and how many nodes have ranks.
+    rank: RESERVE for a hot spare, which stays idle.
+    epoch, function: Recorded in the checkpoints of this round.
+    resume: The checkpoint to resume from.
+    settings: The controller's settings, so that all ranks of a round use the same ones whenever they were started.
+    doubted: Previously rejected steps, for which the rank also reports accepted results.
+    chaos: Faults that the rank injects into its own steps.
+    faults: The job's failure statistics.
+    node, keys: The rank's node name and the path of keys.json, both for checkpointing.
+    environ: Variables that a resilient function needs and that the process was not started with.
+    group_rank, group_world_size: The index of the rank's node, and the number of nodes with ranks.
     """
 
     round: int
@@ -221,16 +212,16 @@ class Enter(msgspec.Struct, frozen=True, tag="enter", omit_defaults=True):
 
 
 class Interrupt(msgspec.Struct, frozen=True, tag="interrupt"):
-    """Round `round` is over: abort communicators, leave the training function, come to the gate."""
+    """`round` is over: abort communicators, leave the training function and go to the restart barrier."""
 
     round: int
     cause: str
 
 
 class HoldSteps(msgspec.Struct, frozen=True, tag="hold"):
-    """The job is asked to stop: pass no further step of `round`, and say which was the last.
+    """The job is stopping: do not pass another step of `round`, and report the last one passed.
 
-    planned: another round follows. Otherwise a trainer with its own signal handler gets the stop signal.
+    planned: Another round follows. Otherwise a trainer with its own signal handler gets the stop signal.
     """
 
     round: int
@@ -246,29 +237,29 @@ class StopAt(msgspec.Struct, frozen=True, tag="stop_at"):
 
 
 class Locate(msgspec.Struct, frozen=True, tag="locate"):
-    """This rank hangs, or another one: print the stacks of all threads, and tell in which operations it is.
-
-    question: a number, which the answer repeats.
-    """
+    """A rank hangs: dump the stacks of all threads, and report the pending operations. The reply repeats `question`."""
 
     question: int
 
 
 class CancelSaves(msgspec.Struct, frozen=True, tag="drop"):
-    """These saves cannot be complete any more, since another rank did not save them: give up what is not written."""
+    """Cancel the unwritten shards of these checkpoints, which cannot complete because another rank skipped them."""
 
     saves: tuple[SaveId, ...]
 
 
 class BreakDown(msgspec.Struct, frozen=True, tag="break_down"):
-    """Do this to yourself, in the main thread, at once or in its step: a fault of the job's chaos plan."""
+    """Inject a planned fault in the main thread, immediately or at the fault's step."""
 
     fault: PlannedFault
 
 
 class Finish(msgspec.Struct, frozen=True, tag="finish"):
-    """The job is over. A process whose function returned, and a reserve with code 0, return from the decorator; the
-    others exit with `code`. With `exits`, all ranks have called `sys.exit`, so a reserve exits too."""
+    """The job is over.
+
+    A process whose function returned, and a hot spare if `code` is 0, return from the decorated call. Other processes
+    exit with `code`. With `exits`, all ranks have called `sys.exit`, so hot spares exit too.
+    """
 
     code: int
     reason: str

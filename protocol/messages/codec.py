@@ -1,13 +1,13 @@
-"""Messages as bytes (msgpack) and back, bounded and checked.
+"""Encodes and decodes messages as msgpack, with size limits.
 
-* Every frame between controller and agent is one `Envelope`; its body is a message that is encoded once, however many
-  agents it goes to, and decoded only after the envelope's fencing has been looked at.
-* A frame's length is checked before it is decoded, and decoders are typed: a small hostile frame cannot become a large
-  object.
-* Whatever is wrong with received bytes is one exception, `BadMessage`.
-* Encoding does not fail on what a trainer managed to say: lone surrogates (a file name that is not UTF-8, an
-  exception's text) are escaped, integers beyond 64 bits are clamped, texts that make a message too long are cut in the
-  middle with a mark. NaN and infinities travel as they are. Telemetry must never break what it reports on.
+Every frame between controller and agent is an `Envelope`. Its body is encoded once for all recipients, and is decoded
+only after the envelope has passed the fencing check.
+
+A frame's length is checked before decoding, and decoders are typed, so a small hostile frame cannot expand into a large
+object. All invalid input raises `BadMessage`.
+
+Encoding never fails on data from a trainer, because reporting must not break the job. Lone surrogates are escaped,
+integers beyond 64 bits are clamped, and oversized strings are cut in the middle. NaN and infinities are preserved.
 """
 
 from typing import Any, TypeVar, cast
@@ -19,13 +19,13 @@ from .agent_rank import RANK_MESSAGE_LIMIT, FromRank, ToRank
 from .controller_agent import PROTOCOL_VERSION, FromAgent, FromController, Heartbeat
 
 MESSAGE_LIMIT = 1 << 20
-"""Bytes of the largest frame between controller and agent; sockets refuse longer ones at their header."""
+"""Maximum bytes of a frame between controller and agent. Sockets reject longer frames from their header."""
 
 _OUR_VERSION = bytes([PROTOCOL_VERSION])
 _ENVELOPE_LIMIT = 1024
 _BODY_LIMIT = MESSAGE_LIMIT - _ENVELOPE_LIMIT
 _TEXT_LIMITS = (1 << 30, 8192, 2048, 512)
-"""Characters that a text may have, from the first attempt at encoding to the last."""
+"""The maximum string length for each successive attempt to fit a message."""
 
 _INT_MIN, _INT_MAX = -(1 << 63), (1 << 63) - 1
 
@@ -33,20 +33,20 @@ T = TypeVar("T")
 
 
 class BadMessage(ValueError):
-    """Bytes that are no message of this protocol, or a message that cannot be made to fit."""
+    """The received bytes are not a valid message, or an outgoing message cannot be made small enough."""
 
 
 class OtherVersion(BadMessage):
-    """A frame of another version of this protocol: its sender runs another perdure, and waiting mends nothing."""
+    """The peer uses another protocol version, so retrying will not help."""
 
 
 class Envelope(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """What every frame says besides its message.
+    """The header and encoded body of a frame.
 
-    job, incarnation: the fence; a frame of another job or of an older controller is not obeyed.
-    session: chosen by the agent at every connect, so that no sequence number is taken for one of an earlier connection.
-    seq: this message's number in its session and direction, 0 for one that is not acknowledged.
-    ack: the highest number received in order.
+    job, incarnation: The fence. Frames of another job or of an older controller are ignored.
+    session: Chosen by the agent on every connect, so that sequence numbers of different connections are never confused.
+    seq: The message's sequence number in its session and direction; 0 if it needs no acknowledgement.
+    ack: The highest sequence number received in order.
     """
 
     version: int
@@ -74,7 +74,7 @@ def encode_body(message: FromAgent | FromController) -> bytes:
 
 
 def pack(job: str, incarnation: int, session: int, seq: int, ack: int, body: bytes) -> bytes:
-    """One frame around an encoded body."""
+    """Wrap an encoded body in an envelope and return the frame."""
     frame = _encoder.encode(Envelope(PROTOCOL_VERSION, job, incarnation, session, seq, ack, msgspec.Raw(body)))
     if len(frame) > MESSAGE_LIMIT:
         raise BadMessage(
@@ -85,7 +85,7 @@ def pack(job: str, incarnation: int, session: int, seq: int, ack: int, body: byt
 
 
 def unpack(frame: bytes) -> Envelope:
-    """The envelope of a received frame; its body is not looked at. A version other than ours is refused."""
+    """Decode a frame's envelope but not its body. Raises OtherVersion or BadMessage."""
     if frame[1:2] != _OUR_VERSION and (version := _version(frame)) is not None:
         raise OtherVersion(
             f"the peer speaks protocol version {version}, this side {PROTOCOL_VERSION}; "
@@ -95,7 +95,7 @@ def unpack(frame: bytes) -> Envelope:
 
 
 def _version(frame: bytes) -> int | None:
-    """The first value of a frame, which says its version whatever else has changed; None if it has none."""
+    """Return a frame's protocol version, which is its first value in every version, or None if it has none."""
     if len(frame) < 2 or not 0x90 <= frame[0] <= 0x9F:
         return None
     return frame[1] if frame[1] < 0x80 else None
@@ -110,7 +110,7 @@ def decode_from_controller(body: msgspec.Raw | bytes) -> FromController:
 
 
 def encode_beats(beats: list[Heartbeat]) -> bytes:
-    """For `Relayed.beats`."""
+    """Encode heartbeats for `Relayed.beats`."""
     return _encoder.encode(beats) if beats else b""
 
 
@@ -129,7 +129,7 @@ def decode_from_rank(packet: bytes) -> FromRank:
     return _decode(_from_rank, packet, RANK_MESSAGE_LIMIT)
 
 
-# ---- how ------------------------------------------------------------------------------------------------------
+# ---- helpers --------------------------------------------------------------------------------------------------
 
 
 def _encode(message: object, limit: int) -> bytes:
@@ -137,7 +137,7 @@ def _encode(message: object, limit: int) -> bytes:
     for text_limit in _TEXT_LIMITS:
         if isinstance(length, bytes):
             return length
-        length = _try_encode(_mended(message, text_limit), limit)
+        length = _try_encode(_sanitized(message, text_limit), limit)
     if isinstance(length, bytes):
         return length
     raise BadMessage(
@@ -147,7 +147,7 @@ def _encode(message: object, limit: int) -> bytes:
 
 
 def _try_encode(message: object, limit: int) -> bytes | int:
-    """The bytes, or the length that is too much, or 0 if some value cannot be encoded as it is."""
+    """Return the encoded bytes, or their length if it exceeds `limit`, or 0 if a value cannot be encoded."""
     try:
         data = _encoder.encode(message)
     except (UnicodeEncodeError, OverflowError):
@@ -155,24 +155,24 @@ def _try_encode(message: object, limit: int) -> bytes | int:
     return data if len(data) <= limit else len(data)
 
 
-def _mended(value: object, text_limit: int) -> object:
-    """A copy in which every text and integer can be encoded, and no text is longer than `text_limit`."""
+def _sanitized(value: object, text_limit: int) -> object:
+    """Return a copy in which all strings and integers are encodable, and no string exceeds `text_limit`."""
     if isinstance(value, str):
         return value if _is_enum(value) else clip(clean(value), text_limit)
     if isinstance(value, int) and not isinstance(value, bool):
         return min(max(value, _INT_MIN), _INT_MAX)
     if isinstance(value, msgspec.Struct):
-        mended = {name: _mended(getattr(value, name), text_limit) for name in value.__struct_fields__}
-        return type(value)(**mended)
-    return _mended_container(value, text_limit)
+        fields = {name: _sanitized(getattr(value, name), text_limit) for name in value.__struct_fields__}
+        return type(value)(**fields)
+    return _sanitized_container(value, text_limit)
 
 
-def _mended_container(value: object, text_limit: int) -> object:
+def _sanitized_container(value: object, text_limit: int) -> object:
     if isinstance(value, dict):
         items = cast("dict[object, object]", value)
-        return {_mended(key, text_limit): _mended(item, text_limit) for key, item in items.items()}
+        return {_sanitized(key, text_limit): _sanitized(item, text_limit) for key, item in items.items()}
     if isinstance(value, tuple | list):
-        return tuple(_mended(item, text_limit) for item in cast("tuple[object, ...]", value))
+        return tuple(_sanitized(item, text_limit) for item in cast("tuple[object, ...]", value))
     return value
 
 
@@ -187,4 +187,4 @@ def _decode(decoder: "msgspec.msgpack.Decoder[T]", data: msgspec.Raw | bytes, li
     try:
         return decoder.decode(data)
     except (msgspec.MsgspecError, ValueError, RecursionError, OverflowError, MemoryError) as error:
-        raise BadMessage(f"{length} bytes that are no message of this protocol: {error}") from None
+        raise BadMessage(f"{length} bytes are not a valid message of this protocol: {error}") from None

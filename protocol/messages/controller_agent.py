@@ -1,10 +1,10 @@
-"""Every message between a controller and its agents.
+"""Messages between the controller and its agents.
 
-Both directions speak in *states*, not in deltas: a `SlotState` says all that is known of a slot, a `Directive` says all
-that an agent should be doing. So a message that comes twice changes nothing, and after any loss the newest one mends
-everything.
-Reliability (sequence, acknowledgement, resend) is in `transport/delivery.py`; fencing is here: `job` and `incarnation`
-are on the envelope, `round` and `generation` on every state.
+Both directions carry complete state, not deltas: a `SlotState` is everything known about a slot, and a `Directive` is
+an agent's whole desired state. Messages are therefore idempotent, and the newest one makes up for any that were lost.
+
+Sequencing, acknowledgement and resending are in `transport/delivery.py`. For fencing, every envelope carries `job` and
+`incarnation`, and every state carries `round` and `generation`.
 """
 
 from collections.abc import Iterable
@@ -42,24 +42,24 @@ PROTOCOL_VERSION = 8
 
 
 SAVES_REMEMBERED = 8
-"""Calls of `save` in a round, the last ones, of which an agent knows by its ranks' pages."""
+"""The number of most recent `save` calls per round that a rank's heartbeat page records."""
 
 
 class Stage(str, Enum):
-    """Where the process in a slot stands."""
+    """The lifecycle stage of the process in a slot."""
 
     STARTING = "starting"
-    """Spawned; has not reached the gate."""
+    """Spawned, but not yet at the restart barrier."""
     GATE = "gate"
-    """Waits for a seat: a fresh process, a reserve, or a rank that has quiesced after `round`."""
+    """Idle at the restart barrier: a new process, a hot spare, or a rank that has cleaned up after `round`."""
     RUNNING = "running"
     """Inside the training function, in `round`."""
     RETURNED = "returned"
-    """The training function of `round` returned; waits for the others."""
+    """Returned from the training function of `round`, and waiting for the other ranks."""
     OUTSIDE = "outside"
-    """Released after a completed round: runs the trainer's own code, and will exit or come to the gate again."""
+    """Running the script's own code after a completed round. The process will exit or return to the barrier."""
     DYING = "dying"
-    """The kernel is tearing the process down: it will do nothing more, but its memory and devices are not yet free."""
+    """Being torn down by the kernel. The process no longer runs, but its memory and devices are not yet free."""
     GONE = "gone"
     """The process is dead."""
 
@@ -79,10 +79,10 @@ class Activity(IntEnum):
 class ExitRecord(msgspec.Struct, frozen=True, omit_defaults=True):
     """How a process ended.
 
-    code: its exit code, or minus the signal.
-    oom: the kernel's OOM killer did it.
-    killed_by: why we killed it, empty if we did not.
-    stderr: its last lines.
+    code: The exit code, or the negated signal number.
+    oom: The kernel's OOM killer killed the process.
+    killed_by: The reason why perdure killed the process; empty if it did not.
+    stderr: The last lines of its stderr.
     """
 
     code: int
@@ -92,27 +92,28 @@ class ExitRecord(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class SlotState(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True, gc=False):
-    """All that is known of one slot.
+    """Everything known about one slot.
 
-    generation: which process (1, 2, ...).
-    round: the last round that it entered.
-    port: TCP port that this process holds open for the next round's rendezvous store, valid at the gate.
-    step: last step reached, -1 unknown.
-    fault: the first fault of this process in `round`, kept until it enters another one.
-    exit: set when stage is GONE.
-    position: where it was in `round` when that hung, until it enters another one; None: not asked, or no answer.
-    passed: the last step that it had passed in `round` when it was told to hold, -1 none; None: not told, or no answer.
-    left: it has returned from `round` since all ranks were told to leave it, and not because its work was complete.
-    plain: it runs a program without a resilient function, for which the agent plays the gate: there is a process only
-        while it has a seat, and each one has a generation of its own.
-    functions: how many resilient functions this process has been through.
-    checked: the last step of which results were rejected, or which was in doubt.
+    generation: The number of the slot's current process, from 1.
+    round: The last round that the process entered.
+    port: A TCP port that the process holds open for the next round's store; valid at stage GATE.
+    step: The last step reached, or -1.
+    fault: The process's first fault in `round`, kept until it enters another round.
+    exit: Set at stage GONE.
+    position: Where the rank was blocked when `round` hung, kept until it enters another round. None if it was not asked
+        or did not reply.
+    passed: The last step passed in `round` when HoldSteps arrived, or -1. None if it was not asked or did not reply.
+    left: The rank returned from `round` because all ranks were asked to stop, not because training is complete.
+    plain: The slot runs an unmodified script, for which the agent emulates the restart barrier. A process exists only
+        while the slot has a rank, and each process gets a new generation.
+    functions: The number of resilient functions that the process has completed.
+    checked: The last step whose results were rejected, or had been rejected earlier.
     activity: WAITING at any time; long work only while `Directive.waiting` is set.
-    change: how often its state has changed; of two states the one with the higher number is the newer.
-    exit_code: at stage RETURNED, the code of the `sys.exit` that left the function, or minus the signal that ended an
+    change: A counter of state changes; the state with the higher value is newer.
+    exit_code: At stage RETURNED, the code of the `sys.exit` that left the function, or the negated signal that ended an
         unmodified script during a stop; None otherwise.
-    repeats, own_handler: see `Passed`; valid when `passed` is set.
-    parked: see `Parked.repeat`; 0 if the rank has not waited in a repeated call in `round`.
+    repeats, own_handler: See `Passed`; valid when `passed` is set.
+    parked: See `Parked.repeat`; 0 if the rank has not waited in a repeated call in `round`.
     """
 
     slot: Slot
@@ -143,10 +144,7 @@ class SlotState(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True
 
 
 class Given(msgspec.Struct, frozen=True, array_like=True):
-    """A knob that somebody set for an agent.
-
-    source: the file, the variable or the option that it is from.
-    """
+    """A setting that was set explicitly for an agent. `source` is the file, variable or option that set it."""
 
     name: str
     value: str | int | float | bool | None
@@ -154,19 +152,19 @@ class Given(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Hello(msgspec.Struct, frozen=True, tag="hello", omit_defaults=True):
-    """First message after every connect: who I am and all that I know.
+    """The first message on every connection, with the agent's identity and complete state.
 
-    order: where this agent's ranks stand in the initial rank order (SLURM_PROCID, else 0; ties are broken by name).
-    group: nodes that are near each other (a switch, a rack); empty if unknown.
-    expected: how many agents the launcher started, 0 if it does not say.
-    address: where peers reach this host.
-    incarnation: the highest controller incarnation that this agent has obeyed.
-    pending: states that no controller has acknowledged, oldest first; they precede `slots`.
-    saves: what became of checkpoints and no controller has acknowledged, oldest first. With the states, since a round
-        may be planned as soon as these are known.
-    given: the knobs that were set for this agent; the controller's count, and it says where they differ.
-    program: what its ranks run: a name for people, and a digest of the whole command.
-    port: held for the first round's store. An agent with one starts no process until it has a world size.
+    order: The agent's position in the initial rank order: SLURM_PROCID, else 0. Ties are broken by name.
+    group: The node's topology group, such as a switch or a rack; empty if unknown.
+    expected: The number of agents that the launcher started; 0 if unknown.
+    address: The address at which peers reach this host.
+    incarnation: The highest controller incarnation that this agent has accepted.
+    pending: Unacknowledged slot states, oldest first. They precede `slots`.
+    saves: Unacknowledged checkpoint reports, oldest first. They travel with the states, because a round may be planned
+        as soon as the states arrive.
+    given: The settings that were set for this agent. The controller's settings win, and it logs the differences.
+    program: A readable name for the ranks' command, and a digest of the whole command.
+    port: A port held for the first round's store. An agent with one starts no process until it has a world size.
     """
 
     version: int
@@ -188,17 +186,17 @@ class Hello(msgspec.Struct, frozen=True, tag="hello", omit_defaults=True):
 
 
 class Report(msgspec.Struct, frozen=True, tag="report"):
-    """Slots whose state changed, in the order in which it did."""
+    """Changed slot states, in the order of the changes."""
 
     slots: tuple[SlotState, ...]
 
 
 class RankBeat(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """How far the rank in a slot was in `round`, at one instant.
+    """A snapshot of the progress of one rank in `round`.
 
-    step: the last that it pinged, -1 if none.
-    saves: its last calls of `save`, oldest first, SAVES_REMEMBERED at most: the step that was saved, and the last one
-        that had been pinged then. None: as the rank before it in the heartbeat; see `abridged`.
+    step: The last step that the rank pinged, or -1.
+    saves: The last SAVES_REMEMBERED calls of `save`, oldest first, each as (saved step, last pinged step). None means
+        the same as the previous rank in the heartbeat; see `abridged`.
     """
 
     index: int
@@ -208,7 +206,7 @@ class RankBeat(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 def abridged(beats: Iterable[RankBeat]) -> tuple[RankBeat, ...]:
-    """For a heartbeat. Ranks have the same saves as a rule, and to read those of each was half of its cost."""
+    """Replace `saves` by None where it repeats the previous rank's. This halves the cost of decoding."""
     return tuple(
         msgspec.structs.replace(beat, saves=None) if beat.saves and beat.saves == before.saves else beat
         for before, beat in pairwise((RankBeat(-1, NO_ROUND, -1), *beats))
@@ -216,10 +214,10 @@ def abridged(beats: Iterable[RankBeat]) -> tuple[RankBeat, ...]:
 
 
 class Heartbeat(msgspec.Struct, frozen=True, tag="beat", omit_defaults=True):
-    """The agent lives, and so far its ranks have come that are in a round.
+    """Shows that the agent is alive, and carries the progress of its running ranks.
 
-    quiet_s: for how long none of them has printed anything.
-    times: where the time of those went that ping; empty if nobody looks for stragglers.
+    quiet_s: The time since any of these ranks printed output.
+    times: The time breakdown of the ranks that ping; empty if straggler detection is off.
     """
 
     ranks: tuple[RankBeat, ...] = ()
@@ -228,20 +226,21 @@ class Heartbeat(msgspec.Struct, frozen=True, tag="beat", omit_defaults=True):
 
 
 class StopRequest(msgspec.Struct, frozen=True, tag="stop"):
-    """Somebody asked this agent to end the job (a signal, an operator)."""
+    """The agent was asked to end the job, by a signal or an operator."""
 
     code: int
     reason: str
 
 
 class Stock(msgspec.Struct, frozen=True, tag="stock"):
-    """Which checkpoints this agent's depot found: those of its node's local tier, and published ones, where it is one
-    of those that look for them. Told after every Welcome, and by a depot that replaces a dead one; in several messages,
-    if it is too much for one.
+    """The checkpoint inventory of this agent's daemon.
 
-    address: where depots of other nodes, and restoring ranks, can read this node's shards; empty if nowhere.
-    durable: whether it has looked through the durable tier as well.
-    last: no other part of it follows.
+    It covers the node's local tier and, if the daemon was chosen to scan them, the committed checkpoints. It is sent
+    after every Welcome and after the daemon is replaced, in several parts if necessary.
+
+    address: The address at which other daemons and restoring ranks can read this node's shards; may be empty.
+    durable: The daemon also scanned the durable tier.
+    last: This is the final part.
     """
 
     address: str
@@ -251,25 +250,22 @@ class Stock(msgspec.Struct, frozen=True, tag="stock"):
 
 
 class Unwritable(msgspec.Struct, frozen=True, tag="unwritable"):
-    """Checkpoint directories that this agent's node cannot write, or that another job owns. Sent before the stock."""
+    """Checkpoint directories that this node cannot write, or that another job owns. Sent before the inventory."""
 
     folders: tuple[BadFolder, ...]
 
 
 class Unharmed(msgspec.Struct, frozen=True, tag="unharmed"):
-    """Answer to a Harm that could not be carried out.
-
-    number: of the fault.
-    """
+    """The reply to a Harm whose fault, with plan number `number`, could not be injected."""
 
     number: int
     why: str
 
 
 class SectionTimes(msgspec.Struct, frozen=True, tag="times"):
-    """How long sections and the like took so far, with the slowest rank of this agent, in rounds of `world_size` ranks.
+    """The durations of sections and other timed intervals on this agent's slowest rank, at `world_size` ranks.
 
-    group_timeout_s: the least timeout of an NCCL process group there; 0 if there was none.
+    group_timeout_s: The shortest timeout of an NCCL process group on these ranks; 0 if there was none.
     """
 
     world_size: int
@@ -278,29 +274,29 @@ class SectionTimes(msgspec.Struct, frozen=True, tag="times"):
 
 
 class Acknowledge(msgspec.Struct, frozen=True, tag="ack"):
-    """Says nothing but what its envelope does: how far everything has arrived. Goes both ways."""
+    """An empty message that only carries its envelope's acknowledgement. Sent in both directions."""
 
 
 # ---- controller -> agent --------------------------------------------------------------------------------------
 
 
 class Phase(str, Enum):
-    """What an agent should be doing."""
+    """The desired phase of an agent's processes."""
 
     HOLD = "hold"
-    """Keep processes at the gate. Seats, if there are any, are a preview of the first round."""
+    """Keep processes at the restart barrier. Any rank assignments are a preview of the first round."""
     RUN = "run"
-    """Seated processes run `round`."""
+    """Run `round` in the processes that have a rank assignment."""
     ABORT = "abort"
-    """`round` is over: bring every process that runs it to the gate."""
+    """`round` is over: bring all its processes to the restart barrier."""
     RELEASE = "release"
-    """`round` is complete: its function's value is returned to the trainer, and reserves leave the gate."""
+    """`round` is complete: return the function's value to the script, and release hot spares from the barrier."""
     END = "end"
     """The job is over, with `code`."""
 
 
 class Seat(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """One slot's place in a round. `generation` fences: another process in that slot must not take the seat."""
+    """A slot's rank assignment for a round. It is valid only for the process with this `generation`."""
 
     slot: Slot
     generation: int
@@ -308,7 +304,7 @@ class Seat(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class Kill(msgspec.Struct, frozen=True, array_like=True):
-    """planned: somebody wants it so and nothing is wrong with the process: the log need not tell where it stood."""
+    """Kill one process. With `planned`, the process is healthy, so its stack need not be logged."""
 
     slot: Slot
     generation: int
@@ -317,37 +313,38 @@ class Kill(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Directive(msgspec.Struct, frozen=True, tag="directive", omit_defaults=True, gc=False):
-    """All that one agent should be doing; it replaces every earlier one.
+    """The complete desired state of one agent. It replaces all earlier directives.
 
-    seats: this agent's seats of `round`.
-    local_world_size: seats of its node, other agents' included.
-    group_rank, group_world_size: the number of its node among those with seats, and how many these are.
-    kill: processes to kill now.
-    generations: of slots that must have a new process: an agent whose present one is an earlier one, and dead, spawns
-        the next.
-    cause: one line that says why the round ends or the job ends.
-    completed: resilient functions that the job is through with; a process that was started later is let through them.
-    hold: all ranks are to leave together: none of `round` passes a further step, and each says which was its last.
-    ends: the job is asked to end, which is why; no further request is needed.
-    drained: the job goes on without this agent, so who asks the agent to end does not mean the job.
-    stop_step: after this step all ranks leave the function, -1 while it is not agreed.
-    locate: `round` hangs: its ranks are to tell where they are, before it is aborted.
-    show: slots whose position is to have the stacks, too.
-    epoch, resume: for saves of `round`, and from which save it resumes.
-    depot: what the agent's depot is to do.
-    cancelled: saves of `round` that cannot be complete any more: ranks give up what they have not written of them.
-    watched_step: a heartbeat is to come as soon as a rank has reached this step of `round`, -1 if none is waited for.
-    restarts_processes: the processes of `round` will be replaced, so a slow abort is not worth waiting for.
-    doubted: steps whose results were rejected before: ranks of `round` say so when they accept them.
-    chaos: faults of steps that the ranks of `round` do to themselves.
-    limits: of sections and heartbeats that earlier runs have learned, for the ranks of `round`.
-    faults: how often the job has failed before `round`; told where saves are spaced by it.
-    waiting: a rank of `round` has waited long for other ranks, so agents are to report long work.
-    work: the strongest kind of long work that a rank of `round` has reported.
-    outside_is_set: the user has set `rank_out_of_section_timeout`, so it applies before the first section, too.
-    stop_repeats: ranks pass this many repeated calls of `should_stop(stop_step - 1)`, and wait in the next one.
-    exits: all ranks left the completed function by `sys.exit`, so reserves exit too.
-    plain: the program has turned out to call no resilient function (True), or to call one (False); None: as assumed.
+    seats: This agent's rank assignments for `round`.
+    local_world_size: The number of ranks on the node, including those of other agents.
+    group_rank, group_world_size: The node's index among the nodes with ranks, and their number.
+    kill: Processes to kill now.
+    generations: The required generation of slots that need a new process. The agent spawns one if the slot's current
+        process is older and dead.
+    cause: One line that explains why the round or the job ends.
+    completed: The number of resilient functions that the job has completed. A process that started later skips them.
+    hold: All ranks are to stop together, so no rank may pass another step, and each reports its last one.
+    ends: The hold is for ending the job, so no further stop request is needed.
+    drained: The job continues without this agent, so a stop request to the agent does not stop the job.
+    stop_step: The step after which all ranks leave the function; -1 until it is agreed.
+    locate: `round` hangs, so its ranks must report their positions before it is aborted.
+    show: Slots whose positions must include their stacks.
+    epoch: Recorded in the checkpoints of `round`.
+    resume: The checkpoint from which `round` resumes.
+    depot: The orders for the agent's checkpoint daemon.
+    cancelled: Checkpoints of `round` that can no longer complete. Ranks drop their unwritten shards.
+    watched_step: Send a heartbeat as soon as a rank reaches this step of `round`; -1 for none.
+    restarts_processes: The processes of `round` will be replaced, so a slow abort is not worth waiting for.
+    doubted: Previously rejected steps, for which ranks also report accepted results.
+    chaos: Faults that the ranks of `round` inject into their own steps.
+    limits: Section and heartbeat timeouts that earlier runs have learned.
+    faults: The job's failure statistics before `round`; sent only if the checkpoint interval depends on them.
+    waiting: A rank of `round` has waited long for other ranks, so agents must report long work.
+    work: The strongest kind of long work that a rank of `round` has reported.
+    outside_is_set: The user has set `rank_out_of_section_timeout`, so it also applies before the first section.
+    stop_repeats: Ranks pass this many repeated calls of `should_stop(stop_step - 1)`, and wait in the next one.
+    exits: All ranks left the completed function by `sys.exit`, so hot spares exit too.
+    plain: The script turned out to call no resilient function (True), or to call one (False); None if as assumed.
     """
 
     round: int
@@ -391,10 +388,7 @@ class Directive(msgspec.Struct, frozen=True, tag="directive", omit_defaults=True
 
 
 class Harm(msgspec.Struct, frozen=True, tag="harm"):
-    """Carry out a fault of the job's chaos plan, at once and once.
-
-    slot, generation: whose process it strikes; it must not strike another one.
-    """
+    """Inject a planned fault immediately and once, only into the process with this `slot` and `generation`."""
 
     fault: PlannedFault
     slot: Slot
@@ -402,9 +396,9 @@ class Harm(msgspec.Struct, frozen=True, tag="harm"):
 
 
 class Welcome(msgspec.Struct, frozen=True, tag="welcome"):
-    """The controller accepts the agent. `settings` are the job's: they count, whatever the agent was given.
+    """The controller accepts the agent. `settings` override the agent's own.
 
-    job: under which identity the agent's checkpoint daemon claims the directories; None without checkpoints.
+    job: The owner for which the agent's checkpoint daemon claims the directories; None without checkpoints.
     """
 
     incarnation: int
@@ -413,45 +407,46 @@ class Welcome(msgspec.Struct, frozen=True, tag="welcome"):
 
 
 class Refused(msgspec.Struct, frozen=True, tag="refused"):
-    """The controller does not want this agent; it must not try again. The reason is for people."""
+    """The controller rejects the agent, which must not retry. `reason` is shown to the user."""
 
     reason: str
 
 
 class Unknown(msgspec.Struct, frozen=True, tag="unknown"):
-    """The session is not, or no longer, known here: begin another one, with a Hello. So is told an agent that was
-    given up because it was silent, and is heard again on the same connection.
+    """The controller does not know this session, so the agent must start a new one with a Hello.
+
+    This is sent when an agent that was declared lost for being silent reappears on the same connection.
     """
 
 
 # ---- relays: see `controller/relays.py` -----------------------------------------------------------------------
 
 Delivered = Report | SaveReports | Stock | Unwritable | SectionTimes | StopRequest | Unharmed | StepStruck
-"""What an agent repeats until it is acknowledged."""
+"""The messages that an agent resends until they are acknowledged."""
 Relayable = Delivered | Heartbeat | Acknowledge
 
 
 class BeRelay(msgspec.Struct, frozen=True, tag="be_relay"):
-    """Listen for so many other agents, and say where."""
+    """Act as a relay for `members` other agents, and reply with the listening address."""
 
     members: int
     heartbeat_interval: float
 
 
 class RelayOpen(msgspec.Struct, frozen=True, tag="relay_open"):
-    """The answer to that: `tcp://host:port`, with a numeric host."""
+    """The reply to BeRelay. `address` is `tcp://host:port` with a numeric host."""
 
     address: str
 
 
 class UseRelay(msgspec.Struct, frozen=True, tag="use_relay"):
-    """Send through the relay at this address; if it is empty, through none."""
+    """Send messages through the relay at `address`, or directly if it is empty."""
 
     address: str = ""
 
 
 class FromMember(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """A message, with the numbers of its envelope."""
+    """A message from a relay's member, with the sequence numbers of its envelope."""
 
     session: int
     seq: int
@@ -460,10 +455,10 @@ class FromMember(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class Relayed(msgspec.Struct, frozen=True, tag="relayed"):
-    """What a relay has gathered, in the order in which it came.
+    """A batch of messages that a relay has collected, in order of arrival.
 
-    beating, beats: the sessions of which a heartbeat came, and these heartbeats, encoded: mostly the controller only
-        wants to know who lives.
+    beating, beats: The sessions that sent a heartbeat, and those heartbeats, still encoded because the controller
+        usually needs only to know which agents are alive.
     """
 
     members: tuple[FromMember, ...]
@@ -472,9 +467,10 @@ class Relayed(msgspec.Struct, frozen=True, tag="relayed"):
 
 
 class ToMember(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True, gc=False):
-    """The numbers of an envelope; if `seq` is 0, it has an Acknowledge in it.
+    """A message for a relay's member, with the sequence numbers of its envelope.
 
-    directive: which one of `Forward.directives` it has in it else, with these `seats` and this `group_rank`.
+    If `seq` is 0, the message is an Acknowledge. Otherwise it is `Forward.directives[directive]` with these `seats` and
+    this `group_rank`.
     """
 
     session: int
@@ -486,7 +482,7 @@ class ToMember(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True,
 
 
 class Forward(msgspec.Struct, frozen=True, tag="forward"):
-    """What a relay is to deal out. What members have in common is there once: it may name thousands of nodes."""
+    """Messages for a relay to distribute. Shared directives are sent once, because they may name thousands of nodes."""
 
     directives: tuple[Directive, ...]
     members: tuple[ToMember, ...]
@@ -495,8 +491,8 @@ class Forward(msgspec.Struct, frozen=True, tag="forward"):
 FromAgent = (
     Hello | Relayable | LogLine | ModelHash | HashedParameters | RelayOpen | Relayed | ChaosPlan | OperatorRequest
 )
-"""A ChaosPlan comes from `perdure chaos`, and an OperatorRequest from `perdure drain` and the like: they have the job's
-keys and say no Hello."""
+"""ChaosPlan and OperatorRequest come from commands such as `perdure chaos` and `perdure drain`, which have the job's
+keys and send no Hello."""
 FromController = (
     Welcome | Directive | Harm | TellParameters | Refused | Unknown | Acknowledge | BeRelay | UseRelay | Forward
 )

@@ -1,17 +1,17 @@
-"""A line for the job's log, the same from whoever says it until the controller writes it down."""
+"""A line for the job log, forwarded unchanged from any process to the controller."""
 
 import msgspec
 
 
 class LogLine(msgspec.Struct, frozen=True, tag="log_line", omit_defaults=True):
-    """It is not acknowledged: a lost one changes nothing."""
+    """One log line. It is not acknowledged, because losing it does not affect the job."""
 
     event: str
-    """What the line is about, in one word, for programs: `rank`, `depot`, `link`."""
+    """A one-word event name for programs, such as `rank`, `depot` or `link`."""
     text: str
     level: str = "info"
     """`debug`, `info`, `warning` or `error`."""
     slot: str = ""
-    """Whose rank it concerns; empty if none."""
+    """The slot that the line concerns; empty if none."""
     once: bool = False
-    """All ranks may say it: the log has it from the first one."""
+    """Log only the first copy, because every rank may send the same line."""

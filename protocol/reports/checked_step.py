@@ -1,26 +1,27 @@
-"""A step of which results were rejected, or which was in doubt: what its rank says of it."""
+"""A rank's report on a step whose results were rejected, or had been rejected earlier."""
 
 import msgspec
 
 REJECTED, PEER_REJECTED = "ResultRejected", "PeerResultRejected"
-"""Exceptions of a rank that cannot accept a result, and of the others in its round."""
+"""The exception names raised by a rank that rejects a result, and by the other ranks of its round."""
 
 OUTCOME = "outcome"
-"""The check that a step gives the same bits when it runs again, though nothing else was wrong."""
+"""The name of the check that an otherwise valid step is bitwise identical when it is rerun."""
 
 
 class Rejection(msgspec.Struct, frozen=True, omit_defaults=True):
     """A result that failed its check.
 
-    Values are texts that have every bit (`repr` of a float), since no NaN equals another one.
+    Values are stored as the exact `repr` of a float, so that NaNs compare equal.
 
-    check: what was checked, such as `loss`; with the number of the call, if a step checks that several times.
-    why: what was wrong with it, for people.
-    value: what the step gave first; empty if that was accepted.
-    again: what it gave when it ran again in place, from the same inputs, random numbers and buffers; empty if that was
+    check: The name of the check, such as `loss`, with the call number if a step makes it several times.
+    why: The reason for the rejection, for the log.
+    value: The result of the first run; empty if that was accepted.
+    again: The result of the rerun on the same device, with the same inputs, RNG state and buffers; empty if that was
         accepted.
-    harmless: training goes on all the same.
-    let_pass: a round has ended for it, so another device had the chance to compute it; now training goes on.
+    harmless: Training continues despite the rejection.
+    let_pass: A round was already restarted for this result so that another device could compute it, and training now
+        continues.
     """
 
     check: str
@@ -32,22 +33,22 @@ class Rejection(msgspec.Struct, frozen=True, omit_defaults=True):
 
     @property
     def needs_opinion(self) -> bool:
-        """It does not look like a passing error, and matters."""
+        """Whether the step must be rerun on another device, because the error matters and is not transient."""
         return bool(self.again) and not self.harmless
 
     @property
     def ends_round(self) -> bool:
-        """Nobody can go on with it."""
+        """Whether this rejection ends the round."""
         return self.needs_opinion and not self.let_pass
 
 
 class CheckedStep(msgspec.Struct, frozen=True, tag="checked", omit_defaults=True):
-    """The results of `step` in `round`.
+    """The outcome of the checks of `step` in `round`.
 
-    device: which one has computed them.
-    rejected: those that were; all others were accepted.
-    checks: all that there were; empty if that is not known. A trainer may have several loops with the same `step`, for
-        models that train against each other, say.
+    device: The device that computed the step.
+    rejected: The rejected results; all others were accepted.
+    checks: The names of all checks that were made; empty if unknown. A trainer may run several loops with the same
+        `step`, for example to train adversarial models.
     """
 
     round: int

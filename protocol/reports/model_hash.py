@@ -1,14 +1,14 @@
-"""What ranks say of their model's parameters, so that the controller can compare those that hold the same ones."""
+"""Parameter hashes, with which the controller compares ranks that hold replicas of the same parameters."""
 
 import msgspec
 
 
 class ModelHash(msgspec.Struct, frozen=True, tag="model_hash"):
-    """All parameters of one rank, in 64 bits. Not acknowledged: where one is lost, the next comparison does.
+    """A 64-bit hash of all parameters of one rank. Not acknowledged, because the next comparison covers for a lost one.
 
-    slot: whose rank it is; its agent fills it in.
-    step: the parameters are those with which this step of `round` begins.
-    kind: of the rank's device. Others may round otherwise, so that the same parameters do not stay the same.
+    slot: The rank's slot, filled in by its agent.
+    step: The hash covers the parameters at the start of this step of `round`.
+    kind: The type of the rank's device. Different types may round differently, so their parameters may diverge.
     """
 
     round: int
@@ -19,11 +19,12 @@ class ModelHash(msgspec.Struct, frozen=True, tag="model_hash"):
 
 
 class HashedParameters(msgspec.Struct, frozen=True, tag="parameters"):
-    """The same, parameter by parameter: the answer to TellParameters. Where there are very many, some in a row are
-    one entry, with the name of the first.
+    """One hash per parameter: the reply to TellParameters.
 
-    device: which one holds them.
-    names, values: empty if the rank does not know them any more.
+    In a model with very many parameters, consecutive ones share an entry that is named after the first.
+
+    device: The device that holds the parameters.
+    names, values: Empty if the rank no longer has the hashes of that step.
     """
 
     round: int
@@ -35,7 +36,7 @@ class HashedParameters(msgspec.Struct, frozen=True, tag="parameters"):
 
 
 class TellParameters(msgspec.Struct, frozen=True, tag="tell_parameters"):
-    """The rank in `slot` is to tell the hashes of its parameters, as they were when `step` of `round` began."""
+    """Ask the rank in `slot` for its per-parameter hashes from the start of `step` in `round`."""
 
     slot: str
     round: int

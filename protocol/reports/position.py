@@ -1,7 +1,7 @@
-"""Where a rank is, told when its round hangs and before anything of that is broken up.
+"""Where each rank is blocked, reported when a round hangs and before it is aborted.
 
-There may be thousands of ranks, so each tells little: where its main thread stands in the program, and in which
-operations of torch.distributed. The stacks of all its threads follow only from those that the controller names.
+There may be thousands of ranks, so the report is small: the main thread's source location and the pending
+torch.distributed operations. Only the ranks that the controller selects also send the stacks of all threads.
 """
 
 from collections.abc import Iterable, Sequence
@@ -9,31 +9,31 @@ from collections.abc import Iterable, Sequence
 import msgspec
 
 BEGUN_MOST = 4
-"""Operations that a rank tells of, the oldest first."""
+"""Maximum number of pending operations that a rank reports, oldest first."""
 ENTERED_MOST = 16
-"""Groups of which a rank tells how far it is, those used last."""
+"""Maximum number of process groups whose progress a rank reports; the most recently used ones are chosen."""
 RUNS_MOST = 32
-"""Progressions that describe the ranks of a group; the ranks of one that needs more are left out."""
+"""Maximum number of `Run`s that describe a group's ranks. The ranks of a group that needs more are omitted."""
 NAME_LIMIT = 64
-"""Characters of a group's name, of its description, of a function's name."""
+"""Maximum characters of a group name, group description or function name."""
 PLACE_LIMIT = 300
-"""Characters of a place."""
+"""Maximum characters of a source location."""
 STACKS_LIMIT = 16_384
-"""Characters of the stacks of one process; what is longer is cut in the middle, with a mark."""
+"""Maximum characters of one process's stacks. The middle of a longer text is replaced by a marker."""
 
 Run = tuple[int, int, int]
-"""Some ranks of a group: the first, the last, and the step from one to the next."""
+"""An arithmetic progression of ranks: (first, last, stride)."""
 
 
 class Operation(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """An operation of torch.distributed that a rank has begun, and that has not ended.
+    """A torch.distributed operation that a rank has started but not finished.
 
-    group: torch's name of the group, the same on all its ranks. Empty where a group is being made: then `number` counts
-        those that its ranks have made.
-    label: its description, for people; empty if it has none.
-    name: `all_reduce`, `recv`.
-    number: the how manyth collective of the group it is, from 1; 0 of `send` and `recv`, which are not counted.
-    ranks: who takes part; of `send` and `recv` the other one. Empty if unknown.
+    group: torch's name for the process group, identical on all its ranks. Empty while a group is being created, in
+        which case `number` counts the groups created so far.
+    label: The group's description; may be empty.
+    name: The operation, such as `all_reduce` or `recv`.
+    number: The collective's sequence number in the group, from 1; 0 for `send` and `recv`, which are not counted.
+    ranks: The participants, or the peer for `send` and `recv`. Empty if unknown.
     """
 
     group: str
@@ -44,15 +44,15 @@ class Operation(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class Position(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
-    """Where a rank is.
+    """Where a rank is blocked.
 
-    place, function: `file:line` of the main thread's innermost frame that is the user's, and its function; empty if
-        the process did not tell.
-    trouble: why its stacks could not be printed in the usual way, for people; empty if they were.
-    begun: operations that it is in, oldest first.
-    entered: the last collective that it has entered in each group, by the name of the group, and how many groups it has
-        made, without a name.
-    stacks: those of all its threads, if the controller has asked for them.
+    place, function: `file:line` and function of the main thread's innermost frame in user code; empty if the process
+        did not respond.
+    trouble: The reason why the stacks could not be dumped normally; otherwise empty.
+    begun: The pending operations, oldest first.
+    entered: The number of the last collective entered in each group, by group name. The empty name gives the number of
+        groups created.
+    stacks: The stacks of all threads, if the controller asked for them.
     """
 
     place: str = ""
@@ -63,10 +63,9 @@ class Position(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     stacks: str = ""
 
     def within(self, rank: int, world_size: int) -> "Position":
-        """The same without operations whose groups number their ranks in another way than the job: a program may make
-        a world of its own, of one node or together with processes that are not the job's.
+        """Return the position of `rank` without operations whose groups number ranks differently from the job.
 
-        rank: whose position it is
+        A script may create its own world, for example within one node or with processes outside the job.
         """
         known = tuple(each for each in self.begun if _is_numbered_alike(each, rank, world_size))
         return self if len(known) == len(self.begun) else msgspec.structs.replace(self, begun=known)
@@ -79,7 +78,7 @@ def _is_numbered_alike(operation: Operation, rank: int, world_size: int) -> bool
 
 
 def runs_of(ranks: Sequence[int]) -> tuple[Run, ...]:
-    """Ranks in ascending order as progressions: 0, 8, 16 are (0, 16, 8). Empty if that takes more than RUNS_MOST."""
+    """Compress ascending ranks into runs: 0, 8, 16 gives (0, 16, 8). Returns () if that takes more than RUNS_MOST."""
     runs: list[Run] = []
     for rank in ranks:
         first, last, step = runs[-1] if runs else (rank, rank, 0)

@@ -1,20 +1,19 @@
-"""Where the time of a rank went since its round began: what the search for slow ranks is made of."""
+"""Each rank's time breakdown since the start of its round: the input of straggler detection."""
 
 import msgspec
 
 
 class StepTimes(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """Where the time of the rank in slot `index` went in `round`, until it pinged `step`, its last one so far.
+    """The time breakdown of the rank in slot `index`, from the start of `round` to its latest ping, for `step`.
 
-    All are totals in microseconds, so the newest says all that those before it said.
+    All times are cumulative microseconds, so each report supersedes the earlier ones.
 
-    at: when that was, by the clock of the rank's host: only differences mean something.
-    waited: for other ranks, in collectives. The rest of the time the others may have waited for this one.
-    loading: for its data loader.
-    collecting: garbage.
-    sections: time in the sections of each name, without `waited`, by the name's place in `rank_section_timeouts`; those
-        at the end that are 0 are left out.
-    stage: of its pipeline, from 1 on; 0 if there is none. Only ranks of one stage have the same work.
+    at: The time of the ping on the rank's host clock; only differences are meaningful.
+    waited: Time spent waiting for other ranks in collectives. In the remaining time, this rank may have delayed them.
+    loading: Time spent waiting for the data loader.
+    collecting: Time spent in garbage collection.
+    sections: Time per section, excluding `waited`, in the order of `rank_section_timeouts`. Trailing zeros are omitted.
+    stage: The pipeline stage, from 1, or 0 without a pipeline. Only ranks of the same stage do comparable work.
     """
 
     index: int

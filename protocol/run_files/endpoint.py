@@ -1,7 +1,7 @@
-"""Where the job's controller is: `endpoint.json` in the run directory.
+"""The controller's address: `endpoint.json` in the run directory.
 
-A controller writes the file when it listens, and agents read it whenever they look for a controller. It names the last
-controller; whether that one still lives shows when an agent connects to it.
+A controller writes the file once it is listening, and agents read it whenever they need to connect. The file describes
+the most recent controller, which may have died since.
 """
 
 from pathlib import Path
@@ -17,30 +17,30 @@ _LIMIT = 65_536
 
 
 class EndpointError(Exception):
-    """The file cannot be used; the text says why and what to do."""
+    """The endpoint file cannot be read or written. The message gives the reason and the fix."""
 
 
 class Endpoint(msgspec.Struct, frozen=True):
-    """One controller."""
+    """The address and identity of one controller."""
 
     job: str
     attempt: int
-    """Which run of the job it leads, from 1."""
+    """The attempt of the job that this controller runs, from 1."""
     incarnation: int
     address: str
     """`tcp://host:port`"""
     process: ProcessId
     server_public: str = ""
-    """Its public CURVE key; empty if the job runs in plain text."""
+    """The controller's public CURVE key; empty if the job runs in plain text."""
     heartbeat_timeout: float = Settings().heartbeat_timeout
-    """The controller's setting, in seconds: agents need it for the connection before they get the others."""
+    """The controller's setting, in seconds. Agents need it to connect, before they receive the other settings."""
     port: int = 0
-    """The port that the job was given, where a firewall lets only some through; 0 if any does."""
+    """The port requested with --port, which a failover controller must reuse; 0 if any port will do."""
 
     def publish(self, path: Path) -> None:
-        """Replace the file at once: a reader sees the old one or the new one. Raises EndpointError."""
+        """Write the file atomically. Raises EndpointError."""
         try:
-            # The folder is not synced: after a power cut the job is gone, and the file is of no use.
+            # The directory is not synced, because the file is useless after a power failure.
             write_atomic(path, msgspec.json.format(msgspec.json.encode(self)) + b"\n")
         except OSError as error:
             raise EndpointError(
@@ -60,9 +60,12 @@ class Endpoint(msgspec.Struct, frozen=True):
             raise EndpointError(f"cannot read {path}: {error.strerror}") from error
         if len(data) > _LIMIT:
             raise EndpointError(
-                f"{path} is longer than {_LIMIT} bytes, so it is no endpoint; remove it and restart the controller"
+                f"{path} is longer than {_LIMIT} bytes, so it is not an endpoint file; remove it and restart the "
+                "controller"
             )
         try:
             return msgspec.json.decode(data, type=Endpoint)
         except (msgspec.MsgspecError, ValueError) as error:
-            raise EndpointError(f"{path} is no endpoint: {error}; remove it and restart the controller") from None
+            raise EndpointError(
+                f"{path} is not an endpoint file: {error}; remove it and restart the controller"
+            ) from None

@@ -1,8 +1,8 @@
-"""The CURVE keys of a job: who may speak on its sockets.
+"""The CURVE keys that authenticate and encrypt a job's connections.
 
-One key pair for the controller, one for all agents; both live in `keys.json` in the run directory, readable by its
-owner only. Whoever can read that file is a member of the job. Where the hosts share no file system the same text
-travels in PERDURE_KEYS.
+The controller has one key pair, and all agents share another. Both are stored in `keys.json` in the run directory,
+readable only by its owner. Any process that can read the file can join the job. Hosts without a shared file system
+receive the same keys in PERDURE_KEYS.
 """
 
 import base64
@@ -19,13 +19,13 @@ from zmq.utils import z85
 from ..host.files import write_atomic
 
 ENVIRONMENT = "PERDURE_KEYS"
-"""JSON, or base64 of it."""
+"""The variable that holds the keys, as JSON or base64-encoded JSON."""
 
 _LIMIT = 4096
 
 
 class KeysError(Exception):
-    """The keys cannot be used; the text says why and what to do."""
+    """The keys are unreadable, invalid or exposed. The message gives the reason and the fix."""
 
 
 class JobKeys(msgspec.Struct, frozen=True):
@@ -40,7 +40,7 @@ class JobKeys(msgspec.Struct, frozen=True):
         return f"JobKeys(server_public={self.server_public!r}, client_public={self.client_public!r}, secrets hidden)"
 
     def text(self) -> str:
-        """The value for PERDURE_KEYS: one word, safe in every shell."""
+        """Return the keys as a value for PERDURE_KEYS that needs no shell quoting."""
         return base64.b64encode(msgspec.json.encode(self)).decode()
 
 
@@ -51,10 +51,7 @@ def new_keys() -> JobKeys:
 
 
 def create_keys(path: Path) -> JobKeys:
-    """The keys in `path`; new ones are written if there is no such file.
-
-    Of several that create at once, all get the same keys.
-    """
+    """Return the keys in `path`, generating them if the file does not exist. Concurrent callers get the same keys."""
     if path.exists():
         return load_keys(path)
     try:
@@ -69,7 +66,7 @@ def create_keys(path: Path) -> JobKeys:
 
 
 def load_keys(path: Path) -> JobKeys:
-    """The keys in `path`, if nobody else could have read or written them."""
+    """Return the keys in `path`. Raises KeysError if they are invalid or another user could access them."""
     try:
         with open(os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC), "rb") as file:
             _check_private(path, os.fstat(file.fileno()))
@@ -80,7 +77,7 @@ def load_keys(path: Path) -> JobKeys:
 
 
 def keys_from_environment(environment: Mapping[str, str]) -> JobKeys | None:
-    """The keys in PERDURE_KEYS; None if it is not set."""
+    """Return the keys in PERDURE_KEYS, or None if it is not set."""
     text = environment.get(ENVIRONMENT, "").strip()
     if not text:
         return None

@@ -1,6 +1,6 @@
-"""How an attempt of a job ended: `verdict.json` in the run directory.
+"""The exit status of a job's attempt: `verdict.json` in the run directory.
 
-Written once, whole, by the controller that ends the job. Agents that could not be told look for it there.
+The controller that ends the job writes the file once, atomically. Agents that missed the final message read it.
 """
 
 from pathlib import Path
@@ -9,10 +9,10 @@ import msgspec
 
 
 class JobEnd(msgspec.Struct, frozen=True):
-    """How an attempt ended.
+    """The exit status of an attempt.
 
-    ended: wall time, for people.
-    safe_step: the last step that is published, from which the next attempt resumes; -1 if there is none.
+    ended: The wall-clock time of the end.
+    safe_step: The last committed step, from which the next attempt resumes; -1 if there is none.
     """
 
     code: int
@@ -23,7 +23,7 @@ class JobEnd(msgspec.Struct, frozen=True):
 
     @staticmethod
     def read(path: Path) -> "JobEnd | None":
-        """The verdict; None if there is none. Raises OSError, and msgspec.MsgspecError if it is none of ours."""
+        """Return the exit status, or None if the file is missing. Raises OSError, or MsgspecError if it is invalid."""
         try:
             return msgspec.json.decode(path.read_bytes(), type=JobEnd)
         except FileNotFoundError:

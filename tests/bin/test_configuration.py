@@ -243,10 +243,10 @@ def test_a_refused_name_in_the_environment(tmp_path: Path) -> None:
     [
         ("[perdure]\nsoft_timeout = 1\n", "delete the line [perdure]"),
         ("soft_timeout = \n", "line 1"),
-        ("soft_timeout = 1\nsoft_timeout = 2\n", "the configuration file is TOML"),
-        ("soft_timeout = [1, 2]\n", "soft_timeout is a time"),
-        ("hard_timeout = 2020-01-01\n", "hard_timeout is a time"),
-        ("zzz = 1\n", "there is no knob zzz"),
+        ("soft_timeout = 1\nsoft_timeout = 2\n", "the configuration file must be valid TOML"),
+        ("soft_timeout = [1, 2]\n", "soft_timeout must be a duration"),
+        ("hard_timeout = 2020-01-01\n", "hard_timeout must be a duration"),
+        ("zzz = 1\n", "unknown setting zzz"),
     ],
 )
 def test_files_that_are_wrong(tmp_path: Path, toml: str, words: str) -> None:
@@ -257,13 +257,13 @@ def test_files_that_are_wrong(tmp_path: Path, toml: str, words: str) -> None:
 def test_a_file_that_is_no_text(tmp_path: Path) -> None:
     (tmp_path / "perdure.toml").write_bytes(b"\xff\xfe\x00")
     (found,) = errors(tmp_path)
-    assert "the configuration file is TOML" in found
+    assert "the configuration file must be valid TOML" in found
 
 
 def test_a_folder_in_place_of_the_file(tmp_path: Path) -> None:
     (tmp_path / "perdure.toml").mkdir()
     (found,) = errors(tmp_path)
-    assert "can be read" in found
+    assert "must be readable" in found
 
 
 def test_a_file_that_was_named_must_exist(tmp_path: Path) -> None:

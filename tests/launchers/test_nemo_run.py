@@ -106,5 +106,5 @@ def test_a_plugin_that_is_switched_off_leaves_the_job_as_it_is(told: dict[str, l
 
 
 def test_what_perdure_cannot_run_is_refused_with_what_to_do(told: dict[str, list[str]]) -> None:
-    assert told["refused"][0].startswith("LocalExecutor is no SlurmExecutor")
-    assert "add each by itself" in told["refused"][1]
+    assert told["refused"][0].startswith("LocalExecutor is not a SlurmExecutor")
+    assert "add each task as a separate job" in told["refused"][1]

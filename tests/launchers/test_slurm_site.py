@@ -37,9 +37,11 @@ def test_codes_that_slurm_acts_on_against_the_verdict() -> None:
 
 def test_preemption_that_leaves_no_time_or_no_way_back() -> None:
     partition = {"PartitionName": "short", "PreemptMode": "REQUEUE", "GraceTime": "20"}
-    assert "in partition short is killed after 50 s (GraceTime and KillWait), not 60 s" in said(PREEMPTS, partition)
+    assert "in partition short is killed after 50 s (GraceTime and KillWait), but needs 60 s" in said(
+        PREEMPTS, partition
+    )
     lines = said(PREEMPTS, {**partition, "PreemptMode": "CANCEL", "GraceTime": "600"})
-    assert "cancelled, not queued again" in lines
+    assert "cancelled, not requeued" in lines
     assert "killed" not in lines
 
 

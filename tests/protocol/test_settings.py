@@ -159,7 +159,7 @@ def test_a_time_is_a_number_of_seconds_or_a_text_with_a_unit(given: object, seco
     "given", [0, -1, "0", "-5s", "90x", "s", "", "1m30s", True, None, [], math.nan, math.inf, "inf"]
 )
 def test_what_is_no_time_is_an_error(given: object) -> None:
-    with pytest.raises(Unusable, match="soft_timeout is"):
+    with pytest.raises(Unusable, match="soft_timeout must be"):
         parse(KNOBS["soft_timeout"], given, text=False)
 
 
@@ -169,7 +169,7 @@ def test_a_wait_cannot_be_off(name: str) -> None:
     if name in CAN_BE_OFF:
         assert parse(knob, "off", text=True) == OFF
     else:
-        with pytest.raises(Unusable, match=f"{name} cannot be off: every wait has an end"):
+        with pytest.raises(Unusable, match=f"{name} cannot be off: every wait needs a timeout"):
             parse(knob, "off", text=True)
 
 
@@ -190,12 +190,12 @@ def test_limits_of_sections_replace_the_defaults_or_stand_beside_them(given: obj
 
 @pytest.mark.parametrize("given", [3, "", "step", "step=", "step=0", "step=-1", "a b=3", "=3", {}, {"step": True}, []])
 def test_what_is_no_limit_of_a_section_is_an_error(given: object) -> None:
-    with pytest.raises(Unusable, match="rank_section_timeouts is a time for each name"):
+    with pytest.raises(Unusable, match="rank_section_timeouts must be a duration for each section name"):
         parse(KNOBS["rank_section_timeouts"], given, text=isinstance(given, str))
 
 
 def test_there_are_only_so_many_sections() -> None:
-    with pytest.raises(Unusable, match="at most 16 names, setup, step, checkpointing among them"):
+    with pytest.raises(Unusable, match="at most 16 names, including setup, step, checkpointing"):
         parse(KNOBS["rank_section_timeouts"], {f"s{n}": 1 for n in range(14)}, text=False)
 
 
@@ -204,14 +204,14 @@ def test_a_share_is_a_number_between_0_and_1(given: object) -> None:
     knob = KNOBS["gpu_relative_perf_threshold"]
     assert parse(knob, given, text=isinstance(given, str)) == "0.7"
     for wrong in (0, 1, -0.5, 70, "70%", True, None, math.nan):
-        with pytest.raises(Unusable, match=r"is a number between 0 and 1; write for example \w+ = 0\.7"):
+        with pytest.raises(Unusable, match=r"must be a number between 0 and 1; write for example \w+ = 0\.7"):
             parse(knob, wrong, text=False)
 
 
 @pytest.mark.parametrize("name", ["termination_grace_time", "last_call_wait"])
 def test_a_wait_may_be_zero_but_not_negative(name: str) -> None:
     assert parse(KNOBS[name], 0, text=False) == 0.0
-    with pytest.raises(Unusable, match=f"{name} is 0 or more seconds"):
+    with pytest.raises(Unusable, match=f"{name} must be 0 or more seconds"):
         parse(KNOBS[name], -0.1, text=False)
 
 
@@ -246,34 +246,34 @@ def test_values_of_a_file(name: str, given: object, value: object) -> None:
 @pytest.mark.parametrize(
     ("name", "given", "rule"),
     [
-        ("active_world_size", "8", "is a whole number"),
-        ("active_world_size", 8.0, "is a whole number"),
-        ("active_world_size", True, "is a whole number"),
-        ("active_world_size", 0, "is 1 or more"),
+        ("active_world_size", "8", "must be a whole number"),
+        ("active_world_size", 8.0, "must be a whole number"),
+        ("active_world_size", True, "must be a whole number"),
+        ("active_world_size", 0, "must be 1 or more"),
         ("min_world_size", "off", "cannot be off"),
-        ("max_iterations", 0, "is 1 or more"),
-        ("max_rank_faults", -1, "is 1 or more"),
-        ("granularity", "nodes", "is node or rank"),
-        ("granularity", 1, "is node or rank"),
+        ("max_iterations", 0, "must be 1 or more"),
+        ("max_rank_faults", -1, "must be 1 or more"),
+        ("granularity", "nodes", "must be node or rank"),
+        ("granularity", 1, "must be node or rank"),
         ("granularity", "off", "cannot be off"),
-        ("respawn", "true", "is true or false"),
-        ("respawn", 1, "is true or false"),
-        ("monitor_process_logdir", "logs", "is an absolute path"),
-        ("monitor_process_logdir", 3, "is an absolute path"),
-        ("save", "", "is an absolute path"),
-        ("save_interval", 0, "is 1 or more"),
-        ("save_interval", "100", "is a whole number or auto or continuous"),
-        ("save_interval", "often", "is a whole number or auto or continuous"),
-        ("ckpt_step", 0, "is 1 or more"),
-        ("on_busy", "replace", "is skip or wait"),
-        ("replication", -1, "is 0 or more"),
-        ("replication", "off", "is a whole number"),
-        ("preload", "", "is names of modules"),
-        ("preload", [], "is names of modules"),
-        ("preload", ["json", 3], "is names of modules"),
-        ("preload", True, "is names of modules"),
-        ("preload", "my-data", "is names of modules"),
-        ("preload", "auto,json", "is auto or names, not both"),
+        ("respawn", "true", "must be true or false"),
+        ("respawn", 1, "must be true or false"),
+        ("monitor_process_logdir", "logs", "must be an absolute path"),
+        ("monitor_process_logdir", 3, "must be an absolute path"),
+        ("save", "", "must be an absolute path"),
+        ("save_interval", 0, "must be 1 or more"),
+        ("save_interval", "100", "must be a whole number or auto or continuous"),
+        ("save_interval", "often", "must be a whole number or auto or continuous"),
+        ("ckpt_step", 0, "must be 1 or more"),
+        ("on_busy", "replace", "must be skip or wait"),
+        ("replication", -1, "must be 0 or more"),
+        ("replication", "off", "must be a whole number"),
+        ("preload", "", "must be a comma-separated list of modules"),
+        ("preload", [], "must be a comma-separated list of modules"),
+        ("preload", ["json", 3], "must be a comma-separated list of modules"),
+        ("preload", True, "must be a comma-separated list of modules"),
+        ("preload", "my-data", "must be a comma-separated list of modules"),
+        ("preload", "auto,json", "must be auto or module names, not both"),
     ],
 )
 def test_wrong_values_of_a_file_say_the_rule(name: str, given: object, rule: str) -> None:
@@ -288,8 +288,8 @@ def test_wrong_values_of_a_file_say_the_rule(name: str, given: object, rule: str
     [
         ("most_recent_k", -1, False, 'write "off" to keep all of them'),
         ("most_recent_k", "-1", True, 'write "off" to keep all of them'),
-        ("most_recent_k", 0, False, 'write "off" to do without it'),
-        ("save_interval", 0, False, 'write "off" to do without it'),
+        ("most_recent_k", 0, False, 'write "off" to disable it'),
+        ("save_interval", 0, False, 'write "off" to disable it'),
         ("replication", True, False, "write replication = 1, the number of other nodes"),
         ("replication", "True", True, "write replication = 1, the number of other nodes"),
         ("replication", False, False, "write replication = 0"),
@@ -335,7 +335,7 @@ def test_texts_that_mean_nothing_are_errors(name: str, given: str) -> None:
         ({"termination_grace_time": 120.0}, "termination_grace_time < barrier_timeout"),
         ({"last_call_wait": 200.0}, "last_call_wait < barrier_timeout"),
         ({"active_world_size": 4, "min_world_size": 5}, "min_world_size <= active_world_size"),
-        ({"active_world_size": 6, "world_size_multiple_of": 4}, "active_world_size is a multiple of"),
+        ({"active_world_size": 6, "world_size_multiple_of": 4}, "active_world_size must be a multiple of"),
         ({"respawn": False, "preload": "json"}, "preload needs respawn"),
         ({"save_interval": 10}, "save_interval needs save"),
         ({"most_recent_k": 2}, "most_recent_k needs save"),
@@ -352,8 +352,8 @@ def test_texts_that_mean_nothing_are_errors(name: str, given: str) -> None:
         ),
         ({"non_persistent_local_ckpt_algo": "atomic", "save": "/c"}, "non_persistent_local_ckpt_algo needs non_"),
         ({"replication": 1, "save": "/c"}, "replication needs non_persistent_local_ckpt_dir"),
-        ({"save": "/local", **NODES_OWN}, "save is not in non_persistent_local_ckpt_dir"),
-        ({"save": "/local/./durable/", **NODES_OWN}, "save is not in non_persistent_local_ckpt_dir"),
+        ({"save": "/local", **NODES_OWN}, "save must not be inside non_persistent_local_ckpt_dir"),
+        ({"save": "/local/./durable/", **NODES_OWN}, "save must not be inside non_persistent_local_ckpt_dir"),
         ({"save": "/c", "save_interval": 10, **NODES_OWN}, "non_persistent_save_interval < save_interval"),
         ({"save": "/c", "save_interval": "auto"}, "save_interval = auto needs most_recent_k"),
     ],

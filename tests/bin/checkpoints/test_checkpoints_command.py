@@ -143,7 +143,7 @@ def test_without_options_the_folders_are_those_of_the_configuration(
         f'save = "{save}"\nnon_persistent_local_ckpt_dir = "/no/such/disk"\nnon_persistent_save_interval = 5\n'
     )
     assert len(objects(capsys)) == 4
-    assert "/no/such/disk is configured, and not on this machine" in call(capsys)[2]
+    assert "/no/such/disk is configured, but does not exist on this machine" in call(capsys)[2]
     monkeypatch.setenv("PERDURE_NON_PERSISTENT_LOCAL_CKPT_DIR", str(local))
     assert len(objects(capsys)) == 7
     assert len(objects(capsys, "--local", "local")) == 3
@@ -158,14 +158,14 @@ def test_folders_that_are_not_there(
     monkeypatch.chdir(tmp_path)
     code, out, err = call(capsys)
     assert (code, out) == (78, "")
-    assert "no folder to look at" in err
+    assert "no checkpoint directory is configured" in err
     code, out, err = call(capsys, "--save", save, "--local", "typo")
     assert (code, out) == (78, "")
-    assert err == f"perdure checkpoints: {tmp_path / 'typo'} is not a folder on this machine; correct the path\n"
+    assert err == f"perdure checkpoints: {tmp_path / 'typo'} is not a directory on this machine; correct the path\n"
     (tmp_path / "empty").mkdir()
     assert call(capsys, "--save", "empty")[:2] == (0, f"no checkpoints in {tmp_path / 'empty'}\n")
     code, _, err = call(capsys, "list", "--save", save, "--step", 11)
-    assert (code, err) == (1, "perdure checkpoints: step 11 is in neither tier; complete are 10, 20, 30\n")
+    assert (code, err) == (1, "perdure checkpoints: step 11 is in neither tier; complete steps: 10, 20, 30\n")
 
 
 # ---- verify ---------------------------------------------------------------------------------------------------
@@ -295,7 +295,7 @@ def test_prune_sees_that_one_file_of_an_unfinished_save_still_grows(
     assert call(capsys, "prune", "--keep", 9, "--yes", "--save", save)[1] == "there is nothing to delete\n"
     code, _, err = call(capsys, "prune", "--step", 40, "--yes", "--save", save)
     assert code == 1
-    assert "may be a save under way" in err
+    assert "may still be in progress" in err
 
 
 def test_prune_of_one_step_never_takes_the_newest_complete(
@@ -305,9 +305,9 @@ def test_prune_of_one_step_never_takes_the_newest_complete(
     words = ("--yes", "--save", save, "--local", local)
     code, _, err = call(capsys, "prune", "--step", 20, *words)
     assert code == 1
-    assert "iter_0000020 is the newest complete one of the durable tier, which is never deleted" in err
+    assert "iter_0000020 is the newest complete checkpoint of the durable tier, which is never deleted" in err
     assert call(capsys, "prune", "--step", 45, *words)[0] == 1
-    assert call(capsys, "prune", "--step", 77, *words)[2] == "perdure checkpoints: there is nothing of step 77\n"
+    assert call(capsys, "prune", "--step", 77, *words)[2] == "perdure checkpoints: there is no checkpoint of step 77\n"
     assert call(capsys, "prune", "--step", 30, *words)[0] == 0
     assert call(capsys, "prune", "--step", 25, *words)[0] == 0
     assert steps(save) == ["iter_0000010", "iter_0000020", saving_name(save_of(40))]

@@ -32,7 +32,7 @@ def test_a_copy_is_a_checkpoint_of_its_own(save: Path, tmp_path: Path, capsys: p
     assert (only["complete"], only["verified"]) == (True, True)
     code, _, err = call(capsys, "copy", "--save", to, "--step", 20, to)
     assert code == 1
-    assert "is there already" in err
+    assert "already exists" in err
 
 
 def test_the_key_goes_with_what_is_sealed(save: Path, tmp_path: Path) -> None:
@@ -63,10 +63,10 @@ def test_a_damaged_checkpoint_is_not_copied(
 def test_what_cannot_be_copied_says_why(save: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     mark_bad(save / "iter_0000030", "no good")
     assert "no good" in call(capsys, "copy", "--save", save, "--step", 30, tmp_path)[2]
-    assert "complete are 10, 20\n" in call(capsys, "copy", "--save", save, "--step", 40, tmp_path)[2]
+    assert "complete steps: 10, 20\n" in call(capsys, "copy", "--save", save, "--step", 40, tmp_path)[2]
     assert "--save" in call(capsys, "copy", "--local", save, "--step", 10, tmp_path)[2]
     (tmp_path / "file").touch()
-    assert "is not a folder" in call(capsys, "copy", "--save", save, "--step", 10, tmp_path / "file")[2]
+    assert "is not a directory" in call(capsys, "copy", "--save", save, "--step", 10, tmp_path / "file")[2]
     (tmp_path / saving_name(save_of(10))).mkdir()
     assert "is in the way" in call(capsys, "copy", "--save", save, "--step", 10, tmp_path)[2]
     assert not (tmp_path / "iter_0000010").exists()
@@ -78,7 +78,7 @@ def test_a_copy_that_fails_midway_leaves_nothing(save: Path, tmp_path: Path) -> 
     def lose(_count: int) -> None:
         raise OSError(28, "No space left on device")
 
-    with pytest.raises(CopyError, match=r"given up and deleted: .*No space left"):
+    with pytest.raises(CopyError, match=r"failed and was deleted: .*No space left"):
         copy(PublishedSource(save / "iter_0000020"), to, lose)
     assert steps(to) == []
 

@@ -30,7 +30,7 @@ def test_a_lock_that_another_node_holds_must_be_seen(tmp_path: Path) -> None:
         assert check_lock(tmp_path) is None
     found = check_lock(tmp_path)
     assert found is not None
-    assert "two controllers could lead one job" in found.text
+    assert "two controllers could run the same job" in found.text
 
 
 def test_a_folder_that_is_looked_at_is_as_before(tmp_path: Path) -> None:

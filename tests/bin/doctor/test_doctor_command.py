@@ -16,7 +16,7 @@ def _in_a_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 def test_a_machine_that_is_well(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     code = main(["doctor"])
     *_, last = capsys.readouterr().out.splitlines()
-    assert last.startswith("looked at ")
+    assert last.startswith("checked ")
     assert "ERROR" not in last
     assert code == ExitCode.COMPLETED
     assert list(tmp_path.iterdir()) == []

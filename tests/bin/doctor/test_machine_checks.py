@@ -26,7 +26,7 @@ from perdure.bin.doctor.machine_checks import check_interfaces, check_memory, ch
 )
 def test_interfaces_that_variables_name_are_there(environ: dict[str, str], is_right: bool) -> None:
     found = list(check_interfaces(environ, {"lo", "ib0", "ib1"}))
-    assert [diagnosis.text for diagnosis in found if "name one of ib0, ib1, lo" not in diagnosis.text] == []
+    assert [diagnosis.text for diagnosis in found if "use one of ib0, ib1, lo" not in diagnosis.text] == []
     assert (not found) is is_right
 
 
@@ -49,7 +49,7 @@ def test_slurm_is_needed_in_a_step_only() -> None:
     nowhere = {"PATH": "/nowhere"}
     assert list(check_slurm(nowhere)) == []
     (found,) = check_slurm({**nowhere, "SLURM_STEP_ID": "0"})
-    assert "squeue, scancel, scontrol cannot be called here" in found.text
+    assert "squeue, scancel, scontrol not found on this node" in found.text
 
 
 def test_the_name_server_is_asked_for_an_address_of_ipv6_as_torch_asks_it(monkeypatch: pytest.MonkeyPatch) -> None:

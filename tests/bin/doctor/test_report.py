@@ -26,8 +26,8 @@ def test_a_finding_is_told_once_with_its_nodes_and_errors_come_first() -> None:
 
 def test_versions_must_agree_and_other_facts_should() -> None:
     assert said(report(0), report(1, torch="2.12.1", NCCL_DEBUG="INFO"), report(2)) == [
-        "E nodes differ: torch is 2.13.0 on n0 and n2; 2.12.1 on n1: use one for all nodes",
-        "w nodes differ: NCCL_DEBUG is not set on n0 and n2; INFO on n1: use one for all nodes",
+        "E nodes differ: torch is 2.13.0 on n0 and n2; 2.12.1 on n1: make it the same on all nodes",
+        "w nodes differ: NCCL_DEBUG is not set on n0 and n2; INFO on n1: make it the same on all nodes",
     ]
 
 

@@ -21,7 +21,7 @@ def test_reserves_are_further_machines(capsys: pytest.CaptureFixture[str]) -> No
     lines = ("#SBATCH --nodes=5", "#SBATCH --time=9:00", "export PERDURE_ACTIVE_WORLD_SIZE=32")
     assert {*lines, "export PERDURE_HARD_TIMEOUT=100s"} <= set(script.splitlines())
     assert "set -- python t.py --lr 3\n" in script
-    assert "the site was not checked: cannot run scontrol (No such file or directory)" in said
+    assert "the cluster's configuration was not checked: cannot run scontrol (No such file or directory)" in said
 
 
 @pytest.mark.parametrize(
@@ -31,8 +31,8 @@ def test_reserves_are_further_machines(capsys: pytest.CaptureFixture[str]) -> No
         ("--reserves 1 --active-world-size 8 -- python t.py", "leave out one of the two"),
         ("--nodes 2 --active-world-size 8 -- python t.py", "lower active_world_size to 2 or less"),
         ("--soft-timeout 99 -- python t.py", "soft_timeout < hard_timeout"),
-        ("--sbatch nodes=3 -- python t.py", "write --nodes N in its place"),
-        ("--sbatch signal=USR1@9 -- python t.py", "write --preempt-time TIME in its place"),
+        ("--sbatch nodes=3 -- python t.py", "write --nodes N instead"),
+        ("--sbatch signal=USR1@9 -- python t.py", "write --preempt-time TIME instead"),
     ],
 )
 def test_a_job_that_cannot_start_gets_no_script(line: str, said: str, capsys: pytest.CaptureFixture[str]) -> None:
