@@ -64,7 +64,7 @@ def test_contradictions_are_refused_by_both_commands(tmp_path: Path, command: st
 
 
 def test_more_active_ranks_than_there_are(tmp_path: Path) -> None:
-    assert_refused(run(tmp_path, "--nproc=2", "--active-world-size=3"), "active_world_size", "here 2")
+    assert_refused(run(tmp_path, "--nproc=2", "--active-world-size=3"), "active_world_size", "which is 2")
 
 
 def test_no_program(tmp_path: Path) -> None:
@@ -80,7 +80,7 @@ def test_another_launcher_in_the_place_of_a_program(tmp_path: Path) -> None:
     """It would start a world of its own in the place of each rank."""
     line = [str(PERDURE), "run", "--nproc=2", "--", "torchrun", "--nproc-per-node=2", "train.py"]
     done = subprocess.run(line, cwd=tmp_path, capture_output=True, text=True, timeout=300, check=False)
-    assert_refused(Answer(done), "torchrun --nproc-per-node=2 train.py", "leave out torchrun")
+    assert_refused(Answer(done), "torchrun --nproc-per-node=2 train.py", "remove torchrun")
 
 
 def test_a_program_that_does_not_exist(tmp_path: Path) -> None:
@@ -231,7 +231,7 @@ def test_a_run_directory_that_cannot_be_made(open_folder: Path) -> None:
 def test_a_run_directory_that_can_never_be_made_is_waited_for_by_nobody(tmp_path: Path, below: str) -> None:
     place = tmp_path if len(below) > 100 else tmp_path / "file"
     (tmp_path / "file").touch()
-    why = "File name too long" if len(below) > 100 else f"{place} is no folder"
+    why = "File name too long" if len(below) > 100 else f"{place} is not a directory"
     assert_refused(run(tmp_path, "--agents=2", f"--run-dir={place}{below}"), why, "--run-dir")
 
 

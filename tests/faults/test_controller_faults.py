@@ -335,7 +335,7 @@ def test_an_agent_starts_a_deputy_and_a_late_controller_stands_by(launch: Callab
     job.wait_log("deputy", "the job had lost its controller")
     assert job.wait_log("listening", "incarnation 2")["text"].endswith(f":{port}")
     job.start_controller()
-    job.wait_for(lambda: "this controller waits until that ends" in job.output("controller"), "the late controller")
+    job.wait_for(lambda: "this controller waits until it exits" in job.output("controller"), "the late controller")
     os.kill(job.controller_pid(), signal.SIGKILL)
     job.wait_for(lambda: job.endpoint()["incarnation"] == 3, "the third controller")
     assert job.controller is not None
@@ -356,7 +356,7 @@ def test_a_controller_that_comes_back_from_a_lost_machine_stands_by(launch: Call
     job.wait_for(lambda: job.endpoint()["incarnation"] == 2, "the deputy")
     wait_phase(job, "running")
     job.controller.send_signal(signal.SIGCONT)
-    job.wait_for(lambda: "this controller waits until that ends" in job.output("controller"), "the old controller")
+    job.wait_for(lambda: "this controller waits until it exits" in job.output("controller"), "the old controller")
     same_processes(before, job)
     assert job.finish() == 0
     job.assert_rounds(1)

@@ -256,7 +256,7 @@ def test_a_folder_that_cannot_be_made_ends_the_job_before_any_rank_runs(
     alone = launch('tell("started")\nrun()', nproc=1, save=str(tmp_path / "file" / "x"))
     assert alone.wait_end() == ExitCode.USAGE
     assert alone.events("started") == []
-    assert "rule: files can be written there: cannot make" in (alone.folder / "n0.output").read_text()
+    assert "rule: the directory must be writable: cannot make" in (alone.folder / "n0.output").read_text()
     several = launch("run()", nproc=1, nodes=("n0", "n1"), save=str(tmp_path / "file" / "x"))
     assert several.wait_end() == ExitCode.USAGE
     assert several.events("entered") == []

@@ -30,7 +30,7 @@ def test_nproc_per_node_counts_the_visible_gpus(perdure, tmp_path):
     assert (code, output.count("world of 2")) == (0, 2), output
     code, output = perdure(*words, CUDA_VISIBLE_DEVICES="")
     assert code != 0
-    assert "no GPU that ranks can see" in output
+    assert "no GPU is visible on this node" in output
 
 
 def test_doctor_reports_nccl_and_too_few_gpus(perdure, tmp_path):

@@ -64,7 +64,7 @@ def test_the_script_that_is_made_for_a_job_runs(submit: Callable[..., SlurmJob],
 
     refused = subprocess.run([*command, "--nodes=99", "--", "true"], capture_output=True, text=True, timeout=60)
     assert refused.returncode == 78
-    assert "sbatch says: allocation failure" in refused.stderr
+    assert "sbatch failed: allocation failure" in refused.stderr
 
 
 def test_the_doctor_looks_at_all_nodes_and_where_they_differ(tmp_path: Path) -> None:
@@ -76,7 +76,7 @@ def test_the_doctor_looks_at_all_nodes_and_where_they_differ(tmp_path: Path) -> 
     done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=150)
     difference, summary = done.stdout.splitlines()
     assert difference.startswith("warning nodes differ: NCCL_DEBUG is not set on n0, n1 and n3; INFO on n2")
-    assert summary.startswith("looked at n0, n1, n2 and n3: 0 errors, 1 warning (perdure ")
+    assert summary.startswith("checked n0, n1, n2 and n3: 0 errors, 1 warning (perdure ")
     assert done.returncode == 0
     assert list(tmp_path.iterdir()) == [script]
 
