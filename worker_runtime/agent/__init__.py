@@ -1,1 +1,1 @@
-"""The agent: the parent of the ranks of one host. It starts them, sees their deaths and hangs, and ends them."""
+"""The agent: the parent process of one host's ranks. It starts and stops them and detects crashes and hangs."""

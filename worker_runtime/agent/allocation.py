@@ -1,10 +1,10 @@
-"""What an agent asks of Slurm when the job has lost the machine with its batch script.
+"""Releases the Slurm allocation of a job that has lost the node with its batch script.
 
-Slurm lets such a job run on (`--no-kill`), and then keeps its allocation with nothing in it until the time limit:
-nobody is left whose end would end it. So an agent ends it, if it finds that `srun` is gone, too.
+With `--no-kill`, Slurm lets such a job continue. When training ends, no batch script is left whose exit would release
+the allocation, so it would stay idle until its time limit. An agent therefore releases it if `srun` is gone too.
 
-Before anything of that it asks whether Slurm still runs this attempt here. An agent whose slurmstepd was killed is an
-orphan that no `scancel` reaches, and another attempt, or somebody else's job, may be on its machine by now.
+The agent first asks whether Slurm still runs this attempt on this node. An agent whose slurmstepd was killed is an
+orphan that `scancel` cannot reach, and its node may already belong to another attempt or another job.
 """
 
 import signal
@@ -16,20 +16,20 @@ import trio
 from ...protocol.exit_codes import ExitCode
 
 ANSWER_S = 30.0
-"""How long one of Slurm's commands may take."""
+"""The timeout of a Slurm command."""
 CONNECT_S = 5.0
-"""How long srun may take to accept a connection."""
+"""The timeout for connecting to srun."""
 UNKNOWN_JOB = "Invalid job id"
-"""What squeue complains of some minutes after the end of a job."""
+"""The error that squeue prints for a job that ended several minutes ago."""
 
 
 class Allocation:
     """The Slurm job that this agent is a task of."""
 
     def __init__(self, environ: Mapping[str, str], node: str, log: Callable[[str], None]) -> None:
-        """node: this machine, as Slurm calls it; log: gets lines for the log"""
+        """node: this machine's name in Slurm; log: called with each line to log"""
         array, number = environ.get("SLURM_ARRAY_JOB_ID"), environ.get("SLURM_ARRAY_TASK_ID")
-        # One job of an array has the id of the whole array, too.
+        # Use the array syntax, because one task of a job array shares its id with the whole array.
         self._job = f"{array}_{number}" if array else environ["SLURM_JOB_ID"]
         self._restarts = environ.get("SLURM_RESTART_COUNT", "0")
         self._srun = environ.get("SLURM_SRUN_COMM_HOST", ""), environ.get("SLURM_SRUN_COMM_PORT", "")
@@ -38,12 +38,12 @@ class Allocation:
         self._preempted = False
 
     async def is_over(self) -> str | None:
-        """Why this attempt is over here; empty if it runs, None if Slurm does not say."""
+        """Return why this attempt is over on this node; empty if it is running, None if Slurm does not respond."""
         where = (f"--jobs={self._job}", f"--nodelist={self._node}", "--states=RUNNING")
         said, trouble = await _ask("squeue", "--noheader", *where, "--Format=RestartCnt,PreemptTime")
         restarts, _, preempted = said.partition(" ")
         if restarts == self._restarts:
-            self._preempted = preempted.strip().startswith("2")  # the year
+            self._preempted = preempted.strip().startswith("2")  # a timestamp starts with the year
             return ""
         if trouble and UNKNOWN_JOB not in trouble:
             self._log(f"cannot determine whether job {self._job} still runs here: {trouble}")
@@ -51,9 +51,10 @@ class Allocation:
         return f"Slurm no longer runs attempt {int(self._restarts) + 1} of job {self._job} on {self._node}"
 
     async def end(self, code: int, turn_s: float = 0.0) -> None:
-        """End the allocation if nobody else will, or queue the job again if the batch script would do that.
+        """Cancel the allocation if its batch script is gone, or requeue the job if the script would have done so.
 
-        turn_s: when this agent has its turn, of several that want to do it; Slurm's SIGTERM says that one has done it
+        turn_s: how long to wait first, so that agents take turns. SIGTERM from Slurm means that another agent has
+            acted.
         """
         with trio.open_signal_receiver(signal.SIGTERM) as ended, trio.move_on_after(turn_s):
             async for _ in ended:
@@ -76,9 +77,9 @@ class Allocation:
 
 
 async def _ask(*command: str) -> tuple[str, str]:
-    """What a command of Slurm's prints, and its complaint.
+    """Run a Slurm command and return its stdout and stderr.
 
-    Its exit code is not looked at: the agent's reaper may have collected it.
+    The exit code is ignored, because the agent's reaper may have collected it.
     """
     try:
         with trio.move_on_after(ANSWER_S):

@@ -1,7 +1,7 @@
-"""Carries out what a chaos plan wants done to the processes of one host, with what the kernel offers their owner.
+"""Injects the faults of a chaos plan into the processes and files of one host.
 
-No root is needed, and nothing is touched that is not the job's. What a rank must do to itself is passed on to it
-(`worker_runtime/rank/chaos.py`).
+Fault injection needs no root privileges and affects only the job. Faults that happen inside the trainer are forwarded
+to the rank (`worker_runtime/rank/chaos.py`).
 """
 
 import os
@@ -21,28 +21,28 @@ from .processes.rank_process import RankProcess
 from .processes.tree import kill_all, marked, send
 
 WRITER = "perdure.checkpoint_io.writer"
-"""In the command of a rank's writer process."""
+"""Identifies a rank's checkpoint writer process by its command line."""
 
 SLOW_S = (0.08, 0.02)
-"""A slow rank stands still and runs for so long, in turns."""
+"""A slow rank is alternately stopped and continued for these durations."""
 
 
 UNUSED = re.compile(r"\.(saving|bad)-")
-"""In the names of folders from which nobody resumes."""
+"""Matches incomplete and quarantined checkpoint directories, which are never resumed from."""
 
 
 class CannotStrike(Exception):
-    """The fault did not strike. The text says why."""
+    """The fault could not be injected. The message gives the reason."""
 
 
 def lose_node(token: str) -> None:
-    """Kill this agent and all that it has started. Does not return."""
+    """Kill this agent and all of its descendants. Does not return."""
     kill_all(lambda: marked((f"PERDURE_TOKEN={token}".encode(),)))
     os.kill(os.getpid(), signal.SIGKILL)
 
 
 async def strike_rank(fault: PlannedFault, process: RankProcess) -> None:
-    """Carry out a fault that strikes one rank, its writer included. Raises CannotStrike."""
+    """Inject a fault into one rank or its checkpoint writer. Raises `CannotStrike`."""
     if fault.kind in IN_THE_TRAINER:
         try:
             process.sock.send(encode_rank(BreakDown(fault)))
@@ -75,7 +75,7 @@ async def _slow_down(process: RankProcess, lasts_s: float) -> None:
 
 
 def _writer_of(process: RankProcess) -> tuple[int, int]:
-    """Pid and start time of the process that writes the checkpoints of a rank."""
+    """Return the pid and start time of a rank's checkpoint writer process."""
     for entry in process.family():
         with suppress(OSError):
             if WRITER in Path(f"/proc/{entry.pid}/cmdline").read_text(errors="replace"):
@@ -84,7 +84,7 @@ def _writer_of(process: RankProcess) -> tuple[int, int]:
 
 
 async def _refuse_writes(pid: int, lasts_s: float) -> None:
-    """No file of this process may grow, or be written beyond its first byte: the kernel refuses it with EFBIG."""
+    """Simulate a full disk: for `lasts_s`, the process's file writes fail with EFBIG."""
     try:
         soft, hard = resource.prlimit(pid, resource.RLIMIT_FSIZE)
         resource.prlimit(pid, resource.RLIMIT_FSIZE, (0, hard))
@@ -109,9 +109,9 @@ async def _freeze(key: tuple[int, int], lasts_s: float) -> None:
 
 
 def flip_bit(settings: Settings, node: str, draw: int) -> str:
-    """Flip one bit of the tensors in the newest checkpoint that this node can find; which, in words.
+    """Flip one bit of tensor data in the newest checkpoint that this node can find, and describe which one.
 
-    For a thread, since the file system may hang. Raises CannotStrike.
+    Call this in a thread, because the file system may hang. Raises `CannotStrike`.
     """
     local = settings.non_persistent_local_ckpt_dir
     folders = [Path(folder) for folder in (settings.save, f"{local}/{node}" if local else None) if folder]
@@ -124,7 +124,7 @@ def flip_bit(settings: Settings, node: str, draw: int) -> str:
 
 
 def _flip(file: Path, draw: int) -> str:
-    # In the second half, since the first bytes may be a head that nobody needs.
+    # Use the second half of the file, because the first bytes may be a header that is never read.
     size = file.stat().st_size
     at = size // 2 + draw % (size - size // 2)
     with open(file, "r+b", buffering=0) as opened:

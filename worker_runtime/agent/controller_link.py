@@ -1,13 +1,13 @@
-"""The agent's connection to the controller: finds it, introduces the agent, delivers reports, takes directives.
+"""The agent's connection to the controller: discovery, handshake, and reliable delivery in both directions.
 
-The endpoint file in the run directory names the present controller. A new controller has another port, so the file is
-read again, with growing pauses, while there is no connection. Each connection is a new session. It begins with a Hello
-that carries all reports without an acknowledgement, and is repeated until it is answered.
+The endpoint file in the run directory names the current controller. A new controller has a different port, so the file
+is polled with backoff while there is no connection. Each connection is a new session. A session starts with a Hello,
+which carries all unacknowledged reports and is resent until the controller answers.
 
-In a large job most reports go through a relay (`relaying.py`). Urgent ones go directly, as does all that is repeated.
+In a large job most reports go through a relay (`relaying.py`). Urgent reports and all retransmissions go directly.
 
-An agent belongs to one attempt of the job. It ignores the endpoint of an earlier attempt, which is a leftover; that of
-a later attempt shows that its own is over.
+An agent belongs to one attempt of the job. It ignores the stale endpoint of an earlier attempt. The endpoint of a later
+attempt means that the agent's own attempt is over.
 """
 
 import secrets
@@ -70,73 +70,73 @@ from .relaying import Relaying
 RESEND_AFTER_S = 1.0
 HELLO_AGAIN_S = 1.0
 ACKNOWLEDGE_WITHIN_S = 0.1
-"""The next report acknowledges a directive. After so long without one, the acknowledgement goes alone."""
+"""An acknowledgement normally rides on the next report. It is sent alone if there is no report within this time."""
 LOOK_AGAIN_S = (0.02, 1.0)
-"""First and longest pause between two looks at the endpoint file."""
+"""The first and the longest interval between polls of the endpoint file."""
 PATIENCE_S = 10.0
-"""After so long without a controller, or without a connection to it, the log says what to do."""
+"""Advice is logged after this long without a controller or without a connection to it."""
 HELLO_SAVES_BYTES = 1 << 19
-"""Of reports on checkpoints in a Hello, which is a message of 1 MiB. If there are more, the oldest follow after it."""
+"""The space for checkpoint reports in a Hello, which is limited to 1 MiB. The oldest excess reports are sent later."""
 ANOTHER_ATTEMPT_S = 60.0
-"""How long an agent that finds its job ended waits for a controller that begins it again."""
+"""How long an agent whose job has already ended waits for a controller to start another attempt."""
 READ_TIMEOUT_S = 5.0
-"""How long the run directory's file system may take to answer."""
+"""The timeout for reading the run directory."""
 
 
 @dataclass(frozen=True, slots=True)
 class Handlers:
-    """What the link calls, in the agent's trio thread; all return at once."""
+    """The link's callbacks. They run in the agent's trio thread and must not block."""
 
     hello: Callable[[str, tuple[SlotState, ...], tuple[SaveReport, ...]], Hello]
-    """Makes the Hello from this host's address, and from what nobody has acknowledged: states, reports on saves."""
+    """Builds the Hello from this host's address and the unacknowledged slot states and checkpoint reports."""
     welcomed: Callable[[Welcome], None]
     directed: Callable[[int, Directive], None]
-    """Gets the controller's incarnation and a directive."""
+    """Called with the controller's incarnation and the desired state."""
     harm: Callable[[Harm], None]
-    """Gets a fault of the job's chaos plan."""
+    """Called with a fault to inject."""
     ask: Callable[[TellParameters], None]
-    """Gets a question to a rank."""
+    """Called with a request to forward to a rank."""
     refused: Callable[[str], None]
-    """This agent can never join the job. Gets the reason, with what to do."""
+    """Called with the reason and the fix if this agent can never join the job."""
     lost: Callable[[], None]
-    """The connection to a controller that had accepted this agent is lost."""
+    """Called when the connection to a controller that had accepted this agent is lost."""
     ended: Callable[[int, str], None]
-    """The job has ended while there was no connection. Gets its exit code and the reason."""
+    """Called with the exit code and the reason if the job ended while there was no connection."""
     complain: Callable[[str], None]
-    """Gets a line for the log."""
+    """Called with a warning to log."""
 
 
 class ControllerLink:
-    """One agent's connection to the controllers of its job, one after the other."""
+    """One agent's connection to the successive controllers of its job."""
 
     def __init__(
         self, job: str, run_dir: Path, environ: dict[str, str], handlers: Handlers, *, starts_controller: bool = False
     ) -> None:
-        """starts_controller: this agent does, so it need not guess whether one comes"""
+        """starts_controller: this agent starts the controller, so it never gives up waiting for a new attempt"""
         self._job = job
         self._guesses_until = float("inf") if starts_controller else time.monotonic() + ANOTHER_ATTEMPT_S
         self._run_dir = run_dir
         self._environ = environ
-        # A job that Slurm has queued again is not in its first attempt.
+        # Each Slurm requeue starts a new attempt.
         restarts = environ.get("SLURM_RESTART_COUNT", "")
         self._attempt = int(restarts) + 1 if restarts.isdigit() else 1
-        """This agent's attempt; before a controller has accepted it, the earliest that is possible."""
+        """This agent's attempt number. Only a lower bound until a controller has accepted the agent."""
         self._joined = False
-        """A controller has accepted this agent at some time."""
+        """Whether any controller has ever accepted this agent."""
         self._over = False
-        """`refused` or `ended` was called."""
+        """Whether the `refused` or `ended` callback has been called."""
         self._foreign: Endpoint | None = None
-        """The endpoint of another job that was there at the last look."""
+        """The endpoint of another job, if the last poll found one."""
         self._unwanted = ""
-        """Why the controller will never accept our keys."""
+        """Why the controller will never accept this agent's keys; empty if it may."""
         self.address = ""
         """This host's address, as the other hosts of the job reach it."""
         self.keys: JobKeys | None = None
-        """The keys of the present connection; None if it is in plain text."""
+        """The keys of the current connection; None if it is not encrypted."""
         self._endpoint: Endpoint | None = None
         self._ending = JobEndWatch(run_dir)
         self._looks = trio.CapacityLimiter(1)
-        """A look at a file system that hangs keeps its thread; it must not take all of them."""
+        """A read from a hung file system blocks its thread, so such reads are limited to one thread."""
         self._on = handlers
         self._queue = ReliableQueue(RESEND_AFTER_S)
         self._orders = ReceiveWindow(ordered=False)
@@ -148,30 +148,30 @@ class ControllerLink:
         self._session = 0
         self._incarnation = 0
         self.up = False
-        """A controller has accepted this session."""
+        """Whether a controller has accepted this session."""
         self._pending: tuple[SlotState, ...] = ()
-        """States of reports that were not acknowledged when the last session ended: they go into the Hello."""
+        """Slot states that were unacknowledged when the last session ended. They are sent in the Hello."""
         self._saves: list[tuple[SaveReports, int]] = []
-        """The reports on checkpoints among them, and their sizes: into the Hello, too."""
+        """Unacknowledged checkpoint reports with their encoded sizes. They are sent in the Hello."""
         self._other: list[bytes] = []
-        """The other messages that were not acknowledged then."""
+        """All other unacknowledged messages. They are sent after the Welcome."""
         self._hello_at: float | None = None
-        """When the Hello is repeated; None if there is none to be answered."""
+        """When to resend the Hello; None if no Hello is awaiting an answer."""
         self._acknowledge_at: float | None = None
         self._said = ""
         self.bell = trio.Event()
-        """Rings when a deadline may have come nearer."""
+        """Set when `deadline` may have become earlier."""
 
-    # ---- what the agent calls ---------------------------------------------------------------------------------
+    # ---- agent interface --------------------------------------------------------------------------------------
 
     @property
     def greeting(self) -> bool:
-        """A controller has our Hello and has not answered it yet."""
+        """Whether a Hello has been sent and not yet answered."""
         return self._hello_at is not None
 
     @property
     def idle(self) -> bool:
-        """All messages are delivered."""
+        """Whether all messages have been delivered."""
         return len(self._queue) == 0 and not self._pending and not self._saves and not self._other
 
     def deliver(self, message: Delivered) -> None:
@@ -179,44 +179,44 @@ class ControllerLink:
         body = encode_body(message)
         by_relay = len(body) <= BODY_LIMIT and not is_urgent(message)
         if not by_relay and self._relaying is not None and self._relaying.has_relay:
-            for seq, earlier in self._queue.unacknowledged():  # it would overtake them, and be dropped for that
+            for seq, earlier in self._queue.unacknowledged():  # else `message` overtakes them and is dropped
                 self._send(seq, earlier)
         self._push(body, by_relay=by_relay)
 
     def cut(self, seconds: float) -> None:
-        """Close the connection, and have none for so long: on purpose."""
+        """Inject a network fault: close the connection and stay disconnected for `seconds`."""
         self._cut_until = trio.current_time() + seconds
         self._connection.cancel()
 
     def log(self, line: LogLine) -> bool:
-        """Send a line for the log; False if there is no connection."""
+        """Send a log line to the controller. Return False if there is no connection."""
         return self.up and self._send(0, encode_body(line))
 
     def tell(self, message: Heartbeat | ModelHash | HashedParameters | Relayed | RelayOpen | LogLine) -> None:
-        """Send what may be lost."""
+        """Send `message` without retransmission; it may be lost."""
         if self.up:
             self._send(0, encode_body(message))
 
     def beat(self, message: Heartbeat) -> None:
-        """Send the heartbeat of one interval."""
-        self.acknowledge(by_relay=True)  # not with the heartbeat, which a relay holds back
+        """Send the periodic heartbeat."""
+        self.acknowledge(by_relay=True)  # separately, because a relay delays heartbeats
         if self.up:
             self._send(0, encode_body(message), by_relay=self._beat_route.may_be_relayed(message, time.monotonic()))
 
     def deadline(self) -> float | None:
-        """When `poke` is to be called."""
+        """Return when `poke` has to be called."""
         if self._hello_at is not None:
             return self._hello_at
         wanted = [at for at in (self._queue.deadline(), self._acknowledge_at) if at is not None]
         return min(wanted, default=None) if self.up else None
 
     def acknowledge(self, *, by_relay: bool = False) -> None:
-        """Send the acknowledgement for which the controller waits, if it does."""
+        """Send the pending acknowledgement, if there is one."""
         if self._acknowledge_at is not None and self.up:
             self._send(0, encode_body(Acknowledge()), by_relay=by_relay)
 
     def poke(self, *, by_relay: bool = False) -> None:
-        """Send what is due. by_relay: reports that are sent for the first time"""
+        """Send all messages that are due. by_relay: use the relay, unless there are retransmissions"""
         now = time.monotonic()
         if self._acknowledge_at is not None and now >= self._acknowledge_at:
             self.acknowledge(by_relay=True)
@@ -230,7 +230,7 @@ class ControllerLink:
     # ---- finding a controller ---------------------------------------------------------------------------------
 
     async def run(self) -> None:
-        """Keep a connection, until cancelled."""
+        """Connect and reconnect until cancelled."""
         while True:
             self._endpoint, self.keys = endpoint, keys = await self._find()
             try:
@@ -251,7 +251,7 @@ class ControllerLink:
             await trio.sleep_until(max(self._cut_until, trio.current_time()))
 
     async def _find(self) -> tuple[Endpoint, JobKeys | None]:
-        """Wait for a controller of ours: its endpoint, and the keys."""
+        """Wait for this job's controller, and return its endpoint and keys."""
         pause, longest = LOOK_AGAIN_S
         patient_until = time.monotonic() + PATIENCE_S
         while True:
@@ -269,7 +269,7 @@ class ControllerLink:
             pause = min(pause * 2, longest)
 
     async def _read(self) -> tuple[Endpoint, JobKeys | None] | None:
-        """Endpoint and keys of our attempt's controller; None if there are none, or the file system does not answer."""
+        """Return the endpoint and keys of this attempt's controller; None if there is none or the read times out."""
         try:
             with trio.move_on_after(READ_TIMEOUT_S):
                 found, verdict, unfinished = await trio.to_thread.run_sync(
@@ -288,7 +288,7 @@ class ControllerLink:
         return None
 
     def _look_at_former(self, endpoint: Endpoint | None) -> None:
-        """The job had ended when this agent was started: it came too late, or another attempt is about to begin."""
+        """Give up if the job had ended before this agent started and no new attempt has begun in time."""
         end = self._ending.former
         if end is None or endpoint is None or self._joined or self._over or time.monotonic() < self._guesses_until:
             return
@@ -300,7 +300,10 @@ class ControllerLink:
         )
 
     def _read_files(self) -> tuple[tuple[Endpoint, JobKeys | None] | None, JobEnd | None, bool]:
-        """For a thread: endpoint and keys, the verdict on our attempt, and whether another job's journal has no end."""
+        """Return the endpoint with its keys, this attempt's exit status, and whether another job is unfinished here.
+
+        This method blocks, so call it in a thread.
+        """
         verdict = self._ending.look()
         ended = self._ending.is_there()
         endpoint = Endpoint.read(self._run_dir / "endpoint.json")
@@ -311,7 +314,7 @@ class ControllerLink:
             return (endpoint, None), verdict, unfinished
         if not endpoint.server_public:
             return (endpoint, None), verdict, False
-        # Read after the endpoint: a controller makes the keys before it publishes its endpoint.
+        # Read the keys after the endpoint, because a controller writes them in the opposite order.
         keys = keys_from_environment(self._environ) or load_keys(self._run_dir / "keys.json")
         return (endpoint, keys), verdict, False
 
@@ -327,11 +330,11 @@ class ControllerLink:
         return endpoint.attempt == self._attempt or (newer and not self._joined)
 
     def _look_at_foreign(self, endpoint: Endpoint, unfinished: bool) -> None:
-        """The run directory belongs to another job.
+        """Handle a run directory that belongs to another job.
 
-        If that job has ended, our controller puts its files away when it starts, and the agent waits for that. If not,
-        our controller cannot start there either, and the agent gives up; at the second look, since a controller may
-        be about to put the files away.
+        If that job has ended, this job's controller archives its files at startup, and the agent waits for that.
+        Otherwise the controller cannot start there either, and the agent gives up. It does so only at the second poll,
+        because a controller may be about to archive the files.
         """
         whose = f"{self._run_dir} belongs to job {endpoint.job!r}, but this agent belongs to {self._job!r}"
         if not unfinished:
@@ -346,7 +349,7 @@ class ControllerLink:
             self._on.refused(reason)
 
     async def _stay(self, endpoint: Endpoint, keys: JobKeys | None, address: str) -> None:
-        """Stay connected to `endpoint`. Return if another one is published before a controller has accepted us."""
+        """Stay connected to `endpoint`. Return if the endpoint changes while no controller has accepted this agent."""
         wire = AgentSocket(keys, heartbeat_timeout_s=endpoint.heartbeat_timeout)
         async with wire.running():
             self._wire = wire
@@ -391,9 +394,9 @@ class ControllerLink:
                 self._received(event.frame)
 
     def _compare_keys(self, client_refused: bool) -> str:
-        """Why the controller, which has refused our keys, will never accept them; empty if that is not certain.
+        """Return why the controller will never accept this agent's keys; empty if that is not certain.
 
-        client_refused: it has the server key that we expect, and does not know this agent's own key.
+        client_refused: the controller has the expected server key, but does not know this agent's client key
         """
         endpoint, keys = self._endpoint, self.keys
         if endpoint is None or keys is None or (not client_refused and endpoint.server_public == keys.server_public):
@@ -450,7 +453,7 @@ class ControllerLink:
             self._complain(f"ignored an invalid message from the controller: {error}")
             return
         if envelope.job != self._job or envelope.session != self._session:
-            return  # of an earlier connection
+            return  # from an earlier session
         if isinstance(message, Refused):
             self._hello_at = None
             self._refuse(f"refused by the controller: {message.reason}")
@@ -478,7 +481,7 @@ class ControllerLink:
         if envelope.seq:
             self._acknowledge_at = self._acknowledge_at or time.monotonic() + ACKNOWLEDGE_WITHIN_S
             if not self._orders.accept(envelope.seq):
-                self.acknowledge()  # it is repeated: a relay may have lost the first acknowledgement
+                self.acknowledge()  # a duplicate: a relay may have lost the first acknowledgement
             elif isinstance(message, Directive):
                 self._on.directed(envelope.incarnation, message)
 
@@ -493,9 +496,9 @@ class ControllerLink:
         self._beat_route = BeatRoute(message.settings.heartbeat_interval, message.settings.heartbeat_timeout)
         self._pending = ()
         self._saves.clear()
-        # The queue holds what was pushed since the session began. Nothing of that has been sent, and it comes last.
+        # Messages queued since the session began have not been sent yet, and go after the older ones.
         others, self._other = [*self._other, *self._queue.reset()], []
-        self._on.welcomed(message)  # first: a request to stop comes before the reports of the ranks that it has ended
+        self._on.welcomed(message)  # first, so that a stop request precedes the reports of the ranks that it stopped
         for body in others:
             self._push(body)
 
@@ -510,12 +513,12 @@ class ControllerLink:
         self.bell.set()
 
     def _rerouted(self) -> None:
-        """A relay has come or gone. What is under way may be lost or overtaken, and the controller learns the way."""
+        """Resend unacknowledged messages after a relay change. This also shows the controller the new route."""
         for seq, body in self._queue.unacknowledged() or [(0, encode_body(Acknowledge()))]:
             self._send(seq, body, by_relay=True)
 
     def _send(self, seq: int, body: bytes, *, by_relay: bool = False) -> bool:
-        """by_relay: if there is one"""
+        """Send one frame. by_relay: use the relay if one is connected"""
         if self._wire is None or not self._session:
             return False
         self._acknowledge_at = None
@@ -524,7 +527,7 @@ class ControllerLink:
         try:
             return (relaying is not None and relaying.send(frame)) or self._wire.send(frame)
         except trio.ClosedResourceError:
-            return False  # this connection is being closed; the next one begins with a Hello that says it all
+            return False  # the connection is closing; the next session's Hello carries the full state
 
     def _complain(self, text: str) -> None:
         """Log `text`, unless it is the same as last time."""

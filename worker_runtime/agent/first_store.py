@@ -8,7 +8,7 @@ from .machine.early_variables import EarlyPorts
 from .processes.held_port import HeldPort
 
 LOOK_S = 0.1
-"""The pause between two checks of the port. Linux has no notification for a new listener."""
+"""The interval between checks of the port. Linux has no notification for a new listener."""
 
 
 class FirstStore:
@@ -25,7 +25,7 @@ class FirstStore:
         """Return True as soon as the script listens on the store's port, or False when `is_starting` turns false."""
         listened = False
         while is_starting():
-            # Twice in a row, because the runtime also listens there, a moment before it reports from the gate.
+            # Twice in a row, because the runtime also listens there just before it reports `Ready`.
             before, listened = listened, self._held[0].has_listener()
             if before and listened:
                 return True

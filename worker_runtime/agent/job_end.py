@@ -1,8 +1,8 @@
-"""Whether the job has ended while this agent was not connected: read from `verdict.json` in the run directory.
+"""Detects from `verdict.json` in the run directory that the job ended while this agent was disconnected.
 
-A verdict that is there when an agent starts may be that of the attempt before, which this attempt's controller has not
-put away yet. It is this attempt's if it was written after the agent's start. The clocks of two hosts differ, so both
-times are those of the file system: the agent writes a file, reads its time stamp, and subtracts its own age.
+A file that exists when the agent starts may be left from the previous attempt, if the new controller has not archived
+it yet. The file belongs to this attempt if it was written after the agent started. Clocks differ between hosts, so both
+times use the file system's clock: the agent creates a file, reads its timestamp, and subtracts its own age.
 """
 
 import contextlib
@@ -17,24 +17,24 @@ from ...protocol.host.process_id import this_process
 from ...protocol.run_files.verdict import JobEnd
 
 MARGIN_S = 0.02
-"""The kernel counts the start of a process in hundredths of a second, and file systems count in ticks."""
+"""Allows for the resolution of process start times (10 ms) and of file timestamps."""
 
 
 class JobEndWatch:
-    """Looks for the verdict on one agent's attempt. Its methods block: they are for a thread."""
+    """Polls for the exit status of one agent's attempt. The methods block, so call them in a thread."""
 
     def __init__(self, run_dir: Path) -> None:
         self._run_dir = run_dir
         self._path = run_dir / "verdict.json"
         self._began_ns: int | None = None
-        """When this process began, if there was a verdict then."""
+        """When this process started; only set if `verdict.json` existed at the first poll."""
         self._was_there: bool | None = None
-        """Whether there was a verdict at the first look, and always since."""
+        """Whether `verdict.json` has existed at every poll so far."""
         self.former: JobEnd | None = None
-        """The verdict that is there, and is older than this process."""
+        """The exit status in `verdict.json`, if the file is older than this process."""
 
     def look(self) -> JobEnd | None:
-        """The verdict on this attempt; None while there is none."""
+        """Return the exit status of this attempt; None if it has not ended."""
         try:
             written_ns = self._path.stat().st_mtime_ns
             verdict = JobEnd.read(self._path)
@@ -45,18 +45,18 @@ class JobEndWatch:
             self._began_ns = self._begin() if self._was_there else None
         self.former = None
         if verdict is None:
-            self._was_there = False  # a verdict that is written from now on is this attempt's
+            self._was_there = False  # any file written from now on belongs to this attempt
         elif self._was_there and (self._began_ns is None or written_ns <= self._began_ns):
             self.former = verdict
             return None
         return verdict
 
     def is_there(self) -> bool:
-        """Whether there is a verdict, of any attempt or job."""
+        """Whether `verdict.json` exists, from any attempt or job."""
         return self._path.exists()
 
     def _begin(self) -> int | None:
-        """When this process began, by the file system's clock; None if the folder cannot be written to."""
+        """Return when this process started, by the file system's clock; None if the directory is not writable."""
         probe = self._run_dir / f".agent-{secrets.token_hex(8)}"
         try:
             fd = os.open(probe, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)

@@ -1,4 +1,4 @@
-"""What an agent is told by its command line and its environment."""
+"""The agent's options, from its command line and environment."""
 
 import hashlib
 import os
@@ -16,7 +16,7 @@ NO_STACK = Stack()
 
 @dataclass(frozen=True, slots=True)
 class AgentOptions:
-    """Who this agent is, and what it runs."""
+    """The agent's identity and the command that it runs."""
 
     job: str
     agent: AgentName
@@ -28,30 +28,30 @@ class AgentOptions:
     """order, expected, group: see `Hello`."""
     run_dir: Path
     command: tuple[str, ...]
-    """What each rank runs."""
+    """The command of each rank."""
     slots: int
     settings: Settings
-    """The settings found here. Those of the controller replace them when it accepts the agent."""
+    """The locally configured settings. The controller's settings replace them when it accepts the agent."""
     given: tuple[Given, ...] = ()
     """The settings that are not defaults, with their sources."""
     stack: Stack = NO_STACK
-    """What is installed here."""
+    """The software installed on this host."""
     gpus: int = 0
     """The number of NVIDIA GPUs that ranks can see."""
     plain: bool = False
-    """The command calls no resilient function, as far as can be seen."""
+    """The command appears to be an unmodified script, which calls no resilient function."""
     first_index: int = 0
-    """The local rank of the first slot, where a node has several agents."""
+    """The local rank of the first slot. Not 0 if a node has several agents."""
     controller: tuple[str, ...] = ()
-    """The command of a controller that this agent is to keep running; empty if it is started elsewhere."""
+    """The command of the controller that this agent keeps running; empty if it is started elsewhere."""
     deputy: tuple[str, ...] = ()
-    """The command of a controller that goes on where the job's has died; empty if this agent never starts one."""
+    """The command of the failover controller; empty if this agent never starts one."""
     signalled: Sequence[int] = ()
-    """Signals that came before the agent listened for them."""
+    """Signals that arrived before the agent started to handle them."""
     environ: dict[str, str] = field(default_factory=lambda: dict(os.environ))
 
     @property
     def program(self) -> str:
-        """The command's name for people, and a digest of all of it: `train.py 3f2a9c01b7de`."""
+        """The script's name and a digest of the whole command: `train.py 3f2a9c01b7de`."""
         name = next((part for part in self.command if part.endswith(".py")), self.command[0] if self.command else "")
         return f"{os.path.basename(name)} {hashlib.sha256(chr(0).join(self.command).encode()).hexdigest()[:12]}"

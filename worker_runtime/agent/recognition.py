@@ -1,9 +1,10 @@
-"""Whether a command runs a program that calls a function decorated with `perdure.resilient`. It is read, not run.
+"""Detects by static analysis whether a command calls a function decorated with `perdure.resilient`.
 
-Such a program is started before the first round, so that its hot spares are ready with all imports. Any other program
-is started as an unmodified script (see `machine/plain.py`), and so is one that uses `resilient` only under a condition.
-If it calls a resilient function after all, that works, and only its hot spares start later. So the search may miss a
-use, and is bounded: it follows the imports of the user's own modules, and of installed packages that require perdure.
+Such a program is started before the first round, so that its hot spares have finished their imports when they are
+needed. Any other program is started as an unmodified script (see `machine/plain.py`), including one that uses
+`resilient` only under a condition. If it calls a resilient function after all, the call works and only the hot spares
+start later. The search can therefore afford to miss a use, and is bounded: it follows the imports of the user's own
+modules and of installed packages that require perdure.
 """
 
 import ast
@@ -15,11 +16,11 @@ import sys
 import time
 from collections.abc import Iterator, Mapping, Sequence
 from importlib.metadata import distributions
-from os.path import isfile  # a folder that nobody may look into has no files, to Python's import as to this
+from os.path import isfile  # unlike Path.is_file, returns False in an unreadable directory, as imports do
 from pathlib import Path
 
 FILES, BYTES, SECONDS = 1000, 1 << 20, 1.0
-"""How many files are read at most, how much of each, and for how long."""
+"""The bounds of the search: number of files, bytes per file, and total time."""
 
 _PYTHON = re.compile(r"(?:^|/)python[\d.]*$")
 _IMPORT = re.compile(
@@ -31,8 +32,10 @@ _NEEDS_US = re.compile(r"^Requires-Dist: perdure\b", re.MULTILINE)
 
 
 def calls_resilient(command: Sequence[str], cwd: Path, environ: Mapping[str, str]) -> bool:
-    """Whether a script, module or source that `command` names does: it may be run by another one of them (`runpy`), or
-    by another program (`numactl`, `bash -c`)."""
+    """Whether a script, module or source string named in `command` uses a resilient function.
+
+    The script may be launched indirectly, by another script (`runpy`) or another program (`numactl`, `bash -c`).
+    """
     words = [part for word in command for part in _words(word)]
     pairs = list(zip(["", *words], words, strict=False))
     if any(before == "-c" and _is_decorated(word) for before, word in pairs):
@@ -45,7 +48,7 @@ def calls_resilient(command: Sequence[str], cwd: Path, environ: Mapping[str, str
 
 
 def _words(word: str) -> list[str]:
-    """The words of a shell's command line, which is one of ours."""
+    """Split an argument that is itself a shell command line, as after `bash -c`."""
     if " " not in word:
         return [word]
     try:
@@ -55,7 +58,7 @@ def _words(word: str) -> list[str]:
 
 
 def _paths(environ: Mapping[str, str], cwd: Path) -> list[Path]:
-    """Where modules of the user's own may be, besides the program's folder."""
+    """Return the directories, other than the script's, that may contain the user's own modules."""
     given = [cwd / entry for entry in environ.get("PYTHONPATH", "").split(os.pathsep) if entry]
     installed = tuple(map(os.path.realpath, (sys.prefix, sys.base_prefix, site.getusersitepackages())))
     added = [Path(entry) for entry in sys.path[1:] if not os.path.realpath(entry).startswith(installed)]
@@ -105,7 +108,7 @@ class _Search:
         self._dependents: dict[str, Path] | None = None
 
     def finds(self, waiting: list[Path]) -> bool:
-        """Whether one of these files, or what it imports, does."""
+        """Whether one of these files, or a module that it imports, uses a resilient function."""
         while waiting and len(self._seen) < FILES and time.monotonic() < self._until:
             path = waiting.pop(0)
             if path in self._seen:
@@ -124,11 +127,11 @@ class _Search:
 
     def _relative(self, module: str, path: Path) -> list[Path]:
         name = module.lstrip(".")
-        folders = list(path.parents)[len(module) - len(name) - 1 :]  # `import ...` may stand in a text
+        folders = list(path.parents)[len(module) - len(name) - 1 :]  # may be empty: the match can be in a string
         return list(_files_below(folders[0], name.split("."))) if name and folders else []
 
     def files(self, *modules: str) -> list[Path]:
-        """Files that the import of these modules runs, as far as they are the user's own."""
+        """Return the user's own files that are executed when these modules are imported."""
         return [file for module in modules for file in self._files(module.split("."))]
 
     def _files(self, parts: list[str]) -> list[Path]:
@@ -142,7 +145,7 @@ class _Search:
         return list(_files_below(home, parts)) if home is not None else []
 
     def _home_of(self, package: str) -> Path | None:
-        """The folder of an installed package that needs perdure."""
+        """Return the installation directory of `package` if that package requires perdure."""
         if self._dependents is None:
             self._dependents = {}
             for each in distributions():
@@ -155,7 +158,7 @@ class _Search:
 
 
 def _imports(source: str) -> Iterator[str]:
-    """The modules that `source` may import, in the order in which it names them."""
+    """Yield the modules that `source` may import, in source order."""
     for found in _IMPORT.finditer(source):
         base = found["base"]
         for part in (found["names"] or found["whole"]).strip("()").split(","):
@@ -167,7 +170,7 @@ def _imports(source: str) -> Iterator[str]:
 
 
 def _files_below(root: Path, parts: Sequence[str]) -> Iterator[Path]:
-    """The files of a module and of the packages around it; the last part may be a name in the module before."""
+    """Yield the files of a module and its parent packages. The last part may be an attribute instead of a module."""
     for count in range(1, len(parts) + 1):
         place = root.joinpath(*parts[:count])
         if isfile(file := place / "__init__.py") or isfile(file := place.with_suffix(".py")):

@@ -1,6 +1,6 @@
-"""An agent's part in its group, if the job is so large that there are groups: it is the relay, or sends through one.
+"""The agent's role in a relay group of a large job: it either is the relay or sends through one.
 
-The controller gives out the parts, for one session. `protocol/transport/relay.py` says what a relay does.
+The controller assigns the roles for each session. `protocol/transport/relay.py` describes what a relay does.
 """
 
 import time
@@ -24,13 +24,13 @@ from ...protocol.transport.trio_socket import UnknownPeer
 from ...protocol.transport.wire import Connected, Disconnected, Received, WireError
 
 SILENCE_S = 4.0
-"""After so long without a sign of its relay's machine a member sends directly, until it is connected again."""
+"""If the relay's host is silent for this long, a member sends directly until it has reconnected."""
 PATIENCE_S = 30.0
-"""After so long the log says that a relay was never reached."""
+"""A warning is logged if the relay has not been reached after this long."""
 
 
 class Relaying:
-    """For one connection to a controller. Its sockets belong to tasks of `nursery`."""
+    """The relay role for one connection to a controller. Its sockets are owned by tasks in `nursery`."""
 
     def __init__(
         self,
@@ -44,18 +44,18 @@ class Relaying:
     ) -> None:
         """
         tell: sends a message directly to the controller
-        received: gets a frame of the controller that has come through the relay
-        rerouted: from now on `send` works, or does not any more
+        received: called with each controller frame that arrives through the relay
+        rerouted: called when the relay becomes available or unavailable
         """
         self._nursery, self._endpoint, self._keys = nursery, endpoint, keys
         self._tell, self._received, self._rerouted = tell, received, rerouted
         self._scope = trio.CancelScope()
         self._serving: tuple[Relay, AuthenticatedRouter] | None = None
         self._to_relay: AgentSocket | None = None
-        """While it is connected."""
+        """The socket to the relay; None while it is not connected."""
 
     def obey(self, order: BeRelay | UseRelay | Forward, host: str) -> None:
-        """host: this one's address, as the others reach it"""
+        """Take the assigned role, or forward frames to members. host: this host's address for other agents"""
         if isinstance(order, Forward):
             self._deal_out(order)
             return
@@ -67,7 +67,7 @@ class Relaying:
             self._nursery.start_soon(self._play, self._scope, partial(self._use, order.address))
 
     def leave(self) -> None:
-        """Have no part in a group any more."""
+        """Give up the current role."""
         self._scope.cancel()
         self._scope, self._serving, self._to_relay = trio.CancelScope(), None, None
 
@@ -79,7 +79,7 @@ class Relaying:
                 self._warn(f"a relay is unavailable, so its agents send to the controller directly: {error}")
 
     def _warn(self, text: str) -> None:
-        """Once in a job, since thousands may have the same to say."""
+        """Log `text` once per job, because thousands of agents may have the same warning."""
         self._tell(LogLine("relays", text, "warning", once=True))
 
     # ---- as the relay -----------------------------------------------------------------------------------------
@@ -89,7 +89,7 @@ class Relaying:
         timeout_s = self._endpoint.heartbeat_timeout
         wire = AuthenticatedRouter(self._keys, host=host, heartbeat_timeout_s=timeout_s, expected_agents=order.members)
         async with wire.listening():
-            await trio.lowlevel.checkpoint_if_cancelled()  # it may have another part by now
+            await trio.lowlevel.checkpoint_if_cancelled()  # the role may have changed
             self._serving = relay, wire
             self._tell(RelayOpen(wire.address))
             await self._gather(relay, wire)
@@ -115,7 +115,7 @@ class Relaying:
         if self._serving is not None:
             relay, wire = self._serving
             for routing_id, frame in relay.deal_out(forward):
-                with suppress(UnknownPeer, trio.ClosedResourceError):  # the controller repeats it directly
+                with suppress(UnknownPeer, trio.ClosedResourceError):  # the controller resends it directly
                     wire.send(routing_id, frame)
 
     # ---- as a member ------------------------------------------------------------------------------------------
@@ -125,7 +125,7 @@ class Relaying:
         return self._to_relay is not None
 
     def send(self, frame: bytes) -> bool:
-        """Send a frame through the relay; False if there is none just now."""
+        """Send a frame through the relay. Return False if no relay is connected."""
         return self._to_relay is not None and self._to_relay.send(frame)
 
     async def _use(self, address: str) -> None:
@@ -136,7 +136,7 @@ class Relaying:
                 batch: list[AgentEvent] = []
                 with trio.move_on_at(patient_until):
                     batch = await wire.events()
-                await trio.lowlevel.checkpoint_if_cancelled()  # it may have another part by now
+                await trio.lowlevel.checkpoint_if_cancelled()  # the role may have changed
                 if not batch:
                     fix = "let agents reach each other's TCP ports, or set relay_min_agents=off"
                     self._warn(f"cannot reach a relay, which makes restarts slower: {fix}")

@@ -1,7 +1,7 @@
-"""The system calls that the agent needs, each tried before anything runs: an old kernel may not have one, and a
-container's seccomp profile may forbid one.
+"""Checks at startup that the system calls that the agent needs are available.
 
-A robust mutex is not needed: without it the death of a rank with a large memory is seen later.
+An old kernel may lack one, and a container's seccomp profile may forbid one. Robust mutexes are optional: without them,
+the death of a rank that uses much memory is detected later.
 """
 
 import errno
@@ -17,10 +17,10 @@ from .processes.reaper import become_subreaper
 
 FILES = 64
 FILES_OF_A_RANK = 8
-"""Open files of an agent, and how many more for each rank: socket, beat page, output streams, pidfd."""
+"""An agent needs `FILES` open files, plus this many per rank: socket, heartbeat page, output streams, pidfd."""
 
 LEAST_KERNEL = "5.4"
-"""The oldest Linux that has all of it: waiting for a child by its pidfd is the newest."""
+"""The oldest Linux version with all required calls. `waitid(P_PIDFD)` is the newest of them."""
 
 
 def _try_pidfd_send_signal() -> None:
@@ -36,7 +36,7 @@ def _try_pidfd_wait() -> None:
     try:
         os.waitid(os.P_PIDFD, handle, os.WEXITED | os.WNOHANG)
     except ChildProcessError:
-        pass  # this process is no child of itself, so the kernel knows the call
+        pass  # expected, because a process is not its own child; the kernel supports the call
     finally:
         os.close(handle)
 
@@ -57,7 +57,7 @@ NEEDED: Mapping[str, Callable[[], object]] = MappingProxyType(
 
 
 def too_few_files(slots: int) -> str:
-    """Raise the limit of open files to what `slots` ranks need. Returns what to do if that is impossible, or empty."""
+    """Raise the open file limit to what `slots` ranks need. Return an error message on failure, else an empty string."""
     needed = FILES + FILES_OF_A_RANK * slots
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     if resource.RLIM_INFINITY != soft < needed:
@@ -71,7 +71,7 @@ def too_few_files(slots: int) -> str:
 
 
 def missing() -> str:
-    """One line that says what this machine lacks and what to do; empty if it lacks nothing."""
+    """Return an error message that names the missing system calls and the fix; empty if none is missing."""
     lacking: dict[str, str] = {}
     for name, attempt in NEEDED.items():
         try:

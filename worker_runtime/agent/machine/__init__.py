@@ -1,1 +1,1 @@
-"""The agent's decisions, without IO: ranks' messages, directives and time come in, actions go out."""
+"""The agent's decisions, without IO: rank messages, the desired state and the time go in, and actions come out."""

@@ -1,6 +1,6 @@
-"""What the agent machine can order; the service carries it out.
+"""The actions that the agent machine returns and the service executes.
 
-`Report`, `SaveReports` and `StopRequest` are messages, to be delivered to the controller; a `LogLine` is for the log.
+`Report`, `SaveReports` and `StopRequest` are delivered to the controller. A `LogLine` is written to the log.
 """
 
 from collections.abc import Mapping
@@ -20,14 +20,14 @@ class Spawn:
     slot: Slot
     generation: int
     spare: bool
-    """It replaces a dead one, so the fork server may make it."""
+    """The process replaces a dead one, so it may be forked from the fork server."""
     environ: Mapping[str, str] = field(default_factory=dict[str, str])
-    """What it finds in its environment besides the agent's: its seat, if it runs a plain program."""
+    """Additional environment variables: the rank assignment of an unmodified script."""
 
 
 @dataclass(frozen=True, slots=True)
 class HoldPort:
-    """Hold a free port of this host for a slot without a process, in place of the one that it had."""
+    """Reserve a free port for a slot without a process, and release the slot's previous port."""
 
     slot: Slot
     generation: int
@@ -35,7 +35,7 @@ class HoldPort:
 
 @dataclass(frozen=True, slots=True)
 class TakeOver:
-    """Start a controller: the job has lost its own."""
+    """Start a failover controller, because the job has lost its controller."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,24 +49,24 @@ class Say:
 
 @dataclass(frozen=True, slots=True)
 class KillProcess:
-    """End the process in `slot` and everything it started: SIGTERM, termination_grace_time, SIGKILL."""
+    """Kill the process in `slot` and its descendants: SIGTERM first, then SIGKILL after a grace period."""
 
     slot: Slot
     generation: int
     why: str
     at_once: bool = False
-    """Send SIGKILL without the rest."""
+    """Send SIGKILL immediately."""
     grace_s: float | None = None
-    """How long it has before SIGKILL; None: termination_grace_time."""
+    """Seconds before SIGKILL; None means `termination_grace_time`."""
     tells: bool = True
-    """Log it; it is not what happens in every round."""
+    """Log the kill. False for routine kills."""
     hangs: bool = False
-    """It is in its function and does not leave it: have it print where it stands before."""
+    """The process is hung in the training function, so first log where it is blocked."""
 
 
 @dataclass(frozen=True, slots=True)
 class LocateRank:
-    """Find out where the process in `slot` is, in `round`, which hangs. `AgentMachine.located` takes the answer."""
+    """Find where the process in `slot` is blocked in a hung round. The result goes to `AgentMachine.located`."""
 
     slot: Slot
     generation: int
@@ -75,14 +75,14 @@ class LocateRank:
 
 @dataclass(frozen=True, slots=True)
 class OrderDepot:
-    """Replace the orders of this agent's depot."""
+    """Replace the orders of this agent's checkpoint daemon."""
 
     orders: DepotOrders
 
 
 @dataclass(frozen=True, slots=True)
 class TellLingering:
-    """Log a line about a process that does not leave, with its children that still live."""
+    """Log a reminder about a process that has not exited, and list its live children."""
 
     slot: Slot
     generation: int
@@ -92,7 +92,7 @@ class TellLingering:
 
 @dataclass(frozen=True, slots=True)
 class Leave:
-    """End the agent with this exit code."""
+    """Exit the agent with this exit code."""
 
     code: int
     reason: str

@@ -1,6 +1,6 @@
-"""Compares one slot with the directive: which actions bring its process nearer to what it should do. Pure.
+"""Reconciles one slot with the desired state (`Directive`). Pure.
 
-The slot keeps what was done already, so `converge` may be called after every event.
+The slot records what has been done, so `converge` is idempotent and can be called after every event.
 """
 
 from dataclasses import dataclass
@@ -14,7 +14,7 @@ from .slot import LocalSlot
 
 @dataclass(slots=True)
 class JobTerms:
-    """What is the same in each `Enter` of this agent's ranks."""
+    """The fields that are the same in every `Enter` message of this agent."""
 
     job: str
     settings: Settings
@@ -23,7 +23,7 @@ class JobTerms:
 
 
 def converge(local: LocalSlot, order: Directive, terms: JobTerms) -> list[Action]:
-    """What is to be done now so that the living process in `local` obeys `order`."""
+    """Return the actions that move the live process in `local` toward the desired state `order`."""
     actions: list[Action] = []
     for kill in order.kill:
         if kill.slot == local.slot and kill.generation == local.generation:
@@ -51,7 +51,7 @@ def converge(local: LocalSlot, order: Directive, terms: JobTerms) -> list[Action
 
 
 def _is_through(local: LocalSlot, order: Directive) -> bool:
-    """Whether the process may leave its resilient function: the job has completed that function."""
+    """Whether the process may leave its resilient function because the job has completed that function."""
     if local.state.functions >= order.completed:
         return False
     if local.stage is Stage.RETURNED:
@@ -77,7 +77,7 @@ def _leave_round(local: LocalSlot, last: int, cause: str) -> list[Action]:
 
 
 def _skip_round(local: LocalSlot, round: int) -> list[Action]:
-    """The round is over before a process at the gate has entered it: the controller waits for this report."""
+    """Report that an idle process is past a round that ended without it. The controller waits for this report."""
     if local.stage is not Stage.GATE or local.entering is not None or local.state.round >= round:
         return []
     local.change(round=round)
@@ -148,7 +148,7 @@ def enter_message(local: LocalSlot, seat: Seat, order: Directive, terms: JobTerm
 
 def _finish(local: LocalSlot, order: Directive) -> list[Action]:
     if local.finish_told or not local.state.pid:
-        return []  # a process that is being started is told when it is there
+        return []  # a process that is still being spawned is notified later
     local.finish_told = True
     local.look_at = None
     return [Say(local.slot, local.generation, Finish(order.code, order.cause))]

@@ -30,13 +30,13 @@ class EarlyPorts:
 
 
 class EarlyVariables:
-    """Follows the directives of one agent."""
+    """Derives the variables from the desired states that one agent receives."""
 
     def __init__(self) -> None:
         self.ports: EarlyPorts | None = None
-        """Set by the service. Without them, processes are started at once and without these variables."""
+        """Set by the service. If None, processes are started immediately and without these variables."""
         self._order: Directive | None = None
-        """The latest directive that had rank assignments for this agent, or would have had them."""
+        """The latest desired state that had rank assignments for this agent, or would have had them."""
         self._started_as: dict[Slot, tuple[int, int]] = {}
         """The rank and the world size with which the latest process of each slot was started."""
 
@@ -47,7 +47,7 @@ class EarlyVariables:
 
     @property
     def are_awaited(self) -> bool:
-        """Whether processes cannot be started yet."""
+        """Whether the variables are still unknown, so that no process can be started yet."""
         return self.ports is not None and self._order is None
 
     def follow(self, order: Directive) -> None:
@@ -85,7 +85,7 @@ class EarlyVariables:
         return [Report((local.state,))]
 
     def adopt(self, local: LocalSlot, order: Directive, judge_at: float) -> list[Action]:
-        """The program is an unmodified script after all: treat a process that has not reached the gate as one."""
+        """Treat a process that has not reached the restart barrier as an unmodified script from now on."""
         if local.stage is not Stage.STARTING or local.state.plain or local.killing:
             return []
         seat = seat_of(local, order)

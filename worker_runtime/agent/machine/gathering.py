@@ -1,8 +1,8 @@
-"""Which reports may wait for those of the agent's other ranks. Pure.
+"""Batches the reports of an agent's ranks. Pure.
 
-The ranks of an agent leave a round, and enter the next one, within moments of each other, and the controller can do
-nothing before it has heard of the last. So in a large job they are told of together: the controller then reads one
-message for each agent, not one for each rank. What may change a decision never waits, and takes along what did.
+An agent's ranks leave a round and enter the next one at almost the same time, and the controller cannot proceed until
+the last one has reported. In a large job their reports are therefore batched, so that the controller reads one message
+per agent instead of one per rank. A report that may change a decision is never delayed, and flushes the batch.
 """
 
 from collections.abc import Iterable
@@ -12,13 +12,13 @@ from ....protocol.messages.controller_agent import Directive, Phase, Stage
 from .slot import LocalSlot
 
 GATHER_FROM = 64
-"""Ranks of a round. Fewer do not keep a controller busy."""
+"""The smallest world size for which reports are batched. Smaller jobs do not load the controller."""
 GATHER_S = 0.1
-"""No report waits longer: the controller must not take a rank for late since another one is."""
+"""The longest delay of a report, so that one late rank does not make the others look late."""
 
 
 def may_wait(message: object, local: LocalSlot, slots: Iterable[LocalSlot], order: Directive) -> bool:
-    """Whether the message of the process in `local` only says that it obeys `order`, which another has yet to do."""
+    """Whether `message` only confirms `order` and another local rank has yet to confirm it."""
     fault = local.state.fault
     if order.world_size < GATHER_FROM or (fault is not None and not fault.peer_error):
         return False

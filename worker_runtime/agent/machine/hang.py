@@ -1,20 +1,20 @@
-"""Decides from a rank's beat page whether the rank hangs. Pure: all times are seconds of one clock.
+"""Decides from a rank's heartbeat page whether the rank is hung. Pure; all times are seconds on one clock.
 
-Inside sections only the timeouts of those sections apply: a save that may take seven minutes is not aborted for seven
-minutes without a ping. Outside of sections:
+Inside sections, only the timeouts of those sections apply. A checkpoint that is allowed seven minutes is therefore not
+aborted for seven minutes without a ping. Outside of sections:
 
-- The *automatic* stamp shows that the main thread runs Python; it stops in a C call that does not return, and in a
-  frozen process. The *ping* shows that training advances. The older of the two is the rank's last progress, and
-  `soft_timeout` applies to it.
-- Work before the first ping is setup: the rank is not hung until the `setup` timeout has passed. After that, only the
-  automatic stamp counts until the first ping, so a function that never pings can run for any length of time.
+- The *automatic* timestamp shows that the main thread is executing Python. It stops in a native call that does not
+  return, and in a frozen process. The *ping* shows that training advances. The older of the two is the rank's last
+  progress, and `soft_timeout` applies to it.
+- Work before the first ping is setup: the rank is not hung until the `setup` timeout has expired. After that, only the
+  automatic timestamp counts until the first ping, so a function that never pings can run for any length of time.
 - A trainer that uses sections may be outside of them for `rank_out_of_section_timeout`. If the user has set this
   timeout, it also applies before the first section, and during warm-up unless `section_warmup_timeout` is set too.
 - A trainer that sends heartbeats has `rank_heartbeat_timeout` for each, and `initial_rank_heartbeat_timeout` for its
-  first sign of progress.
+  first progress report.
 
-A trainer that gives several kinds of signs (pings, sections, heartbeats) hangs when all of them are overdue. A process
-without the runtime has no automatic stamp, and is checked only from its first sign on.
+A trainer that reports progress in several ways (pings, sections, heartbeats) is hung when all of them are overdue. A
+process without the runtime has no automatic timestamp, and is checked only after its first progress report.
 
 Every timeout leads to an interrupt, and to a kill if the interrupt has no effect. `long_work.py` extends the timeouts
 of ranks that wait for another rank's long work.
@@ -31,46 +31,46 @@ from ...shared.beat_page import WARM_UP, BeatReading
 _DEFAULTS = Settings()
 
 NEARLY = 0.9
-"""When one rank hangs, others without progress for this share of the limit count as hanging, too: the controller needs
-all of them to find the cause, and they move as soon as the round ends.
+"""When one rank hangs, other ranks that have used this fraction of their timeout are reported as hung too. The
+controller needs all of them to find the root cause, and they are unblocked as soon as the round ends.
 """
 
 
 class RankSection(NamedTuple):
-    """A section that a rank is in."""
+    """A section that a rank has entered and not yet left."""
 
     name: str
     entered: float
     before: int = WARM_UP
-    """How many of this name its process has completed."""
+    """How many sections of this name the process has completed."""
 
 
 @dataclass(frozen=True, slots=True)
 class RankProgress:
-    """A rank's time stamps."""
+    """The timestamps on a rank's heartbeat page."""
 
     auto: float | None
-    """The automatic stamp; in each round it begins with the entry into the function. None: there is no runtime."""
+    """The automatic timestamp, first set on entry into the function. None if the process has no runtime."""
     ping: float | None
-    """None if the rank has not pinged in this round."""
+    """The time of the last ping; None if the rank has not pinged in this round."""
     pause_until: float
-    """The end of a pause: a lack of progress counts from here."""
+    """The end of the latest pause. Timeouts start no earlier than this."""
     step: int = -1
     sections: tuple[RankSection, ...] = ()
-    """Those it is in, outermost first."""
+    """The open sections, outermost first."""
     left: float = 0.0
-    """When it has left a section last."""
+    """When the rank last left a section."""
     uses_sections: bool = False
     completed: int = WARM_UP + 1
-    """How many sections its process has left."""
+    """How many sections the process has completed."""
     heartbeat: float | None = None
-    """When a client of the trainer's sent its last heartbeat."""
+    """When the trainer's heartbeat client last sent a heartbeat."""
     watched: float | None = None
-    """Since when the trainer has such a client."""
+    """When the trainer started its heartbeat client."""
     entered: float | None = None
-    """When the round began; None if there is no runtime."""
+    """When the rank entered the round; None if the process has no runtime."""
     collective: float | None = None
-    """When the main thread was last probed, if it was in a collective then."""
+    """The time of the last probe of the main thread, if that probe found it in a collective."""
     pause_max_s: float = 0.0
     """The `max` of the open pause; 0 outside of a pause."""
     stopped: bool = False
@@ -78,7 +78,7 @@ class RankProgress:
 
     @property
     def is_starting(self) -> bool:
-        """Whether the trainer has given no sign of progress in this round yet."""
+        """Whether the trainer has not reported any progress in this round yet."""
         return self.ping is None and self.heartbeat is None and not self.sections and not self.uses_sections
 
     @property
@@ -86,7 +86,7 @@ class RankProgress:
         """When the `setup` timeout began to run; minus infinity if the rank is not in setup."""
         if self.entered is None or not self.is_starting or self.stopped or self.pause_max_s:
             return -OFF
-        # Saves pause, too. They must not keep a function that never pings in setup for ever.
+        # Checkpoints also pause the timeouts. They must not keep a function that never pings in setup forever.
         return self.entered if self.left else max(self.entered, self.pause_until)
 
     def in_collective(self, now: float, limits: "Limits") -> bool:
@@ -95,21 +95,21 @@ class RankProgress:
 
     @property
     def has_own_limits(self) -> bool:
-        """Whether others count than `soft_timeout` and `hard_timeout`."""
+        """Whether timeouts other than `soft_timeout` and `hard_timeout` apply to the rank."""
         signs = self.sections or self.uses_sections
         return bool(signs) or self.watched is not None or self.auto is None
 
     def last(self, *, with_ping: bool) -> float:
-        """When the rank last made progress."""
+        """Return when the rank last made progress."""
         stamps = [stamp for stamp in (self.auto, self.ping if with_ping else None) if stamp is not None]
         return max(min(stamps, default=0.0), self.heartbeat or 0.0, self.pause_until, self.left)
 
     def interpreter_runs(self, now: float, limits: "Limits") -> bool:
-        """Whether the main thread runs Python: then only the work stands still."""
+        """Whether the main thread has executed Python recently, even if training does not advance."""
         return self.auto is not None and now - self.auto < limits.shortest_s / 2
 
     def stuck_in(self, now: float, limits: "Limits") -> str:
-        """What stands still, for people, behind a colon; empty if the process has no runtime that says so."""
+        """Return a message suffix that describes the main thread; empty if the process has no runtime."""
         if self.auto is None:
             return ""
         if not self.interpreter_runs(now, limits):
@@ -137,7 +137,7 @@ def progress_of(beat: BeatReading, *, stopped: bool = False) -> RankProgress:
 
 
 class Limits:
-    """The limits of a job for what its ranks do."""
+    """A job's hang timeouts, in seconds."""
 
     def __init__(
         self,
@@ -168,26 +168,26 @@ class Limits:
         self.setup_s = self.sections.get("setup", OFF)
         self.completion_s = settings.completion_timeout
         self.shortest_s = shortest_timeout(settings)
-        """Whatever a rank begins to do now, no limit of it passes earlier than so much later."""
+        """No timeout of an activity that starts now can expire sooner than this."""
 
     def rungs(self, limit_s: float) -> tuple[float, float]:
-        """After how long a rank is interrupted, and killed, that may take `limit_s` for what it does."""
+        """Return the seconds until the interrupt and until the kill, for an activity with the timeout `limit_s`."""
         if self.soft_s == OFF:
             return OFF, OFF if self.hard_s == OFF else limit_s
         return limit_s, limit_s + self.hard_s - self.soft_s
 
     def of_section(self, section: RankSection) -> float:
-        limit_s = self.sections.get(section.name, OFF)  # a new controller may have other names
+        limit_s = self.sections.get(section.name, OFF)  # a restarted controller may have other section names
         return limit_s if section.before >= WARM_UP else max(limit_s, self.warm_up_s)
 
 
 class Wait(NamedTuple):
-    """Something that a rank is at, with its limits.
+    """A running timeout of a rank.
 
-    since: when it began.
-    soft_s, hard_s: after how long the rank is interrupted, and killed.
-    what: it is, for people.
-    soft, hard: names and values of the limits.
+    since: when the timeout started.
+    soft_s, hard_s: seconds after `since` at which the rank is interrupted, and killed.
+    what: the rank's activity, for the log.
+    soft, hard: the names and values of the settings that apply, for the log.
     """
 
     since: float
@@ -199,9 +199,9 @@ class Wait(NamedTuple):
 
 
 def waits_of(progress: RankProgress, limits: Limits, *, with_ping: bool, hangs_since: float | None) -> list[Wait]:
-    """Empty: the process has no runtime, and has given no sign yet."""
+    """Return a rank's running timeouts. A process without the runtime has none until it first reports progress."""
     if hangs_since is not None and (progress.has_own_limits or progress.setup_since > -OFF):
-        # Whatever it is at by now, it is to come to the gate.
+        # The rank was interrupted as hung, so it must reach the restart barrier whatever its current activity is.
         hard = f"hard_timeout={limits.hard_s:g}"
         return [Wait(hangs_since - limits.soft_s, limits.soft_s, limits.hard_s, "hung despite the interrupt", "", hard)]
     if not with_ping:
@@ -248,7 +248,7 @@ def _general(last: float, limits: Limits) -> Wait:
 
 
 def _waits_for_a_sign(progress: RankProgress, limits: Limits) -> list[Wait]:
-    """For each kind of sign that the trainer has given, how long the next one may take. It is in no section."""
+    """Return a timeout for each kind of progress report that the trainer uses. The rank is not in a section."""
     waits: list[Wait] = []
     left = max(progress.left, progress.pause_until)
     last = max(left, progress.ping or 0.0, progress.heartbeat or 0.0)
@@ -285,18 +285,18 @@ def _wait_in(section: RankSection, progress: RankProgress, limits: Limits) -> Wa
 
 @dataclass(frozen=True, slots=True)
 class Judgement:
-    """Whether a rank hangs."""
+    """The result of a hang check."""
 
     soft: bool
-    """It is to be interrupted."""
+    """The rank must be interrupted."""
     hard: bool
-    """It is to be killed."""
+    """The rank must be killed."""
     stale_s: float
     """Seconds without progress."""
     again_at: float
-    """When the next limit can have passed."""
+    """The earliest time at which the next timeout can expire."""
     text: str
-    """What takes too long, for people: what is most overdue."""
+    """A description of the most overdue timeout, for the log."""
 
 
 def judge(
@@ -308,16 +308,16 @@ def judge(
     hangs_since: float | None = None,
     share: float = 1.0,
 ) -> Judgement:
-    """Compare all that a rank is at with its limits.
+    """Check all running timeouts of a rank.
 
-    with_ping: False for an interrupted rank, which cannot ping and is to leave its sections
-    hangs_since: when it was found to hang; None if it was not
-    share: of the limits after which a rank is interrupted
+    with_ping: False for an interrupted rank, which cannot ping and must leave its sections
+    hangs_since: when the rank was found to be hung; None if it was not
+    share: the fraction of each interrupt timeout to apply
     """
     waits = waits_of(progress, limits, with_ping=with_ping, hangs_since=hangs_since)
     if not waits:
         return Judgement(soft=False, hard=False, stale_s=0.0, again_at=now + limits.shortest_s, text="")
-    # The same sums throughout: with others a look at `again_at` could come too early by a rounding error.
+    # Use identical sums throughout. Otherwise rounding could make the check at `again_at` come too early.
     soft = [now >= wait.since + wait.soft_s * share for wait in waits]
     hard = [now >= wait.since + wait.hard_s for wait in waits]
     ends = [end for wait in waits for end in (wait.since + wait.soft_s * share, wait.since + wait.hard_s)]

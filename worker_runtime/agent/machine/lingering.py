@@ -1,7 +1,7 @@
-"""Processes that do not end: their script goes on after its function, or the interpreter does not exit. Pure.
+"""Watches processes that have not exited after their resilient function. Pure.
 
-A script may go on after its function for as long as it likes; the log names it now and then, so that people see what
-the job waits for. An interpreter that has begun to exit has `exit_timeout` for it.
+A script may keep running after its function for any length of time. It is logged periodically, so that users see what
+the job is waiting for. An interpreter that has started to exit must finish within `exit_timeout`.
 """
 
 from ....protocol.messages.agent_rank import Exiting, Lingers
@@ -11,16 +11,18 @@ from .actions import Action, TellLingering
 from .slot import Lingering, LocalSlot
 
 AFTER_S = 30.0
-"""After so long the log names a script that goes on after its function."""
+"""The delay before the first reminder about a script that keeps running after its function."""
 EXITING_S = 10.0
 SHARE = 0.25
-"""After so long, or this share of `exit_timeout` if that is less, the log names an interpreter that exits."""
+"""The first reminder about an exiting interpreter comes after `EXITING_S` or this fraction of `exit_timeout`, whichever
+is shorter.
+"""
 LONGEST_S = 1800.0
-"""The longest pause between two such lines; it doubles each time."""
+"""The longest interval between reminders. The interval doubles each time."""
 
 
 def follow(local: LocalSlot, now: float) -> None:
-    """Begin or end to count the time outside of the function, if the slot's stage has changed."""
+    """Start or stop timing the process when it leaves or re-enters a resilient function."""
     if local.lingers is not None and local.lingers.exits:
         return
     if local.stage is not Stage.OUTSIDE:
@@ -30,7 +32,7 @@ def follow(local: LocalSlot, now: float) -> None:
 
 
 def hear_lingering(local: LocalSlot, message: Exiting | Lingers, now: float, limit_s: float) -> None:
-    """The process says that its interpreter begins to exit, or where its main thread is."""
+    """Record that the interpreter has started to exit, or where its main thread is."""
     if isinstance(message, Lingers):
         if local.lingers is not None:
             local.lingers.where = message.where
@@ -43,7 +45,7 @@ def _first_pause(limit_s: float) -> float:
 
 
 def deadline(local: LocalSlot, limit_s: float) -> float | None:
-    """When `judge_lingering` has something to do."""
+    """Return when `judge_lingering` has to be called."""
     if local.lingers is None or local.killing:
         return None
     end = local.lingers.since + limit_s if local.lingers.exits else float("inf")
@@ -51,7 +53,7 @@ def deadline(local: LocalSlot, limit_s: float) -> float | None:
 
 
 def judge_lingering(local: LocalSlot, now: float, limit_s: float, *, observe_only: bool) -> list[Action]:
-    """What is due: a line for the log, or the process is killed."""
+    """Log a reminder if one is due, or kill the process if its exit has timed out."""
     state = local.lingers
     if state is None or local.killing or not local.alive:
         return []

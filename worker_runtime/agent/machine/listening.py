@@ -1,4 +1,4 @@
-"""A message of a slot's process: how it changes the slot, and what the controller is told. Pure."""
+"""Applies a rank's messages to its slot and creates the reports for the controller. Pure."""
 
 import msgspec
 
@@ -12,14 +12,14 @@ from .actions import Action
 from .slot import LocalSlot, slow_phases
 
 FromLiving = Ready | Entered | Raised | Returned | Passed | Parked | CheckedStep | Leaving | LogLine
-"""Messages that count only while their process lives. What became of checkpoints counts in any case."""
+"""Messages that are ignored once their process has died. Checkpoint reports are always forwarded."""
 
 
 def hear(local: LocalSlot, message: FromLiving, step: int, judge_at: float) -> list[Action]:
-    """Take a message of the living process in `local`.
+    """Apply a message from the live process in `local`.
 
-    step: the last step that it has pinged
-    judge_at: when its progress is to be judged first, if it has just entered a round
+    step: the last step that the rank has pinged
+    judge_at: the time of the first hang check, if the rank has just entered a round
     """
     match message:
         case Ready():
@@ -48,7 +48,7 @@ def hear(local: LocalSlot, message: FromLiving, step: int, judge_at: float) -> l
 
 def _ready(local: LocalSlot, message: Ready, step: int) -> list[Action]:
     if local.entering is not None and message.round < local.entering:
-        return []  # sent before it was told to enter
+        return []  # sent before the process received `Enter`
     actions: list[Action] = []
     local.entering = None
     local.look_at = None
@@ -59,7 +59,7 @@ def _ready(local: LocalSlot, message: Ready, step: int) -> list[Action]:
         where = fault.place or message.where
         fault = msgspec.structs.replace(fault, place=where, in_collective=message.in_collective)
         if where:
-            # Who runs Python did not wait for somebody else. Of those that did there may be ten thousand.
+            # A rank that was executing Python was not waiting for a peer. Thousands of others may have been.
             level = "warning" if fault.interpreter_runs else "debug"
             actions.append(LogLine("stands", f"main thread was blocked at {where}", level, local.slot))
     if slow := slow_phases(message.timings):
@@ -67,7 +67,7 @@ def _ready(local: LocalSlot, message: Ready, step: int) -> list[Action]:
     if message.swallowed:
         text = f"the interrupt was caught and ignored at {', '.join(message.swallowed)}"
         actions.append(LogLine("swallowed", text, "warning", local.slot))
-    # In a second resilient function the process begins at NO_ROUND again, and the job's rounds go on.
+    # In a second resilient function the process starts at NO_ROUND again, but the job's round numbers continue.
     round = max(local.state.round, message.round)
     step = -1 if message.round == NO_ROUND else max(step, local.state.step)
     local.change(stage=Stage.GATE, round=round, port=message.port, step=step, fault=fault)
@@ -82,7 +82,7 @@ def _entered(local: LocalSlot, message: Entered, step: int, judge_at: float) -> 
     local.look_at = judge_at
     local.cancelled = ()
     local.covered, local.returned_at = False, 0.0
-    # Another function may count its steps anew: those of the last round say nothing of this one.
+    # Overwrite the step, because another resilient function may count its steps from the start.
     local.change(
         stage=Stage.RUNNING,
         round=message.round,
@@ -105,9 +105,9 @@ def _passed(local: LocalSlot, message: Passed) -> list[Action]:
 
 
 def _failed(local: LocalSlot, fault: Fault | None, step: int) -> list[Action]:
-    """The function has failed, or the process is about to exit."""
+    """Record the fault of a process whose function has failed or that is about to exit."""
     known = local.state.fault
-    # That of the round before is still there if the process fails on its way into the function.
+    # The previous round's fault is still set if the process fails while entering the function.
     if fault is None or (known is not None and known.round >= fault.round):
         return []
     fault = msgspec.structs.replace(fault, reused=local.rounds > 1)

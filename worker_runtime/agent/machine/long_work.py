@@ -1,7 +1,7 @@
-"""Suspends the timeouts of ranks that wait in a collective while another rank does long work. Pure.
+"""Extends the timeouts of ranks that wait in a collective while another rank does long work. Pure.
 
 Long work is work in a pause, in a section, or before the first ping, within the timeout that applies to it. The working
-rank may be on another node, so the agents exchange what they see through the controller, and only on demand:
+rank may be on another node, so agents exchange their ranks' activity through the controller, and only on demand:
 
 1. A rank that is in a collective and has used up half of its timeout is reported as WAITING.
 2. While any rank is WAITING, the controller sets `Directive.waiting`, and agents report their ranks' long work.

@@ -1,9 +1,9 @@
-"""Slots that run a plain program, one without a resilient function: the agent plays the gate for it. Pure.
+"""Slots that run an unmodified script. The agent stands in for the restart barrier that the script lacks. Pure.
 
-A slot that waits has no process, but a port that its host holds for the next round's store. With a seat a process is
-started, which finds in its environment all that torchrun would tell it. Exit code 0 is the return from the function,
-any other end is a fault, and an interrupt ends the process. So each process knows one round, and every round is run by
-processes of further generations.
+An idle slot has no process, only a port that is reserved for the next round's store. When the slot is assigned a rank,
+a process is started with the environment variables that torchrun would set. Exit code 0 counts as a return from the
+resilient function, any other exit is a fault, and an interrupt kills the process. Each process therefore runs a single
+round, and every round uses a new generation of processes.
 """
 
 import msgspec
@@ -21,12 +21,13 @@ from .slot import LocalSlot
 OVER = "the job is over"
 
 _UNCAUGHT = 1
-"""Python's exit code after an exception that nobody has caught. With any other one the program has chosen how it ends,
-whatever tracebacks it had printed."""
+"""Python's exit code after an uncaught exception. Any other code was chosen by the script, so tracebacks in its output
+are ignored.
+"""
 
 
 def converge(local: LocalSlot, order: Directive, terms: JobTerms) -> list[Action]:
-    """What is to be done now so that `local`, which is not GONE, obeys `order`."""
+    """Return the actions that move `local`, which is not GONE, toward the desired state `order`."""
     for kill in order.kill:
         if kill.slot == local.slot and kill.generation == local.generation:
             return _end(local, kill.why)
@@ -47,14 +48,14 @@ def converge(local: LocalSlot, order: Directive, terms: JobTerms) -> list[Action
 
 
 def _round_of(local: LocalSlot) -> int | None:
-    """The round in which `local` has a part; None while it waits."""
+    """Return the round that `local` takes part in; None while the slot is idle."""
     if local.entering is not None:
         return local.entering
     return local.state.round if local.stage in (Stage.RUNNING, Stage.RETURNED) else None
 
 
 def _has_process(local: LocalSlot) -> bool:
-    """Whether there is a process, or one is being started."""
+    """Whether a process is running or being started."""
     return local.entering is not None or local.stage is Stage.RUNNING
 
 
@@ -63,7 +64,7 @@ def _take_seat(local: LocalSlot, order: Directive, terms: JobTerms) -> list[Acti
     if seat is None or local.stage is not Stage.GATE or local.state.round >= order.round:
         return []
     local.entering = order.round
-    # The first process is started by exec: what it imports is what the fork server will have.
+    # The first process is started by exec, because the fork server learns from it which modules to preload.
     environ = round_variables(enter_message(local, seat, order, terms))
     return [Spawn(local.slot, local.generation, local.generation > 1, environ)]
 
@@ -76,7 +77,7 @@ def _leave_round(local: LocalSlot, current: int, cause: str) -> list[Action]:
 
 
 def _skip_round(local: LocalSlot, round: int) -> list[Action]:
-    """The round is over before this slot had a part in it: the controller waits for this report."""
+    """Report that the slot is past a round that ended without it. The controller waits for this report."""
     if local.stage is not Stage.GATE or local.state.round >= round:
         return []
     local.change(round=round)
@@ -84,7 +85,7 @@ def _skip_round(local: LocalSlot, round: int) -> list[Action]:
 
 
 def _stop(local: LocalSlot, order: Directive, terms: JobTerms) -> list[Action]:
-    """An orderly stop: the program gets SIGTERM, and may leave as it likes."""
+    """Start an orderly stop: send SIGTERM and let the script exit in its own way."""
     if not order.hold or not _has_process(local):
         return []
     local.stopped = order.round
@@ -92,7 +93,7 @@ def _stop(local: LocalSlot, order: Directive, terms: JobTerms) -> list[Action]:
 
 
 def _end(local: LocalSlot, why: str, *, tells: bool = True) -> list[Action]:
-    """No process is wanted here any more."""
+    """Retire the slot: kill its process, or report the slot as gone if it has none."""
     if _has_process(local):
         return local.kill(why, hangs=False, tells=tells)
     local.change(stage=Stage.GONE, exit=ExitRecord(0, killed_by=why))
@@ -100,7 +101,7 @@ def _end(local: LocalSlot, why: str, *, tells: bool = True) -> list[Action]:
 
 
 def _let_go(local: LocalSlot) -> list[Action]:
-    """The job's function is complete: this slot is done, with the exit code that its program had."""
+    """Report that the slot has completed the job, with the exit status of its script."""
     local.change(stage=Stage.OUTSIDE, functions=local.state.functions + 1)
     outside = local.state
     local.change(stage=Stage.GONE, exit=local.left or ExitRecord(0))
@@ -108,7 +109,7 @@ def _let_go(local: LocalSlot) -> list[Action]:
 
 
 def renew(local: LocalSlot, round: int) -> list[Action]:
-    """Have the slot wait for a seat after `round`: the next process will be of a further generation."""
+    """Reset the slot to wait for a rank assignment after `round`, under the next generation."""
     fresh = LocalSlot.new(local.slot, local.state.index, local.generation + 1, local.spawned, plain=True)
     for name in LocalSlot.__slots__:
         setattr(local, name, getattr(fresh, name))
@@ -117,18 +118,18 @@ def renew(local: LocalSlot, round: int) -> list[Action]:
 
 
 def waits(local: LocalSlot) -> bool:
-    """Whether it is a slot without a process."""
+    """Whether the slot is idle and has no process."""
     return local.state.plain and local.stage is Stage.GATE and local.entering is None
 
 
 def make_room(local: LocalSlot) -> list[Action]:
-    """The slot is to have a process that waits."""
+    """Report an idle slot as gone, so that a hot spare process can be started in it."""
     local.change(stage=Stage.GONE, exit=ExitRecord(0, killed_by="replaced by a hot spare process"))
     return [Report((local.state,))]
 
 
 def port_held(local: LocalSlot, port: int) -> list[Action]:
-    """The slot waits for a seat from now on."""
+    """Mark the slot as idle and ready for a rank assignment."""
     if local.stage is not Stage.STARTING:
         return []
     local.change(stage=Stage.GATE, port=port)
@@ -136,7 +137,7 @@ def port_held(local: LocalSlot, port: int) -> list[Action]:
 
 
 def spawned(local: LocalSlot, pid: int, judge_at: float) -> list[Action]:
-    """A process runs the program. judge_at: when its progress is to be judged first, should it give signs of that"""
+    """Record that the script has started. judge_at: the time of the first hang check"""
     local.look_at = None if local.killing else judge_at
     round, local.entering = local.entering, None
     local.change(stage=Stage.RUNNING, pid=pid, round=local.state.round if round is None else round, port=0)
@@ -160,22 +161,22 @@ def adopt(local: LocalSlot, order: Directive, judge_at: float, *, fits: bool) ->
 
 
 def enter(local: LocalSlot, order: Directive, terms: JobTerms) -> list[Action]:
-    """The program has called a resilient function after all: it may enter that for the round in which it runs."""
+    """Let a script that called a resilient function after all enter it, in the round that the script is running."""
     local.change(plain=False)
     seat = seat_of(local, order)
     if local.killing or order.phase is not Phase.RUN or seat is None or local.state.round != order.round:
-        return []  # it is on its way out
+        return []  # the process is about to be killed
     local.entering = order.round
     return [Say(local.slot, local.generation, enter_message(local, seat, order, terms))]
 
 
 def exited(local: LocalSlot, record: ExitRecord, order: Directive) -> list[Action]:
-    """The process is dead, or could not be started."""
+    """Record that the process has exited or could not be started."""
     round = _round_of(local)
     current = NO_ROUND if round is None else round
     lingers = local.lingers
     chosen = lingers.code if lingers is not None and lingers.overdue else None
-    if chosen is not None:  # it was done, and was killed since it did not exit
+    if chosen is not None:  # the script had finished, and was killed because its exit took too long
         record = msgspec.structs.replace(record, code=chosen)
     raised = exception_of(record.stderr) if record.code == _UNCAUGHT else None
     own_error = raised is not None and not raised.peer_error and not raised.tells_of_signal

@@ -1,4 +1,4 @@
-"""Which ranks are to be located, since their round hangs, and whose stacks the controller wants. Pure."""
+"""Answers the controller's requests for the positions and stack traces of ranks in a hung round. Pure."""
 
 import msgspec
 
@@ -8,7 +8,7 @@ from .slot import LocalSlot
 
 
 def tell_position(local: LocalSlot, order: Directive) -> list[Action]:
-    """What `order` asks about the position of the process in `local`, and was not done yet."""
+    """Return the actions for the position requests in `order` that `local` has not answered yet."""
     position = local.state.position
     if order.locate and local.stage is Stage.RUNNING and local.state.round == order.round > local.located:
         local.located = order.round

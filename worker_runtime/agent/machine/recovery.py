@@ -15,7 +15,7 @@ from .actions import Action
 from .slot import LocalSlot
 
 BEFORE_RESTART_S = 2.0
-"""The limit of a step if the process is going to be replaced anyway."""
+"""The timeout of a recovery step if the process is going to be replaced anyway."""
 
 
 def step_limit_s(settings: Settings, directive: Directive) -> float:
@@ -32,7 +32,7 @@ def hear_step(local: LocalSlot, message: Recovering, now: float) -> None:
 
 
 def end_steps(local: LocalSlot, message: Ready | Entered, now: float) -> None:
-    """The recovery is over, whatever the process reported last. After a failed health check it has yet to exit."""
+    """Mark the recovery as finished. After a failed health check, start timing the process's exit instead."""
     fault = message.fault if isinstance(message, Ready) else None
     is_unfit = fault is not None and fault.kind is FaultKind.HEALTH_CHECK
     local.recovering = Recovering("its exit after a failed health check") if is_unfit else None

@@ -1,4 +1,4 @@
-"""What an agent knows of one of its slots, beyond what it tells the controller."""
+"""The agent's state for one slot, including the parts that are not reported to the controller."""
 
 from collections.abc import Mapping
 from dataclasses import dataclass
@@ -13,21 +13,21 @@ from ....protocol.names import NO_ROUND, Slot
 from .actions import Action, KillProcess
 
 SLOW_S = 1.0
-"""A phase of the way back to the gate that takes longer is logged."""
+"""A recovery phase that takes at least this long is logged."""
 
 
 @dataclass(slots=True)
 class Lingering:
-    """A process outside of its function: its script goes on, or its interpreter exits."""
+    """A process that is past its resilient function: the script is still running, or the interpreter is exiting."""
 
     since: float
-    """When that began."""
+    """When the process left the function or started to exit."""
     remind_at: float
-    """When the log names the process next."""
+    """When to log the next reminder about the process."""
     code: int | None = None
-    """The exit code of an interpreter that exits, as far as the process knows it; None while the script goes on."""
+    """The exit code that an exiting interpreter expects; None while the script is still running."""
     where: str = ""
-    """Where the main thread was when the process said it last."""
+    """The last reported position of the main thread."""
     overdue: bool = False
     """The process was killed because its exit took too long."""
 
@@ -41,15 +41,15 @@ class LocalSlot:
     """A slot and its process. All times are on the agent's clock."""
 
     state: SlotState
-    """What the controller is told."""
+    """The part that is reported to the controller."""
     entering: int | None = None
-    """The round that the process was told to enter, until it has."""
+    """The round that the process was ordered to enter; None once it has entered."""
     interrupted: int = NO_ROUND
-    """The last round that it was told to leave,"""
+    """The last round in which the process was interrupted."""
     interrupted_at: float = 0.0
-    """and when."""
+    """When the process was last interrupted."""
     hangs_since: float = 0.0
-    """When it was found to hang last."""
+    """When the process was last found to be hung."""
     covered: bool = False
     """Whether the rank was waiting for another rank's long work at the last sample; see `long_work.py`."""
     waited_until: float = 0.0
@@ -57,37 +57,38 @@ class LocalSlot:
     returned_at: float = 0.0
     """When the rank was first seen to have returned from the function in this round; 0 before that."""
     held: HoldSteps | None = None
+    """The last `HoldSteps` sent to the process."""
     stop_at: StopAt | None = None
-    """The last message of each of these kinds that the process was sent."""
+    """The last `StopAt` sent to the process."""
     stopped: int = NO_ROUND
     """The last round in which an unmodified script was sent SIGTERM for an orderly stop."""
     located: int = NO_ROUND
-    """The last round in which it was to be located."""
+    """The last round in which the controller asked where the process is blocked."""
     stacks: str = ""
-    """The stacks that were found then."""
+    """The stack traces collected for that request."""
     cancelled: tuple[SaveId, ...] = ()
-    """Saves of its round that it was told to give up."""
+    """The checkpoints of this round that the process was ordered to cancel."""
     finish_told: bool = False
-    """It was told that the job is over."""
+    """Whether the process was notified that the job is over."""
     killing: str = ""
-    """Why it is being killed; empty if it is not."""
+    """Why the process is being killed; empty if it is not."""
     stuck: bool = False
-    """It does not die: the kernel holds it (a driver, a dead file server)."""
+    """Whether the process cannot be killed because it is blocked in the kernel (a driver, a dead file server)."""
     spawned: float = 0.0
-    """When it was started."""
+    """When the process was started."""
     look_at: float | None = None
-    """When its progress is judged next; None while it is not judged."""
+    """The time of the next hang check; None while the process is not checked."""
     lingers: Lingering | None = None
-    """Set while it is outside of any function."""
+    """Set while the process is past its resilient function."""
 
     recovering: Recovering | None = None
-    """The step of an in-process recovery that it is in; see `recovery.py`."""
+    """The current step of the process's in-process recovery; see `recovery.py`."""
     recovering_since: float = 0.0
     rounds: int = 0
-    """How many rounds it has entered."""
+    """How many rounds the process has entered."""
 
     left: ExitRecord | None = None
-    """How the process of a plain program ended that was done, or asked to stop."""
+    """The exit status of an unmodified script that finished or was asked to stop."""
 
     @classmethod
     def new(cls, slot: Slot, index: int, generation: int, now: float, *, plain: bool = False) -> "LocalSlot":
@@ -110,15 +111,15 @@ class LocalSlot:
         return self.state.stage not in (Stage.DYING, Stage.GONE)
 
     def change(self, **fields: Any) -> None:
-        """Change these fields of `state`."""
+        """Update fields of `state` and increment its change counter."""
         self.state = msgspec.structs.replace(self.state, change=self.state.change + 1, **fields)
 
     def kill(self, why: str, *, hangs: bool = True, tells: bool = True, grace_s: float | None = None) -> list[Action]:
-        """Have the process killed, unless it is being killed already.
+        """Return the action that kills the process, unless the process is already being killed.
 
-        hangs: if it is in its function, for being so.
-        tells: the log says so.
-        grace_s: see `KillProcess`.
+        hangs: treat a process that is still in the training function as hung, and log where it is blocked
+        tells: log the kill
+        grace_s: see `KillProcess`
         """
         if self.killing:
             return []
@@ -129,5 +130,5 @@ class LocalSlot:
 
 
 def slow_phases(timings: Mapping[str, float]) -> str:
-    """The phases of the way back to the gate that took at least SLOW_S, in words; empty if none did."""
+    """Describe the recovery phases that took at least `SLOW_S`; empty if there are none."""
     return ", ".join(f"{phase} {seconds:.1f} s" for phase, seconds in timings.items() if seconds >= SLOW_S)

@@ -1,4 +1,4 @@
-"""How long sections took with the slowest of an agent's ranks: the controller is told what is new. Pure."""
+"""Tracks the longest section durations among an agent's ranks, so that only changes are reported. Pure."""
 
 from collections.abc import Iterable
 
@@ -7,13 +7,13 @@ from ....protocol.messages.controller_agent import SectionTimes
 
 
 class SlowestTimes:
-    """What this agent has seen, by the number of ranks of a round."""
+    """The longest section durations on this agent, by world size."""
 
     def __init__(self) -> None:
         self._known: dict[int, SectionTimes] = {}
 
     def add(self, world_size: int, seen: Iterable[SeenTime], group_timeout_s: float) -> SectionTimes | None:
-        """Take what one process has seen. Returns all that is to be told; None if nothing is new."""
+        """Merge one process's durations. Return the merged durations to report, or None if they are unchanged."""
         known = self._known.get(world_size, SectionTimes(world_size, ()))
         times = {each.name: each for each in known.seen}
         for each in seen:
