@@ -19,9 +19,6 @@ START_FAILURES_LIMIT = 2
 OF_USE_S = 60.0
 """A process has been of use if it had a seat, or was a reserve for so long."""
 
-PLACES = ("'RANK'", "'LOCAL_RANK'", "'WORLD_SIZE'", "environment variable RANK expected")
-"""What a program complains of that looks for its place before the gate."""
-
 _AFTER_POLICY = len(POLICY_CODES)
 
 
@@ -57,9 +54,7 @@ def _claim_of(job: JobState, death: Death) -> Claim | None:
         return Claim(place, record.slot, fault.code, wording.describe(fault, death.rank))
     # Once there is a round, others have come as far as that: it is this process, or its machine, that is wrong.
     if not job.round.seats and fault.generation == 1 and is_hopeless(fault):
-        lacks_place = any(name in fault.detail for name in PLACES)
-        hint = "; with --plain a program has its rank from the start" if lacks_place else ""
-        return Claim(_AFTER_POLICY, record.slot, fault.code or ExitCode.FAILED, wording.hopeless(fault, hint=hint))
+        return Claim(_AFTER_POLICY, record.slot, fault.code or ExitCode.FAILED, wording.hopeless(fault))
     return None
 
 

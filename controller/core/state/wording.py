@@ -46,10 +46,10 @@ def plain(message: str) -> str:
     return _ADVICE.sub("", _SOURCE.sub("", message.partition("\n")[0]))
 
 
-def hopeless(fault: Fault, rank: int | None = None, hint: str = "") -> str:
+def hopeless(fault: Fault, rank: int | None = None) -> str:
     """Why a program is not started again. The first line has the reason, the others all that the process wrote."""
     left = fault.kind is FaultKind.EXIT
-    text = f"{describe(fault, rank)}{_said_last(fault) if left else ''}; not retried, since it would fail again{hint}"
+    text = f"{describe(fault, rank)}{_said_last(fault) if left else ''}; not retried, since it would fail again"
     detail = fault.detail.strip()
     return f"{text}:\n{fault.detail}" if "\n" in detail or (detail and not left) else text
 
