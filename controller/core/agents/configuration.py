@@ -36,9 +36,9 @@ def opened(job: JobState, settings: Settings, sources: Mapping[str, str], *, fir
         text = f"{name} was {show(was)}, and this controller has {show(now)} ({job.sources.get(name, 'default')})"
         if name in stay:
             job.settings = msgspec.structs.replace(job.settings, **{name: was})
-            text += f": {show(was)} counts until the job ends, which saves where and as it began to"
+            text += f": keeping {show(was)}, because a running job cannot change where or how it saves"
         else:
-            text += f": {show(now)} counts from the next round on"
+            text += f": {show(now)} applies from the next round"
         job.tell("settings", text, level="warning")
 
 
@@ -49,8 +49,8 @@ def refusal(job: JobState, hello: Hello) -> str:
             flag = KNOBS[given.name].flag
             return (
                 f"agent {hello.agent} was given {given.name} = {show(given.value)} ({given.source}), and the "
-                f"controller has none, so nothing would be saved there: give {flag} to `perdure controller`, "
-                "or leave it out for the agents"
+                f"controller has none, so nothing would be saved there: pass {flag} to `perdure controller`, "
+                "or omit it for the agents"
             )
     return ""
 
@@ -67,7 +67,7 @@ def compare(job: JobState, hello: Hello) -> None:
         job.tell(
             "settings",
             f"agent {hello.agent} was given {given.name} = {show(given.value)} ({given.source}); "
-            f"the controller's {show(counts)} ({job.sources.get(given.name, 'default')}) counts",
+            f"using the controller's {show(counts)} ({job.sources.get(given.name, 'default')})",
             level="warning",
             host=hello.host,
         )

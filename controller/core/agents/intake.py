@@ -375,7 +375,7 @@ def lose_agent(job: JobState, agent: AgentRecord, why: str) -> None:
     where = f", at step {step} or later" if step >= 0 else ""
     text = f"agent {agent.name} is lost with {counted(len(agent.slots), 'slot')}{where}: {why}"
     if agent.drained and not agent.busy:
-        job.tell("agent", f"agent {agent.name} has left, and was drained before: {why}", host=agent.host)
+        job.tell("agent", f"agent {agent.name} left after it was drained: {why}", host=agent.host)
     else:
         job.tell(kind.value, text, level="error", host=agent.host)
     lose_slots(job, agent.slots.values(), kind, f"agent {agent.name} is lost: {why}")

@@ -40,7 +40,9 @@ def attached(job: JobState, event: Attached) -> None:
         return
     known = job.roster.agents.get(hello.agent)
     if known is not None and not known.lost and known.process != hello.process:
-        text = f"agent {known.name} is lost with {counted(len(known.slots), 'slot')}: another process has its name now"
+        text = (
+            f"agent {known.name} is lost with {counted(len(known.slots), 'slot')}: another process has taken its name"
+        )
         job.tell(FaultKind.AGENT_LOST.value, text, level="error", host=known.host)
     agent, replaced = job.roster.admit(hello)
     orders.agent_came(job, agent, anew=known is not agent)
@@ -66,7 +68,7 @@ def tell_newcomers(job: JobState) -> bool:
     job.timers.pop(Timer.NEWCOMERS, None)
     names, job.newcomers = job.newcomers, []
     if names:
-        there = f"{job.roster.agents_not_lost()} of {job.expected} are there"
+        there = f"{job.roster.agents_not_lost()} of {job.expected} present"
         if len(job.roster.agents) < job.expected:
             there += f" (the others have forming_timeout={job.settings.forming_timeout:g})"
         job.tell("agents", f"{counted(len(names), 'agent')} joined, {there}: {wording.listing(names)}", agents=names)
@@ -87,8 +89,8 @@ def _refusal(job: JobState, hello: Hello) -> str:
     """Why this agent cannot be of this job; empty if it can."""
     known = job.roster.agents.get(hello.agent)
     if hello.version != PROTOCOL_VERSION:
-        why = f"agent {hello.agent} speaks protocol {hello.version}, this controller {PROTOCOL_VERSION}"
-        return f"{why}: install the same perdure on all nodes"
+        why = f"agent {hello.agent} uses protocol {hello.version}, but this controller uses {PROTOCOL_VERSION}"
+        return f"{why}: install the same perdure version on all nodes"
     if known is not None and known.attached and known.process != hello.process:
         twice = "if it is another job, give it a --job of its own; if not, " if known.host == hello.host else ""
         return (
@@ -114,7 +116,7 @@ def lost(job: JobState, event: LinkLost) -> None:
     job.links[agent.name] = job.now + grace
     job.tell(
         "link",
-        f"connection to agent {agent.name} closed; it has {grace:g} s to come back",
+        f"connection to agent {agent.name} closed; it has {grace:g} s to reconnect",
         host=agent.host,
         level="warning",
     )
@@ -124,7 +126,7 @@ def silent(job: JobState, event: Silent) -> None:
     agent = job.roster.agents.get(event.agent)
     if agent is not None and not agent.lost:
         limit = job.settings.heartbeat_timeout
-        _give_up(job, agent, f"not heard from for {event.age_s:.1f} s (heartbeat_timeout={limit:g})")
+        _give_up(job, agent, f"no heartbeat for {event.age_s:.1f} s (heartbeat_timeout={limit:g})")
 
 
 def orphaned(job: JobState, event: Orphaned) -> None:
@@ -133,7 +135,7 @@ def orphaned(job: JobState, event: Orphaned) -> None:
         if not agent.lost:
             _lose(job, agent, f"its process {event.pid} is dead")
     job.timers.pop(Timer.ATTACH, None)
-    text = f"its only agent is dead (process {event.pid}), and none can follow it"
+    text = f"the job's only agent is dead (process {event.pid}) and cannot be replaced"
     job.end(ExitCode.WORLD_TOO_SMALL, text, retry=True)
 
 
@@ -141,11 +143,11 @@ def tick(job: JobState, event: Tick) -> None:
     """Give up the agents whose time to come back has passed."""
     for name in [name for name, at in job.links.items() if job.now >= at]:
         del job.links[name]
-        _give_up(job, job.roster.agents[name], "its connection closed and did not come back")
+        _give_up(job, job.roster.agents[name], "its connection closed and it did not reconnect")
         _look_who_is_back(job)
     if job.is_due(Timer.ATTACH):
         limit = "before the job had to end" if job.stop.request else f"within {job.settings.heartbeat_timeout:g} s"
-        why = f"did not come back to the controller {limit}"
+        why = f"did not reconnect to the controller {limit}"
         for agent in job.roster.agents.values():
             has_left = job.phase in ENDING and not agent.busy
             if not (agent.attached or agent.lost or has_left):
@@ -201,7 +203,7 @@ def _give_up(job: JobState, agent: AgentRecord, why: str) -> None:
         if job.roster.agents[other.name] is other:
             job.roster.set_lost(other, lost=False)  # it went moments before, for the same reason
     await_agents(job)
-    text = f"no agent can be heard, lastly {agent.name}: {why}. Either all are gone or this controller is cut off"
+    text = f"no agent is reachable (last: {agent.name}: {why}). Either all are dead or this controller is cut off"
     job.tell("isolated", f"{text}: waiting {job.settings.heartbeat_timeout:g} s for them", level="error")
 
 

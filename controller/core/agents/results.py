@@ -70,16 +70,16 @@ def _tell(job: JobState, record: SlotRecord, key: CaseKey, case: Case, device: s
 
 def _meaning(case: Case, device: str, found: Rejection | None) -> str:
     why = found.why if found is not None else ""
-    goes_on = "; training goes on" if found is not None and found.again and not found.ends_round else ""
+    goes_on = "; training continues" if found is not None and found.again and not found.ends_round else ""
     match case.verdict:
         case Verdict.NEEDS_OTHER_DEVICE:
             return f"is {why}, also when the step ran again on {device}"
         case Verdict.TRANSIENT:
             return f"was {why or case.value}, and was accepted when the step ran again: transient"
         case Verdict.PERSISTENT:
-            return f"is accepted on {device}: {case.device} ({case.slot}) or its memory is broken, and is left out"
+            return f"is accepted on {device}: {case.device} ({case.slot}) or its memory is faulty, and is excluded"
         case Verdict.CORRECT if case.from_other_checkpoint:
-            return f"is accepted after another checkpoint: it was {case.again} because of the one before"
+            return f"is accepted with another checkpoint: it was {case.again} because of the previous checkpoint"
         case Verdict.CORRECT:
             return f"is {why} on {device}, too: it comes from the data, the program or the checkpoint{goes_on}"
         case Verdict.INCONCLUSIVE if device == case.device:

@@ -113,7 +113,9 @@ def _break_loop(job: JobState, round: RoundState, verdict: Blame) -> bool:
     record = round.seats.get(verdict.cause.rank)
     count = job.budget.same_failures
     if record is not None and not record.suspect and job.budget.same_slot and job.has_stand_in(record):
-        job.leave_out(job.taken_out_with(record), f"{counted(count, 'equal failure')} in {fault.slot} without progress")
+        job.leave_out(
+            job.taken_out_with(record), f"{counted(count, 'identical failure')} in {fault.slot} without progress"
+        )
         job.budget.left_out()
         return False
     times = counted(count, "time")

@@ -16,7 +16,7 @@ def all_have_ended(job: JobState) -> bool:
         if not job.is_due(Timer.STOP):
             return False
         busy = [agent.name for agent in job.roster.agents.values() if agent.busy]
-        late = f"end their ranks in time: {wording.listing(busy)}" if busy else "publish all checkpoints in time"
+        late = f"stop their ranks in time: {wording.listing(busy)}" if busy else "commit all checkpoints in time"
         job.tell("stop_late", f"agents did not {late}", level="error")
     passing.tell_at_the_end(job)
     copies.tell_at_the_end(job)
@@ -34,9 +34,9 @@ def finish(job: JobState) -> None:
     """
     asked, kept = job.saves.asked, job.saves.kept
     said: list[str] = []
-    for tier, where in ((Tier.DURABLE, "published"), (Tier.LOCAL, "complete on the local tier")):
+    for tier, where in ((Tier.DURABLE, "committed"), (Tier.LOCAL, "complete on the local tier")):
         if steps := {each for each in asked if each[0] is tier}:
-            said.append(f"{len(steps & kept)} of {len(steps)} saves {where}")
+            said.append(f"{len(steps & kept)} of {len(steps)} checkpoints {where}")
     level = "warning" if job.level == "info" and not asked <= kept else job.level
     safe_step = resumable.last_step(job)
     if job.stop.request is not None:
@@ -51,16 +51,18 @@ def _tell_stopped(job: JobState, safe_step: int) -> None:
         return
     step = job.stop.step
     text = (
-        f"step {safe_step} is published: a later attempt resumes from it" if safe_step >= 0 else "nothing is published"
+        f"step {safe_step} is committed: a later attempt resumes from it"
+        if safe_step >= 0
+        else "no checkpoint is committed"
     )
     if safe_step < 0 and not job.round.seats and not job.roster.has_looked:
-        text = "stopped before any rank had run: the checkpoints are as they were"
+        text = "stopped before any rank had run: the checkpoints are unchanged"
     kept, local = safe_step, job.saves.last_local
     if job.settings.save is None and local is not None and local.local.sound:
         kept = local.step
-        text = f"step {kept} is on the local tier: a later attempt resumes from it if it gets the nodes that have it"
+        text = f"step {kept} is on the local tier: a later attempt resumes from it if it runs on the same nodes"
     if 0 < step != kept:
-        text = f"all ranks were to leave after step {step}; {text}"
+        text = f"the ranks had agreed to stop after step {step}; {text}"
     elif step <= 0 and job.budget.reached > kept:
         text = f"{text}; ranks had reached step {job.budget.reached}"
     job.tell("stopped", text, level="info" if step == kept else "warning", step=safe_step)

@@ -43,7 +43,7 @@ def opened(job: JobState, event: Opened) -> None:
         links.expect_no_return(job, former)
     job.tell(
         "controller_back",
-        f"controller incarnation {event.incarnation} leads from the journal ({job.phase.value}); "
+        f"controller incarnation {event.incarnation} took over from the journal ({job.phase.value}); "
         f"waiting for {counted(len(job.roster.agents), 'agent')}",
         level="warning",
     )

@@ -68,7 +68,7 @@ def enough_are_there(job: JobState) -> bool:
     if not has_waited:
         job.arm(Timer.ENOUGH, limit)
         return False
-    text = f"starting with {counted(ready, 'rank')}: no more have come within {limit:g} s (elastic_wait)"
+    text = f"starting with {counted(ready, 'rank')}: no more joined within {limit:g} s (elastic_wait)"
     job.tell("forming_late", text, level="warning")
     return _begin(job)
 
@@ -107,7 +107,7 @@ def _end_without_function(job: JobState, slots: list[SlotRecord]) -> bool:
     why = "all processes exited without calling a resilient training function"
     if worst:
         return job.end(worst, why)
-    mend = "nothing was kept alive: put @perdure.resilient before the training function, or give --plain if it has none"
+    mend = "nothing was protected: decorate the training function with @perdure.resilient, or pass --plain"
     return job.end(worst, f"{why}, so {mend}", level="warning")
 
 
@@ -119,9 +119,9 @@ def _is_blind(job: JobState) -> bool:
 def _end_blind(job: JobState) -> bool:
     """To resume from nothing beside checkpoints that nobody could see would be worse than to end."""
     settings = job.settings
-    text = f"no agent could look through {settings.save} within {settings.forming_timeout:g} s (forming_timeout)"
-    why = "nothing would be resumed from, whatever is there"
-    reason = f"{text}, and without that {why}; see to the file system, or unset save"
+    text = f"no agent could scan {settings.save} within {settings.forming_timeout:g} s (forming_timeout)"
+    why = "the job would ignore any checkpoints there"
+    reason = f"{text}, so {why}; check the file system, or unset save"
     return job.end(ExitCode.NOT_FORMED, reason, retry=True)
 
 
@@ -139,7 +139,7 @@ def _has_taken_stock(job: JobState) -> bool:
         give_up_inventories(job)
     else:
         saves = wording.listing(map(str, job.saves.publications))
-        text = f"starting without {saves}, of an earlier job: not published within {STOCK_TIMEOUT_S:g} s"
+        text = f"an earlier job's {saves} could not be committed within {STOCK_TIMEOUT_S:g} s; starting anyway"
         job.tell("stock_late", text, level="warning")
     return True
 

@@ -27,7 +27,7 @@ def _carry_out(job: JobState, request: OperatorRequest) -> str:
     match request.action:
         case Action.STOP:
             if job.phase in ENDING:
-                return "the job ends already"
+                return "the job is already ending"
             stopping.asked(job, StopAsked(request.code, why))
             return ""
         case Action.DRAIN:
@@ -43,9 +43,9 @@ def _drain(job: JobState, target: str, why: str) -> str:
     if not out:
         nodes = dict.fromkeys(agent.node for agent in job.roster.agents.values() if not agent.lost)
         ranks = f", and ranks 0-{job.round.size - 1}" if job.round.size else ""
-        return f"there is no node or rank {target}; there are {wording.listing(nodes)}{ranks}"
+        return f"there is no node or rank {target}; the job has {wording.listing(nodes)}{ranks}"
     if all(record.dismissed for record in out):
-        return f"{target} is drained already"
+        return f"{target} is already drained"
     return reconfiguring.ask(job, why, out, dismisses=True)
 
 
@@ -67,12 +67,12 @@ def _grow(job: JobState, why: str) -> str:
             return reconfiguring.ask(job, why)
         if reconfiguring.size_without(job) > job.round.size:  # all ranks would wait for them meanwhile
             slots = wording.listing(sorted(record.slot for record in coming))
-            return f"these processes still start: {slots}; ask again when they have imported their program"
+            return f"these processes are still starting: {slots}; try again when they have finished their imports"
     except CannotPlace as error:
         return str(error)
     settings = job.settings
     limits = f"active_world_size={settings.active_world_size or 'all'}"
     if settings.world_size_multiple_of > 1:
         limits = f"{limits}, world_size_multiple_of={settings.world_size_multiple_of}"
-    size, reserves = counted(job.round.size, "rank"), counted(len(job.reserves), "reserve")
-    return f"the world cannot be larger than its {size}, with {reserves} and {limits}"
+    size, reserves = counted(job.round.size, "rank"), counted(len(job.reserves), "hot spare")
+    return f"the job cannot grow beyond {size} with {reserves} and {limits}"

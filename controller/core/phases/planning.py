@@ -1,6 +1,7 @@
 """Between rounds: how many ranks the next one has, who takes part, and from which save it resumes."""
 
 from ....protocol.exit_codes import ExitCode
+from ....protocol.host.text import counted
 from ..agents.intake import exit_status
 from ..policies import learned_limits, replacing
 from ..policies.placement import CannotPlace, place, world_size
@@ -60,7 +61,7 @@ def _plan(job: JobState, index: int, ready: list[SlotRecord], target: int) -> bo
     except NoCheckpoint as error:
         return job.end(error.code, f"{error}{_lastly(job)}")
     if plan is None and index == 0 and job.keeps_saves:
-        job.tell("no_resume", f"{NO_CHECKPOINT}; what the trainer loads by itself is not known here")
+        job.tell("no_resume", f"{NO_CHECKPOINT}; the trainer may still load one of its own")
     _tell_what_was_left(job, plan, index)
     tell_out_of_reach(job, plan, first=index == 0)
     _open_round(job, index, seats, plan)
@@ -87,7 +88,7 @@ def _seat_after_all(job: JobState, missing: int) -> bool:
     for record in out:
         record.left_out = frozenset()
         job.roster.dismiss(record, "")
-    text = f"without {wording.listing(record.slot for record in out)} too few ranks are left: they are seated after all"
+    text = f"too few ranks are left without {wording.listing(record.slot for record in out)}: using them again"
     job.tell("suspect", text, level="warning")
     return True
 
@@ -100,8 +101,8 @@ def _tell_what_was_left(job: JobState, plan: ResumePlan | None, index: int) -> N
     good = [record for record in job.saves.records.values() if record.durable_is_good and record.function == 0]
     last = max((record.step for record in good), default=-1)
     if last > plan.resume.step:
-        text = f"step {plan.resume.step} is of a later job than step {last}: that job went back behind it, and goes on"
-        mend = f"ckpt_step={last} resumes from the older job's; `perdure checkpoints prune` deletes it"
+        text = f"resuming from step {plan.resume.step}, not step {last}, because a more recent job wrote it"
+        mend = f"ckpt_step={last} resumes from the older job's checkpoint; `perdure checkpoints prune` deletes it"
         job.tell("older_branch", f"{text}; {mend}", level="warning")
 
 
@@ -114,7 +115,7 @@ def _refusal(job: JobState, index: int) -> str:
         if late and (refusal := job.budget.spend_more(late, job.settings)):
             return refusal
     if limit is not None and index >= limit:
-        return f"round {index} would be number {index + 1} of at most {limit} (max_iterations)"
+        return f"round {index} would exceed the limit of {counted(limit, 'round')} (max_iterations)"
     return ""
 
 
@@ -194,7 +195,7 @@ def _why_so_few(job: JobState, ready: list[SlotRecord]) -> str:
     text = f"dead: {wording.listing(map(_how_gone, gone)) if gone else 'none'}"
     if out and job.settings.granularity == "node":
         text += (
-            f"; healthy but left out with their node (granularity=node): {wording.listing(r.slot for r in out)}; "
+            f"; healthy but excluded with their node (granularity=node): {wording.listing(r.slot for r in out)}; "
             "granularity=rank, respawn=true or spare nodes would keep them"
         )
     return text

@@ -51,7 +51,7 @@ def ask(
     stop.planned = f"{stop.planned}, {why}" if stop.planned else why
     if job.phase in IN_THE_FUNCTION:
         stopping.go_on(job)
-        job.tell("planned", f"{why}: another round follows; all ranks are to leave after a common step")
+        job.tell("planned", f"{why}: restarting after all ranks have stopped at the same step")
         job.touch_all()
     return ""
 
@@ -59,11 +59,11 @@ def ask(
 def _refusal(job: JobState, out: Collection[SlotRecord]) -> str:
     settings = job.settings
     if job.phase in ENDING or job.stop.request is not None:
-        return "the job ends already"
+        return "the job is already ending"
     if job.phase is JobPhase.RELEASED:
         return "the training function is complete"
     if job.round.is_plain:
-        return "its program calls no resilient function, so its ranks cannot leave and come back without a loss"
+        return "the script calls no resilient function, so its ranks cannot restart without losing work"
     if settings.max_iterations is not None and job.round.index + 1 >= settings.max_iterations:
         return f"round {job.round.index} is the last one (max_iterations={settings.max_iterations})"
     if not out:
@@ -96,7 +96,7 @@ def begin(job: JobState) -> bool:
         job.timers.pop(timer, None)
     for record in round.seats.values():
         record.rank = None  # what becomes of its process now is no fault of this round
-    text = f"round {round.index} is over" + (f": its ranks left after step {stop.step}" if stop.step else "")
+    text = f"round {round.index} is over" + (f": its ranks stopped after step {stop.step}" if stop.step else "")
     job.tell("left", text, step=stop.step)
     stragglers.conclude(job)
     planning.await_ranks(job)
@@ -106,7 +106,7 @@ def begin(job: JobState) -> bool:
 
 def forget(job: JobState) -> None:
     """The function was complete before its ranks had to leave: another round would do its last steps again."""
-    job.tell("planned", f"{job.stop.planned}: no other round follows, since the training function is complete")
+    job.tell("planned", f"{job.stop.planned}: restart cancelled, because the training function is complete")
     job.stop = StopState()
     job.timers.pop(Timer.GRACE, None)
 
@@ -133,11 +133,11 @@ def some_do_not_leave(job: JobState) -> bool:
     round = job.round
     limit = f"{stopping.lead_s(job):g} s (save_timeout)"
     if job.stop.step < 0:  # the others wait for their answers
-        intake.give_up(job, stopping.unheard(job), f"did not say within {limit} how far it is", kill=False)
+        intake.give_up(job, stopping.unheard(job), f"did not report its step within {limit}", kill=False)
         return True
     if len(round.to_return) < round.size:
-        intake.give_up(job, round.to_return, f"did not leave within {limit} for a planned round", kill=False)
+        intake.give_up(job, round.to_return, f"did not stop within {limit} for a planned restart", kill=False)
         return True  # if all have left, their save has no final name yet, and is not waited for any longer
-    text = f"no rank has left within {limit}: the round goes on, and another one begins when they do, or at a fault"
+    text = f"no rank stopped within {limit}: training continues, and restarts when the ranks stop or a fault occurs"
     job.tell("planned", text, level="warning")
     return False

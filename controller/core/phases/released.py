@@ -23,7 +23,7 @@ def all_have_exited(job: JobState) -> bool:
         return job.end(job.late_code, f"completed, but a process exited with code {job.late_code} afterwards")
     cut_off = [record.slot for record in job.roster.slots() if _was_cut_off(job, record)]
     if cut_off:
-        text = f"completed, but lost before their scripts had ended: {wording.listing(cut_off)}"
+        text = f"completed, but these slots were lost before their scripts finished: {wording.listing(cut_off)}"
         return job.end(ExitCode.WORLD_TOO_SMALL, text, retry=True)
     every, step = job.settings.exit_interval, job.round.checkpoints.saved_step
     is_cut_short = every is not None and step > 0 and step % every == 0
@@ -76,7 +76,7 @@ def some_call_another_function(job: JobState) -> bool:
     if not job.is_due(Timer.REGATHER):
         return False
     rest = [record for record in job.roster.slots() if _is_elsewhere(record, job.completed)]
-    why = "some ranks called another resilient function, these did not"
+    why = "some ranks called another resilient function, but these did not"
     return job.end(ExitCode.NOT_FORMED, f"{why}: {wording.missing(rest)}")
 
 

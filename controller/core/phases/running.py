@@ -82,7 +82,7 @@ def all_have_returned(job: JobState) -> bool:
     if round.to_return:
         return False
     if job.stop.request is None and (further := _went_on_after_an_exit(round)):
-        intake.blame_exits(job, f"{wording.ranks(further)} went on and returned")
+        intake.blame_exits(job, f"{wording.ranks(further)} continued and returned")
         return True
     if job.stop.planned and job.stop.request is None:
         if any(record.state.left for record in round.seats.values()):
@@ -91,7 +91,9 @@ def all_have_returned(job: JobState) -> bool:
     job.timers.pop(Timer.COMPLETION, None)
     _log_outcome(job)
     if late := [record.slot for record in job.roster.slots() if record.standing is Standing.STARTING]:
-        job.tell("waiting", f"reserves that still start are waited for (startup_timeout): {wording.listing(late)}")
+        job.tell(
+            "waiting", f"waiting for hot spares that are still starting (startup_timeout): {wording.listing(late)}"
+        )
     job.completed += 1
     job.chaos.lasting.clear()  # the next function has other steps
     job.budget.function_completed(round.index + 1)
@@ -117,7 +119,7 @@ def _log_outcome(job: JobState) -> None:
         text = f"round {round.index} was cut short: {wording.ranks(cut)} ended by a signal or with an error"
         job.tell("terminated", f"{text}; work after the last checkpoint is lost", level="warning")
     elif job.stop.request is not None and (round.is_plain or job.stop.own_handlers):
-        job.tell("complete", f"round {round.index} is over: {everyone} have left, as the job was asked to stop")
+        job.tell("complete", f"round {round.index} is over: {everyone} stopped on request")
     else:
         how = "called sys.exit(0)" if len(round.exited) == round.size else "returned"
         job.tell("complete", f"round {round.index} is complete: {everyone} {how}")
@@ -132,6 +134,6 @@ def some_do_not_return(job: JobState) -> bool:
         late = wording.ranks(round.to_return)
         intake.blame_exits(job, f"{late} did not finish within {limit:g} s (completion_timeout)")
         return True
-    why = f"did not return within {limit:g} s after the first rank had (completion_timeout)"
+    why = f"did not return within {limit:g} s of the first rank (completion_timeout)"
     intake.give_up(job, round.to_return, why, kill=False)
     return True

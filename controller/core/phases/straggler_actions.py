@@ -69,13 +69,13 @@ def _may(job: JobState, straggler: Straggler) -> bool:
         return True
     before = job.swapped.get(rank)
     if before is not None and before != record.slot:
-        why = f"it was as slow in {before}: it has more work than others, not a slower place"
+        why = f"the rank was also slow on {before}, so the cause is its workload, not the hardware"
     elif not _has_reserves(job, record):
-        why = "there is no reserve for its seat"
+        why = "no hot spare is available"
     else:
         return True
     job.round.stragglers.staying.add(rank)
-    job.tell("straggler", f"stays: {why}", rank=rank, slot=record.slot, level="warning")
+    job.tell("straggler", f"not replaced: {why}", rank=rank, slot=record.slot, level="warning")
     return False
 
 
@@ -91,7 +91,7 @@ def _swap(job: JobState, straggler: Straggler, record: SlotRecord, why: str) -> 
     refusal = reconfiguring.ask(job, f"{why} (on_straggler=swap)", [record])
     if refusal:
         job.round.stragglers.staying.add(straggler.rank)
-        job.tell("straggler", f"stays: {refusal}", rank=straggler.rank, slot=record.slot, level="warning")
+        job.tell("straggler", f"not replaced: {refusal}", rank=straggler.rank, slot=record.slot, level="warning")
         return False
     job.swapped[straggler.rank] = record.slot
     return True

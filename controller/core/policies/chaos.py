@@ -14,6 +14,7 @@ from ....protocol.control.chaos import (
     PlannedFault,
     Recurrence,
 )
+from ....protocol.host.text import counted
 from ..state import wording
 from ..state.chaos import Struck
 from ..state.commands import Answer, Strike
@@ -53,7 +54,7 @@ def planned(job: JobState, event: Planned) -> None:
             job.commands.append(Answer(plan.name, why))
             return
         chaos.plan, chaos.waiting, chaos.ran_s = plan.name, list(plan.faults), 0.0
-        job.tell("chaos_plan", f"{len(plan.faults)} faults are to strike this job", level="warning")
+        job.tell("chaos_plan", f"{counted(len(plan.faults), 'fault')} will be injected into this job", level="warning")
     job.commands.append(Answer(plan.name))
 
 
@@ -79,7 +80,7 @@ def wronged(job: JobState, event: StepWronged) -> None:
         chaos.last = Struck(fault, job.round.index, math.inf)
     rank = fault.rank_in(job.round.size)
     what = f"{fault.check} of step {fault.step}" if fault.check else f"step {fault.step}"
-    text = f"strikes {what} on rank {rank}, which is to be found {fault.verdict.value}"
+    text = f"injected into {what} on rank {rank}; expected diagnosis: {fault.verdict.value}"
     _tell(job, fault, text, rank, job.round.seats.get(rank))
 
 
@@ -95,9 +96,9 @@ def _refusal(job: JobState, faults: tuple[PlannedFault, ...]) -> str:
     """Why the job cannot carry out all of this; empty if it can."""
     why: list[str] = []
     if job.phase in ENDING:
-        return "the job ends already"
+        return "the job is already ending"
     if not job.chaos.is_over:
-        return f"the job is busy with another plan, of which {len(job.chaos.waiting)} faults are still to come"
+        return f"the job is running another plan, with {counted(len(job.chaos.waiting), 'fault')} left to inject"
     kinds = {fault.kind for fault in faults}
     slots = len(list(job.roster.slots()))
     if wrong := sorted({fault.rank for fault in faults if fault.rank >= slots > 0}):
@@ -106,9 +107,9 @@ def _refusal(job: JobState, faults: tuple[PlannedFault, ...]) -> str:
     if ChaosKind.NODE_LOSS in kinds and (len(nodes) == 1 or job.expected == 1):
         why.append("node_loss: the job has one node, and would end with it")
     if (kind := next(iter(sorted(kinds & OF_SAVES)), None)) is not None and not job.keeps_saves:
-        why.append(f"{kind.value}: the job has no folder for checkpoints")
+        why.append(f"{kind.value}: the job has no checkpoint directory")
     if (inside := sorted(kinds & IN_THE_TRAINER)) and any(record.state.plain for record in job.roster.slots()):
-        why.append(f"{inside[0].value}: only a resilient function can do that to itself, and this job has none")
+        why.append(f"{inside[0].value}: this fault needs a resilient function, and the job has none")
     return "; ".join(why)
 
 
@@ -122,7 +123,7 @@ def strike(job: JobState) -> bool:
     if runs and chaos.last is not None and _is_got_over(job, chaos.last):
         chaos.last = None
         if chaos.is_over:
-            job.tell("chaos_over", "all faults of the plan have struck")
+            job.tell("chaos_over", "all faults of the plan have been injected")
     if runs:
         _announce(job)
     if runs and chaos.last is None and (fault := next((f for f in chaos.waiting if _is_due(job, f)), None)):
@@ -202,7 +203,7 @@ def _strike(job: JobState, fault: PlannedFault) -> None:
         _strike_node(job, fault, rank, record)
     else:
         whom = f"node {record.agent.node}" if fault.kind in OF_NODES else f"rank {rank} ({record.slot})"
-        _tell(job, fault, f"strikes {whom}", rank, record)
+        _tell(job, fault, f"injected into {whom}", rank, record)
         job.commands.append(Strike(fault, record.agent.name, record.slot, record.state.generation))
 
 
@@ -213,7 +214,7 @@ def _strike_node(job: JobState, fault: PlannedFault, rank: int, record: SlotReco
     if all(agent.lost or agent.node == node for agent in job.roster.agents.values()):
         _tell(job, fault, f"did not strike: node {node} is the last one", missed=True)
         return
-    _tell(job, fault, f"strikes node {node}: {wording.listing(agent.name for agent in agents)}", rank, record)
+    _tell(job, fault, f"injected into node {node}: {wording.listing(agent.name for agent in agents)}", rank, record)
     for agent in agents:
         job.commands.append(Strike(fault, agent.name))
 
@@ -231,7 +232,7 @@ def _tell(
     of_step = fault.kind in OF_STEPS
     job.tell(
         "chaos",
-        f"on purpose: {fault.kind.value} {text}",
+        f"fault injection: {fault.kind.value} {text}",
         level="warning",
         rank=rank,
         slot=record.slot if record is not None else None,

@@ -80,9 +80,9 @@ def _replace(job: JobState, death: Death) -> None:
         return  # a script that never calls a resilient function; see `forming.py`
     why = _device_fault(death)
     if why or record.failed_starts > START_FAILURES_LIMIT:
-        why = why or f"{record.failed_starts} processes in a row died before they had a part in a round"
+        why = why or f"{record.failed_starts} processes in a row died before they joined a round"
         if record.served and job.settings.granularity == "node":
-            why += f"; so node {record.agent.node} is left out of the next round (granularity=node)"
+            why += f"; so node {record.agent.node} is excluded from the next round (granularity=node)"
         job.tell("slot_empty", f"{record.slot} stays empty: {why}", level="error", slot=record.slot)
         return
     record.await_generation(fault.generation + 1)

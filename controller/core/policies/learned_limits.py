@@ -26,7 +26,7 @@ def apply(job: JobState, before: LearnedLimits | None) -> None:
     others = {name: limit for name, limit in limits.limits.items() if limit != limit_set(job.settings, name)}
     if others:
         listed = ", ".join(f"{name} {show(limit)}" for name, limit in others.items())
-        job.tell("limits", f"limits learned by earlier runs with {counted(round.size, 'rank')}: {listed}")
+        job.tell("limits", f"timeouts learned by earlier runs with {counted(round.size, 'rank')}: {listed}")
 
 
 def doubt(job: JobState, cause: Fault) -> None:
@@ -35,7 +35,7 @@ def doubt(job: JobState, cause: Fault) -> None:
     if job.round.limits is None or cause.kind not in HANGS:
         return
     job.learning.known = ()
-    job.tell("limits", "a rank hung, by limits that earlier runs have learned: now those count that were set")
+    job.tell("limits", "a rank hung while learned timeouts were in use: switching to the configured timeouts")
 
 
 def keep(job: JobState) -> None:
@@ -46,6 +46,6 @@ def keep(job: JobState) -> None:
     for limits, changes in job.learning.learned(job.round.seats[0].agent.program, job.settings):
         found.append(limits)
         for change in changes:
-            job.tell("learned", f"limit of the next run with {counted(limits.world_size, 'rank')}: {change}")
+            job.tell("learned", f"timeout for the next run with {counted(limits.world_size, 'rank')}: {change}")
     if found:
         job.commands.append(KeepLimits(tuple(found)))

@@ -48,7 +48,7 @@ def announce(job: JobState) -> bool:
     elif Timer.PREVIEW not in job.timers:
         job.arm(Timer.PREVIEW, settings.elastic_wait)
     elif job.is_due(Timer.PREVIEW):
-        text = f"no more have come within {settings.elastic_wait:g} s (elastic_wait)"
+        text = f"no more joined within {settings.elastic_wait:g} s (elastic_wait)"
         job.tell("forming_late", f"starting with {counted(slots, 'rank')}: {text}", level="warning")
         return _announce(job)
     return False

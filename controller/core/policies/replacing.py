@@ -22,7 +22,7 @@ def renew(job: JobState) -> bool:
             and (everybody or record.served == record.state.generation)
         ):
             record.rank = None
-            record.condemn("a new process is to take its place", makes_room=True)
+            record.condemn("replaced by a new process", makes_room=True)
             record.await_generation(record.state.generation + 1)
             job.touch(record.agent)
     job.arm(Timer.RESPAWN, job.settings.startup_timeout)

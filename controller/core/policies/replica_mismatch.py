@@ -47,9 +47,11 @@ def _tell_parted(job: JobState, step: int, dispute: Dispute) -> None:
     who = f"{wording.ranks(dispute.ranks)} no longer {'has' if len(dispute.ranks) == 1 else 'have'} the same parameters"
     than = f" as {wording.ranks(dispute.peers)}" if dispute.peers else ""
     plan = job.round.resumes_from
-    saved = f"the checkpoint of step {plan.resume.step}" if plan is not None else "what they began with"
-    mend = "`perdure checkpoints` shows certified ones, and ckpt_step resumes from one"
-    job.tell("replicas", f"{who}{than}: {saved} has them so. {mend}", level="warning", step=step, ranks=dispute.ranks)
+    saved = f"the checkpoint of step {plan.resume.step}" if plan is not None else "their initial state"
+    mend = "Find a certified checkpoint with `perdure checkpoints`, and resume from it with ckpt_step"
+    job.tell(
+        "replicas", f"{who}{than}: the mismatch is in {saved}. {mend}", level="warning", step=step, ranks=dispute.ranks
+    )
 
 
 def _settle(job: JobState, round: RoundState, step: int, dispute: Dispute) -> None:
@@ -69,9 +71,9 @@ def _settle(job: JobState, round: RoundState, step: int, dispute: Dispute) -> No
         return
     round.validation.dispute = dispute
     certified.go_back(job)
-    text = "holds other parameters than its replicas"
+    text = "has parameters that differ from its replicas"
     if not dispute.peers:
-        text += ", and nobody knows which are right"
+        text += ", and no value has a majority"
     for rank in dispute.ranks if dispute.peers else (first,):
         slot = round.seats[rank].slot
         fault = Fault(slot, round.generations[rank], round.index, FaultKind.WRONG_PARAMETERS, text, step=step)
@@ -91,18 +93,16 @@ def _judge(job: JobState, before: Case | None, device: str, dispute: Dispute, *,
 def _tell(job: JobState, step: int, dispute: Dispute, record: SlotRecord, device: str, verdict: Verdict) -> None:
     rank, one = dispute.ranks[0], len(dispute.ranks) == 1
     who = f"rank {rank} ({record.slot}) has" if one else f"{wording.ranks(dispute.ranks)} have"
-    what = f"other parameters than {wording.ranks(dispute.peers)}" if dispute.peers else "different parameters"
+    what = f"parameters that differ from {wording.ranks(dispute.peers)}" if dispute.peers else "different parameters"
     where = f"at step {step}{f', first in {dispute.parameter}' if dispute.parameter else ''}"
-    becomes = "which is left out" if record.suspect else "for which there is no reserve"
+    becomes = "which is now excluded" if record.suspect else "for which there is no hot spare"
     why = {
         Verdict.TRANSIENT: f"because of {device} or its memory",
         Verdict.PERSISTENT: f"again because of {device}, {becomes}",
-        Verdict.INCONCLUSIVE: "and nobody knows which are right",
-        Verdict.CORRECT: "as before: the program has it so, and they are not compared any more",
+        Verdict.INCONCLUSIVE: "and no value has a majority",
+        Verdict.CORRECT: "as before: the program causes the difference, so replicas are no longer compared",
     }[verdict]
-    back = (
-        f"; the job goes back behind step {job.round.validation.agreed_step}" if verdict is not Verdict.CORRECT else ""
-    )
+    back = f"; rolling back to before step {job.round.validation.agreed_step}" if verdict is not Verdict.CORRECT else ""
     job.tell(
         "replicas",
         f"{who} {what} {where}, {why}{back}",

@@ -51,8 +51,8 @@ def seek(job: JobState, round: RoundState, cause: Fault) -> bool:
     if settled is not None and not is_broken:
         if may_go_on and _try_another_checkpoint(job, round, [settled], cause):
             return False
-        why = f"{_named(settled, known[settled])}; the verdict is {known[settled].verdict.value}"
-        return job.end(ExitCode.FAILED_VALIDATION, f"{why}: no further round would accept it")
+        why = f"{_named(settled, known[settled])}; the diagnosis is {known[settled].verdict.value}"
+        return job.end(ExitCode.FAILED_VALIDATION, f"{why}: a restart would reject it again")
 
     rounds, inherited = max(case.rounds for case in cases), any(case.inherited for case in cases)
     suspects = [round.seats[key.rank] for key in keys]
@@ -68,7 +68,7 @@ def seek(job: JobState, round: RoundState, cause: Fault) -> bool:
     remedies = (ask_reserves, doubt_checkpoint) if others_accept or is_broken else (doubt_checkpoint, ask_reserves)
     if may_go_on and (any(remedy() for remedy in remedies) or tries_again or ask_reserves(coming=True)):
         return False
-    why = f"{_named(keys[0], cases[0])} each time, and no reserve is there to compute it on another device"
+    why = f"{_named(keys[0], cases[0])} each time, and no hot spare is available to recompute it on another device"
     if inherited:
         return job.end(ExitCode.FAILED_VALIDATION, f"{why}, in a second attempt")
     return job.end(ExitCode.RESUME_TO_DISAMBIGUATE, f"{why}: start the job again on other nodes")
@@ -88,7 +88,7 @@ def _try_another_checkpoint(job: JobState, round: RoundState, keys: list[CaseKey
         if verdicts.cases[key].is_open:
             verdicts.cases[key] = msgspec.structs.replace(verdicts.cases[key], from_other_checkpoint=True)
     # Digests were checked when it was read, so the other tier has the same bytes.
-    quarantine.set_aside(job, plan, (Tier.LOCAL, Tier.DURABLE), "results after it are wrong", cause)
+    quarantine.set_aside(job, plan, (Tier.LOCAL, Tier.DURABLE), "steps after it fail validation", cause)
     job.budget.forgive()
     return True
 
@@ -108,7 +108,7 @@ def _seat_elsewhere(job: JobState, suspects: list[SlotRecord], step: int, *, com
         record.left_out |= {LeftOut.DOUBTED}
         job.verdicts.left_out.append(record)
     slots = wording.listing(record.slot for record in suspects)
-    job.tell("suspect", f"step {step} runs on another device: a reserve takes the place of {slots}")
+    job.tell("suspect", f"rerunning step {step} on another device: a hot spare replaces {slots}")
     return True
 
 

@@ -17,7 +17,7 @@ def tell_running(job: JobState) -> None:
         _tell_recovered(job, job.closed, round, reserves)
         job.closed = None
         return
-    ranks = f"round {round.index} runs with {counted(round.size, 'rank')} and {counted(reserves, 'reserve')}"
+    ranks = f"round {round.index} runs with {counted(round.size, 'rank')} and {counted(reserves, 'hot spare')}"
     resume_step = round.resumes_from.resume.step if round.resumes_from else None
     text = "; ".join(filter(None, (ranks, _resumes(job, round), _planned(round))))
     job.tell("running", text, world_size=round.size, resume_step=resume_step)
@@ -26,7 +26,7 @@ def tell_running(job: JobState) -> None:
 def _planned(round: RoundState) -> str:
     """Why a round has come though nothing had failed, and what it cost; empty if something had."""
     idle_ms = None if round.times.untimed else wording.milliseconds(round.times.idle_since, round.times.entered)
-    cost = "" if idle_ms is None else f", {idle_ms} ms without work"
+    cost = "" if idle_ms is None else f", {idle_ms} ms idle"
     return f"{round.follows}{cost}" if round.follows else ""
 
 
@@ -85,7 +85,7 @@ def blamed(round: RoundState, verdict: Blame) -> list[str]:
 
 
 def world(old: RoundState, new: RoundState, reserves: int) -> str:
-    spare = counted(reserves, "reserve")
+    spare = counted(reserves, "hot spare")
     return f"world {new.size}, {spare}" if old.size == new.size else f"world {old.size} -> {new.size}, {spare}"
 
 
@@ -110,7 +110,7 @@ def timing(phases: dict[str, float | None]) -> str:
     processes), backoff (idle on purpose) and checkpoint (for a commit or an inventory).
     """
     if not phases:
-        return "not timed: a controller died meanwhile"
+        return "not timed because of a controller failover"
     names = {f"{word}_ms": word for word in ("abort", "respawn", "backoff", "checkpoint", "enter")}
     always = ("abort_ms", "enter_ms")
     told = ", ".join(f"{word} {phases[key]}" for key, word in names.items() if phases.get(key) or key in always)

@@ -59,7 +59,7 @@ def _begin(job: JobState, request: StopAsked) -> None:
     # Where nobody is there, agents were probably ended first, and whoever asks waits for the verdict.
     links.hurry(job, lead_s(job) if job.roster.attached else job.settings.termination_grace_time)
     go_on(job)
-    how = "get SIGTERM" if job.round.is_plain else "leave after one step"
+    how = "get SIGTERM" if job.round.is_plain else "stop after the same step"
     job.tell("stopping", f"{request.reason}: all ranks {how}, within {_limit(job)}")
     job.touch_all()
 
@@ -129,7 +129,7 @@ def agree(job: JobState) -> bool:
 
 def _await_last_save(job: JobState) -> None:
     job.stop.saves_last = True
-    job.tell("stop_waits", f"a save is under way: the job ends after it, within {_limit(job)}")
+    job.tell("stop_waits", f"a checkpoint is being saved: the job ends after it, within {_limit(job)}")
 
 
 def go_on(job: JobState) -> None:
@@ -144,11 +144,11 @@ def _settle(job: JobState) -> None:
     stop = job.stop
     passed = [record.state.passed for record in job.round.seats.values()]
     stop.step = max((step for step in passed if step is not None), default=-1) + 1
-    text = f"all ranks leave after step {stop.step}"
+    text = f"all ranks stop after step {stop.step}"
     if not stop.step and stop.own_handlers and stop.request is not None:
-        text = f"the trainer's own signal handler gets the stop signal; ranks have {_limit(job)} to save and leave"
+        text = f"the trainer's own signal handler gets the stop signal; ranks have {_limit(job)} to save and exit"
     elif not stop.step:  # it counts the steps of which ranks have asked: it is not where they are
-        text = "no rank has asked `round.should_stop` or `checkpointer.due` so far; each leaves when it does"
+        text = "no rank has called `round.should_stop` or `checkpointer.due` yet; each rank stops when it does"
         if stop.request is not None:
             grace_s = job.settings.termination_grace_time
             text = f"{text}, within {grace_s:g} s (termination_grace_time)"
@@ -172,10 +172,10 @@ def _is_saving(job: JobState) -> bool:
 def _tell_missing(job: JobState) -> None:
     if job.phase is JobPhase.RELEASED:
         late = wording.missing(r for r in job.roster.slots() if r.standing in ALIVE)
-        what = f"left the function, but did not exit within {_limit(job)}: {late}"
+        what = f"left the training function, but did not exit within {_limit(job)}: {late}"
         text = what if late else copies.what_is_late(job, _limit(job))
     else:
-        text = f"did not leave the function within {_limit(job)}: {wording.ranks(job.round.to_return)}"
+        text = f"did not leave the training function within {_limit(job)}: {wording.ranks(job.round.to_return)}"
     job.tell("stop_late", text, level="warning")
 
 

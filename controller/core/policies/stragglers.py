@@ -45,7 +45,7 @@ def _tell(job: JobState, stragglers: Iterable[Straggler], say: Callable[[Straggl
             text = f"{wording.ranks(each.rank for each in members)}: each {text}"
         grave = say is _begins and any(is_grave(job, each) for each in members)
         if grave and job.settings.on_straggler == "log" and not job.warned_of_straggler:
-            text = f"{text}; it keeps its seat (on_straggler=log)"
+            text = f"{text}; not replaced (on_straggler=log)"
             job.warned_of_straggler = True
         job.tell(
             "straggler",
@@ -70,11 +70,11 @@ def is_grave(job: JobState, straggler: Straggler) -> bool:
 def _begins(straggler: Straggler) -> str:
     measure = "as long as before" if straggler.by_past else "as long as its peers"
     cause = f", {straggler.cause}" if straggler.cause else ""
-    return f"works {straggler.slower:.2f}x {measure} on a step{cause}; cost {_cost(straggler)}"
+    return f"takes {straggler.slower:.2f}x {measure} on a step{cause}; cost {_cost(straggler)}"
 
 
 def _is_over(straggler: Straggler) -> str:
-    return f"is no straggler any more; it cost {_cost(straggler)}"
+    return f"is no longer a straggler; it cost {_cost(straggler)}"
 
 
 def _is_cut_short(straggler: Straggler) -> str:

@@ -198,7 +198,7 @@ class Budget:
         if len(seen) > _CAUSES_TOLD:
             said.append(f"{sum(len(ranks) for _, ranks in seen[_CAUSES_TOLD:])}x other causes")
         restarts = counted(limit, "restart")
-        return f"{restarts} without {beyond} or a new save (num_in_job_restarts={limit}): {', '.join(said)}"
+        return f"{restarts} without {beyond} or a new checkpoint (num_in_job_restarts={limit}): {', '.join(said)}"
 
     def backoff_s(self, settings: Settings, ran_s: float) -> float:
         """How long the next round waits, if the last one ran for `ran_s`.
@@ -216,7 +216,7 @@ class Budget:
         self.rank_faults += culprits
         limit = settings.max_rank_faults
         if limit is not None and self.rank_faults > limit:
-            return f"rank fault {self.rank_faults} of at most {limit} (max_rank_faults)"
+            return f"{counted(self.rank_faults, 'rank fault')}, more than the limit of {limit} (max_rank_faults)"
         return ""
 
     def loops(self) -> bool:

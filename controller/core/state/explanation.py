@@ -52,7 +52,7 @@ class Meeting:
         if self.operation.number:
             return f"never entered {self}"
         waiter = wording.ranks(self.inside)
-        return f"never {'received from' if 'send' in self.operation.name else 'sent to'} {waiter}, which waits for that"
+        return f"never {'received from' if 'send' in self.operation.name else 'sent to'} {waiter}"
 
 
 def explain(positions: Mapping[int, Position], hanging: Collection[int]) -> Explanation | None:
@@ -79,8 +79,8 @@ def explain(positions: Mapping[int, Position], hanging: Collection[int]) -> Expl
     meeting = max((each for each in open_ones if first in each.missing), key=lambda each: (len(each.inside), str(each)))
     if first in waits:
         here = min(waits[first], key=str)
-        text = f"{meeting.lacks}, and waits in {here} for {wording.ranks(here.missing)}: their orders differ"
-        return Explanation((first,), _others(waits, (first,)), text)
+        text = f"{meeting.lacks}, and waits in {here} for {wording.ranks(here.missing)}"
+        return Explanation((first,), _others(waits, (first,)), f"{text}: the order of their collectives differs")
     culprits = tuple(sorted(rank for rank in meeting.missing if rank not in waits))
     return Explanation(culprits, _others(waits, culprits), meeting.lacks)
 
@@ -128,10 +128,10 @@ def _all_are_there(meetings: Iterable[Meeting]) -> Explanation | None:
         by_name.setdefault(name, []).append(rank)
     if len(by_name) == 1:
         who = wording.ranks(meeting.inside)
-        return Explanation((), tuple(meeting.inside), f"{who}: all are in {meeting}, which does not end")
+        return Explanation((), tuple(meeting.inside), f"{who}: all have entered {meeting}, but it does not complete")
     few = min(by_name, key=lambda name: (len(by_name[name]), name))
     others = {rank: name for rank, name in meeting.inside.items() if name != few}
     group, number = meeting.operation.label or meeting.operation.group, meeting.operation.number
     they = f"{wording.ranks(others)} entered {', '.join(sorted(set(others.values())))}"
-    text = f"entered {few} as operation {number} of group {group}, where {they}"
+    text = f"entered {few} as operation {number} of group {group}, but {they}"
     return Explanation(tuple(by_name[few]), tuple(others), text)

@@ -273,7 +273,7 @@ class JobState:
         suspects = list(suspects)
         for suspect in suspects:
             suspect.left_out |= {LeftOut.FAILS}
-        self.tell("suspect", f"{why}: leaving out {wording.listing(s.slot for s in suspects)}", level="error")
+        self.tell("suspect", f"{why}: excluding {wording.listing(s.slot for s in suspects)}", level="error")
 
     def tell(self, event: str, text: str, *, level: str = "info", rank: int | None = None, **fields: object) -> None:
         """Write a line of the log. `fields` go to programs that read it; `slot` and `host` are also its own columns."""

@@ -68,7 +68,7 @@ class Learning:
 
 def _tell_change(name: str, old: LearnedLimits, new: LearnedLimits, times: SeenTime) -> str:
     took = times.usual_s if times.count else times.first_s
-    return f"{name}: {show(old.limits[name])} -> {show(new.limits[name])}, since it took up to {took:g} s"
+    return f"{name}: {show(old.limits[name])} -> {show(new.limits[name])}, because it took up to {took:g} s"
 
 
 UNSEEN = SeenTime("", 0, 0.0, 0.0)

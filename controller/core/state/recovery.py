@@ -64,7 +64,9 @@ class RecoveryHistory:
         self._failures = 0
         self.fell_back = bool(failed) or self._renew_after is not None
         self._renew_after = round
-        last = next((f"rank {rank} {why}" for rank, why in failed.items()), "a reused process made no step")
+        last = next(
+            (f"rank {rank} {why}" for rank, why in failed.items()), "a reused process failed before its first step"
+        )
         text = f"in-process recovery has failed {FAILURES_LIMIT} times in a row (last: {last})"
         if not self.fell_back:
             return f"{text}: restarting all processes once"

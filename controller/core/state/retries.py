@@ -61,10 +61,10 @@ class Retries:
         row = self._row(reached)
         if limit is not None and row >= limit:
             why = f"retried {counted(row, 'time')} without progress (num_job_retries_on_failure={limit})"
-            return False, f"; not to be queued again: {why}" if row else ""
+            return False, f"; not requeuing: {why}" if row else ""
         self._is_asked_for = True
         of = f" of {limit}" if limit is not None else ""
-        return True, f"; to be queued again: retry {row + 1}{of} (num_job_retries_on_failure)"
+        return True, f"; requesting a requeue: retry {row + 1}{of} (num_job_retries_on_failure)"
 
     def hand_on(self, reached: tuple[int, int]) -> Past:
         """For the next attempt."""

@@ -30,8 +30,8 @@ def what(fault: Fault, *, short: bool = False) -> str:
 def stands(position: Position) -> str:
     """Describe where a rank is blocked (`stands at loader.py:88, in fetch`), or why that is unknown."""
     function = f", in {position.function}" if position.function else ""
-    where = f"stands at {position.place}{function}" if position.place else ""
-    return " and ".join(filter(None, (position.trouble, where))) or "has not told where it stands"
+    where = f"is blocked at {position.place}{function}" if position.place else ""
+    return " and ".join(filter(None, (position.trouble, where))) or "did not report where it is blocked"
 
 
 _SOURCE = re.compile(r"\[[^\s\]]*\.(?:cc|cpp|c|cu|h|hpp):\d+\] ?")
@@ -49,7 +49,7 @@ def plain(message: str) -> str:
 def hopeless(fault: Fault, rank: int | None = None) -> str:
     """Why a program is not started again. The first line has the reason, the others all that the process wrote."""
     left = fault.kind is FaultKind.EXIT
-    text = f"{describe(fault, rank)}{_said_last(fault) if left else ''}; not retried, since it would fail again"
+    text = f"{describe(fault, rank)}{_said_last(fault) if left else ''}; not retried, because it would fail again"
     detail = fault.detail.strip()
     return f"{text}:\n{fault.detail}" if "\n" in detail or (detail and not left) else text
 

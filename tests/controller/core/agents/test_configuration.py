@@ -18,7 +18,7 @@ def test_a_value_that_does_not_count_is_one_line_however_many_have_it_and_howeve
     for agent in ("n0", "n1", "n0"):
         core.do(Attached(core.hello(agent, given=given)))
     assert core.told("settings") == [
-        "agent n0 was given soft_timeout = 30 s (--soft-timeout); the controller's 60 s (default) counts"
+        "agent n0 was given soft_timeout = 30 s (--soft-timeout); using the controller's 60 s (default)"
     ]
     core.do(Attached(core.hello("n1", given=(Given("soft_timeout", OFF, "PERDURE_SOFT_TIMEOUT"),))))
     assert len(core.told("settings")) == 2
@@ -39,7 +39,7 @@ def test_each_knob_is_compared() -> None:
 def test_an_agent_that_was_to_save_where_the_controller_has_no_folder_is_refused_and_the_job_not_begun() -> None:
     core = CoreHarness()
     core.do(Attached(core.hello("n0", given=(Given("save", "/ck", "--save"),))))
-    assert "give --save to `perdure controller`" in core.refused[0]
+    assert "pass --save to `perdure controller`" in core.refused[0]
     assert core.ending[0] == ExitCode.USAGE
     late = CoreHarness().form()
     late.nodes["n7"], late.groups["n7"], late.processes["n7"] = "host7", "", 8
@@ -52,7 +52,7 @@ def test_another_folder_than_the_controllers_is_told() -> None:
     core = CoreHarness((1,), msgspec.structs.replace(RANK, save="/a"))
     core.do(Attached(core.hello("n0", given=(Given("save", "/b", "--save"),))))
     assert core.refused == []
-    assert core.told("settings") == ["agent n0 was given save = /b (--save); the controller's /a (default) counts"]
+    assert core.told("settings") == ["agent n0 was given save = /b (--save); using the controller's /a (default)"]
 
 
 def test_a_controller_that_takes_over_with_other_settings_says_what_changes_and_keeps_the_folders() -> None:
@@ -60,11 +60,11 @@ def test_a_controller_that_takes_over_with_other_settings_says_what_changes_and_
     now: Settings = msgspec.structs.replace(RANK, save="/b", soft_timeout=30.0)
     core.do(Opened("job", 1, 2, 1, now, sources={"save": "--save", "soft_timeout": "perdure.toml"}))
     assert core.told("settings") == [
-        "soft_timeout was 60 s, and this controller has 30 s (perdure.toml): 30 s counts from the next round on",
-        "save was /a, and this controller has /b (--save): /a counts until the job ends, "
-        "which saves where and as it began to",
-        "save_interval was 20, and this controller has off (default): 20 counts until the job ends, "
-        "which saves where and as it began to",
+        "soft_timeout was 60 s, and this controller has 30 s (perdure.toml): 30 s applies from the next round",
+        "save was /a, and this controller has /b (--save): keeping /a, "
+        "because a running job cannot change where or how it saves",
+        "save_interval was 20, and this controller has off (default): keeping 20, "
+        "because a running job cannot change where or how it saves",
     ]
     assert core.state.settings == msgspec.structs.replace(RANK, save="/a", save_interval=20, soft_timeout=30.0)
 

@@ -105,7 +105,7 @@ def test_a_new_agent_process_replaces_one_that_is_gone() -> None:
 def test_another_protocol_is_refused() -> None:
     core = CoreHarness()
     core.do(Attached(core.hello("n0", version=999)))
-    assert "agent n0 speaks protocol 999" in core.refused[0]
+    assert "agent n0 uses protocol 999" in core.refused[0]
     assert core.state.roster.agents == {}
 
 
@@ -135,7 +135,7 @@ def test_after_a_controllers_return_the_missing_are_given_up_when_their_time_has
     began = core.now
     core.wait()
     assert core.now - began == pytest.approx(60.0, abs=1.0)
-    assert "did not come back to the controller within 60 s" in core.told("node_lost")[0]
+    assert "did not reconnect to the controller within 60 s" in core.told("node_lost")[0]
     core.settle()
     assert core.seats == ["n0/0", "n0/1"]
 
@@ -238,13 +238,11 @@ def test_agents_of_a_large_job_are_told_of_together_and_none_is_left_out() -> No
     for name in names[:3]:
         core.do(Attached(core.hello(name)), after_s=0.0)
     core.wait()
-    assert core.told("agents") == [
-        "3 agents joined, 3 of 70 are there (the others have forming_timeout=600): n0, n1, n2"
-    ]
+    assert core.told("agents") == ["3 agents joined, 3 of 70 present (the others have forming_timeout=600): n0, n1, n2"]
     for name in names[3:]:
         core.do(Attached(core.hello(name)), after_s=0.0)
     assert core.phase is JobPhase.RUNNING
-    assert core.told("agents")[1].startswith("67 agents joined, 70 of 70 are there: n3, n4")
+    assert core.told("agents")[1].startswith("67 agents joined, 70 of 70 present: n3, n4")
     assert not core.told("agent")
 
 
@@ -252,4 +250,4 @@ def test_who_has_joined_is_told_though_the_job_ends_at_once() -> None:
     core = CoreHarness((1,) * 70, RANK)
     core.attach("n0")
     core.stop(after_s=0.0)
-    assert core.told("agents") == ["1 agent joined, 1 of 70 are there (the others have forming_timeout=600): n0"]
+    assert core.told("agents") == ["1 agent joined, 1 of 70 present (the others have forming_timeout=600): n0"]

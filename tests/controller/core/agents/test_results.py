@@ -219,7 +219,7 @@ def test_a_checkpoint_is_doubted_first_if_all_ranks_are_wrong_right_after_it() -
     for slot in seats:
         check(core, slot)
     assert verdicts(core) == ["correct", "correct"]
-    assert "because of the one before" in core.told("result")[-1]
+    assert "because of the previous checkpoint" in core.told("result")[-1]
     assert not any(record.suspect for record in core.state.roster.slots())
 
 

@@ -48,7 +48,7 @@ def test_an_exception_brings_the_others_to_the_gate_and_everybody_keeps_the_rank
     core.enter(*core.seats)
     [story] = core.told("recovered")
     assert "rank 1 (n0/1): exception in n0/1" in story
-    assert "world 4, 0 reserves" in story
+    assert "world 4, 0 hot spares" in story
 
 
 def test_a_reserve_takes_the_dead_rank() -> None:
@@ -66,7 +66,7 @@ def test_without_reserves_the_world_shrinks() -> None:
     core.gone("n1/0")
     core.settle()
     assert core.seats == ["n0/0", "n0/1"]
-    assert "world 4 -> 2, 1 reserve;" in core.told("recovered")[0]
+    assert "world 4 -> 2, 1 hot spare;" in core.told("recovered")[0]
 
 
 def test_a_dead_rank_takes_its_node_out_under_granularity_node() -> None:
@@ -84,7 +84,7 @@ def test_too_small_a_world_ends_the_job_and_says_what_would_have_helped() -> Non
     assert code == 91
     assert "2 healthy ranks are left, at least 3 needed (min_world_size=3" in reason
     assert "dead: n1/0 (exit code 137)" in reason
-    assert "healthy but left out with their node (granularity=node): n1/1;" in reason
+    assert "healthy but excluded with their node (granularity=node): n1/1;" in reason
 
 
 def test_four_reporters_of_one_fault_make_one_round() -> None:
@@ -237,7 +237,8 @@ def test_who_does_not_enter_is_named() -> None:
     core.wait()
     core.locate()
     assert core.told("hang") == [
-        "rank 3 (n1/1) hangs: did not enter the round within 20 s (barrier_timeout); it has not told where it stands"
+        "rank 3 (n1/1) hangs: did not enter the round within 20 s (barrier_timeout); "
+        "it did not report where it is blocked"
     ]
     assert core.order("n1").kill[0].slot == "n1/1"
     core.settle()
@@ -250,8 +251,8 @@ def test_who_does_not_finish_is_named_and_not_killed() -> None:
     assert core.phase is JobPhase.COMPLETING
     core.wait()
     core.locate()
-    limit = "did not return within 10 s after the first rank had (completion_timeout)"
-    assert core.told("hang") == [f"ranks 2-3 hang: {limit}; rank 2 stands at train.py:1"]
+    limit = "did not return within 10 s of the first rank (completion_timeout)"
+    assert core.told("hang") == [f"ranks 2-3 hang: {limit}; rank 2 is blocked at train.py:1"]
     assert core.order("n0").kill == ()
     core.settle()
     assert core.index == 1

@@ -10,6 +10,7 @@ from perdure.controller.core.state.events import LinkLost, Opened
 from perdure.controller.core.state.phase import JobPhase
 from perdure.protocol.exit_codes import ExitCode
 from perdure.protocol.faults import FaultKind
+from perdure.protocol.host.text import counted
 from perdure.protocol.messages.controller_agent import Phase, SlotState, Stage
 from perdure.protocol.names import AgentName, Slot
 from perdure.protocol.settings import Settings
@@ -39,7 +40,7 @@ def test_max_iterations_is_the_exact_number_of_rounds(limit: int) -> None:
     assert rounds_until_the_end(core) == limit
     code, reason = core.ending
     assert code == 90
-    assert f"round {limit} would be number {limit + 1} of at most {limit} (max_iterations)" in reason
+    assert f"round {limit} would exceed the limit of {counted(limit, 'round')} (max_iterations)" in reason
 
 
 @pytest.mark.parametrize("limit", [0, 1, 2, 5])
@@ -48,7 +49,7 @@ def test_max_rank_faults_is_the_exact_number_of_faults_survived(limit: int) -> N
     assert rounds_until_the_end(core) == limit + 1
     code, reason = core.ending
     assert code == 90
-    assert f"rank fault {limit + 1} of at most {limit} (max_rank_faults)" in reason
+    assert f"{counted(limit + 1, 'rank fault')}, more than the limit of {limit} (max_rank_faults)" in reason
     assert "rank 0 (n0/0): exception in n0/0" in reason
 
 
@@ -70,7 +71,7 @@ def test_a_rank_that_dies_while_the_next_round_is_planned_is_on_the_same_budget(
     core.gone("n1/1")
     core.respawn("n0/0")
     core.respawn("n1/1")
-    assert core.ending[1].startswith("rank fault 2 of at most 1 (max_rank_faults)")
+    assert core.ending[1].startswith("2 rank faults, more than the limit of 1 (max_rank_faults)")
 
 
 def test_equal_failures_without_progress_end_the_job() -> None:
@@ -121,7 +122,7 @@ def test_a_suspect_is_left_out_before_the_job_is_given_up() -> None:
         core.fault("n0/0")
         core.settle()
     assert core.seats == ["n0/2", "n0/1"]
-    assert "3 equal failures in n0/0 without progress: leaving out n0/0" in core.told("suspect")[0]
+    assert "3 identical failures in n0/0 without progress: excluding n0/0" in core.told("suspect")[0]
 
 
 @pytest.mark.parametrize("error", ["ImportError", "ModuleNotFoundError", "TypeError", "SyntaxError"])
@@ -203,7 +204,7 @@ def test_a_slot_whose_processes_die_as_reserves_within_moments_stays_empty() -> 
         core.gone("n0/1", 1)
         core.respawn("n0/1")
     core.gone("n0/1", 1)
-    assert core.told("slot_empty") == ["n0/1 stays empty: 3 processes in a row died before they had a part in a round"]
+    assert core.told("slot_empty") == ["n0/1 stays empty: 3 processes in a row died before they joined a round"]
     assert core.phase is JobPhase.RUNNING
 
 
@@ -412,7 +413,7 @@ def test_who_does_not_call_the_second_function_is_named() -> None:
     core.wait()
     code, reason = core.ending
     assert code == 92
-    assert "some ranks called another resilient function, these did not: n0/1 (outside)" in reason
+    assert "some ranks called another resilient function, but these did not: n0/1 (outside)" in reason
 
 
 def test_forming_without_enough_ranks_names_the_missing() -> None:
@@ -479,7 +480,7 @@ def test_agents_that_do_not_end_are_named() -> None:
     core.stop_at_once(143, "SIGTERM")
     core.gone("n0/0", 143)
     core.wait()
-    assert core.told("stop_late") == ["agents did not end their ranks in time: n1"]
+    assert core.told("stop_late") == ["agents did not stop their ranks in time: n1"]
     assert core.finished is not None
 
 
@@ -506,7 +507,7 @@ def test_scripts_that_never_call_a_resilient_function_are_warned_and_told_how_to
     core.gone("n0/1", 0)
     code, reason = core.ending
     assert code == 0
-    assert "put @perdure.resilient before the training function" in reason
+    assert "decorate the training function with @perdure.resilient" in reason
     assert [said.level for said in core.commands if isinstance(said, Log) and said.event == "ending"] == ["warning"]
 
 
@@ -515,4 +516,4 @@ def test_a_complete_job_names_the_reserves_that_it_waits_for() -> None:
     core.gone("n0/1")
     core.report("n0/1", generation=2, stage=Stage.STARTING, exit=None)
     core.returns("n0/0")
-    assert core.told("waiting") == ["reserves that still start are waited for (startup_timeout): n0/1"]
+    assert core.told("waiting") == ["waiting for hot spares that are still starting (startup_timeout): n0/1"]

@@ -198,7 +198,7 @@ def test_who_never_leaves_is_not_interrupted() -> None:
     core.wait()
     assert core.now - began <= SAVING.save_timeout
     assert core.phase is JobPhase.RUNNING
-    assert core.told("planned")[-1].startswith("no rank has left within 600 s")
+    assert core.told("planned")[-1].startswith("no rank stopped within 600 s")
 
 
 def test_one_that_does_not_follow_the_others_is_a_fault() -> None:
@@ -221,7 +221,7 @@ def test_new_code_is_run_by_new_processes() -> None:
         "n1/0": {"n1/0": 2},
     }
     for slot in list(core.states):
-        core.gone(slot, killed_by="a new process is to take its place")
+        core.gone(slot, killed_by="replaced by a new process")
         core.respawn(slot)
     core.enter(*core.seats)
     assert (core.index, core.resumed) == (1, (3, "durable"))
@@ -257,7 +257,7 @@ def test_a_drained_node_gets_no_new_processes() -> None:
     ask(core, Action.RELOAD)
     leave(core, 3)
     for slot in ("n0/0", "n2/0"):
-        core.gone(slot, killed_by="a new process is to take its place")
+        core.gone(slot, killed_by="replaced by a new process")
         core.respawn(slot)
     assert core.seats == ["n0/0", "n2/0"]
     assert not core.order("n1").generations
@@ -280,10 +280,10 @@ def test_the_world_grows_by_those_who_have_come_since() -> None:
     core.gate("n0/0", "n1/0")
     core.wait()
     core.enter(*core.seats)
-    assert "cannot be larger than its 2 ranks, with 0 reserves" in ask(core, Action.GROW)
+    assert "cannot grow beyond 2 ranks with 0 hot spares" in ask(core, Action.GROW)
     core.attach("n2")
     core.take_stock("n2")
-    assert "still start: n2/0" in ask(core, Action.GROW), "the others would wait for it"
+    assert "still starting: n2/0" in ask(core, Action.GROW), "the others would wait for it"
     core.gate("n2/0")
     assert ask(core, Action.GROW) == ""
     leave(core, 6)
@@ -307,15 +307,15 @@ def test_a_stop_meanwhile_ends_the_job_after_the_same_step() -> None:
 def test_each_request_is_carried_out_once_and_answered_twice() -> None:
     core = running()
     assert [ask(core, Action.DRAIN, "host1", "a") for _ in range(2)] == ["", ""]
-    assert ask(core, Action.DRAIN, "host1") == "host1 is drained already"
+    assert ask(core, Action.DRAIN, "host1") == "host1 is already drained"
     assert len(core.told("planned")) == 1
 
 
 @pytest.mark.parametrize(
     ("active", "least", "target", "why"),
     [
-        (2, 1, "host9", "there is no node or rank host9; there are host0, host1, host2, and ranks 0-1"),
-        (2, 1, "7", "there is no node or rank 7; there are"),
+        (2, 1, "host9", "there is no node or rank host9; the job has host0, host1, host2, and ranks 0-1"),
+        (2, 1, "7", "there is no node or rank 7; the job has"),
         (None, 3, "host1", "2 healthy ranks are left, at least 3 needed"),
     ],
 )

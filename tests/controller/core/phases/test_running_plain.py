@@ -65,7 +65,7 @@ def test_ranks_that_were_told_to_leave_are_not_said_to_have_completed_their_work
     core.enter(*core.seats)
     core.stop()
     core.returns("n0/0", "n0/1")
-    assert core.told("complete") == ["round 0 is over: ranks 0-1 have left, as the job was asked to stop"]
+    assert core.told("complete") == ["round 0 is over: ranks 0-1 stopped on request"]
 
 
 @pytest.mark.parametrize("code", [2, 126, 127])

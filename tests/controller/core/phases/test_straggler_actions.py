@@ -50,8 +50,8 @@ def test_a_reserve_gets_the_seat_of_a_straggler_that_cost_more_than_a_round() ->
     assert (core.index, core.seats, core.resumed) == (1, ["n0/0", "n2/0"], (8, "durable"))
     assert core.state.budget.rank_faults == 0
     assert core.told("planned") == [
-        "rank 1 (n1/0) is a straggler and cost 21 s (on_straggler=swap): another round follows; "
-        "all ranks are to leave after a common step"
+        "rank 1 (n1/0) is a straggler and cost 21 s (on_straggler=swap): "
+        "restarting after all ranks have stopped at the same step"
     ]
 
 
@@ -73,9 +73,9 @@ def test_a_rank_that_is_slow_everywhere_keeps_its_seat() -> None:
         find(core)
     assert not core.order("n0").hold
     assert core.told("straggler")[-1] == (
-        "stays: it was as slow in n1/0: it has more work than others, not a slower place"
+        "not replaced: the rank was also slow on n1/0, so the cause is its workload, not the hardware"
     )
-    assert len([text for text in core.told("straggler") if "stays" in text]) == 1
+    assert len([text for text in core.told("straggler") if "not replaced" in text]) == 1
 
 
 @pytest.mark.parametrize(("slower", "knobs"), [(1.2, {}), (2.0, {"on_straggler": "log"}), (2.0, {"save": None})])
@@ -92,7 +92,7 @@ def test_without_a_reserve_it_stays() -> None:
     find(core)
     find(core)
     assert not core.order("n0").hold
-    assert core.told("straggler")[1:] == ["stays: there is no reserve for its seat"]
+    assert core.told("straggler")[1:] == ["not replaced: no hot spare is available"]
 
 
 def test_a_round_that_ends_in_any_case_takes_it_along() -> None:

@@ -54,7 +54,7 @@ def test_it_strikes_at_its_step_once() -> None:
     get_over(core, "n1/0")
     reach(core, 33)
     assert len(struck(core)) == 1
-    assert core.told("chaos_over") == ["all faults of the plan have struck"]
+    assert core.told("chaos_over") == ["all faults of the plan have been injected"]
 
 
 def test_time_counts_only_while_all_ranks_run() -> None:
@@ -104,14 +104,14 @@ def test_the_same_plan_is_taken_once_however_often_it_comes() -> None:
     assert plan(core, fault(step=1)) == ""
     assert plan(core, fault(step=1)) == ""
     assert len(core.state.chaos.waiting) == 1
-    assert "busy with another plan" in plan(core, fault(step=1), name="b")
+    assert "running another plan" in plan(core, fault(step=1), name="b")
 
 
 @pytest.mark.parametrize(
     ("each", "why"),
     [
         (fault(rank=4), "there is no rank 4: the job has 4"),
-        (fault(kind=ChaosKind.BIT_FLIP), "bit_flip: the job has no folder for checkpoints"),
+        (fault(kind=ChaosKind.BIT_FLIP), "bit_flip: the job has no checkpoint directory"),
         (fault(kind=ChaosKind.NODE_LOSS), "node_loss: the job has one node, and would end with it"),
     ],
 )
@@ -124,7 +124,7 @@ def test_what_cannot_be_done_is_refused_at_the_start(each: PlannedFault, why: st
 def test_a_plain_program_does_nothing_to_itself() -> None:
     core = CoreHarness((1,)).form()
     core.report("n0/0", plain=True)
-    assert plan(core, fault(kind=ChaosKind.EXCEPTION)).startswith("exception: only a resilient function")
+    assert plan(core, fault(kind=ChaosKind.EXCEPTION)).startswith("exception: this fault needs a resilient function")
     assert plan(core, fault(kind=ChaosKind.SIGKILL), name="b") == ""
 
 
@@ -134,7 +134,7 @@ def test_a_plan_that_came_before_the_ranks_is_found_out_when_it_strikes() -> Non
     core.states["n0/0"] = msgspec.structs.replace(core.states["n0/0"], plain=True)
     core.form()
     assert struck(core) == []
-    assert core.told("chaos") == ["on purpose: exception did not strike: rank 0 has no resilient function"]
+    assert core.told("chaos") == ["fault injection: exception did not strike: rank 0 has no resilient function"]
 
 
 def test_a_lost_node_is_struck_through_all_its_agents() -> None:

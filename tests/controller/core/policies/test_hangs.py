@@ -38,7 +38,8 @@ def test_the_rank_that_others_wait_for_is_the_cause_and_the_only_error() -> None
     assert core.phase is JobPhase.ABORTING
     [line] = errors(core)
     assert line.text == (
-        "rank 2 (n1/0) never entered all_reduce 9 of group dp; it stands at loader.py:88, in fetch; ranks 0-1, 3 wait"
+        "rank 2 (n1/0) never entered all_reduce 9 of group dp; it is blocked at loader.py:88, in fetch; "
+        "ranks 0-1, 3 wait"
     )
     assert (line.rank, line.fields["place"]) == (2, "loader.py:88")
     verdict = core.state.round.faults.attribute()
@@ -57,7 +58,7 @@ def test_the_abort_waits_no_longer_than_the_limit() -> None:
     assert core.now - began == LOCATE_S
     assert core.phase is JobPhase.ABORTING
     assert core.told("hang") == [
-        "ranks 2-3 never entered all_reduce 9 of group dp; rank 2 has not told where it stands; ranks 0-1 wait"
+        "ranks 2-3 never entered all_reduce 9 of group dp; rank 2 did not report where it is blocked; ranks 0-1 wait"
     ]
 
 
@@ -88,7 +89,7 @@ def test_an_operation_that_all_have_entered_is_nobodys_fault() -> None:
     core.locate(dict.fromkeys(range(4), WAITS))
     [line] = errors(core)
     assert line.rank is None
-    assert line.text == "ranks 0-3: all are in all_reduce 9 of group dp, which does not end"
+    assert line.text == "ranks 0-3: all have entered all_reduce 9 of group dp, but it does not complete"
 
 
 def test_a_controller_that_comes_back_still_waits_for_positions() -> None:

@@ -56,7 +56,7 @@ def test_ranks_that_have_passed_no_step_leave_after_their_first() -> None:
     core = held(-1, -1, -1)
     assert core.order("n0").stop_step == 0
     assert core.told("stop_step") == [
-        "no rank has asked `round.should_stop` or `checkpointer.due` so far; each leaves when it does, within 5 s "
+        "no rank has called `round.should_stop` or `checkpointer.due` yet; each rank stops when it does, within 5 s "
         "(termination_grace_time)"
     ]
 
@@ -171,7 +171,9 @@ def test_when_the_grace_has_passed_the_job_ends(answers: tuple[int, ...]) -> Non
     assert core.now - began == pytest.approx(LEAD_S, abs=0.01)
     assert core.ending == (143, "SIGTERM")
     late = "0-2" if len(answers) < 3 else "1-2"
-    assert core.told("stop_late") == [f"did not leave the function within 18 s (preempt_time=20): ranks {late}"]
+    assert core.told("stop_late") == [
+        f"did not leave the training function within 18 s (preempt_time=20): ranks {late}"
+    ]
 
 
 def test_where_nobody_asks_nobody_is_waited_for() -> None:
@@ -326,7 +328,7 @@ def test_where_nobody_asks_the_save_that_is_under_way_is_the_last_one() -> None:
     assert core.ending == (75, "SIGUSR1")
     for slot in core.states:
         core.gone(slot, 75)
-    assert core.told("stopped") == ["step 20 is published: a later attempt resumes from it"]
+    assert core.told("stopped") == ["step 20 is committed: a later attempt resumes from it"]
     assert core.finished is not None
     assert core.finished.safe_step == 20
 
@@ -352,7 +354,7 @@ def test_a_save_that_is_not_done_in_time_does_not_hold_up_the_end() -> None:
     for slot in core.states:
         core.report(slot, step=27)
         core.gone(slot, 75)
-    assert core.told("stopped") == ["step 10 is published: a later attempt resumes from it; ranks had reached step 27"]
+    assert core.told("stopped") == ["step 10 is committed: a later attempt resumes from it; ranks had reached step 27"]
 
 
 def test_who_has_not_looked_at_the_checkpoints_does_not_say_that_there_are_none() -> None:
@@ -360,4 +362,4 @@ def test_who_has_not_looked_at_the_checkpoints_does_not_say_that_there_are_none(
     core.stop(75, "SIGUSR1")
     while core.finished is None:
         core.wait()
-    assert core.told("stopped") == ["stopped before any rank had run: the checkpoints are as they were"]
+    assert core.told("stopped") == ["stopped before any rank had run: the checkpoints are unchanged"]

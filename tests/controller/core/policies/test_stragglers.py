@@ -22,8 +22,8 @@ def test_one_line_when_it_begins_and_one_when_it_is_over() -> None:
     core.do(StragglersSought(0, ()))
     core.do(StragglersSought(0, ()))
     assert [(said.rank, said.slot, said.text) for said in told(core)] == [
-        (2, "n1/0", "works 1.31x as long as its peers on a step, in section forward (1.9x); cost 6.1 s in 90 s"),
-        (2, "n1/0", "is no straggler any more; it cost 41 s in 10 min"),
+        (2, "n1/0", "takes 1.31x as long as its peers on a step, in section forward (1.9x); cost 6.1 s in 90 s"),
+        (2, "n1/0", "is no longer a straggler; it cost 41 s in 10 min"),
     ]
 
 
@@ -41,7 +41,7 @@ def test_what_becomes_of_one_is_said_with_the_first_warning() -> None:
     for slower in (1.2, 2.0, 1.0, 2.0):
         core.do(StragglersSought(0, (Straggler(2, slower, by_past=False, lost_s=6.1, slow_s=90.0),)))
         core.do(StragglersSought(0, ()))
-    begun = [said.text for said in told(core) if "works" in said.text]
+    begun = [said.text for said in told(core) if "takes" in said.text]
     assert ["on_straggler=log" in text for text in begun] == [False, True, False, False]
 
 
@@ -50,8 +50,8 @@ def test_ranks_of_one_node_are_one_line() -> None:
     slow = [Straggler(rank, 1.1 + rank / 10, by_past=False, lost_s=rank, slow_s=90.0) for rank in (0, 2, 3)]
     core.do(StragglersSought(0, tuple(slow)))
     assert [(said.rank, said.host, said.text) for said in told(core)] == [
-        (0, "host0", "works 1.10x as long as its peers on a step; cost 0.0 s in 90 s"),
-        (None, "host1", "ranks 2-3: each works 1.40x as long as its peers on a step; cost 3.0 s in 90 s"),
+        (0, "host0", "takes 1.10x as long as its peers on a step; cost 0.0 s in 90 s"),
+        (None, "host1", "ranks 2-3: each takes 1.40x as long as its peers on a step; cost 3.0 s in 90 s"),
     ]
 
 

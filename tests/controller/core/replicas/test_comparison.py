@@ -73,8 +73,8 @@ def test_rank_that_differs_from_the_majority_is_reported(model: str) -> None:
     job.report(21, model, {0: 1})
     assert job.core.phase is JobPhase.ABORTING
     assert len(job.logged) == 1
-    assert job.logged[0].startswith("rank 0 (n0/0) has other parameters than rank")
-    assert "at step 21, first in layer, because of gpu of n0/0 or its memory; the job goes back behind" in job.logged[0]
+    assert job.logged[0].startswith("rank 0 (n0/0) has parameters that differ from rank")
+    assert "at step 21, first in layer, because of gpu of n0/0 or its memory; rolling back to before" in job.logged[0]
     job.core.settle()
     assert (job.core.phase, job.core.index, diagnoses(job)) == (JobPhase.RUNNING, 1, ["transient"])
 
@@ -124,13 +124,13 @@ def test_rank_that_diverges_by_design_is_not_excluded(size: int, active: int, ro
 def test_mismatch_of_two_replicas_is_ambiguous_and_accepted_if_it_repeats() -> None:
     job = ranks(2)
     job.begin("aa").report(11, "aa", {0: 1})
-    assert "nobody knows" in job.logged[0]
+    assert "no value has a majority" in job.logged[0]
     (finding,) = job.core.state.round.faults.findings.values()
-    assert "nobody knows" in finding.fault.message
+    assert "no value has a majority" in finding.fault.message
     job.core.settle()
     job.begin("aa").report(11, "aa", {0: 1})
     assert (job.core.phase, job.core.index) == (JobPhase.RUNNING, 1)
-    assert "the program has it so" in job.logged[1]
+    assert "the program causes the difference" in job.logged[1]
     job.report(21, "aa", {0: 1})
     assert len(job.logged) == 2
 
@@ -229,7 +229,8 @@ def test_checkpoint_with_diverged_replicas_is_logged(restored: str, warnings: in
     assert (core.phase, len(job.logged)) == (JobPhase.RUNNING, warnings)
     assert (
         not warnings
-        or "rank 2 no longer has the same parameters as ranks 0-1: the checkpoint of step 8" in job.logged[0]
+        or "rank 2 no longer has the same parameters as ranks 0-1: the mismatch is in the checkpoint of step 8"
+        in job.logged[0]
     )
 
 
@@ -254,4 +255,4 @@ def test_rank_that_does_not_answer_is_reported_at_the_next_comparison() -> None:
     for step in (11, 21):
         for rank in range(3):
             job._deliver(rank, ModelHash(0, step, rank // 2, job.core.seats[rank]))
-    assert "rank 2 (n2/0) has other parameters than ranks 0-1 at step 11, because of n2/0" in job.logged[0]
+    assert "rank 2 (n2/0) has parameters that differ from ranks 0-1 at step 11, because of n2/0" in job.logged[0]

@@ -44,7 +44,7 @@ def test_different_failures_without_progress_end_the_job_and_are_counted() -> No
     core.report("n0/0", step=5)
     fail(core, "first")
     assert rounds_until_the_end(core) == LIMIT
-    text = "10 restarts without a step beyond 5 or a new save (num_in_job_restarts=10)"
+    text = "10 restarts without a step beyond 5 or a new checkpoint (num_in_job_restarts=10)"
     assert core.ending == (93, f"{text}: 5x ValueError: a (rank 0), 5x ValueError: b (rank 0)")
 
 

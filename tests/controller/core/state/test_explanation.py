@@ -122,19 +122,17 @@ ALL = (0, 1, 2)
             ALL,
             (1,),
             "never entered all_reduce 5 of group a, "
-            "and waits in all_reduce 3 of group b for ranks 0, 2: their orders differ",
+            "and waits in all_reduce 3 of group b for ranks 0, 2: the order of their collectives differs",
             id="groups in another order",
         ),
         pytest.param(
             {0: at(pair("recv", 1)), 1: at(pair("recv", 2)), 2: at()},
             ALL,
             (2,),
-            "never sent to rank 1, which waits for that",
+            "never sent to rank 1",
             id="a pipeline waits for its first stage",
         ),
-        pytest.param(
-            {0: at(pair("send", 1)), 1: at()}, {0}, (1,), "never received from rank 0, which waits for that", id="send"
-        ),
+        pytest.param({0: at(pair("send", 1)), 1: at()}, {0}, (1,), "never received from rank 0", id="send"),
         pytest.param(
             {0: at(collective("a", 7, ALL)), 2: at(collective("a", 7, ALL))},
             {0},
@@ -153,14 +151,14 @@ ALL = (0, 1, 2)
             {rank: at(collective("a", 7, ALL, "broadcast" if rank == 2 else "all_reduce")) for rank in ALL},
             ALL,
             (2,),
-            "entered broadcast as operation 7 of group a, where ranks 0-1 entered all_reduce",
+            "entered broadcast as operation 7 of group a, but ranks 0-1 entered all_reduce",
             id="another operation",
         ),
         pytest.param(
             {rank: at(collective("a", 7, ALL)) for rank in ALL},
             ALL,
             (),
-            "ranks 0-2: all are in all_reduce 7 of group a, which does not end",
+            "ranks 0-2: all have entered all_reduce 7 of group a, but it does not complete",
             id="everybody is there",
         ),
         pytest.param(

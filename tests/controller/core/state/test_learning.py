@@ -63,8 +63,8 @@ def test_the_slowest_rank_counts_in_whatever_order_reports_come() -> None:
         assert limits.limits["step"] == 150
         assert limits.limits["rank_out_of_section_timeout"] == 500
         assert changes == [
-            "step: 180 s -> 150 s, since it took up to 30 s",
-            "rank_out_of_section_timeout: 300 s -> 500 s, since it took up to 100 s",
+            "step: 180 s -> 150 s, because it took up to 30 s",
+            "rank_out_of_section_timeout: 300 s -> 500 s, because it took up to 100 s",
         ]
         found.add(repr(limits))
     assert len(found) == 1

@@ -77,11 +77,11 @@ def test_a_save_is_progress() -> None:
 def test_it_is_said_which_retry_it_is_and_why_there_is_none() -> None:
     first = attempt(Past(retries=1))
     end_of(first, -1)
-    assert first.ending[1].endswith("; to be queued again: retry 2 of 2 (num_job_retries_on_failure)")
+    assert first.ending[1].endswith("; requesting a requeue: retry 2 of 2 (num_job_retries_on_failure)")
     last = attempt(first.state.past)
     end_of(last, -1)
     why = "retried 2 times without progress (num_job_retries_on_failure=2)"
-    assert last.ending[1].endswith(f"; not to be queued again: {why}")
+    assert last.ending[1].endswith(f"; not requeuing: {why}")
 
 
 def test_a_preempted_attempt_is_no_retry_and_forgets_none() -> None:

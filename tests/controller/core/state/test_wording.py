@@ -19,9 +19,14 @@ from perdure.protocol.names import AgentName, Slot, slot_name
 @pytest.mark.parametrize(
     ("code", "reason", "saves", "said"),
     [
-        (0, "completed", "2 of 2 saves published", "0: completed; 2 of 2 saves published"),
-        (1, "ValueError: x\nTraceback", "1 of 2 saves published", "1: ValueError: x; 1 of 2 saves published"),
-        (95, "x" * 300, "1 of 2 saves published", f"95: {'x' * 300}; 1 of 2 saves published"),
+        (0, "completed", "2 of 2 checkpoints committed", "0: completed; 2 of 2 checkpoints committed"),
+        (
+            1,
+            "ValueError: x\nTraceback",
+            "1 of 2 checkpoints committed",
+            "1: ValueError: x; 1 of 2 checkpoints committed",
+        ),
+        (95, "x" * 300, "1 of 2 checkpoints committed", f"95: {'x' * 300}; 1 of 2 checkpoints committed"),
         (1, "ValueError: x\nTraceback", "", "1: ValueError: x"),
     ],
 )
