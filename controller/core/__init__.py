@@ -1,5 +1,6 @@
-"""Who decides: the pure state machine of a job.
+"""The controller's core: the pure state machine that makes every decision about a job.
 
-Same events, same commands, always. Nothing in this folder performs IO, reads a clock, draws a random number or
-imports torch; time comes in as an argument, in seconds of the controller's monotonic clock.
+The same events always produce the same commands, so replaying the journal restores the state. Nothing in this package
+performs IO, reads a clock, draws a random number or imports torch. Time is an argument, in seconds on the controller's
+monotonic clock.
 """

@@ -1,17 +1,14 @@
-"""The job: events in, commands out.
+"""The entry point of the core: `Job` takes events and returns commands.
 
 Rules:
-1. An event is first written into the state (`agents/`, `saves/`). Then the rules of the present phase (`phases/`)
-   decide on that state until nothing moves. No rule sees the event itself, so reports may come in any order, twice, or
-   late.
-2. Only `JobState.move` changes the phase; the arrows are the table in `state/phase.py`.
-3. Every phase that waits has a timer, and says whom it missed when the timer fires.
-4. Agents are told states, not steps (`agents/directives.py`): after each event the directives that differ from what was
-   last sent go out.
-5. After a controller's return nothing is planned and nobody is given up until every agent is back or its time has
-   passed.
-
-This file wires: all that is known is in `JobState`, and everything else is functions of it.
+1. A handler (`agents/`, `saves/`) first records the event in `JobState`. Then the rules of the current phase
+   (`phases/`) run on that state until none applies. Rules never see the event, so reports may arrive in any order,
+   twice or late.
+2. Only `JobState.move` changes the phase. The legal transitions are in `state/phase.py`.
+3. Every phase that waits has a timer, and logs what is missing when the timer fires.
+4. Agents receive their desired state, not a sequence of actions (`agents/directives.py`). After each event, only the
+   directives that have changed are sent.
+5. After a failover, no round is planned and no rank times out until every agent has reconnected or timed out.
 """
 
 from collections.abc import Callable
@@ -90,10 +87,10 @@ HANDLERS: dict[type[Event], Callable[..., None]] = {
     StopAsked: stopping.asked,
     Tick: links.tick,
 }
-"""Who writes an event into the state."""
+"""The function that records each type of event in the state."""
 
 Rule = Callable[[JobState], bool]
-"""Decides on the state of the job; returns whether it has moved anything."""
+"""Acts on the job's state. Returns whether it changed something that requires the rules to run again."""
 
 RULES: dict[JobPhase, tuple[tuple[Timer | None, Rule], ...]] = {
     JobPhase.FORMING: (
@@ -134,9 +131,9 @@ RULES: dict[JobPhase, tuple[tuple[Timer | None, Rule], ...]] = {
     JobPhase.STOPPING: ((None, links.tell_newcomers), (None, ending.all_have_ended)),
     JobPhase.ENDED: (),
 }
-"""The rules of each phase, in order. With a timer: only when that has fired."""
+"""The rules of each phase, in order. A rule with a timer runs only when that timer fires."""
 
-_SAVES = Timer.SAVES  # Python 3.11 is slow to find a member in its enum
+_SAVES = Timer.SAVES  # enum member lookup is slow in Python 3.11
 
 
 class Job:
@@ -146,12 +143,12 @@ class Job:
         self.state = JobState()
 
     def on(self, event: Event, now: float) -> list[Command]:
-        """Take in one event; return what is to be done. `now` is in seconds, and never goes back in an incarnation."""
+        """Process one event and return the resulting commands. `now` is in seconds and monotonic per controller."""
         job = self.state
         job.before, job.now, job.commands = job.now, now, []
         HANDLERS[type(event)](job, event)
         moved = True
-        while moved:  # what holds in every phase is asked only when there is something to decide
+        while moved:  # the rules common to all phases are guarded by cheap checks, because this is the hot path
             moved = (
                 (job.deaths and deaths.decide(job))
                 or (job.links and links.shorten_grace(job))
@@ -168,11 +165,11 @@ class Job:
         return job.commands
 
     def deadline(self) -> float | None:
-        """When the core wants a Tick, if nothing happens before; None: never."""
+        """Return the time at which the core needs a `Tick`, or None if no timer is set."""
         return min((*self.state.timers.values(), *self.state.links.values()), default=None)
 
     @property
     def wants_beats(self) -> bool:
-        """Whether it matters just now how far ranks have come."""
+        """Whether the core currently needs the ranks' heartbeats."""
         job = self.state
         return passing.wants_beats(job) or output_timeout.wants_beats(job) or job.chaos.watched_step >= 0

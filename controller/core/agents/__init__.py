@@ -1,1 +1,1 @@
-"""What passes between the job and its agents: reports into the state, and from the state what each agent is to do."""
+"""The core's interface to the agents: records their reports, and derives their desired state."""

@@ -1,14 +1,13 @@
-"""One job, one configuration: the controller's. What an agent, or an earlier controller, had instead is said once.
+"""Makes the controller's settings apply to the whole job, and logs any that conflict with them.
 
 Rules:
-1. What the controller has counts for every process of the job. An agent tells with its Hello what somebody set for it;
-   each value that differs is one line, however many agents have it and however often they come back.
-2. An agent that was given a folder for checkpoints, while the job has none for that tier, cannot be contented with a
-   line: whoever wrote it would find after days that nothing was saved. It is refused, and before the first round the
-   job ends.
-3. A controller that takes over a running job may have other settings: they count from the next round on. Only the
-   folders of checkpoints stay what they were, since what the journal knows lies in them, and where a folder stays, so
-   does all that says how to save there: else a controller that was started without both would end the saving.
+1. An agent's Hello lists its explicitly set values. Each one that differs from the controller's is logged once, however
+   many agents have it and however often they reconnect.
+2. An agent with a checkpoint directory for a tier that the job does not use is refused, because with only a warning the
+   user could find out days later that nothing was saved. Before the first round, this also ends the job.
+3. A controller that takes over a running job may have other settings, which apply from the next round. The checkpoint
+   directories do not change, because the checkpoints in the journal are there. If a directory is kept, so are the
+   settings that depend on it; otherwise a controller started without both would stop the saving.
 """
 
 from collections.abc import Mapping
@@ -24,7 +23,7 @@ FOLDERS = (SAVE, LOCAL)
 
 
 def opened(job: JobState, settings: Settings, sources: Mapping[str, str], *, first: bool) -> None:
-    """A controller begins to lead."""
+    """Adopt the settings of a controller that has just started."""
     former, job.settings, job.sources = job.settings, settings, sources
     if first:
         return
@@ -43,7 +42,7 @@ def opened(job: JobState, settings: Settings, sources: Mapping[str, str], *, fir
 
 
 def refusal(job: JobState, hello: Hello) -> str:
-    """Why this agent cannot take part; empty if it can."""
+    """Return why the agent's settings prevent it from joining, or an empty string."""
     for given in hello.given:
         if given.name in FOLDERS and given.value is not None and getattr(job.settings, given.name) is None:
             flag = KNOBS[given.name].flag
@@ -56,10 +55,10 @@ def refusal(job: JobState, hello: Hello) -> str:
 
 
 def compare(job: JobState, hello: Hello) -> None:
-    """Say which values of an agent do not count."""
+    """Log the agent's settings that the controller's override."""
     for given in hello.given:
         if given.name not in KNOBS or given in job.other_settings:
-            continue  # of a knob that this version does not have, or said before
+            continue  # unknown to this version, or already logged
         counts = getattr(job.settings, given.name)
         if counts == given.value:
             continue

@@ -1,7 +1,7 @@
-"""What each agent should be doing, worked out from the job's state; only what changed is sent.
+"""Derives each agent's desired state (`Directive`) from the job's state, and sends it if it has changed.
 
-While a round is aborted or the job waits, every agent without deaths of its own gets the *same* Directive object, so
-that the shell encodes it once for all of them.
+While a round is aborting or the job waits, all agents without orders of their own get the *same* Directive object, so
+that the controller encodes it only once.
 """
 
 import msgspec
@@ -27,12 +27,12 @@ _PHASES: dict[JobPhase, Phase] = {
     JobPhase.ENDED: Phase.END,
 }
 
-_RUN = Phase.RUN  # Python 3.11 is slow to find a member in its enum
+_RUN = Phase.RUN  # enum member lookup is slow in Python 3.11
 _CONFIRMED = DepotOrders(confirmed=True)
 
 
 def answer(job: JobState) -> list[Direct]:
-    """Directives to send now: of each agent that was touched, if it was last told something else."""
+    """Return a directive for each touched agent whose desired state differs from the last one sent."""
     shared, saves = _shared(job), job.saves
     round = job.preview if shared.phase is Phase.HOLD and job.preview is not None else job.round
     seats_of = round.seats_of if shared.phase in (Phase.RUN, Phase.HOLD) else {}
@@ -58,7 +58,7 @@ def answer(job: JobState) -> list[Direct]:
 
 
 def _only_aborts(before: Directive | None, abort: Directive) -> bool:
-    """Whether an agent that was told `before` is to leave the round, and to do nothing else that is new."""
+    """Whether the only new order in `abort`, compared with `before`, is to leave the round."""
     return (
         before is not None
         and before.phase is _RUN
@@ -68,7 +68,7 @@ def _only_aborts(before: Directive | None, abort: Directive) -> bool:
 
 
 def _shared(job: JobState) -> Directive:
-    """What all agents are told."""
+    """Return the part of the directive that is the same for all agents."""
     phase, round = _PHASES[job.phase], job.round
     depot = _CONFIRMED if job.revision and job.saves.last_local is not None else NO_ORDERS
     common = Directive(
@@ -122,7 +122,7 @@ def _with_seats(directive: Directive, round: RoundState, agent: AgentRecord, sea
 
 
 def _with_slot_orders(directive: Directive, round: RoundState, agent: AgentRecord) -> Directive:
-    """With the processes that `agent` is to kill, to start and to show; the same object if there are none."""
+    """Add the processes that `agent` must kill, start or dump stacks of. Return the same object if there are none."""
     slots = agent.slots.values()
     kill = tuple(
         Kill(r.slot, r.state.generation, r.condemned, planned=r.makes_room)
@@ -138,7 +138,7 @@ def _with_slot_orders(directive: Directive, round: RoundState, agent: AgentRecor
 
 
 def _for_depot(job: JobState, agent: AgentRecord, shared: DepotOrders) -> DepotOrders:
-    """Return the orders for the depot of `agent`, including the `shared` ones that all depots get."""
+    """Return the orders for the agent's checkpoint daemon, including the `shared` ones that all daemons get."""
     saves, name, node = job.saves, agent.name, agent.node
     publish = tuple(each.order for each in saves.publications.values() if each.agent == name)
     prune = [Prune(save, Tier.DURABLE) for save, whose in saves.durable_prunes.items() if whose == name]
@@ -152,7 +152,7 @@ def _for_depot(job: JobState, agent: AgentRecord, shared: DepotOrders) -> DepotO
 
 
 def _sweeps(job: JobState, agent: AgentRecord) -> tuple[Sweep, ...]:
-    """What an agent's depot deletes when the job is over and its ranks have left: what is unfinished."""
+    """Return the orders for the agent's checkpoint daemon to delete unfinished checkpoints at the end of the job."""
     ours = [record for record in job.saves.records.values() if record.save.epoch == job.epoch]
     sweeps: list[Sweep] = []
     first = first_rank(job)

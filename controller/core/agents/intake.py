@@ -1,8 +1,7 @@
-"""Writes what agents report into the job's state, and into the present round what speaks of a fault.
+"""Records the agents' slot reports in the job's state, and any faults among them in the current round.
 
-Nothing is decided here: the rules of the phase do that, when the whole report is written down. Everything may come
-twice, late, or in another order. A process that is not in the present round, by slot *and* generation, says nothing
-about it.
+This module makes no decisions: the phase's rules do, after the whole report is recorded. Reports may arrive twice, late
+or out of order. A report affects the round only if both its slot *and* its generation belong to the round.
 """
 
 from collections.abc import Iterable
@@ -25,9 +24,9 @@ from ..state.round import RoundState
 from . import results
 
 NEVER_BEGAN = frozenset({2, 126, 127})
-"""Exit codes of a plain program with wrong arguments, and of a command that cannot be run."""
+"""The exit codes of a script with bad arguments and of a command that cannot be run."""
 
-# For what is done for every rank in every round: Python 3.11 is slow to find a member in its enum.
+# Aliases for code that runs per rank and round, because enum member lookup is slow in Python 3.11.
 _GATE, _RUNNING, _READY, _INSIDE = Stage.GATE, Stage.RUNNING, Standing.READY, Standing.INSIDE
 _RESTARTING = frozenset({JobPhase.ABORTING, JobPhase.RUNNING})
 
@@ -43,7 +42,7 @@ def reported(job: JobState, event: Reported) -> None:
 
 
 def _take_quickly(job: JobState, agent: AgentRecord, slots: Iterable[SlotState]) -> None:
-    """The same as `take`, with a short way for what every rank does in every round: it enters, and it leaves."""
+    """Do the same as `take`, with a fast path for the two reports of every restart: a rank leaves, and enters."""
     round, budget, records, census = job.round, job.budget, agent.slots, job.roster.census
     for state in slots:
         record = records.get(state.slot)
@@ -71,7 +70,7 @@ def _take_quickly(job: JobState, agent: AgentRecord, slots: Iterable[SlotState])
 
 
 def take(job: JobState, agent: AgentRecord, slots: Iterable[SlotState]) -> None:
-    """Note how slots of `agent` stand, how far each process has come, and who need not be waited for any more."""
+    """Record the reported states of the agent's slots."""
     for state in slots:
         _take_slot(job, agent, state)
 
@@ -102,7 +101,7 @@ def _take_slot(job: JobState, agent: AgentRecord, state: SlotState) -> None:
 
 
 def _updated(job: JobState, agent: AgentRecord, state: SlotState) -> SlotRecord | None:
-    """Write `state` into its slot's record. Returns the record, or None if nothing else follows from the state."""
+    """Write `state` into its slot's record. Return the record, or None if the state needs no further handling."""
     record = agent.slots.get(state.slot)
     if record is None:
         return job.roster.add(agent, state)
@@ -118,7 +117,7 @@ def _updated(job: JobState, agent: AgentRecord, state: SlotState) -> SlotRecord 
 
 
 def _ends_during_adoption(job: JobState, record: SlotRecord) -> bool:
-    """Handle an unmodified script that ends well before its agent knows of the round; see `policies/preview.py`."""
+    """Handle an unmodified script that exits with 0 before its agent knows the round; see `policies/preview.py`."""
     state = record.state
     if record.rank is None or state.round != NO_ROUND:
         return False
@@ -132,8 +131,9 @@ def _ends_during_adoption(job: JobState, record: SlotRecord) -> bool:
 
 
 def _pass_barriers(round: RoundState, record: SlotRecord) -> None:
+    """Remove the slot's rank from the sets of ranks that the round waits for, as far as its state allows."""
     rank, state = record.rank, record.state
-    if rank is None:  # it has no seat, or another process had it
+    if rank is None:  # a hot spare, or the successor of the process that had the rank
         round.to_settle.discard(round.rank_of.get(record, -1))
         return
     if record.left_round >= round.index:
@@ -157,7 +157,7 @@ def _take_stop_answer(job: JobState, record: SlotRecord) -> None:
 
 
 def _take_position(job: JobState, record: SlotRecord) -> None:
-    """Where the rank was when its round hung; whoever is out of the function does not tell any more."""
+    """Record where the rank is blocked. A rank that has left the training function is no longer waited for."""
     round, rank, state = job.round, record.rank, record.state
     if rank is None:
         return
@@ -189,13 +189,13 @@ def _take_fault(job: JobState, record: SlotRecord, fault: Fault) -> None:
     if job.phase in ENDING and job.closed is round and is_bare_death(fault):
         return  # the rank exits because the job ends, which must not replace the root cause of the last round
     if stage is Stage.DYING and rank in round.to_enter and fault.round < round.index:
-        # The process dies on its way into the round, so the fault is of the round before: an exception, perhaps.
+        # The process is dying before it entered this round. Its reported fault belongs to the previous round.
         fault = Fault(
             fault.slot, fault.generation, round.index, FaultKind.SIGNAL, DYING, step=fault.step, entered=fault.entered
         )
     elif fault.round == round.index and fault.kind not in HANGS and rank in round.to_return:
-        # A plain program's hang is forgotten with its process. And if the rank had returned, the next controller might
-        # hear first that all others have, and complete the round.
+        # Two cases are not witnessed. An agent forgets an unmodified script's hang with its process. And if the
+        # rank had returned, the next controller might learn first that all others have, and complete the round.
         round.faults.has_witness = True
     if fault.round == round.index:
         job.budget.recovery.note(fault, rank)
@@ -203,9 +203,12 @@ def _take_fault(job: JobState, record: SlotRecord, fault: Fault) -> None:
 
 
 def _level_of(round: RoundState, fault: Fault) -> str:
-    """Of ten thousand victims the first one is told; the round's line counts the others. Of ranks that hang one line
-    tells the cause, when that is known (`policies/hangs.py`). A death is one error, told with its signal or code; that
-    somebody is dying only says why a round ends already. Of a rejected result its verdict is told (`results.py`)."""
+    """Return the log level of a fault, so that one failure produces one error line.
+
+    - Only the first victim is a warning. The round's summary counts the others.
+    - Hangs and rejected results are debug lines, because `policies/hangs.py` and `results.py` log their diagnosis.
+    - A dying process is a warning. The error follows when its signal or exit code is known.
+    """
     if (fault.kind in HANGS and not round.faults.has_failure) or fault.error in (REJECTED, PEER_REJECTED):
         return "debug"
     if not fault.peer_error:
@@ -215,21 +218,21 @@ def _level_of(round: RoundState, fault: Fault) -> str:
 
 
 def _take_exit(job: JobState, record: SlotRecord, exit: ExitRecord) -> None:
-    # Of one that had no seat in the last round it is only learned late how it died in an earlier one.
+    # An exit without a rank in the last round is a late report of a death in an earlier round.
     if record.outside or (job.phase is JobPhase.RELEASED and record.rank is not None):
-        # Whoever was given up before, and is dead only now, does not spoil the end.
+        # A process that perdure killed earlier does not affect the job's exit code.
         if exit.code and not exit.killed_by:
             job.late_codes[record] = exit_status(exit)
         return
     fault, rank = _fault_of_exit(record.state, exit), record.rank
     said = record.state.fault
     if record.state.plain and said is not None and said.kind is FaultKind.EXCEPTION and not exit.killed_by:
-        fault = said  # what the program has died of
-    # While the job ends, whoever leaves with the job's own code was told to.
+        fault = said  # the exception says more than the exit code
+    # While the job is ending, a process that exits with the job's code was told to do so.
     by_itself = not exit.killed_by and not (job.phase in ENDING and exit.code == job.code)
     _note_death(job, record, fault, by_itself=by_itself)
     if by_itself and exit.code in POLICY_CODES:
-        return  # that is no fault
+        return  # a deliberate exit, not a fault
     if job.phase in ENDING:
         if by_itself and rank is not None:
             job.round.faults.add(fault, rank, job.now)
@@ -240,12 +243,12 @@ def _take_exit(job: JobState, record: SlotRecord, exit: ExitRecord) -> None:
 
 
 def exit_status(exit: ExitRecord) -> int:
-    """The exit code that a shell would show."""
+    """Return the exit code as a shell would show it: 128 + N for signal N."""
     return exit.code if exit.code >= 0 else 128 - exit.code
 
 
 def _fault_of_exit(state: SlotState, exit: ExitRecord) -> Fault:
-    """The fault that the end of a process is, if it ended inside the training function or before it came there."""
+    """Return the fault for a process that ended inside the training function or before it."""
     entered = state.round != NO_ROUND and not (state.plain and exit.code in NEVER_BEGAN)
     if exit.oom:
         kind, message = FaultKind.OOM, "killed by the kernel, out of memory (OOM)"
@@ -270,13 +273,13 @@ def _take_exit_of_rank(job: JobState, record: SlotRecord, rank: int, fault: Faul
         if known is not None:
             return
     if known is not None and known.fault.kind not in (fault.kind, FaultKind.SIGNAL):
-        # It failed in another way before; that it is dead now must be said, too.
+        # The rank already has another kind of fault, so log its death separately.
         _tell_gone(job, record, fault, rank)
     _note(job, round, record, fault)
 
 
 def _was_known(job: JobState, record: SlotRecord, fault: Fault) -> bool:
-    """Whether this process had failed in the round whose story is not told yet, though the next is planned."""
+    """Attribute a late exit to the previous round if the process failed there. Return whether it did."""
     closed = job.closed
     if closed is None or (fault.slot, fault.generation) not in closed.faults.findings:
         return False
@@ -296,7 +299,7 @@ def _note(
     answered: bool = False,
     level: str = "error",
 ) -> None:
-    """There is evidence of a fault in `round`; it is told if it is news."""
+    """Record a fault in `round`, and log it if it is new."""
     rank = round.rank_of[record]
     if not round.faults.add(fault, rank, job.now, answered=answered) or job.phase in ENDING:
         return
@@ -333,11 +336,11 @@ def _note_death(job: JobState, record: SlotRecord, fault: Fault, *, by_itself: b
     job.deaths.append(Death(record, fault, record.rank, by_itself, given_up=bool(record.condemned), ready_s=ready_s))
 
 
-# ---- who is given up ------------------------------------------------------------------------------------------
+# ---- timeouts and lost agents ---------------------------------------------------------------------------------
 
 
 def give_up(job: JobState, ranks: Iterable[int], why: str, *, kill: bool = True) -> None:
-    """Nobody waits longer for these ranks. With `kill` their processes are condemned and left out of every plan."""
+    """Record a timeout fault for each rank. With `kill`, also order their processes to be killed."""
     round = job.round
     for rank in sorted(ranks):
         record = round.seats[rank]
@@ -353,7 +356,7 @@ def give_up(job: JobState, ranks: Iterable[int], why: str, *, kill: bool = True)
 
 
 def blame_exits(job: JobState, others: str) -> None:
-    """Record a fault for each rank that has called `sys.exit(0)`. others: what the other ranks did instead."""
+    """Record a fault for each rank that has called `sys.exit(0)`. `others` says what the other ranks did instead."""
     round = job.round
     for rank in sorted(round.exited):
         record = round.seats[rank]
@@ -363,13 +366,13 @@ def blame_exits(job: JobState, others: str) -> None:
 
 
 def lose_agent(job: JobState, agent: AgentRecord, why: str) -> None:
-    """An agent is given up, with all its ranks; if it ever comes back, its ranks come back as reserves."""
+    """Declare an agent and all its ranks lost. If it reconnects later, its processes become hot spares."""
     job.roster.detach(agent)
     job.roster.set_lost(agent, lost=True)
     job.round.faults.lost_agents.append(agent)
     job.links.pop(agent.name, None)
     siblings = job.roster.on_node(agent.node)
-    # A node's agents go one after the other, within moments: the first already speaks for all of them.
+    # A node's agents disconnect within moments of each other, so treat disconnected siblings as lost too.
     kind = FaultKind.AGENT_LOST if any(a.attached for a in siblings) else FaultKind.NODE_LOST
     step = max((_last_step(job, record) for record in agent.slots.values()), default=-1)
     where = f", at step {step} or later" if step >= 0 else ""
@@ -382,7 +385,7 @@ def lose_agent(job: JobState, agent: AgentRecord, why: str) -> None:
 
 
 def lose_slots(job: JobState, records: Iterable[SlotRecord], kind: FaultKind, why: str) -> None:
-    """The processes of these slots are out of reach for good."""
+    """Record a fault for each of these slots that has a rank, because its process is unreachable."""
     round = job.round
     for record in records:
         state, rank = record.state, record.rank
@@ -394,7 +397,7 @@ def lose_slots(job: JobState, records: Iterable[SlotRecord], kind: FaultKind, wh
 
 
 def _last_step(job: JobState, record: SlotRecord) -> int:
-    """The last step that a lost rank is known to have reached: told by itself, or by a shard that it wrote."""
+    """Return the last step that a lost rank is known to have reached, from its reports or its checkpoint shards."""
     if record.rank is None:
         return -1
     told = record.state.step if record.state.round == job.round.index else -1

@@ -1,7 +1,7 @@
-"""The connections to the agents: who comes, who may be away for a moment, who is given up, and who is waited for.
+"""Tracks the agents' connections: joining, reconnecting, and being declared lost.
 
-A connection that closes has a moment to come back. If nobody can be heard any more, it may be this controller that is
-cut off: then nobody is blamed, and all have their time again.
+An agent whose connection closes has a short time to reconnect. If no agent is reachable at all, the controller itself
+may be cut off. Then no agent is declared lost yet, and all get `heartbeat_timeout` to reconnect.
 """
 
 from ....protocol.exit_codes import ExitCode
@@ -18,14 +18,14 @@ from ..state.roster import AgentRecord
 from . import configuration, intake
 
 RETURN_S = 3.0
-"""How long agents may take to find a new controller, if they were on the machine of the one that has died."""
+"""How long agents on the failed controller's node may take to find the new controller."""
 
 LINK_GRACE_WITH_PEER_ERRORS_S = 0.25
-"""How long a lost connection may take to come back when ranks elsewhere already see broken connections."""
+"""How long an agent may take to reconnect if other ranks already report broken connections."""
 
 TOLD_ONE_BY_ONE = 64
 NEWCOMERS_S = 1.0
-"""While a job of more agents forms, one line tells of all that have joined in so long."""
+"""In a job with more than TOLD_ONE_BY_ONE agents, those that join within this interval share one log line."""
 
 
 def attached(job: JobState, event: Attached) -> None:
@@ -35,7 +35,7 @@ def attached(job: JobState, event: Attached) -> None:
         return
     if refusal := configuration.refusal(job, hello):
         job.commands.append(Refuse(hello.agent, refusal))
-        if not job.round.seats:  # somebody meant another job than this one: it is not begun
+        if not job.round.seats:  # the job is misconfigured, so do not start it
             job.end(ExitCode.USAGE, refusal)
         return
     known = job.roster.agents.get(hello.agent)
@@ -59,7 +59,7 @@ def attached(job: JobState, event: Attached) -> None:
     ledger.take(job, agent, hello.saves, stock=False)
     intake.take(job, agent, (*hello.pending, *hello.slots))
     job.commands.append(Accept(agent.name))
-    job.sent.pop(agent.name, None)  # it may have missed what was sent
+    job.sent.pop(agent.name, None)  # the agent may have missed the last directive
     job.touch(agent)
     _look_who_is_back(job)
 
@@ -76,17 +76,17 @@ def tell_newcomers(job: JobState) -> bool:
 
 
 def _look_who_is_back(job: JobState) -> None:
-    """Go on as soon as no agent is waited for after a controller's return."""
+    """End the wait for reconnecting agents as soon as none is missing."""
     if Timer.ATTACH in job.timers and not job.roster.away:
         del job.timers[Timer.ATTACH]
-        # Where all went well without a controller, whatever comes from now on is measured.
+        # If no fault occurred while the controller was away, later recoveries can be timed.
         job.round.times.untimed = job.round.times.untimed and (
             bool(job.round.faults.findings) or job.round.times.entered is None
         )
 
 
 def _refusal(job: JobState, hello: Hello) -> str:
-    """Why this agent cannot be of this job; empty if it can."""
+    """Return why the agent cannot join this job, or an empty string."""
     known = job.roster.agents.get(hello.agent)
     if hello.version != PROTOCOL_VERSION:
         why = f"agent {hello.agent} uses protocol {hello.version}, but this controller uses {PROTOCOL_VERSION}"
@@ -106,7 +106,7 @@ def lost(job: JobState, event: LinkLost) -> None:
         return
     job.roster.detach(agent)
     if job.phase in ENDING and not agent.busy:
-        return  # it has ended its ranks and left, as it should
+        return  # a normal exit after stopping its ranks
     if event.dead:
         _lose(job, agent, f"its process {agent.process.pid} is dead")
         return
@@ -130,7 +130,7 @@ def silent(job: JobState, event: Silent) -> None:
 
 
 def orphaned(job: JobState, event: Orphaned) -> None:
-    """The only agent that this job can ever have is dead: whatever the job waits for, nobody will bring it."""
+    """End the job, because the only agent that it can ever have is dead."""
     for agent in job.roster.agents.values():
         if not agent.lost:
             _lose(job, agent, f"its process {event.pid} is dead")
@@ -140,7 +140,7 @@ def orphaned(job: JobState, event: Orphaned) -> None:
 
 
 def tick(job: JobState, event: Tick) -> None:
-    """Give up the agents whose time to come back has passed."""
+    """Handle the agents that have not reconnected by their deadline."""
     for name in [name for name, at in job.links.items() if job.now >= at]:
         del job.links[name]
         _give_up(job, job.roster.agents[name], "its connection closed and it did not reconnect")
@@ -155,9 +155,9 @@ def tick(job: JobState, event: Tick) -> None:
 
 
 def shorten_grace(job: JobState) -> bool:
-    """Where ranks see broken connections, a lost connection to an agent is hardly a hiccup of the network.
+    """Shorten the time to reconnect if ranks report broken connections, because the node is then probably down.
 
-    Not while agents are still to find a new controller: that takes them a second.
+    This does not apply during a failover, because agents need about a second to find the new controller.
     """
     was_short, job.grace_is_short = (
         job.grace_is_short,
@@ -170,27 +170,27 @@ def shorten_grace(job: JobState) -> bool:
 
 
 def await_agents(job: JobState) -> None:
-    """Until every agent is back, or its time has passed, nothing is planned and no timer fires."""
+    """Suspend planning and all timers until every agent has reconnected or `heartbeat_timeout` has passed."""
     until = job.timers[Timer.ATTACH] = job.now + job.settings.heartbeat_timeout
     job.timers = {timer: at if timer is Timer.COPIES else max(at, until) for timer, at in job.timers.items()}
     job.links = {name: max(at, until) for name, at in job.links.items()}
 
 
 def expect_no_return(job: JobState, node: str) -> None:
-    """The last controller was on `node` and this one is not: that machine is probably gone, with its agents."""
+    """Shorten the wait for the agents on `node`, which probably failed together with the previous controller."""
     for agent in job.roster.agents.values():
         if agent.node == node and not agent.lost and Timer.ATTACH in job.timers:
             job.links[agent.name] = job.now + RETURN_S
 
 
 def hurry(job: JobState, grace_s: float) -> None:
-    """The job is to end: agents that are away have no more time to come back than the others have to leave."""
+    """Limit the wait for disconnected agents to `grace_s`, because the job is about to end."""
     if Timer.ATTACH in job.timers:
         job.timers[Timer.ATTACH] = min(job.timers[Timer.ATTACH], job.now + max(grace_s, RETURN_S))
 
 
 def _give_up(job: JobState, agent: AgentRecord, why: str) -> None:
-    """An agent is out of reach: so are its ranks, unless it is this controller that nobody can reach."""
+    """Declare an unreachable agent lost, unless no agent is reachable and this controller may be the one cut off."""
     alone = job.roster.attached <= {agent}
     if not alone or job.phase in ENDING:
         _lose(job, agent, why)
@@ -201,7 +201,7 @@ def _give_up(job: JobState, agent: AgentRecord, why: str) -> None:
         return
     for other in job.round.faults.lost_agents:
         if job.roster.agents[other.name] is other:
-            job.roster.set_lost(other, lost=False)  # it went moments before, for the same reason
+            job.roster.set_lost(other, lost=False)  # probably lost moments ago for the same reason
     await_agents(job)
     text = f"no agent is reachable (last: {agent.name}: {why}). Either all are dead or this controller is cut off"
     job.tell("isolated", f"{text}: waiting {job.settings.heartbeat_timeout:g} s for them", level="error")

@@ -1,4 +1,4 @@
-"""Writes what ranks say of the results of a step into the cases (`state/verdicts.py`), and tells what that decides."""
+"""Applies the ranks' validation reports to the cases in `state/verdicts.py`, and logs each new diagnosis."""
 
 from ....protocol.host.text import USER_TEXT_LIMIT, shortened
 from ....protocol.reports.checked_step import CheckedStep, Rejection
@@ -8,7 +8,7 @@ from ..state.verdicts import Case, CaseKey, Verdict, begin, follow
 
 
 def take(job: JobState, record: SlotRecord, checked: CheckedStep) -> None:
-    """A state is told again with every change of its slot, but counts once."""
+    """Process a validation report once, although it is repeated with every change of its slot."""
     round, rank = job.round, record.rank
     if rank is None or checked.round != round.index or round.validation.checked.get(rank) == checked:
         return
@@ -35,7 +35,7 @@ def take(job: JobState, record: SlotRecord, checked: CheckedStep) -> None:
 
 
 def acquit(job: JobState) -> None:
-    """Slots that were left out for a second opinion may be seated again, unless it was right to leave them out."""
+    """Readmit slots that were excluded for a rerun elsewhere, unless their case is open or their device is faulty."""
     if not job.verdicts.left_out:
         return
     cases = job.verdicts.cases.values()
@@ -47,7 +47,7 @@ def acquit(job: JobState) -> None:
 
 
 def _tell(job: JobState, record: SlotRecord, key: CaseKey, case: Case, device: str, found: Rejection | None) -> None:
-    """One line for each verdict. Where many ranks reject the same, people need only the first."""
+    """Log a diagnosis. Repeats of the same diagnosis on other ranks are logged at debug level."""
     alike = key.step, key.check, case.verdict
     level = "error" if case.verdict is Verdict.PERSISTENT else "warning"
     if alike in job.round.validation.logged:

@@ -1,4 +1,4 @@
-"""After a fault: the ranks leave the training function, and the round is judged: who is to blame, what it costs."""
+"""The ABORTING phase: waits for all ranks to leave the failed round, finds its root cause and charges the budgets."""
 
 from ....protocol.exit_codes import POLICY_CODES, ExitCode
 from ....protocol.faults import Fault, FaultKind
@@ -17,6 +17,7 @@ from . import planning
 
 
 def some_do_not_leave(job: JobState) -> bool:
+    """Kill the ranks that have not left the training function within `barrier_timeout`."""
     round = job.round
     limit = f"within {job.settings.barrier_timeout:g} s (barrier_timeout)"
     intake.give_up(job, round.to_settle, f"did not leave the training function {limit}")
@@ -26,13 +27,14 @@ def some_do_not_leave(job: JobState) -> bool:
 
 
 def all_have_left(job: JobState) -> bool:
+    """Close the round once all ranks have left it, then plan the next one or end the job."""
     round = job.round
     if round.to_settle or (Timer.BARRIER in job.timers and _needs_cause(job, round)):
         return False
     round.times.quiesced = job.now
     job.timers.pop(Timer.BARRIER, None)
     if job.closed is not None:
-        round_summary.tell_running(job)  # the round ends before all had entered it: how it came to be is told now
+        round_summary.tell_running(job)  # it failed before all ranks had entered, so log the previous recovery now
     job.closed = round
     if not _close(job, round):
         has_steps = job.budget.furthest_step >= 0
@@ -46,9 +48,9 @@ def all_have_left(job: JobState) -> bool:
 
 
 def _needs_cause(job: JobState, round: RoundState) -> bool:
-    """Whether it must first be known how a rank of this round died.
+    """Whether to wait for the signal or exit code of a dying rank.
 
-    It may decide how the job ends, and with which code. Where the next round can begin at once, nobody waits.
+    That can decide whether the job ends, and with which code. There is no wait if the next round can begin at once.
     """
     settings, census = job.settings, job.roster.census
     if not any(record in round.rank_of for standing in LEAVING for record in census.of[standing]):
@@ -66,7 +68,7 @@ def _needs_cause(job: JobState, round: RoundState) -> bool:
 
 
 def _close(job: JobState, round: RoundState) -> bool:
-    """Judge a round whose ranks have all left. True if the job ends because of it."""
+    """Charge the budgets for a round whose ranks have all left. Return whether the job ends."""
     certified.go_back(job)
     verdict = round.faults.attribute()
     cause = verdict.cause.fault
@@ -91,7 +93,7 @@ def _close(job: JobState, round: RoundState) -> bool:
         why = f"{_told(verdict)}; no restart is allowed (num_in_job_restarts=0)"
         return job.end(ExitCode.BUDGET_SPENT, why, retry=True)
     if quarantine.judge(job, round, cause):
-        job.budget.forgive()  # it will be another checkpoint
+        job.budget.forgive()  # the next round resumes from another checkpoint
         return False
     if job.budget.loops() and _break_loop(job, round, verdict):
         return True
@@ -100,7 +102,7 @@ def _close(job: JobState, round: RoundState) -> bool:
 
 
 def _cannot_accept(job: JobState, round: RoundState, cause: Fault) -> bool:
-    """A result was rejected twice: another device may help, or another checkpoint. True if the job ends."""
+    """Handle a result that was rejected twice by trying another device or checkpoint. Return whether the job ends."""
     if rerun_elsewhere.seek(job, round, cause):
         return True
     wasted = job.budget.out_of_restarts(job.settings)
@@ -108,7 +110,9 @@ def _cannot_accept(job: JobState, round: RoundState, cause: Fault) -> bool:
 
 
 def _break_loop(job: JobState, round: RoundState, verdict: Blame) -> bool:
-    """The same failure again and again: leave the suspect out if there is somebody to take its place, else stop."""
+    """Break a crash loop: exclude the failing slot if a hot spare can replace it. Otherwise end the job and return
+    True.
+    """
     fault = verdict.cause.fault
     record = round.seats.get(verdict.cause.rank)
     count = job.budget.same_failures
@@ -123,7 +127,7 @@ def _break_loop(job: JobState, round: RoundState, verdict: Blame) -> bool:
     unsaid = "" if round.is_plain else " without any step (round.ping)"
     progress = f" without progress beyond step {step}" if step >= 0 else unsaid
     text = f"the same failure {times} in a row{progress}: {_told(verdict)}"
-    # One slot alone: perhaps its machine is broken. Several: it is the program, which fails everywhere.
+    # Requeue only if one slot fails, because its node may be faulty. If several fail, the program is the cause.
     return job.end(ExitCode.NO_PROGRESS, text, retry=job.budget.same_slot and not verdict.companions)
 
 

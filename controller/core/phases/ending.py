@@ -1,4 +1,4 @@
-"""The end of a job: agents end their ranks, depots finish, then it is over."""
+"""The STOPPING phase: waits for agents to stop their ranks and for the last commits, then ends the job."""
 
 from ....protocol.checkpoints import Tier
 from ..policies import learned_limits
@@ -11,7 +11,7 @@ from ..state.roster import has_process
 
 
 def all_have_ended(job: JobState) -> bool:
-    """Everybody is done, or has had the time for it."""
+    """End the job once all processes have exited and all commits are done, or the deadline has passed."""
     if orders.is_publishing(job) or job.roster.has_any(has_process):
         if not job.is_due(Timer.STOP):
             return False
@@ -28,9 +28,9 @@ def all_have_ended(job: JobState) -> bool:
 
 
 def finish(job: JobState) -> None:
-    """Say so to the shell, and how many saves succeeded of how many.
+    """Emit `Finished`, with a summary of how many checkpoints succeeded.
 
-    Steps are counted: one that a fault has cut short, and that was saved again in a later round, is not missing.
+    The summary counts steps, so a checkpoint that a fault interrupted is not missing if a later round saved that step.
     """
     asked, kept = job.saves.asked, job.saves.kept
     said: list[str] = []
@@ -46,7 +46,7 @@ def finish(job: JobState) -> None:
 
 
 def _tell_stopped(job: JobState, safe_step: int) -> None:
-    """What a later attempt will find."""
+    """Log which checkpoint a later attempt will resume from."""
     if not job.keeps_saves:
         return
     step = job.stop.step

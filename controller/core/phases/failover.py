@@ -1,4 +1,4 @@
-"""A controller begins to lead: the first one, or one that goes on where another has died."""
+"""Handles the start of a controller: the first one, or one that takes over after a failover."""
 
 from ....protocol.host.text import counted
 from ..agents import configuration, links
@@ -11,6 +11,7 @@ from . import ending, planning, running
 
 
 def opened(job: JobState, event: Opened) -> None:
+    """Initialise the job, or after a failover restart its timers and wait for the agents to reconnect."""
     first = job.incarnation == 0
     configuration.opened(job, event.settings, event.sources, first=first)
     job.incarnation, job.revision = event.incarnation, max(job.revision, event.revision)
@@ -18,25 +19,25 @@ def opened(job: JobState, event: Opened) -> None:
     job.expected = event.expected or job.expected
     job.timers.clear()
     job.links.clear()
-    job.chaos.runs_since = None  # on another clock
+    job.chaos.runs_since = None  # the old value is on the previous controller's clock
     if first:
         job.epoch = int(event.wall)
         job.retries.follow(event.past)
         job.verdicts.inherit(event.past.cases)
         chaos.simulate(job, has_struck=event.past.simulated)
-        job.learning.known = event.limits  # of earlier runs: a later controller of this one has nothing to add
+        job.learning.known = event.limits  # only the first controller loads these
         job.arm(Timer.FORMING, job.settings.forming_timeout)
         return
     links.tell_newcomers(job)
     if job.phase is JobPhase.ENDED:
-        ending.finish(job)  # its predecessor may have died before it was said
+        ending.finish(job)  # the previous controller may have died before it wrote the exit status
     for agent in job.roster.agents.values():
         job.roster.detach(agent)
-    job.round.times.untimed = True  # unless the agents know of no fault: see `links`
+    job.round.times.untimed = True  # `links` resets this if the agents report no fault
     if job.phase in IN_THE_FUNCTION and job.round.times.runs_since is not None:
         fault_rate.note_takeover(job)
-        job.round.times.runs_since = job.now  # on another clock
-    job.sent.clear()  # nobody is known to have been told anything
+        job.round.times.runs_since = job.now  # the old value is on the previous controller's clock
+    job.sent.clear()  # the previous controller's directives may not have arrived
     job.touch_all()
     _begin_anew(job)
     if former != job.node:
@@ -50,12 +51,12 @@ def opened(job: JobState, event: Opened) -> None:
 
 
 def _begin_anew(job: JobState) -> None:
-    """The clock may be another machine's: every running deadline starts anew."""
+    """Restart all running timers, because the new controller may be on another node's clock."""
     settings = job.settings
     job.stop.reasons.clear()
     job.round.hang.heartbeat_at.clear()
     job.round.hang.printed_at = job.now
-    # Agents that have ended their ranks do not come back.
+    # Agents that have stopped their ranks do not reconnect.
     if job.phase not in ENDING and job.roster.away:
         links.await_agents(job)
     if job.phase is JobPhase.RUNNING and job.round.times.entered is None:

@@ -1,4 +1,4 @@
-"""Before the first round: agents and ranks come, and tell which checkpoints there are."""
+"""The FORMING phase: waits for the agents, their ranks and their checkpoint inventories before the first round."""
 
 import math
 
@@ -15,12 +15,12 @@ from ..state.roster import COMING, LEAVING, SlotRecord, Standing
 
 
 def _is_complete(job: JobState) -> bool:
-    """Whether all agents are there, and every process has reached the gate or ended."""
+    """Whether all agents have joined, and every process has reached the restart barrier or exited."""
     return job.roster.agents_not_lost() >= max(job.expected, 1) and not job.roster.census.has_any(COMING | LEAVING)
 
 
 def some_are_missing(job: JobState) -> bool:
-    """`forming_timeout` has passed: start with those who are there, if they are enough."""
+    """After `forming_timeout`, start with the ranks that are ready, or end the job if they are too few."""
     if Timer.ATTACH in job.timers or job.now < job.timers.get(Timer.FORMING, math.inf) or _is_complete(job):
         return False
     job.timers.pop(Timer.FORMING, None)
@@ -46,10 +46,10 @@ def some_are_missing(job: JobState) -> bool:
 
 
 def enough_are_there(job: JobState) -> bool:
-    """`elastic_wait` has passed since there were as many ranks as are needed: start without the others.
+    """Start without the missing ranks once enough ranks have been ready for `elastic_wait`.
 
-    Only agents count that have said which checkpoints they have found: else the job would begin anew where it might
-    resume.
+    Only agents that have reported their checkpoint inventory count. Otherwise the job could start from scratch although
+    a checkpoint exists.
     """
     limit = job.settings.elastic_wait
     if limit >= job.settings.forming_timeout or Timer.ATTACH in job.timers:
@@ -74,8 +74,9 @@ def enough_are_there(job: JobState) -> bool:
 
 
 def everybody_is_there(job: JobState) -> bool:
+    """Start once all ranks are ready and the checkpoint inventories are known."""
     if Timer.ATTACH in job.timers or not _is_complete(job):
-        job.timers.pop(Timer.STOCK, None)  # it runs only while nothing else is missing
+        job.timers.pop(Timer.STOCK, None)  # this timer runs only while nothing else is missing
         return False
     if _some_never_called(job):
         return True
@@ -86,7 +87,7 @@ def everybody_is_there(job: JobState) -> bool:
 
 
 def _some_never_called(job: JobState) -> bool:
-    """Processes that exit before they reach the gate are scripts that never call a resilient function."""
+    """End the job if processes exited without calling a resilient function. Return whether it ends."""
     dead = job.roster.census.of[Standing.DEAD]
     if len(dead) < job.roster.not_lost() and not any(map(_has_ended_well, dead)):
         return False
@@ -112,12 +113,12 @@ def _end_without_function(job: JobState, slots: list[SlotRecord]) -> bool:
 
 
 def _is_blind(job: JobState) -> bool:
-    """Whether nobody has told yet what is on the durable tier."""
+    """Whether the job has a durable tier whose contents no agent has reported yet."""
     return job.settings.save is not None and not job.roster.has_looked
 
 
 def _end_blind(job: JobState) -> bool:
-    """To resume from nothing beside checkpoints that nobody could see would be worse than to end."""
+    """End the job, because starting from scratch next to checkpoints that could not be listed would be worse."""
     settings = job.settings
     text = f"no agent could scan {settings.save} within {settings.forming_timeout:g} s (forming_timeout)"
     why = "the job would ignore any checkpoints there"
@@ -126,8 +127,7 @@ def _end_blind(job: JobState) -> bool:
 
 
 def _has_taken_stock(job: JobState) -> bool:
-    """Whether all agents have said which checkpoints they have found, and those that an earlier job had no time to
-    publish are published; or the time for it is over."""
+    """Whether all inventories are in and an earlier job's pending commits are done, or that wait has timed out."""
     missing = job.roster.without_stock
     if not job.keeps_saves or not (missing or orders.publishers(job)):
         return True

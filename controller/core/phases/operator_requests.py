@@ -1,4 +1,4 @@
-"""What the owner of the job asks of it while it runs: `perdure stop`, `drain`, `reload` and `grow`."""
+"""Handles operator requests to a running job: `perdure stop`, `drain`, `reload` and `grow`."""
 
 from ....protocol.control.operator_request import Action, OperatorRequest
 from ....protocol.host.text import counted
@@ -14,7 +14,7 @@ from . import reconfiguring
 
 
 def asked(job: JobState, event: OperatorAsked) -> None:
-    """Each request is carried out once, and answered as often as it comes."""
+    """Execute each request once, and reply every time it arrives."""
     request = event.request
     if request.name not in job.operator_answers:
         job.operator_answers[request.name] = _carry_out(job, request)
@@ -22,7 +22,7 @@ def asked(job: JobState, event: OperatorAsked) -> None:
 
 
 def _carry_out(job: JobState, request: OperatorRequest) -> str:
-    """Returns why not; empty if it is done, or will be."""
+    """Execute the request. Return why it is refused, or an empty string."""
     why = f"perdure {request.action.value}{f' {request.target}' if request.target else ''} by {request.who}"
     match request.action:
         case Action.STOP:
@@ -50,7 +50,7 @@ def _drain(job: JobState, target: str, why: str) -> str:
 
 
 def _found(job: JobState, target: str) -> list[SlotRecord]:
-    """The slots of a node, or that of a rank in the present round."""
+    """Return the slots of the node `target`, or the slot of the rank `target`."""
     of_node = [record for record in job.roster.slots() if record.agent.node == target]
     if of_node or not target.isdecimal():
         return of_node
@@ -65,7 +65,7 @@ def _grow(job: JobState, why: str) -> str:
     try:
         if reconfiguring.size_without(job, coming) > job.round.size:
             return reconfiguring.ask(job, why)
-        if reconfiguring.size_without(job) > job.round.size:  # all ranks would wait for them meanwhile
+        if reconfiguring.size_without(job) > job.round.size:  # a restart now would make all ranks wait
             slots = wording.listing(sorted(record.slot for record in coming))
             return f"these processes are still starting: {slots}; try again when they have finished their imports"
     except CannotPlace as error:

@@ -1,4 +1,4 @@
-"""Between rounds: how many ranks the next one has, who takes part, and from which save it resumes."""
+"""The PLANNING phase: chooses the next round's world size, rank assignment and checkpoint."""
 
 from ....protocol.exit_codes import ExitCode
 from ....protocol.host.text import counted
@@ -18,7 +18,7 @@ from ..state.round_records import RoundValidation, Times
 
 
 def begin_the_next_round(job: JobState) -> bool:
-    """As soon as there are as many ranks as there can be, and it is not held back."""
+    """Start the next round once no more ranks are expected and the backoff has passed."""
     is_held_back = Timer.BACKOFF in job.timers and not job.is_due(Timer.BACKOFF)
     roster, function, respawn = job.roster, job.completed, job.settings.respawn
     target = job.settings.active_world_size or roster.size
@@ -27,7 +27,7 @@ def begin_the_next_round(job: JobState) -> bool:
     is_old_wait = not job.revision and may_wait and job.round.times.untimed and orders.is_publishing(job)
     if Timer.ATTACH in job.timers or resume_wait.continues(job) or is_old_wait:
         return False
-    # Thousands of reports may come while the job waits: candidates are sought only when that may change something.
+    # Thousands of reports may arrive during the wait, so scan for candidates only if that can change the result.
     wanted = min(target, roster.not_lost()) if may_wait else 0
     is_staffed = job.closed is None or job.closed.times.staffed is not None
     if (is_held_back and is_staffed) or (
@@ -69,8 +69,8 @@ def _plan(job: JobState, index: int, ready: list[SlotRecord], target: int) -> bo
 
 
 def _are_too_few(job: JobState, ready: list[SlotRecord], error: CannotPlace) -> bool:
-    """Wait for more, take those who were left out without need, or end the job."""
-    # `startup_timeout` ends whoever does not come at all.
+    """Wait for more processes, reuse slots that were excluded but still work, or end the job."""
+    # `startup_timeout` kills processes that never become ready.
     if job.roster.has_any(is_to_come, job.completed, job.settings.respawn):
         job.arm(Timer.RESPAWN, job.settings.barrier_timeout)
         return False
@@ -80,7 +80,7 @@ def _are_too_few(job: JobState, ready: list[SlotRecord], error: CannotPlace) -> 
 
 
 def _seat_after_all(job: JobState, missing: int) -> bool:
-    """Have those who are slow or were to be drained help out, if they are enough."""
+    """Reuse slow and drained slots if they make up for the `missing` ranks. Return whether they do."""
     broken = job.roster.broken_nodes() if job.settings.granularity == "node" else set[str]()
     out = [r for r in job.roster.waiting(job.completed) if r.would_do and r.agent.node not in broken]
     if len(out) < missing:
@@ -94,8 +94,7 @@ def _seat_after_all(job: JobState, missing: int) -> bool:
 
 
 def _tell_what_was_left(job: JobState, plan: ResumePlan | None, index: int) -> None:
-    """An earlier job went back to an older step (`ckpt_step`), or began anew: there are greater steps than the one that
-    this job resumes from."""
+    """Warn if a higher step exists than the one resumed from, because an earlier job rolled back or started over."""
     if plan is None or index > 0 or job.settings.ckpt_step is not None:
         return
     good = [record for record in job.saves.records.values() if record.durable_is_good and record.function == 0]
@@ -107,9 +106,9 @@ def _tell_what_was_left(job: JobState, plan: ResumePlan | None, index: int) -> N
 
 
 def _refusal(job: JobState, index: int) -> str:
-    """Why round `index` must not run; empty if it may."""
+    """Return why the budgets forbid round `index`, or an empty string."""
     round, limit = job.closed, job.settings.max_iterations
-    if round is not None and round.faults.blame is None:  # ranks that failed since it was judged are on the same budget
+    if round is not None and round.faults.blame is None:  # charge ranks that failed after the round was closed
         culprits = 1 + len(round.faults.attribute().companions)
         late, round.faults.charged = max(culprits - round.faults.charged, 0), max(culprits, round.faults.charged)
         if late and (refusal := job.budget.spend_more(late, job.settings)):
@@ -120,16 +119,16 @@ def _refusal(job: JobState, index: int) -> str:
 
 
 def await_ranks(job: JobState) -> None:
-    """Processes have time to come. Rounds that get nowhere do not follow each other at once; see `budget.py`."""
+    """Set the deadline for processes to become ready, and the backoff after rounds without progress."""
     seconds = job.budget.backoff_s(job.settings, job.closed.times.ran_s) if job.closed is not None else 0.0
     job.arm(Timer.RESPAWN, job.settings.barrier_timeout)
     if seconds > 0.0:
-        # Agents may come back meanwhile: it need not begin after that.
+        # Not `arm`: the backoff may run while agents reconnect.
         job.timers[Timer.BACKOFF] = job.now + seconds
 
 
 def _open_round(job: JobState, index: int, seats: dict[int, SlotRecord], plan: ResumePlan | None) -> None:
-    if index == 0:  # a clock that was set back must not make this job look older than those whose saves are there
+    if index == 0:  # even if the clock was set back, this job must be newer than all existing checkpoints
         job.epoch = max(job.epoch, *(record.save.epoch + 1 for record in job.saves.records.values()), 0)
     moved, generations = _give_ranks(job.round, seats)
     replicas = job.round.validation.replicas or job.round.validation.former_replicas
@@ -152,7 +151,7 @@ def _open_round(job: JobState, index: int, seats: dict[int, SlotRecord], plan: R
     )
     if index == 0:
         tell_if_too_wide(job)
-    job.stop = StopState()  # a planned round has come
+    job.stop = StopState()  # any planned restart has now happened
     replacing.dismiss(job)
     if job.learning.known:
         learned_limits.apply(job, before)
@@ -164,7 +163,7 @@ def _open_round(job: JobState, index: int, seats: dict[int, SlotRecord], plan: R
 
 
 def _give_ranks(before: RoundState, seats: dict[int, SlotRecord]) -> tuple[list[int], dict[int, int]]:
-    """Returns the ranks that get another process, and the generations of all."""
+    """Set each slot's rank. Return the ranks that get another process, and the generations of all ranks."""
     moved = [rank for rank, record in seats.items() if record.rank != rank]
     generations = before.generations.copy()
     for record in before.unseated(moved, len(seats)):
@@ -179,7 +178,7 @@ def _give_ranks(before: RoundState, seats: dict[int, SlotRecord]) -> tuple[list[
 
 
 def _lastly(job: JobState) -> str:
-    """How the round before ended, to be put behind why there is none after it."""
+    """Return a suffix for the job's exit reason that names the root cause of the last round."""
     if job.closed is None:
         return ""
     cause = job.closed.faults.attribute().cause

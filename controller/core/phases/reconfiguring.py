@@ -1,12 +1,12 @@
-"""Planned rounds: nothing has failed, and yet the next round is to have other seats, or other processes.
+"""Planned restarts: nothing has failed, but the next round needs another rank assignment or new processes.
 
 Rules:
-1. `ask` is the way to one, for an operator's command as for a verdict of the job's own.
-2. All ranks leave after a common step (`stopping.py`) and save it. The next round begins when what they have saved can
-   be resumed from, so that no step is lost.
-3. Where no rank ever asks whether to leave, the round ends right after its next complete save instead.
-4. A function that is complete before is not run again.
-5. A fault meanwhile ends the round as any other does. The round after it is the planned one all the same.
+1. Both operator requests and the job's own policies start a planned restart through `ask`.
+2. All ranks stop after a common step (`policies/stopping.py`) and save it. The next round begins when that checkpoint
+   is usable, so no step is lost.
+3. If no rank ever checks whether to stop, the round ends right after its next complete checkpoint instead.
+4. A training function that completes first is not run again.
+5. A fault in the meantime ends the round as usual, and the next round includes the planned changes.
 """
 
 from collections.abc import Collection
@@ -25,14 +25,14 @@ from . import planning
 def ask(
     job: JobState, why: str, out: Collection[SlotRecord] = (), *, dismisses: bool = False, renews: bool = False
 ) -> str:
-    """Have another round follow. Returns why there can be none, and changes nothing then; empty if there will be one.
+    """Plan a restart. Return an empty string, or why it is refused; nothing is changed in that case.
 
-    why: for people: who wants it, and what for.
-    out: slots that are seated no more from then on, with their nodes where `granularity` says so, since they are slow.
-    dismisses: since they are to leave the job: their processes are ended once the round runs.
-    renews: every process is replaced by a new one before.
+    why: who requested the restart and for what, for the log.
+    out: slots to exclude, with their whole nodes if `granularity` is `node`.
+    dismisses: drain `out`, and end its processes when the next round starts. Otherwise `out` is only marked as slow.
+    renews: replace all processes before the next round.
     """
-    # No set: in another process that has another order, and the journal must lead to the same decisions there.
+    # Not a set, whose order differs between processes: replaying the journal must give the same decisions.
     out = dict.fromkeys(each for record in out for each in job.taken_out_with(record))
     if refusal := _refusal(job, out):
         return refusal
@@ -77,15 +77,17 @@ def _refusal(job: JobState, out: Collection[SlotRecord]) -> str:
 
 
 def size_without(job: JobState, out: Collection[SlotRecord] = ()) -> int:
-    """How many ranks the next round can have. Raises CannotPlace if they would be too few."""
+    """Return the next round's world size without `out`. Raises `CannotPlace` if too few ranks would remain."""
     settings = job.settings
     there = [r for r in job.roster.slots() if r.standing in ALIVE | COMING and not r.suspect and r not in out]
     return world_size(len(there), settings.active_world_size, settings.min_world_size, settings.world_size_multiple_of)
 
 
 def begin(job: JobState) -> bool:
-    """All ranks have left, or need not be waited for: the round is over as soon as its last save has its final name, or
-    its copies: a drained node may be switched off then."""
+    """End the round for a planned restart once its last checkpoint is committed. Return whether it has ended.
+
+    During a drain, also wait for the checkpoint's replicas, because the drained node may be switched off next.
+    """
     round, stop = job.round, job.stop
     if orders.is_publishing(job) or (not round.to_return and copies.are_awaited(job) and job.depots.drained()):
         if Timer.GRACE in job.timers:
@@ -95,7 +97,7 @@ def begin(job: JobState) -> bool:
     for timer in (Timer.GRACE, Timer.ENTRY, Timer.COMPLETION, Timer.LOCATE):
         job.timers.pop(timer, None)
     for record in round.seats.values():
-        record.rank = None  # what becomes of its process now is no fault of this round
+        record.rank = None  # a later death of the process is not a fault of this round
     text = f"round {round.index} is over" + (f": its ranks stopped after step {stop.step}" if stop.step else "")
     job.tell("left", text, step=stop.step)
     stragglers.conclude(job)
@@ -105,15 +107,14 @@ def begin(job: JobState) -> bool:
 
 
 def forget(job: JobState) -> None:
-    """The function was complete before its ranks had to leave: another round would do its last steps again."""
+    """Cancel the planned restart, because the training function has completed and must not run again."""
     job.tell("planned", f"{job.stop.planned}: restart cancelled, because the training function is complete")
     job.stop = StopState()
     job.timers.pop(Timer.GRACE, None)
 
 
 def a_save_will_do(job: JobState) -> bool:
-    """No rank asks whether to leave, and there is a save since the round was planned: no more than what came after it
-    is lost."""
+    """If no rank checks whether to stop, restart after the next complete checkpoint. Only later steps are lost."""
     stop = job.stop
     if (
         not stop.planned
@@ -125,19 +126,19 @@ def a_save_will_do(job: JobState) -> bool:
     is_copying = job.saves.copying or copies.may_follow(job)
     if is_copying and job.depots.drained() and not copies.one_is_through(job, stop.saved_before):
         return False
-    return not orders.is_publishing(job) and begin(job)  # the next round could not resume from it before
+    return not orders.is_publishing(job) and begin(job)  # the next round needs the committed checkpoint
 
 
 def some_do_not_leave(job: JobState) -> bool:
-    """The time to leave has passed."""
+    """Handle ranks that have not stopped for a planned restart within `save_timeout`."""
     round = job.round
     limit = f"{stopping.lead_s(job):g} s (save_timeout)"
-    if job.stop.step < 0:  # the others wait for their answers
+    if job.stop.step < 0:  # the other ranks are blocked until these reply
         intake.give_up(job, stopping.unheard(job), f"did not report its step within {limit}", kill=False)
         return True
     if len(round.to_return) < round.size:
         intake.give_up(job, round.to_return, f"did not stop within {limit} for a planned restart", kill=False)
-        return True  # if all have left, their save has no final name yet, and is not waited for any longer
+        return True  # if all ranks have stopped, only the commit is late, and `begin` stops waiting for it
     text = f"no rank stopped within {limit}: training continues, and restarts when the ranks stop or a fault occurs"
     job.tell("planned", text, level="warning")
     return False

@@ -1,4 +1,4 @@
-"""After a completed function: the trainers exit, or meet at the gate again for another resilient function."""
+"""The RELEASED phase: the training function has completed, and the trainers exit or call another one."""
 
 from ....protocol.exit_codes import ExitCode
 from ....protocol.messages.controller_agent import Stage
@@ -13,6 +13,7 @@ _ABSENT = frozenset(Standing) - ALIVE - {Standing.DYING}
 
 
 def all_have_exited(job: JobState) -> bool:
+    """End the job once all processes have exited and the last checkpoints are done."""
     if _is_anybody_present(job) or _awaits_last_saves(job):
         return False
     job.timers.pop(Timer.PUBLISH, None)
@@ -33,7 +34,7 @@ def all_have_exited(job: JobState) -> bool:
 
 
 def _was_cut_off(job: JobState, record: SlotRecord) -> bool:
-    """Whether its agent was lost while its script ran on after the function: perhaps it wrote the result."""
+    """Whether the slot's agent was lost while the rest of the script ran, which may have been writing results."""
     state = record.state
     if not record.agent.lost or record.condemned:
         return False
@@ -42,7 +43,7 @@ def _was_cut_off(job: JobState, record: SlotRecord) -> bool:
 
 
 def _awaits_last_saves(job: JobState) -> bool:
-    """Whether they are being published or copied, and still have time for that."""
+    """Whether the last checkpoints are still being committed or replicated, within `save_timeout`."""
     if not orders.is_publishing(job) and not copies.are_awaited(job):
         return False
     limit = job.settings.save_timeout
@@ -55,6 +56,7 @@ def _awaits_last_saves(job: JobState) -> bool:
 
 
 def all_call_another_function(job: JobState) -> bool:
+    """Plan a round once all live processes wait in the next resilient function."""
     if job.stop.request is not None and copies.are_awaited(job):
         return False
     if not _is_another_called(job) or job.roster.has_any(_is_elsewhere, job.completed):
@@ -68,6 +70,7 @@ def all_call_another_function(job: JobState) -> bool:
 
 
 def some_call_another_function(job: JobState) -> bool:
+    """End the job if only some processes have called the next resilient function within `forming_timeout`."""
     if not _is_another_called(job):
         job.timers.pop(Timer.REGATHER, None)
         return False
@@ -85,7 +88,7 @@ def _is_another_called(job: JobState) -> bool:
 
 
 def _is_anybody_present(job: JobState) -> bool:
-    """Whether some process lives, or how it ends is not known yet."""
+    """Whether any process is alive, or is dying with an unknown exit status."""
     return sum(len(job.roster.census.of[standing]) for standing in _ABSENT) < job.roster.size
 
 

@@ -1,6 +1,6 @@
-"""While ranks are in the training function: they enter it, work, and return from it, or a fault ends the round.
+"""The RUNNING and COMPLETING phases: ranks enter the training function and return from it, or a fault occurs.
 
-The rules of RUNNING, and of COMPLETING: the same, once the first rank has returned.
+COMPLETING begins when the first rank returns.
 """
 
 from ....protocol.exit_codes import ExitCode
@@ -16,7 +16,7 @@ from . import reconfiguring, straggler_actions
 
 
 def a_fault_ends_the_round(job: JobState) -> bool:
-    """Every rank is brought to the gate. A job that is asked to stop ends with the round."""
+    """Abort the round if it has a fault. If a stop was requested, end the job instead."""
     round = job.round
     if not round.faults.findings:
         return False
@@ -60,7 +60,7 @@ def the_first_returns(job: JobState) -> bool:
     round = job.round
     if len(round.to_return) == round.size:
         return False
-    job.timers.pop(Timer.ENTRY, None)  # whoever has not entered cannot return either
+    job.timers.pop(Timer.ENTRY, None)  # the completion timeout also covers ranks that have not entered
     stragglers.conclude(job)
     await_the_others(job)
     job.move(JobPhase.COMPLETING)
@@ -68,10 +68,13 @@ def the_first_returns(job: JobState) -> bool:
 
 
 def await_the_others(job: JobState) -> None:
-    """Some ranks have returned. A plain program may go on for as long as it likes, as under torchrun. Ranks that were
-    told after which step to leave have another limit, since each of them waits for its save."""
+    """Set the deadline for the other ranks after the first one has returned.
+
+    An unmodified script has no deadline, as under torchrun. During an orderly stop the stop's deadline applies, because
+    each rank waits for its checkpoint.
+    """
     if job.stop.holds:
-        if Timer.GRACE not in job.timers:  # nobody had left in time for a planned round, and now they do
+        if Timer.GRACE not in job.timers:  # the ranks are stopping after the planned restart's deadline
             stopping.go_on(job)
     elif not job.round.is_plain:
         job.arm(Timer.COMPLETION, job.settings.completion_timeout)
@@ -112,7 +115,7 @@ def _went_on_after_an_exit(round: RoundState) -> list[int]:
 
 
 def _log_outcome(job: JobState) -> None:
-    """Log how the ranks have left. A round in which the stop signal has ended a rank is not logged as complete."""
+    """Log how the round ended. A round in which the stop signal ended a rank is not logged as complete."""
     round = job.round
     everyone = wording.ranks(round.seats)
     if cut := [rank for rank in round.exited if round.seats[rank].state.exit_code not in (0, ExitCode.REQUEUE)]:
@@ -126,6 +129,7 @@ def _log_outcome(job: JobState) -> None:
 
 
 def some_do_not_return(job: JobState) -> bool:
+    """Record a fault after `completion_timeout`, unless a rank is doing declared long work."""
     round, limit = job.round, job.settings.completion_timeout
     if round.activities.work is Activity.DECLARED:
         job.arm(Timer.COMPLETION, limit)

@@ -1,11 +1,12 @@
-"""What becomes of a straggler that is warned of, by `on_straggler`.
+"""Applies `on_straggler` to stragglers that are slow enough for a warning.
 
-`swap`: a reserve gets its seat at the next round. Where the job saves, that round is planned for it as soon as the
-straggler has cost more than a round does: so no more than twice the least possible is lost, however long it would have
-stayed slow. Only where there are enough reserves, since a smaller world would be slower still. A rank that is as slow
-in another place has more work, and no worse device: it keeps its seat from then on.
+`swap`: a hot spare replaces the straggler in the next round. If the job saves checkpoints, a restart is planned as soon
+as the straggler has cost more time than a restart does. As in the ski rental problem, the loss is then at most twice
+the optimum, however long the rank would have stayed slow. The swap needs enough hot spares, because a smaller world
+would be slower still. A rank that is also slow in its new slot has more work, not a worse device, and is not moved
+again.
 
-`stop`: all ranks leave after a common step, and the job ends.
+`stop`: all ranks stop after a common step, and the job ends.
 """
 
 from collections.abc import Iterator
@@ -23,7 +24,7 @@ from . import reconfiguring
 
 
 def a_straggler_leaves(job: JobState) -> bool:
-    """The rule of a round that runs."""
+    """Swap out the most expensive straggler or stop the job, if the stragglers have changed."""
     if not job.round.stragglers.undecided:
         return False
     job.round.stragglers.undecided = False
@@ -41,7 +42,7 @@ def a_straggler_leaves(job: JobState) -> bool:
 
 
 def leave_out(job: JobState) -> None:
-    """The round ends in any case: stragglers are in no further one."""
+    """With `on_straggler=swap`, exclude the stragglers of a round that is ending anyway."""
     if job.settings.on_straggler == "swap":
         for straggler in _to_leave(job):
             record = job.round.seats[straggler.rank]
@@ -51,7 +52,7 @@ def leave_out(job: JobState) -> None:
 
 
 def _to_leave(job: JobState, least_s: float = 0.0) -> Iterator[Straggler]:
-    """Those that are to lose their seat and can, the most expensive one first. least_s: that they have cost"""
+    """Yield the stragglers that cost more than `least_s` seconds and can be acted on, most expensive first."""
     for each in sorted(job.round.stragglers.found.values(), key=lambda each: -each.lost_s):
         if (
             each.lost_s > least_s
@@ -63,7 +64,7 @@ def _to_leave(job: JobState, least_s: float = 0.0) -> Iterator[Straggler]:
 
 
 def _may(job: JobState, straggler: Straggler) -> bool:
-    """Whether another process could take its seat, and would be faster; told if not."""
+    """Whether `on_straggler` can help with this straggler. If not, log why."""
     rank, record = straggler.rank, job.round.seats[straggler.rank]
     if job.settings.on_straggler == "stop":
         return True
@@ -80,7 +81,7 @@ def _may(job: JobState, straggler: Straggler) -> bool:
 
 
 def _has_reserves(job: JobState, record: SlotRecord) -> bool:
-    """Whether the world keeps its size without it, and without those that leave with it."""
+    """Whether the world size stays the same without this slot and those that are excluded with it."""
     try:
         return reconfiguring.size_without(job, job.taken_out_with(record)) >= job.round.size
     except CannotPlace:

@@ -1,4 +1,4 @@
-"""Carries out a chaos plan: one fault after the other, each when it is due and the job has got over the one before."""
+"""Runs a fault injection plan. Each fault is injected when it is due and the job has recovered from the last one."""
 
 import math
 
@@ -24,15 +24,15 @@ from ..state.phase import ENDING, JobPhase, Timer
 from ..state.roster import SlotRecord
 
 FOUND_WITHIN_S = 600.0
-"""After so long the next fault strikes, though nobody has found the last one."""
+"""After this long the next fault is injected even if the last one was not detected."""
 
 
 SIMULATED = 0
-"""The number of the fault that `simulate_fault` asks for; those of a plan count from 1."""
+"""The number of the fault that `simulate_fault` requests. The faults of a plan are numbered from 1."""
 
 
 def simulate(job: JobState, *, has_struck: bool) -> None:
-    """The attempt begins. What `simulate_fault` asks for is a plan with one fault; the epoch stands in for chance."""
+    """Turn `simulate_fault` into a plan with one fault. The job's epoch serves as the random seed."""
     settings, chaos = job.settings, job.chaos
     chaos.has_simulated = has_struck
     if not settings.simulate_fault or has_struck:
@@ -47,6 +47,7 @@ def simulate(job: JobState, *, has_struck: bool) -> None:
 
 
 def planned(job: JobState, event: Planned) -> None:
+    """Accept or refuse a plan. A plan that is sent again is only acknowledged."""
     plan, chaos = event.plan, job.chaos
     if plan.name != chaos.plan:
         why = _refusal(job, plan.faults)
@@ -59,6 +60,7 @@ def planned(job: JobState, event: Planned) -> None:
 
 
 def missed(job: JobState, event: Missed) -> None:
+    """Log a fault that could not be injected, and let the next one proceed."""
     chaos = job.chaos
     fault = _take_off(job, event.number)
     if fault is not None:
@@ -71,6 +73,7 @@ def missed(job: JobState, event: Missed) -> None:
 
 
 def wronged(job: JobState, event: StepWronged) -> None:
+    """Log that a step fault was injected. Unless it is transient, it recurs whenever its step runs."""
     fault, chaos = _take_off(job, event.number), job.chaos
     if fault is None:
         return
@@ -85,7 +88,7 @@ def wronged(job: JobState, event: StepWronged) -> None:
 
 
 def _take_off(job: JobState, number: int) -> PlannedFault | None:
-    """Take a fault of a step off the plan. None: it is another kind, or has struck before."""
+    """Remove a step fault from the plan and return it. Return None if no such fault is pending."""
     found = next((f for f in job.chaos.waiting if f.number == number and f.kind in OF_STEPS), None)
     if found is not None:
         job.chaos.waiting.remove(found)
@@ -93,7 +96,7 @@ def _take_off(job: JobState, number: int) -> PlannedFault | None:
 
 
 def _refusal(job: JobState, faults: tuple[PlannedFault, ...]) -> str:
-    """Why the job cannot carry out all of this; empty if it can."""
+    """Return why the job cannot run the whole plan, or an empty string."""
     why: list[str] = []
     if job.phase in ENDING:
         return "the job is already ending"
@@ -114,7 +117,7 @@ def _refusal(job: JobState, faults: tuple[PlannedFault, ...]) -> str:
 
 
 def strike(job: JobState) -> bool:
-    """The rule of all phases while there is a plan."""
+    """Inject the next fault if it is due. This rule runs in every phase while there is a plan."""
     chaos = job.chaos
     runs = job.phase is JobPhase.RUNNING and job.round.times.entered is not None and Timer.ATTACH not in job.timers
     runs = runs and job.stop.request is None
@@ -134,7 +137,7 @@ def strike(job: JobState) -> bool:
 
 
 def _announce(job: JobState) -> None:
-    """Faults of steps strike when a rank comes to these steps: tell those that were not told with the round."""
+    """Send the ranks the step faults that they did not get with the round. Each rank injects them at their step."""
     round = job.round
     for fault in [fault for fault in job.chaos.waiting if fault.kind in OF_STEPS]:
         rank = fault.rank_in(round.size)
@@ -155,7 +158,7 @@ def _hindrance(rank: int, size: int, record: SlotRecord | None) -> str:
 def _is_got_over(job: JobState, last: Struck) -> bool:
     if job.chaos.ran_s >= last.until_s:
         return True
-    if last.fault.kind in OF_STEPS:  # the verdict is known
+    if last.fault.kind in OF_STEPS:  # a later step implies that the diagnosis is known
         return job.round.checkpoints.furthest_beat > last.fault.step
     return job.round.index > last.round
 
@@ -169,7 +172,7 @@ def _is_due(job: JobState, fault: PlannedFault) -> bool:
 
 
 def _watch(job: JobState, *, runs: bool) -> None:
-    """Have the job woken when the next fault may be due."""
+    """Set the timer and the watched step at which the next fault may be due."""
     chaos = job.chaos
     steps = [fault.step for fault in chaos.waiting if fault.step >= 0 and fault.kind not in OF_STEPS]
     if chaos.last is not None and chaos.last.fault.kind in OF_STEPS:
@@ -181,7 +184,7 @@ def _watch(job: JobState, *, runs: bool) -> None:
     if not runs:
         return
     times = [f.after_s for f in chaos.waiting if f.step < 0] if chaos.last is None else [chaos.last.until_s]
-    # A moment later than due: what was added up may lack a last digit.
+    # Wake up 1 ms late, because `ran_s` may have a rounding error.
     wait_s = min(times, default=math.inf) - chaos.ran_s
     if wait_s < math.inf:
         job.timers[Timer.CHAOS] = job.now + max(wait_s, 0.0) + 0.001
@@ -208,7 +211,7 @@ def _strike(job: JobState, fault: PlannedFault) -> None:
 
 
 def _strike_node(job: JobState, fault: PlannedFault, rank: int, record: SlotRecord) -> None:
-    """All agents of the node of `rank`."""
+    """Inject the fault into all agents on the node of `rank`."""
     node = record.agent.node
     agents = [agent for agent in job.roster.agents.values() if agent.node == node and not agent.lost]
     if all(agent.lost or agent.node == node for agent in job.roster.agents.values()):
@@ -228,7 +231,7 @@ def _tell(
     *,
     missed: bool = False,
 ) -> None:
-    """Say what is done on purpose. The report of the plan is made of these lines."""
+    """Log an injected fault. The report of `perdure chaos` is built from these lines."""
     of_step = fault.kind in OF_STEPS
     job.tell(
         "chaos",

@@ -1,8 +1,8 @@
-"""What follows from the death of a process: the end of the job, another process in its place, or nothing.
+"""Decides what follows the death of a process: the job ends, the process is respawned, or nothing happens.
 
-Two deaths end a job by themselves: an exit with a code that is policy, and that of a program which cannot start. If
-there are several such deaths, the code of the job is that of the one that comes first in this order, whichever was
-heard of first: policy before anything else, in the order of `POLICY_CODES`, then by slot.
+Two kinds of death end the job: an exit with one of `POLICY_CODES`, and a program that cannot start. If there are
+several, the job's exit code does not depend on the order of arrival. `POLICY_CODES` come first, in their own order, and
+ties go to the first slot.
 """
 
 from ....protocol.exit_codes import POLICY_CODES, ExitCode
@@ -14,16 +14,16 @@ from ..state.job_state import Claim, Death, JobState
 from ..state.phase import ENDING, JobPhase
 
 START_FAILURES_LIMIT = 2
-"""Processes in a row that may die in a slot before they are of use; then the slot stays empty."""
+"""How many consecutive failed starts a slot may have. After one more it stays empty."""
 
 OF_USE_S = 60.0
-"""A process has been of use if it had a seat, or was a reserve for so long."""
+"""A start has succeeded if the process got a rank, or was a hot spare for this many seconds."""
 
 _AFTER_POLICY = len(POLICY_CODES)
 
 
 def decide(job: JobState) -> bool:
-    """The rule of all phases."""
+    """Handle the pending deaths. This rule runs in every phase."""
     deaths, job.deaths = job.deaths, []
     claims = [claim for death in deaths if (claim := _claim_of(job, death)) is not None]
     if claims:
@@ -52,7 +52,7 @@ def _claim_of(job: JobState, death: Death) -> Claim | None:
     if fault.kind is FaultKind.EXIT and fault.code in POLICY_CODES:
         place = POLICY_CODES.index(ExitCode(fault.code))
         return Claim(place, record.slot, fault.code, wording.describe(fault, death.rank))
-    # Once there is a round, others have come as far as that: it is this process, or its machine, that is wrong.
+    # Once a round exists, other processes have started successfully, so the program is not the cause.
     if not job.round.seats and fault.generation == 1 and is_hopeless(fault):
         return Claim(_AFTER_POLICY, record.slot, fault.code or ExitCode.FAILED, wording.hopeless(fault))
     return None
@@ -66,16 +66,16 @@ def _device_fault(death: Death) -> str:
 
 
 def _replace(job: JobState, death: Death) -> None:
-    """Have another process started in the slot, if it may help."""
+    """Respawn the slot's process if that can help."""
     record, fault = death.record, death.fault
     if not death.given_up:
-        # Not by `death.rank`: a reserve may have the seat before the exit is known.
+        # Not `death.rank`: a hot spare may have taken the rank before the exit was reported.
         was_of_use = record.served == fault.generation or death.ready_s >= OF_USE_S
         record.failed_starts = 0 if was_of_use else record.failed_starts + 1
     if job.phase is JobPhase.RELEASED or job.phase in ENDING or not job.settings.respawn or record.dismissed:
         return
     if job.stop.request is not None:
-        return  # no further round is begun
+        return  # there will be no next round
     if fault.round == NO_ROUND and fault.kind is FaultKind.EXIT and fault.code == 0:
         return  # a script that never calls a resilient function; see `forming.py`
     why = _device_fault(death)

@@ -1,8 +1,8 @@
-"""A round hangs. Before anything of it is broken up its ranks tell where they are; then one line says who is to blame.
+"""Diagnoses a hung round: collects the ranks' positions before the abort, and logs the root cause in one line.
 
-Once a round is aborted its connections break everywhere, and nobody can tell any more who waited for whom. So where all
-that is known are hangs, the abort waits for the ranks' positions, for `LOCATE_S` at most. A rank that fails meanwhile
-ends the round at once: then there is nothing to find out.
+The abort breaks all connections, which destroys the evidence of which rank waited for which. So if the only faults are
+hangs, the abort waits up to `LOCATE_S` for the positions. Any other fault aborts the round at once, because it is the
+root cause.
 """
 
 from ....protocol.config.timeout_advice import advice_for
@@ -17,11 +17,11 @@ from ..state.phase import Timer
 from ..state.roster import SlotRecord
 
 LOCATE_S = 3.0
-"""How long ranks may take to tell where they are. A quiet machine needs a fraction of a second."""
+"""How long ranks may take to report their positions. An idle machine needs a fraction of a second."""
 
 
 def are_being_located(job: JobState) -> bool:
-    """Whether the abort of a round that hangs has to wait for the positions of its ranks."""
+    """Request the ranks' positions if necessary. Return whether the abort must still wait for some."""
     round = job.round
     if round.hang.to_locate is None:
         round.hang.to_locate = {rank for rank, record in round.seats.items() if _can_tell(job, rank, record)}
@@ -36,7 +36,7 @@ def _can_tell(job: JobState, rank: int, record: SlotRecord) -> bool:
 
 
 def some_do_not_tell(job: JobState) -> bool:
-    """What is known by now has to do."""
+    """Stop waiting for positions after `LOCATE_S`."""
     if not job.round.hang.to_locate:
         return False
     job.round.hang.to_locate.clear()
@@ -44,7 +44,7 @@ def some_do_not_tell(job: JobState) -> bool:
 
 
 def tell(job: JobState) -> None:
-    """Say who holds up the round and where it stands, and note that for the judgement of the round."""
+    """Log which rank blocks the round and where, and record that for root-cause attribution."""
     round = job.round
     found = explain(round.hang.positions, {finding.rank for finding in round.faults.findings.values()})
     timed_out = round.faults.attribute().cause
@@ -112,9 +112,9 @@ def _accuse(job: JobState, rank: int, text: str, stale_s: float) -> None:
 
 
 def _sentence(job: JobState, found: Explanation, first: int, position: Position) -> str:
-    """`rank 3 (n0/3) never entered all_reduce 9 of group dp; it stands at loader.py:88, in fetch; ranks 0-2 wait`.
+    """Format `rank 3 (n0/3) never entered all_reduce 9 of group dp; it is blocked at loader.py:88; ranks 0-2 wait`.
 
-    first: the culprit that is at `position`
+    first: the culprit that is at `position`.
     """
     if not found.culprits:
         return found.text

@@ -1,4 +1,4 @@
-"""Learned limits of sections and heartbeats: what a round has from earlier runs, and what this one leaves behind."""
+"""Applies the section and heartbeat timeouts that earlier runs have learned, and stores those of this run."""
 
 from ....protocol.config.knobs import show
 from ....protocol.config.section_limits import LearnedLimits, limit_set
@@ -15,9 +15,9 @@ def reported(job: JobState, event: TimesReported) -> None:
 
 
 def apply(job: JobState, before: LearnedLimits | None) -> None:
-    """Give the present round the limits that earlier runs have learned, if any, and say which differ from those set.
+    """Give the current round the learned timeouts, if any, and log those that differ from the configured ones.
 
-    before: those of the last round: what was said then is not said again.
+    before: the previous round's timeouts, which are not logged again.
     """
     round = job.round
     limits = round.limits = job.learning.present(round.seats[0].agent.program, round.size, job.settings)
@@ -30,8 +30,10 @@ def apply(job: JobState, before: LearnedLimits | None) -> None:
 
 
 def doubt(job: JobState, cause: Fault) -> None:
-    """A round has ended by `cause`. Where that is a hang, it may have been work that earlier runs never came to, as an
-    evaluation after many hours: from now on the limits count that were set."""
+    """Return to the configured timeouts if `cause` is a hang.
+
+    The apparent hang may be work that earlier runs never reached, such as an evaluation after many hours.
+    """
     if job.round.limits is None or cause.kind not in HANGS:
         return
     job.learning.known = ()
@@ -39,7 +41,7 @@ def doubt(job: JobState, cause: Fault) -> None:
 
 
 def keep(job: JobState) -> None:
-    """The job is over: the next one like it has what this one has learned."""
+    """At the end of the job, store the learned timeouts for the next similar run."""
     if not job.round.seats:
         return
     found: list[LearnedLimits] = []

@@ -1,8 +1,8 @@
-"""Plain programs of which no rank prints anything: the only sign of a hang that all of them give.
+"""Detects hangs of unmodified scripts by their lack of output, which is the only signal that all scripts provide.
 
-Most programs print on one rank alone, and nobody knows on which. So the whole job is judged: every agent that has ranks
-says with its heartbeats for how long these were silent. The round then ends as by any fault. Which rank is to blame
-is not known, so rank 0 stands for all.
+Most scripts print on one rank only, and perdure does not know which. So the timeout applies to the whole job: each
+agent's heartbeat reports how long its ranks have had no output. A timeout ends the round like any other fault. The root
+cause is unknown, so the fault is attributed to rank 0.
 """
 
 from ....protocol.config.knobs import OFF
@@ -14,7 +14,7 @@ from ..state.phase import IN_THE_FUNCTION
 
 
 def wants_beats(job: JobState) -> bool:
-    """Whether it matters how long ranks have been silent."""
+    """Whether `output_timeout` is being enforced."""
     return job.settings.output_timeout != OFF and job.phase in IN_THE_FUNCTION and job.round.is_plain
 
 
@@ -28,7 +28,7 @@ def beaten(job: JobState, event: Beaten) -> None:
 
 
 def nobody_prints(job: JobState) -> bool:
-    """`output_timeout` has passed since any rank has printed something."""
+    """Record a hang if no rank has written output for `output_timeout`."""
     round, limit = job.round, job.settings.output_timeout
     if (
         limit == OFF
@@ -37,7 +37,7 @@ def nobody_prints(job: JobState) -> bool:
         or len(round.hang.heartbeat_at) < len(round.seats_of)
     ):
         return False
-    # Since the oldest of these heartbeats a rank may have printed what nobody has told yet.
+    # Measure only up to the oldest heartbeat, because later output may not have been reported yet.
     silent_s = next(iter(round.hang.heartbeat_at.values())) - round.hang.printed_at
     if silent_s < limit:
         return False

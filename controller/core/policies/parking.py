@@ -1,14 +1,14 @@
-"""Lowers the step of an orderly stop to the finished one if all ranks ask about that step again, as in an evaluation.
+"""Lets an orderly stop happen one step earlier if all ranks keep checking the finished step, as in an evaluation.
 
-A rank that repeats `should_stop` with the step before the agreed one *parks*: it waits there and reports so. If all
-ranks are parked at once, none of them is in a collective or in the next step, and all can leave. A parked rank goes on
-only when `StopState.repeats` reaches the number of its call, so its report stays true until this module decides.
+A rank that repeats `should_stop` with the step before the agreed one *parks*: it blocks there and reports that. If all
+ranks are parked at once, none is in a collective or in the next step, so all can stop. A parked rank continues only
+when `StopState.repeats` reaches the number of its call, so its report stays true until this module decides.
 
-Stages, counted from the first parked rank:
-1. Ranks park in whichever call comes next. That suffices if they are in the same batch, or have no collectives.
-2. A rank may have passed one more call and wait in a collective for the parked ones. So all go on to the first call
-   that no rank has passed, and park there.
-3. Some rank does not come, for example because it has left the evaluation. All go on to the agreed step.
+Stages, starting when the first rank parks:
+1. Ranks park in their next call. That suffices if they are in the same batch, or use no collectives.
+2. A rank may have passed one more call and now wait in a collective for the parked ranks. So all ranks continue to the
+   first call that no rank has passed, and park there.
+3. Some rank does not park, for example because it has left the evaluation. All ranks continue to the agreed step.
 """
 
 from ..state import wording
@@ -20,14 +20,14 @@ ANY_CALL, SAME_CALL, DECIDED = range(3)
 ANY_CALL_S = 1.0
 """The longest duration of stage 1."""
 SHARE = 0.2
-"""Stage 2 may take this share of the time that ranks have to leave,"""
+"""The largest fraction of the stop's time limit that one stage may take."""
 SAME_CALL_S = 30.0
-"""and at most this long."""
+"""The longest duration of stage 2."""
 ALL_CALLS = 1 << 62
 
 
 def decide(job: JobState, lead_s: float) -> None:
-    """Move through the stages. lead_s: how long ranks have to leave, in seconds."""
+    """Advance through the stages. `lead_s` is how long the ranks have to stop, in seconds."""
     stop, round = job.stop, job.round
     if stop.park_stage == DECIDED or not stop.parked or job.phase is not JobPhase.RUNNING:
         job.timers.pop(Timer.PARKED, None)

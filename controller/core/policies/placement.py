@@ -1,11 +1,11 @@
-"""Who runs next, as which rank. A pure function of what is left.
+"""Assigns ranks to slots for the next round, as a pure function of the available slots.
 
 Rules, in order:
-1. Ranks are always 0..n-1, and n is the largest world that the settings allow.
-2. A survivor keeps its rank. If the world shrank below it, it moves into a hole, highest ranks first.
-3. Other holes are filled from reserves: same node first, then same group of nodes, then by the initial order; among
-   equals the same local index first, so that a node's ranks keep their pattern.
-4. Whoever is left over is a warm reserve.
+1. Ranks are always 0..n-1, and n is the largest world size that the settings allow.
+2. A survivor keeps its rank. If that rank no longer exists, the survivor fills a hole, highest ranks first.
+3. Hot spares fill the other holes: first from the same node, then from the same group of nodes, then in the initial
+   order. On the same node, the same local index is preferred, so that the node's ranks keep their pattern.
+4. The remaining slots are hot spares.
 """
 
 from collections import defaultdict
@@ -14,7 +14,7 @@ from typing import Generic, Protocol, TypeVar
 
 
 class Candidate(Hashable, Protocol):
-    """A slot whose process can run. By `order`, and by `index` within an agent, the first ranks are given out."""
+    """A slot that can get a rank. The first round assigns ranks by `order`, and within an agent by `index`."""
 
     node: str
     group: str
@@ -26,14 +26,14 @@ SlotT = TypeVar("SlotT", bound=Candidate)
 
 
 class CannotPlace(Exception):
-    """Too few candidates; the text says how many, of what, and which knob asks for more."""
+    """There are too few candidates. The message gives the numbers and the settings involved."""
 
 
 def world_size(available: int, target: int | None, minimum: int, multiple: int) -> int:
-    """The largest allowed world for `available` processes.
+    """Return the largest allowed world size for `available` processes.
 
     Raises:
-        CannotPlace: if not even the smallest allowed world can be had.
+        CannotPlace: If there are too few for the smallest allowed world size.
     """
     size = available if target is None else min(available, target)
     size -= size % multiple
@@ -47,9 +47,9 @@ def world_size(available: int, target: int | None, minimum: int, multiple: int) 
 
 
 def place(candidates: Sequence[SlotT], previous: Mapping[int, SlotT], size: int) -> dict[int, SlotT]:
-    """Seat `size` of the candidates. `previous` is the last round's seating in order, dead slots included.
+    """Assign ranks 0..size-1 to candidates, and return the slot of each rank, in rank order.
 
-    Returns rank -> slot for ranks 0..size-1, in this order.
+    previous: the last round's assignment in rank order, including dead slots.
     """
     alive = set(candidates)
     holes = [rank for rank, slot in previous.items() if slot not in alive and rank < size]
@@ -75,7 +75,7 @@ def place(candidates: Sequence[SlotT], previous: Mapping[int, SlotT], size: int)
 
 
 def _nearness(place: Candidate | None) -> tuple[Hashable, ...]:
-    """What a place has in common with others, the nearest first: the place itself, its node, its group, nothing."""
+    """Return the keys that a slot may share with others, nearest first: its position, node, group, and a wildcard."""
     if place is None:
         return (None, None, None, "anywhere")
     group = ("group", place.group) if place.group else None
@@ -83,9 +83,9 @@ def _nearness(place: Candidate | None) -> tuple[Hashable, ...]:
 
 
 class _Pool(Generic[SlotT]):
-    """Candidates found by nearness in constant time.
+    """Candidates indexed by the keys of `_nearness`, for lookup in constant time.
 
-    At most `reserve_limit` reserves are given out, so that no mover goes short.
+    At most `reserve_limit` hot spares are handed out, so that every survivor that must move still gets a rank.
     """
 
     def __init__(self, movers: Sequence[SlotT], reserves: Sequence[SlotT], reserve_limit: int) -> None:
@@ -98,7 +98,7 @@ class _Pool(Generic[SlotT]):
                 self._by_key[key].append(candidate)
 
     def take(self, key: Hashable) -> SlotT | None:
-        """The first one that has `key` in common and is still to be had."""
+        """Remove and return the first available candidate that has `key`."""
         stack = self._by_key[key] if key is not None else []
         while stack:
             slot = stack.pop()

@@ -1,11 +1,11 @@
-"""Before any process is started: the expected ranks of the first round, so that scripts find torchrun's variables.
+"""Predicts the first round's ranks before any process starts, so that scripts get torchrun's variables at once.
 
 Rules:
 1. The preview is made when all agents have joined, or when the job stops waiting for them (`elastic_wait`,
    `forming_timeout`). It uses the placement of a real round, so the first round equals it unless processes or agents
-   come or go meanwhile. The processes then have `forming_timeout` to reach the gate.
-2. A script that opens the previewed store before any process has reached the gate trains by itself. Its processes
-   become the first round as they are, and the job goes on as that of an unmodified script.
+   join or leave in between. The processes then have `forming_timeout` to reach the restart barrier.
+2. A script that opens the previewed store before any process has reached the restart barrier is an unmodified script.
+   Its running processes become the first round.
 """
 
 from contextlib import suppress
@@ -63,7 +63,7 @@ def _announce(job: JobState) -> bool:
     seats = place(slots, {}, size)
     generations = {rank: record.state.generation for rank, record in seats.items()}
     job.preview = RoundState(NO_ROUND, seats, generations, Times(job.now), master_port=seats[0].agent.port)
-    job.expected = min(job.expected, job.roster.agents_not_lost())  # the others are not waited for a second time
+    job.expected = min(job.expected, job.roster.agents_not_lost())  # do not wait for the others a second time
     job.timers.pop(Timer.PREVIEW, None)
     job.arm(Timer.FORMING, settings.forming_timeout)
     job.touch_all()
@@ -71,7 +71,7 @@ def _announce(job: JobState) -> bool:
 
 
 def adopt_unmodified_script(job: JobState) -> bool:
-    """Count all starting processes as waiting at the gate, so that the first round is planned with them."""
+    """Treat all starting processes as waiting at the restart barrier, so that they become the first round."""
     roster = job.roster
     if job.preview is None or not job.preview.seats[0].state.port or Timer.ATTACH in job.timers:
         return False

@@ -1,4 +1,4 @@
-"""Processes that are ended between two rounds on purpose: to make room for new ones, or for good."""
+"""Ends healthy processes between rounds, either to replace them or to drain their slots."""
 
 from ..state.job_state import JobState
 from ..state.phase import Timer
@@ -6,8 +6,10 @@ from ..state.roster import ALIVE
 
 
 def renew(job: JobState) -> bool:
-    """Replace processes before the next round: all of them after a reload, and those that have trained if the job does
-    not recover in process."""
+    """Replace processes before the next round.
+
+    A reload replaces all of them. A job that does not recover in process replaces those that have trained.
+    """
     if Timer.ATTACH in job.timers:
         return False
     recovery, everybody = job.budget.recovery, job.stop.renews
@@ -30,7 +32,7 @@ def renew(job: JobState) -> bool:
 
 
 def dismiss(job: JobState) -> None:
-    """The next round runs without those that are to leave the job."""
+    """End the processes of drained slots, because the next round has started without them."""
     concerned = [agent for agent in job.roster.agents.values() if agent.singled_out]
     for record in (record for agent in concerned for record in agent.slots.values()):
         if record.dismissed and not record.condemned and record.standing in ALIVE:

@@ -1,11 +1,12 @@
-"""Replicas hold different parameters: who is to blame, and what the job goes on from.
+"""Responds to replicas with different parameters, which is a sign of silent data corruption.
 
-1. Who differs from most of its replicas computes wrong, or its memory is broken: the verdict on its device is
-   *transient*. If the same device is named again it is *persistent*, and left out if a reserve can take its place. Of
-   two that differ, nobody knows who is right.
-2. The round ends, and the job goes back to a save that can be trusted (`saves/certified.py`).
-3. Where replicas differ at the same step again, on another device or with no reserve to try, the program has it so.
-   They are not compared any more, and the round goes on. Which rank it was, and in how large a world, does not matter.
+1. A rank that differs from the majority of its replicas has a faulty device or memory. The first time, the diagnosis is
+   *transient*. The second time for the same device, it is *persistent*, and the slot is excluded if there is a hot
+   spare. Without a majority, the diagnosis is *inconclusive*.
+2. The round ends, and the job rolls back to a trusted checkpoint (`saves/certified.py`).
+3. If replicas differ at the same step again, on another device or with no hot spare to try, the program causes the
+   difference. Replicas are then no longer compared, and the round continues. The rank and the world size do not matter
+   for this rule.
 """
 
 from ....protocol.faults import Fault, FaultKind
@@ -21,13 +22,13 @@ from ..state.round import RoundState
 from ..state.verdicts import Case, CaseKey, Verdict
 
 CHECK = "parameters"
-"""The name of these cases."""
+"""The `CaseKey.check` of replica mismatches."""
 
 BLAMED = (Verdict.TRANSIENT, Verdict.PERSISTENT)
 
 
 def compared(job: JobState, event: ReplicasCompared) -> None:
-    """All ranks have told a hash of their parameters."""
+    """Handle the result of a replica comparison."""
     round = job.round
     if event.round != round.index or job.phase not in IN_THE_FUNCTION or round.validation.dispute is not None:
         return
@@ -42,8 +43,10 @@ def compared(job: JobState, event: ReplicasCompared) -> None:
 
 
 def _tell_parted(job: JobState, step: int, dispute: Dispute) -> None:
-    """Replicas of the last round differ as they were restored. Who was wrong is known no more, and the job may have no
-    better save, so people decide."""
+    """Warn that the last round's replicas differ right after the restore.
+
+    The faulty rank can no longer be identified, and there may be no better checkpoint, so the user must decide.
+    """
     who = f"{wording.ranks(dispute.ranks)} no longer {'has' if len(dispute.ranks) == 1 else 'have'} the same parameters"
     than = f" as {wording.ranks(dispute.peers)}" if dispute.peers else ""
     plan = job.round.resumes_from
@@ -81,7 +84,7 @@ def _settle(job: JobState, round: RoundState, step: int, dispute: Dispute) -> No
 
 
 def _judge(job: JobState, before: Case | None, device: str, dispute: Dispute, *, has_reserve: bool) -> Verdict:
-    """before: the case of the same step"""
+    """Diagnose a mismatch. `before` is the earlier case at the same step, if any."""
     if before is not None and not (before.device == device and before.verdict in BLAMED and has_reserve):
         return Verdict.CORRECT
     if not dispute.peers:

@@ -1,17 +1,17 @@
-"""A round that could not accept a result has ended: where the same step runs next, or how the job ends.
+"""Decides where to rerun a step whose result was rejected twice, or how the job ends.
 
-1. The check that the fewest ranks reject names the suspects: a wrong loss of one rank makes the gradients of all wrong.
-2. The work of a suspect goes to a reserve, on another device. If there is none it runs again where it was, from the
-   checkpoint: what the device had in memory may have been wrong. Before the job ends for want of a reserve, it waits
-   for one that is being started.
+1. The suspects are the ranks of the check that failed on the fewest ranks, because one rank's wrong loss corrupts the
+   gradients of all ranks.
+2. A hot spare on another device replaces each suspect. Without one, the step is rerun in place from the checkpoint,
+   because the device's memory may have been corrupt. Before the job ends for lack of a hot spare, it waits for any that
+   is starting.
 3. A wrong result right after a restart may come from the checkpoint. If several ranks have one, or there is only one
-   rank, another checkpoint is tried first; if one rank of several has it, the others have trained from the same
-   checkpoint without trouble, and its device is doubted first.
-4. What comes from no device may come from the checkpoint: another one is tried.
-5. Nothing is tried for ever. A result of which no other device could be asked ends the job with code 16, and the next
-   attempt knows the case; one that stays wrong elsewhere, or in a second attempt, with code 17.
-6. A device that is known to compute the result wrong may come back, with another agent or attempt. It is left out again
-   at once.
+   rank, another checkpoint is tried first. If only one of several ranks has one, another device is tried first, because
+   the other ranks trained correctly from the same checkpoint.
+4. If no device is the cause, another checkpoint is tried.
+5. Retries are bounded. If no other device was available, the job exits with code 16 and the next attempt inherits the
+   case. If the result is also wrong on another device or in a second attempt, the job exits with code 17.
+6. A device that is known to be faulty may rejoin with another agent or attempt. It is excluded again at once.
 """
 
 import msgspec
@@ -28,22 +28,22 @@ from ..state.round import RoundState
 from ..state.verdicts import Case, CaseKey
 
 TRIES = 2
-"""Rounds in which a case may fail before nobody else is asked."""
+"""The number of rounds in which a case may fail before no further hot spare is tried."""
 
 FIRST_STEPS = 2
-"""After a restart: what is wrong with the parameters shows in the first one, with the optimizer's state in the next."""
+"""Steps after a restart that may expose a bad checkpoint: the first for parameters, the second for optimizer state."""
 
 CHECKPOINTS_TRIED = 2
-"""For one case: older steps."""
+"""The most older checkpoints that are tried for one case."""
 
 
 def seek(job: JobState, round: RoundState, cause: Fault) -> bool:
-    """Decide on the results that `round` could not accept. True if the job ends."""
+    """Choose a remedy for the results that `round` could not accept. Return whether the job ends."""
     keys = _narrowest(list(round.validation.unaccepted))
     known = job.verdicts.cases
     for key in round.validation.unaccepted.keys() - keys:
         if known[key].is_open:
-            del known[key]  # it follows from the others
+            del known[key]  # a consequence of the suspects' results
     cases = [known[key] for key in keys]
     may_go_on = job.settings.num_in_job_restarts != 0
     is_broken = all(case.is_known_of(round.validation.unaccepted[key]) for key, case in zip(keys, cases, strict=True))
@@ -79,7 +79,7 @@ def _has_just_resumed(round: RoundState, step: int) -> bool:
 
 
 def _try_another_checkpoint(job: JobState, round: RoundState, keys: list[CaseKey], cause: Fault) -> bool:
-    """Whether `round` has resumed from one that may be to blame: it is set aside, if there is another one."""
+    """Quarantine the checkpoint that `round` resumed from, if another one can be tried. Return whether it was."""
     plan, verdicts = round.resumes_from, job.verdicts
     if plan is None or verdicts.checkpoints_tried[keys[0]] >= CHECKPOINTS_TRIED or not has_other(job, plan.resume.save):
         return False
@@ -94,9 +94,9 @@ def _try_another_checkpoint(job: JobState, round: RoundState, keys: list[CaseKey
 
 
 def _seat_elsewhere(job: JobState, suspects: list[SlotRecord], step: int, *, coming: bool) -> bool:
-    """Whether there are reserves enough; then they take the places of the suspects.
+    """Exclude the suspects if enough hot spares can replace them. Return whether there are enough.
 
-    coming: those count, too, whose processes are being started.
+    coming: also count hot spares that are still starting.
     """
     reserves = job.reserves
     if coming:
@@ -113,7 +113,7 @@ def _seat_elsewhere(job: JobState, suspects: list[SlotRecord], step: int, *, com
 
 
 def _narrowest(keys: list[CaseKey]) -> list[CaseKey]:
-    """Those of the check that the fewest ranks have rejected."""
+    """Return the keys of the check that failed on the fewest ranks."""
     by_check: dict[tuple[int, str], list[CaseKey]] = {}
     for key in sorted(keys):
         by_check.setdefault((key.step, key.check), []).append(key)

@@ -1,4 +1,4 @@
-"""The story of a round in one line of the log."""
+"""Builds the RUNNING and RECOVERED log lines, which summarise the start of a round."""
 
 from ....protocol.host.text import counted
 from ..state import wording
@@ -10,7 +10,7 @@ NO_CHECKPOINT = "perdure has no complete checkpoint"
 
 
 def tell_running(job: JobState) -> None:
-    """All ranks have entered the round: say so, with the story of how it came to be."""
+    """Log the start of the round, and the recovery that led to it if there was one."""
     round = job.round
     reserves = len(job.reserves)
     if job.closed is not None:
@@ -24,15 +24,16 @@ def tell_running(job: JobState) -> None:
 
 
 def _planned(round: RoundState) -> str:
-    """Why a round has come though nothing had failed, and what it cost; empty if something had."""
+    """Return the reason and the idle time of a planned restart; empty for any other round."""
     idle_ms = None if round.times.untimed else wording.milliseconds(round.times.idle_since, round.times.entered)
     cost = "" if idle_ms is None else f", {idle_ms} ms idle"
     return f"{round.follows}{cost}" if round.follows else ""
 
 
 def _tell_recovered(job: JobState, old: RoundState, new: RoundState, reserves: int) -> None:
-    """Always in this order: the times, the world, from what, who sits where now, the budgets; then who failed and
-    who suffered, which lines before this one have told at length.
+    """Log the recovery: times, world size, checkpoint, rank changes, budgets, and lastly the failed ranks.
+
+    The failed ranks come last because earlier lines have already described them in detail.
     """
     verdict = old.faults.attribute()
     cause = verdict.cause
@@ -54,7 +55,7 @@ def _tell_recovered(job: JobState, old: RoundState, new: RoundState, reserves: i
 
 
 def _resumes(job: JobState, round: RoundState) -> str:
-    """What a round resumes from, in a few words; empty for a job without checkpoints, or if it was just said."""
+    """Describe what the round resumes from; empty if the job has no checkpoints, or if that was just logged."""
     if round.resumes_from is not None:
         return round.resumes_from.text
     if not job.keeps_saves or not round.index:
@@ -63,7 +64,7 @@ def _resumes(job: JobState, round: RoundState) -> str:
 
 
 def _spending(job: JobState, index: int) -> str:
-    """What of the budgets is used up; empty where there are none."""
+    """Describe how much of each configured budget is used."""
     settings, said = job.settings, list[str]()
     if settings.max_rank_faults is not None:
         said.append(f"rank fault {job.budget.rank_faults} of {settings.max_rank_faults}")
@@ -73,7 +74,7 @@ def _spending(job: JobState, index: int) -> str:
 
 
 def blamed(round: RoundState, verdict: Blame) -> list[str]:
-    """Cause, companions, victims, and who was killed, each in a few words."""
+    """Describe the root cause, the concurrent failures, the victims and the killed ranks."""
     said = [f"after {wording.describe(verdict.cause.fault, verdict.cause.rank, short=True)}"]
     if verdict.companions:
         said.append(f"also failed: {wording.ranks(f.rank for f in verdict.companions)}")
@@ -90,7 +91,7 @@ def world(old: RoundState, new: RoundState, reserves: int) -> str:
 
 
 def phase_times(old: RoundState, new: RoundState) -> dict[str, float | None]:
-    """Milliseconds from the first evidence of a fault until all ranks run again; empty if a controller died then."""
+    """Return the milliseconds of each stage from the first fault until all ranks run again; empty after a failover."""
     if old.times.untimed or new.times.untimed:
         return {}
     manned = old.times.quiesced if old.times.staffed is None else old.times.staffed
@@ -106,8 +107,10 @@ def phase_times(old: RoundState, new: RoundState) -> dict[str, float | None]:
 
 
 def timing(phases: dict[str, float | None]) -> str:
-    """`9.0 ms (abort 6.2, enter 2.8)`. Three further phases appear only if there was such a wait: respawn (for new
-    processes), backoff (idle on purpose) and checkpoint (for a commit or an inventory).
+    """Format the stages of a recovery: `9.0 ms (abort 6.2, enter 2.8)`.
+
+    Three stages appear only if they took time: respawn (new processes), backoff, and checkpoint (waiting for a commit
+    or an inventory).
     """
     if not phases:
         return "not timed because of a controller failover"

@@ -1,18 +1,19 @@
-"""All ranks leave the training function after one agreed step: since somebody asked for the end of the job, or for a
-planned round (`planned.py`).
+"""Orderly stops: all ranks leave the training function after one agreed step.
+
+This serves both requests to end the job and planned restarts (`phases/reconfiguring.py`).
 
 Rules:
-1. While a round runs that all its ranks have entered, the first request holds it: from here on no rank passes a
-   further step (`Round.should_stop`, `Checkpointer.due`), and each answers with the last one that it has passed. So the
-   greatest answer is final when the last one is in, and the step after it is the first that no rank has passed: all
-   leave there, and save it. `parking.py` may lower that step by one.
-2. What is left is a round that completes as any other. The job then ends with the request's code.
-3. `preempt_time` bounds all of it: the step, the save, its publishing, and the trainers' own code after the function.
-   Where no rank has ever asked, none will leave: then `termination_grace_time` does, and what is being saved is
-   awaited. Afterwards, at a fault, or when the same somebody asks again, the job ends at once. No further round is
-   begun. A trainer with its own signal handler gets the signal, and the whole time even if a rank fails meanwhile.
-4. Requests from several sides are one wish: a scheduler tells every process, within moments, and some of them twice.
-   Who wants the job to end for good outranks who wants it to be queued again.
+1. If all ranks have entered the round, the first request holds them: no rank passes another step (`Round.should_stop`,
+   `Checkpointer.due`), and each reports the last step that it has passed. Once all have replied, the highest reply is
+   final, and the step after it is the first that no rank has passed. All ranks stop there and save that step.
+   `parking.py` may lower it by one.
+2. The round then completes as usual, and the job exits with the request's code.
+3. `preempt_time` bounds the whole stop: the step, the checkpoint, its commit, and the rest of the script. If no rank
+   has ever checked whether to stop, `termination_grace_time` applies instead, and checkpoints in progress are waited
+   for. The job ends at once after that time, after a fault, or when the same requester asks again. No new round starts.
+   A trainer with its own signal handler gets the signal, and the full time even if a rank fails.
+4. Requests from several sources count as one, because a scheduler signals all processes within moments, and some of
+   them twice. A request to end the job for good overrides a request to requeue it.
 """
 
 from ....protocol.exit_codes import POLICY_CODES, ExitCode
@@ -29,14 +30,14 @@ from ..state.round import RoundState
 from . import parking
 
 ASKED = "warning"
-"""Level of an end that somebody asked for: it is no error, and yet the training is not complete."""
+"""The log level of a requested stop, which is not an error but leaves the training incomplete."""
 
 
 def asked(job: JobState, event: StopAsked) -> None:
     stop = job.stop
-    echo_s = 0.0 if event.code == ExitCode.INTERRUPTED else ECHO_S  # nobody but a person presses Ctrl-C
+    echo_s = 0.0 if event.code == ExitCode.INTERRUPTED else ECHO_S  # a second Ctrl-C is never a duplicate
     at = job.now if event.at is None else event.at
-    # An agent asks once; what comes from it again is the same request, delivered to another controller.
+    # An agent sends only one request, so a repeat from it is a resend after a failover.
     again = not event.agent and at - stop.reasons.setdefault(event.reason, at) >= echo_s
     if stop.request is None:
         stop.request = event
@@ -56,7 +57,7 @@ def asked(job: JobState, event: StopAsked) -> None:
 
 
 def _begin(job: JobState, request: StopAsked) -> None:
-    # Where nobody is there, agents were probably ended first, and whoever asks waits for the verdict.
+    # If no agent is connected, they were probably stopped first, and the requester waits for the exit status.
     links.hurry(job, lead_s(job) if job.roster.attached else job.settings.termination_grace_time)
     go_on(job)
     how = "get SIGTERM" if job.round.is_plain else "stop after the same step"
@@ -65,15 +66,15 @@ def _begin(job: JobState, request: StopAsked) -> None:
 
 
 def lead_s(job: JobState) -> float:
-    """How long ranks have from the request on."""
+    """Return how many seconds the ranks have to stop after the request."""
     settings = job.settings
     if job.stop.request is None:
-        return settings.save_timeout  # for a planned round: nobody is about to end the job
+        return settings.save_timeout  # a planned restart has no external deadline
     return settings.lead_s
 
 
 def _limit(job: JobState) -> str:
-    """`lead_s` and the knob that it is from, for people; no rank has longer than its own grace if none asks."""
+    """Format the stop's timeout and its setting. If no rank checks whether to stop, that is the termination grace."""
     settings, grace_s = job.settings, job.settings.termination_grace_time
     if settings.lead_s == grace_s or (job.stop.step == 0 and not (job.stop.saves_last or job.stop.own_handlers)):
         return f"{grace_s:g} s (termination_grace_time)"
@@ -81,7 +82,7 @@ def _limit(job: JobState) -> str:
 
 
 def end(job: JobState) -> bool:
-    """End the job as it was asked to; a trainer that left with a code of policy has the last word."""
+    """End the job with the request's exit code, unless a trainer has exited with one of `POLICY_CODES`."""
     request = job.stop.request
     assert request is not None
     code, reason = request.code, request.reason
@@ -107,7 +108,7 @@ def _is_working(record: SlotRecord, round: RoundState) -> bool:
 
 
 def agree(job: JobState) -> bool:
-    """The rule of all phases while ranks are to leave."""
+    """Agree on the last step and enforce the stop's deadline. This rule runs in every phase during a stop."""
     stop = job.stop
     if job.phase in ENDING:
         return False
@@ -133,21 +134,21 @@ def _await_last_save(job: JobState) -> None:
 
 
 def go_on(job: JobState) -> None:
-    """The time for it begins, for another controller anew."""
+    """Start the stop's deadline, or restart it after a failover."""
     limit = lead_s(job)
     job.stop.until = job.now + limit
     job.arm(Timer.GRACE, limit)
 
 
 def _settle(job: JobState) -> None:
-    """All ranks have answered."""
+    """Set the last step, now that all ranks have replied."""
     stop = job.stop
     passed = [record.state.passed for record in job.round.seats.values()]
     stop.step = max((step for step in passed if step is not None), default=-1) + 1
     text = f"all ranks stop after step {stop.step}"
     if not stop.step and stop.own_handlers and stop.request is not None:
         text = f"the trainer's own signal handler gets the stop signal; ranks have {_limit(job)} to save and exit"
-    elif not stop.step:  # it counts the steps of which ranks have asked: it is not where they are
+    elif not stop.step:  # step 0 means that no rank has checked yet, whatever step they are at
         text = "no rank has called `round.should_stop` or `checkpointer.due` yet; each rank stops when it does"
         if stop.request is not None:
             grace_s = job.settings.termination_grace_time
@@ -158,12 +159,12 @@ def _settle(job: JobState) -> None:
 
 
 def unheard(job: JobState) -> list[int]:
-    """The ranks that have not said which step they passed last."""
+    """Return the ranks that have not reported the last step that they passed."""
     return [rank for rank, record in job.round.seats.items() if _owes_an_answer(record, job.round)]
 
 
 def _is_saving(job: JobState) -> bool:
-    """Whether a save is under way that may still become the last one."""
+    """Whether a checkpoint that the stop waits for is in progress."""
     if job.phase is JobPhase.RELEASED and copies.are_awaited(job):
         return True
     return bool(job.stop.last_saves & passing.steps_under_way(job)) or orders.is_publishing(job)
@@ -180,5 +181,5 @@ def _tell_missing(job: JobState) -> None:
 
 
 def _owes_an_answer(record: SlotRecord, round: RoundState) -> bool:
-    """Whether it has a seat, and has not said which step it passed last."""
+    """Whether the slot has a rank that has not reported the last step that it passed."""
     return record.rank is not None and (record.state.round != round.index or record.state.passed is None)

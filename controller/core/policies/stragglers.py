@@ -1,4 +1,4 @@
-"""Stragglers of the present round: told when they are found, and when they are none any more or the round is over."""
+"""Logs each straggler when it is detected, and again when it recovers or the round ends."""
 
 from collections.abc import Callable, Iterable
 
@@ -10,11 +10,11 @@ from ..state.phase import JobPhase
 from ..state.stragglers import Score, Scores, Straggler
 
 NORMAL = 0.95
-"""Scores above it are nothing to tell people."""
+"""A report whose scores are all above this value is logged at debug level."""
 
 
 def sought(job: JobState, event: StragglersSought) -> None:
-    """All stragglers of a moment."""
+    """Replace the round's stragglers with the result of a new search, and log the changes."""
     if event.round != job.round.index or job.phase is not JobPhase.RUNNING:
         return
     known, found = job.round.stragglers.found, {each.rank: each for each in event.found}
@@ -27,13 +27,13 @@ def sought(job: JobState, event: StragglersSought) -> None:
 
 
 def conclude(job: JobState) -> None:
-    """The round is over, and who was slow in it may get another process."""
+    """Log and forget the stragglers at the end of a round, because their ranks may get other processes."""
     _tell(job, list(job.round.stragglers.found.values()), _is_cut_short)
     job.round.stragglers.found = {}
 
 
 def _tell(job: JobState, stragglers: Iterable[Straggler], say: Callable[[Straggler], str]) -> None:
-    """One line for each node: where all its ranks are slow, it is the node."""
+    """Log one line per node, because several slow ranks on a node usually share a cause."""
     nodes: dict[str, list[Straggler]] = {}
     for each in stragglers:
         nodes.setdefault(job.round.seats[each.rank].agent.node, []).append(each)
@@ -62,7 +62,7 @@ def _tell(job: JobState, stragglers: Iterable[Straggler], say: Callable[[Straggl
 
 
 def is_grave(job: JobState, straggler: Straggler) -> bool:
-    """Whether it is so slow that people are warned, and `on_straggler` counts."""
+    """Whether the straggler is slow enough for a warning and for `on_straggler` to apply."""
     by_peers, by_past = job.settings.gpu_relative_perf_threshold, job.settings.gpu_individual_perf_threshold
     return 1 / straggler.slower < float(by_past if straggler.by_past else by_peers)
 
@@ -86,7 +86,7 @@ def _cost(straggler: Straggler) -> str:
 
 
 def _tell_scores(job: JobState, scores: Scores) -> None:
-    """The table, in one line; programs get all of it."""
+    """Log the ranks' speeds in one line, with the full scores as JSON fields."""
     lost = f"stragglers cost {lasting(scores.lost_s)} in {lasting(scores.seconds)}"
     slowest, fastest = (", ".join(map(_one, each)) for each in (scores.slowest, scores.fastest))
     normal = all((each.relative or 1.0) > NORMAL and (each.individual or 1.0) > NORMAL for each in scores.slowest)
@@ -102,6 +102,6 @@ def _tell_scores(job: JobState, scores: Scores) -> None:
 
 
 def _one(score: Score) -> str:
-    """`5 0.71`; `-`: there is nothing to compare it with."""
+    """Format a rank and its score as `5 0.71`, or with `-` if there is no baseline."""
     value = score.relative if score.relative is not None else score.individual
     return f"{score.rank} {'-' if value is None else f'{value:.2f}'}"

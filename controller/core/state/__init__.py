@@ -1,1 +1,1 @@
-"""What is known of a job. Nothing here decides anything, and nothing here imports those who decide."""
+"""The data that describes a job. These modules do not import the phases or policies that act on it."""

@@ -1,15 +1,20 @@
-"""Who is to blame for the end of a round: from everything that was seen, one cause, its companions, and the victims.
+"""Root-cause attribution: divides a round's faults into one root cause, concurrent failures and victims.
 
-Evidence has four strengths. A stronger one outranks a weaker one however late it comes, because the kernel tells of a
-death only after it has torn the memory down, while the peers' connections break at once. Within one strength the
-first wins, except among hangs. There the rank comes first that others wait for, as they told (`explanation.py`); then
-one that answers nothing before one that answered; then one whose main thread ran Python, which cannot have waited in C
-for anybody; then the one that was silent for longest.
+Each fault has one of four strengths:
 
-    culprit   a process died by itself, a node is gone, a health check failed, an exception that is the rank's own
-    hang      no progress, and not inside a collective
-    waiting   no progress, inside a collective: most likely it waited for the culprit
-    victim    an exception that only says that some other rank is gone
+    culprit   a process died, a node was lost, a health check failed, or a rank raised an exception of its own
+    hang      no progress outside a collective
+    waiting   no progress inside a collective, so the rank is probably waiting for the culprit
+    victim    an exception that only reports the loss of another rank
+
+A stronger fault wins however late it arrives, because the kernel reports a death only after it has freed the process's
+memory, whereas the peers' connections break at once. Among faults of equal strength the earliest wins, except for
+hangs. Hung ranks are ordered by these criteria:
+
+1. Other ranks reported that they wait for the rank (`explanation.py`).
+2. The rank did not respond to the interrupt.
+3. Its main thread was running Python, so it cannot have been waiting for a peer in native code.
+4. It has made no progress for the longest time.
 """
 
 from collections.abc import Sequence
@@ -22,7 +27,7 @@ HANGS = frozenset({FaultKind.SOFT_HANG, FaultKind.HARD_HANG, FaultKind.BARRIER_L
 
 
 def is_bare_death(fault: Fault) -> bool:
-    """A death seen before the kernel has told how."""
+    """Whether the fault is a death whose signal or exit code is not known yet."""
     return fault.kind is FaultKind.SIGNAL and fault.code == 0
 
 
@@ -35,16 +40,16 @@ class Strength(IntEnum):
 
 @dataclass(slots=True)
 class Finding:
-    """One fault, and the rank that the process had in the round."""
+    """A fault, with the rank that its process had in the round."""
 
     at: float
-    """When the controller learned of it."""
+    """When the controller received the fault."""
     rank: int
     fault: Fault
     answered: bool = False
-    """The rank came to the gate by itself after it was judged to hang."""
+    """Whether the rank reached the restart barrier by itself after it was declared hung."""
     accused: bool = False
-    """Other ranks hang because they wait for it."""
+    """Whether other ranks hang because they wait for this rank."""
 
     @property
     def strength(self) -> Strength:
@@ -55,9 +60,11 @@ class Finding:
 
 @dataclass(frozen=True, slots=True)
 class Blame:
-    """cause: the first cause.
-    companions: others that failed by themselves.
-    victims: failed because others had.
+    """The result of root-cause attribution.
+
+    cause: the root cause.
+    companions: other ranks that failed independently.
+    victims: ranks that failed because of another rank.
     """
 
     cause: Finding
@@ -66,9 +73,9 @@ class Blame:
 
 
 def judge(findings: Sequence[Finding]) -> Blame:
-    """Decide from all findings of one round; there must be at least one.
+    """Attribute the findings of one round. `findings` must not be empty.
 
-    If everybody is a victim (the network failed for a moment, say), the first of them stands as the cause.
+    If all ranks are victims, for example after a brief network outage, the first one counts as the root cause.
     """
     ordered = sorted(findings, key=_order)
     cause = ordered[0]
@@ -79,7 +86,7 @@ def judge(findings: Sequence[Finding]) -> Blame:
 
 
 def _order(finding: Finding) -> tuple[int, bool, bool, bool, float, float, int]:
-    """Of what came at the same instant the lower rank is the first, whichever was read first."""
+    """Return the sort key. Ties go to the lower rank, so that the order of arrival does not matter."""
     strength, fault = finding.strength, finding.fault
     if strength in (Strength.HANG, Strength.WAITING):
         order = (not finding.accused, finding.answered, not fault.interpreter_runs, -fault.stale_s)

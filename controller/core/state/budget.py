@@ -1,14 +1,16 @@
-"""How often a job may fail: durable counts over every restart path, and the loop breaker.
+"""The restart budgets, and the detection of crash loops.
 
-The counts live in the core's state, so replaying the journal restores them: a new controller, or a new node, never
-resets a budget. `max_iterations` counts rounds, the first included. `max_rank_faults` counts ranks that failed by
-themselves, never their victims.
+The counters are part of the core's state, so replaying the journal restores them: neither a failover nor a new node
+resets a budget.
 
-`num_in_job_restarts` counts rounds that follow a fault, whatever it was, and begins anew when a round got somewhere: it
-reached a step that none before it had reached, a further save than all before it was completed, or it worked for
-LONG_ROUND_S. The job may count its steps anew in every epoch, or save by itself, so nobody can say that hours of work
-were in vain. The first loss of a node or agent is not the training's doing and is not counted; the second loss of the
-same one is. What may follow when the restarts are used up is in `retries.py`.
+- `max_iterations` counts rounds, including the first.
+- `max_rank_faults` counts ranks that failed independently, never their victims.
+- `num_in_job_restarts` counts restarts after any fault, and progress resets it. A round has made progress if it reached
+  a new highest step, completed a checkpoint of a new highest step, or ran for LONG_ROUND_S. The last rule is needed
+  because a trainer may restart its step count in every epoch, or save its own checkpoints. The first loss of a given
+  node or agent is not counted, because the training did not cause it; the second loss is.
+
+`retries.py` decides whether the job is requeued when the restarts are used up.
 """
 
 from ....protocol.faults import NO_RESTORE, Fault, FaultKind
@@ -19,31 +21,33 @@ from .blame import Finding, is_bare_death
 from .recovery import RecoveryHistory
 
 SAME_FAILURE_LIMIT = 3
-"""Rounds in a row that may end with the same signature without a new furthest step."""
+"""Consecutive rounds that may end with the same fault signature without reaching a new highest step."""
 
 SAME_FAILURE_LIMIT_WITHOUT_STEPS = 10
-"""The same, for functions that never call `ping`: without steps, nobody can tell whether they move on. It does not hold
-for an error of the program where nothing has ever worked."""
+"""Replaces SAME_FAILURE_LIMIT if the trainer never calls `ping`, because its progress is then unknown. It does not
+apply to a programming error in a job that has never worked.
+"""
 
 FIRST_STEPS_S = 60.0
-"""A function that ran for longer has done some work, even if it never says so by `ping`."""
+"""A training function that ran for this long is assumed to work, even if it never calls `ping`."""
 
 LONG_ROUND_S = 600.0
-"""A round that worked for so long before it failed is no part of a loop, whatever its steps say."""
+"""A round that ran for this long before it failed counts as progress, whatever steps it reported."""
 
 BACKOFF_FIRST_S, BACKOFF_LIMIT_S = 0.25, 10.0
-"""How far apart rounds begin that follow each other without progress: the first retry comes at once, the second after
-BACKOFF_FIRST_S, then twice as much each time."""
+"""The interval between the starts of rounds without progress. The first retry is immediate and the second waits for
+BACKOFF_FIRST_S. The interval then doubles up to the limit.
+"""
 
 REPLACED_SUSPECTS_LIMIT = 3
-"""So often a slot may be left out, and the count begin anew, before it must be the program's fault."""
+"""How often excluding a slot may reset the restart count. After that, the program is the likely cause."""
 
 FALLBACKS_LIMIT = 3
-"""So often the saves after an older step than the newest count as new ones, until there is a further step."""
+"""How often checkpoints that are saved again after a rollback count as progress. A new highest step resets this."""
 
 _CAUSES_LIMIT = 16
 _CAUSES_TOLD = 4
-"""Different causes that are kept, and told, of rounds without progress."""
+"""How many distinct causes of rounds without progress are stored, and how many are logged."""
 
 _LOST = frozenset({FaultKind.NODE_LOST, FaultKind.AGENT_LOST})
 
@@ -53,7 +57,7 @@ _DETERMINISTIC_ERRORS = frozenset(
         "AttributeError", "ArgumentError", "ConfigurationError", "UnknownSection",
     }
 )  # fmt: skip
-"""What a wrong program raises, every time, before it has done any work."""
+"""Exceptions that would recur on every retry if the program raises them before it has done any work."""
 
 _PROGRAM_ERRORS = frozenset(
     {
@@ -61,37 +65,38 @@ _PROGRAM_ERRORS = frozenset(
         "NotImplementedError", "UnboundLocalError",
     }
 )  # fmt: skip
-"""What a wrong program raises, too, and now and then one that is right. What files, networks and devices do has types
-of its own: OSError, and torch's DistNetworkError, DistBackendError, AcceleratorError and OutOfMemoryError."""
+"""Exceptions that usually, but not always, indicate a bug. Files, networks and devices raise other types: OSError, and
+torch's DistNetworkError, DistBackendError, AcceleratorError and OutOfMemoryError.
+"""
 
 _DEATHS = frozenset({FaultKind.SIGNAL, FaultKind.OOM, FaultKind.EXIT})
 
 
 class Budget:
-    """Counts of one job."""
+    """The failure and progress counters of one job."""
 
     def __init__(self) -> None:
         self.rank_faults = 0
         self.recovery = RecoveryHistory()
         self.furthest_step = -1
-        """Of the present resilient function."""
+        """The highest step that a rank has reported in the current resilient function."""
         self.sound = False
-        """Some function of the job has reached a step, completed a save or run for long: so it can work."""
+        """Whether the job is known to work: it has reached a step, completed a checkpoint or run for FIRST_STEPS_S."""
         self.first_rounds = [0]
-        """Of each resilient function so far, the present one last."""
+        """The index of the first round of each resilient function so far."""
         self.saves = 0
-        """Completed saves, each further than those before it."""
+        """The number of complete checkpoints that had a higher step than all before them."""
         self.same_failures = 0
         self._last: Fault | None = None
         self.same_slot = True
-        """Whether all of these equal failures were of one slot."""
+        """Whether all of the `same_failures` occurred in one slot."""
         self.restarts = 0
-        """Rounds that follow a fault since there was progress, the coming one included."""
+        """Restarts after a fault since the last progress, including the upcoming one."""
         self.rounds_without_progress = 0
         self._causes: dict[str, list[int]] = {}
-        """What ended them, and the rank of which it was said each time."""
+        """For each cause of a round without progress, the rank that failed each time."""
         self._lost: set[str] = set()
-        """Agents that were lost since there was progress."""
+        """Agents that were lost since the last progress."""
         self._suspects = 0
         self._furthest_at_last_failure = -1
         self._saves_at_last_failure = 0
@@ -101,13 +106,13 @@ class Budget:
 
     @property
     def reached(self) -> int:
-        """The furthest step of the present function of which anything is known, by a ping or by a save."""
+        """The highest step of the current function that is known from a ping or a checkpoint."""
         return max(self._reached, self.furthest_step)
 
     def resumes_from(self, step: int) -> None:
-        """A round begins. If it resumes from an older step than the last save, it may make the same saves again.
+        """Record that a round resumes from `step`, so that saving later steps again counts as progress.
 
-        So it may FALLBACKS_LIMIT times: where saves are lost in every round, to make them again is no progress.
+        This applies only FALLBACKS_LIMIT times, because a job that loses its checkpoints in every round makes none.
         """
         if step < self._furthest_save and self._fallbacks < FALLBACKS_LIMIT:
             self._fallbacks += 1
@@ -115,11 +120,11 @@ class Budget:
 
     @property
     def first_round(self) -> int:
-        """Of the present resilient function: what is said of older rounds is said of another function's steps."""
+        """The first round of the current resilient function. Steps of earlier rounds belong to another function."""
         return self.first_rounds[-1]
 
     def saved(self, step: int) -> None:
-        """A save is complete."""
+        """Record a complete checkpoint."""
         if step > self._furthest_save:
             self._furthest_save = step
             self._reached = max(self._reached, step)
@@ -127,7 +132,7 @@ class Budget:
             self.sound = True
 
     def function_completed(self, next_round: int) -> None:
-        """Another resilient function counts its own steps; what went wrong in the last one is over."""
+        """Reset the step and failure counters for the next resilient function."""
         self.first_rounds.append(next_round)
         self.furthest_step = self._furthest_at_last_failure = self._furthest_save = self._reached = -1
         self.same_failures = 0
@@ -135,12 +140,12 @@ class Budget:
         self._progressed()
 
     def spend(self, finding: Finding, culprits: int, settings: Settings, *, agent: str, worked_s: float) -> str:
-        """Count the end of a round. Returns why the job must stop, empty if it may go on.
+        """Count a failed round. Return why the job must end, or an empty string.
 
-        finding: the cause.
-        culprits: ranks that failed by themselves.
-        agent: whose rank the cause was.
-        worked_s: how long the ranks worked, in seconds.
+        finding: the root cause.
+        culprits: the number of ranks that failed independently.
+        agent: the agent of the rank that is the root cause.
+        worked_s: how long the ranks trained, in seconds.
         """
         cause = finding.fault
         self.sound = self.sound or worked_s >= FIRST_STEPS_S
@@ -184,11 +189,11 @@ class Budget:
         self._causes.setdefault(message, []).append(finding.rank)
 
     def _is_at_the_last_step(self, cause: Fault) -> bool:
-        """A program that fails after hours of work fails for the same reason if it fails at the same step."""
+        """Whether the fault is at the same step as the previous one, which indicates a loop even in long rounds."""
         return self._last is not None and cause.step == self._last.step >= 0
 
     def out_of_restarts(self, settings: Settings) -> str:
-        """Why no further round may follow so many without progress; empty if one may."""
+        """Return an error message if `num_in_job_restarts` is exceeded, or an empty string."""
         limit = settings.num_in_job_restarts
         if limit is None or self.restarts <= limit:
             return ""
@@ -201,9 +206,9 @@ class Budget:
         return f"{restarts} without {beyond} or a new checkpoint (num_in_job_restarts={limit}): {', '.join(said)}"
 
     def backoff_s(self, settings: Settings, ran_s: float) -> float:
-        """How long the next round waits, if the last one ran for `ran_s`.
+        """Return the delay of the next round in seconds, given that the last one ran for `ran_s`.
 
-        It can end well before `barrier_timeout`: the timers of one phase fire together at the latest.
+        The delay is at most `barrier_timeout`, so it never outlasts the other timer of the planning phase.
         """
         doublings = min(self.rounds_without_progress - 2, 16)
         if doublings < 0:
@@ -212,7 +217,7 @@ class Budget:
         return max(apart - ran_s, 0.0)
 
     def spend_more(self, culprits: int, settings: Settings) -> str:
-        """Count ranks that failed after their round was counted. Returns as `spend`."""
+        """Count failed ranks against `max_rank_faults`. Return why the job must end, or an empty string."""
         self.rank_faults += culprits
         limit = settings.max_rank_faults
         if limit is not None and self.rank_faults > limit:
@@ -220,18 +225,18 @@ class Budget:
         return ""
 
     def loops(self) -> bool:
-        """Whether the same failure has come too often without progress."""
+        """Whether the same failure has recurred too often without progress."""
         wrong = not self.sound and self._last is not None and _is_of_the_program(self._last)
         limit = SAME_FAILURE_LIMIT if wrong or self.furthest_step >= 0 else SAME_FAILURE_LIMIT_WITHOUT_STEPS
         return self.same_failures >= limit
 
     def forgive(self) -> None:
-        """Start counting failures anew: the next round resumes from another checkpoint."""
+        """Reset the failure counters, because the next round resumes from another checkpoint."""
         self.same_failures = self.restarts = self.rounds_without_progress = 0
         self._causes.clear()
 
     def left_out(self) -> None:
-        """Start counting failures anew: a suspect was left out. Each further one is less likely to be the reason."""
+        """Reset the failure counters because a suspect slot was excluded; see REPLACED_SUSPECTS_LIMIT."""
         self._suspects += 1
         if self._suspects <= REPLACED_SUSPECTS_LIMIT:
             self.forgive()
@@ -240,7 +245,7 @@ class Budget:
 
 def _is_like(cause: Fault, last: Fault) -> bool:
     if is_bare_death(cause) or is_bare_death(last):
-        return cause.kind in _DEATHS and last.kind in _DEATHS  # how one of them died was not known in time
+        return cause.kind in _DEATHS and last.kind in _DEATHS  # one signal or exit code is not known
     return cause.signature == last.signature
 
 
@@ -249,12 +254,12 @@ def _is_of_the_program(cause: Fault) -> bool:
 
 
 def cannot_restore(cause: Fault) -> bool:
-    """Whether the trainer can restore none of the checkpoints, as long as both are what they are."""
+    """Whether the fault shows that this trainer cannot restore any of the existing checkpoints."""
     return cause.kind is FaultKind.EXCEPTION and cause.error in NO_RESTORE
 
 
 def is_hopeless(cause: Fault) -> bool:
-    """Whether a retry cannot help a program of which nothing has ever worked: it is wrong itself."""
+    """Whether the fault is a bug that a retry cannot fix. Valid only for a job that has never worked."""
     if cause.kind is FaultKind.EXCEPTION:
         return cause.error in _DETERMINISTIC_ERRORS
     return cause.kind is FaultKind.EXIT and not cause.entered and cause.code != 0

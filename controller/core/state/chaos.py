@@ -1,7 +1,8 @@
-"""What is known of a chaos plan: which faults are still to come, and which one the job is busy with.
+"""The state of a fault injection plan: the pending faults and the one that the job is recovering from.
 
-A fault is taken off the plan by the event that makes it due. That event is in the journal before anybody is told to
-strike, so no controller that replays the journal strikes again; a controller that dies in between leaves the fault out.
+The event that makes a fault due also removes it from the plan. That event is in the journal before the fault is
+injected, so a controller that replays the journal never injects it twice. If the controller dies in between, the fault
+is skipped.
 """
 
 from dataclasses import dataclass, field
@@ -11,45 +12,45 @@ from ....protocol.control.chaos import OF_STEPS, PlannedFault
 
 @dataclass(slots=True)
 class Struck:
-    """The last fault that struck."""
+    """The most recently injected fault."""
 
     fault: PlannedFault
     round: int
-    """In which it struck."""
+    """The round in which it was injected."""
     until_s: float
-    """The next one waits until another round runs, or until the ranks have run for so long: see `Chaos.ran_s`."""
+    """The next fault waits until another round runs or until `Chaos.ran_s` reaches this value."""
 
 
 @dataclass(slots=True)
 class Chaos:
-    """The plan of a job; empty if it has none."""
+    """The job's fault injection plan, which may be empty."""
 
     plan: str = ""
-    """The name of the last one that was accepted."""
+    """The name of the last accepted plan."""
     waiting: list[PlannedFault] = field(default_factory=list[PlannedFault])
     lasting: list[PlannedFault] = field(default_factory=list[PlannedFault])
-    """Faults of steps that have struck, and strike again whenever the present function comes to these steps."""
+    """Injected step faults that recur whenever the current function runs their step again."""
     last: Struck | None = None
-    """None once the job has got over it."""
+    """None once the job has recovered from the last fault."""
     ran_s: float = 0.0
-    """For how long all ranks have run since the plan was accepted."""
+    """Seconds for which all ranks have run since the plan was accepted."""
     runs_since: float | None = None
-    """Since when they run, on the present controller's clock; None while they do not."""
+    """Since when all ranks have been running, on the current controller's clock; None while they are not."""
     has_simulated: bool = False
-    """The fault of the knob `simulate_fault` has struck, in this attempt or in one before it."""
+    """Whether the fault of `simulate_fault` was injected in this attempt or an earlier one."""
     watched_step: int = -1
-    """The next step for which a fault waits: agents tell as soon as a rank has reached it."""
+    """The step at which the next fault is due. Agents report as soon as a rank reaches it."""
 
     @property
     def is_over(self) -> bool:
         return not self.waiting and self.last is None
 
     def of_steps(self) -> tuple[PlannedFault, ...]:
-        """What the ranks of a new round are to know."""
+        """Return the step faults to send to the ranks of a new round."""
         return (*(fault for fault in self.waiting if fault.kind in OF_STEPS), *self.lasting)
 
     def pass_time(self, now: float, *, runs: bool) -> None:
-        """Count the time since the last call. runs: whether all ranks are in the round now"""
+        """Add the running time since the last call. `runs` is whether all ranks are running now."""
         if self.runs_since is not None:
             self.ran_s += max(now - self.runs_since, 0.0)
         self.runs_since = now if runs else None

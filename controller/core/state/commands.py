@@ -1,4 +1,4 @@
-"""Everything that the core can want done, and what of it has to wait until the journal is on the disk."""
+"""The commands that the core returns for the controller to execute."""
 
 from collections.abc import Iterable
 from typing import Any
@@ -25,9 +25,9 @@ class Refuse(msgspec.Struct, frozen=True, tag="refuse"):
 
 
 class Direct(msgspec.Struct, frozen=True, tag="direct", gc=False):
-    """Send an agent its directive; it replaces any that was not delivered yet.
+    """Send an agent its desired state. This replaces any directive that has not been delivered yet.
 
-    is_inevitable: a controller that has lost what the journal has not synced would come to order the same.
+    is_inevitable: a controller that lost the unsynced end of the journal would send the same directive.
     """
 
     agent: AgentName
@@ -36,9 +36,10 @@ class Direct(msgspec.Struct, frozen=True, tag="direct", gc=False):
 
 
 class Answer(msgspec.Struct, frozen=True, tag="answer"):
-    """Tell the job's owner that what was asked is accepted, or why not.
+    """Reply to an operator request or a fault injection plan.
 
-    name: of the request, or the chaos plan.
+    name: the name of the request or plan.
+    refusal: why it was refused; empty if it was accepted.
     """
 
     name: str
@@ -46,10 +47,10 @@ class Answer(msgspec.Struct, frozen=True, tag="answer"):
 
 
 class Strike(msgspec.Struct, frozen=True, tag="strike"):
-    """Have a planned fault carried out. It is lost if it does not arrive, and never repeated.
+    """Inject a planned fault. The command is never resent.
 
-    agent: by whom; empty: this controller does it to itself.
-    slot, generation: whose process it strikes, or belongs to the node that it strikes.
+    agent: the agent that injects it; empty if the controller injects it into itself.
+    slot, generation: the target process, or a process on the target node.
     """
 
     fault: PlannedFault
@@ -72,17 +73,17 @@ class Log(msgspec.Struct, frozen=True, tag="tell", omit_defaults=True):
 
 
 class KeepLimits(msgspec.Struct, frozen=True, tag="keep_limits"):
-    """Write these limits down for the next run, in place of those for the same."""
+    """Store learned timeouts for the next run, replacing those with the same key."""
 
     limits: tuple[LearnedLimits, ...]
 
 
 class Finished(msgspec.Struct, frozen=True, tag="finished"):
-    """The job has ended: write the verdict and leave.
+    """The job has ended: write its exit status and exit.
 
-    level: of the line that says so.
-    saves: how many succeeded of how many, for that line; empty if the job saved nothing.
-    safe_step: the last one that a later attempt can resume from, -1 if there is none.
+    level: the level of the last log line.
+    saves: a summary of successful checkpoints for that line; empty if the job saved none.
+    safe_step: the last step that a later attempt can resume from, or -1.
     """
 
     code: int
@@ -96,5 +97,5 @@ Command = Accept | Refuse | Direct | Answer | Strike | Log | KeepLimits | Finish
 
 
 def need_sync(commands: Iterable[Command]) -> bool:
-    """Whether the journal must be on the disk before these are carried out: the next controller must know why."""
+    """Whether the journal must be synced before these commands run, so that a failover cannot contradict them."""
     return not all(type(each) is Log or (type(each) is Direct and each.is_inevitable) for each in commands)

@@ -1,4 +1,4 @@
-"""Everything that can happen to a job, as the core is told it. The journal holds exactly these, in order."""
+"""The events that the core processes. The journal (a write-ahead log) stores exactly these, in order."""
 
 import msgspec
 
@@ -15,21 +15,23 @@ from .retries import Past
 from .stragglers import Scores, Straggler
 
 REVISION = 1
-"""The revision of the core's rules. A journal is replayed with the rules that its controller had, or the replay would
-reach other decisions than the ranks did. Revision 1 waits for commits and stops at partial local checkpoints."""
+"""The revision of the core's rules. A journal is replayed with the revision that wrote it, because other rules could
+reach other decisions than those that the ranks followed. Revision 1 waits for commits and stops at partial local
+checkpoints.
+"""
 
 
 class Opened(msgspec.Struct, frozen=True, tag="opened"):
-    """A controller starts to lead: the first one, or one that has replayed the journal of those before it.
+    """A controller has started: either the first one, or one that has replayed the journal after a failover.
 
-    incarnation: 1 for the first, then higher each time.
-    expected: agents that the launcher starts, 0 if only they know.
-    wall: seconds since 1970 when it did, for people who read the journal; decides nothing.
-    sources: where the values of `settings` that somebody set are from.
-    past: of the attempts before this one, if it is their retry.
-    limits: that earlier runs have learned.
-    node: the machine of this controller, as agents call it.
-    revision: of the rules by which this controller decides; see `REVISION`.
+    incarnation: 1 for the first controller, and higher for each later one.
+    expected: the number of agents that the launcher starts; 0 if only the agents know it.
+    wall: the Unix time of the start. The first controller's value is the job's initial epoch.
+    sources: where each explicitly set value in `settings` came from.
+    past: the history of earlier attempts, if the job was requeued.
+    limits: timeouts learned by earlier runs.
+    node: the node that this controller runs on.
+    revision: see `REVISION`.
     """
 
     job: str
@@ -46,22 +48,22 @@ class Opened(msgspec.Struct, frozen=True, tag="opened"):
 
 
 class Attached(msgspec.Struct, frozen=True, tag="attached"):
-    """An agent introduced itself, for the first time or again."""
+    """An agent has connected or reconnected."""
 
     hello: Hello
 
 
 class Reported(msgspec.Struct, frozen=True, tag="reported"):
-    """An agent told of slots that changed."""
+    """An agent has reported slots whose state changed."""
 
     agent: AgentName
     slots: tuple[SlotState, ...]
 
 
 class LinkLost(msgspec.Struct, frozen=True, tag="link_lost"):
-    """The connection to an agent closed. A living agent comes back at once.
+    """The connection to an agent has closed. An agent that is alive reconnects at once.
 
-    dead: its process has been seen to end.
+    dead: the agent's process is known to have exited.
     """
 
     agent: AgentName
@@ -69,24 +71,24 @@ class LinkLost(msgspec.Struct, frozen=True, tag="link_lost"):
 
 
 class Silent(msgspec.Struct, frozen=True, tag="silent"):
-    """Nothing was heard from an agent for `heartbeat_timeout`."""
+    """An agent has sent nothing for `heartbeat_timeout`."""
 
     agent: AgentName
     age_s: float
 
 
 class Orphaned(msgspec.Struct, frozen=True, tag="orphaned"):
-    """The agent that started this controller, the only one of its job, is dead: nobody else will ever come."""
+    """The job's only agent, which started this controller, has died. No other agent can join."""
 
     pid: int
 
 
 class StopAsked(msgspec.Struct, frozen=True, tag="stop_asked"):
-    """Somebody wants the job to end.
+    """A request to stop the job.
 
-    agent: who passed it on, and may do so again to the next controller: that is no second request. Empty: somebody
-        who asks again insists.
-    at: when a signal came, in seconds of any one clock; the loop may have waited for a slow disk since. None: now.
+    agent: the agent that forwarded the request. It may resend it after a failover, which does not count as a second
+        request. If `agent` is empty, a repeated request stops the job at once.
+    at: when the signal arrived, in seconds on any one clock, because a slow disk can delay the event. None means now.
     """
 
     code: int
@@ -96,17 +98,18 @@ class StopAsked(msgspec.Struct, frozen=True, tag="stop_asked"):
 
 
 class SavesReported(msgspec.Struct, frozen=True, tag="saved"):
-    """An agent tells what became of checkpoints."""
+    """An agent has reported the results of checkpoint operations."""
 
     agent: AgentName
     reports: tuple[SaveReport, ...]
 
 
 class Stocked(msgspec.Struct, frozen=True, tag="stocked"):
-    """An agent's depot has started: which checkpoints it found, and where it can be read from; empty if nowhere.
+    """An agent's checkpoint daemon has started and reports its inventory.
 
-    durable: whether it has looked through the durable tier as well.
-    last: whether this is all, or the last part of it.
+    address: where the daemon serves shards; empty if it does not.
+    durable: whether the daemon also scanned the durable tier.
+    last: whether this is the last part of the inventory.
     """
 
     agent: AgentName
@@ -124,7 +127,7 @@ class FoldersUnwritable(msgspec.Struct, frozen=True, tag="unwritable"):
 
 
 class Beaten(msgspec.Struct, frozen=True, tag="beaten"):
-    """How far an agent's ranks were. Only told while `Job.wants_beats`: there is one from each agent all the time."""
+    """The progress of an agent's ranks. Heartbeats are frequent, so they become events only while `Job.wants_beats`."""
 
     agent: AgentName
     ranks: tuple[RankBeat, ...]
@@ -132,43 +135,43 @@ class Beaten(msgspec.Struct, frozen=True, tag="beaten"):
 
 
 class Planned(msgspec.Struct, frozen=True, tag="planned"):
-    """The job's owner wants it to suffer faults."""
+    """An operator has submitted a fault injection plan."""
 
     plan: ChaosPlan
 
 
 class OperatorAsked(msgspec.Struct, frozen=True, tag="operator"):
-    """The job's owner asks something of it while it runs."""
+    """An operator has sent a request to the running job."""
 
     request: OperatorRequest
 
 
 class Missed(msgspec.Struct, frozen=True, tag="missed"):
-    """A planned fault could not be carried out."""
+    """A planned fault could not be injected."""
 
     number: int
     why: str
 
 
 class StepWronged(msgspec.Struct, frozen=True, tag="step_wronged"):
-    """A planned fault has struck the step for which it was meant, on `device`."""
+    """A planned step fault was injected on `device`."""
 
     number: int
     device: str
 
 
 class TimesReported(msgspec.Struct, frozen=True, tag="times"):
-    """An agent tells how long sections and the like took with its ranks."""
+    """An agent has reported how long its ranks' sections and heartbeat intervals took."""
 
     agent: AgentName
     times: SectionTimes
 
 
 class StragglersSought(msgspec.Struct, frozen=True, tag="stragglers"):
-    """Somebody looked for stragglers in a round (`stragglers/search.py`), and these are all that there are.
+    """The complete result of one straggler search; see `stragglers/search.py`.
 
-    scores: of all ranks, if a report is due.
-    start_s: how long it took from the plan of the round to its first steps: what another round would cost.
+    scores: the ranks' speeds, if a periodic report is due.
+    start_s: the time from planning the round to its first steps, which estimates the cost of a restart.
     """
 
     round: int
@@ -178,11 +181,11 @@ class StragglersSought(msgspec.Struct, frozen=True, tag="stragglers"):
 
 
 class ReplicasCompared(msgspec.Struct, frozen=True, tag="replicas", omit_defaults=True):
-    """All ranks of a round have told a hash of their parameters (`replicas/comparison.py`).
+    """The parameter hashes of all ranks have been compared; see `replicas/comparison.py`.
 
-    step: with which these parameters begin.
-    replicas: by rank, the first one that holds the same parameters; told once in a round, when that is found out.
-    dispute: None if all replicas agree.
+    step: the step that begins with these parameters.
+    replicas: for each rank, the lowest rank with the same parameters. Set only once per round.
+    dispute: the mismatch, or None if all replicas agree.
     """
 
     round: int
@@ -192,7 +195,7 @@ class ReplicasCompared(msgspec.Struct, frozen=True, tag="replicas", omit_default
 
 
 class Tick(msgspec.Struct, frozen=True, tag="tick"):
-    """A deadline that `Job.deadline` named has come."""
+    """The time returned by `Job.deadline` has been reached."""
 
 
 Event = (
@@ -219,14 +222,14 @@ Event = (
 
 
 class JournalEntry(msgspec.Struct, frozen=True, array_like=True):
-    """One record of the journal: an event and when the core was told of it, in seconds of that controller's clock."""
+    """One record of the journal: an event, and when it was processed, in seconds on that controller's clock."""
 
     now: float
     event: Event
 
 
 def event_of(agent: AgentName, message: messages.FromAgent) -> Event | None:
-    """What a message of an agent that the job has accepted is to the core; None: nothing."""
+    """Convert a message from an accepted agent to an event. Return None if the core does not need the message."""
     match message:
         case messages.Report():
             return Reported(agent, message.slots)

@@ -1,11 +1,11 @@
-"""Why ranks hang: who waits for whom, and who waits for nobody. From what each rank told of its position.
+"""Diagnoses a hang from the positions that the ranks reported, by building a wait-for graph.
 
-An operation of a group ends when all its ranks have entered it. So each rank that is in one waits for those that are
-not; whoever is waited for, and waits for nobody, is the cause. If all wait, they have entered operations in different
-orders. Nothing depends on the order in which ranks told.
+A collective completes only when all ranks of its group have entered it, so each rank inside it waits for the ranks that
+are missing. The root cause is a rank that others wait for and that is not waiting itself. If every such rank is
+waiting, the ranks have called collectives in different orders. The result does not depend on the order of reports.
 
-Ranks that work may be in an operation at the moment when they are asked. A wait counts only if somebody in it, or the
-one that it is for, was found to hang.
+A healthy rank may happen to be in a collective when its position is taken. So a collective is considered only if a rank
+that is in it, or missing from it, has been declared hung.
 """
 
 from collections.abc import Collection, Iterable, Mapping
@@ -17,9 +17,11 @@ from . import wording
 
 @dataclass(frozen=True, slots=True)
 class Explanation:
-    """culprits: those to blame, in ascending order; empty if nobody is.
-    waiting: those that wait for them, directly or in turn.
-    text: the reason, to follow the names of the culprits; the whole sentence if there are none.
+    """The diagnosis of a hang.
+
+    culprits: the ranks that cause it, in ascending order; may be empty.
+    waiting: the ranks that wait for them, directly or indirectly.
+    text: the reason, worded to follow the culprits' names; a whole sentence if there are no culprits.
     """
 
     culprits: tuple[int, ...]
@@ -33,9 +35,9 @@ class Meeting:
 
     operation: Operation
     inside: dict[int, str] = field(default_factory=dict[int, str])
-    """By rank, which operation it takes it for."""
+    """The name of the operation that each rank called."""
     missing: frozenset[int] = frozenset()
-    """Those that have not come."""
+    """Ranks that have not entered the operation."""
 
     def __str__(self) -> str:
         """`all_reduce 1261 of group dp`, `recv`, `new_group dp`."""
@@ -48,7 +50,7 @@ class Meeting:
 
     @property
     def lacks(self) -> str:
-        """What whoever is missing has not done."""
+        """What the missing ranks have failed to do, for the log."""
         if self.operation.number:
             return f"never entered {self}"
         waiter = wording.ranks(self.inside)
@@ -56,10 +58,10 @@ class Meeting:
 
 
 def explain(positions: Mapping[int, Position], hanging: Collection[int]) -> Explanation | None:
-    """Who holds up whom; None if no rank waits for another.
+    """Diagnose a hang. Return None if no rank waits for another.
 
-    positions: by rank, as far as they are known
-    hanging: ranks that were found to hang
+    positions: the known positions, by rank.
+    hanging: the ranks that have been declared hung.
     """
     meetings = _meetings(positions)
     open_ones = [each for each in meetings if any(rank in hanging for rank in (*each.inside, *each.missing))]
@@ -73,7 +75,7 @@ def explain(positions: Mapping[int, Position], hanging: Collection[int]) -> Expl
     for each in open_ones:
         for rank in each.missing:
             awaited[rank] = awaited.get(rank, 0) + len(each.inside)
-    # Whoever waits for nobody; if there is none, whoever most wait for: it is the one with another order.
+    # Prefer ranks that are not waiting. In a cycle, the rank that most others wait for has the deviating order.
     causes = {rank: count for rank, count in awaited.items() if rank not in waits} or awaited
     first = min(causes, key=lambda rank: (-causes[rank], rank))
     meeting = max((each for each in open_ones if first in each.missing), key=lambda each: (len(each.inside), str(each)))
@@ -109,7 +111,7 @@ def _meetings(positions: Mapping[int, Position]) -> list[Meeting]:
 
 
 def _partners(positions: Mapping[int, Position], meeting: Meeting) -> set[int]:
-    """Those that are in the other half of a `send` or `recv`."""
+    """Return the peers that are in the matching half of a `send` or `recv`."""
     found: set[int] = set()
     for rank in ranks_of(meeting.operation.ranks):
         theirs = positions[rank].begun if rank in positions else ()
@@ -119,7 +121,7 @@ def _partners(positions: Mapping[int, Position], meeting: Meeting) -> set[int]:
 
 
 def _all_are_there(meetings: Iterable[Meeting]) -> Explanation | None:
-    """An operation that all its ranks have entered, and that does not end: of most ranks, if there are several."""
+    """Diagnose an operation that all its ranks have entered. If there are several, use the one with most ranks."""
     meeting = max(meetings, key=lambda each: (len(each.inside), str(each)), default=None)
     if meeting is None:
         return None

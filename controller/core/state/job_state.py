@@ -1,7 +1,7 @@
-"""The state of one job: what is known, what is waited for, and what is to be done about it.
+"""The complete state of one job, including its timers and pending commands.
 
-Reports are written into it (`agents/`, `saves/`), the rules of the present phase decide on it (`phases/`), and it knows
-none of them.
+Event handlers (`agents/`, `saves/`) write to this state and the phases' rules (`phases/`) act on it. This module
+imports none of them.
 """
 
 from collections.abc import Iterable, Mapping
@@ -30,35 +30,35 @@ from .saves import Saves
 from .verdicts import Verdicts
 
 STOP_GRACE_S = 10.0
-"""How long agents may take to end their ranks, beyond `termination_grace_time`."""
+"""How long agents may take to stop their ranks, in addition to `termination_grace_time`."""
 
 
 @dataclass(frozen=True, slots=True)
 class Death:
-    """A process is dead, or given up, and nothing has followed from that yet.
+    """A process that has died or been given up, and that `policies/deaths.py` has yet to handle.
 
-    The same report may tell of its successor already, so all that counts of the process itself is kept here.
+    The same report may already describe the slot's next process, so the facts about the dead one are copied here.
     """
 
     record: SlotRecord
     fault: Fault
-    """How it ended, and which generation it was."""
+    """How the process ended, and its generation."""
     rank: int | None
-    """Its rank in the present round; None if it had none."""
+    """Its rank in the current round, if any."""
     by_itself: bool
-    """Nobody has killed it or told it to end."""
+    """Whether it ended without being killed or told to exit by perdure."""
     given_up: bool
-    """The job had condemned it before."""
+    """Whether the controller had already ordered it to be killed."""
     ready_s: float
-    """How long ago it came to the gate; 0 if it never did."""
+    """Seconds since it first reached the restart barrier; 0 if it never did."""
 
 
 @dataclass(frozen=True, order=True, slots=True)
 class Claim:
-    """A death that ends the job. The least one counts."""
+    """A death that ends the job. If there are several, the smallest determines the exit code."""
 
     place: int
-    """Of its code in POLICY_CODES, or behind them."""
+    """The index of its exit code in POLICY_CODES, or the length of POLICY_CODES for any other code."""
     slot: str
     code: int
     reason: str
@@ -66,32 +66,33 @@ class Claim:
 
 @dataclass(slots=True)
 class StopState:
-    """All ranks are to leave the function after a common step: the job is to end, or another round is planned."""
+    """The state of an orderly stop after a common step, either to end the job or for a planned restart."""
 
     request: StopAsked | None = None
-    """The first request to end the job; None while nobody wants that."""
+    """The request to end the job, if any."""
     planned: str = ""
-    """Why another round is to follow though nothing has failed; empty if none is planned."""
+    """The reason for a planned restart; empty if none is planned."""
     renews: bool = False
-    """The planned round is to have new processes."""
+    """Whether the planned restart replaces all processes."""
     saved_before: int = -1
-    """The furthest step that the present round had saved when the next one was planned."""
+    """The highest step that the round had saved when the restart was planned."""
     step: int = -1
-    """The step after which all ranks leave; -1 until it is known."""
+    """The step after which all ranks stop; -1 until it is agreed."""
     reasons: dict[str, float] = field(default_factory=dict[str, float])
-    """When each request to end the job came first, by its reason."""
+    """When each request to end the job first arrived, by its reason."""
     until: float = 0.0
-    """When whoever is not done is out of time."""
+    """The deadline for the whole stop."""
     saves_last: bool = False
-    """No rank will leave by itself: the job ends as soon as the saves that are under way are done."""
+    """Whether the job ends as soon as the checkpoints in progress are done, without waiting for the ranks."""
     last_saves: set[int] = field(default_factory=set[int])
-    """Their steps. Ranks train on meanwhile, and what they save later is not waited for."""
+    """The steps of those checkpoints. Ranks keep training, but later checkpoints are not waited for."""
     own_handlers: bool = False
-    """A trainer has its own handler for the stop signal, so ranks may leave without calling `should_stop`."""
+    """Whether a trainer handles the stop signal itself, so that ranks may exit without calling `should_stop`."""
     parked: set[int] = field(default_factory=set[int])
+    """Ranks that are blocked in a repeated call of `should_stop`; see `policies/parking.py`."""
     repeats: int = 0
+    """How many repeated calls of `should_stop` return without blocking."""
     park_stage: int = 0
-    """Ranks that wait in a repeated `should_stop`, the repeated calls that do not wait, and see `parking.py`."""
 
     @property
     def holds(self) -> bool:
@@ -100,43 +101,43 @@ class StopState:
 
 @dataclass(slots=True)
 class JobState:
-    """All that a job knows."""
+    """Everything that the core knows about a job."""
 
     settings: Settings = field(default_factory=Settings)
     sources: Mapping[str, str] = field(default_factory=dict[str, str])
-    """Where the values that somebody set for this controller are from."""
+    """Where each explicitly set value in `settings` came from."""
     other_settings: set[Given] = field(default_factory=set[Given])
-    """What agents were given instead, as far as it was told."""
+    """Agents' settings that differ from the controller's and have been logged."""
     phase: JobPhase = JobPhase.FORMING
     incarnation: int = 0
-    """The number of the controller that leads, from 1 on."""
+    """The number of the current controller, from 1."""
     revision: int = 0
     """Which rules apply; see `events.REVISION`."""
     node: str = ""
-    """The machine of the controller that leads."""
+    """The node that the current controller runs on."""
     epoch: int = 0
-    """Which journal this is: its first controller's wall time. Tells rounds of this job from those of others."""
+    """Distinguishes this job's checkpoints from other jobs'. Based on the first controller's Unix start time."""
     expected: int = 0
-    """Agents that the launcher has started; 0 while nobody has said how many."""
+    """The number of agents that the launcher has started; 0 while unknown."""
     roster: Roster = field(default_factory=Roster)
     newcomers: list[AgentName] = field(default_factory=list[AgentName])
-    """Agents that have joined, which is not told yet."""
+    """Agents that have joined but have not been logged yet."""
     depots: Depots = field(init=False)
     round: RoundState = field(default_factory=before_the_first)
-    """The present round, or the last one."""
+    """The current round, or the last one while no round runs."""
     preview: RoundState | None = None
-    """The first round as it is expected to be before it begins; see `policies/preview.py`."""
+    """The expected first round, before it begins; see `policies/preview.py`."""
     plain: bool | None = None
     """See `Directive.plain`."""
     closed: RoundState | None = None
-    """The round that ended last, until the next one runs and its story can be told."""
+    """The last failed round. It is kept until the next round runs and the recovery has been logged."""
     completed: int = 0
-    """Resilient functions that the job is through with."""
+    """The number of resilient functions that have completed."""
     gathered: set[SlotRecord] = field(default_factory=set[SlotRecord])
-    """Slots that have come to the gate of a further function; some may have left it again."""
+    """Slots that have reached the restart barrier of the next function. Some may have left it since."""
     deaths: list[Death] = field(default_factory=list[Death])
     claim: Claim | None = None
-    """The death by which the job ends."""
+    """The death that determines the job's exit code."""
     saves: Saves = field(default_factory=Saves)
     budget: Budget = field(default_factory=Budget)
     retries: Retries = field(default_factory=Retries)
@@ -145,75 +146,75 @@ class JobState:
     learning: Learning = field(default_factory=Learning)
     stop: StopState = field(default_factory=StopState)
     operator_answers: dict[str, str] = field(default_factory=dict[str, str])
-    """What its owner has asked, by the name of the request, and why it was refused; empty if it was not."""
+    """The refusal for each operator request, by the request's name; empty if it was accepted."""
     replicas_drift: bool = False
-    """Their parameters differ since the program has it so: they are not compared any more."""
+    """Whether replicas are no longer compared, because the program itself makes their parameters differ."""
     warned_of_straggler: bool = False
-    """People have read what becomes of one."""
+    """Whether the log has already mentioned that `on_straggler=log` replaces no rank."""
     swapped: dict[int, Slot] = field(default_factory=dict[int, Slot])
-    """Ranks whose seat was taken from a straggler, and who that was."""
+    """For each rank that was moved off a straggling slot, that slot."""
     late_codes: dict[SlotRecord, int] = field(default_factory=dict[SlotRecord, int])
-    """Exit codes other than 0 of processes that had left the training function."""
+    """Non-zero exit codes of processes that exited after they had left the training function."""
     code: int = 0
-    """The exit code of the job, once it ends."""
+    """The job's exit code, once it is ending."""
     reason: str = ""
     level: str = "info"
-    """How loud the end is told."""
+    """The log level of the job's end."""
     now: float = 0.0
-    """Seconds of the controller's clock."""
+    """The time of the current event, in seconds on the controller's clock."""
     before: float = 0.0
-    """The same at the event before: where another controller begins to lead, by the clock of the last one."""
+    """The time of the previous event. During a failover, this is on the previous controller's clock."""
     fault_rate: FaultRate = NO_FAULTS
-    """Of the rounds before the present one."""
+    """The fault statistics of the rounds before the current one."""
     timers: dict[Timer, float] = field(default_factory=dict[Timer, float])
     links: dict[AgentName, float] = field(default_factory=dict[AgentName, float])
-    """Until when each agent whose connection has closed may come back."""
+    """The deadline for each disconnected agent to reconnect."""
     grace_is_short: bool = False
-    """These times were shortened, since ranks see broken connections."""
+    """Whether the deadlines in `links` were shortened because ranks report broken connections."""
     commands: list[Command] = field(default_factory=list[Command])
-    """What the present event has caused so far."""
+    """The commands that the current event has produced so far."""
     sent: dict[AgentName, Directive] = field(default_factory=dict[AgentName, Directive])
-    """What each agent was last told."""
+    """The last directive that was sent to each agent."""
     touched: dict[AgentName, AgentRecord] = field(default_factory=dict[AgentName, AgentRecord])
-    """Agents that may have to be told something else than before."""
+    """Agents whose directive may have changed."""
 
     def __post_init__(self) -> None:
         self.depots = Depots(self.roster)
 
-    # ---- what follows from it ---------------------------------------------------------------------------------
+    # ---- derived values ---------------------------------------------------------------------------------------
 
     @property
     def late_code(self) -> int:
-        """With which code processes ended after the function was complete; 0 if all did well.
+        """The exit code of processes that failed after the training function had completed, or 0.
 
-        Codes of policy come first, in the order of `POLICY_CODES`; of others the first slot's counts.
+        Codes in `POLICY_CODES` take precedence, in that order. Otherwise the first slot's code is used.
         """
         codes = [code for _, code in sorted(self.late_codes.items(), key=lambda item: item[0].slot)]
         return next((code for code in (*POLICY_CODES, *codes) if code in codes), 0)
 
     @property
     def reserves(self) -> list[SlotRecord]:
-        """Who waits at the gate without a seat in the present round."""
+        """The hot spares: slots that wait at the restart barrier and have no rank in the current round."""
         return [r for r in self.roster.slots() if r.rank is None and r.standing is Standing.READY]
 
     @property
     def keeps_saves(self) -> bool:
-        """Whether there is a place for checkpoints."""
+        """Whether a checkpoint directory is configured on either tier."""
         return self.settings.save is not None or self.settings.non_persistent_local_ckpt_dir is not None
 
     @property
     def _reached(self) -> tuple[int, int]:
-        """How far the job has come: resilient functions completed, and the furthest step of the present one."""
+        """The number of completed resilient functions, and the highest step of the current one."""
         return self.completed, self.budget.reached
 
     @property
     def past(self) -> Past:
-        """What the next attempt is to know, should the job be queued again."""
+        """The history to pass to the next attempt if the job is requeued."""
         retries, cases = self.retries.hand_on(self._reached), self.verdicts.hand_on()
         return msgspec.structs.replace(retries, simulated=self.chaos.has_simulated, cases=cases)
 
     def function_of(self, save: SaveId) -> int:
-        """In which of its resilient functions (0, 1, ...) this job saved it; -1: an earlier job did."""
+        """Return the index of the resilient function that saved the checkpoint, or -1 if an earlier job saved it."""
         if save.epoch != self.epoch:
             return -1
         return sum(first <= save.round for first in self.budget.first_rounds) - 1
@@ -224,7 +225,7 @@ class JobState:
         """Enter another phase.
 
         Raises:
-            IllegalTransition: if no arrow leads there.
+            IllegalTransition: If `TRANSITIONS` does not allow the change.
         """
         if phase not in TRANSITIONS[self.phase]:
             raise IllegalTransition(f"{self.phase.value} -> {phase.value}")
@@ -232,10 +233,10 @@ class JobState:
         self.touch_all()
 
     def end(self, code: int, reason: str, *, level: str = "", retry: bool = False) -> bool:
-        """Begin to stop. Returns whether that is news.
+        """Begin to end the job. Return False if it is already ending.
 
-        level: of the log; an error unless the code is 0.
-        retry: another attempt may be spared this failure: the code is REQUEUE instead, as often as is allowed.
+        level: the log level; by default an error unless `code` is 0.
+        retry: another attempt might succeed, so exit with REQUEUE if `num_job_retries_on_failure` allows it.
         """
         if self.phase in ENDING:
             return False
@@ -249,7 +250,7 @@ class JobState:
         return True
 
     def end_otherwise(self, code: int, reason: str, *, level: str = "error") -> None:
-        """The job ends already, and what has come to light since has the better claim to say how."""
+        """Replace the exit code and reason of a job that is already ending."""
         self._set_end(code, reason, level)
         self.touch_all()
 
@@ -258,25 +259,25 @@ class JobState:
         self.tell("ending", f"ending the job with code {int(code)}: {reason}", level=level)
 
     def taken_out_with(self, record: SlotRecord) -> list[SlotRecord]:
-        """The slots that have no part in the job any more if `record` is left out; it is one of them."""
+        """Return the slots that are excluded together with `record` under `granularity`, including `record`."""
         agents = self.roster.on_node(record.node)
         by_node = self.settings.granularity == "node"
         return [r for agent in agents for r in agent.slots.values() if r is record or by_node]
 
     def has_stand_in(self, record: SlotRecord) -> bool:
-        """Whether a reserve could take the place of `record` if that is left out."""
+        """Whether a hot spare could replace `record` if it were excluded."""
         taken_out = self.taken_out_with(record)
         return any(not reserve.suspect and reserve not in taken_out for reserve in self.reserves)
 
     def leave_out(self, suspects: Iterable[SlotRecord], why: str) -> None:
-        """Seat nobody there any more."""
+        """Exclude the slots from all later rounds, and log why."""
         suspects = list(suspects)
         for suspect in suspects:
             suspect.left_out |= {LeftOut.FAILS}
         self.tell("suspect", f"{why}: excluding {wording.listing(s.slot for s in suspects)}", level="error")
 
     def tell(self, event: str, text: str, *, level: str = "info", rank: int | None = None, **fields: object) -> None:
-        """Write a line of the log. `fields` go to programs that read it; `slot` and `host` are also its own columns."""
+        """Write a log line. `fields` go to the JSON log; `slot` and `host` also fill the columns of those names."""
         slot = fields.pop("slot", None)
         host = fields.pop("host", None)
         index = self.round.index if self.round.seats else None
@@ -285,7 +286,7 @@ class JobState:
         )
 
     def touch(self, agent: AgentRecord) -> None:
-        """What `agent` is to do may have changed."""
+        """Mark the agent's directive for recomputation."""
         self.touched[agent.name] = agent
 
     def touch_all(self) -> None:
@@ -294,11 +295,11 @@ class JobState:
     # ---- timers -----------------------------------------------------------------------------------------------
 
     def arm(self, timer: Timer, seconds: float) -> None:
-        """Set a timer. While agents are still to come back it does not fire before they have had their time."""
+        """Set a timer. While agents are reconnecting, it fires no earlier than their deadline."""
         self.timers[timer] = max(self.now + seconds, self.timers.get(Timer.ATTACH, self.now))
 
     def is_due(self, timer: Timer) -> bool:
-        """Whether `timer` has fired; if so it is gone, so that `deadline` never names a past instant twice."""
+        """Whether `timer` has fired. A fired timer is removed, so that `deadline` never returns a past time twice."""
         at = self.timers.get(timer)
         if at is None or self.now < at:
             return False

@@ -1,13 +1,13 @@
-"""Limits of sections and heartbeats that a job learns from how long things take, for the next run like it.
+"""Learns section and heartbeat timeouts from measured durations, for the next similar run.
 
-1. A learned limit is `safety_factor` times what is usual for the slowest rank, but at most twice the present one, and
-   at least half of it: a run in which all was slow, or quick, moves it by one step.
-2. What was seen a few times only can show that a limit is too short, not that it is too long.
-3. No limit becomes shorter than `soft_timeout`, after which a rank is interrupted that is in no section, and none
-   longer than the timeout of the NCCL process groups, after which torch ends all ranks. One that is off stays off.
-4. Each of these is a state that only grows: reports may come twice, or in another order.
+1. A learned timeout is `safety_factor` times the usual duration on the slowest rank. It stays between half and twice
+   the current timeout, so that one unusually slow or fast run has a limited effect.
+2. A duration with few samples can raise a timeout but not lower it.
+3. No timeout is lowered below `soft_timeout`, which applies outside sections, or raised above the timeout of the NCCL
+   process groups, at which torch ends all ranks. A timeout that is off stays off.
+4. Merging reports is idempotent and commutative, so they may arrive twice or out of order.
 
-Runs are alike if program, number of ranks and the limits that were set are the same (`LearnedLimits`).
+Runs are similar if they have the same program, world size and configured timeouts (`LearnedLimits`).
 """
 
 from collections.abc import Callable, Iterator, Mapping
@@ -19,23 +19,23 @@ from ....protocol.messages.controller_agent import SectionTimes
 from ....protocol.settings import Settings
 
 STEP = 2.0
-"""No limit changes by more than this factor from one run to the next."""
+"""The largest factor by which a timeout changes from one run to the next."""
 TOO_LITTLE = 0.1
-"""A change by a smaller share of the limit is none."""
+"""Changes smaller than this fraction of the timeout are ignored."""
 
 
 class Learning:
-    """What one job has learned, and what it knew before."""
+    """The durations measured in this job, and the timeouts learned by earlier runs."""
 
     def __init__(self) -> None:
         self.known: tuple[LearnedLimits, ...] = ()
-        """Of earlier runs, like this one or not."""
+        """The timeouts of all earlier runs, similar or not."""
         self._seen: dict[int, dict[str, SeenTime]] = {}
-        """By the number of ranks of a round, and by name."""
+        """Measured durations, by world size and name."""
         self._group_timeout_s = OFF
 
     def take(self, times: SectionTimes) -> None:
-        """An agent tells how long things took so far."""
+        """Merge an agent's measured durations."""
         seen = self._seen.setdefault(times.world_size, {})
         for each in times.seen:
             seen[each.name] = each.with_other(seen.get(each.name, each))
@@ -43,18 +43,18 @@ class Learning:
             self._group_timeout_s = min(self._group_timeout_s, times.group_timeout_s)
 
     def present(self, program: str, world_size: int, settings: Settings) -> LearnedLimits | None:
-        """The limits that earlier runs have learned for a round of this job."""
+        """Return the timeouts that earlier runs have learned for a round of this size, if any."""
         if not settings.calc_ft_timeouts:
             return None
         as_set, least = limits_in(settings, program, world_size), _least(settings)
         found = next((each for each in reversed(self.known) if each.is_for(as_set)), None)
         if found is None:
             return None
-        # `soft_timeout` may be longer now than it was when they were learned, and people may have changed the file.
+        # Apply the lower bound again: `soft_timeout` may have been raised, or the file edited.
         return as_set.changed(lambda name, limit: max(found.limits.get(name, limit), min(least, limit)))
 
     def learned(self, program: str, settings: Settings) -> Iterator[tuple[LearnedLimits, list[str]]]:
-        """For each number of ranks with which this job ran: the limits of the next run, and what is new, for people."""
+        """For each world size of this job, yield the next run's timeouts and a description of each change."""
         for world_size, seen in sorted(self._seen.items()) if settings.calc_ft_timeouts else ():
             times = partial(_times_for, seen)
             old = self.present(program, world_size, settings) or limits_in(settings, program, world_size)
@@ -75,10 +75,10 @@ UNSEEN = SeenTime("", 0, 0.0, 0.0)
 
 
 def _times_for(seen: Mapping[str, SeenTime], knob: str) -> SeenTime:
-    """What was seen of the thing whose limit is called `knob`."""
+    """Return the measured durations for the timeout named `knob`."""
     if knob == "initial_rank_heartbeat_timeout":
         first_s = seen.get(BETWEEN_HEARTBEATS, UNSEEN).first_s
-        return SeenTime(knob, 0, 0.0, first_s)  # there is one in each process
+        return SeenTime(knob, 0, 0.0, first_s)  # each process has only one first heartbeat
     names = {"rank_heartbeat_timeout": BETWEEN_HEARTBEATS, "rank_out_of_section_timeout": OUTSIDE}
     return seen.get(names.get(knob, knob), UNSEEN)
 
@@ -88,13 +88,13 @@ def _least(settings: Settings) -> float:
 
 
 def next_limit(limit_s: float, seen: SeenTime, settings: Settings, group_timeout_s: float = OFF) -> float:
-    """What `limit_s` becomes after a run in which this was seen."""
+    """Return the timeout that replaces `limit_s` after a run with the durations in `seen`."""
     least = _least(settings)
     if OFF in (limit_s, least):
-        return limit_s  # nothing is judged by it
+        return limit_s  # the timeout is not enforced
     wanted = settings.safety_factor * (seen.usual_s if seen.count else seen.first_s)
     if not seen.count and wanted <= settings.section_warmup_timeout:
-        return limit_s  # the first ones have that limit anyway
+        return limit_s  # only warm-up was measured, and `section_warmup_timeout` covers it
     if wanted > limit_s:
         new = min(wanted, limit_s * STEP, max(group_timeout_s, limit_s))
     elif seen.count >= ENOUGH:

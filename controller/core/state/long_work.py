@@ -1,6 +1,6 @@
 """Which ranks of a round have waited long for other ranks, and which ranks are doing long work.
 
-The controller only passes this on to all agents. `worker_runtime/agent/machine/long_work.py` explains the protocol.
+The controller only forwards this to all agents. `worker_runtime/agent/machine/long_work.py` explains the protocol.
 """
 
 from ....protocol.messages.controller_agent import Activity

@@ -26,7 +26,7 @@ class RecoveryHistory:
         """The last round after which processes were replaced on purpose."""
         self._renew_after: int | None = None
         self._failed: dict[int, str] = {}
-        """Ranks of the current round that could not recover, and why. Two are enough: one is not the cause."""
+        """Ranks of the current round that could not recover, and why. Two suffice: at most one is the root cause."""
         self._failures = 0
 
     def restarts_processes(self, settings: Settings) -> bool:
@@ -38,21 +38,21 @@ class RecoveryHistory:
         return self.renewed_after != round and (self._renew_after == round or self.restarts_processes(settings))
 
     def note(self, fault: Fault, rank: int) -> None:
-        """Take a fault of the current round."""
+        """Record a fault of the current round if it is a failed recovery."""
         if fault.error == RECOVERY_FAILED and len(self._failed) < 2:
             self._failed[rank] = fault.message
 
     def close(self, round: int, cause: Finding, settings: Settings, *, has_steps: bool) -> str:
-        """Judge the recovery when all ranks have left `round`.
+        """Evaluate the recovery after all ranks have left `round`.
 
         Args:
             round: The round's index.
-            cause: What ended the round.
+            cause: The round's root cause.
             settings: The job's settings.
             has_steps: Whether the training function has ever reported a step.
 
         Returns:
-            A line for the log if the job changes how it restarts, else an empty string.
+            A log message if the job changes how it restarts, else an empty string.
         """
         failed, self._failed, fault = self._failed, {}, cause.fault
         if fault.kind in HANGS or "CUDA error" in fault.message:

@@ -1,14 +1,15 @@
-"""What is known of replicas: ranks that train the same parameters."""
+"""The result of comparing replicas, which are ranks that train the same parameters."""
 
 import msgspec
 
 
 class Dispute(msgspec.Struct, frozen=True, array_like=True):
-    """Replicas hold different parameters.
+    """A mismatch between the parameters of replicas.
 
-    ranks: those that differ from most of the others, which are the ones in `peers`; if no value has a majority, all.
-    device: which one the first of them uses, empty if that is not known.
-    parameter: the first one that differs there, empty if that is not known.
+    ranks: the ranks that differ from the majority; all ranks if no value has a majority.
+    peers: the majority.
+    device: the device of the first rank in `ranks`; empty if unknown.
+    parameter: the first parameter that differs on that rank; empty if unknown.
     """
 
     ranks: tuple[int, ...]

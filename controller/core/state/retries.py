@@ -1,11 +1,11 @@
-"""How often the job asks to be queued again after a failure, over all its attempts.
+"""Decides whether a failed job asks to be requeued, and counts retries across attempts.
 
-An attempt that has failed ends with ExitCode.REQUEUE if another allocation, or a later hour, may help: a machine is
-missing or broken, or the restarts are used up. A wrong program would fail again: its end has a code of its own.
-`num_job_retries_on_failure` bounds the attempts in a row that come no further than those before them.
+A failed attempt exits with ExitCode.REQUEUE if another allocation or a later start may help: a node is missing or
+broken, or the restarts are used up. A bug in the program would recur, so it has its own exit code.
+`num_job_retries_on_failure` limits the number of consecutive attempts without progress.
 
-An attempt came further if it reached a further step or resilient function than all before it. One that worked for
-LONG_ROUND_S did so, too, whatever its steps say, unless it failed at the same step as the attempt before.
+An attempt has made progress if it reached a higher step or a later resilient function than all earlier attempts. So has
+an attempt that ran for LONG_ROUND_S, unless it failed at the same step as the previous one.
 """
 
 import msgspec
@@ -17,13 +17,13 @@ from .verdicts import Case, CaseKey
 
 
 class Past(msgspec.Struct, frozen=True, omit_defaults=True):
-    """What an attempt hands on to the next one.
+    """The history that an attempt passes to the next one.
 
-    retries: which retry in a row the next attempt is; 0 if it follows no failure, or one after progress.
-    function, step: how far the best attempt came: resilient functions completed, and the step of the one after them.
-    failed_at: the step at which a rank failed last, -1 if it never said one.
-    simulated: `simulate_fault` has had its effect.
-    cases: results that were rejected, and the verdicts.
+    retries: the number of the next attempt among consecutive retries; 0 if it is not a retry.
+    function, step: the best progress so far: completed resilient functions, and the step in the next one.
+    failed_at: the step of the last failure; -1 if unknown.
+    simulated: whether the fault of `simulate_fault` has been injected.
+    cases: rejected results and their diagnoses.
     """
 
     retries: int = 0
@@ -35,7 +35,7 @@ class Past(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class Retries:
-    """Of one attempt, with what it knows of those before it."""
+    """The retry state of one attempt."""
 
     def __init__(self) -> None:
         self._past = Past()
@@ -44,19 +44,19 @@ class Retries:
         self._is_asked_for = False
 
     def follow(self, past: Past) -> None:
-        """The attempt begins."""
+        """Start the attempt with the history of earlier ones."""
         self._past, self._failed_at = past, past.failed_at
 
     def failed(self, cause: Fault, worked_s: float) -> None:
-        """A round has ended by `cause` after its ranks had worked for `worked_s` seconds."""
+        """Record that `cause` ended a round after `worked_s` seconds of training."""
         if worked_s >= LONG_ROUND_S and not cause.step == self._failed_at >= 0:
             self._worked_long = True
         self._failed_at = cause.step
 
     def ask(self, limit: int | None, reached: tuple[int, int]) -> tuple[bool, str]:
-        """Whether the job is to be queued again after this failure, and what to say of it.
+        """Return whether to requeue the job after this failure, and a suffix for the log message.
 
-        reached: as function and step in `Past`.
+        reached: the function and step, as in `Past`.
         """
         row = self._row(reached)
         if limit is not None and row >= limit:
@@ -67,11 +67,11 @@ class Retries:
         return True, f"; requesting a requeue: retry {row + 1}{of} (num_job_retries_on_failure)"
 
     def hand_on(self, reached: tuple[int, int]) -> Past:
-        """For the next attempt."""
+        """Return the history for the next attempt."""
         function, step = max(reached, (self._past.function, self._past.step))
         return Past(self._row(reached) + self._is_asked_for, function, step, self._failed_at)
 
     def _row(self, reached: tuple[int, int]) -> int:
-        """How many retries in a row were in vain, this attempt included."""
+        """Return the number of consecutive retries without progress, including this attempt."""
         came_further = reached > (self._past.function, self._past.step)
         return 0 if came_further or self._worked_long else self._past.retries

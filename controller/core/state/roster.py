@@ -1,7 +1,7 @@
-"""Who is there: every agent and slot that the job knows, what each last said, and how it stands.
+"""The job's membership: every agent and slot, with its last reported state and its standing.
 
 A `SlotRecord` belongs to one agent *process*. When another process takes over an agent's name, the old records are
-dead for good and new ones are made, so that nothing said of an old process can touch a new one.
+discarded and new ones are created, so that a report about an old process cannot affect a new one.
 """
 
 import sys
@@ -16,25 +16,25 @@ from ....protocol.names import NO_ROUND, AgentName, Slot
 
 
 class Standing(str, Enum):
-    """What the job can expect of a slot. A slot has exactly one standing at any time: see `standing_of`."""
+    """The status of a slot from the controller's point of view; see `standing_of`."""
 
     LOST = "lost"
-    """Its agent was given up, so nothing is known of its process any more."""
+    """The slot's agent was declared lost, so the state of the process is unknown."""
     AWAITED = "awaited"
-    """Its process is dead or given up, and the agent was told to start another one."""
+    """The process is dead or being killed, and the agent has been ordered to start another one."""
     CONDEMNED = "condemned"
-    """The job has given its process up and has it killed; nobody has seen it die yet."""
+    """The controller has ordered the process to be killed, and its death has not been reported yet."""
     STARTING = "starting"
     READY = "ready"
-    """Its process waits at the gate of the training function and can be seated."""
+    """The process waits at the restart barrier and can be assigned a rank."""
     UNFIT = "unfit"
-    """Its process has failed the health check at the gate: it must not be seated, and leaves."""
+    """The process failed its health check at the restart barrier. It gets no rank, and exits."""
     INSIDE = "inside"
-    """Its process is in the training function, or has returned and was not let go yet."""
+    """The process is in the training function, or has returned and has not been released yet."""
     OUTSIDE = "outside"
-    """Its process has left the training function and runs code of its own."""
+    """The process has left the training function and is running the rest of its script."""
     DYING = "dying"
-    """Its process dies; how is not known yet."""
+    """The process is dying; its signal or exit code is not known yet."""
     DEAD = "dead"
 
 
@@ -47,22 +47,22 @@ _STANDING = {
     Stage.DYING: Standing.DYING,
     Stage.GONE: Standing.DEAD,
 }
-"""How a slot stands of which there is nothing to know but the stage of its process."""
+"""The standing for each stage, if none of the conditions in `standing_of` overrides it."""
 
 _ENDS = frozenset({Stage.DYING, Stage.GONE})
 
-# For what is done for every rank in every round: Python 3.11 is slow to find a member in its enum.
+# Aliases for code that runs per rank and round, because enum member lookup is slow in Python 3.11.
 _GATE, _GONE, _READY = Stage.GATE, Stage.GONE, Standing.READY
 
 EVERY_ROUND = sys.maxsize
 
 
 def standing_of(stage: Stage, *, lost: bool, awaited: bool, condemned: bool, unfit: bool) -> Standing:
-    """The standing of a slot whose process has reached `stage`.
+    """Return the standing of a slot whose process has reached `stage`.
 
-    lost: its agent was given up.
-    awaited: another process than this one is to be there.
-    condemned: the job has given the process up.
+    lost: the slot's agent was declared lost.
+    awaited: a newer process has been requested for the slot.
+    condemned: the controller has ordered the process to be killed.
     unfit: the process has failed its health check.
     """
     if lost:
@@ -77,37 +77,37 @@ def standing_of(stage: Stage, *, lost: bool, awaited: bool, condemned: bool, unf
 
 
 ALIVE = frozenset({Standing.STARTING, Standing.READY, Standing.UNFIT, Standing.INSIDE, Standing.OUTSIDE})
-"""Its process may take part in something again."""
+"""The process is alive and not being killed."""
 LEAVING = frozenset({Standing.DYING, Standing.UNFIT})
-"""Its process is as good as dead, and how it ends is not known yet."""
+"""The process is about to exit, and its signal or exit code is not known yet."""
 COMING = frozenset({Standing.STARTING, Standing.AWAITED})
-"""A process is on its way to the gate for the first time, or about to be started."""
+"""A process is starting or about to be started."""
 _INTACT = ALIVE - {Standing.STARTING}
-"""How every slot of a node stands whose ranks may be seated with `granularity=node`."""
+"""With `granularity=node`, a node is usable if all its slots have one of these standings."""
 
 
 class LeftOut(str, Enum):
-    """Why nobody is seated in a slot any more."""
+    """Why a slot is excluded from later rounds."""
 
     FAILS = "fails"
     DOUBTED = "doubted"
-    """A result of its process was rejected, and nobody knows yet why."""
+    """A result of the slot's process was rejected, and the slot has not been cleared."""
     SLOW = "slow"
 
 
 _NO_REASON = frozenset[LeftOut]()
-"""One for all: an empty set of its own would take more memory than the rest of a slot's record."""
+"""Shared by all slots, because an empty set for each would take more memory than the rest of its record."""
 
 
 class Census:
-    """How the slots of a job stand, kept up with each change: rules ask after every event, and there are thousands."""
+    """An index of slots by standing. It is updated on each change, so that rules need not scan all slots per event."""
 
     def __init__(self) -> None:
         self.ready = 0
-        """How many are READY."""
+        """The number of READY slots."""
         usual = (Standing.READY, Standing.INSIDE)
         self.of = {standing: set["SlotRecord"]() for standing in Standing if standing not in usual}
-        """Who has each standing, but for the two between which all ranks change in every round. In no order."""
+        """The slots with each standing, except READY and INSIDE, between which all ranks move in every round."""
 
     def has_any(self, standings: Iterable[Standing]) -> bool:
         return any(self.of[standing] for standing in standings)
@@ -133,30 +133,30 @@ class AgentRecord:
         self.port = hello.port
         """See `Hello.port`."""
         self.order = (hello.order, hello.agent)
-        """By this agents are sorted for the initial rank order."""
+        """The sort key of agents for the initial rank order."""
         self.process: ProcessId = hello.process
         self.attached = True
-        """It has a connection to this controller."""
+        """Whether the agent is connected to this controller."""
         self.lost = False
-        """It was given up, with all its ranks."""
+        """Whether the agent was declared lost, with all its ranks."""
         self.depot = ""
-        """Where the shards of its node can be read; empty if nowhere, or not told yet."""
+        """The address at which the node's checkpoint daemon serves shards; empty if none is known."""
         self.has_told = False
-        """It has told of all checkpoints that it found."""
+        """Whether the agent has reported its complete checkpoint inventory."""
         self.bad_folder = ""
-        """Why its node cannot write its folder of the local tier; empty if it can."""
+        """Why the node cannot write to its local checkpoint directory; empty if it can."""
         self.slots: dict[Slot, SlotRecord] = {}
         self.singled_out = False
-        """One of its slots was condemned, awaited or dismissed at some time. If not, nobody need look for such."""
+        """Whether any of its slots was ever condemned, awaited or dismissed. If not, scans can skip the agent."""
 
     @property
     def busy(self) -> bool:
-        """Has processes that are not known to be dead."""
+        """Whether the agent has processes that are not known to be dead."""
         return any(has_process(record) for record in self.slots.values())
 
     @property
     def drained(self) -> bool:
-        """The job goes on without all of its slots, as somebody wants it."""
+        """Whether all of the agent's slots have been drained on request."""
         return self.singled_out and all(record.dismissed for record in self.slots.values())
 
 
@@ -170,40 +170,40 @@ class SlotRecord:
         self.node, self.group, self.index = agent.node, agent.group, state.index
         self.order: tuple[int, str] = agent.order
         self.state = state
-        """What the agent said of it last."""
+        """The last state that the agent reported."""
         self.wanted = state.generation
-        """The generation, that is, the process by number, which should be there."""
+        """The generation (the serial number of the process) that should be running in the slot."""
         self.rank: int | None = None
-        """The number of its process in the present round; None: it has no part in it."""
+        """The rank of the slot's process in the current round; None if it has none."""
         self.condemned = ""
-        """Why its process was given up."""
+        """Why the process is being killed; empty if it is not."""
         self.makes_room = False
-        """It was given up for a planned round, and nothing is wrong with it."""
+        """Whether the process is healthy and is being killed only for a planned restart or a drain."""
         self.ready_since: float | None = None
-        """When its process was first at the gate."""
+        """When the process first reached the restart barrier."""
         self.failed_starts = 0
-        """Processes in a row that died before they were of use."""
+        """The number of consecutive processes that died soon after their start; see `policies/deaths.py`."""
         self.left_out: frozenset[LeftOut] = _NO_REASON
-        """Why it is left out of all further rounds, but for `dismissed`; empty if it is not."""
+        """The reasons, other than `dismissed`, for which the slot is excluded from later rounds."""
         self.dismissed = ""
-        """Why its process is ended as soon as another round runs, and not replaced; empty if it stays."""
+        """Why the slot is drained; empty if it is not. Its process is ended for good when the next round starts."""
         self.served = 0
-        """The generation of the last of its processes that has had a rank; 0 if none has."""
+        """The generation of the slot's last process that had a rank; 0 if none had."""
         self.outside = False
-        """Its process was outside of the training function when it was last seen alive."""
+        """Whether the process had left the training function when it was last seen alive."""
         self.left_round = NO_ROUND
-        """The last round that its process is known to be out of, alive or not; EVERY_ROUND if it is in none."""
-        self.standing = Standing.INSIDE  # of which the census keeps nothing
+        """The last round that the process is known to have left; EVERY_ROUND if it cannot be in any round."""
+        self.standing = Standing.INSIDE  # a standing that the census does not track
         self.update_standing()
 
     def __repr__(self) -> str:
         return f"<{self.state.slot} generation {self.state.generation} {self.standing.value}>"
 
     def take(self, state: SlotState) -> bool:
-        """Note what its agent says of it; False if that is old news.
+        """Record a state that the agent reported. Return False if the state is stale.
 
-        Within one generation death is final, and of two states the one with more changes behind it is the newer: a
-        Hello says the newest state of a slot, and what was reported before it was answered may arrive after it.
+        Within one generation, death is final and the state with the higher `change` is newer. Stale states occur
+        because a Hello carries the newest state, and reports sent before it was answered may arrive after it.
         """
         known = self.state
         if state.generation == known.generation:
@@ -220,7 +220,7 @@ class SlotRecord:
         return True
 
     def update_standing(self) -> None:
-        """To be called after each change of what a standing depends on."""
+        """Recompute `standing`. Must be called after every change of its inputs."""
         state, agent, was = self.state, self.agent, self.standing
         stage = state.stage
         if stage not in _ENDS:
@@ -241,45 +241,45 @@ class SlotRecord:
 
     @property
     def suspect(self) -> bool:
-        """It is left out of all further rounds."""
+        """Whether the slot is excluded from later rounds."""
         return bool(self.left_out or self.dismissed)
 
     @property
     def would_do(self) -> bool:
-        """It is left out, and could be seated all the same: it is only slow, or about to leave the job."""
+        """Whether the slot is excluded but usable if needed, because it is only slow or being drained."""
         return self.suspect and self.left_out <= {LeftOut.SLOW}
 
     def condemn(self, why: str, *, makes_room: bool = False) -> None:
-        """Give its process up."""
+        """Order the slot's process to be killed."""
         self.condemned, self.makes_room = why, makes_room
         self.agent.singled_out = True
         self.update_standing()
 
     def await_generation(self, generation: int) -> None:
-        """This process, or a later one, is to be there."""
+        """Request a process of this generation or a later one."""
         self.wanted = max(self.wanted, generation)
         self.agent.singled_out = True
         self.update_standing()
 
     def waits_for(self, function: int) -> bool:
-        """At the gate of the job's present function (0, 1, ...), and not of one that the job has completed."""
+        """Whether the process waits at the restart barrier of resilient function number `function` or later."""
         return self.standing is _READY and self.state.functions >= function
 
     def lags(self, function: int) -> bool:
-        """On its way to the present function's gate: out of an older round, or through functions that are completed."""
+        """Whether the process has yet to leave an earlier round or function to reach the barrier of `function`."""
         standing = self.standing
         behind = standing in (Standing.READY, Standing.UNFIT) and self.state.functions < function
         return behind or standing in (Standing.INSIDE, Standing.OUTSIDE)
 
 
 def has_process(record: SlotRecord) -> bool:
-    """Whether there is a process that is not known to be dead."""
+    """Whether the slot has a process that is not known to be dead."""
     return record.state.stage is not Stage.GONE and not record.agent.lost
 
 
 def is_to_come(record: SlotRecord, function: int, respawn: bool) -> bool:
-    """Whether a process is on its way to the gate of the present function, or will be once the dead are replaced."""
-    if record.standing is _READY:  # as nearly all are
+    """Whether a process is on its way to the restart barrier of `function`, or will be after a respawn."""
+    if record.standing is _READY:  # the common case
         return record.state.functions < function
     return record.standing in (COMING | LEAVING if respawn else COMING) or record.lags(function)
 
@@ -290,17 +290,17 @@ class Roster:
     def __init__(self) -> None:
         self.agents: dict[AgentName, AgentRecord] = {}
         self.size = 0
-        """How many slots they have."""
+        """The total number of slots."""
         self.version = 0
-        """Grows whenever an agent comes, goes, is drained, or has its checkpoints at another address."""
+        """Increases whenever an agent joins, leaves, is drained, or changes its checkpoint daemon's address."""
         self.wants_preview = False
-        """An agent waits for a preview of the first round before it starts its processes."""
+        """Whether an agent waits for a preview of the first round before it starts its processes."""
         self.census = Census()
         self.attached: set[AgentRecord] = set()
         self.away: set[AgentRecord] = set()
-        """Agents without a connection that were not given up."""
+        """Agents that are disconnected but not yet declared lost."""
         self.without_stock: set[AgentRecord] = set()
-        """Agents that have still to tell of their checkpoints."""
+        """Agents that have not reported their checkpoint inventory yet."""
         self._have_looked: set[AgentRecord] = set()
         self._by_node: dict[str, list[AgentRecord]] = {}
         self._witnesses: dict[Callable[..., bool], list[SlotRecord]] = {}
@@ -318,7 +318,7 @@ class Roster:
 
     @property
     def has_looked(self) -> bool:
-        """Whether an agent has told what is on the durable tier."""
+        """Whether any agent has reported the contents of the durable tier."""
         return bool(self._have_looked)
 
     def on_node(self, node: str) -> list[AgentRecord]:
@@ -328,15 +328,15 @@ class Roster:
         return len(self.attached) + len(self.away)
 
     def not_lost(self) -> int:
-        """How many slots are of agents that were not given up."""
+        """Return the number of slots whose agents are not lost."""
         return self.size - len(self.census.of[Standing.LOST])
 
     def waiting(self, function: int) -> list[SlotRecord]:
-        """Who waits at the gate of the job's present function (0, 1, ...)."""
+        """Return the slots that wait at the restart barrier of `function`."""
         return [record for record in self.slots() if record.waits_for(function)]
 
     def candidates(self, function: int, granularity: str) -> list[SlotRecord]:
-        """Those of them that may be seated: no suspects, and under granularity `node` none of a broken node."""
+        """Return the waiting slots that may get a rank: not excluded and, with `granularity=node`, on intact nodes."""
         fit = [
             record
             for record in self.slots()
@@ -350,13 +350,13 @@ class Roster:
         return [record for record in fit if record.node not in broken]
 
     def _only_whole_nodes_are_lost(self, fit: int) -> bool:
-        """Whether that is why only so many slots are fit. So it mostly is, and this costs no look at every slot."""
+        """Whether lost nodes account for all slots that are not `fit`. This common case needs no scan of all slots."""
         lost = {record.node for record in self.census.of[Standing.LOST]}
         there = [agent for node in lost for agent in self.on_node(node)]
         return all(agent.lost for agent in there) and fit + sum(len(agent.slots) for agent in there) == self.size
 
     def broken_nodes(self) -> set[str]:
-        """Nodes that have lost a rank, or were never whole. A dead reserve costs those beside it nothing."""
+        """Return the nodes that have lost a rank or were never complete. A dead hot spare does not break its node."""
         dead = [record for standing, all_ in self.census.of.items() if standing not in _INTACT for record in all_]
         broken = {record.node for record in dead if record.served}
         if doubtful := {record.node for record in dead} - broken:
@@ -364,10 +364,10 @@ class Roster:
         return broken
 
     def has_any(self, is_of_kind: Callable[..., bool], *details: object) -> bool:
-        """Whether `is_of_kind(record, *details)` holds for any slot, without a look at all of them after every event.
+        """Whether `is_of_kind(record, *details)` is true for any slot, without scanning all slots on every call.
 
-        The slots of which it held are remembered; the whole roster is searched only when it holds for none of those.
-        `is_of_kind` must be the same function object each time, and false for slots of lost agents.
+        The matching slots are cached, and the roster is scanned again only when none of them matches any more.
+        `is_of_kind` must be the same function object each time, and must be false for slots of lost agents.
         """
         known = self._witnesses.setdefault(is_of_kind, [])
         while known and not is_of_kind(known[-1], *details):
@@ -379,7 +379,7 @@ class Roster:
     # ---- agents -----------------------------------------------------------------------------------------------
 
     def admit(self, hello: Hello) -> tuple[AgentRecord, list[SlotRecord]]:
-        """Take in a Hello. Returns the agent's record and the records of a former process that this one replaces."""
+        """Process a Hello. Return the agent's record, and the slots of any earlier agent process that it replaces."""
         known = self.agents.get(hello.agent)
         replaced: list[SlotRecord] = []
         if known is None or known.process != hello.process:
@@ -414,13 +414,13 @@ class Roster:
                 agents.discard(agent)
 
     def detach(self, agent: AgentRecord) -> None:
-        """The agent has no connection, and may come back."""
+        """Mark the agent as disconnected. It may still reconnect."""
         agent.attached = False
         self._sort_in(agent)
         self.version += 1
 
     def set_lost(self, agent: AgentRecord, *, lost: bool) -> None:
-        """The agent is given up, or was given up too early."""
+        """Declare the agent lost, or withdraw that declaration."""
         agent.lost = lost
         self._sort_in(agent)
         for record in agent.slots.values():
@@ -428,11 +428,11 @@ class Roster:
         self.version += 1
 
     def found(self, agent: AgentRecord, depot: str, *, durable: bool, last: bool) -> None:
-        """The agent's depot has looked for checkpoints.
+        """Record that the agent's checkpoint daemon has reported its inventory.
 
-        depot: where it can be read; empty if nowhere.
-        durable: it has looked on that tier, too.
-        last: there is no more to be told of what it found.
+        depot: the address at which the daemon serves shards; may be empty.
+        durable: whether the daemon also scanned the durable tier.
+        last: whether this is the last part of the inventory.
         """
         self.version += depot != agent.depot
         agent.depot = depot
@@ -444,13 +444,13 @@ class Roster:
     # ---- slots ------------------------------------------------------------------------------------------------
 
     def dismiss(self, record: SlotRecord, why: str) -> None:
-        """It is to leave the job; without a reason, it stays after all."""
+        """Drain the slot. An empty `why` cancels the drain."""
         record.dismissed = why
         record.agent.singled_out = True
         self.version += 1
 
     def add(self, agent: AgentRecord, state: SlotState) -> SlotRecord:
-        """An agent tells of a slot for the first time."""
+        """Create the record of a slot that its agent reports for the first time."""
         record = agent.slots[state.slot] = SlotRecord(agent, state, self.census)
         self._resize(1)
         return record

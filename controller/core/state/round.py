@@ -85,7 +85,7 @@ class RoundState:
             self.ranks_on, self.groups = before.ranks_on, before.groups
 
     def unseated(self, moved: Sequence[int], size: int) -> list[SlotRecord]:
-        """Who loses the seat that it has here, if the next round has `size` ranks, and other processes for `moved`."""
+        """Return the slots that lose their rank if the next round has `size` ranks and reassigns those in `moved`."""
         return [self.seats[rank] for rank in (*moved, *range(size, self.size)) if rank < self.size]
 
     def _reseat(self, unseated: list[SlotRecord], moved: Sequence[int]) -> None:
@@ -105,14 +105,14 @@ class RoundState:
 
     @property
     def is_plain(self) -> bool:
-        """Whether a rank runs a plain program, which knows nothing of perdure's."""
+        """Whether any rank runs an unmodified script, which calls no resilient function."""
         if self._plain is None:
             self._plain = list(self.seats.values())
-        while self._plain and not self._plain[-1].state.plain:  # a program never turns plain again
+        while self._plain and not self._plain[-1].state.plain:  # once false, `plain` never becomes true again
             self._plain.pop()
         return bool(self._plain)
 
 
 def before_the_first() -> RoundState:
-    """What a job has as its present round until there is one: nobody takes part in it."""
+    """Return the empty round that stands in for the current one until the first round begins."""
     return RoundState(NO_ROUND, {}, {}, Times(0.0))

@@ -1,16 +1,16 @@
-"""What is known of stragglers: ranks whose own work takes longer than it should, so that all others wait for them."""
+"""The results of straggler detection. A straggler is a rank whose own work is so slow that the others wait for it."""
 
 import msgspec
 
 
 class Straggler(msgspec.Struct, frozen=True, array_like=True):
-    """One of them.
+    """One slow rank.
 
-    slower: its own work takes so many times as long as that of its peers.
-    by_past: or as its own did before.
-    lost_s: how much longer the steps of the job took because of it,
-    slow_s: since so many seconds ago, when it became slow or the round began.
-    cause: what takes it so long, for people; empty if nothing stands out.
+    slower: the duration of its work as a multiple of the baseline.
+    by_past: whether the baseline is the rank's own past instead of its peers.
+    lost_s: the seconds that it has added to the job's steps during `slow_s`.
+    slow_s: the seconds since it became slow or the round began.
+    cause: a description of what is slow; empty if nothing stands out.
     """
 
     rank: int
@@ -22,8 +22,7 @@ class Straggler(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Score(msgspec.Struct, frozen=True, array_like=True):
-    """How fast a rank is: 1 is as fast as its peers, or as it was itself before, 0.5 is half as fast. None: there is
-    nothing yet to compare it with."""
+    """A rank's speed relative to its peers and to its own past: 0.5 is half as fast. None without a baseline."""
 
     rank: int
     relative: float | None
@@ -31,10 +30,10 @@ class Score(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Scores(msgspec.Struct, frozen=True, array_like=True):
-    """A report: the slowest ranks, the slowest first, and the fastest, the fastest last.
+    """A periodic report of the slowest and the fastest ranks, each ordered from slow to fast.
 
-    ranks: how many have a score.
-    lost_s: how much longer steps took because of stragglers, in the last `seconds`.
+    ranks: the number of ranks that have a score.
+    lost_s: the seconds that stragglers added to the steps during the last `seconds`.
     """
 
     slowest: tuple[Score, ...]

@@ -1,24 +1,24 @@
-"""Results that a rank has rejected: one case for each, and what is known of its cause. A table, without side effects.
+"""Diagnoses silent data corruption: each rejected result is a case, which follows this transition table.
 
-| known of the case     | what comes                                                | verdict            |
+| state of the case     | observation                                               | diagnosis          |
 |-----------------------|-----------------------------------------------------------|--------------------|
-| nothing               | accepted when the step ran again in place                 | transient          |
-| nothing               | rejected again, but harmless                              | inconclusive       |
-| nothing               | rejected again                                            | needs other device |
-| needs other device    | accepted after the checkpoint before it was set aside     | correct            |
+| new                   | accepted when the step ran again in place                 | transient          |
+| new                   | rejected again, but harmless                              | inconclusive       |
+| new                   | rejected again                                            | needs other device |
+| needs other device    | accepted after the checkpoint before it was quarantined   | correct            |
 | needs other device    | rejected twice on the same device, in a later round       | needs other device |
-| needs other device    | the same, but training goes on with it this time          | inconclusive       |
+| needs other device    | the same, but training continues with it this time        | inconclusive       |
 | needs other device    | accepted on the same device, in a later round             | transient          |
 | needs other device    | accepted on another device                                | persistent         |
 | needs other device    | rejected twice on another device, with the same value     | correct            |
 | needs other device    | rejected twice on another device, with other values       | inconclusive       |
-| needs other device    | not the same twice there either, and harmless             | inconclusive       |
-| training went on      | rejected twice, and not harmless                          | needs other device |
-| closed                | whatever it is                                            | as before          |
+| needs other device    | not reproducible there either, and harmless               | inconclusive       |
+| training continued    | rejected twice, and not harmless                          | needs other device |
+| closed                | anything                                                  | unchanged          |
 
-Training goes on with a result that is transient, or harmless: what is rejected later is another one, of the same step.
-A harmless result counts as accepted. But an outcome that differs wherever the step runs comes from a training that is
-not deterministic, and condemns no device.
+Training continues after a transient or harmless result, so a later rejection at the same step is a new result.
+A harmless result counts as accepted. However, a step outcome that differs on every device shows that the training is
+not deterministic, so no device is declared faulty.
 """
 
 from collections import Counter
@@ -30,27 +30,27 @@ from ....protocol.reports.checked_step import OUTCOME, Rejection
 from .roster import SlotRecord
 
 CASES_KEPT = 256
-"""The last ones are handed on to the next attempt."""
+"""How many of the most recent cases are passed to the next attempt."""
 
 
 class Verdict(str, Enum):
-    """What a wrong result comes from. The value is what the log says."""
+    """The diagnosis of a rejected result. The values appear in the log."""
 
     NEEDS_OTHER_DEVICE = "needs another device"
-    """Not known yet: it comes again where it came first."""
+    """Not diagnosed yet: the result recurs on the device that first computed it."""
     TRANSIENT = "transient"
-    """It did not come again."""
+    """The result did not recur."""
     PERSISTENT = "persistent"
-    """It comes from one device, or from what that had in memory."""
+    """One device, or the contents of its memory, causes the result."""
     CORRECT = "correct"
-    """Every device computes it: it comes from the data, the program or the checkpoint."""
+    """Every device computes the result, so the data, the program or the checkpoint causes it."""
     INCONCLUSIVE = "inconclusive"
 
 
 class CaseKey(msgspec.Struct, frozen=True, array_like=True, order=True):
-    """One result of the job.
+    """Identifies one checked result.
 
-    function: in which of its resilient functions, from 0.
+    function: the index of the resilient function, from 0.
     """
 
     function: int
@@ -58,17 +58,17 @@ class CaseKey(msgspec.Struct, frozen=True, array_like=True, order=True):
     check: str
     rank: int
     world_size: int
-    """In another world a rank has other data."""
+    """Part of the key, because a rank gets other data at another world size."""
 
 
 class Case(msgspec.Struct, frozen=True, omit_defaults=True):
-    """A result that was rejected.
+    """A rejected result and its diagnosis.
 
-    slot, device: where that was first.
+    slot, device: where the result was first rejected.
     value, again: as in `Rejection`.
-    rounds: in which it could not be accepted.
-    inherited: an earlier attempt has begun it.
-    from_other_checkpoint: what the last round had resumed from was set aside for it.
+    rounds: the number of rounds that could not accept it.
+    inherited: whether an earlier attempt opened the case.
+    from_other_checkpoint: whether the checkpoint that the last round resumed from was quarantined because of it.
     """
 
     verdict: Verdict
@@ -86,22 +86,22 @@ class Case(msgspec.Struct, frozen=True, omit_defaults=True):
 
     @property
     def comes_again(self) -> bool:
-        """It is rejected whenever its step runs, as far as anybody knows."""
+        """Whether the result is expected to be rejected whenever its step runs."""
         lasts = self.verdict in (Verdict.CORRECT, Verdict.INCONCLUSIVE) and self.rounds > 0
         return self.is_open or (lasts and not self.from_other_checkpoint)
 
     @property
     def went_on(self) -> bool:
-        """No round had to end for it, or a later one has accepted it where it was."""
+        """Whether training continued past the result: it ended no round, or a later round accepted it in place."""
         return self.verdict is Verdict.TRANSIENT or (self.verdict is Verdict.INCONCLUSIVE and not self.rounds)
 
     def is_known_of(self, device: str) -> bool:
-        """Whether it has been found that `device` computes it wrong."""
+        """Whether `device` has been diagnosed as computing this result incorrectly."""
         return self.verdict is Verdict.PERSISTENT and device == self.device
 
 
 def begin(slot: str, device: str, found: Rejection) -> Case:
-    """A result was rejected of which nothing was known."""
+    """Return the case for a result that is rejected for the first time."""
     verdict = Verdict.NEEDS_OTHER_DEVICE
     if not found.again:
         verdict = Verdict.TRANSIENT
@@ -111,12 +111,12 @@ def begin(slot: str, device: str, found: Rejection) -> Case:
 
 
 def follow(case: Case, slot: str, device: str, found: Rejection | None) -> Case:
-    """A later round has come to the same result. found: None if it was accepted at once"""
+    """Return the updated case after a later round computed the result again. `found` is None if it was accepted."""
     rejected = found if found is not None and found.needs_opinion else None
     if case.went_on and rejected is not None:
         return msgspec.structs.replace(begin(slot, device, rejected), rounds=case.rounds + 1)
     if case.is_known_of(device):
-        return msgspec.structs.replace(case, slot=slot)  # a process of another agent, or attempt, has it now
+        return msgspec.structs.replace(case, slot=slot)  # the device now belongs to another agent or attempt
     if not case.is_open:
         return case
     if found is not None and found.check == OUTCOME and found.harmless:
@@ -138,12 +138,12 @@ class Verdicts:
     def __init__(self) -> None:
         self.cases: dict[CaseKey, Case] = {}
         self.checkpoints_tried: Counter[CaseKey] = Counter()
-        """How many were set aside since results after them were wrong."""
+        """The number of checkpoints that were quarantined for each case."""
         self.left_out: list[SlotRecord] = []
-        """Slots whose work went to a reserve, for a second opinion."""
+        """Slots that a hot spare has replaced, so that a step is rerun on another device."""
 
     def inherit(self, cases: tuple[tuple[CaseKey, Case], ...]) -> None:
-        """The next attempt may resume from any checkpoint again."""
+        """Take over the cases of earlier attempts. This attempt may resume from any checkpoint again."""
         self.cases = {
             key: msgspec.structs.replace(case, inherited=True, from_other_checkpoint=False) for key, case in cases
         }
@@ -152,7 +152,7 @@ class Verdicts:
         return tuple(self.cases.items())[-CASES_KEPT:]
 
     def doubted(self, function: int, world_size: int) -> dict[tuple[int, int], tuple[str, ...]]:
-        """Checks with an open case, by step and rank; none where a closed one will come again."""
+        """Return the checks with an open case, by step and rank. A closed case that will recur adds an empty entry."""
         found: dict[tuple[int, int], tuple[str, ...]] = {}
         for key, case in self.cases.items():
             if case.comes_again and (key.function, key.world_size) == (function, world_size):

@@ -1,4 +1,4 @@
-"""How the core says things to people: ranks, faults and rounds in one line each."""
+"""Formats ranks, faults and rounds for log messages."""
 
 import re
 from collections.abc import Callable, Iterable, Iterator, Mapping
@@ -12,7 +12,7 @@ from .roster import SlotRecord
 from .round import RoundState
 
 LIST_LIMIT = 16
-"""Names listed in one line; the rest is counted."""
+"""The most names that one message lists. The rest are counted."""
 
 
 def what(fault: Fault, *, short: bool = False) -> str:
@@ -28,26 +28,26 @@ def what(fault: Fault, *, short: bool = False) -> str:
 
 
 def stands(position: Position) -> str:
-    """Describe where a rank is blocked (`stands at loader.py:88, in fetch`), or why that is unknown."""
+    """Describe where a rank is blocked (`is blocked at loader.py:88, in fetch`), or why that is unknown."""
     function = f", in {position.function}" if position.function else ""
     where = f"is blocked at {position.place}{function}" if position.place else ""
     return " and ".join(filter(None, (position.trouble, where))) or "did not report where it is blocked"
 
 
 _SOURCE = re.compile(r"\[[^\s\]]*\.(?:cc|cpp|c|cu|h|hpp):\d+\] ?")
-"""Where in the sources of gloo or torch an error was made: `[/__w/.../tcp/pair.cc:553] `."""
+"""The source location in an error of gloo or torch: `[/__w/.../tcp/pair.cc:553] `."""
 
 _ADVICE = re.compile(r"\. This is typically caused by .*")
-"""gloo's advice to look at the remote worker, which is what perdure is for."""
+"""gloo's advice to check the remote worker, which perdure's root-cause attribution makes redundant."""
 
 
 def plain(message: str) -> str:
-    """A fault's message in one line, without what says nothing: `RuntimeError: Connection closed by peer [::1]`."""
+    """Return the first line of a message without boilerplate: `RuntimeError: Connection closed by peer [::1]`."""
     return _ADVICE.sub("", _SOURCE.sub("", message.partition("\n")[0]))
 
 
 def hopeless(fault: Fault, rank: int | None = None) -> str:
-    """Why a program is not started again. The first line has the reason, the others all that the process wrote."""
+    """Explain why a program is not retried. The first line has the reason, and the rest its traceback or stderr."""
     left = fault.kind is FaultKind.EXIT
     text = f"{describe(fault, rank)}{_said_last(fault) if left else ''}; not retried, because it would fail again"
     detail = fault.detail.strip()
@@ -55,25 +55,25 @@ def hopeless(fault: Fault, rank: int | None = None) -> str:
 
 
 def _said_last(fault: Fault) -> str:
-    """`: KeyError: 'lr'`: the last line of what a process that has left wrote to stderr, where Python says why."""
+    """Return the last line of an exited process's stderr, where Python prints the error: `: KeyError: 'lr'`."""
     *_, last = fault.detail.strip().split("\n")
     return f": {shortened(last, USER_TEXT_LIMIT)}" if last else ""
 
 
 def ended(end: Finished) -> str:
-    """`the job ended with code 0: completed; 8 of 8 saves published`."""
+    """Format the last log line: `the job ended with code 0: completed; 8 of 8 checkpoints committed`."""
     reason = end.reason.partition("\n")[0].removesuffix(":")
     return f"the job ended with code {end.code}: {'; '.join(filter(None, (reason, end.saves)))}"
 
 
 def describe(fault: Fault, rank: int | None = None, *, short: bool = False) -> str:
-    """`rank 3 (n1/1): killed by SIGKILL`."""
+    """Describe a fault and where it occurred: `rank 3 (n1/1): killed by SIGKILL`."""
     who = fault.slot if rank is None else f"rank {rank} ({fault.slot})"
     return f"{who}: {what(fault, short=short)}"
 
 
 def listing(names: Iterable[object]) -> str:
-    """At most LIST_LIMIT names, and how many more."""
+    """Join at most LIST_LIMIT names, and count the rest."""
     all_names = [str(name) for name in names]
     shown = ", ".join(all_names[:LIST_LIMIT])
     more = len(all_names) - LIST_LIMIT
@@ -81,13 +81,13 @@ def listing(names: Iterable[object]) -> str:
 
 
 def ranks(numbers: Iterable[int]) -> str:
-    """`rank 3`, `ranks 0-3, 7`: at most LIST_LIMIT ranges, and how many ranks more."""
+    """Format ranks as `rank 3` or `ranks 0-3, 7`, with at most LIST_LIMIT ranges."""
     ordered = sorted(numbers)
     return f"{plural(len(ordered), 'rank')} {numbers_as_ranges(ordered)}"
 
 
 def numbers_as_ranges(ordered: list[int]) -> str:
-    """`0-3, 7`, of numbers in ascending order."""
+    """Format sorted numbers as `0-3, 7`."""
     runs = spans(ordered)
     shown = ", ".join(str(first) if first == last else f"{first}-{last}" for first, last in runs[:LIST_LIMIT])
     more = sum(last - first + 1 for first, last in runs[LIST_LIMIT:])
@@ -96,9 +96,9 @@ def numbers_as_ranges(ordered: list[int]) -> str:
 
 @dataclass(frozen=True, slots=True)
 class Move:
-    """`rank` is taken by a process that is new there.
+    """The assignment of `rank` to a process that did not have it before.
 
-    was: its rank before, None if it was a reserve or respawned.
+    was: the process's previous rank; None if it was a hot spare or was respawned.
     """
 
     rank: int
@@ -107,7 +107,7 @@ class Move:
     was: int | None
 
     def continues(self, last: "Move") -> bool:
-        """Whether this is the neighbour of `last` in rank and slot, and came the same way."""
+        """Whether this move directly follows `last` in rank and slot and is of the same kind, so that they merge."""
         ours, theirs = self.record, last.record
         near = ours.agent is theirs.agent and (ours.state.index, self.rank) == (theirs.state.index + 1, last.rank + 1)
         was = None if last.was is None else last.was + 1
@@ -115,12 +115,12 @@ class Move:
 
 
 def moves(old: RoundState, new: RoundState) -> str:
-    """Who sits where somebody else sat: `n0/4 takes rank 1`, `n7/0-7 take ranks 8-15`."""
+    """Describe the changes in rank assignment: `n0/4 takes rank 1`, `n7/0-7 take ranks 8-15`."""
     return _tell_runs(_moved(old, new), _one_move)
 
 
 def seating(round: RoundState) -> str:
-    """Who sits where: `ranks 0-7: n0/0-7, rank 8: n4/0`."""
+    """Describe the rank assignment: `ranks 0-7: n0/0-7, rank 8: n4/0`."""
     seats = (Move(rank, record, respawned=False, was=None) for rank, record in sorted(round.seats.items()))
     return _tell_runs(seats, lambda run: f"{ranks(move.rank for move in run)}: {_slots(run)}")
 
@@ -142,7 +142,7 @@ def _moved(old: RoundState, new: RoundState) -> Iterator[Move]:
         return
     for rank, record in new.seats.items():
         was = old.rank_of.get(record)
-        # A plain program has another process in every round.
+        # An unmodified script gets a new process in every round, which is not worth logging.
         replaced = was is not None and old.generations[was] != new.generations[rank]
         respawned = replaced and not record.state.plain
         if respawned or was != rank:
@@ -164,7 +164,7 @@ def _slots(run: list[Move]) -> str:
 
 
 def given_up(late: Mapping[int, str]) -> str:
-    """`ranks 3, 5-7 (barrier_timeout)`: who was killed, by the knob that a reason ends with, or by the reason."""
+    """List killed ranks by the setting that ends their reason, or by the reason: `ranks 3, 5-7 (barrier_timeout)`."""
     by_reason: dict[str, list[int]] = {}
     for rank, why in sorted(late.items()):
         knob = why.removesuffix(")").rpartition("(")[2] if why.endswith(")") else why
