@@ -1,4 +1,4 @@
-"""Writes what ranks say of the results of a step into the cases (`state/verdicts.py`), and tells what that decides."""
+"""Applies the ranks' validation reports to the cases in `state/verdicts.py`, and logs each new diagnosis."""
 
 from ....protocol.host.text import USER_TEXT_LIMIT, shortened
 from ....protocol.reports.checked_step import CheckedStep, Rejection
@@ -8,7 +8,7 @@ from ..state.verdicts import Case, CaseKey, Verdict, begin, follow
 
 
 def take(job: JobState, record: SlotRecord, checked: CheckedStep) -> None:
-    """A state is told again with every change of its slot, but counts once."""
+    """Process a validation report once, although it is repeated with every change of its slot."""
     round, rank = job.round, record.rank
     if rank is None or checked.round != round.index or round.validation.checked.get(rank) == checked:
         return
@@ -35,7 +35,7 @@ def take(job: JobState, record: SlotRecord, checked: CheckedStep) -> None:
 
 
 def acquit(job: JobState) -> None:
-    """Slots that were left out for a second opinion may be seated again, unless it was right to leave them out."""
+    """Readmit slots that were excluded for a rerun elsewhere, unless their case is open or their device is faulty."""
     if not job.verdicts.left_out:
         return
     cases = job.verdicts.cases.values()
@@ -47,7 +47,7 @@ def acquit(job: JobState) -> None:
 
 
 def _tell(job: JobState, record: SlotRecord, key: CaseKey, case: Case, device: str, found: Rejection | None) -> None:
-    """One line for each verdict. Where many ranks reject the same, people need only the first."""
+    """Log a diagnosis. Repeats of the same diagnosis on other ranks are logged at debug level."""
     alike = key.step, key.check, case.verdict
     level = "error" if case.verdict is Verdict.PERSISTENT else "warning"
     if alike in job.round.validation.logged:
@@ -70,16 +70,16 @@ def _tell(job: JobState, record: SlotRecord, key: CaseKey, case: Case, device: s
 
 def _meaning(case: Case, device: str, found: Rejection | None) -> str:
     why = found.why if found is not None else ""
-    goes_on = "; training goes on" if found is not None and found.again and not found.ends_round else ""
+    goes_on = "; training continues" if found is not None and found.again and not found.ends_round else ""
     match case.verdict:
         case Verdict.NEEDS_OTHER_DEVICE:
             return f"is {why}, also when the step ran again on {device}"
         case Verdict.TRANSIENT:
             return f"was {why or case.value}, and was accepted when the step ran again: transient"
         case Verdict.PERSISTENT:
-            return f"is accepted on {device}: {case.device} ({case.slot}) or its memory is broken, and is left out"
+            return f"is accepted on {device}: {case.device} ({case.slot}) or its memory is faulty, and is excluded"
         case Verdict.CORRECT if case.from_other_checkpoint:
-            return f"is accepted after another checkpoint: it was {case.again} because of the one before"
+            return f"is accepted with another checkpoint: it was {case.again} because of the previous checkpoint"
         case Verdict.CORRECT:
             return f"is {why} on {device}, too: it comes from the data, the program or the checkpoint{goes_on}"
         case Verdict.INCONCLUSIVE if device == case.device:

@@ -1,4 +1,4 @@
-"""What the owner of the job asks of it while it runs: `perdure stop`, `drain`, `reload` and `grow`."""
+"""Handles operator requests to a running job: `perdure stop`, `drain`, `reload` and `grow`."""
 
 from ....protocol.control.operator_request import Action, OperatorRequest
 from ....protocol.host.text import counted
@@ -14,7 +14,7 @@ from . import reconfiguring
 
 
 def asked(job: JobState, event: OperatorAsked) -> None:
-    """Each request is carried out once, and answered as often as it comes."""
+    """Execute each request once, and reply every time it arrives."""
     request = event.request
     if request.name not in job.operator_answers:
         job.operator_answers[request.name] = _carry_out(job, request)
@@ -22,12 +22,12 @@ def asked(job: JobState, event: OperatorAsked) -> None:
 
 
 def _carry_out(job: JobState, request: OperatorRequest) -> str:
-    """Returns why not; empty if it is done, or will be."""
+    """Execute the request. Return why it is refused, or an empty string."""
     why = f"perdure {request.action.value}{f' {request.target}' if request.target else ''} by {request.who}"
     match request.action:
         case Action.STOP:
             if job.phase in ENDING:
-                return "the job ends already"
+                return "the job is already ending"
             stopping.asked(job, StopAsked(request.code, why))
             return ""
         case Action.DRAIN:
@@ -43,14 +43,14 @@ def _drain(job: JobState, target: str, why: str) -> str:
     if not out:
         nodes = dict.fromkeys(agent.node for agent in job.roster.agents.values() if not agent.lost)
         ranks = f", and ranks 0-{job.round.size - 1}" if job.round.size else ""
-        return f"there is no node or rank {target}; there are {wording.listing(nodes)}{ranks}"
+        return f"there is no node or rank {target}; the job has {wording.listing(nodes)}{ranks}"
     if all(record.dismissed for record in out):
-        return f"{target} is drained already"
+        return f"{target} is already drained"
     return reconfiguring.ask(job, why, out, dismisses=True)
 
 
 def _found(job: JobState, target: str) -> list[SlotRecord]:
-    """The slots of a node, or that of a rank in the present round."""
+    """Return the slots of the node `target`, or the slot of the rank `target`."""
     of_node = [record for record in job.roster.slots() if record.agent.node == target]
     if of_node or not target.isdecimal():
         return of_node
@@ -65,14 +65,14 @@ def _grow(job: JobState, why: str) -> str:
     try:
         if reconfiguring.size_without(job, coming) > job.round.size:
             return reconfiguring.ask(job, why)
-        if reconfiguring.size_without(job) > job.round.size:  # all ranks would wait for them meanwhile
+        if reconfiguring.size_without(job) > job.round.size:  # a restart now would make all ranks wait
             slots = wording.listing(sorted(record.slot for record in coming))
-            return f"these processes still start: {slots}; ask again when they have imported their program"
+            return f"these processes are still starting: {slots}; try again when they have finished their imports"
     except CannotPlace as error:
         return str(error)
     settings = job.settings
     limits = f"active_world_size={settings.active_world_size or 'all'}"
     if settings.world_size_multiple_of > 1:
         limits = f"{limits}, world_size_multiple_of={settings.world_size_multiple_of}"
-    size, reserves = counted(job.round.size, "rank"), counted(len(job.reserves), "reserve")
-    return f"the world cannot be larger than its {size}, with {reserves} and {limits}"
+    size, reserves = counted(job.round.size, "rank"), counted(len(job.reserves), "hot spare")
+    return f"the job cannot grow beyond {size} with {reserves} and {limits}"

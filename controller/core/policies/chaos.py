@@ -1,4 +1,4 @@
-"""Carries out a chaos plan: one fault after the other, each when it is due and the job has got over the one before."""
+"""Runs a fault injection plan. Each fault is injected when it is due and the job has recovered from the last one."""
 
 import math
 
@@ -14,6 +14,7 @@ from ....protocol.control.chaos import (
     PlannedFault,
     Recurrence,
 )
+from ....protocol.host.text import counted
 from ..state import wording
 from ..state.chaos import Struck
 from ..state.commands import Answer, Strike
@@ -23,15 +24,15 @@ from ..state.phase import ENDING, JobPhase, Timer
 from ..state.roster import SlotRecord
 
 FOUND_WITHIN_S = 600.0
-"""After so long the next fault strikes, though nobody has found the last one."""
+"""After this long the next fault is injected even if the last one was not detected."""
 
 
 SIMULATED = 0
-"""The number of the fault that `simulate_fault` asks for; those of a plan count from 1."""
+"""The number of the fault that `simulate_fault` requests. The faults of a plan are numbered from 1."""
 
 
 def simulate(job: JobState, *, has_struck: bool) -> None:
-    """The attempt begins. What `simulate_fault` asks for is a plan with one fault; the epoch stands in for chance."""
+    """Turn `simulate_fault` into a plan with one fault. The job's epoch serves as the random seed."""
     settings, chaos = job.settings, job.chaos
     chaos.has_simulated = has_struck
     if not settings.simulate_fault or has_struck:
@@ -46,6 +47,7 @@ def simulate(job: JobState, *, has_struck: bool) -> None:
 
 
 def planned(job: JobState, event: Planned) -> None:
+    """Accept or refuse a plan. A plan that is sent again is only acknowledged."""
     plan, chaos = event.plan, job.chaos
     if plan.name != chaos.plan:
         why = _refusal(job, plan.faults)
@@ -53,11 +55,12 @@ def planned(job: JobState, event: Planned) -> None:
             job.commands.append(Answer(plan.name, why))
             return
         chaos.plan, chaos.waiting, chaos.ran_s = plan.name, list(plan.faults), 0.0
-        job.tell("chaos_plan", f"{len(plan.faults)} faults are to strike this job", level="warning")
+        job.tell("chaos_plan", f"{counted(len(plan.faults), 'fault')} will be injected into this job", level="warning")
     job.commands.append(Answer(plan.name))
 
 
 def missed(job: JobState, event: Missed) -> None:
+    """Log a fault that could not be injected, and let the next one proceed."""
     chaos = job.chaos
     fault = _take_off(job, event.number)
     if fault is not None:
@@ -70,6 +73,7 @@ def missed(job: JobState, event: Missed) -> None:
 
 
 def wronged(job: JobState, event: StepWronged) -> None:
+    """Log that a step fault was injected. Unless it is transient, it recurs whenever its step runs."""
     fault, chaos = _take_off(job, event.number), job.chaos
     if fault is None:
         return
@@ -79,12 +83,12 @@ def wronged(job: JobState, event: StepWronged) -> None:
         chaos.last = Struck(fault, job.round.index, math.inf)
     rank = fault.rank_in(job.round.size)
     what = f"{fault.check} of step {fault.step}" if fault.check else f"step {fault.step}"
-    text = f"strikes {what} on rank {rank}, which is to be found {fault.verdict.value}"
+    text = f"injected into {what} on rank {rank}; expected diagnosis: {fault.verdict.value}"
     _tell(job, fault, text, rank, job.round.seats.get(rank))
 
 
 def _take_off(job: JobState, number: int) -> PlannedFault | None:
-    """Take a fault of a step off the plan. None: it is another kind, or has struck before."""
+    """Remove a step fault from the plan and return it. Return None if no such fault is pending."""
     found = next((f for f in job.chaos.waiting if f.number == number and f.kind in OF_STEPS), None)
     if found is not None:
         job.chaos.waiting.remove(found)
@@ -92,12 +96,12 @@ def _take_off(job: JobState, number: int) -> PlannedFault | None:
 
 
 def _refusal(job: JobState, faults: tuple[PlannedFault, ...]) -> str:
-    """Why the job cannot carry out all of this; empty if it can."""
+    """Return why the job cannot run the whole plan, or an empty string."""
     why: list[str] = []
     if job.phase in ENDING:
-        return "the job ends already"
+        return "the job is already ending"
     if not job.chaos.is_over:
-        return f"the job is busy with another plan, of which {len(job.chaos.waiting)} faults are still to come"
+        return f"the job is running another plan, with {counted(len(job.chaos.waiting), 'fault')} left to inject"
     kinds = {fault.kind for fault in faults}
     slots = len(list(job.roster.slots()))
     if wrong := sorted({fault.rank for fault in faults if fault.rank >= slots > 0}):
@@ -106,14 +110,14 @@ def _refusal(job: JobState, faults: tuple[PlannedFault, ...]) -> str:
     if ChaosKind.NODE_LOSS in kinds and (len(nodes) == 1 or job.expected == 1):
         why.append("node_loss: the job has one node, and would end with it")
     if (kind := next(iter(sorted(kinds & OF_SAVES)), None)) is not None and not job.keeps_saves:
-        why.append(f"{kind.value}: the job has no folder for checkpoints")
+        why.append(f"{kind.value}: the job has no checkpoint directory")
     if (inside := sorted(kinds & IN_THE_TRAINER)) and any(record.state.plain for record in job.roster.slots()):
-        why.append(f"{inside[0].value}: only a resilient function can do that to itself, and this job has none")
+        why.append(f"{inside[0].value}: this fault needs a resilient function, and the job has none")
     return "; ".join(why)
 
 
 def strike(job: JobState) -> bool:
-    """The rule of all phases while there is a plan."""
+    """Inject the next fault if it is due. This rule runs in every phase while there is a plan."""
     chaos = job.chaos
     runs = job.phase is JobPhase.RUNNING and job.round.times.entered is not None and Timer.ATTACH not in job.timers
     runs = runs and job.stop.request is None
@@ -122,7 +126,7 @@ def strike(job: JobState) -> bool:
     if runs and chaos.last is not None and _is_got_over(job, chaos.last):
         chaos.last = None
         if chaos.is_over:
-            job.tell("chaos_over", "all faults of the plan have struck")
+            job.tell("chaos_over", "all faults of the plan have been injected")
     if runs:
         _announce(job)
     if runs and chaos.last is None and (fault := next((f for f in chaos.waiting if _is_due(job, f)), None)):
@@ -133,7 +137,7 @@ def strike(job: JobState) -> bool:
 
 
 def _announce(job: JobState) -> None:
-    """Faults of steps strike when a rank comes to these steps: tell those that were not told with the round."""
+    """Send the ranks the step faults that they did not get with the round. Each rank injects them at their step."""
     round = job.round
     for fault in [fault for fault in job.chaos.waiting if fault.kind in OF_STEPS]:
         rank = fault.rank_in(round.size)
@@ -154,7 +158,7 @@ def _hindrance(rank: int, size: int, record: SlotRecord | None) -> str:
 def _is_got_over(job: JobState, last: Struck) -> bool:
     if job.chaos.ran_s >= last.until_s:
         return True
-    if last.fault.kind in OF_STEPS:  # the verdict is known
+    if last.fault.kind in OF_STEPS:  # a later step implies that the diagnosis is known
         return job.round.checkpoints.furthest_beat > last.fault.step
     return job.round.index > last.round
 
@@ -168,7 +172,7 @@ def _is_due(job: JobState, fault: PlannedFault) -> bool:
 
 
 def _watch(job: JobState, *, runs: bool) -> None:
-    """Have the job woken when the next fault may be due."""
+    """Set the timer and the watched step at which the next fault may be due."""
     chaos = job.chaos
     steps = [fault.step for fault in chaos.waiting if fault.step >= 0 and fault.kind not in OF_STEPS]
     if chaos.last is not None and chaos.last.fault.kind in OF_STEPS:
@@ -180,7 +184,7 @@ def _watch(job: JobState, *, runs: bool) -> None:
     if not runs:
         return
     times = [f.after_s for f in chaos.waiting if f.step < 0] if chaos.last is None else [chaos.last.until_s]
-    # A moment later than due: what was added up may lack a last digit.
+    # Wake up 1 ms late, because `ran_s` may have a rounding error.
     wait_s = min(times, default=math.inf) - chaos.ran_s
     if wait_s < math.inf:
         job.timers[Timer.CHAOS] = job.now + max(wait_s, 0.0) + 0.001
@@ -202,18 +206,18 @@ def _strike(job: JobState, fault: PlannedFault) -> None:
         _strike_node(job, fault, rank, record)
     else:
         whom = f"node {record.agent.node}" if fault.kind in OF_NODES else f"rank {rank} ({record.slot})"
-        _tell(job, fault, f"strikes {whom}", rank, record)
+        _tell(job, fault, f"injected into {whom}", rank, record)
         job.commands.append(Strike(fault, record.agent.name, record.slot, record.state.generation))
 
 
 def _strike_node(job: JobState, fault: PlannedFault, rank: int, record: SlotRecord) -> None:
-    """All agents of the node of `rank`."""
+    """Inject the fault into all agents on the node of `rank`."""
     node = record.agent.node
     agents = [agent for agent in job.roster.agents.values() if agent.node == node and not agent.lost]
     if all(agent.lost or agent.node == node for agent in job.roster.agents.values()):
         _tell(job, fault, f"did not strike: node {node} is the last one", missed=True)
         return
-    _tell(job, fault, f"strikes node {node}: {wording.listing(agent.name for agent in agents)}", rank, record)
+    _tell(job, fault, f"injected into node {node}: {wording.listing(agent.name for agent in agents)}", rank, record)
     for agent in agents:
         job.commands.append(Strike(fault, agent.name))
 
@@ -227,11 +231,11 @@ def _tell(
     *,
     missed: bool = False,
 ) -> None:
-    """Say what is done on purpose. The report of the plan is made of these lines."""
+    """Log an injected fault. The report of `perdure chaos` is built from these lines."""
     of_step = fault.kind in OF_STEPS
     job.tell(
         "chaos",
-        f"on purpose: {fault.kind.value} {text}",
+        f"fault injection: {fault.kind.value} {text}",
         level="warning",
         rank=rank,
         slot=record.slot if record is not None else None,

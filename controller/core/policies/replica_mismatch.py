@@ -1,11 +1,12 @@
-"""Replicas hold different parameters: who is to blame, and what the job goes on from.
+"""Responds to replicas with different parameters, which is a sign of silent data corruption.
 
-1. Who differs from most of its replicas computes wrong, or its memory is broken: the verdict on its device is
-   *transient*. If the same device is named again it is *persistent*, and left out if a reserve can take its place. Of
-   two that differ, nobody knows who is right.
-2. The round ends, and the job goes back to a save that can be trusted (`saves/certified.py`).
-3. Where replicas differ at the same step again, on another device or with no reserve to try, the program has it so.
-   They are not compared any more, and the round goes on. Which rank it was, and in how large a world, does not matter.
+1. A rank that differs from the majority of its replicas has a faulty device or memory. The first time, the diagnosis is
+   *transient*. The second time for the same device, it is *persistent*, and the slot is excluded if there is a hot
+   spare. Without a majority, the diagnosis is *inconclusive*.
+2. The round ends, and the job rolls back to a trusted checkpoint (`saves/certified.py`).
+3. If replicas differ at the same step again, on another device or with no hot spare to try, the program causes the
+   difference. Replicas are then no longer compared, and the round continues. The rank and the world size do not matter
+   for this rule.
 """
 
 from ....protocol.faults import Fault, FaultKind
@@ -21,13 +22,13 @@ from ..state.round import RoundState
 from ..state.verdicts import Case, CaseKey, Verdict
 
 CHECK = "parameters"
-"""The name of these cases."""
+"""The `CaseKey.check` of replica mismatches."""
 
 BLAMED = (Verdict.TRANSIENT, Verdict.PERSISTENT)
 
 
 def compared(job: JobState, event: ReplicasCompared) -> None:
-    """All ranks have told a hash of their parameters."""
+    """Handle the result of a replica comparison."""
     round = job.round
     if event.round != round.index or job.phase not in IN_THE_FUNCTION or round.validation.dispute is not None:
         return
@@ -42,14 +43,18 @@ def compared(job: JobState, event: ReplicasCompared) -> None:
 
 
 def _tell_parted(job: JobState, step: int, dispute: Dispute) -> None:
-    """Replicas of the last round differ as they were restored. Who was wrong is known no more, and the job may have no
-    better save, so people decide."""
+    """Warn that the last round's replicas differ right after the restore.
+
+    The faulty rank can no longer be identified, and there may be no better checkpoint, so the user must decide.
+    """
     who = f"{wording.ranks(dispute.ranks)} no longer {'has' if len(dispute.ranks) == 1 else 'have'} the same parameters"
     than = f" as {wording.ranks(dispute.peers)}" if dispute.peers else ""
     plan = job.round.resumes_from
-    saved = f"the checkpoint of step {plan.resume.step}" if plan is not None else "what they began with"
-    mend = "`perdure checkpoints` shows certified ones, and ckpt_step resumes from one"
-    job.tell("replicas", f"{who}{than}: {saved} has them so. {mend}", level="warning", step=step, ranks=dispute.ranks)
+    saved = f"the checkpoint of step {plan.resume.step}" if plan is not None else "their initial state"
+    mend = "Find a certified checkpoint with `perdure checkpoints`, and resume from it with ckpt_step"
+    job.tell(
+        "replicas", f"{who}{than}: the mismatch is in {saved}. {mend}", level="warning", step=step, ranks=dispute.ranks
+    )
 
 
 def _settle(job: JobState, round: RoundState, step: int, dispute: Dispute) -> None:
@@ -69,9 +74,9 @@ def _settle(job: JobState, round: RoundState, step: int, dispute: Dispute) -> No
         return
     round.validation.dispute = dispute
     certified.go_back(job)
-    text = "holds other parameters than its replicas"
+    text = "has parameters that differ from its replicas"
     if not dispute.peers:
-        text += ", and nobody knows which are right"
+        text += ", and no value has a majority"
     for rank in dispute.ranks if dispute.peers else (first,):
         slot = round.seats[rank].slot
         fault = Fault(slot, round.generations[rank], round.index, FaultKind.WRONG_PARAMETERS, text, step=step)
@@ -79,7 +84,7 @@ def _settle(job: JobState, round: RoundState, step: int, dispute: Dispute) -> No
 
 
 def _judge(job: JobState, before: Case | None, device: str, dispute: Dispute, *, has_reserve: bool) -> Verdict:
-    """before: the case of the same step"""
+    """Diagnose a mismatch. `before` is the earlier case at the same step, if any."""
     if before is not None and not (before.device == device and before.verdict in BLAMED and has_reserve):
         return Verdict.CORRECT
     if not dispute.peers:
@@ -91,18 +96,16 @@ def _judge(job: JobState, before: Case | None, device: str, dispute: Dispute, *,
 def _tell(job: JobState, step: int, dispute: Dispute, record: SlotRecord, device: str, verdict: Verdict) -> None:
     rank, one = dispute.ranks[0], len(dispute.ranks) == 1
     who = f"rank {rank} ({record.slot}) has" if one else f"{wording.ranks(dispute.ranks)} have"
-    what = f"other parameters than {wording.ranks(dispute.peers)}" if dispute.peers else "different parameters"
+    what = f"parameters that differ from {wording.ranks(dispute.peers)}" if dispute.peers else "different parameters"
     where = f"at step {step}{f', first in {dispute.parameter}' if dispute.parameter else ''}"
-    becomes = "which is left out" if record.suspect else "for which there is no reserve"
+    becomes = "which is now excluded" if record.suspect else "for which there is no hot spare"
     why = {
         Verdict.TRANSIENT: f"because of {device} or its memory",
         Verdict.PERSISTENT: f"again because of {device}, {becomes}",
-        Verdict.INCONCLUSIVE: "and nobody knows which are right",
-        Verdict.CORRECT: "as before: the program has it so, and they are not compared any more",
+        Verdict.INCONCLUSIVE: "and no value has a majority",
+        Verdict.CORRECT: "as before: the program causes the difference, so replicas are no longer compared",
     }[verdict]
-    back = (
-        f"; the job goes back behind step {job.round.validation.agreed_step}" if verdict is not Verdict.CORRECT else ""
-    )
+    back = f"; rolling back to before step {job.round.validation.agreed_step}" if verdict is not Verdict.CORRECT else ""
     job.tell(
         "replicas",
         f"{who} {what} {where}, {why}{back}",
