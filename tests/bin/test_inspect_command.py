@@ -76,7 +76,7 @@ def test_the_story_of_a_job(run_dir: Path) -> None:
     assert "/train.py:9, step 0\n" in done.stdout
     assert "killed by SIGKILL" in done.stdout
     assert " takes rank 0; after rank " in done.stdout
-    assert "; world 2, 0 reserves; " in done.stdout
+    assert "; world 2, 0 hot spares; " in done.stdout
     assert inspect(run_dir / "journal").stdout.splitlines()[3:] == done.stdout.splitlines()[3:]
 
 

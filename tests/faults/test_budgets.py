@@ -5,6 +5,8 @@ from pathlib import Path
 
 import pytest
 
+from perdure.protocol.host.text import counted
+
 from .cluster import run_times_s
 from .harness import Job
 
@@ -23,7 +25,7 @@ def test_max_rank_faults_counts_exceptions_and_deaths(launch: Callable[..., Job]
     job = launch(ALWAYS, nproc=2, max_rank_faults=allowed)
     assert job.wait_end() == 90
     job.assert_rounds(allowed + 1)
-    assert f"rank fault {allowed + 1} of at most {allowed} (max_rank_faults)" in job.reason()
+    assert f"{counted(allowed + 1, 'rank fault')}, more than the limit of {allowed} (max_rank_faults)" in job.reason()
 
 
 @pytest.mark.parametrize("allowed", [1, 3])
@@ -31,7 +33,7 @@ def test_max_iterations_counts_rounds(launch: Callable[..., Job], allowed: int) 
     job = launch(ALWAYS, nproc=2, max_iterations=allowed)
     assert job.wait_end() == 90
     job.assert_rounds(allowed)
-    assert f"of at most {allowed} (max_iterations)" in job.reason()
+    assert f"the limit of {counted(allowed, 'round')} (max_iterations)" in job.reason()
 
 
 def test_the_same_failure_without_progress_ends_the_job(launch: Callable[..., Job]) -> None:
@@ -92,7 +94,7 @@ def test_different_failures_in_turns_without_progress_end_the_job(launch: Callab
     )
     assert job.wait_end() == 93
     job.assert_rounds(6)
-    why = "5 restarts without a step beyond 5 or a new save (num_in_job_restarts=5)"
+    why = "5 restarts without a step beyond 5 or a new checkpoint (num_in_job_restarts=5)"
     assert job.reason().startswith(f"{why}: 3x ValueError: odd"), job.reason()
     assert "2x RuntimeError: even" in job.reason()
     ran_s = run_times_s(job)
@@ -150,5 +152,5 @@ def test_attempts_share_their_count_until_one_ends_for_good(launch: Callable[...
         ends.append((job.wait_end(), job.reason()))
         job.assert_rounds(1)
     assert [code for code, _ in ends] == [75, 90, 75]
-    assert "to be queued again: retry 1 of 1" in ends[0][1]
-    assert "not to be queued again: retried 1 time without progress" in ends[1][1]
+    assert "requesting a requeue: retry 1 of 1" in ends[0][1]
+    assert "not requeuing: retried 1 time without progress" in ends[1][1]

@@ -92,7 +92,7 @@ def test_while_aborting(launch: Callable[..., Job]) -> None:
     assert job.survivors(before, after, dead={3}) == 3
     assert job.finish() == 0
     job.assert_rounds(2)
-    assert "not timed: a controller died" in job.wait_log("recovered")["text"]
+    assert "not timed because of a controller failover" in job.wait_log("recovered")["text"]
 
 
 def test_with_its_machine_and_the_fault_that_was_not_synced(launch: Callable[..., Job]) -> None:
@@ -216,7 +216,7 @@ def test_budgets_outlast_it(launch: Callable[..., Job]) -> None:
             job.wait_for(lambda: len(job.log("recovered")) == index + 1, "the story of the round")  # noqa: B023
             crash_controller(job, "running")
     assert job.wait_end() == 90
-    assert "rank fault 3 of at most 2" in job.log("ended")[0]["text"]
+    assert "3 rank faults, more than the limit of 2" in job.log("ended")[0]["text"]
 
 
 FAILS = """

@@ -60,7 +60,7 @@ def test_a_lost_node_whose_death_nobody_sees(launch: Callable[..., Job]) -> None
     assert job.survivors(left, after) == 2
     assert job.finish() == 0
     job.assert_rounds(2)
-    assert "its connection closed and did not come back" in job.log("node_lost")[0]["text"]
+    assert "its connection closed and it did not reconnect" in job.log("node_lost")[0]["text"]
 
 
 @pytest.mark.parametrize("granularity", ["node", "rank"])
@@ -130,7 +130,7 @@ def test_the_only_agent_is_killed_while_the_job_forms(launch: Callable[..., Job]
     job.wait_log("agent", "n0 joined")
     lose_agent(job, "n0")
     job.wait_for(lambda: not processes_with(job.mark), "the end of the controller and the rank")
-    assert "its only agent is dead" in job.reason()
+    assert "the job's only agent is dead" in job.reason()
 
 
 def test_an_agent_that_is_started_again_joins_as_reserve(launch: Callable[..., Job]) -> None:

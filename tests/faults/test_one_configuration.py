@@ -147,7 +147,7 @@ def test_each_counts_on_an_agent_and_a_rank_that_were_given_none(launch: Callabl
     assert job.finish(90) == 0
     first, *_, line = (line["text"] for line in job.log("settings"))
     assert first.startswith("settings that differ from the defaults")
-    assert line[8:] == " was given soft_timeout = 17 s (--soft-timeout); the controller's 31 s (--soft-timeout) counts"
+    assert line[8:] == " was given soft_timeout = 17 s (--soft-timeout); using the controller's 31 s (--soft-timeout)"
     assert job.log("node_lost") == []
     overdue = {line["text"].partition(" (exit_timeout)")[0] for line in job.log("observed") if line["slot"] == "n0/0"}
     assert overdue == {"no exit within 1.5 s"}
@@ -161,7 +161,9 @@ def test_each_counts_on_an_agent_and_a_rank_that_were_given_none(launch: Callabl
         "n0-0.1.stderr",
         "n1-0.1.stderr",
     ]
-    assert job.log("ended")[-1]["text"].endswith("2 of 2 saves published, 4 of 4 saves complete on the local tier")
+    assert job.log("ended")[-1]["text"].endswith(
+        "2 of 2 checkpoints committed, 4 of 4 checkpoints complete on the local tier"
+    )
 
 
 def test_what_the_only_agent_of_a_step_was_given_is_not_held_against_a_controller_apart(
@@ -178,7 +180,8 @@ def test_what_the_only_agent_of_a_step_was_given_is_not_held_against_a_controlle
     assert len(job.wait_round(0)) == 1
     assert job.finish() == 0
     assert (
-        "was given active_world_size = 8 (--active-world-size); the controller's 1" in job.log("settings")[-1]["text"]
+        "was given active_world_size = 8 (--active-world-size); using the controller's 1"
+        in job.log("settings")[-1]["text"]
     )
 
 

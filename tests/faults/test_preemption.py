@@ -65,7 +65,7 @@ def assert_saved(job: Job, folder: Path, code: int) -> None:
     assert len(job.events("left")) == job.nproc * len(job.nodes)
     assert (folder / "saves" / f"iter_{step:07d}" / ".metadata").exists()
     assert job.log("fault") == job.log("slot_gone") == job.log("kill") == []
-    assert re.search(rf"step {step} is (saved|published)", job.log("stopped")[0]["text"])
+    assert re.search(rf"step {step} is (saved|committed)", job.log("stopped")[0]["text"])
     job.assert_rounds(1)
 
 

@@ -132,7 +132,7 @@ def test_a_script_with_nvidia_s_client_is_judged_by_its_sections(launch: Callabl
     job.wait_round(1)
     said = job.wait_log("hang", "in section 'step' for 4.")
     assert said["rank"] == 1
-    assert f"it stands at {job.folder}/train.py:" in said["text"]
+    assert f"it is blocked at {job.folder}/train.py:" in said["text"]
     assert job.finish() == 0
     assert sorted(job.rounds()) == [0, 1]
 

@@ -26,11 +26,11 @@ def test_a_slow_rank_is_named_with_its_section_until_it_is_as_fast_as_the_others
         heartbeat_interval=0.5,
         respawn=False,
     )
-    line = job.wait_log("straggler", "works")
+    line = job.wait_log("straggler", "takes")
     assert line["ranks"] == [1]
     assert "in section forward" in line["text"]
     assert line["lost_s"] > 0
     job.say("be quick")
-    assert job.wait_log("straggler", "is no straggler any more")["ranks"] == [1]
+    assert job.wait_log("straggler", "is no longer a straggler")["ranks"] == [1]
     assert {rank for each in job.log("straggler") for rank in each["ranks"]} == {1}
     assert job.finish() == 0

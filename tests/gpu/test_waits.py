@@ -40,7 +40,7 @@ def test_a_rank_with_a_slow_gpu_is_named(launch, machine, kind):
         env=machine.environment(),
         heartbeat_interval=1,
     )
-    assert job.wait_log("straggler", "works")["ranks"] == [1]
+    assert job.wait_log("straggler", "takes")["ranks"] == [1]
     assert job.finish() == 0
     assert {rank for each in job.log("straggler") for rank in each["ranks"]} == {1}
     assert sorted(call["gpu"] for call in machine.calls("context")) == [0, 1]

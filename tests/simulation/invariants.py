@@ -137,5 +137,5 @@ def was_lost(world: World, agent: SimAgent) -> bool:
 def may_be_killed(world: World, agent: SimAgent, rank: SimRank, why: str) -> None:
     """Check that no healthy rank is killed before the job ends, unless an operator asked for it."""
     over = agent.machine.directive.phase is Phase.END
-    wanted = "by ada" in why or why == "a new process is to take its place"
+    wanted = "by ada" in why or why == "replaced by a new process"
     assert over or rank.sick or wanted, f"{rank} is healthy ({rank.place.value}) and is killed: {why}"

@@ -183,7 +183,7 @@ def test_jobs_are_preempted_and_go_on_later(submit: Callable[..., SlurmJob]) -> 
     # Until the next controller starts, the log is still that of the first attempt.
     until(lambda: any("resumes from" in line["text"] for line in with_grace.log("running")), with_grace.story)
     told = (with_grace.run_dir / "attempt-1" / "perdure.log").read_text()
-    [step] = re.findall(r"all ranks leave after step (\d+)", told)
+    [step] = re.findall(r"all ranks stop after step (\d+)", told)
     assert f"resumes from step {step} " in with_grace.log("running")[0]["text"]
 
 
@@ -304,7 +304,7 @@ def test_a_job_that_fails_is_queued_again_until_its_retries_are_used_up(submit: 
     job = submit(*trainer, options=("--nodes=1",), ranks=1, num_in_job_restarts=0, num_job_retries_on_failure=1)
     assert job.wait_end() == ("FAILED", "90:0"), job.story()
     assert job.slurm_state()["Restarts"] == "1"
-    assert "not to be queued again: retried 1 time without progress" in job.verdict()["cause"]
+    assert "not requeuing: retried 1 time without progress" in job.verdict()["cause"]
     assert '"code": 75' in (job.run_dir / "attempt-1" / "verdict.json").read_text()
 
 

@@ -49,7 +49,7 @@ def test_round_shows_its_root_cause_and_times(past: Past) -> None:
     assert "3 ranks, 0 hot spares; formed in 0.500 s, ran 1.0 s to step 7" in text
     assert "ranks       ranks 0-2: n0/0-2" in text
     times, fault = "10.0 ms (abort 7.0, enter 3.0)", "rank 1 (n0/1): ValueError: boom at /x/train.py:12, step 7"
-    assert f"ended       {times}; world 3, 0 reserves; after {fault}\n" in text
+    assert f"ended       {times}; world 3, 0 hot spares; after {fault}\n" in text
     assert "exception of rank 1: slot n0/1, generation 1, pid 101, host n0" in text
     assert "at /x/train.py:12" in text
     assert '|   File "train.py", line 12, in train' in text
@@ -67,7 +67,7 @@ def test_times_use_the_wall_clock_recorded_by_each_controller(past: Past) -> Non
     assert story.chapters[1].began == pytest.approx(1_800_000_000.5)
     assert story.last == pytest.approx(1_800_000_100.0)
     assert "2 controller incarnations" in render(story)
-    assert "controller incarnation 2 leads from the journal" in render(story, 1)
+    assert "controller incarnation 2 took over from the journal" in render(story, 1)
 
 
 def test_node_replaced_while_no_controller_was_running(past: Past) -> None:

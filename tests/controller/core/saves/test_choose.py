@@ -230,7 +230,7 @@ def test_a_job_after_one_that_went_back_goes_on_from_there() -> None:
     core.open()
     assert core.resumed == (40, "durable")
     (said,) = core.told("older_branch")
-    assert "step 40 is of a later job than step 60: that job went back behind it" in said
+    assert "resuming from step 40, not step 60, because a more recent job wrote it" in said
     assert "ckpt_step=60 resumes from the older job's" in said
     for step in (40, 30, 20, 60):
         resume = core.resume()

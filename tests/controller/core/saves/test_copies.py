@@ -339,5 +339,5 @@ def test_a_stop_during_a_takeover_blames_only_the_node_that_is_gone() -> None:
     core.wait()
     assert core.phase is JobPhase.ENDED
     (told,) = core.told("node_lost")
-    assert told == "agent n1 is lost with 1 slot: did not come back to the controller before the job had to end"
+    assert told == "agent n1 is lost with 1 slot: did not reconnect to the controller before the job had to end"
     assert core.told("save_passed") == []

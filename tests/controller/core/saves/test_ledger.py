@@ -344,7 +344,7 @@ def test_it_is_not_waited_for_for_ever() -> None:
     assert core.phase is JobPhase.RUNNING
     assert core.resumed == (100, "durable")
     assert core.told("stock_late") == [
-        "starting without step 200 (round 2), of an earlier job: not published within 30 s"
+        "an earlier job's step 200 (round 2) could not be committed within 30 s; starting anyway"
     ]
 
 
@@ -357,7 +357,7 @@ def test_nothing_begins_anew_while_nobody_has_seen_the_durable_tier() -> None:
     assert core.phase is JobPhase.FORMING
     core.wait()
     assert core.state.code == ExitCode.NOT_FORMED
-    assert "no agent could look through /save within" in core.state.reason
+    assert "no agent could scan /save within" in core.state.reason
 
 
 def test_the_epoch_is_the_first_controllers_wall_time_for_ever() -> None:
@@ -417,7 +417,7 @@ def test_the_first_round_waits_until_all_agents_have_taken_stock() -> None:
     assert core.phase is JobPhase.FORMING
     core.take_stock("n1")
     assert core.phase is JobPhase.RUNNING
-    assert core.told("no_resume")[0].startswith("perdure has no complete checkpoint; what the trainer loads")
+    assert core.told("no_resume")[0].startswith("perdure has no complete checkpoint; the trainer may still load")
 
 
 def test_it_does_not_wait_for_ever() -> None:
@@ -562,7 +562,7 @@ def test_a_lost_rank_is_known_to_have_been_where_it_saved_last() -> None:
     core.link_lost("n1")
     core.wait()
     core.settle()
-    assert "agent n1 is lost: its connection closed and did not come back, step 180" in core.told("recovered")[0]
+    assert "agent n1 is lost: its connection closed and it did not reconnect, step 180" in core.told("recovered")[0]
 
 
 def test_what_was_published_while_no_controller_was_there_has_its_line_whoever_tells_of_it_first() -> None:

@@ -112,7 +112,7 @@ def test_at_the_end_it_is_said_and_counted_and_nothing_stays() -> None:
     )
     assert core.pruned("n0", DURABLE) == [100]
     assert core.finished is not None
-    assert (core.finished.saves, core.finished.level) == ("1 of 2 saves published", "warning")
+    assert (core.finished.saves, core.finished.level) == ("1 of 2 checkpoints committed", "warning")
 
 
 def test_a_step_that_a_fault_cut_short_and_that_was_saved_again_is_not_missing() -> None:
@@ -125,7 +125,7 @@ def test_a_step_that_a_fault_cut_short_and_that_was_saved_again_is_not_missing()
     leave(core)
     assert core.finished is not None
     assert (core.finished.saves, core.finished.level) == (
-        "1 of 1 saves published, 1 of 1 saves complete on the local tier", "info",
+        "1 of 1 checkpoints committed, 1 of 1 checkpoints complete on the local tier", "info",
     )  # fmt: skip
 
 
@@ -186,7 +186,7 @@ def test_what_was_skipped_by_all_counts_as_missing() -> None:
     complete(core)
     leave(core)
     assert core.finished is not None
-    assert (core.finished.saves, core.finished.level) == ("0 of 1 saves published", "warning")
+    assert (core.finished.saves, core.finished.level) == ("0 of 1 checkpoints committed", "warning")
 
 
 def test_an_abridged_heartbeat_says_the_same_of_each_rank() -> None:

@@ -185,7 +185,7 @@ def test_a_node_that_can_read_no_save_is_left_out_and_all_of_them_count_again() 
     assert core.seats == ["n0/0", "n0/1", "n2/0", "n2/1"]
     assert core.told("suspect") == [
         "host1 cannot read step 150 (round 0) and step 100 (round 0), and no other node has reported a problem: "
-        "leaving out n1/0, n1/1"
+        "excluding n1/0, n1/1"
     ]
     assert len(core.told("struck")) == 1
 
