@@ -12,32 +12,32 @@ from .journal.limits_file import LimitsFile
 
 @dataclass(frozen=True, slots=True)
 class ControllerOptions:
-    """What a controller is told by its command line."""
+    """The options from the controller's command line and run directory."""
 
     job: str
     attempt: int
     settings: Settings
     expected: int = 0
-    """Agents that the launcher starts; 0 if the agents themselves say how many they are."""
+    """The number of agents that the launcher starts, or 0 if the agents report it themselves."""
     host: str = "*"
     port: int = 0
     advertise: str = ""
     """host, port, advertise: see `AuthenticatedRouter`."""
     owner: int = 0
-    """The pid of the agent that has started this controller; 0 if no agent has."""
+    """The pid of the agent that started this controller, or 0 if none did."""
     deputy: bool = False
-    """Others may follow if the owner dies; without this it has started the controller for itself alone."""
+    """Whether this is a failover controller, which another agent replaces if the owner dies."""
     signalled: Sequence[int] = ()
-    """Signals that came before the controller listened for them."""
+    """Signals that arrived before the controller installed its handlers."""
     sources: Mapping[str, str] = field(default_factory=dict[str, str])
-    """By knob, where its value is from; without the knobs that have their defaults."""
+    """The origin of each setting that does not have its default value."""
     past: Past = field(default_factory=Past)
-    """Of the attempts before this one."""
+    """The outcome of the job's earlier attempts."""
     limits_file: LimitsFile | None = None
-    """Where learned limits are; None if none are learned."""
+    """The file of learned timeouts, or None if timeouts are not learned."""
     limits: tuple[LearnedLimits, ...] = ()
-    """What was in it."""
+    """The contents of `limits_file` at startup."""
     node: str = ""
-    """This machine, as its agent calls it."""
+    """The node name of this machine, as its agent reports it."""
     identity: JobIdentity | None = None
-    """Under which identity the job owns its checkpoint directories; None if it has none."""
+    """The identity under which the job owns its checkpoint directories, if any."""

@@ -82,7 +82,7 @@ class MessageReceiver:
         self.next_silence_check = clock.now() + options.settings.heartbeat_timeout
 
     def receive(self, item: Received | Disconnected) -> list[Event]:
-        """The events for the core that an item of the inbox stands for."""
+        """Return the events that a frame or a closed connection stands for."""
         if isinstance(item, Disconnected):
             dead = self._peers.is_dead(item.peer)
             agent = self._peers.drop(item.peer)
@@ -109,17 +109,19 @@ class MessageReceiver:
             return self._on_request(routing_id, envelope.session, message)
         peer = self._peers.of(routing_id, envelope.session)
         if peer is None:
-            # An agent that was given up is heard again on the same connection, and does not know that it was given up.
+            # An agent that was declared lost may still send on its old connection, unaware of that.
             self._refusals.message("the sender is an unknown agent or was declared lost; it may join again")
             self._sender.answer(routing_id, envelope.session, Unknown())
             return []
         if not self._peers.is_accepted(peer):
-            return []  # it has been refused, or has no answer yet
+            return []  # its Hello was refused, or is not answered yet
         if envelope.seq or isinstance(message, Acknowledge):
             peer.relay = None
-        return self._take(peer, envelope.seq, envelope.ack, message, now)
+        return self._accept_message(peer, envelope.seq, envelope.ack, message, now)
 
-    def _take(self, peer: Peer, seq: int, ack: int, message: FromAgent, now: float) -> list[Event]:
+    def _accept_message(self, peer: Peer, seq: int, ack: int, message: FromAgent, now: float) -> list[Event]:
+        """Update the peer's session with a direct or relayed message, and return its events unless it is a
+        duplicate."""
         peer.heard_at = now
         peer.orders.acknowledge(ack)
         if seq:
@@ -128,16 +130,16 @@ class MessageReceiver:
                 return []
         return self._events_of(peer, message, now)
 
-    def _take_relayed(self, relay: Peer, relayed: Relayed, now: float) -> list[Event]:
+    def _accept_relayed(self, relay: Peer, relayed: Relayed, now: float) -> list[Event]:
         members, events = self._relays.members_of(relay), list[Event]()
         for each in relayed.members:
             member = members.get(each.session)
             if member is not None and self._peers.is_accepted(member):
                 member.relay = relay
-                events += self._take(member, each.seq, each.ack, each.message, now)
-        return events + self._take_beats(members, relayed, now) if relayed.beating else events
+                events += self._accept_message(member, each.seq, each.ack, each.message, now)
+        return events + self._accept_heartbeats(members, relayed, now) if relayed.beating else events
 
-    def _take_beats(self, members: Mapping[int, Peer], relayed: Relayed, now: float) -> list[Event]:
+    def _accept_heartbeats(self, members: Mapping[int, Peer], relayed: Relayed, now: float) -> list[Event]:
         beating = [*map(members.get, relayed.beating)]
         for member in filter(None, beating):
             member.heard_at = now
@@ -149,27 +151,30 @@ class MessageReceiver:
         except BadMessage as error:
             self._refusals.message(str(error))
             return []
-        heard = ((member, beat) for member, beat in beats if member is not None and self._peers.is_accepted(member))
-        return [event for member, beat in heard for event in self._events_of(member, beat, now)]
+        accepted = ((member, beat) for member, beat in beats if member is not None and self._peers.is_accepted(member))
+        return [event for member, beat in accepted for event in self._events_of(member, beat, now)]
 
     def _events_of(self, peer: Peer, message: FromAgent, now: float) -> list[Event]:
-        """What the core is told of a message. Every event goes into the journal: so of heartbeats and hashes, which
-        come by the thousand all the time, mostly nothing but what was found in them."""
+        """Return the events for `message`.
+
+        Every event is journaled. Heartbeats and model hashes arrive by the thousand, so they are analysed here, and
+        usually only the findings become events.
+        """
         job, agent = self._memory.job, peer.agent
-        if type(message) is Report:  # as nearly all are in a restart; each `case` that fails costs as much as this
+        if type(message) is Report:  # fast path: nearly all messages of a restart are reports
             return [Reported(agent, message.slots)]
         match message:
             case Heartbeat():
-                sought = self._stragglers.hear(job.state, agent, message.times, now)
+                straggler = self._stragglers.hear(job.state, agent, message.times, now)
                 beaten = event_of(agent, message) if job.wants_beats else None
-                return [event for event in (sought, beaten) if event is not None]
+                return [event for event in (straggler, beaten) if event is not None]
             case ModelHash() | HashedParameters():
                 event = self._replicas.hear(job.state, agent, message)
                 for asked, question in self._replicas.questions:
                     self._sender.send_once(asked, question)
                 self._replicas.questions.clear()
             case Relayed():
-                return self._take_relayed(peer, message, now)
+                return self._accept_relayed(peer, message, now)
             case RelayOpen():
                 self._sender.announce_relay(peer, message.address)
                 return []
@@ -184,7 +189,7 @@ class MessageReceiver:
         now = self._clock.now()
         events: list[Event] = []
         former = self._peers.is_replaced(hello.agent, hello.process)
-        if former is not None:  # killed and started again, before its connection was seen to close
+        if former is not None:  # the agent was restarted before its old connection was seen to close
             self._peers.drop(former)
             events.append(LinkLost(hello.agent, dead=True))
         if self._peers.must_wait(hello.agent, hello.process, now):
@@ -227,7 +232,7 @@ class MessageReceiver:
         )
 
     def detect_silence(self) -> list[Event]:
-        """Events about agents that are silent for `heartbeat_timeout`."""
+        """Return events for the agents that have sent nothing for `heartbeat_timeout`."""
         now = self._clock.now()
         if now < self.next_silence_check:
             return []
@@ -236,8 +241,8 @@ class MessageReceiver:
         oldest = min((peer.heard_at for peer in self._peers.all()), default=now)
         self.next_silence_check = max(oldest + settings.heartbeat_timeout, now + settings.heartbeat_timeout / 100)
         if silent and not len(self._peers):
-            # No agent is heard any more: perhaps this controller is cut off. The core has to know that all connections
-            # are lost before it judges a silent agent.
+            # All agents are silent, so this controller may be the one that is cut off. The core must learn that all
+            # connections are lost before it handles a silent agent.
             last = silent[-1]
             return [*(LinkLost(peer.agent) for peer in silent), Silent(last.agent, now - last.heard_at)]
         return [Silent(peer.agent, now - peer.heard_at) for peer in silent]

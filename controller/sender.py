@@ -60,9 +60,10 @@ class MessageSender:
         """The last directive and its encoding, because many agents often get the same object."""
 
     def direct(self, agent: AgentName, directive: Directive) -> None:
+        """Send `directive` to `agent`, replacing any unacknowledged one. A relayed one waits for `flush_relays`."""
         peer = self._peers.agent(agent)
         if peer is None:
-            return  # when it comes back it gets the newest directive
+            return  # the agent gets the newest directive when it reconnects
         seq = peer.orders.sent(directive, self._clock.now())
         self._peers.expect(peer)
         if peer.relay is None:
@@ -71,7 +72,7 @@ class MessageSender:
             self._relays.add(peer.relay, peer, seq, directive)
 
     def _send_order(self, peer: Peer) -> None:
-        """Send the directive that `peer` has not acknowledged, if there is one, on its own connection."""
+        """Send the unacknowledged directive of `peer`, if any, on its direct connection."""
         if (directive := peer.orders.order) is None:
             return
         known, body = self._encoded
@@ -81,15 +82,16 @@ class MessageSender:
         self._send(peer, peer.orders.seq, body)
 
     def flush_relays(self) -> None:
-        """Send what waits for relays."""
+        """Send the messages that are queued for relays."""
         for relay, forward in self._relays.take():
             try:
                 self._send(relay, 0, encode_body(forward))
-            except BadMessage:  # too long, since the members have little in common
+            except BadMessage:  # too large, because the members' directives have little in common
                 for member in self._relays.members_of(relay).values():
                     self._send_order(member)
 
     def _regroup(self, now: float, *, ending: bool) -> None:
+        """Dissolve the groups of lost relays, and appoint new relays."""
         alone = self._relays.dissolve(now)
         if alone and not ending:
             self._log.line("relays", f"lost a relay; communicating directly with {counted(len(alone), 'agent')}")
@@ -127,7 +129,7 @@ class MessageSender:
             self._send(peer, 0, encode_body(Refused(reason)))
 
     def _send(self, peer: Peer, seq: int, body: bytes) -> None:
-        # The message may be lost: orders are repeated until they are acknowledged, and a Hello until it is answered.
+        # Losing a message is harmless: directives are resent until acknowledged, and a Hello until it is answered.
         frame = pack(self._options.job, self._incarnation, peer.session, seq, peer.reports.acked, body)
         peer.owes_ack = False
         try:
@@ -136,15 +138,15 @@ class MessageSender:
             self._on_lost(Disconnected(peer.routing_id))
 
     def answer(self, routing_id: bytes, session: int, message: Unknown | Refused | Acknowledge) -> None:
-        """Send a message over a connection that belongs to no peer."""
+        """Send a message on a connection that has no accepted session."""
         frame = pack(self._options.job, self._incarnation, session, 0, 0, encode_body(message))
         try:
             self._wire.send(routing_id, frame)
         except UnknownPeer:
-            pass  # it begins a new session anyway when it connects again
+            pass  # the peer starts a new session when it reconnects
 
     def send_due(self, *, ending: bool) -> None:
-        """Send acknowledgements that no order has carried meanwhile, and repeat orders that were not acknowledged."""
+        """Update the relay groups, send overdue acknowledgements, and resend unacknowledged directives."""
         now = self._clock.now()
         self._regroup(now, ending=ending)
         for peer in self._peers.owed(now):

@@ -1,16 +1,16 @@
-"""The controller's loop: passes messages and time to the core, and carries out the commands of the core.
+"""The controller's main loop: feeds events and time to the core, and executes the core's commands.
 
-Each turn takes what came, lets the core decide, **brings the journal to the disk, then sends, then logs**. Only
-the abort after a rank's failure does not wait for the disk (`need_sync`). The other tasks fill the loop's inbox:
+Each iteration drains the inbox, lets the core decide, and then **syncs the journal, sends, and logs, in that order**.
+Only the abort after a rank's failure does not wait for the disk (`need_sync`). Other tasks fill the inbox:
 
     run ─┬─ AuthenticatedRouter.run   encryption, admission, connections
-         ├─ _receive               frames and lost connections -> inbox
-         ├─ hear_signals           those that end a job, and those that warn of its end -> inbox
-         ├─ _watch_owner           the death of the agent that started this controller -> inbox, or its own end
-         ├─ leave_in_time        the time at which the job must save and leave -> inbox
-         └─ _lead                  the loop
+         ├─ _receive                  frames and closed connections -> inbox
+         ├─ hear_signals              termination and preemption signals -> inbox
+         ├─ _watch_owner              the death of the agent that started this controller -> inbox, or exit
+         ├─ leave_in_time             the time at which the job must save and exit -> inbox
+         └─ _main_loop
 
-Nothing is decided in this file.
+`receiver.py` turns frames into events, and `sender.py` delivers messages. All decisions about the job are in `core/`.
 """
 
 import functools
@@ -61,47 +61,47 @@ from .relays import Relays
 from .sender import MessageSender
 from .time_limits import leave_in_time
 
-FAREWELL_S = 2.0
-"""How long the agents may take to acknowledge the end of the job."""
+SHUTDOWN_TIMEOUT_S = 2.0
+"""Seconds to wait for agents to acknowledge the end of the job, and for file operations that may hang."""
 
 IDLE_S = 60.0
-"""The loop's longest sleep."""
+"""The longest sleep of the main loop, in seconds."""
 
 PACE_PER_AGENT_S = 8e-6
 PACE_S = (0.001, 0.005)
-"""The socket is read once in so long for each agent, since to wake up costs ten times as much as to read a message.
-Shorter pauses than the first are not made, so a small job has none; none is longer than the second."""
-CROWD = 5
-"""So many messages must be likely within a pause, since its end is a wake-up, too."""
+"""Under load, socket reads are PACE_PER_AGENT_S per agent apart, because a wake-up costs ten times as much as reading a
+message. These are the shortest and longest pause in seconds. Shorter ones are skipped, so small jobs never pause."""
+MIN_MESSAGES_PER_PAUSE = 5
+"""Pause only if this many messages are likely to arrive meanwhile, because ending a pause is also a wake-up."""
 HANDSHAKE_S = 1e-4
 GATHER_S = 0.05
-"""Before the first round the pause is so long for each missing agent, which cannot connect in less time, and at most
-the second: each turn with a Hello syncs the journal."""
+"""Before the first round, the pause is HANDSHAKE_S per missing agent (the least time that connecting takes), up to this
+many seconds. Batching matters then, because each iteration with a Hello syncs the journal."""
 
 
 Item = Received | Disconnected | StopAsked | Orphaned | Missed
-"""What the other tasks put into the loop's inbox."""
+"""An entry in the main loop's inbox."""
 
 
 @dataclass(slots=True)
 class _Inbox:
-    """The loop's inbox. `bell` rings when something is in it."""
+    """The main loop's queue. `nonempty` is set while it has items."""
 
     items: list[Item] = field(default_factory=list[Item])
-    bell: trio.Event = field(default_factory=trio.Event)
+    nonempty: trio.Event = field(default_factory=trio.Event)
 
     def put(self, *items: Item) -> None:
         self.items.extend(items)
-        self.bell.set()
+        self.nonempty.set()
 
     def take(self) -> list[Item]:
         items, self.items = self.items, []
-        self.bell = trio.Event()
+        self.nonempty = trio.Event()
         return items
 
 
 class Controller:
-    """One controller of one job, from its start to the verdict."""
+    """One controller incarnation, from its start to the end of the job."""
 
     def __init__(
         self,
@@ -123,7 +123,7 @@ class Controller:
         self._relays = Relays(self._peers, options.settings.relay_min_agents)
         self._finished: Finished | None = None
         self._learned: tuple[LearnedLimits, ...] = ()
-        """Limits for the next run."""
+        """Learned timeouts for the next job."""
         self._incarnation = memory.job.state.incarnation + 1
         self._refusals = Refusals(logbook)
         self._wire = AuthenticatedRouter(
@@ -142,24 +142,24 @@ class Controller:
         )
 
     async def run(self) -> int:
-        """Lead the job until it has ended. Returns its exit code."""
+        """Control the job until it ends, and return its exit code."""
         await self._wire.bind()
         async with trio.open_nursery() as nursery:
             await nursery.start(self._wire.run)
             wanted = (*ending_signals(), *WARNINGS)
-            await nursery.start(hear_signals, self._signalled, wanted, self._options.signalled)
+            await nursery.start(hear_signals, self._on_signal, wanted, self._options.signalled)
             nursery.start_soon(self._receive)
             nursery.start_soon(self._watch_owner)
-            self._publish()
-            await self._lead(nursery)
-            await self._say_goodbye()
-            await self._keep_limits()
+            self._write_endpoint()
+            await self._main_loop(nursery)
+            await self._await_final_acks()
+            await self._store_learned_timeouts()
             self._refusals.tell_totals()
             nursery.cancel_scope.cancel()
         assert self._finished is not None
         return self._finished.code
 
-    def _publish(self) -> None:
+    def _write_endpoint(self) -> None:
         options = self._options
         endpoint = Endpoint(
             options.job,
@@ -184,13 +184,13 @@ class Controller:
             batch = await self._wire.events()
             self._inbox.put(*batch)
             pause = min(max(len(self._peers), self._options.expected) * PACE_PER_AGENT_S, longest)
-            is_crowded = trio.current_time() - asked_at < pause / CROWD
+            is_crowded = trio.current_time() - asked_at < pause / MIN_MESSAGES_PER_PAUSE
             if is_crowded and pause >= shortest and len(batch) < BATCH:
                 state = self._memory.job.state
                 missing = state.expected - len(self._peers) - len(batch) if state.phase is JobPhase.FORMING else 0
                 await trio.sleep(max(pause, min(missing * HANDSHAKE_S, GATHER_S)))
 
-    def _signalled(self, number: int) -> None:
+    def _on_signal(self, number: int) -> None:
         name = signal.Signals(number).name
         if number in WARNINGS and not self._memory.job.state.settings.exit_signal_handler:
             text = f"{name}: the scheduler is about to end this job; ignoring the signal (exit_signal_handler=false)"
@@ -199,15 +199,16 @@ class Controller:
             self._inbox.put(StopAsked(code_of_signal(number), f"{name} to the controller", at=time.monotonic()))
 
     async def _watch_owner(self) -> None:
-        """End the job when the agent that started this controller for itself dies: no other agent ever comes to it.
+        """Wait for the death of the agent that started this controller, if any.
 
-        A deputy dies with its agent, and the next agent starts the next one: only an agent can end the allocation.
+        An ordinary controller then ends the job, because no other agent will connect to it. A failover controller kills
+        itself instead, and the next agent starts a new one, because only an agent can end the allocation.
         """
         owner = self._options.owner
         if not owner:
             return
         with suppress(ProcessLookupError):
-            # If the owner is our parent when the descriptor is open, that is the owner's, not another process's.
+            # If the owner is still the parent after the pidfd was opened, its pid cannot have been reused.
             pidfd = os.pidfd_open(owner)
             try:
                 if os.getppid() == owner:
@@ -221,7 +222,7 @@ class Controller:
 
     # ---- the loop ---------------------------------------------------------------------------------------------
 
-    async def _lead(self, nursery: trio.Nursery) -> None:
+    async def _main_loop(self, nursery: trio.Nursery) -> None:
         options = self._options
         opened = Opened(
             options.job,
@@ -238,12 +239,12 @@ class Controller:
         )
         await self._decide([opened])
         state = self._memory.job.state
-        say = functools.partial(self._log.line, "time_limit", level="warning")
-        nursery.start_soon(leave_in_time, state.settings, state.epoch, self._inbox.put, say)
+        warn = functools.partial(self._log.line, "time_limit", level="warning")
+        nursery.start_soon(leave_in_time, state.settings, state.epoch, self._inbox.put, warn)
         self._woke_at = self._clock.now()
         while self._finished is None:
             if await self._wait() or not len(self._peers):
-                await self._step_back()
+                await self._restart_if_replaced()
             await self._decide([*self._drain_inbox(), *self._receiver.detect_silence()])
             self._sender.send_due(ending=self._memory.job.state.phase in ENDING)
             self._refusals.connections(self._wire.refusals)
@@ -255,14 +256,14 @@ class Controller:
             events += self._receiver.receive(item) if isinstance(item, (Received, Disconnected)) else (item,)
         return events
 
-    async def _step_back(self) -> None:
-        """Begin anew if another controller leads by now: this one finds the lease taken then, and stands by.
+    async def _restart_if_replaced(self) -> None:
+        """Re-execute this process if a newer controller has taken over. It then finds the lease held, and stands by.
 
-        A file server gives up the locks of a machine that stood still or was cut off. What this controller would decide
-        then is that all agents are lost.
+        A file server releases the locks of a machine that was suspended or cut off. If this controller continued, it
+        would conclude that all agents are lost.
         """
         present = None
-        with trio.move_on_after(FAREWELL_S), suppress(EndpointError):
+        with trio.move_on_after(SHUTDOWN_TIMEOUT_S), suppress(EndpointError):
             present = await trio.to_thread.run_sync(Endpoint.read, self._directory.endpoint, abandon_on_cancel=True)
         ours = self._options.attempt, self._incarnation
         if present is not None and (present.attempt, present.incarnation) > ours:
@@ -271,24 +272,25 @@ class Controller:
             os.execv(sys.executable, [sys.executable, *sys.orig_argv[1:]])
 
     async def _wait(self) -> bool:
-        """Sleep until something comes or a deadline passes. Returns whether this process stood still."""
-        # The process may also have stood still during the loop's work, while the journal was synced, say.
-        frozen = self._leave_out_freeze(self._woke_at)
+        """Sleep until the inbox has an item or a deadline passes. Return whether this process was suspended."""
+        # The process may also have been suspended while working, for example during a journal sync.
+        suspended = self._detect_suspension(self._woke_at)
         now = self._clock.now()
         deadlines = (self._memory.job.deadline(), self._peers.deadline(), self._relays.deadline)
         until = min(now + IDLE_S, self._receiver.next_silence_check, *(at for at in deadlines if at is not None))
         with trio.move_on_after(max(until - now, 0.0)):
-            await self._inbox.bell.wait()
-        frozen = self._leave_out_freeze(until) or frozen
-        if frozen:
-            # Messages that wait in the socket were sent in time: take them before anybody is judged.
+            await self._inbox.nonempty.wait()
+        suspended = self._detect_suspension(until) or suspended
+        if suspended:
+            # Messages queued in the socket were sent on time, so read them before checking any timeout.
             with trio.move_on_after(0.2):
-                await self._inbox.bell.wait()
+                await self._inbox.nonempty.wait()
         self._woke_at = self._clock.now()
-        return frozen
+        return suspended
 
-    def _leave_out_freeze(self, expected: float) -> bool:
-        """Whether this process stood still: a wait or a piece of work that was to end at `expected` ends now."""
+    def _detect_suspension(self, expected: float) -> bool:
+        """Return whether the process was suspended, given that the last wait or work should have ended at
+        `expected`."""
         gap = self._clock.woke_late(expected)
         if gap:
             text = f"the controller was suspended for {gap:.1f} s; this time does not count toward any timeout"
@@ -296,7 +298,7 @@ class Controller:
         return gap > 0
 
     async def _decide(self, events: list[Event]) -> None:
-        """Write the events to the journal, let the core decide, sync the journal, carry out the commands."""
+        """Journal the events, run the core, sync the journal, and execute the commands."""
         now = self._clock.now()
         commands = self._memory.take(events, now)
         deadline = self._memory.job.deadline()
@@ -305,17 +307,17 @@ class Controller:
         if need_sync(commands):
             await self._memory.make_safe()
         kinds = {*map(type, commands)}
-        if Log in kinds and kinds <= {Accept, Direct, Log}:  # no rank is to wait for a line of the log
-            self._carry_out_all([command for command in commands if type(command) is not Log])
+        if Log in kinds and kinds <= {Accept, Direct, Log}:  # send first, so that no rank waits for logging
+            self._execute_all([command for command in commands if type(command) is not Log])
             commands = [command for command in commands if type(command) is Log]
-        self._carry_out_all(commands)
+        self._execute_all(commands)
 
-    def _carry_out_all(self, commands: list[Command]) -> None:
+    def _execute_all(self, commands: list[Command]) -> None:
         for command in commands:
-            self._carry_out(command)
+            self._execute(command)
         self._sender.flush_relays()
 
-    def _carry_out(self, command: Command) -> None:
+    def _execute(self, command: Command) -> None:
         match command:
             case Direct():
                 self._sender.direct(command.agent, command.directive)
@@ -330,13 +332,13 @@ class Controller:
             case Answer():
                 self._receiver.answer_request(command.name, command.refusal)
             case Strike():
-                self._strike(command)
+                self._inject_fault(command)
             case Finished():
                 self._finished = command
                 self._write_verdict(command)
-                self._tell_end(command)
+                self._log_end(command)
 
-    def _tell_end(self, end: Finished) -> None:
+    def _log_end(self, end: Finished) -> None:
         self._log.line("ended", wording.ended(end), level=end.level)
         if end.level == "error":
             self._log.line("inspect", f"for the job history, run: perdure inspect {shlex.quote(self._directory.short)}")
@@ -344,11 +346,11 @@ class Controller:
     def _write_verdict(self, end: Finished) -> None:
         try:
             self._directory.write_verdict(end.code, end.reason.partition("\n")[0], end.reason, end.safe_step)
-        except RunDirectoryError as error:  # a full disk, say: the agents must hear of the end all the same
+        except RunDirectoryError as error:  # a full disk, for example; the agents must still be notified
             self._log.line("verdict", str(error), level="error")
 
-    def _strike(self, order: Strike) -> None:
-        if not self._memory.is_safe:  # the next controller would not know of it, and strike again
+    def _inject_fault(self, order: Strike) -> None:
+        if not self._memory.is_safe:  # the next controller would not know about this fault, and would inject it again
             self._inbox.put(Missed(order.fault.number, "the journal could not be synced to disk"))
             return
         if not order.agent:
@@ -357,15 +359,15 @@ class Controller:
 
     # ---- shutdown ---------------------------------------------------------------------------------------------
 
-    async def _keep_limits(self) -> None:
-        """Write down what the job has learned for the next one."""
+    async def _store_learned_timeouts(self) -> None:
+        """Store the learned timeouts for the next job."""
         if self._learned and self._options.limits_file is not None:
-            with trio.move_on_after(FAREWELL_S):
+            with trio.move_on_after(SHUTDOWN_TIMEOUT_S):
                 await trio.to_thread.run_sync(self._options.limits_file.keep, self._learned, abandon_on_cancel=True)
 
-    async def _say_goodbye(self) -> None:
-        """Wait until every agent knows that the job is over, for at most FAREWELL_S."""
-        with trio.move_on_after(FAREWELL_S):
+    async def _await_final_acks(self) -> None:
+        """Wait up to SHUTDOWN_TIMEOUT_S until every agent has acknowledged the end of the job."""
+        with trio.move_on_after(SHUTDOWN_TIMEOUT_S):
             while any(peer.orders.order is not None for peer in self._peers.all()):
                 await self._wait()
                 self._drain_inbox()

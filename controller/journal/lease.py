@@ -1,18 +1,17 @@
-"""The lease: an exclusive lock beside the journal, so that only one controller leads a job.
+"""The lease: an exclusive file lock next to the journal, which ensures that a job has only one active controller.
 
-It is an *open file description lock* (F_OFD_SETLK) over the whole file, for these reasons:
+It is an *open file description lock* (F_OFD_SETLK) on the whole file, because the alternatives fail:
 
-- `flock` is local on some network file systems. OFD locks hold there as POSIX locks do.
-- A POSIX lock (`lockf`) is lost when the process closes *any* descriptor of the file. An OFD lock lasts until the one
-  open file is closed.
+- `flock` is node-local on some network file systems, where OFD locks work like POSIX locks.
+- A POSIX lock (`lockf`) is lost when the process closes *any* descriptor of the file.
 
-The kernel releases it when the holder dies. Children of the holder do not keep it: the descriptor is close-on-exec, and
-a forked child closes it.
+The kernel releases the lock when the holder dies. Child processes do not inherit it: the descriptor is close-on-exec,
+and a forked child closes it.
 
-A stopped holder (SIGSTOP) keeps the lock, since it may go on. On NFS a node that is cut off loses its locks after a
-while; then the incarnation in every message shows which controller is the newer one.
+A stopped holder (SIGSTOP) keeps the lock, because it may continue. On NFS, a node that is cut off eventually loses its
+locks. The incarnation number in every message then identifies the newer controller.
 
-The file is never deleted: a process that has it open would lock a file that nobody finds any more.
+The file is never deleted, because a process that still had it open would lock a file that no other process can find.
 """
 
 import contextlib
@@ -45,22 +44,22 @@ _FLOCK = struct.Struct("@hhqqi0q")
 
 
 class LeaseError(Exception):
-    """The file cannot be locked. The text says why and what to do."""
+    """The file cannot be locked. The message gives the reason and the fix."""
 
 
 class Condition(str, Enum):
-    """The state of a holder, as far as it can be seen from here."""
+    """The state of the holder's process, as seen from this machine."""
 
     ALIVE = "alive"
     STOPPED = "stopped"
     ZOMBIE = "zombie"
     GONE = "gone"
-    """There is no such process here: it is in another pid namespace, or a child of it keeps the lock."""
+    """The process is not visible: it is in another pid namespace, or it has exited and a child holds the lock."""
     ELSEWHERE = "elsewhere"
-    """On another machine."""
+    """The process is on another machine."""
 
 
-_IN_WORDS = {
+_ADVICE = {
     Condition.ALIVE: "it is running; leave the job to it, or stop it first",
     Condition.STOPPED: "it is stopped (SIGSTOP or a debugger); continue it with kill -CONT, or end it with kill -KILL",
     Condition.ZOMBIE: "its main thread has ended but the process has not; end it with kill -KILL",
@@ -76,9 +75,9 @@ class LeaseHolder(msgspec.Struct, frozen=True):
     host: str
     process: ProcessId
     since: float
-    """Wall time."""
+    """When the lease was acquired, as a Unix time."""
     deputy_in: int = 0
-    """The attempt that it leads as a deputy: an agent has started it, since the job had lost its controller."""
+    """If the holder is a failover controller started by an agent, the attempt that it continues; otherwise 0."""
 
     def condition(self) -> Condition:
         if self.process.boot != boot_id():
@@ -109,12 +108,12 @@ class LeaseHeld(Exception):
         if holder is None or self.condition is None:
             text = "by an unidentified process"
         else:
-            text = f"by {holder.describe()}: {_IN_WORDS[self.condition]}"
+            text = f"by {holder.describe()}: {_ADVICE[self.condition]}"
         super().__init__(f"the lease {path} is held {text}")
 
 
 class Lease:
-    """A lease that this process has, until `release` or its end."""
+    """A lease that this process holds until `release` or until it exits."""
 
     def __init__(self, path: Path, fd: int, holder: LeaseHolder) -> None:
         self.path = path
@@ -124,9 +123,16 @@ class Lease:
 
     @classmethod
     def acquire(cls, path: Path, who: str, *, deputy_in: int = 0, wait: bool = False) -> "Lease":
-        """Take the lease. Raises LeaseHeld if another process has it, LeaseError.
+        """Acquire the lease.
 
-        who: the holder's name for people; deputy_in: see `LeaseHolder`; wait: until the present holder gives it up
+        Args:
+            who: The holder's name, for messages.
+            deputy_in: See `LeaseHolder`.
+            wait: Block until the current holder releases the lease.
+
+        Raises:
+            LeaseHeld: Another process holds the lease.
+            LeaseError: The file cannot be opened or locked.
         """
         try:
             # O_NONBLOCK: opening a FIFO must not wait for its other end. It has no effect on a regular file.
@@ -138,7 +144,7 @@ class Lease:
                 raise LeaseError(f"{path} is not a regular file; remove it")
             _lock(fd, path, fcntl.F_OFD_SETLKW if wait else fcntl.F_OFD_SETLK)
             holder = LeaseHolder(who, socket.gethostname(), this_process(), time.time(), deputy_in)
-            # On a full disk the file does not name the holder; the lock holds all the same.
+            # On a full disk the file cannot name the holder, but the lock still works.
             with contextlib.suppress(OSError):
                 os.ftruncate(fd, 0)
                 os.pwrite(fd, msgspec.json.encode(holder) + b"\n", 0)
@@ -149,7 +155,7 @@ class Lease:
         return cls(path, fd, holder)
 
     def release(self) -> None:
-        """Give the lease back. May be called twice."""
+        """Release the lease. This is idempotent."""
         if self._fd < 0:
             return
         with contextlib.suppress(OSError):
@@ -181,7 +187,7 @@ os.register_at_fork(after_in_child=_forget_in_child)
 
 
 def read_holder(path: Path) -> LeaseHolder | None:
-    """The holder that the lease's file names; None if it names none. It may be dead by now."""
+    """Return the holder named in the lease file, or None. That process may have died since."""
     try:
         with open(path, "rb") as file:
             return msgspec.json.decode(file.read(_HOLDER_LIMIT), type=LeaseHolder)

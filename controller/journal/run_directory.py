@@ -1,11 +1,11 @@
-"""The run directory: the files of a job that its processes share.
+"""The run directory, which holds the files that a job's processes share.
 
-All nodes see it, and it belongs to one user. The keys in it open every connection of the job, so a directory that
-others may write to is refused.
+It is visible on all nodes and belongs to one user. Its keys authenticate every connection of the job, so a directory
+that other users can write to is refused.
 
-A job that is started again has several *attempts*, counted from 1. A controller that ends an attempt writes its
-verdict; the next one then moves the files into `attempt-N/`. A journal without a verdict is left by a controller that
-crashed, and the next controller continues from it.
+A resubmitted job has several *attempts*, numbered from 1. The controller that ends an attempt writes its exit status to
+`verdict.json`, and the next controller archives the files in `attempt-N/`. A journal without an exit status means that
+the controller crashed, and the next controller continues from that journal.
 """
 
 import contextlib
@@ -29,11 +29,11 @@ _OTHERS_MAY_WRITE = stat.S_IWGRP | stat.S_IWOTH
 
 
 class RunDirectoryError(Exception):
-    """The run directory cannot be used. The text names it, the reason and the fix."""
+    """The run directory cannot be used. The message gives its path, the reason and the fix."""
 
 
 class RunDirectory:
-    """A run directory that this process may use; it is made if it is not there. Raises RunDirectoryError."""
+    """A validated run directory, created if necessary. The constructor raises RunDirectoryError."""
 
     def __init__(self, path: Path) -> None:
         self.path = path.absolute()
@@ -44,13 +44,13 @@ class RunDirectory:
         self.verdict = self.path / "verdict.json"
         self.log = self.path / READABLE_NAME
         self.log_json = self.path / STRUCTURED_NAME
-        _make(self.path)
-        _check_ours(self.path)
+        _create(self.path)
+        _check_ownership(self.path)
         _check_writable(self.path)
 
     @classmethod
     def open(cls, path: Path) -> "RunDirectory":
-        """The run directory `path`. Also raises RunDirectoryError if its file system does not answer."""
+        """Like the constructor, but also raise RunDirectoryError if the file system does not respond in time."""
         opened: list[RunDirectory] = []
         wrong: list[RunDirectoryError] = []
 
@@ -70,12 +70,12 @@ class RunDirectory:
 
     @property
     def short(self) -> str:
-        """Its path, as it can be written in the current folder."""
+        """The path relative to the working directory if it is below that, and otherwise the absolute path."""
         here = Path.cwd()
         return str(self.path.relative_to(here) if self.path.is_relative_to(here) else self.path)
 
     def write_file(self, path: Path, content: bytes) -> None:
-        """Write a file of this directory, readable for its owner only; at once, or not at all."""
+        """Atomically write a file in this directory, readable only by its owner."""
         try:
             write_atomic(path, content, 0o600, alone=True)
             sync_folder(self.path)
@@ -83,18 +83,18 @@ class RunDirectory:
             raise RunDirectoryError(f"cannot write {path}: {error.strerror}") from error
 
     def write_verdict(self, code: int, reason: str, cause: str = "", safe_step: int = -1) -> JobEnd:
-        """Write how this attempt has ended. reason: one line; cause: the whole text; safe_step: see `JobEnd`"""
+        """Write this attempt's exit status. `reason` is one line and `cause` the full text; see `JobEnd`."""
         verdict = JobEnd(code, reason, cause, time.time(), safe_step)
         self.write_file(self.verdict, msgspec.json.format(msgspec.json.encode(verdict)) + b"\n")
         return verdict
 
     def rotate_finished(self) -> int:
-        """Put a finished attempt away. Returns the number of the attempt that is to run now. Needs the lease.
+        """Archive a finished attempt, and return the number of the attempt to run now. The caller holds the lease.
 
-        If it is interrupted, the next call goes on: files are moved into `attempt-N.moving`, the verdict last, and that
-        is then renamed to `attempt-N`.
+        The next call completes an interrupted one: files are moved into `attempt-N.moving`, the exit status last, and
+        that directory is then renamed to `attempt-N`.
         """
-        for left in self.path.glob(f"{TRIAL}*"):  # of a controller that was killed while it tried this folder
+        for left in self.path.glob(f"{TRIAL}*"):  # left by a controller that was killed during the write test
             remove_file(left)
         interrupted = self._numbers(r"attempt-(\d+)\.moving")
         free = 1 + max(self._numbers(r"attempt-(\d+)"), default=0)
@@ -105,7 +105,7 @@ class RunDirectory:
         try:
             moving.mkdir(mode=0o700, exist_ok=True)
             if self.verdict.exists():
-                self._collect(moving)
+                self._move_files(moving)
             rename_durably(moving, self.path / f"attempt-{number}")
         except OSError as error:
             raise RunDirectoryError(
@@ -114,7 +114,7 @@ class RunDirectory:
         return number + 1
 
     def last_attempt(self) -> Path | None:
-        """The folder of the attempt that was put away last."""
+        """Return the directory of the most recently archived attempt, or None."""
         number = max(self._numbers(r"attempt-(\d+)"), default=0)
         return self.path / f"attempt-{number}" if number else None
 
@@ -122,24 +122,24 @@ class RunDirectory:
         return [int(match[1]) for name in os.listdir(self.path) if (match := re.fullmatch(pattern, name))]
 
     def unfinished_attempt(self) -> int:
-        """The number of the attempt whose journal is here, as the journal has it; 0 if there is none."""
+        """Return the attempt number in the header of the unarchived journal, or 0 if there is none."""
         try:
             return read_header(self.journal).attempt
         except JournalError:
             return 0
 
-    def _collect(self, moving: Path) -> None:
-        """Move the files of the attempt; first its endpoint, so that no agent calls a dead controller."""
+    def _move_files(self, moving: Path) -> None:
+        """Move the attempt's files into `moving`. The endpoint goes first, so that no agent dials a dead controller."""
         for path in (self.endpoint, self.journal, self.log, self.log_json):
             with contextlib.suppress(FileNotFoundError):
                 os.rename(path, moving / path.name)
-        # Its keys are of no use any more.
+        # The attempt's keys are no longer needed.
         self.keys.unlink(missing_ok=True)
         sync_folder(self.path)
         rename_durably(self.verdict, moving / self.verdict.name)
 
 
-def _make(path: Path) -> None:
+def _create(path: Path) -> None:
     try:
         path.parent.mkdir(parents=True, exist_ok=True)
         path.mkdir(mode=0o700, exist_ok=True)
@@ -149,7 +149,7 @@ def _make(path: Path) -> None:
         raise RunDirectoryError(f"cannot create the run directory {path}: {error.strerror}; choose another") from error
 
 
-def _check_ours(path: Path) -> None:
+def _check_ownership(path: Path) -> None:
     try:
         status = path.stat()
     except OSError as error:
@@ -168,23 +168,23 @@ def _check_ours(path: Path) -> None:
 
 
 def _check_writable(path: Path) -> None:
-    # Tried, since permission bits say nothing about a read-only file system, and nothing to root.
+    # Try a real write, because permission bits do not apply to root and do not reveal a read-only file system.
     why = try_folder(path)
     if why:
         raise RunDirectoryError(f"the run directory cannot be used: {why}; choose another")
 
 
 def scheduled_attempt(environ: Callable[[str], str | None]) -> int:
-    """How often Slurm has started this job; 1 if it is not Slurm's."""
+    """Return how many times Slurm has started this job, or 1 outside Slurm."""
     restarts = environ("SLURM_RESTART_COUNT")
     return int(restarts) + 1 if restarts and restarts.isdigit() else 1
 
 
 def attempt_number(directory: RunDirectory, environ: Callable[[str], str | None]) -> int:
-    """The number of the present attempt: by the run directory or by Slurm, whichever is higher.
+    """Return the current attempt number: the higher of the run directory's count and Slurm's.
 
-    When Slurm starts a job again it has ended the attempt before, perhaps without a verdict. So that one gets a verdict
-    here, and its journal is put away.
+    When Slurm requeues a job, the previous attempt may have been killed before writing its exit status. In that case,
+    write one here and archive the attempt.
     """
     counted = directory.rotate_finished()
     scheduled = scheduled_attempt(environ)

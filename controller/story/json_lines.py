@@ -1,4 +1,4 @@
-"""A job's story for programs: one line with a JSON object for each round."""
+"""Formats a job's history as JSON Lines, with one object per round."""
 
 from datetime import UTC, datetime
 from typing import Any
@@ -17,8 +17,8 @@ def encode_round(story: JobStory, chapter: Chapter) -> bytes:
 
 
 def round_record(story: JobStory, chapter: Chapter) -> dict[str, Any]:
-    """Everything that is known of one round. `end` is the job's, and only in its last round."""
-    round, verdict, settings = chapter.round, chapter.verdict, story.job.state.settings
+    """Return everything that is known about one round. `end` describes the job, and is set only in the last round."""
+    round, root_cause, settings = chapter.round, chapter.verdict, story.job.state.settings
     return {
         "job": story.header.job,
         "attempt": story.header.attempt,
@@ -36,11 +36,11 @@ def round_record(story: JobStory, chapter: Chapter) -> dict[str, Any]:
         "phases": chapter.phases,
         "resume": resume_record(chapter),
         "checkpoints": [{"at": _stamp(note.at), **note.tell.fields} for note in published(chapter)],
-        "cause": verdict and _finding(story, chapter, verdict.cause),
-        "companions": [_finding(story, chapter, finding) for finding in verdict.companions] if verdict else [],
-        "victims": [_finding(story, chapter, finding) for finding in verdict.victims] if verdict else [],
+        "cause": root_cause and _finding(story, chapter, root_cause.cause),
+        "companions": [_finding(story, chapter, finding) for finding in root_cause.companions] if root_cause else [],
+        "victims": [_finding(story, chapter, finding) for finding in root_cause.victims] if root_cause else [],
         "hang": "" if round is None else round.hang.diagnosis,
-        "advice": advice_for(verdict.cause.fault.message) if verdict else "",
+        "advice": advice_for(root_cause.cause.fault.message) if root_cause else "",
         "stacks": {}
         if round is None
         else {r: at.stacks for r, at in sorted(round.hang.positions.items()) if at.stacks},

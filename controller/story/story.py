@@ -1,10 +1,10 @@
-"""A job's story: its journal is replayed through the core, and what the core does is collected round by round.
+"""Reconstructs a job's history by replaying its journal through the core and collecting the results per round.
 
-The journal is only read, without the lease: that of a running job may be read, too. If a part of it cannot be read, the
-story ends there, and `trouble` says why.
+The journal is read without the lease, so this also works for a running job. If part of the journal is unreadable, the
+history ends there and `trouble` gives the reason.
 
-The journal has times of the controller's monotonic clock. Each controller also notes the wall time of its start, from
-which the wall time of its events follows.
+Journal times come from the controller's monotonic clock. Each controller also records the wall time of its start, which
+converts them to wall times.
 """
 
 from collections.abc import Iterable
@@ -25,12 +25,12 @@ from ..journal.journal import JournalError, JournalHeader, read_header, read_rec
 from ..journal.replay import decode_entry
 
 Process = tuple[SlotRecord, int]
-"""A slot and a generation: one process of the job. An agent's successor has other slots with the same names."""
+"""One process of the job, as (slot, generation). A restarted agent has new slot records with the same names."""
 
 
 @dataclass(slots=True)
 class Said:
-    """A line that the controller has logged."""
+    """A line that the controller logged."""
 
     at: float
     """Wall time."""
@@ -39,7 +39,7 @@ class Said:
 
 @dataclass(slots=True)
 class Chapter:
-    """One round, or the time before the first. All times are wall times."""
+    """The summary of one round, or of the time before the first round. All times are wall times."""
 
     round: RoundState | None
     """None before the first round."""
@@ -49,16 +49,16 @@ class Chapter:
     fault: float | None = None
     completed: float | None = None
     reserves: int = 0
-    """How many there were when all had entered."""
+    """The number of hot spares when all ranks had entered."""
     step: int = -1
-    """The furthest one that is known."""
+    """The furthest known step."""
     story: str = ""
-    """How the next round began, in one line."""
+    """The log line that describes the recovery into the next round."""
     phases: dict[str, float | None] = field(default_factory=dict[str, float | None])
-    """How long each phase of that took, in ms."""
+    """The duration of each phase of that recovery, in milliseconds."""
     notes: list[Said] = field(default_factory=list[Said])
     evidence: dict[tuple[str, int], float] = field(default_factory=dict[tuple[str, int], float])
-    """When the first evidence of a fault in each process came, by slot and generation."""
+    """When each process's fault was first detected, by (slot, generation)."""
     deaths: set[Process] = field(default_factory=set[Process])
     """Processes that died during the round."""
 
@@ -75,13 +75,13 @@ class Chapter:
 
     @property
     def verdict(self) -> Blame | None:
-        """The cause of the fault that ended the round; None if none did."""
+        """The root cause of the fault that ended the round, or None if no fault did."""
         findings = list(self.round.faults.findings.values()) if self.round is not None else []
         return judge(findings) if findings and self.fault is not None else None
 
 
 class JobStory:
-    """The story in the journal `path`. `job` is the core after the last event."""
+    """The history in the journal at `path`. `job` is the core after the last event."""
 
     def __init__(self, path: Path, header: JournalHeader) -> None:
         self.path = path
@@ -89,7 +89,7 @@ class JobStory:
         self.job = Job()
         self.events = 0
         self.last = header.created
-        """When the last event was."""
+        """The wall time of the last event."""
         self.ended: Finished | None = None
         self.trouble = ""
         self.chapters = [Chapter(None, header.created)]
@@ -123,10 +123,10 @@ class JobStory:
             self._note_states(event.agent, event.slots)
         for command in commands:
             if isinstance(command, Log):
-                self._hear(command, at)
+                self._note_log_line(command, at)
             elif isinstance(command, Finished):
                 self.ended = command
-        for chapter in self.chapters[-2:]:  # one event may bring a round's fault, and begin the next round
+        for chapter in self.chapters[-2:]:  # one event may end a round and start the next
             self._note_times(chapter, at)
 
     def _set_clock(self, entry: JournalEntry) -> None:
@@ -165,27 +165,27 @@ class JobStory:
             if state.stage is Stage.RETURNED and last.round is not None and state.round == last.round.index:
                 last.step = max(last.step, state.step)
 
-    def _hear(self, said: Log, at: float) -> None:
-        chapter = self.chapters[0] if said.round is None else self.chapter(said.round)
+    def _note_log_line(self, line: Log, at: float) -> None:
+        chapter = self.chapters[0] if line.round is None else self.chapter(line.round)
         assert chapter is not None, "a log line refers to a round that never started"
-        chapter.notes.append(Said(at, said))
-        if said.event in ("running", "recovered"):
+        chapter.notes.append(Said(at, line))
+        if line.event in ("running", "recovered"):
             chapter.reserves = len(self.job.state.reserves)
-        if said.event == "complete":
+        if line.event == "complete":
             chapter.completed = at
-        before = self.chapter(said.round - 1) if said.event == "recovered" and said.round else None
+        before = self.chapter(line.round - 1) if line.event == "recovered" and line.round else None
         if before is not None:
-            before.story = said.text
-            before.phases = dict(said.fields.get("phases", {}))
+            before.story = line.text
+            before.phases = dict(line.fields.get("phases", {}))
 
 
 def read_story(path: Path) -> JobStory:
-    """Replay the journal `path` as far as it can be read. Raises JournalError if there is no event at all."""
+    """Replay the journal at `path` as far as it is readable. Raise JournalError if no event can be read."""
     story = JobStory(path, read_header(path))
     offset = 0
     try:
         for offset, payload in read_records(path):
-            entry = _understand(path, offset, payload)
+            entry = _decode(path, offset, payload)
             if not story.events and not isinstance(entry.event, Opened):
                 raise JournalError(
                     f"{path} is not a valid journal: its first event, at offset {offset}, does not start a job"
@@ -203,7 +203,7 @@ def read_story(path: Path) -> JobStory:
     return story
 
 
-def _understand(path: Path, offset: int, payload: bytes) -> JournalEntry:
+def _decode(path: Path, offset: int, payload: bytes) -> JournalEntry:
     try:
         return decode_entry(payload)
     except msgspec.MsgspecError as error:
@@ -217,7 +217,7 @@ def _replay(story: JobStory, path: Path, offset: int, entry: JournalEntry) -> No
     try:
         story.take(entry)
     except Exception as error:
-        # The core may raise anything for an impossible event. The story up to here is told all the same.
+        # The core may raise anything for an impossible event. The history up to here is still shown.
         raise JournalError(
             f"{path}: the {type(entry.event).__name__} at offset {offset} cannot be replayed "
             f"({type(error).__name__}: {error}); another version of perdure wrote it, or this version has a bug"
@@ -225,7 +225,7 @@ def _replay(story: JobStory, path: Path, offset: int, entry: JournalEntry) -> No
 
 
 def find_journal(given: Path) -> Path:
-    """The journal `given`, or the newest one in the run directory or attempt `given`. Raises JournalError."""
+    """Return `given` if it is a file, or else the newest journal in that directory. Raise JournalError if none."""
     try:
         return _find(given)
     except PermissionError as error:
@@ -248,6 +248,6 @@ def _find(given: Path) -> Path:
 
 
 def attempts(run_dir: Path) -> list[int]:
-    """The numbers of the finished attempts in a run directory."""
+    """Return the numbers of the archived attempts in a run directory."""
     found = [path.parent.name.removeprefix("attempt-") for path in run_dir.glob("attempt-*/journal")]
     return sorted(int(number) for number in found if number.isdecimal())

@@ -1,7 +1,7 @@
-"""A job's story as text for a terminal.
+"""Formats a job's history for the terminal, as `perdure inspect` prints it.
 
-It begins with the state of the job. Then there is one block for each round: when it ran and with how many ranks, how it
-ended, and the cause. The block of a single round (`--round`) is complete; else long parts are cut.
+The state of the job comes first. One block per round follows, with its times, its ranks, its outcome and the root cause
+of its fault. Long parts are shortened unless `--round` selects a single round.
 """
 
 import time
@@ -26,43 +26,43 @@ from ..log.lines import one_line
 from . import checkpoints
 from .story import Chapter, JobStory, Said, attempts
 
-TOLD_ELSEWHERE = frozenset({"fault", "hang", "killed", "running", "recovered", "complete", "ending", "checkpoint"})
-"""Events of the log that have a place of their own in a block."""
+EVENTS_WITH_OWN_ROW = frozenset({"fault", "hang", "killed", "running", "recovered", "complete", "ending", "checkpoint"})
+"""Log events that a block shows in dedicated rows rather than under "events"."""
 
 LEASE_NAME = "lock"
 
 DETAIL_LINES = 30
 OTHERS = 6
 EVENTS = 12
-"""The most lines of a traceback, other faults, and events that a block shows if the whole story is told."""
+"""Without `--round`, a block shows at most these numbers of traceback lines, other faults and events."""
 
 _LABEL = 11
 _EDGE = "| "
 
 
-Told = dict[object, int]
-"""Texts that were shown, such as tracebacks, and in which round's block."""
+Printed = dict[object, int]
+"""Texts that were already shown, such as tracebacks, with the round in which each first appeared."""
 
 
 def tell(story: JobStory) -> Iterator[str]:
-    """The whole story, line by line."""
+    """Yield the lines of the whole history."""
     yield from _head(story)
-    told: Told = {}
+    printed: Printed = {}
     for chapter in story.chapters:
         if chapter.round is None and not _events(chapter):
             continue
         yield ""
-        yield from _block(story, chapter, told, full=False)
+        yield from _block(story, chapter, printed, full=False)
     yield ""
-    yield from _end(story, told)
+    yield from _end(story, printed)
 
 
 def tell_round(story: JobStory, chapter: Chapter) -> Iterator[str]:
-    """One round, complete."""
+    """Yield the lines of one round, without shortening anything."""
     yield from _block(story, chapter, {}, full=True)
 
 
-# ---- the whole ------------------------------------------------------------------------------------------------
+# ---- the job --------------------------------------------------------------------------------------------------
 
 
 def _head(story: JobStory) -> Iterator[str]:
@@ -71,8 +71,8 @@ def _head(story: JobStory) -> Iterator[str]:
     yield f"job {one_line(header.job)}, attempt {header.attempt}: {_state(story)} after {_span(story.last - began)}"
     yield _row("journal", f"{one_line(str(story.path))}, {counted(story.events, 'event')}")
     yield _row("started", time.strftime("%Y-%m-%d %H:%M:%S %z", time.localtime(began)))
-    yield _row("budget", spent(story))
-    chosen = ", ".join(_chosen(settings))
+    yield _row("budget", _budget_used(story))
+    chosen = ", ".join(_non_default(settings))
     yield _row("settings", chosen or "all defaults")
     if old := attempts(story.path.parent):
         yield _row("earlier", f"attempts {', '.join(map(str, old))}: inspect {story.path.parent}/attempt-N")
@@ -84,8 +84,8 @@ def _state(story: JobStory) -> str:
     return f"{story.job.state.phase.value} (no end in the journal)"
 
 
-def spent(story: JobStory) -> str:
-    """The budgets, and what of them is used up."""
+def _budget_used(story: JobStory) -> str:
+    """Describe how much of each budget the job has used."""
     settings, budget = story.job.state.settings, story.job.state.budget
     rounds = _of(len(story.rounds), settings.max_iterations, "round", "max_iterations")
     faults = _of(budget.rank_faults, settings.max_rank_faults, "rank fault", "max_rank_faults")
@@ -94,11 +94,11 @@ def spent(story: JobStory) -> str:
     return f"{rounds}, {faults}{controllers}"
 
 
-def _of(count: int, limit: int | None, word: str, knob: str) -> str:
-    return counted(count, word) if limit is None else f"{count} of {limit} {word}s ({knob})"
+def _of(count: int, limit: int | None, word: str, setting: str) -> str:
+    return counted(count, word) if limit is None else f"{count} of {limit} {word}s ({setting})"
 
 
-def _chosen(settings: Settings) -> Iterator[str]:
+def _non_default(settings: Settings) -> Iterator[str]:
     defaults = Settings()
     for name in KNOBS:
         value = getattr(settings, name)
@@ -106,19 +106,20 @@ def _chosen(settings: Settings) -> Iterator[str]:
             yield f"{name}={show(value)}"
 
 
-def _end(story: JobStory, told: Told) -> Iterator[str]:
+def _end(story: JobStory, printed: Printed) -> Iterator[str]:
     if story.ended is None:
-        yield f"NO END    {_clock(story.last)}   {story.job.state.phase.value} at its last event; {_leader(story)}"
+        phase = story.job.state.phase.value
+        yield f"NO END    {_clock(story.last)}   {phase} at its last event; {_controller_status(story)}"
         return
     code = story.ended.code
     reason, _, detail = with_advice(story.ended.reason).partition("\n")
     yield f"END       {_clock(story.last)}   code {code} ({_code_name(code)}): {one_line(reason)}"
-    if detail.strip() and detail.strip() not in told:
+    if detail.strip() and detail.strip() not in printed:
         yield from _rows("detail", (_EDGE + line for line in detail.splitlines()))
 
 
-def _leader(story: JobStory) -> str:
-    """The controller of a job that has not ended, by the lease's file."""
+def _controller_status(story: JobStory) -> str:
+    """Describe the controller of an unfinished job, based on the lease file."""
     holder = read_holder(story.path.parent / LEASE_NAME)
     if holder is None:
         return "no controller is running"
@@ -141,7 +142,7 @@ def _code_name(code: int) -> str:
 # ---- a round --------------------------------------------------------------------------------------------------
 
 
-def _block(story: JobStory, chapter: Chapter, told: Told, *, full: bool) -> Iterator[str]:
+def _block(story: JobStory, chapter: Chapter, printed: Printed, *, full: bool) -> Iterator[str]:
     round = chapter.round
     if round is None:
         yield f"FORMING   {_clock(chapter.began)}"
@@ -154,26 +155,26 @@ def _block(story: JobStory, chapter: Chapter, told: Told, *, full: bool) -> Iter
         saved = checkpoints.lines(chapter, full=full)
         yield from _rows("saved", (f"{_clock(at)}   {text}" if at else text for at, text in saved))
         yield _row(*_result(story, chapter))
-        yield from _cause(story, chapter, told, full=full)
-    yield from _rows("events", _told_events(chapter, full=full))
+        yield from _cause(story, chapter, printed, full=full)
+    yield from _rows("events", _event_lines(chapter, full=full))
 
 
 def _run(story: JobStory, chapter: Chapter) -> str:
-    """`4 ranks, 1 hot spare; formed in 0.7 s, ran 12.3 s to step 41`."""
+    """Summarize the round, for example `4 ranks, 1 hot spare; formed in 0.7 s, ran 12.3 s to step 41`."""
     round = chapter.round
     assert round is not None
-    said = [f"{counted(round.size, 'rank')}, {counted(chapter.reserves, 'hot spare')};"]
+    parts = [f"{counted(round.size, 'rank')}, {counted(chapter.reserves, 'hot spare')};"]
     if chapter is story.rounds[0]:
-        said.append(f"formed in {_span(chapter.began - story.chapters[0].began)},")
+        parts.append(f"formed in {_span(chapter.began - story.chapters[0].began)},")
     reached = f" to step {chapter.step}" if chapter.step >= 0 else ""
     until = chapter.fault or chapter.completed or (story.last if story.job.state.reason else None)
     if chapter.entered is None:
-        said.append("not all ranks entered the training function")
+        parts.append("not all ranks entered the training function")
     elif until is None:
-        said.append(f"running since {_clock(chapter.entered)}")
+        parts.append(f"running since {_clock(chapter.entered)}")
     else:
-        said.append(f"ran {_span(until - chapter.entered)}{reached}")
-    return " ".join(said)
+        parts.append(f"ran {_span(until - chapter.entered)}{reached}")
+    return " ".join(parts)
 
 
 def _result(story: JobStory, chapter: Chapter) -> tuple[str, str]:
@@ -187,38 +188,38 @@ def _result(story: JobStory, chapter: Chapter) -> tuple[str, str]:
     return "running", "at the end of the journal"
 
 
-# ---- its cause ------------------------------------------------------------------------------------------------
+# ---- the root cause -------------------------------------------------------------------------------------------
 
 
-def _cause(story: JobStory, chapter: Chapter, told: Told, *, full: bool) -> Iterator[str]:
-    verdict, round = chapter.verdict, chapter.round
-    if verdict is None or round is None:
+def _cause(story: JobStory, chapter: Chapter, printed: Printed, *, full: bool) -> Iterator[str]:
+    root_cause, round = chapter.verdict, chapter.round
+    if root_cause is None or round is None:
         return
-    finding = verdict.cause
+    finding = root_cause.cause
     fault = finding.fault
     same = (fault.kind, fault.message, fault.place, fault.detail)
-    if same in told:
-        yield _row("root cause", f"the same as in round {told[same]}; {who(story, chapter, finding)}")
+    if same in printed:
+        yield _row("root cause", f"the same as in round {printed[same]}; {_describe_process(story, chapter, finding)}")
     else:
-        told[same] = round.index
-        yield _row("root cause", f"{_at(chapter, finding)}   {who(story, chapter, finding)}")
-        for line in (*fault.message.splitlines(), *facts(fault)):
+        printed[same] = round.index
+        yield _row("root cause", f"{_at(chapter, finding)}   {_describe_process(story, chapter, finding)}")
+        for line in (*fault.message.splitlines(), *_fault_details(fault)):
             yield _row("", line)
         if round.hang.diagnosis:
             yield _row("hang", round.hang.diagnosis)
         if advice := advice_for(fault.message):
             yield _row("advice", advice)
-        yield from _details(story, chapter, finding, told, full=full)
+        yield from _details(story, chapter, finding, printed, full=full)
         yield from _stacks(round, finding.rank, full=full)
-    yield from _others(story, chapter, verdict, full=full)
+    yield from _others(story, chapter, root_cause, full=full)
     yield from _rows("killed", _killed(story, chapter, finding, full=full))
 
 
 def _killed(story: JobStory, chapter: Chapter, cause: Finding, *, full: bool) -> Iterator[str]:
     round = chapter.round
     assert round is not None
-    told = _death(story, chapter, cause) is not None
-    late = [(rank, why) for rank, why in sorted(round.faults.killed.items()) if not (told and rank == cause.rank)]
+    printed = _death(story, chapter, cause) is not None
+    late = [(rank, why) for rank, why in sorted(round.faults.killed.items()) if not (printed and rank == cause.rank)]
     shown = _some(late, full=full)
     for rank, why in shown:
         yield f"rank {rank} ({round.seats[rank].slot}): {with_advice(why)}"
@@ -226,8 +227,8 @@ def _killed(story: JobStory, chapter: Chapter, cause: Finding, *, full: bool) ->
         yield f"and {len(late) - len(shown)} more: {wording.ranks(rank for rank, _ in late[len(shown) :])}"
 
 
-def who(story: JobStory, chapter: Chapter, finding: Finding) -> str:
-    """`soft_hang of rank 3: slot n0/3, generation 1, pid 4711, host n0`."""
+def _describe_process(story: JobStory, chapter: Chapter, finding: Finding) -> str:
+    """Identify the failed process, for example `soft_hang of rank 3: slot n0/3, generation 1, pid 4711, host n0`."""
     fault = finding.fault
     pid = story.pids.get(chapter.process_of(finding))
     assert chapter.round is not None
@@ -236,8 +237,8 @@ def who(story: JobStory, chapter: Chapter, finding: Finding) -> str:
     return f"{fault.kind.value} of rank {finding.rank}: slot {fault.slot}, {process}, host {host}"
 
 
-def facts(fault: Fault) -> Iterator[str]:
-    """The facts of a fault beside its message, a line each."""
+def _fault_details(fault: Fault) -> Iterator[str]:
+    """Yield lines with the details of `fault` other than its message."""
     if fault.place:
         yield f"at {fault.place}"
     known: list[str] = []
@@ -257,8 +258,8 @@ def facts(fault: Fault) -> Iterator[str]:
     yield ", ".join(known)
 
 
-def how_it_died(exit: ExitRecord) -> str:
-    """`killed by SIGKILL, by perdure: no progress for 6.0 s`."""
+def _describe_exit(exit: ExitRecord) -> str:
+    """Describe a process exit, for example `killed by SIGKILL, by perdure: no progress for 6.0 s`."""
     if exit.oom:
         how = "killed by the kernel, out of memory"
     elif exit.code < 0:
@@ -268,29 +269,29 @@ def how_it_died(exit: ExitRecord) -> str:
     return f"{how}, by perdure: {exit.killed_by}" if exit.killed_by else how
 
 
-def _details(story: JobStory, chapter: Chapter, finding: Finding, told: Told, *, full: bool) -> Iterator[str]:
-    """The traceback or the last lines of stderr; if an earlier round had the same, its number."""
+def _details(story: JobStory, chapter: Chapter, finding: Finding, printed: Printed, *, full: bool) -> Iterator[str]:
+    """Yield the traceback or the stderr tail, or refer to an earlier round that had the same text."""
     fault = finding.fault
     assert chapter.round is not None
     exit = _death(story, chapter, finding)
     texts = [("traceback" if fault.kind is FaultKind.EXCEPTION else "stderr", fault.detail)]
     if exit is not None:
-        yield _row("process", how_it_died(exit))
+        yield _row("process", _describe_exit(exit))
         texts.append(("stderr", exit.stderr))
     shown = ""
     for label, text in texts:
         if not text or text == shown:
             continue
         shown = text
-        if text.strip() in told:
-            yield _row(label, f"the same as in round {told[text.strip()]}")
+        if text.strip() in printed:
+            yield _row(label, f"the same as in round {printed[text.strip()]}")
             continue
-        told[text.strip()] = chapter.round.index
+        printed[text.strip()] = chapter.round.index
         yield from _rows(label, (_EDGE + line for line in _clipped(text.splitlines(), full=full)))
 
 
 def _stacks(round: RoundState, cause: int, *, full: bool) -> Iterator[str]:
-    """Of the rank that held up the round; if all is told, also of one that waited for it."""
+    """Yield the stacks of the rank that caused a hang and, with `full`, also those of a rank that waited for it."""
     for rank, position in sorted(round.hang.positions.items(), key=lambda item: (item[0] != cause, item[0])):
         if position.stacks and (full or rank == cause):
             yield _row("stacks", f"of rank {rank}, most recent call first in each thread")
@@ -305,9 +306,9 @@ def _clipped(lines: list[str], *, full: bool) -> list[str]:
     return [*lines[:head], f"... {gone} lines omitted, shown with --round ...", *lines[head - DETAIL_LINES :]]
 
 
-def _others(story: JobStory, chapter: Chapter, verdict: Blame, *, full: bool) -> Iterator[str]:
-    for label, findings in (("also failed", verdict.companions), ("victims", verdict.victims)):
-        groups = _alike(story, chapter, findings)
+def _others(story: JobStory, chapter: Chapter, root_cause: Blame, *, full: bool) -> Iterator[str]:
+    for label, findings in (("also failed", root_cause.companions), ("victims", root_cause.victims)):
+        groups = _group_by_text(story, chapter, findings)
         shown = _some(groups, full=full)
         yield from _rows(label, (f"{_at(chapter, group[0])}   {text}" for text, group in shown))
         if len(groups) > len(shown):
@@ -319,17 +320,17 @@ def _others(story: JobStory, chapter: Chapter, verdict: Blame, *, full: bool) ->
                 yield from _rows("", (_EDGE + line for line in finding.fault.detail.splitlines()))
 
 
-def _alike(story: JobStory, chapter: Chapter, findings: Sequence[Finding]) -> list[tuple[str, list[Finding]]]:
-    """Findings with the same text, each group with its line."""
+def _group_by_text(story: JobStory, chapter: Chapter, findings: Sequence[Finding]) -> list[tuple[str, list[Finding]]]:
+    """Group the findings that have the same description, and return each group with its line."""
     groups: dict[str, list[Finding]] = {}
     for finding in findings:
         exit = _death(story, chapter, finding)
         text = wording.what(msgspec.structs.replace(finding.fault, step=-1), short=True)
-        groups.setdefault(text if exit is None else f"{text}; {how_it_died(exit)}", []).append(finding)
-    return [(_of_whom(text, group), group) for text, group in groups.items()]
+        groups.setdefault(text if exit is None else f"{text}; {_describe_exit(exit)}", []).append(finding)
+    return [(_group_line(text, group), group) for text, group in groups.items()]
 
 
-def _of_whom(text: str, group: list[Finding]) -> str:
+def _group_line(text: str, group: list[Finding]) -> str:
     if len(group) > 1:
         return f"{wording.ranks(finding.rank for finding in group)}: {text}"
     fault = group[0].fault
@@ -338,21 +339,21 @@ def _of_whom(text: str, group: list[Finding]) -> str:
 
 
 def _death(story: JobStory, chapter: Chapter, finding: Finding) -> ExitRecord | None:
-    """How the process died in this round; None if it did not, or the fault says it already."""
+    """Return the process's exit record, or None if it survived the round or the fault already describes the exit."""
     fault, process = finding.fault, chapter.process_of(finding)
     exit = story.exits.get(process) if process in chapter.deaths else None
-    says_it = fault.kind in (FaultKind.EXIT, FaultKind.SIGNAL, FaultKind.OOM) and fault.code != 0
-    return None if exit is None or (says_it and not exit.killed_by) else exit
+    describes_exit = fault.kind in (FaultKind.EXIT, FaultKind.SIGNAL, FaultKind.OOM) and fault.code != 0
+    return None if exit is None or (describes_exit and not exit.killed_by) else exit
 
 
-# ---- what happened beside -------------------------------------------------------------------------------------
+# ---- other events ---------------------------------------------------------------------------------------------
 
 
 def _events(chapter: Chapter) -> list[Said]:
-    return [n for n in chapter.notes if n.tell.event not in TOLD_ELSEWHERE and n.tell.level != "debug"]
+    return [n for n in chapter.notes if n.tell.event not in EVENTS_WITH_OWN_ROW and n.tell.level != "debug"]
 
 
-def _told_events(chapter: Chapter, *, full: bool) -> Iterator[str]:
+def _event_lines(chapter: Chapter, *, full: bool) -> Iterator[str]:
     notes = _events(chapter)
     shown = notes if full or len(notes) <= EVENTS else [*notes[: EVENTS // 2], *notes[-EVENTS // 2 :]]
     for number, note in enumerate(shown):

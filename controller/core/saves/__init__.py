@@ -1,1 +1,1 @@
-"""What is saved: which saves are complete and where they lie, which are let go, and from which one a round resumes."""
+"""Checkpoint decisions: tracking shards, committing, replicating, deleting, and choosing where to resume."""

@@ -1,24 +1,24 @@
-"""Saves of the present round that cannot be complete any more, while ranks may still be writing their parts of them.
+"""Cancels checkpoints of the current round that can no longer complete, while other ranks may still be writing them.
 
-A rank that skips a save does so alone. If the others went on with theirs, their buffers would be in use a little
-longer, so that they might skip the next save, which the first one takes: under lasting load no save would ever be
-complete. So all ranks are told to give it up at once.
+A rank decides by itself to skip a checkpoint. If the other ranks kept writing theirs, their staging buffers would stay
+busy, and they might skip the next checkpoint, which the first rank does write. Under sustained load no checkpoint would
+ever complete. All ranks are therefore notified to abandon the checkpoint immediately.
 
-Only a failure can cancel a save, and the list changes only when a save comes to it: a normal save costs nothing here,
-and a cancelled one is told once.
+Only a failure cancels a checkpoint, and the list changes only when one is added. A successful checkpoint thus costs
+nothing here, and each cancellation is broadcast once.
 """
 
 from ..state.job_state import JobState
 from ..state.saves import OnTier, SaveRecord
 
 LISTED = 16
-"""Saves at most, the newest ones. A rank has two buffers, so those that it still writes are among them."""
+"""Only this many of the newest cancellations are sent. A rank has two buffers, so it is writing at most two."""
 
 
 def consider(job: JobState, record: SaveRecord) -> None:
-    """A rank has failed to write its shard, or skipped it: whether every tier that it goes to lacks one for ever."""
+    """After a rank failed to write or skipped its shard, cancel the checkpoint if it can complete on no tier."""
     listed = job.round.checkpoints.cancelled
-    lacking = all(tier.dropped or (tier.failed and not tier.complete) for tier in _goes_to(job, record))
+    lacking = all(tier.dropped or (tier.failed and not tier.complete) for tier in _target_tiers(job, record))
     if lacking and record.save not in listed and _is_awaited(job, record):
         kept = [save for save in listed if _is_awaited(job, job.saves.records.get(save))]
         job.round.checkpoints.cancelled = tuple(sorted((*kept, record.save))[-LISTED:])
@@ -27,13 +27,13 @@ def consider(job: JobState, record: SaveRecord) -> None:
 
 
 def _is_awaited(job: JobState, record: SaveRecord | None) -> bool:
-    """Whether ranks have still to say what became of it; when all have, it is dropped."""
-    return record is not None and any(not tier.dropped for tier in _goes_to(job, record))
+    """Whether some ranks have yet to report on the checkpoint. It is dropped once all have."""
+    return record is not None and any(not tier.dropped for tier in _target_tiers(job, record))
 
 
-def _goes_to(job: JobState, record: SaveRecord) -> list[OnTier]:
+def _target_tiers(job: JobState, record: SaveRecord) -> list[OnTier]:
     if record.alone is not None:
         return [record.on[record.alone]]
     settings = job.settings
-    folders = ((record.local, settings.non_persistent_local_ckpt_dir), (record.durable, settings.save))
-    return [tier for tier, folder in folders if folder is not None]
+    directories = ((record.local, settings.non_persistent_local_ckpt_dir), (record.durable, settings.save))
+    return [tier for tier, directory in directories if directory is not None]

@@ -1,13 +1,13 @@
-"""Certified saves: those that can be trusted, since replicas agreed after them, and for a while.
+"""Certifies checkpoints as free of silent data corruption, because model replicas still agreed well after them.
 
-1. Replicas that differ go on doing so: if they agree, they have agreed all the time. So a save is certified when they
-   agree on what has been trained for more than `replica_check_interval` steps after it.
-2. If replicas differ, or a round ends in which a device was found to compute wrong, the job goes back to the newest
-   certified save. What is younger is deleted, since those steps are saved again. Where none is certified yet, replicas
-   that differ go back behind their last agreement.
-3. Nobody goes back far: a save that was certified long ago, when there still were replicas, does not count. In a round
-   that has saved much since their last agreement there are none any more.
-4. A published one is marked in its folder, for people and for the next job.
+1. Replicas that have diverged stay diverged, so agreement now implies agreement at all earlier steps. A checkpoint is
+   certified when the replicas agree more than `replica_check_interval` steps after it.
+2. After a replica mismatch, or a round in which a device computed wrong results, the job falls back to the newest
+   certified checkpoint. Newer ones are deleted, because their steps will be saved again. If none is certified yet, a
+   mismatch falls back to before the last agreement.
+3. The job never falls back far. A checkpoint certified long ago, while there still were replicas, does not count. A
+   round that has saved far beyond the last agreement is taken to have no replicas any more.
+4. A committed checkpoint is also marked in its directory, for users and for the next job.
 """
 
 from ..state.job_state import JobState
@@ -16,9 +16,12 @@ from . import orders, retention
 
 
 def certify(job: JobState) -> None:
-    """Replicas agree on the parameters with which a step begins. A save of a step holds those of the next one."""
+    """Certify the checkpoints that the latest agreement covers.
+
+    Replicas compare the parameters at the start of a step, so the checkpoint of step N holds those of step N + 1.
+    """
     clean = _interval(job)
-    for record in _trail(job):
+    for record in _recent_history(job):
         is_complete = record.durable.sound or record.local.sound
         if is_complete and not record.certified and record.step + clean < job.round.validation.agreed_step:
             record.certified, job.saves.doubted = True, False
@@ -27,7 +30,7 @@ def certify(job: JobState) -> None:
 
 
 def go_back(job: JobState) -> None:
-    """The present round is over, or about to be: delete what must not be resumed from."""
+    """At the end of a round, delete the checkpoints that may contain corrupted state."""
     round = job.round
     dispute, is_compared = (
         round.validation.dispute,
@@ -36,7 +39,7 @@ def go_back(job: JobState) -> None:
     if (dispute is None and not (job.saves.doubted and is_compared)) or round.validation.agreed_step < 0:
         return
     reachable = job.depots.reachable()
-    certified = [record for record in _trail(job) if record.certified]
+    certified = [record for record in _recent_history(job) if record.certified]
     ages = [record.age for record in certified if record.durable_is_good or record.local_is_good(reachable)]
     if ages:
         job.saves.doubted = False
@@ -44,7 +47,9 @@ def go_back(job: JobState) -> None:
         doubted = [record for record in own if record.age > max(ages)]
     else:
         doubted = [
-            record for record in _trail(job) if dispute is not None and record.step >= round.validation.agreed_step
+            record
+            for record in _recent_history(job)
+            if dispute is not None and record.step >= round.validation.agreed_step
         ]
     for record in doubted:
         for tier, on in record.on.items():
@@ -56,6 +61,6 @@ def _interval(job: JobState) -> int:
     return job.settings.replica_check_interval or 0
 
 
-def _trail(job: JobState) -> list[SaveRecord]:
-    """Saves that have led to the present state of training, the last ones."""
+def _recent_history(job: JobState) -> list[SaveRecord]:
+    """Return the recent checkpoints that led to the current training state."""
     return [record for record in job.saves.records.values() if retention.leads_to_present(job, record)]

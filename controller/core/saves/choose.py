@@ -1,13 +1,12 @@
-"""From which save a round resumes: one for all its ranks, out of everything that is complete and can be reached.
+"""Chooses the one checkpoint that all ranks of a round resume from, among those that are complete and reachable.
 
-The greatest step wins, whichever tier it is on. Of one save the local tier is preferred, and if the durable one has it
-as well, a reader takes any shard from there that it cannot use here. Where `ckpt_step` is set, the first round takes
-that step or none; later ones may take what this job has saved since. So does every later job: what a job has gone back
-behind comes last.
+The greatest step wins, on either tier. The local tier is preferred; if the checkpoint is also on the durable tier, a
+reader falls back to it for any unusable local shard. With `ckpt_step`, the first round must resume from that step, and
+later rounds may also use what this job has saved since. Checkpoints that a job abandoned by going back to an earlier
+step rank last, for later jobs too.
 
-Each resilient function of a script counts its own steps, so it resumes only from what it has saved itself, in this job
-or an earlier one; and from nothing that is older than what the results of the functions before it rest on: these have
-been trained anew since.
+Each resilient function counts its own steps, so it resumes only from its own checkpoints, of this job or an earlier
+one. It ignores those that are older than the results of the preceding functions, which have been retrained since.
 """
 
 from collections.abc import Iterable
@@ -25,8 +24,8 @@ from ..state.saves import SaveRecord, age_of
 from . import partial
 
 PLACES_BYTES = 100_000
-"""Of all places in what a rank is told, which is a packet of 128 KiB. A save that needs more, some 20,000 ranks in
-order, and is not on the durable tier, is left alone."""
+"""Maximum size of the shard locations in the 128 KiB packet to a rank, enough for about 20,000 consecutive ranks. A
+checkpoint that needs more is usable only if it is also on the durable tier."""
 _HOLDER_BYTES = 12
 _SPAN_BYTES = 7
 _TOO_WIDE = f"the list of shard locations exceeds the {PLACES_BYTES} bytes that can be sent to a rank"
@@ -41,9 +40,7 @@ class NoCheckpoint(Exception):
 
 
 def choose(job: JobState, *, first: bool) -> ResumePlan | None:
-    """What the next round resumes from; None: it begins anew.
-
-    first: it is the first round of the job.
+    """Return the plan for the next round, or None to start from scratch. `first` marks the job's first round.
 
     Raises:
         NoCheckpoint: `ckpt_step` does not exist, or every checkpoint is bad or lacks local shards.
@@ -62,8 +59,8 @@ def choose(job: JobState, *, first: bool) -> ResumePlan | None:
             return ResumePlan(_resume(record, record.digest))
     if wanted is not None and first:
         steps = {r.step for r in job.saves.records.values() if r.durable_is_good or r.local_is_good(reachable)}
-        there = f"complete: {_steps(steps)}" if steps else "no other step has one either"
-        raise NoCheckpoint(ExitCode.FAILED, f"no complete checkpoint of step {wanted} (ckpt_step); {there}")
+        available = f"complete: {_steps(steps)}" if steps else "no other step has one either"
+        raise NoCheckpoint(ExitCode.FAILED, f"no complete checkpoint of step {wanted} (ckpt_step); {available}")
     spent = [record for record in allowed if record.spent]
     if spent:
         which = _steps({record.step for record in spent})
@@ -78,7 +75,7 @@ def choose(job: JobState, *, first: bool) -> ResumePlan | None:
 
 
 def _best_first(job: JobState, records: Iterable[SaveRecord], allowed: list[SaveRecord]) -> list[SaveRecord]:
-    """Sort `records` by preference: the present branch first, then by step, then the youngest."""
+    """Sort `records` by preference: the current branch first, then the greatest step, then the newest."""
     were_good = (record.save for record in allowed if record.durable.complete or record.local.complete or record.spent)
     left = left_behind(were_good, youngest=job.epoch)
     return sorted(records, key=lambda record: (record.save not in left, record.step, *record.age), reverse=True)
@@ -135,30 +132,30 @@ def tell_out_of_reach(job: JobState, plan: ResumePlan | None, *, first: bool) ->
 
 
 def tell_if_too_wide(job: JobState) -> None:
-    """When the first round begins, and not only at a fault: its local saves will be of no use by themselves."""
+    """Warn at the first round, rather than at the first fault, if the job is too large for local-only checkpoints."""
     if job.settings.non_persistent_local_ckpt_dir is None:
         return
-    if not _can_be_told(ShardHolder(node, job.depots.address(node), ((0, 1),)) for node in job.round.ranks_on):
+    if not _fits_in_packet(ShardHolder(node, job.depots.address(node), ((0, 1),)) for node in job.round.ranks_on):
         text = f"with {len(job.round.ranks_on)} nodes, the job can resume only from checkpoints on the durable tier"
         fix = "set save, and do not set non_persistent_save_interval"
         job.tell("too_wide", f"{text}: {_TOO_WIDE}; {fix}", level="warning" if job.settings.save else "error")
 
 
-def _can_be_told(holders: Iterable[ShardHolder]) -> bool:
+def _fits_in_packet(holders: Iterable[ShardHolder]) -> bool:
     return (
         sum(_HOLDER_BYTES + len(h.node) + len(h.address) + _SPAN_BYTES * len(h.spans) for h in holders) <= PLACES_BYTES
     )
 
 
 def has_other(job: JobState, save: SaveId) -> bool:
-    """Whether the next round could resume from another save than this one."""
+    """Whether the next round could resume from a checkpoint other than `save`."""
     reachable = job.depots.reachable()
     others = (record for record in _allowed(job, first=False) if record.save != save)
     return any(other.durable_is_good or other.local_is_good(reachable) for other in others)
 
 
 def _allowed(job: JobState, *, first: bool) -> list[SaveRecord]:
-    """What may be resumed from, if it is good."""
+    """Return the checkpoints that the next round may resume from, without checking that they are usable."""
     records, wanted, rests_on = job.saves.records.values(), job.settings.ckpt_step, job.saves.rests_on
     return [
         record
@@ -170,8 +167,10 @@ def _allowed(job: JobState, *, first: bool) -> list[SaveRecord]:
 
 
 def _note_result(job: JobState) -> None:
-    """The first round of a further function is planned: on which save the result of the one before it rests. One that
-    has only saved again what it had resumed from has trained nothing anew."""
+    """Record the checkpoint on which the result of the function that just completed depends.
+
+    A function that only saved the step that it resumed from has trained nothing, so the resumed checkpoint counts.
+    """
     round = job.round
     resumed = round.resumes_from.resume.save if round.resumes_from is not None else None
     if round.checkpoints.saved_step > (-1 if resumed is None else resumed.step):
@@ -191,7 +190,7 @@ def _resume(record: SaveRecord, digest: bytes) -> Resume:
 
 
 def _on_local(record: SaveRecord, depots: Depots, reachable: frozenset[str]) -> ResumePlan | None:
-    """The save on the local tier; None if the places of its shards are too many to be told."""
+    """Return a plan to resume from the local tier, or None if the shard locations do not fit into a packet."""
     digest = digest_of_save(record.local.digests[rank] for rank in range(record.world_size)) if record.seen else b""
     plan = ResumePlan(msgspec.structs.replace(_resume(record, digest), local=True))
     addresses = {node: depots.address(node) for node in reachable}
@@ -207,5 +206,5 @@ def _on_local(record: SaveRecord, depots: Depots, reachable: frozenset[str]) -> 
         plan.resume = msgspec.structs.replace(plan.resume, partial=True)
         return plan
     plan.places = {rank: places[:1] for rank, places in plan.places.items()}
-    told = holders_of(place for places in plan.places.values() for place in places)
-    return plan if _can_be_told(told) else None
+    holders = holders_of(place for places in plan.places.values() for place in places)
+    return plan if _fits_in_packet(holders) else None

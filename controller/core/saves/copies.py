@@ -1,15 +1,15 @@
-"""Copies of local shards on other nodes: which are ordered, which saves stay for them, and what is waited for.
+"""Replicates local shards to other nodes: orders replicas, protects checkpoints from deletion, and waits for them.
 
 Rules:
-1. A shard is to lie on `replication` + 1 nodes that stay in the job. Its copies are ordered when it is written, and
-   what the newest save lacks is ordered again whenever nodes have come or gone.
-2. Copies come later than their save, and may take longer than the time between two saves. So the save that a lost node
-   would hurt least stays, and so does the next one that is getting its copies. Where some copies fail, the first may be
-   very old: so the newest that has all it will ever get stays, too.
-3. The end of the job and the drain of a node wait for the copies of the last save.
-4. A save needs none of this care beside a durable one that is as new.
-5. Nodes of a large job come and go by the hundred, so it gathers orders for a pause. Who waits for copies waits for
-   that, too.
+1. Each shard should be on `replication` + 1 nodes that are not drained. Replicas are ordered when the shard is written.
+   Whenever nodes join or leave, the missing replicas of the newest checkpoint are ordered again.
+2. Replication may take longer than the interval between checkpoints. Retention therefore keeps the checkpoint that best
+   survives the loss of a node, and the next one that is being replicated. If some replications fail, the former may be
+   very old, so the newest checkpoint whose replication has finished is also kept.
+3. Ending the job and draining a node both wait for the replicas of the last checkpoint.
+4. None of this applies to a checkpoint if an equally new one is on the durable tier.
+5. In a large job, nodes join and leave by the hundred, so orders are batched during a short pause. Any wait for
+   replicas includes that pause.
 """
 
 from collections.abc import Collection
@@ -22,17 +22,17 @@ from ..state.saves import SaveRecord
 from . import orders
 
 MANY_AWAY = 64
-"""Agents. While more have no connection, orders are put off: each that comes back changes all partners."""
+"""Orders are deferred while more agents than this are disconnected, because each reconnect changes all partners."""
 PAUSE_S = 1e-4
-"""For each rank: how long orders are put off, and how far two looks at every shard are apart."""
+"""Seconds per rank for which orders are deferred, and between two scans of all shards."""
 MANY_RANKS = 1_000
-"""With fewer a look is cheap, and no pause follows it."""
+"""With fewer ranks a scan of all shards is cheap, and no pause follows it."""
 
-# ---- what is ordered ------------------------------------------------------------------------------------------
+# ---- ordering replicas ----------------------------------------------------------------------------------------
 
 
 def order_first(job: JobState, record: SaveRecord, rank: int) -> None:
-    """The shard of `rank` has been written."""
+    """Order the replicas of the newly written shard of `rank`."""
     if len(job.roster.away) <= MANY_AWAY:
         _order_missing(job, record, rank)
     else:
@@ -46,10 +46,7 @@ def pause(job: JobState) -> None:
 
 
 def _order_missing(job: JobState, record: SaveRecord, rank: int, ordered: Collection[str] = ()) -> None:
-    """Have the shard of `rank` copied as often as it lacks.
-
-    ordered: the nodes that are to copy it already.
-    """
+    """Order the missing replicas of the shard of `rank`. The nodes in `ordered` already have an order."""
     depots, wanted = job.depots, job.settings.replication + 1
     sources = [node for node in record.local.usable_holders(rank) if depots.address(node)]
     missing = wanted - len(ordered) - sum(node not in depots.drained() for node in sources)
@@ -63,8 +60,10 @@ def _order_missing(job: JobState, record: SaveRecord, rank: int, ordered: Collec
 
 
 def make_up(job: JobState) -> bool:
-    """Order what is missing since nodes have come or gone. That costs a look at every shard: so not before it is known
-    who is there, and not on the way from a fault to the next round."""
+    """Order the replicas that are missing because nodes have joined or left.
+
+    This scans every shard, so it waits until the set of agents has settled, and never runs during a restart.
+    """
     saves = job.saves
     if not job.is_due(Timer.COPIES) and Timer.COPIES in job.timers:
         return False
@@ -77,17 +76,17 @@ def make_up(job: JobState) -> bool:
     if job.phase not in (*IN_THE_FUNCTION, JobPhase.RELEASED) or job.round.to_enter or job.round.faults.findings:
         return False
     saves.copied_for = job.roster.version
-    _look_at_every_shard(job)
+    _scan_all_shards(job)
     if job.round.size >= MANY_RANKS:
         pause(job)
     return False
 
 
-def _look_at_every_shard(job: JobState) -> None:
+def _scan_all_shards(job: JobState) -> None:
     saves, depots = job.saves, job.depots
-    present = _at_stake(job, [r for r in saves.records.values() if r.local.holders and not r.local.dropped])
+    present = _not_yet_durable(job, [r for r in saves.records.values() if r.local.holders and not r.local.dropped])
     reachable = depots.reachable()
-    _tell_if_too_few(job, len(reachable - depots.drained()))
+    _warn_if_too_few(job, len(reachable - depots.drained()))
     newest = max((r for r in present if r.local_is_good(reachable)), key=lambda record: record.age, default=None)
     wanted = [r for r in present if r is newest or r.save in saves.copying or (r.seen and not r.local.complete)]
     orders.stop_replicating(job, lambda order: order.place.address != depots.address(order.place.node))
@@ -100,7 +99,7 @@ def _look_at_every_shard(job: JobState) -> None:
             _order_missing(job, record, rank, ordered.get((record.save, rank), ()))
 
 
-def _tell_if_too_few(job: JobState, nodes: int) -> None:
+def _warn_if_too_few(job: JobState, nodes: int) -> None:
     wanted = job.settings.replication
     were_too_few, job.saves.lacks_nodes = job.saves.lacks_nodes, nodes <= wanted
     if job.saves.lacks_nodes and not were_too_few:
@@ -108,31 +107,31 @@ def _tell_if_too_few(job: JobState, nodes: int) -> None:
         job.tell("uncopied", text, level="warning")
 
 
-# ---- what stays -----------------------------------------------------------------------------------------------
+# ---- retention ------------------------------------------------------------------------------------------------
 
 
 def kept_for_a_lost_node(job: JobState, good: list[SaveRecord]) -> list[SaveRecord]:
-    """Of good local saves, the newest first, those of rule 2."""
-    newer = _at_stake(job, good) if job.settings.replication else []
+    """Return the checkpoints that rule 2 keeps. `good` holds the usable local checkpoints, newest first."""
+    newer = _not_yet_durable(job, good) if job.settings.replication else []
     if not newer:
         return []
-    # Also a node whose connection is away for a moment: what is deleted meanwhile does not come back with it.
+    # Briefly disconnected nodes count, because a deletion could not be undone when they reconnect.
     nodes = {agent.node for agent in job.roster.agents.values() if not (agent.lost or agent.drained)}
     safety = {record.save: _safety(record, nodes, job.settings.replication + 1) for record in newer}
     safest = max(newer, key=lambda record: safety[record.save])
-    coming = [record for record in newer if record.save in job.saves.copying]
-    through = [record for record in newer if record.save not in job.saves.copying]
-    return [safest, *through[:1], *coming[-1:]]  # depots copy the oldest first
+    pending = [record for record in newer if record.save in job.saves.copying]
+    finished = [record for record in newer if record.save not in job.saves.copying]
+    return [safest, *finished[:1], *pending[-1:]]  # daemons replicate the oldest first
 
 
 def _safety(record: SaveRecord, nodes: set[str], wanted: int) -> tuple[int, int]:
-    """Greater is safer: on how many of `nodes` each shard is at least; then, how few nodes are the only one of any."""
+    """Return a key that is greater for safer checkpoints: the fewest replicas of any shard, then fewer sole holders."""
     holders = [nodes.intersection(record.local.usable_holders(rank)) for rank in range(record.world_size)]
     return min(wanted, *map(len, holders)), -len({node for each in holders if len(each) == 1 for node in each})
 
 
-def _at_stake(job: JobState, records: list[SaveRecord]) -> list[SaveRecord]:
-    """Those that a round might have to resume from: `ckpt_step` allows it, and no durable one is as new."""
+def _not_yet_durable(job: JobState, records: list[SaveRecord]) -> list[SaveRecord]:
+    """Return those of `records` that `ckpt_step` allows and that are newer than every durable checkpoint."""
 
     def counts(record: SaveRecord) -> bool:
         return record.ours or job.settings.ckpt_step in (None, record.step)
@@ -141,34 +140,38 @@ def _at_stake(job: JobState, records: list[SaveRecord]) -> list[SaveRecord]:
     return [record for record in records if counts(record) and (published is None or record.age > published)]
 
 
-def tell_lag(job: JobState, record: SaveRecord) -> None:
-    """A local save is about to make room: say so, once, if it has not got its copies yet."""
-    if job.saves.is_lag_told or record.save not in job.saves.copying or not _at_stake(job, [record]):
+def log_lag(job: JobState, record: SaveRecord) -> None:
+    """Warn, once per job, if a local checkpoint is about to be deleted before it has been replicated."""
+    if job.saves.lag_logged or record.save not in job.saves.copying or not _not_yet_durable(job, [record]):
         return
     if Timer.ATTACH in job.timers:
-        return  # it was saved while there was no controller to order copies
-    job.saves.is_lag_told = True
-    text = f"replication is falling behind: step {record.step} is deleted before it reaches {_copiers(job, record)}"
+        return  # the checkpoint was written while no controller was running to order replicas
+    job.saves.lag_logged = True
+    text = (
+        f"replication is falling behind: step {record.step} is deleted before it reaches {_destinations(job, record)}"
+    )
     cost = "losing a node may lose more steps than non_persistent_save_interval (logged only once)"
     job.tell("copies_lag", f"{text}; {cost}", level="warning", step=record.step)
 
 
-# ---- what is waited for ---------------------------------------------------------------------------------------
+# ---- waiting for replicas -------------------------------------------------------------------------------------
 
 
 def may_follow(job: JobState) -> bool:
-    """Whether orders may be given when the present pause ends."""
+    """Whether more replication orders may follow when the current pause ends."""
     return Timer.COPIES in job.timers and (bool(job.saves.put_off) or job.saves.copied_for != job.roster.version)
 
 
 def are_awaited(job: JobState) -> bool:
-    """Whether the job's last save is on the local tier only, and copies of it are under way."""
+    """Whether the job's last checkpoint is only on the local tier and is still being replicated."""
     last = job.saves.last_local
-    return last is not None and (last.save in job.saves.copying or may_follow(job)) and bool(_at_stake(job, [last]))
+    return (
+        last is not None and (last.save in job.saves.copying or may_follow(job)) and bool(_not_yet_durable(job, [last]))
+    )
 
 
 def one_is_through(job: JobState, after: int) -> bool:
-    """Whether the present round has saved a step beyond `after` that waits for no copy."""
+    """Whether the current round has a checkpoint beyond step `after` that is durable or fully replicated."""
     return any(
         record.durable_is_good or (record.local.sound and save not in job.saves.copying and not may_follow(job))
         for save, record in job.saves.records.items()
@@ -177,10 +180,10 @@ def one_is_through(job: JobState, after: int) -> bool:
 
 
 def what_is_late(job: JobState, limit: str) -> str:
-    """For people: the last saves have had their time, which is `limit`."""
+    """Describe the commits or replications that did not finish within `limit`."""
     last = job.saves.last_local
     if last is not None and are_awaited(job) and not orders.is_publishing(job):
-        return f"checkpoint written but not replicated within {limit}: step {last.step}, to {_copiers(job, last)}"
+        return f"checkpoint written but not replicated within {limit}: step {last.step}, to {_destinations(job, last)}"
     steps = wording.listing(sorted(save.step for save in job.saves.publications))
     return f"checkpoints written but not committed within {limit}: steps {steps}"
 
@@ -188,10 +191,10 @@ def what_is_late(job: JobState, limit: str) -> str:
 def tell_at_the_end(job: JobState) -> None:
     last = job.saves.last_local
     if last is not None and are_awaited(job):
-        text = f"the job is ending before step {last.step} is replicated to {_copiers(job, last)}"
+        text = f"the job is ending before step {last.step} is replicated to {_destinations(job, last)}"
         job.tell("uncopied", f"{text}: losing a node may lose that checkpoint", level="warning", step=last.step)
 
 
-def _copiers(job: JobState, record: SaveRecord) -> str:
+def _destinations(job: JobState, record: SaveRecord) -> str:
     nodes = (node for node, shards in job.saves.replicas.items() if any(save == record.save for save, _ in shards))
     return wording.listing(sorted(nodes) or ["other nodes"])

@@ -1,4 +1,4 @@
-"""How often the job fails: ranks space their saves by it, where `save_interval` is auto."""
+"""Measures the job's fault rate, from which ranks derive the checkpoint interval if `save_interval` is auto."""
 
 import msgspec
 
@@ -7,10 +7,10 @@ from ..state.job_state import JobState
 
 
 def note_round(job: JobState) -> None:
-    """The present round is over, and the next one is planned just now."""
+    """Add the round that has just ended to the fault rate. Called when the next round is planned."""
     round, rate = job.round, job.fault_rate
     if not round.faults.findings:
-        _worked(job, round.times.runs_since, job.now)
+        _add_run_time(job, round.times.runs_since, job.now)
         return
     faults, last_s = rate.faults + 1, rate.recovery_s
     if round.times.fault is not None and not round.times.untimed:
@@ -20,11 +20,11 @@ def note_round(job: JobState) -> None:
 
 
 def note_takeover(job: JobState) -> None:
-    """Another controller leads: what the present round has worked so far was measured by the clock of the last one."""
-    _worked(job, job.round.times.runs_since, job.before)
+    """After a failover, add the current round's run time so far, which the previous controller's clock measured."""
+    _add_run_time(job, job.round.times.runs_since, job.before)
 
 
-def _worked(job: JobState, since: float | None, until: float) -> None:
+def _add_run_time(job: JobState, since: float | None, until: float) -> None:
     if since is not None:
         worked_s = job.fault_rate.worked_s + max(until - since, 0.0)
         job.fault_rate = msgspec.structs.replace(job.fault_rate, worked_s=worked_s)

@@ -1,12 +1,12 @@
-"""Which folders of checkpoints cannot be written, and whether the job begins all the same.
+"""Decides whether the job may run when a checkpoint directory is unwritable or belongs to another job.
 
-Every agent's depot tries both tiers before it takes stock. A durable tier that one node cannot write gets no complete
-save while that node's ranks run, so a job that has not begun does not begin. A node's own folder is needed only by the
-local tier: as long as there is a durable one, and some node whose own folder can be written, the job begins with a
-warning. A node that joins later is told of, and changes nothing.
+Each checkpoint daemon tests both tiers before its initial scan. If any node cannot write to the durable tier, no
+checkpoint can complete there, so the job does not start. If a node cannot write to its local directory, the job starts
+with a warning, provided that there is a durable tier and some other node can write locally. A node that joins later
+only causes a warning.
 
 A directory that another job owns ends this job, at its start or later. The exception is the local directory of a node
-that has no rank in a running job: that node is left out.
+that has no rank in a running job: that node is excluded.
 """
 
 from ....protocol.checkpoints import BadFolder, Tier
@@ -16,7 +16,7 @@ from ..state.events import FoldersUnwritable
 from ..state.job_state import JobState
 from ..state.roster import AgentRecord
 
-KNOB = {Tier.DURABLE: SAVE, Tier.LOCAL: LOCAL}
+SETTING_OF_TIER = {Tier.DURABLE: SAVE, Tier.LOCAL: LOCAL}
 
 
 def unwritable(job: JobState, event: FoldersUnwritable) -> None:
@@ -27,7 +27,7 @@ def unwritable(job: JobState, event: FoldersUnwritable) -> None:
         if folder.in_use:
             _in_use(job, agent, folder)
             continue
-        text = f"{KNOB[folder.tier]} on node {agent.node}: {folder.why}"
+        text = f"{SETTING_OF_TIER[folder.tier]} on node {agent.node}: {folder.why}"
         if folder.tier is Tier.LOCAL:
             agent.bad_folder = text
         if not job.round.seats and (folder.tier is Tier.DURABLE or job.settings.save is None):
@@ -38,7 +38,7 @@ def unwritable(job: JobState, event: FoldersUnwritable) -> None:
 
 
 def _in_use(job: JobState, agent: AgentRecord, folder: BadFolder) -> None:
-    setting = KNOB[folder.tier]
+    setting = SETTING_OF_TIER[folder.tier]
     text = f"{folder.why} ({setting} on node {agent.node})"
     if folder.tier is Tier.LOCAL and job.round.seats and agent.node not in job.round.ranks_on:
         job.leave_out(agent.slots.values(), text)
@@ -50,10 +50,10 @@ def _in_use(job: JobState, agent: AgentRecord, folder: BadFolder) -> None:
 
 
 def refuse_useless_tier(job: JobState) -> bool:
-    """The job is about to begin: whether it does not, since nobody can write to the local tier."""
-    there = [agent for agent in job.roster.agents.values() if not agent.lost]
-    bad = [agent.bad_folder for agent in there if agent.bad_folder]
-    return len(bad) == len(there) and bool(bad) and _refuse(job, bad[0])
+    """End a job that is about to start if no node can write to the local tier. Return whether it was ended."""
+    present = [agent for agent in job.roster.agents.values() if not agent.lost]
+    bad = [agent.bad_folder for agent in present if agent.bad_folder]
+    return len(bad) == len(present) and bool(bad) and _refuse(job, bad[0])
 
 
 def _refuse(job: JobState, text: str) -> bool:

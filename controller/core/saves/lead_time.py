@@ -1,6 +1,6 @@
-"""Whether the time that ranks have when the job is preempted is enough for what they have to do: a step and a save.
+"""Warns if `preempt_time` is too short for one training step plus one checkpoint.
 
-Both are known as soon as two saves are published, long before anybody ends the job.
+Both durations are known after two commits, usually long before any preemption.
 """
 
 import math
@@ -9,16 +9,16 @@ from ..state.job_state import JobState
 from ..state.saves import SaveRecord
 
 MARGIN = 1.5
-"""What is advised is so many times what was measured: of a step only the mean is known, and disks are busier then."""
+"""Safety factor for the advised time, because only the mean step time is known and disks are busier at preemption."""
 
 
 def judge(job: JobState, record: SaveRecord, durable_s: float) -> None:
-    """A save is published, `durable_s` seconds after it was called. Say once if that is too long for a preemption."""
+    """Warn once if a step plus `durable_s`, the seconds that this checkpoint took to commit, exceed the lead time."""
     settings = job.settings
     step_s = _step_s(job, record)
-    if job.saves.is_lead_told or step_s is None or step_s + durable_s <= settings.lead_s:
+    if job.saves.lead_time_logged or step_s is None or step_s + durable_s <= settings.lead_s:
         return
-    job.saves.is_lead_told = True
+    job.saves.lead_time_logged = True
     taken = f"a step takes {step_s:.1f} s and a checkpoint {durable_s:.1f} s"
     advised = math.ceil((step_s + durable_s) * MARGIN / 10) * 10
     text = f"{taken}: with preempt_time={settings.preempt_time:g} a preempted job loses its last steps"
@@ -26,7 +26,7 @@ def judge(job: JobState, record: SaveRecord, durable_s: float) -> None:
 
 
 def _step_s(job: JobState, record: SaveRecord) -> float | None:
-    """How long a step takes on average, by the times of the last two saves of its round; None: not known yet."""
+    """Return the mean step time in seconds between the round's last two checkpoints, or None if it is unknown."""
     before = [
         other
         for other in job.saves.records.values()

@@ -1,12 +1,12 @@
-"""What is saved: takes in what is told of checkpoints, finds out which saves are complete, and has those published.
+"""Processes checkpoint reports, detects complete checkpoints, and orders their commits.
 
 Rules:
-1. A shard counts only while its round is the present one. Once the next round is planned, what is unfinished is
-   deleted, and a report that comes later can finish nothing. What was complete by then stays ordered to be published.
-2. Reports may come in any order, twice, or late; what has been dropped is deleted again if it shows up again.
-3. A save is known to lie on a node until the node's agent is another process: what that one finds, it tells.
-4. A step is published once in each resilient function: its save gets its final name on the durable tier.
-5. The log has one line for each save, whatever the number of ranks that speak of it.
+1. A shard counts only during its own round. When the next round is planned, unfinished checkpoints are deleted, and
+   late reports cannot complete them. Commits that were already ordered stay ordered.
+2. Reports may arrive in any order, twice, or late. A dropped checkpoint that reappears is deleted again.
+3. A node's shards are remembered until its agent is replaced by a new process, which then reports its own inventory.
+4. Each resilient function commits a step at most once.
+5. Each checkpoint produces one log line, however many ranks report on it.
 """
 
 from ....protocol.checkpoints import (
@@ -25,8 +25,8 @@ from ..state.round import RoundState
 from ..state.saves import SaveRecord, TierState
 from . import cancelled, copies, lead_time, orders, retention
 
-REASONS_TOLD = 4
-"""Different reasons of failure that are told of one save on one tier: some name a file, and so a rank."""
+MAX_LOGGED_ERRORS = 4
+"""Distinct errors logged per checkpoint and tier. Errors that name a file differ for every rank."""
 
 
 def saved(job: JobState, event: SavesReported) -> None:
@@ -44,7 +44,7 @@ def stocked(job: JobState, event: Stocked) -> None:
 
 
 def take(job: JobState, agent: AgentRecord, reports: tuple[SaveReport, ...], *, stock: bool) -> None:
-    """stock: the agent's depot has found it there when it began to look."""
+    """Apply `reports`. `stock` means that they come from the initial scan by the agent's checkpoint daemon."""
     for report in reports:
         match report.event:
             case SaveEvent.WRITTEN:
@@ -54,9 +54,9 @@ def take(job: JobState, agent: AgentRecord, reports: tuple[SaveReport, ...], *, 
             case SaveEvent.BAD:
                 _bad(job, report)
             case SaveEvent.PUBLISHED:
-                _published(job, report, agent, stock=stock)
+                _committed(job, report, agent, stock=stock)
             case SaveEvent.DELAYED | SaveEvent.UNPUBLISHED:
-                _unpublished(job, report, agent, stock=stock)
+                _commit_failed(job, report, agent, stock=stock)
             case SaveEvent.CERTIFIED:
                 _certified(job, report)
             case SaveEvent.PRUNED:
@@ -64,7 +64,7 @@ def take(job: JobState, agent: AgentRecord, reports: tuple[SaveReport, ...], *, 
 
 
 def _record_of(job: JobState, report: SaveReport) -> SaveRecord:
-    """The record of the save that `report` is about; a new one if nothing was known of it."""
+    """Return the record of the checkpoint that `report` is about, creating it if necessary."""
     saves, save = job.saves, report.save
     record = saves.records.get(save)
     if record is None:
@@ -82,14 +82,14 @@ def _record_of(job: JobState, report: SaveReport) -> SaveRecord:
 
 
 def _round_of(job: JobState, report: SaveReport) -> RoundState | None:
-    """The present round, if `report` is of it."""
+    """Return the current round if `report` belongs to it, or else None."""
     round, save = job.round, report.save
     if not round.seats or save.round != round.index or save.epoch != job.epoch:
         return None
     return round if report.world_size in (0, round.size) else None
 
 
-# ---- shards that are written ----------------------------------------------------------------------------------
+# ---- written shards -------------------------------------------------------------------------------------------
 
 
 def _written(job: JobState, report: SaveReport, agent: AgentRecord, *, stock: bool) -> None:
@@ -106,7 +106,7 @@ def _written(job: JobState, report: SaveReport, agent: AgentRecord, *, stock: bo
             round.checkpoints.shard_steps.get(report.rank, -1), record.step
         )
         if not stock:
-            _answered(job, record, report)
+            _note_rank_report(job, record, report)
     if tier.dropped:
         retention.drop_again(job, report)
         return
@@ -116,15 +116,15 @@ def _written(job: JobState, report: SaveReport, agent: AgentRecord, *, stock: bo
         tier.seconds = max(tier.seconds, report.seconds)
     if report.tier is Tier.LOCAL:
         record.confirmed = record.confirmed or (stock and not report.unconfirmed)
-        _held(job, record, report)
+        _add_holder(job, record, report)
     if not tier.complete and len(tier.digests) == record.world_size:
         _complete(job, record, report.tier, round, agent)
     elif tier.is_hopeless(record.world_size):
         retention.drop(job, record, report.tier)
 
 
-def _answered(job: JobState, record: SaveRecord, report: SaveReport) -> None:
-    """A rank of the present round has said what became of its own shard."""
+def _note_rank_report(job: JobState, record: SaveRecord, report: SaveReport) -> None:
+    """Record that a rank of the current round has reported on its own shard."""
     job.saves.asked.add((report.tier, record.step))
     if report.alone:
         record.alone = report.tier
@@ -133,8 +133,8 @@ def _answered(job: JobState, record: SaveRecord, report: SaveReport) -> None:
         job.round.checkpoints.awaited[record.save] = record
 
 
-def _held(job: JobState, record: SaveRecord, report: SaveReport) -> None:
-    """A node has a shard: its own, or a copy of another's."""
+def _add_holder(job: JobState, record: SaveRecord, report: SaveReport) -> None:
+    """Record that a node has a shard, either its own or a replica."""
     holders = record.local.holders.setdefault(report.rank, [])
     if report.node in holders:
         return
@@ -142,11 +142,11 @@ def _held(job: JobState, record: SaveRecord, report: SaveReport) -> None:
     record.local.held.setdefault(report.node, []).append(report.rank)
     if len(holders) == 1 and record.seen and job.settings.replication:
         copies.order_first(job, record, report.rank)
-    _end_copy(job, report)
+    _end_replication(job, report)
 
 
-def _end_copy(job: JobState, report: SaveReport) -> bool:
-    """A copy is made, or has failed. False if none was ordered."""
+def _end_replication(job: JobState, report: SaveReport) -> bool:
+    """End the replication order that `report` answers. Return False if there was none."""
     was_ordered = orders.end_replication(job, report.save, report.rank, report.node)
     if was_ordered and report.save not in job.saves.copying and job.saves.records[report.save].local.complete:
         retention.drop_surplus(job, Tier.LOCAL)
@@ -154,19 +154,19 @@ def _end_copy(job: JobState, report: SaveReport) -> bool:
 
 
 def _written_late(job: JobState, report: SaveReport) -> None:
-    """Not of the present round: a copy of what is complete, or what nobody wants any more."""
+    """Handle a shard of another round: either a replica of a complete checkpoint, or a leftover to delete."""
     known = job.saves.records.get(report.save)
     tier = known.on[report.tier] if known is not None else None
     if known is not None and tier is not None and tier.complete and not tier.dropped:
         if report.tier is Tier.LOCAL and 0 <= report.rank < known.world_size:
-            _held(job, known, report)
+            _add_holder(job, known, report)
     elif retention.is_over(job, report.save) or (tier is not None and tier.dropped):
         job.saves.dropped.add((report.save, report.tier))
         retention.drop_again(job, report)
 
 
 def _complete(job: JobState, record: SaveRecord, tier: Tier, round: RoundState | None, agent: AgentRecord) -> None:
-    """All shards of a save are written on a tier; `agent` has told of the last one."""
+    """Handle a checkpoint whose shards are all written on `tier`. `agent` reported the last one."""
     record.on[tier].move_to(TierState.COMPLETE)
     if round is not None:
         job.budget.saved(record.step)
@@ -174,7 +174,7 @@ def _complete(job: JobState, record: SaveRecord, tier: Tier, round: RoundState |
     if tier is Tier.DURABLE:
         digests = record.durable.digests
         record.digest = digest_of_save(digests[rank] for rank in range(record.world_size))
-        _publish_if_wanted(job, record, agent)
+        _commit_if_wanted(job, record, agent)
         return
     if job.saves.last_local is None:
         job.touch_all()  # for `DepotOrders.confirmed`
@@ -188,19 +188,19 @@ def _complete(job: JobState, record: SaveRecord, tier: Tier, round: RoundState |
     retention.drop_surplus(job, tier)
 
 
-# ---- shards that are not --------------------------------------------------------------------------------------
+# ---- failed and damaged shards --------------------------------------------------------------------------------
 
 
 def _failed(job: JobState, report: SaveReport, *, stock: bool) -> None:
-    copy = _end_copy(job, report)
-    if not copy and not _is_of_its_rank(job, report):
+    copy = _end_replication(job, report)
+    if not copy and not _is_own_shard(job, report):
         return
     record = _record_of(job, report)
     tier = record.on[report.tier]
     if not copy and not stock:
-        _answered(job, record, report)
+        _note_rank_report(job, record, report)
     if report.why not in tier.failures and report.why != GIVEN_UP:
-        _tell_failed(job, report, len(tier.failures), copy=copy)
+        _log_failure(job, report, len(tier.failures), copy=copy)
         tier.failures[report.why] = report.rank if not copy else -1
     if not copy and not tier.dropped and 0 <= report.rank < record.world_size:
         tier.failed.add(report.rank)
@@ -209,15 +209,15 @@ def _failed(job: JobState, report: SaveReport, *, stock: bool) -> None:
         cancelled.consider(job, record)
 
 
-def _is_of_its_rank(job: JobState, report: SaveReport) -> bool:
-    """Whether a rank of the present round says it of its own shard; else it is of a copy that nobody wants now."""
+def _is_own_shard(job: JobState, report: SaveReport) -> bool:
+    """Whether a rank of the current round reports on its own shard, rather than a daemon on an obsolete replica."""
     round = _round_of(job, report)
     seat = round.seats.get(report.rank) if round is not None else None
     return seat is not None and report.node in ("", seat.agent.node)
 
 
-def _tell_failed(job: JobState, report: SaveReport, told: int, *, copy: bool) -> None:
-    if told >= REASONS_TOLD:
+def _log_failure(job: JobState, report: SaveReport, logged: int, *, copy: bool) -> None:
+    if logged >= MAX_LOGGED_ERRORS:
         return
     what = (
         f"could not replicate the shard of rank {report.rank} to {report.node}"
@@ -225,14 +225,14 @@ def _tell_failed(job: JobState, report: SaveReport, told: int, *, copy: bool) ->
         else f"rank {report.rank} could not write its shard"
     )
     after = "; other ranks with the same error are not logged"
-    if told == REASONS_TOLD - 1:
+    if logged == MAX_LOGGED_ERRORS - 1:
         after = "; further errors for this checkpoint are not logged"
     text = f"{report.save}, {report.tier.value} tier: {what}: {report.why}{after}"
     job.tell("save_failed", text, level="warning", rank=report.rank, step=report.save.step, tier=report.tier.value)
 
 
 def give_up(job: JobState, record: SaveRecord, ranks: list[int]) -> None:
-    """These ranks will never write their shards of it."""
+    """Record that `ranks` will never write their shards of the checkpoint."""
     job.round.checkpoints.awaited.pop(record.save, None)
     for tier, on in record.on.items():
         if on.in_use and not on.complete and not on.dropped:
@@ -243,7 +243,7 @@ def give_up(job: JobState, record: SaveRecord, ranks: list[int]) -> None:
 
 
 def _bad(job: JobState, report: SaveReport) -> None:
-    """Whoever has read a shard, or a whole save (rank -1), could not use it."""
+    """Mark a shard, or the whole checkpoint if the rank is -1, as unusable because a reader found it damaged."""
     tier = _record_of(job, report).on[report.tier]
     node = report.node if report.tier is Tier.LOCAL else ""
     if report.rank < 0:
@@ -259,18 +259,18 @@ def _bad(job: JobState, report: SaveReport) -> None:
         job.tell("bad_save", text, level="warning", step=report.save.step, tier=report.tier.value)
 
 
-# ---- the final name -------------------------------------------------------------------------------------------
+# ---- commits --------------------------------------------------------------------------------------------------
 
 
-def _publish_if_wanted(job: JobState, record: SaveRecord, agent: AgentRecord) -> None:
-    """Order it, unless what is published of that step stays, or another save of it comes first.
+def _commit_if_wanted(job: JobState, record: SaveRecord, agent: AgentRecord) -> None:
+    """Order the commit, unless the step's committed checkpoint stays or another commit of the step is pending.
 
-    agent: it has told of the save last, and so can read it.
+    `agent` reported on the checkpoint last, so it is known to have access to it.
     """
     same_step = _of_step(job, record)
-    kept = next((other for other in same_step if other.durable_is_good and _stays(job, other, record)), None)
+    kept = next((other for other in same_step if other.durable_is_good and _keeps_name(job, other, record)), None)
     if kept is not None:
-        _drop_for(job, record, kept)
+        _drop_duplicate(job, record, kept)
         return
     if any(other.save in job.saves.publications for other in same_step):
         record.durable.move_to(TierState.QUEUED)
@@ -278,13 +278,13 @@ def _publish_if_wanted(job: JobState, record: SaveRecord, agent: AgentRecord) ->
     record.durable.move_to(TierState.COMMITTING)
     replaced = next((other for other in same_step if other.published), None)
     if replaced is not None:
-        _tell_lost_function(job, record, replaced)
+        _warn_if_last_of_function(job, record, replaced)
     over = replaced.save if replaced is not None else None
     orders.publish(job, Publish(record.save, record.world_size, record.digest, over), agent)
 
 
-def _tell_lost_function(job: JobState, record: SaveRecord, replaced: SaveRecord) -> None:
-    """The last save of another function loses its name: a job that is started again would miss it."""
+def _warn_if_last_of_function(job: JobState, record: SaveRecord, replaced: SaveRecord) -> None:
+    """Warn if `replaced` is the last checkpoint of another function, which a resubmitted job would need."""
     function = replaced.function
     others = (other for other in job.saves.records.values() if other.function == function and other is not replaced)
     if function == record.function or any(other.durable_is_good and other.age > replaced.age for other in others):
@@ -294,39 +294,35 @@ def _tell_lost_function(job: JobState, record: SaveRecord, replaced: SaveRecord)
     job.tell("name_taken", f"{text}; {fix} (docs/checkpoints.md)", level="warning", step=record.step)
 
 
-def _stays(job: JobState, published: SaveRecord, other: SaveRecord) -> bool:
-    """Whether a good save keeps its name though there is another one of its step: a younger one does, and so does the
-    first one of a function."""
+def _keeps_name(job: JobState, published: SaveRecord, other: SaveRecord) -> bool:
+    """Whether `published` keeps its name against `other` of the same step: it is newer, or of the same function."""
     is_of_one_function = published.ours and job.function_of(published.save) == job.function_of(other.save)
     return is_of_one_function or published.age > other.age
 
 
-def _drop_for(job: JobState, record: SaveRecord, kept: SaveRecord) -> None:
-    """Another save has its name, and keeps it."""
+def _drop_duplicate(job: JobState, record: SaveRecord, kept: SaveRecord) -> None:
+    """Delete `record`, because `kept` has the final name of its step."""
     text = f"deleting the duplicate checkpoint of {record.save}: {kept.save} is already committed and usable"
     job.tell("superfluous", text, step=record.step)
     retention.drop(job, record, Tier.DURABLE)
 
 
 def _of_step(job: JobState, record: SaveRecord) -> list[SaveRecord]:
-    """The other saves of the same step: of earlier rounds or jobs."""
+    """Return the other checkpoints of the same step, from other rounds or jobs."""
     return [other for other in job.saves.records.values() if other.step == record.step and other is not record]
 
 
-def _published(job: JobState, report: SaveReport, agent: AgentRecord, *, stock: bool) -> None:
-    """A save has its final name.
-
-    stock: it had it already when the depot of `agent` began to look.
-    """
+def _committed(job: JobState, report: SaveReport, agent: AgentRecord, *, stock: bool) -> None:
+    """Handle a report that a checkpoint has its final name. With `stock`, it already had it at the initial scan."""
     if (report.save, Tier.DURABLE) in job.saves.dropped:
         orders.prune_durable(job, report.save)
         return
     record = _record_of(job, report)
     others = _of_step(job, record)
     if any(other.published and other.age > record.age for other in others):
-        return  # what was found there before the other one took its name
+        return  # a stale report: a newer checkpoint has taken the name since
     if not stock:
-        _give_way(job, record, agent)
+        _cancel_rival_commits(job, record, agent)
     for other in others:
         other.durable.lose_name()
     was_published = record.published
@@ -339,35 +335,35 @@ def _published(job: JobState, report: SaveReport, agent: AgentRecord, *, stock: 
     if record.certified and not was_published and not stock:
         orders.certify(job, record.save)
     if was_published or (stock and not record.ours):
-        return  # of one of ours it is news even if it was published while no controller was there
+        return  # this job's own commits are logged even if they happened while no controller ran
     durable_s = max(record.durable.seconds, report.seconds)
-    _tell_published(job, record, durable_s)
+    _log_commit(job, record, durable_s)
     if record.ours:
         lead_time.judge(job, record, durable_s)
-    _settle_waiting(job, record.step, agent)
+    _retry_queued(job, record.step, agent)
     retention.drop_surplus(job, Tier.DURABLE)
-    if job.settings.replication:  # what was kept for its copies is not needed beside a newer durable one
+    if job.settings.replication:  # a newer durable checkpoint makes those kept for their replicas unnecessary
         retention.drop_surplus(job, Tier.LOCAL)
 
 
 def _certified(job: JobState, report: SaveReport) -> None:
-    """A published save is marked."""
+    """Handle a report that a committed checkpoint has been marked as certified."""
     orders.end_certification(job, report.save)
     if report.save in job.saves.records:
         job.saves.records[report.save].certified = True
 
 
-def _give_way(job: JobState, record: SaveRecord, agent: AgentRecord) -> None:
-    """Whoever was to publish another save of this step has found this one in its place."""
+def _cancel_rival_commits(job: JobState, record: SaveRecord, agent: AgentRecord) -> None:
+    """Drop the checkpoints of this step that `agent` was to commit, because it found `record` under that name."""
     if not record.durable_is_good:
         return
     for save, publication in list(job.saves.publications.items()):
         other = job.saves.records.get(save)
         if other and other.step == record.step and other is not record and publication.agent == agent.name:
-            _drop_for(job, other, record)
+            _drop_duplicate(job, other, record)
 
 
-def _tell_published(job: JobState, record: SaveRecord, durable_s: float) -> None:
+def _log_commit(job: JobState, record: SaveRecord, durable_s: float) -> None:
     local, durable = record.local, record.durable
     times = [f"local after {local.seconds:.2f} s"] if local.complete else []
     times.append(f"durable after {durable_s:.2f} s")
@@ -385,26 +381,26 @@ def _tell_published(job: JobState, record: SaveRecord, durable_s: float) -> None
     )
 
 
-def _settle_waiting(job: JobState, step: int, agent: AgentRecord) -> None:
-    """Another save of this step may have waited for what became of the first."""
+def _retry_queued(job: JobState, step: int, agent: AgentRecord) -> None:
+    """Reconsider the checkpoints of `step` that were queued behind another commit."""
     for record in list(job.saves.records.values()):
         if record.step == step and record.durable.state is TierState.QUEUED:
-            _publish_if_wanted(job, record, agent)
+            _commit_if_wanted(job, record, agent)
 
 
-def _unpublished(job: JobState, report: SaveReport, agent: AgentRecord, *, stock: bool) -> None:
-    """A depot could not publish a save, or not yet, or has found one without its final name."""
+def _commit_failed(job: JobState, report: SaveReport, agent: AgentRecord, *, stock: bool) -> None:
+    """Handle a failed or delayed commit or, with `stock`, an uncommitted checkpoint found by the initial scan."""
     if stock:
         if report.save.epoch != job.epoch:
-            orders.prune_durable(job, report.save, agent)  # what an earlier job has left unfinished
+            orders.prune_durable(job, report.save, agent)  # left unfinished by an earlier job
         return
     publication = job.saves.publications.get(report.save)
     if publication is None or publication.agent != agent.name:
-        return  # done meanwhile, or another one's turn
+        return  # already done, or reassigned
     ask = orders.take_turns if report.event is SaveEvent.DELAYED else orders.try_another
     again = ask(job, publication)
     if again and publication.agent == agent.name:
-        return  # nobody else is there, and it goes on
+        return  # no other agent is available, so this one keeps trying
     text = f"agent {agent.name} could not commit {report.save}: {report.why}"
     if again:
         text = f"{text}; retrying on agent {publication.agent}"
@@ -414,4 +410,4 @@ def _unpublished(job: JobState, report: SaveReport, agent: AgentRecord, *, stock
     if not again:
         if (record := job.saves.records.get(report.save)) and not record.durable.dropped:
             record.durable.move_to(TierState.COMMIT_FAILED)
-        _settle_waiting(job, report.save.step, agent)
+        _retry_queued(job, report.save.step, agent)

@@ -1,7 +1,7 @@
-"""Who does what about saves: publish, prune, replicate. An order stands until a report ends it.
+"""Assigns commit, deletion and replication orders to agents. An order stays pending until a report ends it.
 
-What concerns the durable tier is one agent's: that of rank 0, or another one once that is given up. What concerns a
-node's local tier is that node's, whichever of its agents is there.
+Work on the durable tier goes to the agent of rank 0, or to another agent if that one is lost. Work on a node's local
+tier goes to any attached agent of that node.
 """
 
 from collections.abc import Callable
@@ -12,31 +12,31 @@ from ..state.job_state import JobState
 from ..state.roster import AgentRecord
 from ..state.saves import NOBODY, Publication
 
-PUBLISHERS = 3
-"""Agents that may fail for good to publish a save, before it is given up."""
+MAX_COMMIT_AGENTS = 3
+"""A commit is abandoned after this many agents have failed permanently."""
 
 
 # ---- the durable tier -----------------------------------------------------------------------------------------
 
 
 def publish(job: JobState, order: Publish, finder: AgentRecord) -> None:
-    """finder: whose work it is while no agent has rank 0."""
+    """Order a commit from the agent of rank 0, or from `finder` if no agent has rank 0 yet."""
     agent = _assigned(job, first_rank(job) or finder)
     job.saves.publications[order.save] = Publication(order, job.now, agent)
 
 
 def end_publication(job: JobState, save: SaveId) -> None:
-    """It is done, or not wanted any more."""
+    """Remove the commit order, because it is done or no longer wanted."""
     publication = job.saves.publications.pop(save, None)
     if publication is not None:
         _touch(job, publication.agent)
 
 
 def try_another(job: JobState, publication: Publication) -> bool:
-    """Its agent could not publish it: let another one try. False if none is left."""
+    """Reassign a commit that failed permanently on its agent. Return False if the commit is abandoned."""
     publication.tried.add(publication.agent)
     other = job.depots.first(frozenset(publication.tried))
-    if other is None or len(publication.tried) >= PUBLISHERS:
+    if other is None or len(publication.tried) >= MAX_COMMIT_AGENTS:
         end_publication(job, publication.order.save)
         return False
     _touch(job, publication.agent)
@@ -45,8 +45,7 @@ def try_another(job: JobState, publication: Publication) -> bool:
 
 
 def take_turns(job: JobState, publication: Publication) -> bool:
-    """Its agent has tried for a while, and would go on: let the next one try, if there is another one. False if that
-    has gone on for as long as a save may take."""
+    """Pass a delayed commit to the next agent, if there is one. Return False once `save_timeout` has passed."""
     if job.now - publication.since >= job.settings.save_timeout:
         end_publication(job, publication.order.save)
         return False
@@ -58,18 +57,18 @@ def take_turns(job: JobState, publication: Publication) -> bool:
 
 
 def publishers(job: JobState) -> list[AgentRecord]:
-    """Who is to publish something. Some may have lost their connection for a moment, and go on meanwhile."""
+    """Return the agents with a pending commit, including briefly disconnected ones, which keep working."""
     agents = (job.roster.agents.get(each.agent) for each in job.saves.publications.values())
     return [agent for agent in agents if agent is not None and not agent.lost]
 
 
 def is_publishing(job: JobState) -> bool:
-    """Whether somebody who is there is about to publish something."""
+    """Whether an attached agent has a pending commit."""
     return any(agent.attached for agent in publishers(job))
 
 
 def prune_durable(job: JobState, save: SaveId, wanted: AgentRecord | None = None) -> None:
-    """wanted: whose work it is, if it is there; None: that of rank 0."""
+    """Order a deletion from the durable tier. Prefer the agent `wanted`, by default the agent of rank 0."""
     if save not in job.saves.durable_prunes:
         job.saves.durable_prunes[save] = _assigned(job, wanted or first_rank(job))
 
@@ -79,22 +78,22 @@ def certify(job: JobState, save: SaveId) -> None:
 
 
 def end_certification(job: JobState, save: SaveId) -> None:
-    """It is marked, or not there any more."""
+    """Remove the order to mark `save` as certified, because it is done or the checkpoint is dropped."""
     _touch(job, job.saves.certifications.pop(save, NOBODY))
 
 
 def first_rank(job: JobState) -> AgentRecord | None:
-    """The agent of rank 0, whose depot does the work on the durable tier."""
+    """Return the agent of rank 0, whose checkpoint daemon does the work on the durable tier."""
     seat = job.round.seats.get(0)
     return seat.agent if seat is not None else None
 
 
 def _assigned(job: JobState, wanted: AgentRecord | None) -> AgentName:
-    there = wanted if wanted is not None and not wanted.lost else job.depots.first()
-    if there is None:
+    chosen = wanted if wanted is not None and not wanted.lost else job.depots.first()
+    if chosen is None:
         return NOBODY
-    job.touch(there)
-    return there.name
+    job.touch(chosen)
+    return chosen.name
 
 
 # ---- the local tier -------------------------------------------------------------------------------------------
@@ -106,7 +105,7 @@ def prune_local(job: JobState, save: SaveId, node: str) -> None:
 
 
 def replicate(job: JobState, order: Replicate, node: str) -> None:
-    end_replication(job, order.save, order.place.rank, node)  # its source may have another address by now
+    end_replication(job, order.save, order.place.rank, node)  # the source's address may have changed
     job.saves.replicas.setdefault(node, {})[order.save, order.place.rank] = order
     job.saves.copied_from.setdefault(order.place.node, {})[order.save, order.place.rank, node] = None
     job.saves.copying[order.save] += 1
@@ -114,7 +113,7 @@ def replicate(job: JobState, order: Replicate, node: str) -> None:
 
 
 def end_replication(job: JobState, save: SaveId, rank: int, node: str) -> bool:
-    """A copy is there, or will never be. False if none was ordered."""
+    """Remove a replication order that succeeded, failed or is cancelled. Return False if there was none."""
     orders = job.saves.replicas.get(node)
     if orders is None or (order := orders.pop((save, rank), None)) is None:
         return False
@@ -129,7 +128,7 @@ def end_replication(job: JobState, save: SaveId, rank: int, node: str) -> bool:
 
 
 def stop_replicating(job: JobState, is_cancelled: Callable[[Replicate], bool]) -> None:
-    """No more copies of these."""
+    """Cancel the replication orders for which `is_cancelled` returns True."""
     for node, orders in list(job.saves.replicas.items()):
         for order in [order for order in orders.values() if is_cancelled(order)]:
             end_replication(job, order.save, order.place.rank, node)
@@ -141,7 +140,7 @@ def _stop_copies_to(job: JobState, node: str) -> None:
 
 
 def end_prune(job: JobState, save: SaveId, tier: Tier, node: str) -> None:
-    """It is deleted."""
+    """Remove a deletion order that has been carried out."""
     if tier is Tier.DURABLE:
         _touch(job, job.saves.durable_prunes.pop(save, NOBODY))
         return
@@ -153,11 +152,15 @@ def end_prune(job: JobState, save: SaveId, tier: Tier, node: str) -> None:
         _touch_node(job, node)
 
 
-# ---- agents come and go ---------------------------------------------------------------------------------------
+# ---- agents that join or leave --------------------------------------------------------------------------------
 
 
 def agent_came(job: JobState, agent: AgentRecord, *, anew: bool) -> None:
-    """anew: it is another process than before, and maybe another machine of that name. Its stock will tell."""
+    """Reassign orders after `agent` attached.
+
+    `anew` means that the agent is a new process, perhaps on another machine of the same name. The node's shards are
+    then forgotten until its inventory arrives.
+    """
     if anew:
         for record in job.saves.records.values():
             record.leave_node(agent.node)
@@ -168,7 +171,7 @@ def agent_came(job: JobState, agent: AgentRecord, *, anew: bool) -> None:
 
 
 def agent_lost(job: JobState, agent: AgentRecord) -> None:
-    """An agent was given up: its siblings on that node do its work."""
+    """Reassign the orders of a lost agent. Other agents on its node take over its local work."""
     _reassign(job)
     siblings = [each for each in job.roster.on_node(agent.node) if not each.lost]
     if not any(sibling.attached for sibling in siblings):
@@ -180,18 +183,18 @@ def agent_lost(job: JobState, agent: AgentRecord) -> None:
 
 
 def _reassign(job: JobState) -> None:
-    """Whoever is there does the work of those who are not."""
+    """Move the durable-tier orders of lost agents to attached ones."""
     for publication in job.saves.publications.values():
-        publication.agent = _still(job, publication.agent, frozenset(publication.tried))
+        publication.agent = _keep_or_replace(job, publication.agent, frozenset(publication.tried))
     for orders in (job.saves.durable_prunes, job.saves.certifications):
-        for save, whose in orders.items():
-            orders[save] = _still(job, whose, frozenset())
+        for save, assignee in orders.items():
+            orders[save] = _keep_or_replace(job, assignee, frozenset())
 
 
-def _still(job: JobState, whose: AgentName, tried: frozenset[AgentName]) -> AgentName:
-    agent = job.roster.agents.get(whose)
+def _keep_or_replace(job: JobState, assignee: AgentName, tried: frozenset[AgentName]) -> AgentName:
+    agent = job.roster.agents.get(assignee)
     if agent is not None and not agent.lost:
-        return whose
+        return assignee
     other = job.depots.first(tried)
     return _touch(job, other.name) if other is not None else NOBODY
 

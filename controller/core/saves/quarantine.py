@@ -1,19 +1,19 @@
-"""Checkpoints that cannot be trained from: found by what becomes of the rounds that resume from them.
+"""Quarantines checkpoints that make training fail, based on the outcome of the rounds that resume from them.
 
 Rules:
-1. Two rounds in a row that resumed from the same save on the same tier, and ended in the same failure without having
-   saved anything and without a new furthest step, put that save on that tier into quarantine. The next round takes the
-   other tier of that save, or an older one. It is not deleted. A save that a rank can read nowhere (RestoreError) goes
-   there at once, but for rule 4.
-2. Only failures count that a bad state can cause: an exception, an exit, a failed check, a crash of the process. A
-   SIGKILL, a lost node or a hang says nothing of a checkpoint.
-3. A checkpoint is not to blame for what would happen without it. The same failure at the same step after resuming from
-   another step, or after other saves have been made, is the program's. One that always comes from one slot is first
-   taken for the slot's, as long as a reserve could take its place and no other tier of that save is left to try.
-4. A node whose file system fails can read no save at all. So one that could not read two, or the only one there is, is
-   left out if a reserve elsewhere can help out, and the saves count again: unless another node, which is not left out,
-   could not read them either, or somebody has read them and found them damaged. If one node after the other fails so,
-   it is the saves after all, and the reserve is not used up for them.
+1. A checkpoint is quarantined on a tier if two consecutive rounds resumed from it there and ended with the same
+   failure, without saving anything or reaching a new furthest step. It is not deleted. The next round uses its other
+   tier, or an older checkpoint. A checkpoint that a rank cannot read from any tier (RestoreError) is quarantined
+   immediately, unless rule 4 applies.
+2. Only failures that bad state can cause count: an exception, an exit, a failed health check or a crash. A SIGKILL, a
+   lost node or a hang is no evidence against a checkpoint.
+3. A failure is attributed to the script if it recurs at the same step after resuming from another step, or after new
+   checkpoints were saved. A failure that always comes from one slot is first attributed to that slot, provided that a
+   hot spare can replace it and the checkpoint has no other tier left to try.
+4. A node with a broken file system can read no checkpoint. If a node fails to read two checkpoints, or the only one,
+   and a hot spare on another node is available, the node is excluded and the quarantine is lifted. This does not apply
+   if a remaining node also failed to read them, or a reader found them damaged. If node after node fails this way, the
+   checkpoints are the cause after all, and no more spares are used up.
 """
 
 import signal
@@ -28,20 +28,20 @@ from ..state.round import RoundState
 from ..state.saves import Suspicion
 from .choose import has_other
 
-_COUNT = frozenset({FaultKind.EXCEPTION, FaultKind.EXIT, FaultKind.HEALTH_CHECK})
+_STATE_FAULTS = frozenset({FaultKind.EXCEPTION, FaultKind.EXIT, FaultKind.HEALTH_CHECK})
 _CRASHES = frozenset({signal.SIGSEGV, signal.SIGBUS, signal.SIGABRT, signal.SIGFPE, signal.SIGILL})
 
 RESTORE_ERROR = "RestoreError"
 
 TIMES_LEFT_OUT = 3
-"""Without progress in between, nodes are left out so often because they cannot read saves."""
+"""How often nodes may be excluded for failing to read checkpoints, without progress in between."""
 
 
 def judge(job: JobState, round: RoundState, cause: Fault) -> bool:
-    """Whether the end of `round` puts what it resumed from into quarantine."""
+    """Apply the rules to a failed round. Return whether its checkpoint was quarantined or its readers excluded."""
     suspicions, plan = job.saves.suspicions, round.resumes_from
     last, suspicions.last = suspicions.last, None
-    # It grows, except where a new function begins anew.
+    # The furthest step only grows, except when a new function resets it.
     progressed = job.budget.furthest_step != suspicions.furthest
     suspicions.furthest = job.budget.furthest_step
     if progressed:
@@ -50,12 +50,12 @@ def judge(job: JobState, round: RoundState, cause: Fault) -> bool:
     if progressed or round.checkpoints.saved_step >= 0:
         suspicions.unread.clear()
         suspicions.times_left_out = 0
-    if plan is None or not _counts(cause):
+    if plan is None or not _may_come_from_state(cause):
         return False
     if cause.error == RESTORE_ERROR:
         if round.faults.lost_agents:
-            return False  # it may have been lost with them
-        if not _is_left_out(job, round, plan):
+            return False  # the shards may have been on the lost nodes
+        if not _exclude_failed_readers(job, round, plan):
             set_aside(job, plan, (Tier.LOCAL, Tier.DURABLE), "a rank could not read it", cause)
         return True
     signature = cause.signature
@@ -64,51 +64,51 @@ def judge(job: JobState, round: RoundState, cause: Fault) -> bool:
             suspicions.excused.add(signature)
         return False
     here = suspicions.last = (plan.resume.save, plan.tier, signature)
-    if last != here or progressed or _is_excused(job, round, plan, cause):
+    if last != here or progressed or _has_other_cause(job, round, plan, cause):
         return False
     suspicions.last = None
     set_aside(job, plan, (plan.tier,), "two rounds that resumed from it failed in the same way", cause)
     return True
 
 
-def _is_left_out(job: JobState, round: RoundState, plan: ResumePlan) -> bool:
-    """Whether the nodes that could not read the save were to blame, and are left out from now on."""
+def _exclude_failed_readers(job: JobState, round: RoundState, plan: ResumePlan) -> bool:
+    """Exclude the nodes that could not read the checkpoint, if rule 4 applies. Return whether it did."""
     save, records, suspicions = plan.resume.save, job.saves.records, job.saves.suspicions
     unread = suspicions.unread
     if not plan.resume.durable or save not in records or not records[save].durable_is_good:
-        return False  # somebody has read it, and found what is wrong with it
+        return False  # not on the durable tier, or already known to be unusable
     failed = {
         f.rank for f in round.faults.findings.values() if f.fault.error == RESTORE_ERROR and f.rank in round.seats
     }
     nodes = {round.seats[rank].agent.node for rank in failed}
     unread.setdefault(save, set()).update(nodes)
-    by_them_alone = [each for each, whose in unread.items() if whose <= nodes]
-    if save not in by_them_alone or (len(by_them_alone) < 2 and has_other(job, save)):
+    only_these_nodes = [each for each, readers in unread.items() if readers <= nodes]
+    if save not in only_these_nodes or (len(only_these_nodes) < 2 and has_other(job, save)):
         return False
     if suspicions.times_left_out == TIMES_LEFT_OUT or not _can_do_without(job, round, nodes):
         return False
-    for each in by_them_alone:
+    for each in only_these_nodes:
         if each in records:
             records[each].durable.quarantined = False
     suspicions.times_left_out += 1
-    # They are no witnesses any more: the next node whose file system fails must not count as the second one.
-    suspicions.unread = {each: rest for each, whose in unread.items() if (rest := whose - nodes)}
-    which = " and ".join(str(each) for each in by_them_alone)
+    # Forget the excluded nodes, so that the next node with a broken file system counts as the first.
+    suspicions.unread = {each: rest for each, readers in unread.items() if (rest := readers - nodes)}
+    which = " and ".join(str(each) for each in only_these_nodes)
     why = f"{wording.listing(sorted(nodes))} cannot read {which}, and no other node has reported a problem"
     job.leave_out((record for record in job.roster.slots() if record.agent.node in nodes), why)
     return True
 
 
 def _can_do_without(job: JobState, round: RoundState, nodes: set[str]) -> bool:
-    """Whether a reserve elsewhere can help out, and those who are left are enough, and no fewer than those who go."""
+    """Whether a hot spare exists outside `nodes`, and enough ranks remain, at least as many as are lost."""
     reserves = sum(not reserve.suspect and reserve.agent.node not in nodes for reserve in job.reserves)
     lost = sum(round.ranks_on[node] for node in nodes)
     least = max(lost, job.settings.min_world_size, job.settings.world_size_multiple_of)
     return reserves > 0 and round.size - lost + reserves >= least
 
 
-def _is_excused(job: JobState, round: RoundState, plan: ResumePlan, cause: Fault) -> bool:
-    """Whether something else than the checkpoint is to blame."""
+def _has_other_cause(job: JobState, round: RoundState, plan: ResumePlan, cause: Fault) -> bool:
+    """Whether rule 3 attributes the failure to something other than the checkpoint."""
     suspicions, signature, step = job.saves.suspicions, cause.signature, plan.resume.step
     if any(
         known.signature == signature and known.step == cause.step >= 0 and known.save.step != step
@@ -122,9 +122,9 @@ def _is_excused(job: JobState, round: RoundState, plan: ResumePlan, cause: Fault
 
 
 def _slot_is_tried_first(job: JobState, round: RoundState) -> bool:
-    """Whether the loop breaker is soon to leave a slot out. Once that was in vain, the checkpoint is to blame."""
+    """Whether the crash loop detector is about to exclude a slot, and has not tried that already."""
     if job.budget.furthest_step < 0:
-        return False  # without steps it waits for many more failures
+        return False  # without step numbers, the detector needs many more failures
     record = round.seats.get(round.faults.attribute().cause.rank)
     return (
         record is not None
@@ -134,7 +134,7 @@ def _slot_is_tried_first(job: JobState, round: RoundState) -> bool:
 
 
 def set_aside(job: JobState, plan: ResumePlan, tiers: tuple[Tier, ...], why: str, cause: Fault) -> None:
-    """Put what a round resumed from into quarantine, on `tiers`."""
+    """Quarantine the checkpoint of `plan` on those of `tiers` that the round used."""
     save = plan.resume.save
     record = job.saves.records.get(save)
     used = [tier for tier in tiers if (plan.resume.local if tier is Tier.LOCAL else plan.resume.durable)]
@@ -152,7 +152,7 @@ def set_aside(job: JobState, plan: ResumePlan, tiers: tuple[Tier, ...], why: str
     )
 
 
-def _counts(cause: Fault) -> bool:
+def _may_come_from_state(cause: Fault) -> bool:
     if cause.peer_error:
         return False
-    return cause.kind in _COUNT or (cause.kind is FaultKind.SIGNAL and cause.code in _CRASHES)
+    return cause.kind in _STATE_FAULTS or (cause.kind is FaultKind.SIGNAL and cause.code in _CRASHES)

@@ -1,13 +1,13 @@
-"""Which saves are deleted: what another one makes superfluous, what can never be complete, what comes to light again.
+"""Decides which checkpoints to delete: superseded ones, those that can never complete, and those that reappear.
 
-The newest good ones stay, by age, not by step. One that is marked as bad never counts as one of them, the last good
-one always stays, and so does what the present round resumed from until it has saved something itself: some rank may
-still be reading it. Where replicas are compared, so does the one that the job goes back to if they differ next time
-(`certified.py`). On the durable tier all this holds for each resilient function: a job that is started again goes
-through all of them.
+The newest usable checkpoints are kept, by age rather than by step. A bad checkpoint never counts as one of them, and
+the last usable one is always kept. The checkpoint that the current round resumed from is kept until the round has saved
+one itself, because a rank may still be reading it. If model replicas are compared, the fallback for the next mismatch
+is also kept (`certified.py`). On the durable tier these rules apply to each resilient function separately, because a
+resubmitted job runs through all of them.
 
-On the local tier, what stays for its copies (`copies.py`) takes the place of the second newest. So there are more
-than two only while a copy is under way.
+On the local tier, a checkpoint kept for its replicas (`copies.py`) takes the place of the second newest. There are thus
+more than two only while replication is in progress.
 """
 
 from ....protocol.checkpoints import SaveId, SaveReport, Tier
@@ -16,11 +16,11 @@ from ..state.saves import OnTier, SaveRecord, TierState
 from . import copies, orders, partial
 
 LOCAL_KEPT = 2
-"""Complete saves that stay on the local tier: the newest one may turn out to be bad."""
+"""Complete checkpoints kept on the local tier. Two, because the newest may turn out to be bad."""
 
 
 def drop(job: JobState, record: SaveRecord, tier: Tier) -> None:
-    """Have a save deleted from a tier. It is not resumed from any more."""
+    """Order the deletion of a checkpoint from `tier`. No round will resume from it there."""
     record.on[tier].drop()
     job.saves.dropped.add((record.save, tier))
     if tier is Tier.DURABLE:
@@ -34,7 +34,7 @@ def drop(job: JobState, record: SaveRecord, tier: Tier) -> None:
 
 
 def drop_again(job: JobState, report: SaveReport) -> None:
-    """Something of a dropped save has come to light."""
+    """Order another deletion, because files of a dropped checkpoint have reappeared."""
     if report.tier is Tier.DURABLE:
         orders.prune_durable(job, report.save)
     else:
@@ -42,7 +42,7 @@ def drop_again(job: JobState, report: SaveReport) -> None:
 
 
 def drop_unfinished(job: JobState) -> None:
-    """A new round is planned: what those before it have not finished is not finished any more."""
+    """Delete the unfinished checkpoints of earlier rounds. Called when a new round is planned."""
     for record in [record for record in job.saves.records.values() if is_over(job, record.save)]:
         for tier, on in record.on.items():
             if on.in_use and not on.complete and not on.dropped:
@@ -51,12 +51,12 @@ def drop_unfinished(job: JobState) -> None:
 
 
 def is_over(job: JobState, save: SaveId) -> bool:
-    """Whether it is of a round of this job before the present one."""
+    """Whether `save` belongs to an earlier round of this job."""
     return save.epoch == job.epoch and save.round < job.round.index
 
 
 def pruned(job: JobState, report: SaveReport) -> None:
-    """A depot has deleted its part of a save."""
+    """Handle a report that a checkpoint daemon has deleted its part of a checkpoint."""
     orders.end_prune(job, report.save, report.tier, report.node)
     record = job.saves.records.get(report.save)
     if record is None:
@@ -72,28 +72,28 @@ def pruned(job: JobState, report: SaveReport) -> None:
 
 def _forget_if_gone(job: JobState, record: SaveRecord) -> None:
     durable, local = record.durable, record.local
-    there = durable.in_use or local.held or (local.in_use and not local.dropped)
-    if not there and (is_over(job, record.save) or record.save.epoch != job.epoch):
+    exists = durable.in_use or local.held or (local.in_use and not local.dropped)
+    if not exists and (is_over(job, record.save) or record.save.epoch != job.epoch):
         del job.saves.records[record.save]
 
 
-# ---- what is superfluous --------------------------------------------------------------------------------------
+# ---- superseded checkpoints -----------------------------------------------------------------------------------
 
 
 def drop_surplus(job: JobState, tier: Tier) -> None:
-    """A save is complete on `tier`: older ones make room. Not before the first round: it may resume from any."""
+    """Delete superseded checkpoints from `tier`, except before the first round, which may resume from any."""
     if not job.round.seats:
         return
     for record in _local_surplus(job) if tier is Tier.LOCAL else _durable_surplus(job):
         if tier is Tier.LOCAL:
-            copies.tell_lag(job, record)
+            copies.log_lag(job, record)
             if record.is_partial and not record.local_is_good(job.depots.reachable()):
                 partial.log_deletion(job, record)
         drop(job, record, tier)
 
 
 def _durable_surplus(job: JobState) -> list[SaveRecord]:
-    """What a newly published save makes superfluous on the durable tier."""
+    """Return the superseded checkpoints on the durable tier."""
     present = [record for record in job.saves.records.values() if record.durable.in_use and not record.durable.dropped]
     functions = {record.function for record in present}
     return [record for function in functions for record in _surplus_of(job, present, function)]
@@ -106,11 +106,11 @@ def _surplus_of(job: JobState, present: list[SaveRecord], function: int) -> list
         return []
     kept = good[: job.settings.most_recent_k]  # None: all of them
     full = len(kept) == job.settings.most_recent_k
-    agreed = _agreed(job, good)
+    agreed = _mismatch_fallback(job, good)
     waiting = {save.step for save in job.saves.publications}
 
     def is_surplus(record: SaveRecord) -> bool:
-        if record in kept or record is agreed or _is_read(job, record):
+        if record in kept or record is agreed or _may_be_in_use(job, record):
             return False
         if record.step in waiting and not record.published:
             return False
@@ -122,7 +122,7 @@ def _surplus_of(job: JobState, present: list[SaveRecord], function: int) -> list
 
 
 def _local_surplus(job: JobState) -> list[SaveRecord]:
-    """What a newly completed save makes superfluous on the local tier."""
+    """Return the superseded checkpoints on the local tier."""
     present = [record for record in job.saves.records.values() if record.local.in_use and not record.local.dropped]
     reachable = job.depots.reachable()
     newest = sorted(present, key=lambda record: record.age, reverse=True)
@@ -132,39 +132,39 @@ def _local_surplus(job: JobState) -> list[SaveRecord]:
     needed = {record.save for record in (good[0], *copies.kept_for_a_lost_node(job, good))}
     spare = [record.save for record in good if record.save not in needed]
     displaced = spare[max(LOCAL_KEPT - len(needed), 0) :]
-    # Where there is a durable tier it is kept there: memory and local disks have no room for a third one.
-    agreed = _agreed(job, good) if job.settings.save is None else None
+    # A durable tier keeps the fallback if there is one, because local storage has no room for a third checkpoint.
+    agreed = _mismatch_fallback(job, good) if job.settings.save is None else None
     return [
         record
         for record in present
         if (record.save in displaced or record.age < good[LOCAL_KEPT - 1].age)
         and record.save not in needed
         and record is not agreed
-        and not _is_read(job, record)
+        and not _may_be_in_use(job, record)
         and not _is_in_flight(job, record, record.local)
     ]
 
 
-def _agreed(job: JobState, good: list[SaveRecord]) -> SaveRecord | None:
-    """Of good saves, the newest first: the one to go back to if replicas do not agree any more."""
+def _mismatch_fallback(job: JobState, good: list[SaveRecord]) -> SaveRecord | None:
+    """Return the checkpoint to fall back to after a replica mismatch. `good` is sorted newest first."""
     known = [each for each in good if leads_to_present(job, each) and each.step < job.round.validation.agreed_step]
     return next((each for each in known if each.certified), known[0] if known else None)
 
 
 def leads_to_present(job: JobState, record: SaveRecord) -> bool:
-    """Whether the present round has made this save, or the one before it, or it has resumed from it."""
+    """Whether the checkpoint was written by the current or previous round, or the current round resumed from it."""
     plan, save = job.round.resumes_from, record.save
     is_recent = save.epoch == job.epoch and save.round >= job.round.index - 1
     return is_recent or (plan is not None and plan.resume.save == save)
 
 
-def _is_read(job: JobState, record: SaveRecord) -> bool:
-    """Some rank may still be reading it."""
+def _may_be_in_use(job: JobState, record: SaveRecord) -> bool:
+    """Whether a rank may still be reading the checkpoint."""
     plan = job.round.resumes_from
     return plan is not None and job.round.checkpoints.saved_step < 0 and plan.resume.save == record.save
 
 
 def _is_in_flight(job: JobState, record: SaveRecord, tier: OnTier) -> bool:
-    """It may still be finished."""
+    """Whether the checkpoint may still complete on `tier`."""
     here = (record.save.epoch, record.save.round) == (job.epoch, job.round.index)
     return here and not tier.complete and not tier.failures

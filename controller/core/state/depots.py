@@ -1,7 +1,7 @@
-"""The nodes as places for shards: which can be reached, by which depot, and which keep copies for which.
+"""The nodes as shard storage: which are reachable, through which checkpoint daemon, and where their replicas go.
 
-What concerns all nodes is worked out when it is needed, and kept until an agent comes or goes: thousands of shards are
-reported between two such moments. What concerns one node costs no look at the others: thousands may come in a row.
+Results about all nodes are computed on demand and cached until an agent joins or leaves, because thousands of shards
+are reported in between. A query about one node never scans the others, because thousands of agents may join in a row.
 """
 
 from collections.abc import Iterator
@@ -12,42 +12,41 @@ from .roster import AgentRecord, Roster
 
 
 class Depots:
-    """What the roster says of depots."""
+    """A cached view of the checkpoint daemons in the roster."""
 
     def __init__(self, roster: Roster) -> None:
         self._roster = roster
         self._known = _Nodes(roster)
 
     def speaker(self, node: str) -> AgentRecord | None:
-        """The agent whose depot acts for `node`; None if the node is out of reach."""
+        """Return the agent whose checkpoint daemon serves `node`, or None if the node is unreachable."""
         return self._nodes().speaker(node)
 
     def address(self, node: str) -> str:
-        """Where the shards of `node` can be read from elsewhere; empty if nowhere."""
+        """Return the address at which other nodes can read the shards of `node`, or "" if there is none."""
         speaker = self._nodes().speaker(node)
         return speaker.depot if speaker is not None else ""
 
     def reachable(self) -> frozenset[str]:
-        """Nodes whose shards every rank can read."""
+        """Return the nodes whose shards every rank can read."""
         speakers = self._nodes().speakers
         return frozenset(agent.node for agent in speakers if agent.depot or len(speakers) == 1)
 
     def drained(self) -> set[str]:
-        """Nodes that are not lost, and may be switched off at any time."""
+        """Return the nodes that are still present but may be shut down at any time."""
         return self._nodes().drained
 
     def first(self, other_than: frozenset[AgentName] = frozenset()) -> AgentRecord | None:
-        """The attached agent that comes first in the order of agents."""
+        """Return the first attached agent that is not in `other_than`."""
         return next((agent for agent in self._nodes().attached if agent.name not in other_than), None)
 
     def after(self, name: AgentName) -> AgentRecord | None:
-        """The attached agent that follows agent `name`; after the last one comes the first. Itself if it is alone."""
+        """Return the attached agent that follows `name`, wrapping around. That is `name` itself if it is alone."""
         order = self._roster.agents[name].order
         return next((agent for agent in self._nodes().attached if agent.order > order), self.first())
 
     def partners(self, node: str, count: int) -> tuple[str, ...]:
-        """The nodes that keep copies of the shards of `node`: in other groups where there are any, and so that every
-        node keeps as many as any other."""
+        """Return the nodes that keep replicas for `node`. They are evenly loaded, and in other groups if possible."""
         return self._nodes().ring.partners(node, count)
 
     def _nodes(self) -> "_Nodes":
@@ -57,7 +56,7 @@ class Depots:
 
 
 class _Nodes:
-    """What follows from one version of the roster."""
+    """Lazily computed results for one version of the roster."""
 
     def __init__(self, roster: Roster) -> None:
         self.version = roster.version
@@ -72,7 +71,7 @@ class _Nodes:
 
     @cached_property
     def attached(self) -> list[AgentRecord]:
-        """In the order of agents."""
+        """The attached agents, in agent order."""
         return sorted(self._roster.attached, key=lambda agent: agent.order)
 
     @cached_property
@@ -90,7 +89,7 @@ class _Nodes:
 
 
 class _Ring:
-    """All nodes in one ring, in which the next node is one of another group as long as there are any."""
+    """All nodes in a ring, ordered so that neighbours belong to different groups wherever possible."""
 
     def __init__(self, speakers: list[AgentRecord], drained: set[str]) -> None:
         sizes: dict[str, int] = {}
@@ -101,7 +100,7 @@ class _Ring:
         self._ring = sorted(speakers, key=lambda agent: keys[agent])
         self._places = {agent.node: place for place, agent in enumerate(self._ring)}
         self._run = [1] * len(self._ring)
-        """How many nodes in a row, from each place to the last one at most, are of one group."""
+        """For each position, the number of consecutive nodes of the same group from there, without wrapping."""
         for place in reversed(range(len(self._ring) - 1)):
             if self._ring[place].group == self._ring[place + 1].group:
                 self._run[place] += self._run[place + 1]

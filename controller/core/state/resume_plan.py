@@ -1,11 +1,12 @@
-"""What a round resumes from, as each node is told it: the same save for all, and where its shards are.
+"""The checkpoint that a round resumes from, and the shard locations that are sent to each node.
 
-Of a shard that is on the reader's node alone nothing is told. If there are others, they are all told, its own as well:
-what a node has may turn out to be bad.
+A shard that exists only on the reader's own node is omitted. If the shard has other locations, all are sent, including
+the reader's, because its own file may turn out to be damaged.
 
-In a large world that would be ten thousand places for a thousand nodes. There a node is told only of the shards that
-its own ranks saved, by their numbers: with the same layout these are most of what they read, and hardly any node lacks
-one. The durable tier has the others. A save that is on the local tier alone is told in full, with one place of each.
+In a large job that would send ten thousand locations to each of a thousand nodes. There, a node receives only the
+locations of the shards with its own rank numbers. With an unchanged layout these are most of what it reads, and it
+usually has them already; the rest come from the durable tier. For a checkpoint that exists only on the local tier,
+every node receives one location per shard.
 """
 
 from __future__ import annotations
@@ -17,25 +18,25 @@ import msgspec
 from ....protocol.checkpoints import Resume, ShardPlace, Tier, holders_of
 
 PLACES_LIMIT = 256
-"""Shards of other nodes of which a node is told every place."""
+"""The maximum number of remote shards for which a node receives all locations."""
 
 
 @dataclass(slots=True)
 class ResumePlan:
-    """What a round resumes from.
+    """The checkpoint that a round resumes from.
 
-    resume: without places.
-
-    places: where each shard is, by rank, the first one preferred.
-    own: shards that each node has itself.
+    Attributes:
+        resume: The message for the ranks, without shard locations.
+        places: The locations of each shard, by rank, best first.
+        own: The shards that each node has locally.
     """
 
     resume: Resume
     places: dict[int, tuple[ShardPlace, ...]] = field(default_factory=dict[int, tuple[ShardPlace, ...]])
     own: dict[str, set[int]] = field(default_factory=dict[str, set[int]])
     wide: bool = False
-    """Every node lacks more shards than can be told one by one."""
-    _told: dict[tuple[str, tuple[int, ...]], Resume] = field(default_factory=dict[tuple[str, tuple[int, ...]], Resume])
+    """Whether every node lacks more than PLACES_LIMIT shards."""
+    _cache: dict[tuple[str, tuple[int, ...]], Resume] = field(default_factory=dict[tuple[str, tuple[int, ...]], Resume])
 
     @property
     def tier(self) -> Tier:
@@ -43,22 +44,19 @@ class ResumePlan:
 
     @property
     def text(self) -> str:
-        """For people."""
+        """A description for the log."""
         return f"resumes from step {self.resume.step} ({self.tier.value} tier)"
 
     def for_node(self, node: str, ranks: tuple[int, ...]) -> Resume:
-        """What the ranks of `node` are told.
-
-        ranks: their numbers in the round.
-        """
+        """Return the message for `node`, whose ranks in the new round are `ranks`."""
         if not self.resume.local:
             return self.resume
         key = (node, ranks if self.resume.partial else ())
         if self.wide and not self.resume.partial:
             key = ("", ())
-        known = self._told.get(key)
+        known = self._cache.get(key)
         if known is None:
-            known = self._told[key] = msgspec.structs.replace(self.resume, holders=holders_of(self._places(*key)))
+            known = self._cache[key] = msgspec.structs.replace(self.resume, holders=holders_of(self._places(*key)))
         return known
 
     def _places(self, node: str, ranks: tuple[int, ...]) -> list[ShardPlace]:

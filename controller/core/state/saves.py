@@ -1,8 +1,8 @@
-"""What is known of each save, of this job and of those before it that still lies there, and what is ordered about it.
+"""The controller's record of every checkpoint, of this job or an earlier one, and of the pending orders about them.
 
-Two orders of saves must not be mixed up. By *step*: what a round resumes from is the greatest one. By *age* (job,
-round, step): what is deleted is the oldest one, for after a fall back to an older step the newest saves have smaller
-steps than the ones that were found bad.
+Checkpoints are ordered in two ways, which must not be confused. A round resumes from the greatest *step*. Retention
+deletes by *age* (job, round, step), because after a fallback the newest checkpoints have smaller steps than the bad
+ones.
 """
 
 from collections import Counter
@@ -15,11 +15,10 @@ from .phase import IllegalTransition
 from .roster import AgentRecord
 
 Age = tuple[bool, int, int, int]
-"""Of a save: greater is younger. What this job has saved is the youngest, whatever the clocks that epochs are from say.
-"""
+"""A sort key; greater is newer. This job's checkpoints are always the newest, because epochs come from wall clocks."""
 
 NOBODY = AgentName("")
-"""Who is to carry out an order while no agent is there."""
+"""The assignee of an order while no agent is available."""
 
 
 def age_of(save: SaveId, *, ours: bool) -> Age:
@@ -80,29 +79,29 @@ _NAMED = frozenset({_S.COMMITTED, _S.RETIRED})
 
 @dataclass(slots=True)
 class OnTier:
-    """One save on one tier."""
+    """One checkpoint on one tier."""
 
     state: TierState = TierState.WRITING
     """Change it only with `move_to`."""
     digests: dict[int, bytes] = field(default_factory=dict[int, bytes])
-    """Of the sidecars that are written, by rank; empty again once it is published, or deleted everywhere."""
+    """The digest of each written sidecar, by rank. Cleared when the checkpoint is committed or fully deleted."""
     holders: dict[int, list[str]] = field(default_factory=dict[int, list[str]])
-    """Local tier: the nodes that have the shard of each rank."""
+    """Local tier only: the nodes that have the shard of each rank."""
     held: dict[str, list[int]] = field(default_factory=dict[str, list[int]])
-    """The same the other way round: the shards of each node that has any."""
+    """The inverse of `holders`: the ranks whose shards each node has."""
     failures: dict[str, int] = field(default_factory=dict[str, int])
-    """What went wrong, and for which rank first; -1 for a copy."""
+    """Each distinct error message, with the first rank that reported it, or -1 for a failed replication."""
     failed: set[int] = field(default_factory=set[int])
-    """Ranks that could not write, or skipped it."""
+    """Ranks that failed to write their shard, or skipped the checkpoint."""
     bad_shards: set[tuple[int, str]] = field(default_factory=set[tuple[int, str]])
-    """Single shards that cannot be used, as rank and node."""
+    """Individual unusable shards, as (rank, node)."""
     bad: bool = False
-    """The whole of it cannot be used."""
+    """Whether the checkpoint as a whole is damaged."""
     quarantined: bool = False
-    """Rounds that resumed from it failed."""
+    """Whether the checkpoint is excluded because rounds that resumed from it failed."""
     nbytes: int = 0
     seconds: float = 0.0
-    """From the call of `save` to the last shard."""
+    """The time from the call of `save` until the last shard was written."""
 
     def move_to(self, state: TierState) -> None:
         """Enter `state`, or stay in it. Raise IllegalTransition, which indicates a bug, if the table forbids that."""
@@ -133,7 +132,7 @@ class OnTier:
         return self.state in _DROPPED
 
     def is_hopeless(self, world_size: int) -> bool:
-        """Every rank has answered, and not every one has written."""
+        """Whether every rank has reported and at least one has failed, so the checkpoint can never complete."""
         if not self.failed or self.complete or len(self.failed) + len(self.digests) < world_size:
             return False
         return len(self.failed | self.digests.keys()) >= world_size
@@ -141,48 +140,48 @@ class OnTier:
     def usable_holders(self, rank: int) -> list[str]:
         return [node for node in self.holders.get(rank, ()) if (rank, node) not in self.bad_shards]
 
-    def has_heard(self, rank: int) -> bool:
+    def has_reported(self, rank: int) -> bool:
         return rank in self.digests or rank in self.failed
 
     @property
     def sound(self) -> bool:
-        """Nothing speaks against it as a whole."""
+        """Whether the checkpoint is complete and not damaged, quarantined or dropped. Single shards may be bad."""
         return self.complete and not (self.bad or self.quarantined or self.dropped)
 
     @property
     def in_use(self) -> bool:
-        """Something of it may lie there."""
+        """Whether any files of the checkpoint may exist on this tier."""
         return bool(self.digests or self.holders or self.failures) or self.complete
 
 
 @dataclass(slots=True)
 class SaveRecord:
-    """One save."""
+    """One checkpoint, on both tiers."""
 
     save: SaveId
     world_size: int
     ours: bool
-    """It is of this job."""
+    """Whether this job wrote the checkpoint."""
     seen: bool
-    """This job saw it written."""
+    """Whether the ranks reported their shards during the round, as opposed to a daemon finding them in a scan."""
     function: int = 0
-    """Which of its job's resilient functions (0, 1, ...) made it."""
+    """The index of the resilient function that wrote the checkpoint."""
     durable: OnTier = field(default_factory=OnTier)
     local: OnTier = field(default_factory=OnTier)
     digest: bytes = b""
-    """Of all sidecars on the durable tier, once they are all written."""
+    """The combined digest of all sidecars on the durable tier, once all are written."""
     certified: bool = False
-    """Replicas agreed after it, and training went on well."""
+    """Whether model replicas still agreed well after this step; see `saves/certified.py`."""
     confirmed: bool = False
-    """A shard was found in a local directory that has held a complete checkpoint, so this may have been complete."""
+    """Whether a shard was found in a local directory that once held a complete checkpoint, perhaps this one."""
     is_partial: bool = False
-    """A round could not resume from its local shards. If some are still missing, its deletion is logged."""
+    """Whether a round could not resume from the local shards. If some are still missing, deletion is logged."""
     alone: Tier | None = None
-    """The only tier that it goes to; None: it goes to each that there is."""
+    """The only tier that the checkpoint goes to, or None for all configured tiers."""
     reported_at: float | None = None
-    """When a rank first said what became of its shard."""
+    """When the first rank reported on its shard."""
     hoped_for: list[int] = field(default_factory=list[int])
-    """Ranks that had neither saved nor passed it, when others had passed it."""
+    """Cache of the ranks that may still write their shards, after other ranks went past the step without saving."""
     on: dict[Tier, OnTier] = field(init=False, repr=False)
     """`local` and `durable`, by tier."""
     step: int = field(init=False)
@@ -193,9 +192,9 @@ class SaveRecord:
         self.step = self.save.step
         self.age = age_of(self.save, ours=self.ours)
 
-    def has_heard(self, rank: int) -> bool:
-        """Whether it is known that this rank has called `save`."""
-        return self.durable.has_heard(rank) or self.local.has_heard(rank)
+    def has_reported(self, rank: int) -> bool:
+        """Whether `rank` has reported on its shard, on either tier."""
+        return self.durable.has_reported(rank) or self.local.has_reported(rank)
 
     @property
     def published(self) -> bool:
@@ -204,11 +203,11 @@ class SaveRecord:
 
     @property
     def durable_is_good(self) -> bool:
-        """Every rank can resume from the durable tier."""
+        """Whether every rank can resume from the durable tier."""
         return self.published and self.durable.sound and not self.durable.bad_shards
 
     def local_is_good(self, reachable: frozenset[str]) -> bool:
-        """Every rank can resume from the local tier: each shard is on a node that can be reached."""
+        """Whether every rank can resume from the local tier, using only the nodes in `reachable`."""
         local = self.local
         if not local.sound:
             return False
@@ -219,7 +218,7 @@ class SaveRecord:
         return True
 
     def leave_node(self, node: str) -> None:
-        """Nothing of it is known to lie on `node` any more."""
+        """Forget the shards on `node`."""
         local = self.local
         for rank in local.held.pop(node, ()):
             local.holders[rank].remove(node)
@@ -228,9 +227,9 @@ class SaveRecord:
 
     @property
     def spent(self) -> bool:
-        """It was complete once, and has been found unusable since: by this job, or when it took stock.
+        """Whether the checkpoint was once complete, but has been found damaged or has been quarantined.
 
-        A damaged one that was there before this job is told as bad only, and was never known as published or complete.
+        A scan reports a damaged checkpoint of an earlier job only as bad, never as committed or complete.
         """
         local, durable = self.local, self.durable
         if (self.published or durable.bad) and not durable.dropped and not self.durable_is_good:
@@ -241,22 +240,22 @@ class SaveRecord:
 
 @dataclass(slots=True)
 class Publication:
-    """The order to give a save its final name."""
+    """A pending order to commit a checkpoint, that is, to give it its final name on the durable tier."""
 
     order: Publish
     since: float
-    """When it was ordered first."""
+    """When the commit was first ordered."""
     agent: AgentName = NOBODY
-    """Who is to do it now; NOBODY while nobody is there."""
+    """The agent that has the order now, or NOBODY."""
     tried: set[AgentName] = field(default_factory=set[AgentName])
-    """Who has failed for good."""
+    """Agents that have failed permanently to carry out the order."""
     is_late: bool = False
-    """A round has waited for it until the limit. No further round waits."""
+    """Whether a round's wait for this commit has timed out. Later rounds do not wait for it."""
 
 
 @dataclass(frozen=True, slots=True)
 class Suspicion:
-    """A save is in quarantine because of a failure with this signature, at this step."""
+    """A quarantined checkpoint, with the signature and step of the failure that caused the quarantine."""
 
     save: SaveId
     signature: str
@@ -265,40 +264,39 @@ class Suspicion:
 
 @dataclass(slots=True)
 class Suspicions:
-    """What speaks against saves that rounds have resumed from; see `saves/quarantine.py`."""
+    """Evidence against checkpoints that rounds have resumed from; see `saves/quarantine.py`."""
 
     last: tuple[SaveId, Tier, str] | None = None
-    """What the last round resumed from and how it ended, if that may be held against the save."""
+    """The last round's checkpoint, tier and failure signature, if the checkpoint may have caused the failure."""
     furthest: int = -1
     """The furthest step when the last round ended."""
     known: list[Suspicion] = field(default_factory=list[Suspicion])
-    """Since the furthest step last moved on."""
+    """The quarantines since the job last reached a new furthest step."""
     excused: set[str] = field(default_factory=set[str])
-    """Failures that came back whatever was resumed from."""
+    """Signatures of failures that recurred regardless of the checkpoint."""
     unread: dict[SaveId, set[str]] = field(default_factory=dict[SaveId, set[str]])
-    """Saves of which nothing bad is known, and the nodes that could not read them since there was progress."""
+    """For each checkpoint not known to be damaged, the nodes that failed to read it since the last progress."""
     times_left_out: int = 0
-    """How often nodes were left out for that since then."""
+    """How often nodes were excluded for failing to read, since the last progress."""
 
 
 @dataclass(slots=True)
 class Saves:
-    """Every save, and all orders about them. An order stands until a report ends it."""
+    """All checkpoints, and all pending orders about them. An order stays pending until a report ends it."""
 
     records: dict[SaveId, SaveRecord] = field(default_factory=dict[SaveId, SaveRecord])
     dropped: set[tuple[SaveId, Tier]] = field(default_factory=set[tuple[SaveId, Tier]])
-    """What was to be deleted at any time, and is deleted again if it shows up again."""
+    """Every checkpoint whose deletion was ever ordered. One that reappears is deleted again."""
     asked: set[tuple[Tier, int]] = field(default_factory=set[tuple[Tier, int]])
-    """Steps that this job was to save on each tier."""
+    """The steps that this job tried to save, by tier."""
     kept: set[tuple[Tier, int]] = field(default_factory=set[tuple[Tier, int]])
-    """Steps that it has saved there."""
-    is_lead_told: bool = False
-    """It was said that `preempt_time` is too short."""
+    """The steps that this job saved successfully, by tier."""
+    lead_time_logged: bool = False
+    """Whether the warning that `preempt_time` is too short has been logged."""
     passed: int = 0
-    """Saves that were given up because ranks had passed them."""
+    """The number of checkpoints abandoned because some ranks did not save them."""
     rests_on: Age | None = None
-    """The youngest save on which the results of the completed functions rest; None: they have begun anew, and saved
-    nothing."""
+    """The age of the newest checkpoint on which the results of completed functions depend, or None if there is none."""
     suspicions: Suspicions = field(default_factory=Suspicions)
     publications: dict[SaveId, Publication] = field(default_factory=dict[SaveId, Publication])
     awaited_commit: SaveId | None = None
@@ -306,30 +304,30 @@ class Saves:
     late_agents: set[AgentRecord] = field(default_factory=set[AgentRecord])
     """Agents whose checkpoint inventory did not arrive in time. No further round waits for them."""
     certifications: dict[SaveId, AgentName] = field(default_factory=dict[SaveId, AgentName])
-    """What is to be marked as certified on the durable tier, and by whom."""
+    """Checkpoints to mark as certified on the durable tier, with the assigned agent."""
     doubted: bool = False
-    """A device that has taken part in them is broken: the next round goes back to a certified one."""
+    """Whether a faulty device took part in training, so that the next round must resume from a certified checkpoint."""
     durable_prunes: dict[SaveId, AgentName] = field(default_factory=dict[SaveId, AgentName])
-    """What is to be deleted from the durable tier, and by whom."""
+    """Checkpoints to delete from the durable tier, with the assigned agent."""
     local_prunes: dict[str, dict[SaveId, None]] = field(default_factory=dict[str, dict[SaveId, None]])
-    """What each node is to delete from its local tier."""
+    """The checkpoints that each node must delete from its local tier."""
     replicas: dict[str, dict[tuple[SaveId, int], Replicate]] = field(
         default_factory=dict[str, dict[tuple[SaveId, int], Replicate]]
     )
-    """What each node is to copy, by save and rank."""
+    """The replication orders of each node, by (checkpoint, rank)."""
     copying: Counter[SaveId] = field(default_factory=Counter[SaveId])
-    """How many of those orders are of each save that has any."""
+    """The number of pending replication orders per checkpoint. Zero counts are removed."""
     copied_from: dict[str, dict[tuple[SaveId, int, str], None]] = field(
         default_factory=dict[str, dict[tuple[SaveId, int, str], None]]
     )
-    """Those orders by the node that has the shard: save, rank, and the node that is to copy it."""
+    """The replication orders by source node, as (checkpoint, rank, destination node)."""
     put_off: list[tuple[SaveRecord, int]] = field(default_factory=list[tuple[SaveRecord, int]])
-    """Shards, by save and rank, whose copies are ordered after the present pause."""
+    """Shards, as (checkpoint, rank), whose replication is ordered when `Timer.COPIES` expires."""
     copied_for: int = -1
-    """The version of the roster for which all copies were ordered."""
+    """The roster version for which all missing replicas were last ordered."""
     last_local: SaveRecord | None = None
-    """The youngest one that was complete on the local tier."""
+    """The newest checkpoint that completed on the local tier."""
     lacks_nodes: bool = False
-    """There are too few for `replication`, which was told."""
-    is_lag_told: bool = False
-    """It was said that copies do not keep up with saves."""
+    """Whether the job has too few nodes for `replication`. The warning is logged when this becomes true."""
+    lag_logged: bool = False
+    """Whether the warning that replication is falling behind has been logged."""
