@@ -1,4 +1,4 @@
-"""A real, small disk, so that 'full' is what the kernel says and not what a test pretends."""
+"""Fixtures with real, small file systems, so that tests get the kernel's own disk-full errors."""
 
 import contextlib
 import errno
@@ -47,7 +47,7 @@ def read_only_disk(small_disk: Path) -> Path:
 
 @pytest.fixture
 def fill() -> Callable[[Path], Path]:
-    """Use up every free block of a file system; gives the file to remove to get them back."""
+    """Use up every free block of a file system, and return the file that occupies them."""
 
     def fill_disk(disk: Path) -> Path:
         filler = disk / "filler"
@@ -62,7 +62,7 @@ def fill() -> Callable[[Path], Path]:
 
 @pytest.fixture
 def grow() -> Callable[[Path], None]:
-    """Give a small disk room again."""
+    """Enlarge a small disk."""
 
     def grow_disk(disk: Path) -> None:
         subprocess.run(["mount", "-o", "remount,size=32m", str(disk)], check=True)

@@ -1,4 +1,4 @@
-"""A core whose ranks save: plays the writers and the depots of its agents by hand."""
+"""A core harness that also plays the checkpoint writers and checkpoint daemons."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ BOTH = msgspec.structs.replace(RANK, save="/save", non_persistent_local_ckpt_dir
 
 
 class SavingHarness(CoreHarness):
-    """Steps are saved in the present round, unless another one is named. stock: what the agents have found."""
+    """Saves go to the current round unless another is given. `stock` holds each agent's checkpoint inventory."""
 
     def __init__(
         self, layout: tuple[int, ...] = (2, 2), settings: Settings = BOTH, *, per_group: int = 0, per_node: int = 1
@@ -29,14 +29,14 @@ class SavingHarness(CoreHarness):
         self.stock: dict[str, list[SaveReport]] = {}
 
     def open(self) -> SavingHarness:
-        """All agents attach, take stock, and all ranks enter round 0."""
+        """Attach all agents, send their inventories, and let all ranks enter round 0."""
         self.arrive()
         assert self.phase is JobPhase.RUNNING, self.phase
         self.enter(*self.seats)
         return self
 
     def arrive(self) -> None:
-        """All agents attach and take stock, and all ranks come to the gate."""
+        """Attach all agents, send their inventories, and bring all ranks to the restart barrier."""
         self.attach()
         for agent in self.nodes:
             self.take_stock(agent)
@@ -61,7 +61,7 @@ class SavingHarness(CoreHarness):
         self.do(SavesReported(AgentName(agent), reports))
 
     def written(self, step: int, tier: Tier, ranks: Iterable[int] | None = None, round: int | None = None) -> SaveId:
-        """Ranks write their shards, each where it sits."""
+        """Report the shards of `ranks`, each from its own node."""
         save = self.save(step, round)
         for rank in range(self.state.round.size) if ranks is None else ranks:
             agent = self.seats[rank].split("/")[0]
@@ -70,14 +70,14 @@ class SavingHarness(CoreHarness):
         return save
 
     def published(self, step: int, agent: str = "n0", round: int | None = None) -> SaveId:
-        """All ranks write to the durable tier, and the depot that is told to publishes."""
+        """Write all shards to the durable tier, and let the assigned daemon commit the checkpoint."""
         save = self.written(step, DURABLE, round=round)
         assert [order.save for order in self.orders(agent).publish] == [save]
         self.say(agent, self.save_report(save, SaveEvent.PUBLISHED, DURABLE))
         return save
 
     def found(self, step: int, epoch: int = 1, **rest: object) -> SaveReport:
-        """For `stock`: a published save of an earlier job."""
+        """Return an inventory entry for a committed checkpoint of an earlier job."""
         return msgspec.structs.replace(
             SaveReport(SaveId(step, epoch, 3), SaveEvent.PUBLISHED, DURABLE, world_size=2, nbytes=2000), **rest
         )
@@ -88,40 +88,40 @@ class SavingHarness(CoreHarness):
     # ---- rounds -----------------------------------------------------------------------------------------------
 
     def again(self, slot: str = "n1/0", error: str = "", **fault: object) -> None:
-        """A rank fails, each time in another way unless it is said how, and the next round runs."""
+        """Fail a rank, by default with a new error each time, and run the next round."""
         error = error or f"Error{self.index}"
         self.fault(slot, error=error, **fault)
         self.settle()
 
     def restart(self, slot: str = "n1/0") -> None:
-        """Another round, because a rank failed."""
+        """Fail a rank and run the next round."""
         self.again(slot)
 
     def next_function(self) -> None:
-        """Everybody returns, and calls another resilient function."""
+        """Let all ranks return and call another resilient function."""
         self.returns(*self.seats)
         for slot, state in self.states.items():
             self.report(slot, stage=Stage.OUTSIDE, functions=state.functions + 1, step=-1)
         self.gate(*self.states)
         self.enter(*self.seats)
 
-    # ---- what came of it --------------------------------------------------------------------------------------
+    # ---- results ----------------------------------------------------------------------------------------------
 
     def orders(self, agent: str) -> DepotOrders:
         return self.order(agent).depot
 
     def pruned(self, agent: str, tier: Tier) -> list[int]:
-        """Steps that an agent's depot is to delete from a tier."""
+        """Return the steps that the agent's daemon is ordered to delete from `tier`."""
         return [order.save.step for order in self.orders(agent).prune if order.tier is tier]
 
     def resume(self, agent: str = "n0") -> Resume | None:
-        """What the agent's ranks were told to resume from."""
+        """Return the checkpoint that the agent's ranks are ordered to resume from."""
         order = self.order(agent)
         assert order.phase is Phase.RUN
         return order.resume
 
     @property
     def resumed(self) -> tuple[int, str] | None:
-        """The step, and the tier that is preferred."""
+        """The resume step and the preferred tier."""
         resume = self.resume()
         return None if resume is None else (resume.step, "local" if resume.local else "durable")

@@ -1,4 +1,4 @@
-"""What cannot be complete any more is given up by all ranks at once, and only that."""
+"""A checkpoint is cancelled on all ranks if, and only if, it can no longer complete."""
 
 import msgspec
 import pytest
@@ -29,7 +29,7 @@ def failed(
     round: int = 0,
     alone: bool = False,
 ) -> SaveId:
-    """A rank says so, one tier after the other."""
+    """Report a failed shard, on one tier after the other."""
     save = core.save(step, round)
     agent = core.seats[rank].split("/")[0]
     for tier in tiers:
@@ -39,7 +39,7 @@ def failed(
 
 
 def cancelled(core: SavingHarness, agent: str = "n0") -> list[int]:
-    """Steps that the agent's ranks are to give up."""
+    """Return the steps that the agent's ranks must abandon."""
     return [save.step for save in core.order(agent).cancelled]
 
 
@@ -47,7 +47,7 @@ def directed(core: SavingHarness) -> int:
     return sum(isinstance(each, Direct) for each in core.commands)
 
 
-def test_what_a_rank_skips_all_give_up_and_are_told_once() -> None:
+def test_a_skip_by_one_rank_cancels_the_checkpoint_with_one_broadcast() -> None:
     core = SavingHarness((2, 2)).open()
     core.written(100, LOCAL, ranks=(0,))
     before = directed(core)
@@ -61,10 +61,10 @@ def test_what_a_rank_skips_all_give_up_and_are_told_once() -> None:
     assert [line.partition(" tier")[0] for line in core.told("save_failed")] == [
         "step 100 (round 0), local",
         "step 100 (round 0), durable",
-    ], "that the others gave it up is no news"
+    ], "cancellations by the other ranks are not logged"
 
 
-def test_what_can_still_be_complete_somewhere_is_not_vain() -> None:
+def test_a_checkpoint_that_can_complete_on_some_tier_is_not_cancelled() -> None:
     core = SavingHarness((2, 2)).open()
     failed(core, 100, tiers=(LOCAL,))
     failed(core, 200, tiers=(DURABLE,), why="ENOSPC")
@@ -87,9 +87,7 @@ def test_what_can_still_be_complete_somewhere_is_not_vain() -> None:
         ({}, False, BOTH_TIERS),
     ],
 )
-def test_only_the_tiers_that_a_save_goes_to_count(
-    changes: dict[str, object], alone: bool, tiers: tuple[Tier, ...]
-) -> None:
+def test_only_the_target_tiers_count(changes: dict[str, object], alone: bool, tiers: tuple[Tier, ...]) -> None:
     settings: Settings = msgspec.structs.replace(BOTH, **changes)
     core = SavingHarness((2, 2), settings).open()
     for tier in tiers:
@@ -98,7 +96,7 @@ def test_only_the_tiers_that_a_save_goes_to_count(
     assert cancelled(core) == [100]
 
 
-def test_nobody_is_told_when_all_have_failed_already() -> None:
+def test_no_broadcast_if_all_ranks_have_already_failed() -> None:
     core = SavingHarness((1,), msgspec.structs.replace(RANK, save="/save")).open()
     before = directed(core)
     failed(core, 100, 0, (DURABLE,))
@@ -107,14 +105,14 @@ def test_nobody_is_told_when_all_have_failed_already() -> None:
     assert directed(core) == before + 1, "to delete it"
 
 
-def test_a_copy_that_fails_makes_no_save_vain() -> None:
+def test_a_failed_replication_cancels_nothing() -> None:
     core = SavingHarness((1, 1), msgspec.structs.replace(BOTH, save=None, replication=1)).open()
     save = core.written(100, LOCAL, ranks=(0,))
     core.say("n1", core.save_report(save, SaveEvent.FAILED, LOCAL, 0, "host1", world_size=0, why="refused"))
     assert cancelled(core) == []
 
 
-def test_the_list_is_in_order_short_and_without_what_is_settled() -> None:
+def test_the_cancelled_list_is_sorted_bounded_and_drops_settled_checkpoints() -> None:
     core = SavingHarness((2, 2)).open()
     for step in (300, 100):
         failed(core, step)
@@ -128,7 +126,7 @@ def test_the_list_is_in_order_short_and_without_what_is_settled() -> None:
     assert cancelled(core) == list(range(1000 + LISTED, 1000 + 2 * LISTED))
 
 
-def test_it_is_of_the_present_round_and_of_no_other_phase() -> None:
+def test_cancellations_apply_only_to_the_current_running_round() -> None:
     core = SavingHarness((2, 2)).open()
     failed(core, 100)
     core.fault("n1/0")
@@ -149,7 +147,7 @@ def test_it_is_of_the_present_round_and_of_no_other_phase() -> None:
     assert cancelled(core) == []
 
 
-def test_a_new_controller_says_the_same() -> None:
+def test_cancellations_survive_a_controller_restart() -> None:
     core = SavingHarness((2, 2)).open()
     save = failed(core, 100)
     core.do(Opened("job", 1, 2, 2, BOTH))

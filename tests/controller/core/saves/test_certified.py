@@ -1,4 +1,4 @@
-"""What a job deletes when it goes back to a certified save. Which ones are: ../replicas/test_comparison.py."""
+"""What a fallback to a certified checkpoint deletes. Certification itself is in ../replicas/test_comparison.py."""
 
 import msgspec
 
@@ -10,7 +10,7 @@ from ..harness import RANK
 from ..harness_with_saves import SavingHarness
 
 
-def test_nothing_is_deleted_that_an_earlier_job_has_saved() -> None:
+def test_a_fallback_keeps_the_checkpoints_of_earlier_jobs() -> None:
     settings = msgspec.structs.replace(RANK, save="/save", replica_check_interval=5, ckpt_step=5)
     core = SavingHarness((1, 1, 1), settings)
     core.stock["n0"] = [core.found(5), core.found(50)]

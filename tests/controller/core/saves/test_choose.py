@@ -1,4 +1,4 @@
-"""Resume: one save for all ranks, the greatest step of everything that is complete and can be reached."""
+"""All ranks resume from one checkpoint: the greatest step that is complete and reachable."""
 
 import msgspec
 import pytest
@@ -21,7 +21,7 @@ def with_step(step: int) -> SavingHarness:
     return SavingHarness((2, 2), msgspec.structs.replace(BOTH, ckpt_step=step))
 
 
-def test_a_newer_local_save_wins_over_an_older_durable_one() -> None:
+def test_a_newer_local_checkpoint_beats_an_older_durable_one() -> None:
     core = SavingHarness().open()
     core.published(100)
     save = core.written(150, LOCAL)
@@ -36,7 +36,7 @@ def test_a_newer_local_save_wins_over_an_older_durable_one() -> None:
     assert resume.digest == digest_of_save(f"{save}{rank}".encode() for rank in range(4))
 
 
-def test_a_newer_durable_one_wins_over_an_older_local_one() -> None:
+def test_a_newer_durable_checkpoint_beats_an_older_local_one() -> None:
     core = SavingHarness().open()
     core.written(50, LOCAL)
     core.published(100)
@@ -44,7 +44,7 @@ def test_a_newer_durable_one_wins_over_an_older_local_one() -> None:
     assert core.resumed == (100, "durable")
 
 
-def test_of_one_save_the_local_tier_is_preferred_and_the_other_named() -> None:
+def test_the_local_tier_is_preferred_with_the_durable_tier_as_fallback() -> None:
     core = SavingHarness().open()
     core.written(100, LOCAL)
     core.published(100)
@@ -54,7 +54,7 @@ def test_of_one_save_the_local_tier_is_preferred_and_the_other_named() -> None:
     assert (resume.local, resume.durable) == (True, True)
 
 
-def test_each_node_is_told_the_shards_that_it_lacks() -> None:
+def test_each_node_receives_the_locations_of_its_missing_shards() -> None:
     core = SavingHarness().open()
     core.written(100, LOCAL)
     core.restart()
@@ -65,8 +65,8 @@ def test_each_node_is_told_the_shards_that_it_lacks() -> None:
     ]
 
 
-def test_of_a_shard_that_has_copies_its_own_node_is_told_them_too() -> None:
-    """Its own may turn out to be bad; that its own should be there is told as well."""
+def test_a_node_receives_the_replica_locations_of_its_own_shards() -> None:
+    """The node's own file may turn out to be bad. Its own location is sent too."""
     core = SavingHarness(settings=msgspec.structs.replace(BOTH, replication=1)).open()
     save = core.written(100, LOCAL)
     core.say("n1", core.save_report(save, SaveEvent.WRITTEN, LOCAL, 0, "host1"))
@@ -77,7 +77,7 @@ def test_of_a_shard_that_has_copies_its_own_node_is_told_them_too() -> None:
     assert places == {(0, "host0"), (0, "host1"), (2, "host1"), (3, "host1")}, "1 is on its own node alone"
 
 
-def test_a_lost_nodes_shards_are_read_from_their_copies() -> None:
+def test_shards_of_a_lost_node_are_read_from_replicas() -> None:
     core = SavingHarness((2, 2, 2), msgspec.structs.replace(BOTH, replication=1)).open()
     save = core.written(100, LOCAL)
     core.published(50)
@@ -91,7 +91,7 @@ def test_a_lost_nodes_shards_are_read_from_their_copies() -> None:
     assert {place.rank: place.node for place in resume.places} == {0: "host0", 1: "host0", 4: "host0", 5: "host0"}
 
 
-def test_without_copies_a_lost_node_costs_its_local_tier() -> None:
+def test_without_replicas_a_lost_node_makes_the_local_tier_unusable() -> None:
     core = SavingHarness((2, 2, 2)).open()
     core.published(50)
     core.written(100, LOCAL)
@@ -100,7 +100,7 @@ def test_without_copies_a_lost_node_costs_its_local_tier() -> None:
     assert core.resumed == (50, "durable")
 
 
-def test_what_a_new_process_of_a_node_has_not_found_is_not_there() -> None:
+def test_a_restarted_agent_has_only_the_shards_in_its_inventory() -> None:
     core = SavingHarness().open()
     core.written(100, LOCAL)
     core.link_lost("n1")
@@ -112,7 +112,7 @@ def test_what_a_new_process_of_a_node_has_not_found_is_not_there() -> None:
     assert "step 100 lacks the shards of ranks 2-3" in reason
 
 
-def test_a_job_goes_on_where_the_last_one_ended() -> None:
+def test_a_job_resumes_from_the_previous_job() -> None:
     core = SavingHarness()
     save = SaveId(70, 1, 2)
     core.stock = {
@@ -123,11 +123,11 @@ def test_a_job_goes_on_where_the_last_one_ended() -> None:
     assert core.resumed == (70, "local")
     resume = core.resume()
     assert resume is not None
-    assert resume.digest == b"", "this job did not see it written"
+    assert resume.digest == b"", "the checkpoint is from an earlier job"
     assert core.told("running")[0].endswith("; resumes from step 70 (local tier)")
 
 
-def test_a_bad_shard_leaves_its_copy_then_the_other_tier_then_an_older_step() -> None:
+def test_a_bad_shard_falls_back_to_its_replica_then_the_other_tier_then_an_older_step() -> None:
     core = SavingHarness((1, 1, 1), msgspec.structs.replace(BOTH, replication=1)).open()
     core.published(50)
     core.published(100)
@@ -147,7 +147,7 @@ def test_a_bad_shard_leaves_its_copy_then_the_other_tier_then_an_older_step() ->
     assert len(core.told("bad_save")) == 3
 
 
-def test_where_too_many_shards_are_elsewhere_a_node_is_told_of_those_of_its_own_ranks() -> None:
+def test_in_a_large_job_a_node_receives_only_the_locations_for_its_own_ranks() -> None:
     slots = PLACES_LIMIT // 2 + 1
     settings = msgspec.structs.replace(BOTH, replication=1)
     core = SavingHarness((slots, slots, slots, slots), settings).open()
@@ -156,13 +156,15 @@ def test_where_too_many_shards_are_elsewhere_a_node_is_told_of_those_of_its_own_
     core.restart("n1/0")
     resume = core.resume("n1")
     assert resume is not None
-    assert (resume.local, resume.partial, len(resume.places)) == (True, False, 4 * slots), "it is not published: all"
+    assert (resume.local, resume.partial, len(resume.places)) == (True, False, 4 * slots), (
+        "not committed, so all locations are sent"
+    )
     core.say("n0", core.save_report(save, SaveEvent.PUBLISHED, DURABLE))
     core.restart("n1/1")
     resume = core.resume("n1")
     assert resume is not None
     assert (resume.local, resume.durable, resume.partial, resume.places) == (True, True, True, ())
-    # A node that was lost comes back empty, and is told where the copies are of what its ranks had.
+    # A lost node returns empty, and receives the locations of the replicas of its shards.
     first = slots
     core.say(
         "n2", *(core.save_report(save, SaveEvent.WRITTEN, LOCAL, rank, "host2") for rank in range(first, 2 * slots))
@@ -182,8 +184,8 @@ def test_where_too_many_shards_are_elsewhere_a_node_is_told_of_those_of_its_own_
 
 
 @pytest.mark.parametrize("copies", [1, 2])
-def test_where_ten_thousand_shards_are_is_told_in_one_packet(copies: int) -> None:
-    """Of a save that is on the local tier alone, whose shards may be wanted by anybody."""
+def test_ten_thousand_shard_locations_fit_into_one_packet(copies: int) -> None:
+    """The checkpoint is only on the local tier, so any rank may need any shard."""
     places = [
         ShardPlace(
             rank, f"gpu-node-{(rank // 8 + copy) % 1280:05}", f"tcp://10.200.{rank // 2048}.{rank // 8 % 256}:50123"
@@ -205,20 +207,20 @@ def test_where_ten_thousand_shards_are_is_told_in_one_packet(copies: int) -> Non
 # ---- ckpt_step ------------------------------------------------------------------------------------------------
 
 
-def test_an_explicit_step_wins_over_newer_ones() -> None:
+def test_ckpt_step_beats_newer_checkpoints() -> None:
     core = with_step(50)
     core.stock["n0"] = [core.found(50), core.found(100)]
     core.open()
     assert core.resumed == (50, "durable")
     core.restart()
-    assert core.resumed == (50, "durable"), "step 100 is of another past"
+    assert core.resumed == (50, "durable"), "step 100 is on an abandoned branch"
     core.published(60)
     core.restart()
     assert core.resumed == (60, "durable")
 
 
-def test_a_job_after_one_that_went_back_goes_on_from_there() -> None:
-    """The abandoned branch comes last, and is told of."""
+def test_the_next_job_continues_the_branch_started_with_ckpt_step() -> None:
+    """The abandoned branch ranks last, and is logged."""
     core = SavingHarness()
     core.stock["n0"] = [
         core.found(20),
@@ -240,7 +242,7 @@ def test_a_job_after_one_that_went_back_goes_on_from_there() -> None:
         core.restart()
 
 
-def test_a_job_that_went_on_from_an_earlier_ones_step_leaves_nothing_behind() -> None:
+def test_resuming_from_an_earlier_job_abandons_no_checkpoint() -> None:
     core = SavingHarness()
     core.stock["n0"] = [core.found(20), core.found(40), core.found(60, epoch=2)]
     core.open()
@@ -248,8 +250,8 @@ def test_a_job_that_went_on_from_an_earlier_ones_step_leaves_nothing_behind() ->
     assert core.told("older_branch") == []
 
 
-def test_a_job_whose_clock_was_set_back_is_still_the_later_one() -> None:
-    """Else the next job would take it for an older one that was left behind, and go back to where it had begun."""
+def test_a_job_whose_clock_was_set_back_still_counts_as_newer() -> None:
+    """Otherwise the next job would treat its checkpoints as abandoned, and go back to where it started."""
     former = SavingHarness()
     former.stock["n0"] = [former.found(20, epoch=2_000), former.found(40, epoch=2_000)]
     former.open()
@@ -260,7 +262,7 @@ def test_a_job_whose_clock_was_set_back_is_still_the_later_one() -> None:
     assert core.order("n0").epoch == core.state.epoch > former.state.epoch > 2_000
 
 
-def test_an_explicit_step_that_is_not_there_ends_the_job_and_tells_those_that_are() -> None:
+def test_a_missing_ckpt_step_ends_the_job_and_lists_the_available_steps() -> None:
     core = with_step(70)
     core.stock["n0"] = [core.found(50), core.found(100)]
     core.arrive()
@@ -271,7 +273,7 @@ def test_an_explicit_step_that_is_not_there_ends_the_job_and_tells_those_that_ar
 
 
 @pytest.mark.parametrize("tier", [LOCAL, DURABLE])
-def test_if_all_that_is_left_is_bad_the_job_ends(tier: object) -> None:
+def test_the_job_ends_if_all_remaining_checkpoints_are_bad(tier: object) -> None:
     core = SavingHarness().open()
     save = core.written(100, LOCAL) if tier is LOCAL else core.published(100)
     core.bad(save, LOCAL if tier is LOCAL else DURABLE)
@@ -281,7 +283,7 @@ def test_if_all_that_is_left_is_bad_the_job_ends(tier: object) -> None:
     assert "failed: step 100; none was deleted" in reason
 
 
-def test_if_all_that_is_there_at_the_start_is_bad_the_job_does_not_begin_anew() -> None:
+def test_the_job_does_not_start_from_scratch_if_all_checkpoints_are_bad() -> None:
     core = SavingHarness()
     core.stock["n0"] = [core.found(100, event=SaveEvent.BAD, why="marked by the last job")]
     core.arrive()
@@ -291,7 +293,7 @@ def test_if_all_that_is_there_at_the_start_is_bad_the_job_does_not_begin_anew() 
 
 
 @pytest.mark.parametrize("there", ["all", "some"])
-def test_a_local_save_with_a_damaged_shard_was_complete_once_if_all_shards_are_there(there: str) -> None:
+def test_a_damaged_local_checkpoint_counts_as_once_complete_if_all_shards_exist(there: str) -> None:
     core = SavingHarness()
     save = SaveId(70, 1, 2)
     bad, good = SaveEvent.BAD, SaveEvent.WRITTEN
@@ -306,7 +308,7 @@ def test_a_local_save_with_a_damaged_shard_was_complete_once_if_all_shards_are_t
 
 
 @pytest.mark.parametrize("tier", [LOCAL, DURABLE])
-def test_a_further_function_resumes_from_what_it_has_saved_itself(tier: object) -> None:
+def test_a_later_function_resumes_only_from_its_own_checkpoints(tier: object) -> None:
     core = SavingHarness().open()
 
     def save(step: int) -> None:
@@ -332,10 +334,10 @@ def test_a_further_function_resumes_from_what_it_has_saved_itself(tier: object) 
     [((), 50), ((1000,), 50), ((1000, 1100), None)],
     ids=["nothing left to do", "the last step saved again", "trained on"],
 )
-def test_each_function_of_a_job_that_is_started_again_gets_its_own_save(
+def test_each_function_of_a_resubmitted_job_resumes_from_its_own_checkpoint(
     saved: tuple[int, ...], second: int | None
 ) -> None:
-    """But for one whose result would rest on what the function before it has trained anew since."""
+    """The exception is a checkpoint that depends on a result that the preceding function has since retrained."""
     core = SavingHarness()
     core.stock["n0"] = [core.found(1000), core.found(1300, function=1), core.found(50, epoch=2, function=1)]
     core.open()
@@ -346,8 +348,8 @@ def test_each_function_of_a_job_that_is_started_again_gets_its_own_save(
     assert core.resumed == (None if second is None else (second, "durable"))
 
 
-def test_what_was_saved_while_the_controller_was_away_counts_when_a_round_is_planned_at_once() -> None:
-    """The last agent that comes back brings a failure with it, so the next round is planned right then."""
+def test_a_round_planned_right_after_failover_uses_checkpoints_written_during_the_outage() -> None:
+    """The last agent to reconnect reports a failure, so the next round is planned in the same event."""
     core = SavingHarness().open()
     core.published(100)
     core.do(Opened("job", 1, 2, 2, BOTH))
@@ -365,7 +367,7 @@ def test_what_was_saved_while_the_controller_was_away_counts_when_a_round_is_pla
 
 
 @pytest.mark.parametrize("fits", [True, False])
-def test_a_local_save_whose_places_cannot_be_told_is_not_passed_over_in_silence(
+def test_a_local_checkpoint_with_too_many_locations_is_skipped_with_a_message(
     monkeypatch: pytest.MonkeyPatch, fits: bool
 ) -> None:
     monkeypatch.setattr("perdure.controller.core.saves.choose.PLACES_BYTES", 1000 if fits else 50)

@@ -1,4 +1,4 @@
-"""Copies come later than their saves: what stays until they are there, and who waits for them."""
+"""Replication lags behind checkpoints: what is kept until it finishes, and what waits for it."""
 
 from random import Random
 
@@ -20,7 +20,7 @@ def job(**knobs: object) -> SavingHarness:
 
 
 def copy(core: SavingHarness, *agents: str, event: SaveEvent = SaveEvent.WRITTEN) -> None:
-    """These depots, or all, are through with their oldest order."""
+    """Finish the oldest replication order of the given daemons, or of all."""
     for agent in agents or core.nodes:
         for order in core.orders(agent).replicate[:1]:
             core.say(agent, core.save_report(order.save, event, LOCAL, order.place.rank, core.nodes[agent]))
@@ -36,7 +36,7 @@ def kept(core: SavingHarness) -> list[int]:
 
 
 def behind(**knobs: object) -> SavingHarness:
-    """Step 1 has its copies; 2, 3 and 4 were saved since."""
+    """Return a job in which step 1 is replicated, and steps 2, 3 and 4 have been saved since."""
     core = job(**knobs)
     save(core, 1)
     copy(core)
@@ -52,7 +52,7 @@ def exit_after(core: SavingHarness, step: int) -> None:
 
 
 def lose(core: SavingHarness, agent: str) -> int | None:
-    """The step from which the others go on."""
+    """Lose a node, and return the step from which the others resume."""
     core.silent(agent)
     core.gate(*[slot for slot in core.seats if not slot.startswith(agent)])
     core.enter(*core.seats)
@@ -66,17 +66,17 @@ def copy_all(core: SavingHarness) -> None:
 
 
 def drain(core: SavingHarness, passed: int) -> None:
-    """Of host1; then step 1 is saved. passed: -1 if ranks never ask whether to leave."""
+    """Drain host1, then save step 1. `passed` is -1 if the ranks never call `should_stop`."""
     core.do(OperatorAsked(OperatorRequest("a", Action.DRAIN, "ada", "host1", 143)))
     for slot in core.seats:
         core.passed(slot, passed)
     save(core, 1)
 
 
-# ---- what is ordered ------------------------------------------------------------------------------------------
+# ---- ordering replicas ----------------------------------------------------------------------------------------
 
 
-def test_copies_that_were_lost_with_a_node_are_made_again() -> None:
+def test_replicas_on_a_lost_node_are_recreated() -> None:
     core = job()
     save(core, 1)
     for agent in ("n1", "n2"):
@@ -84,7 +84,7 @@ def test_copies_that_were_lost_with_a_node_are_made_again() -> None:
         assert lose(core, agent) == 1
 
 
-def test_what_was_saved_without_a_controller_gets_its_copies() -> None:
+def test_a_checkpoint_written_without_a_controller_is_replicated() -> None:
     core = job()
     core.do(Opened("job", 1, 2, 3, core.state.settings))
     for rank in (1, 0, 2):
@@ -94,30 +94,30 @@ def test_what_was_saved_without_a_controller_gets_its_copies() -> None:
     assert lose(core, "n1") == 1
 
 
-def test_a_depot_that_has_another_address_is_asked_there() -> None:
+def test_replication_uses_the_new_address_of_a_daemon() -> None:
     core = job()
     save(core, 1)
     core.do(Stocked(AgentName("n0"), "tcp://anew", ()))
     assert [order.place.address for order in core.orders("n1").replicate] == ["tcp://anew"]
 
 
-def test_of_an_earlier_job_the_step_is_copied_that_this_one_goes_back_to() -> None:
+def test_the_checkpoint_selected_by_ckpt_step_is_replicated() -> None:
     core = SavingHarness((1, 1), msgspec.structs.replace(BOTH, replication=1, ckpt_step=5))
     for rank, (agent, node) in enumerate(core.nodes.items()):
         core.stock[agent] = [core.found(s, event=SaveEvent.WRITTEN, tier=LOCAL, rank=rank, node=node) for s in (5, 9)]
     assert [order.save.step for order in core.open().orders("n1").replicate] == [5]
 
 
-def test_a_drained_node_gets_no_copies_and_counts_for_none() -> None:
+def test_a_drained_node_neither_receives_nor_counts_as_a_replica() -> None:
     core = job()
     drain(core, 0)
     assert [len(core.orders(agent).replicate) for agent in core.nodes] == [2, 0, 2]
 
 
-# ---- what stays -----------------------------------------------------------------------------------------------
+# ---- retention ------------------------------------------------------------------------------------------------
 
 
-def test_copies_that_keep_up_need_no_more_room() -> None:
+def test_replication_that_keeps_up_needs_no_extra_space() -> None:
     core = job()
     save(core, 1)
     for step in range(2, 6):
@@ -127,7 +127,7 @@ def test_copies_that_keep_up_need_no_more_room() -> None:
     assert core.told("copies_lag") == []
 
 
-def test_the_last_save_with_copies_stays_until_the_next_has_them() -> None:
+def test_the_last_replicated_checkpoint_is_kept_until_the_next_is_replicated() -> None:
     core = behind()
     copy(core, "n0", "n1")
     assert kept(core) == [1, 2, 4]
@@ -137,14 +137,14 @@ def test_the_last_save_with_copies_stays_until_the_next_has_them() -> None:
     assert "step 3" in told
 
 
-def test_copies_that_fail_hold_no_room() -> None:
-    """They may have failed for want of it."""
+def test_failed_replications_do_not_block_deletion() -> None:
+    """The replications may have failed for lack of space."""
     core = behind()
     copy(core, *core.nodes, *core.nodes, event=SaveEvent.FAILED)
     assert kept(core) == [1, 4]
 
 
-def test_a_save_with_most_of_its_copies_is_better_than_one_with_none() -> None:
+def test_a_mostly_replicated_checkpoint_beats_an_unreplicated_one() -> None:
     core = job()
     save(core, 1)
     copy(core, "n0", "n2")
@@ -153,7 +153,7 @@ def test_a_save_with_most_of_its_copies_is_better_than_one_with_none() -> None:
     assert lose(core, "n1") == 1
 
 
-def test_a_node_that_cannot_copy_does_not_send_the_job_back_when_another_is_lost() -> None:
+def test_one_failing_destination_does_not_cause_a_long_fallback_when_another_node_is_lost() -> None:
     core = job()
     for step in range(1, 10):
         save(core, step)
@@ -163,20 +163,20 @@ def test_a_node_that_cannot_copy_does_not_send_the_job_back_when_another_is_lost
     assert lose(core, "n2") == 9
 
 
-def test_a_newer_durable_save_does_as_well() -> None:
+def test_a_newer_durable_checkpoint_makes_replicas_unnecessary() -> None:
     core = behind(save="/save")
     core.published(4)
     assert kept(core) == [2, 4]
 
 
-def test_a_node_that_is_away_for_a_moment_still_has_its_copies() -> None:
+def test_replicas_on_a_briefly_disconnected_node_still_count() -> None:
     core = behind(active_world_size=2)
     core.link_lost("n2")
     save(core, 5)
     assert kept(core) == [1, 2, 5]
 
 
-def test_nothing_stays_for_copies_to_a_lost_node() -> None:
+def test_no_checkpoint_is_kept_for_replication_to_a_lost_node() -> None:
     core = behind(active_world_size=2)
     core.silent("n2")
     for step in (5, 6, 7):
@@ -186,7 +186,7 @@ def test_nothing_stays_for_copies_to_a_lost_node() -> None:
 
 
 @pytest.mark.parametrize("seed", range(30))
-def test_however_slow_copies_are_a_lost_node_costs_only_the_last_steps(seed: int) -> None:
+def test_a_lost_node_costs_only_recent_steps_even_with_slow_replication(seed: int) -> None:
     chance, core = Random(seed), job()
     saves_per_copy = {agent: chance.randint(1, 5) for agent in core.nodes}
     last = chance.randint(30, 40)
@@ -198,11 +198,11 @@ def test_however_slow_copies_are_a_lost_node_costs_only_the_last_steps(seed: int
     assert (lose(core, chance.choice(list(core.nodes))) or 0) > last - 3 * max(saves_per_copy.values())
 
 
-# ---- who waits ------------------------------------------------------------------------------------------------
+# ---- waiting for replicas -------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("event", [SaveEvent.WRITTEN, SaveEvent.FAILED])
-def test_the_end_waits_for_the_copies_of_the_last_save(event: SaveEvent) -> None:
+def test_the_job_end_waits_for_the_last_replicas(event: SaveEvent) -> None:
     core = job()
     exit_after(core, 1)
     copy(core, "n0", "n1")
@@ -212,7 +212,7 @@ def test_the_end_waits_for_the_copies_of_the_last_save(event: SaveEvent) -> None
 
 
 @pytest.mark.parametrize("step", [3, 4])
-def test_the_end_does_not_wait_for_copies_of_what_is_published(step: int) -> None:
+def test_the_job_end_does_not_wait_for_replicas_of_a_committed_checkpoint(step: int) -> None:
     core = job(save="/save")
     core.published(step)
     save(core, 1, 2)
@@ -221,7 +221,7 @@ def test_the_end_does_not_wait_for_copies_of_what_is_published(step: int) -> Non
     assert core.ending == (0, "completed")
 
 
-def test_the_end_says_who_has_not_copied_in_time() -> None:
+def test_the_job_end_names_the_nodes_that_did_not_replicate_in_time() -> None:
     core = job(save_timeout=7.0)
     exit_after(core, 1)
     copy(core, "n0", "n1")
@@ -233,7 +233,7 @@ def test_the_end_says_who_has_not_copied_in_time() -> None:
 
 
 @pytest.mark.parametrize("passed", [0, -1, None], ids=["ranks ask", "ranks do not ask", "ranks have exited"])
-def test_a_stop_waits_for_copies_as_long_as_it_may(passed: int | None) -> None:
+def test_a_stop_waits_for_replicas_until_its_deadline(passed: int | None) -> None:
     core = job(preempt_time=60.0)
     if passed is not None:
         core.stop()
@@ -248,7 +248,7 @@ def test_a_stop_waits_for_copies_as_long_as_it_may(passed: int | None) -> None:
     assert "(preempt_time=60): step 1, to host0" in core.told("stop_late")[0]
 
 
-def test_a_stop_waits_for_copies_though_the_script_calls_another_function() -> None:
+def test_a_stop_waits_for_replicas_even_if_the_script_calls_another_function() -> None:
     core = job()
     core.stop()
     save(core, 1)
@@ -261,7 +261,7 @@ def test_a_stop_waits_for_copies_though_the_script_calls_another_function() -> N
 
 
 @pytest.mark.parametrize("in_time", [True, False])
-def test_a_node_is_not_drained_before_its_last_shard_is_elsewhere(in_time: bool) -> None:
+def test_a_drain_waits_until_the_last_shard_is_replicated(in_time: bool) -> None:
     core = job()
     drain(core, 0)
     core.returns(*core.seats, left=True)
@@ -276,7 +276,7 @@ def test_a_node_is_not_drained_before_its_last_shard_is_elsewhere(in_time: bool)
     assert len(core.told("publish_late")) == (not in_time)
 
 
-def test_ranks_that_train_on_are_drained_when_any_new_save_has_its_copies() -> None:
+def test_ranks_that_keep_training_are_drained_once_any_new_checkpoint_is_replicated() -> None:
     core = job()
     drain(core, -1)
     save(core, 2)
@@ -285,10 +285,10 @@ def test_ranks_that_train_on_are_drained_when_any_new_save_has_its_copies() -> N
     assert core.phase is JobPhase.PLANNING
 
 
-# ---- what is told ---------------------------------------------------------------------------------------------
+# ---- log messages ---------------------------------------------------------------------------------------------
 
 
-def test_steps_that_are_lost_with_a_node_are_named() -> None:
+def test_steps_lost_with_a_node_are_logged() -> None:
     core = behind()
     core.state.settings = msgspec.structs.replace(core.state.settings, on_partial_checkpoint="start_over")
     lose(core, "n1")
@@ -300,13 +300,13 @@ def test_steps_that_are_lost_with_a_node_are_named() -> None:
     assert core.told("uncopied") == ["replication=1 needs 2 nodes, and the job has 1: shards get fewer replicas"]
 
 
-def test_a_job_that_finds_only_a_part_of_a_save_says_so() -> None:
+def test_a_partial_checkpoint_found_at_startup_is_logged() -> None:
     core = SavingHarness((1, 1))
     core.stock["n0"] = [core.found(80), core.found(90, event=SaveEvent.WRITTEN, tier=LOCAL, rank=0, node="host0")]
     assert core.open().told("save_lost")[0].startswith("step 90 of the local tier is lost")
 
 
-def test_a_stopped_job_names_its_last_local_save_and_the_copies_that_it_lacks() -> None:
+def test_a_stopped_job_logs_its_last_local_checkpoint_and_missing_replicas() -> None:
     core = job()
     save(core, 1)
     copy(core, "n0", "n1")
@@ -318,7 +318,7 @@ def test_a_stopped_job_names_its_last_local_save_and_the_copies_that_it_lacks() 
     assert core.told("stopped")[0].startswith("step 1 is on the local tier")
 
 
-def test_saves_without_a_controller_are_no_sign_of_slow_copies() -> None:
+def test_checkpoints_written_without_a_controller_cause_no_lag_warning() -> None:
     core = job(active_world_size=2)
     core.do(Opened("job", 1, 2, 3, core.state.settings))
     core.attach("n0", "n1")
@@ -326,7 +326,7 @@ def test_saves_without_a_controller_are_no_sign_of_slow_copies() -> None:
     assert core.told("copies_lag") == []
 
 
-def test_a_stop_during_a_takeover_blames_only_the_node_that_is_gone() -> None:
+def test_a_stop_during_failover_names_only_the_lost_node() -> None:
     core = job()
     core.do(Opened("job", 1, 2, 3, core.state.settings))
     core.attach("n0", "n2")

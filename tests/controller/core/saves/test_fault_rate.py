@@ -1,4 +1,4 @@
-"""How often the job has failed is told to ranks that space their saves by it."""
+"""The job's fault rate is sent to ranks that derive their checkpoint interval from it."""
 
 import msgspec
 import pytest
@@ -12,7 +12,7 @@ from ..harness_with_saves import SavingHarness
 AUTO = msgspec.structs.replace(RANK, save="/save", save_interval="auto", most_recent_k=3)
 
 
-def test_it_is_of_all_rounds_before() -> None:
+def test_the_fault_rate_covers_all_earlier_rounds() -> None:
     core = SavingHarness((2, 2), AUTO).open()
     assert core.order("n0").faults == NO_FAULTS
     core.now += 1000.0
@@ -25,7 +25,7 @@ def test_it_is_of_all_rounds_before() -> None:
     assert 0 < faults.recovery_s < 1.0
 
 
-def test_another_controller_knows_it_too() -> None:
+def test_the_fault_rate_survives_a_controller_restart() -> None:
     core = SavingHarness((2, 2), AUTO).open()
     core.now += 1000.0
     core.published(10)
@@ -37,7 +37,7 @@ def test_another_controller_knows_it_too() -> None:
     assert core.order("n0").faults.worked_s == pytest.approx(1500.0, abs=2.0)
 
 
-def test_where_a_number_spaces_them_nobody_is_told() -> None:
+def test_the_fault_rate_is_not_sent_with_a_fixed_save_interval() -> None:
     core = SavingHarness((2, 2), msgspec.structs.replace(AUTO, save_interval=10)).open()
     core.restart()
     assert core.order("n0").faults == NO_FAULTS

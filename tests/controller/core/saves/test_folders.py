@@ -1,4 +1,4 @@
-"""A folder that cannot be written is known before the first round."""
+"""An unwritable checkpoint directory is detected before the first round."""
 
 import msgspec
 
@@ -18,7 +18,7 @@ def bad(core: SavingHarness, agent: str, tier: Tier) -> None:
     core.do(FoldersUnwritable(AgentName(agent), (BadFolder(tier, WHY),)))
 
 
-def test_a_durable_tier_that_one_node_cannot_write_ends_the_job_before_it_begins() -> None:
+def test_a_durable_tier_unwritable_on_one_node_prevents_the_start() -> None:
     core = SavingHarness()
     core.attach()
     bad(core, "n1", DURABLE)
@@ -29,7 +29,7 @@ def test_a_durable_tier_that_one_node_cannot_write_ends_the_job_before_it_begins
     assert not core.state.round.seats
 
 
-def test_one_node_without_its_own_folder_is_warned_of_and_all_without_are_an_error() -> None:
+def test_an_unwritable_local_tier_warns_for_one_node_and_fails_for_all() -> None:
     for nodes, ends in ((("n1",), False), (("n0", "n1"), True)):
         core = SavingHarness()
         core.attach()
@@ -44,14 +44,14 @@ def test_one_node_without_its_own_folder_is_warned_of_and_all_without_are_an_err
         assert ends is False or core.ending[0] == ExitCode.USAGE
 
 
-def test_without_a_durable_tier_one_bad_node_is_enough() -> None:
+def test_without_a_durable_tier_one_unwritable_node_prevents_the_start() -> None:
     core = SavingHarness((2, 2), msgspec.structs.replace(RANK, non_persistent_local_ckpt_dir="/local"))
     core.attach()
     bad(core, "n0", LOCAL)
     assert core.ending[0] == ExitCode.USAGE
 
 
-def test_a_node_that_comes_later_ends_nothing() -> None:
+def test_an_unwritable_directory_on_a_late_node_does_not_end_the_job() -> None:
     core = SavingHarness().open()
     bad(core, "n1", DURABLE)
     assert core.phase is JobPhase.RUNNING

@@ -1,4 +1,4 @@
-"""Whether there is time to save when the job is preempted: said before anybody ends it."""
+"""A `preempt_time` that is too short for a checkpoint is reported before any preemption."""
 
 import msgspec
 
@@ -6,7 +6,7 @@ from ..harness_with_saves import BOTH, SavingHarness
 
 
 def saved(*seconds_between: float, **settings: object) -> list[str]:
-    """Every tenth step is saved, which takes 0.5 s each time; what is said of the time for that."""
+    """Save every tenth step, taking 0.5 s each, and return the warnings about `preempt_time`."""
     core = SavingHarness(settings=msgspec.structs.replace(BOTH, **settings)).open()
     core.published(10)
     for number, seconds in enumerate(seconds_between, 2):
@@ -15,12 +15,12 @@ def saved(*seconds_between: float, **settings: object) -> list[str]:
     return core.told("preempt_time")
 
 
-def test_a_time_that_is_too_short_is_named_once_with_a_better_one() -> None:
+def test_a_short_preempt_time_is_logged_once_with_advice() -> None:
     assert saved(200.0, 200.0, 300.0, preempt_time=20.0) == [
         "a step takes 20.0 s and a checkpoint 0.5 s: with preempt_time=20 a preempted job loses its last steps; "
         "set it to 40, if the scheduler allows that"
     ]
 
 
-def test_a_time_that_suffices_is_not_spoken_of() -> None:
+def test_a_sufficient_preempt_time_logs_nothing() -> None:
     assert saved(200.0, preempt_time=30.0) == []

@@ -1,4 +1,4 @@
-"""Commit: a save is published once, when all shards of a present round are written, by somebody who is there."""
+"""A checkpoint is committed once, by an available agent, after all shards were written during their round."""
 
 import msgspec
 import pytest
@@ -16,7 +16,7 @@ from ..harness_with_saves import BOTH, DURABLE, LOCAL, SavingHarness
 from ..phases.test_ending import complete
 
 
-def test_the_last_shard_makes_the_save_published_by_the_agent_of_rank_0() -> None:
+def test_the_last_shard_triggers_a_commit_by_the_agent_of_rank_0() -> None:
     core = SavingHarness().open()
     save = core.written(100, DURABLE, ranks=(3, 1, 0))
     assert core.orders("n0") == NO_ORDERS
@@ -29,7 +29,7 @@ def test_the_last_shard_makes_the_save_published_by_the_agent_of_rank_0() -> Non
     assert core.told("checkpoint") == ["step 100 (round 0) is committed: 4 ranks, 4.0 kB; durable after 0.50 s"]
 
 
-def test_facts_may_come_twice_and_in_any_order() -> None:
+def test_reports_may_arrive_twice_and_in_any_order() -> None:
     core = SavingHarness().open()
     for ranks in ((3,), (3,), (0, 0, 1), (3, 2), (1, 2)):
         core.written(100, DURABLE, ranks)
@@ -43,7 +43,7 @@ def test_facts_may_come_twice_and_in_any_order() -> None:
 
 
 @pytest.mark.parametrize("missing", ["rank", "world", "epoch"])
-def test_what_is_not_of_this_world_completes_nothing(missing: str) -> None:
+def test_reports_from_another_world_complete_nothing(missing: str) -> None:
     core = SavingHarness().open()
     save = core.written(100, DURABLE, ranks=(0, 1, 2))
     changes = {"rank": {"rank": 4}, "world": {"rank": 3, "world_size": 8}, "epoch": {"rank": 3}}[missing]
@@ -52,7 +52,7 @@ def test_what_is_not_of_this_world_completes_nothing(missing: str) -> None:
     assert core.orders("n0") == NO_ORDERS
 
 
-def test_a_fact_of_a_round_that_is_over_never_publishes() -> None:
+def test_a_report_from_a_finished_round_never_triggers_a_commit() -> None:
     core = SavingHarness().open()
     core.written(100, DURABLE, ranks=(0, 1, 2))
     core.restart()
@@ -61,13 +61,13 @@ def test_a_fact_of_a_round_that_is_over_never_publishes() -> None:
     assert core.orders("n0") == NO_ORDERS
     late = core.written(100, DURABLE, ranks=(3,), round=0)
     assert core.orders("n0").publish == ()
-    assert core.pruned("n0", DURABLE) == [100], "its writer has brought the folder back"
+    assert core.pruned("n0", DURABLE) == [100], "a late writer recreated the directory"
     core.say("n0", core.save_report(late, SaveEvent.PRUNED, DURABLE))
     core.published(100)
     assert core.told("checkpoint")[0].startswith("step 100 (round 1) is committed")
 
 
-def test_what_is_complete_before_the_next_plan_is_published_though_its_round_is_over() -> None:
+def test_a_checkpoint_complete_before_the_next_plan_is_committed_after_its_round() -> None:
     core = SavingHarness().open()
     core.fault("n1/0")
     assert core.phase is JobPhase.ABORTING
@@ -83,7 +83,7 @@ def test_what_is_complete_before_the_next_plan_is_published_though_its_round_is_
     assert core.resumed == (100, "durable")
 
 
-def test_the_order_goes_to_another_agent_when_the_first_one_is_lost() -> None:
+def test_the_commit_is_reassigned_when_its_agent_is_lost() -> None:
     core = SavingHarness((1, 1, 1)).open()
     save = core.written(100, DURABLE)
     core.silent("n0")
@@ -94,7 +94,7 @@ def test_the_order_goes_to_another_agent_when_the_first_one_is_lost() -> None:
     assert core.told("checkpoint")
 
 
-def test_it_is_tried_by_two_others_and_then_given_up() -> None:
+def test_a_failed_commit_is_retried_on_two_other_agents_then_abandoned() -> None:
     core = SavingHarness((1, 1, 1, 1)).open()
     save = core.written(100, DURABLE)
     for agent in ("n0", "n0", "n1", "n2"):
@@ -108,7 +108,7 @@ def test_it_is_tried_by_two_others_and_then_given_up() -> None:
     assert core.resumed is None
 
 
-def test_a_step_is_not_published_twice_by_one_job() -> None:
+def test_a_job_does_not_commit_a_step_twice() -> None:
     core = SavingHarness().open()
     core.published(100)
     core.restart()
@@ -120,7 +120,7 @@ def test_a_step_is_not_published_twice_by_one_job() -> None:
     ]
 
 
-def test_a_further_function_publishes_its_steps_over_those_of_the_one_before() -> None:
+def test_a_later_function_replaces_the_same_steps_of_an_earlier_one() -> None:
     core = SavingHarness().open()
     old = core.published(500)
     late = core.written(1000, DURABLE)
@@ -137,8 +137,8 @@ def test_a_further_function_publishes_its_steps_over_those_of_the_one_before() -
     assert core.pruned("n0", DURABLE) == [], "what the first function has saved stays, under another name"
 
 
-def test_a_function_that_takes_the_name_of_the_last_save_of_another_one_is_told_of() -> None:
-    """Once: what the first function has left then is not its last one."""
+def test_replacing_the_last_checkpoint_of_another_function_logs_a_warning() -> None:
+    """It is logged once, because the first function's remaining checkpoints are not its last one."""
     core = SavingHarness().open()
     core.published(100)
     core.published(200)
@@ -151,7 +151,7 @@ def test_a_function_that_takes_the_name_of_the_last_save_of_another_one_is_told_
 
 
 @pytest.mark.parametrize("published", ["before", "when the second function has returned"])
-def test_the_last_save_of_a_further_function_is_published_though_all_have_returned(published: str) -> None:
+def test_the_last_checkpoint_of_a_later_function_is_committed_after_all_ranks_return(published: str) -> None:
     core = SavingHarness().open()
     first = core.published(1000) if published == "before" else core.written(1000, DURABLE)
     core.next_function()
@@ -167,7 +167,7 @@ def test_the_last_save_of_a_further_function_is_published_though_all_have_return
     assert core.orders("n0").prune == ()
 
 
-def test_a_second_save_of_a_step_waits_for_the_first_and_takes_its_place_if_that_fails() -> None:
+def test_a_second_checkpoint_of_a_step_is_queued_and_committed_if_the_first_fails() -> None:
     core = SavingHarness((2,)).open()
     first = core.written(100, DURABLE)
     core.restart("n0/1")
@@ -179,7 +179,7 @@ def test_a_second_save_of_a_step_waits_for_the_first_and_takes_its_place_if_that
     assert [order.save for order in core.orders("n0").publish] == [second]
 
 
-def test_a_save_gives_way_to_one_of_an_earlier_job_that_has_its_name() -> None:
+def test_a_checkpoint_is_dropped_if_one_of_an_earlier_job_has_its_name() -> None:
     core = SavingHarness()
     core.stock["n0"] = [core.found(100), core.found(50)]
     core.open()
@@ -190,21 +190,21 @@ def test_a_save_gives_way_to_one_of_an_earlier_job_that_has_its_name() -> None:
     assert core.told("checkpoint") == []
 
 
-# ---- where publishing fails for a while -------------------------------------------------------------------------
+# ---- delayed commits --------------------------------------------------------------------------------------------
 
 
 def delayed(core: SavingHarness, save: SaveId, agent: str) -> None:
     core.say(agent, core.save_report(save, SaveEvent.DELAYED, DURABLE, why="ESTALE"))
 
 
-def test_agents_that_cannot_publish_just_now_take_turns_until_save_timeout() -> None:
+def test_delayed_commits_rotate_among_agents_until_save_timeout() -> None:
     core = SavingHarness((1, 1, 1), msgspec.structs.replace(BOTH, save_timeout=60.0)).open()
     save = core.written(100, DURABLE)
     turns = ["n0", "n1", "n2", "n0", "n1"]
     for agent in turns:
         assert [name for name in core.nodes if core.orders(name).publish] == [agent]
         delayed(core, save, agent)
-        delayed(core, save, agent)  # it comes late: another one has the order
+        delayed(core, save, agent)  # a late report: another agent has the order now
     assert [line.rpartition("; ")[2] for line in core.told("unpublished")] == [
         f"retrying on agent {name}" for name in (*turns[1:], "n2")
     ]
@@ -214,7 +214,7 @@ def test_agents_that_cannot_publish_just_now_take_turns_until_save_timeout() -> 
     assert "giving up" in core.told("unpublished")[-1]
 
 
-def test_an_agent_that_is_alone_goes_on_trying() -> None:
+def test_a_single_agent_keeps_retrying_a_delayed_commit() -> None:
     core = SavingHarness((2,)).open()
     save = core.written(100, DURABLE)
     delayed(core, save, "n0")
@@ -222,7 +222,7 @@ def test_an_agent_that_is_alone_goes_on_trying() -> None:
     assert core.told("unpublished") == []
 
 
-def test_failures_are_told_once_for_each_reason() -> None:
+def test_each_distinct_error_is_logged_once() -> None:
     core = SavingHarness((2, 2)).open()
     save = core.save(100)
     for rank in range(4):
@@ -235,7 +235,7 @@ def test_failures_are_told_once_for_each_reason() -> None:
 
 
 @pytest.mark.parametrize("last", ["written", "failed"])
-def test_a_save_that_a_rank_has_failed_or_skipped_is_deleted_when_all_have_answered(last: str) -> None:
+def test_a_failed_or_skipped_checkpoint_is_deleted_once_all_ranks_have_reported(last: str) -> None:
     core = SavingHarness((2, 2)).open()
     save = core.save(100)
     first, then = ((3,), (0, 1, 2)) if last == "written" else ((0, 1, 2), (3,))
@@ -250,7 +250,7 @@ def test_a_save_that_a_rank_has_failed_or_skipped_is_deleted_when_all_have_answe
     assert core.orders("n0").publish == ()
 
 
-def test_what_an_earlier_job_has_left_unfinished_is_deleted() -> None:
+def test_unfinished_checkpoints_of_an_earlier_job_are_deleted() -> None:
     core = SavingHarness()
     core.state.epoch = 7
     left, ours = SaveId(100, 6, 2), SaveId(100, 7, 0)
@@ -262,13 +262,13 @@ def test_what_an_earlier_job_has_left_unfinished_is_deleted() -> None:
 
 
 def whole(core: SavingHarness, step: int, epoch: int = 6) -> list[SaveReport]:
-    """For `stock`: a save of an earlier job that was killed before it could publish it."""
+    """Return the inventory of a complete checkpoint whose job was killed before committing it."""
     save = SaveId(step, epoch, 2)
     return [core.save_report(save, SaveEvent.WRITTEN, DURABLE, rank, world_size=2) for rank in range(2)]
 
 
 def forming(stock: dict[str, list[SaveReport]]) -> SavingHarness:
-    """All are at the gate of the first round, and have told what they have found."""
+    """Return a job whose ranks all wait for the first round, and whose agents have sent their inventories."""
     core = SavingHarness()
     core.state.epoch = 7
     core.stock = stock
@@ -277,7 +277,7 @@ def forming(stock: dict[str, list[SaveReport]]) -> SavingHarness:
 
 
 @pytest.mark.parametrize(("epoch", "is_published"), [(5, True), (7, False)])
-def test_of_two_earlier_jobs_saves_of_a_step_the_younger_one_has_its_name(epoch: int, is_published: bool) -> None:
+def test_the_newer_of_two_earlier_jobs_keeps_the_name_of_a_step(epoch: int, is_published: bool) -> None:
     core = SavingHarness()
     there = core.found(200, epoch=epoch)
     core = forming({"n0": [there, *whole(core, 200)]})
@@ -291,14 +291,14 @@ def test_of_two_earlier_jobs_saves_of_a_step_the_younger_one_has_its_name(epoch:
         assert [order.save for order in orders.prune] == [left]
 
 
-def test_who_has_found_a_whole_save_publishes_it() -> None:
-    """Another one may not see the folder."""
+def test_the_agent_that_found_a_complete_checkpoint_commits_it() -> None:
+    """Another agent may not see the directory."""
     core = forming({"n1": whole(SavingHarness(), 200)})
     assert core.orders("n0").publish == ()
     assert [order.save for order in core.orders("n1").publish] == [SaveId(200, 6, 2)]
 
 
-def test_a_connection_that_is_lost_for_a_moment_does_not_end_the_wait_for_a_save() -> None:
+def test_a_brief_disconnect_does_not_end_the_wait_for_a_commit() -> None:
     core = forming({"n0": whole(SavingHarness(), 200)})
     core.link_lost("n0")
     assert core.phase is JobPhase.FORMING
@@ -307,7 +307,7 @@ def test_a_connection_that_is_lost_for_a_moment_does_not_end_the_wait_for_a_save
     assert core.resumed == (200, "durable")
 
 
-def test_the_first_round_waits_for_all_parts_of_what_was_found() -> None:
+def test_the_first_round_waits_for_all_parts_of_an_inventory() -> None:
     core = SavingHarness()
     core.state.epoch = 7
     core.attach()
@@ -322,12 +322,12 @@ def test_the_first_round_waits_for_all_parts_of_what_was_found() -> None:
     assert core.resumed == (200, "durable")
 
 
-def test_what_an_earlier_job_had_no_time_to_publish_is_published_and_resumed_from() -> None:
+def test_an_uncommitted_checkpoint_of_an_earlier_job_is_committed_and_resumed_from() -> None:
     core = SavingHarness(settings=msgspec.structs.replace(BOTH, most_recent_k=1, ckpt_step=100))
     core.state.epoch = 7
     core.stock["n0"] = [*whole(core, 200), core.found(100)]
     core.arrive()
-    assert core.phase is JobPhase.FORMING, "it is worth some milliseconds"
+    assert core.phase is JobPhase.FORMING, "the round waits for the commit"
     (order,) = core.orders("n0").publish
     assert order.save == SaveId(200, 6, 2)
     core.say("n0", core.save_report(order.save, SaveEvent.PUBLISHED, DURABLE))
@@ -335,7 +335,7 @@ def test_what_an_earlier_job_had_no_time_to_publish_is_published_and_resumed_fro
     assert core.resumed == (100, "durable"), "ckpt_step names it: the new one has not taken its place"
 
 
-def test_it_is_not_waited_for_for_ever() -> None:
+def test_the_wait_for_the_commit_of_an_earlier_job_times_out() -> None:
     core = SavingHarness()
     core.state.epoch = 7
     core.stock["n0"] = [*whole(core, 200), core.found(100)]
@@ -348,7 +348,7 @@ def test_it_is_not_waited_for_for_ever() -> None:
     ]
 
 
-def test_nothing_begins_anew_while_nobody_has_seen_the_durable_tier() -> None:
+def test_the_job_does_not_start_from_scratch_before_the_durable_tier_is_scanned() -> None:
     core = SavingHarness()
     core.attach()
     for agent in core.nodes:
@@ -360,7 +360,7 @@ def test_nothing_begins_anew_while_nobody_has_seen_the_durable_tier() -> None:
     assert "no agent could scan /save within" in core.state.reason
 
 
-def test_the_epoch_is_the_first_controllers_wall_time_for_ever() -> None:
+def test_the_epoch_stays_the_wall_time_of_the_first_controller() -> None:
     core = SavingHarness()
     core.state.epoch = 1_234
     core.open()
@@ -370,7 +370,7 @@ def test_the_epoch_is_the_first_controllers_wall_time_for_ever() -> None:
     assert {core.order(agent).epoch for agent in core.nodes} == {1_234}
 
 
-def test_a_new_controller_gives_the_same_orders() -> None:
+def test_a_restarted_controller_gives_the_same_orders() -> None:
     core = SavingHarness().open()
     save = core.written(100, DURABLE)
     core.do(Opened("job", 1, 2, 2, BOTH))
@@ -379,7 +379,9 @@ def test_a_new_controller_gives_the_same_orders() -> None:
 
 
 @pytest.mark.parametrize(("is_published", "step"), [(True, 200), (False, 100)])
-def test_after_a_fault_without_a_controller_what_was_saved_meanwhile_is_awaited(is_published: bool, step: int) -> None:
+def test_checkpoints_written_during_a_controller_outage_are_awaited_after_a_fault(
+    is_published: bool, step: int
+) -> None:
     core = SavingHarness().open()
     core.published(100)
     core.do(Opened("job", 1, 2, 2, BOTH))
@@ -394,7 +396,7 @@ def test_after_a_fault_without_a_controller_what_was_saved_meanwhile_is_awaited(
     assert core.resumed == (step, "durable")
 
 
-def test_a_journal_with_checkpoints_replays_to_the_bit() -> None:
+def test_a_journal_with_checkpoints_replays_exactly() -> None:
     core = SavingHarness((2, 2), msgspec.structs.replace(BOTH, replication=1, most_recent_k=1)).open()
     for step in (100, 200, 300):
         core.written(step, LOCAL)
@@ -406,10 +408,10 @@ def test_a_journal_with_checkpoints_replays_to_the_bit() -> None:
     assert [msgspec.msgpack.encode(again.on(event, now)) for now, event in core.journal] == core.answers
 
 
-# ---- the first round waits for stock --------------------------------------------------------------------------
+# ---- the first round waits for inventories --------------------------------------------------------------------
 
 
-def test_the_first_round_waits_until_all_agents_have_taken_stock() -> None:
+def test_the_first_round_waits_for_all_inventories() -> None:
     core = SavingHarness()
     core.attach()
     core.gate(*core.states)
@@ -420,7 +422,7 @@ def test_the_first_round_waits_until_all_agents_have_taken_stock() -> None:
     assert core.told("no_resume")[0].startswith("perdure has no complete checkpoint; the trainer may still load")
 
 
-def test_it_does_not_wait_for_ever() -> None:
+def test_the_wait_for_inventories_times_out() -> None:
     core = SavingHarness()
     core.attach()
     core.gate(*core.states)
@@ -432,7 +434,7 @@ def test_it_does_not_wait_for_ever() -> None:
     assert "starting without the checkpoints of n1" in core.told("stock_late")[0]
 
 
-def test_who_is_lost_meanwhile_is_waited_for_and_no_timer_fires_for_ever() -> None:
+def test_an_agent_lost_during_the_inventory_wait_causes_no_timer_loop() -> None:
     core = SavingHarness()
     core.attach()
     core.gate(*core.states)
@@ -453,7 +455,7 @@ def leave(core: SavingHarness) -> None:
         core.gone(slot, 0)
 
 
-def test_the_job_does_not_end_before_its_last_save_is_published() -> None:
+def test_the_job_does_not_end_before_its_last_checkpoint_is_committed() -> None:
     core = SavingHarness().open()
     complete(core)
     save = core.written(100, DURABLE)
@@ -464,7 +466,7 @@ def test_the_job_does_not_end_before_its_last_save_is_published() -> None:
     assert core.ending == (0, "completed")
 
 
-def test_it_waits_no_longer_than_a_save_may_take() -> None:
+def test_the_wait_for_the_last_commit_ends_after_save_timeout() -> None:
     core = SavingHarness((2, 2), msgspec.structs.replace(BOTH, save_timeout=7.0)).open()
     complete(core)
     core.written(100, DURABLE)
@@ -476,10 +478,10 @@ def test_it_waits_no_longer_than_a_save_may_take() -> None:
     assert "steps 100" in core.told("publish_late")[0]
 
 
-# ---- copies ---------------------------------------------------------------------------------------------------
+# ---- replicas -------------------------------------------------------------------------------------------------
 
 
-def test_each_shard_is_copied_to_another_group_and_all_nodes_bear_the_same() -> None:
+def test_shards_are_replicated_to_another_group_with_even_load() -> None:
     core = SavingHarness((1,) * 6, msgspec.structs.replace(BOTH, replication=1), per_group=3).open()
     save = core.written(100, LOCAL)
     copies = {agent: core.orders(agent).replicate for agent in core.nodes}
@@ -493,13 +495,13 @@ def test_each_shard_is_copied_to_another_group_and_all_nodes_bear_the_same() -> 
     assert core.orders("n0") == DepotOrders(confirmed=True)
 
 
-def test_more_copies_than_other_nodes_is_one_each() -> None:
+def test_replication_is_capped_at_one_replica_per_node() -> None:
     core = SavingHarness((1, 1), msgspec.structs.replace(BOTH, replication=3)).open()
     core.written(100, LOCAL)
     assert [len(core.orders(agent).replicate) for agent in core.nodes] == [1, 1]
 
 
-def test_a_copy_that_fails_is_told_and_not_ordered_for_ever() -> None:
+def test_a_failed_replication_is_logged_and_not_retried_forever() -> None:
     core = SavingHarness((1, 1), msgspec.structs.replace(BOTH, replication=1)).open()
     save = core.written(100, LOCAL)
     for _ in range(2):
@@ -508,7 +510,7 @@ def test_a_copy_that_fails_is_told_and_not_ordered_for_ever() -> None:
     assert len(core.told("save_failed")) == 1
 
 
-def test_a_copy_that_fails_when_nobody_wants_it_any_more_is_no_failure_of_the_rank() -> None:
+def test_an_obsolete_replication_failure_does_not_count_against_the_rank() -> None:
     core = SavingHarness((1, 1), msgspec.structs.replace(BOTH, replication=1)).open()
     _, save, _ = (core.written(step, LOCAL) for step in (10, 20, 30))
     assert save not in [order.save for order in core.orders("n1").replicate], "it is being deleted"
@@ -516,7 +518,7 @@ def test_a_copy_that_fails_when_nobody_wants_it_any_more_is_no_failure_of_the_ra
     assert core.told("save_failed") == []
 
 
-def test_what_a_restoring_rank_has_brought_to_its_node_is_a_copy_and_deleted_like_one() -> None:
+def test_a_shard_fetched_during_restore_is_tracked_and_deleted_as_a_replica() -> None:
     core = SavingHarness((1, 1)).open()
     save = core.written(10, LOCAL)
     core.restart()
@@ -530,7 +532,7 @@ def test_what_a_restoring_rank_has_brought_to_its_node_is_a_copy_and_deleted_lik
     assert all(core.pruned(agent, LOCAL) == [10] for agent in core.nodes)
 
 
-def test_no_copies_are_made_of_a_lost_nodes_shards() -> None:
+def test_shards_of_a_lost_node_are_not_replicated() -> None:
     core = SavingHarness((1, 1, 1), msgspec.structs.replace(BOTH, replication=1)).open()
     core.written(100, LOCAL)
     core.silent("n0")
@@ -538,7 +540,7 @@ def test_no_copies_are_made_of_a_lost_nodes_shards() -> None:
 
 
 @pytest.mark.parametrize("of", ["an earlier job", "this job, and bad"])
-def test_a_save_is_published_over_one_of_its_step(of: str) -> None:
+def test_a_commit_replaces_an_existing_checkpoint_of_its_step(of: str) -> None:
     core = SavingHarness()
     if of == "an earlier job":
         old = SaveId(200, 1, 3)
@@ -554,8 +556,8 @@ def test_a_save_is_published_over_one_of_its_step(of: str) -> None:
     assert (order.save, order.over) == (save, old)
 
 
-def test_a_lost_rank_is_known_to_have_been_where_it_saved_last() -> None:
-    """What it told of itself was told when it entered, or at its last fault."""
+def test_the_step_of_a_lost_rank_is_taken_from_its_last_shard() -> None:
+    """The rank itself reports its step only when it enters the function or fails."""
     core = SavingHarness().open()
     core.report("n1/0", step=68)
     core.published(180)
@@ -565,7 +567,7 @@ def test_a_lost_rank_is_known_to_have_been_where_it_saved_last() -> None:
     assert "agent n1 is lost: its connection closed and it did not reconnect, step 180" in core.told("recovered")[0]
 
 
-def test_what_was_published_while_no_controller_was_there_has_its_line_whoever_tells_of_it_first() -> None:
+def test_a_commit_during_a_controller_outage_is_logged_whichever_report_comes_first() -> None:
     core = SavingHarness().open()
     save = core.written(100, DURABLE)
     core.do(Opened("job", 1, 2, 2, BOTH))
@@ -578,7 +580,7 @@ def test_what_was_published_while_no_controller_was_there_has_its_line_whoever_t
     assert "step 100 (round 0) is committed: 4 ranks" in core.told("checkpoint")[0]
 
 
-def test_nothing_is_kept_for_each_rank_of_a_save_that_is_published_and_has_left_the_nodes() -> None:
+def test_per_rank_data_is_freed_once_a_checkpoint_is_committed_and_locally_deleted() -> None:
     core = SavingHarness((2, 2), BOTH).open()
     save = core.written(100, DURABLE)
     for step in (100, 200, 300):

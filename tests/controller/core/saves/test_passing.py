@@ -1,4 +1,4 @@
-"""A save that ranks have passed without saving is told and deleted; one that is merely slow never is."""
+"""A checkpoint that ranks went past without saving is logged and deleted. A merely slow one never is."""
 
 import msgspec
 import pytest
@@ -17,7 +17,7 @@ DURABLE_ONLY: Settings = msgspec.structs.replace(RANK, save="/save")
 
 
 def beat(core: SavingHarness, rank: int, step: int, *saves: tuple[int, int], round: int | None = None) -> None:
-    """The agent of a rank tells how far that is."""
+    """Send a heartbeat with the progress of one rank."""
     agent, _, index = core.seats[rank].partition("/")
     beats = (RankBeat(int(index), core.index if round is None else round, step, saves),)
     core.do(Beaten(AgentName(agent), beats))
@@ -29,7 +29,7 @@ def only_rank_0(core: SavingHarness, *steps: int) -> None:
     beat(core, 0, steps[-1], *((step, step) for step in steps))
 
 
-def test_ranks_that_went_past_two_saves_without_one_are_named_once_and_the_saves_deleted() -> None:
+def test_ranks_that_pass_two_checkpoints_are_logged_once_and_the_checkpoints_deleted() -> None:
     core = SavingHarness((2, 2), DURABLE_ONLY).open()
     assert not core.job.wants_beats
     only_rank_0(core, 100, 200)
@@ -52,7 +52,7 @@ def test_ranks_that_went_past_two_saves_without_one_are_named_once_and_the_saves
     assert set(levels[1:]) == {"debug"}
 
 
-def test_one_that_saved_a_later_step_has_passed_the_earlier_one() -> None:
+def test_a_rank_that_saved_a_later_step_has_passed_the_earlier_one() -> None:
     core = SavingHarness((2, 2), DURABLE_ONLY).open()
     for step in (100, 150, 200):
         core.written(step, DURABLE, [0, 1, 2])
@@ -60,21 +60,21 @@ def test_one_that_saved_a_later_step_has_passed_the_earlier_one() -> None:
     assert core.pruned("n0", DURABLE) == [100]
 
 
-def test_a_slow_rank_a_slow_disk_and_an_old_word_cancel_nothing() -> None:
+def test_a_slow_rank_a_slow_disk_and_a_stale_heartbeat_cancel_nothing() -> None:
     core = SavingHarness((2, 2), DURABLE_ONLY).open()
     only_rank_0(core, 100, 200, 300)
-    beat(core, 1, 99)  # slow: it has not come there
+    beat(core, 1, 99)  # slow: has not reached the step
     beat(core, 1, 200)  # in its next interval, and about to save 200
     beat(core, 2, 900, (100, 100), (200, 200), (300, 300))  # its disk is slow
-    beat(core, 3, 900, *((step, step) for step in range(200, 1000, 100)))  # the page has forgotten 100
+    beat(core, 3, 900, *((step, step) for step in range(200, 1000, 100)))  # step 100 is no longer in the heartbeat
     beat(core, 1, 10_000, round=7)  # of another round
     beat(core, 1, -1)  # it never pings
     assert core.told("save_passed") == []
     assert core.pruned("n0", DURABLE) == []
 
 
-def test_other_units_of_pings_and_pings_that_begin_anew_cancel_nothing() -> None:
-    """Steps of saves are compared with steps of saves, and pings with pings."""
+def test_pings_in_other_units_or_that_restart_cancel_nothing() -> None:
+    """Checkpoint steps are compared only with checkpoint steps, and pings only with pings."""
     core = SavingHarness((2, 2), DURABLE_ONLY).open()
     core.written(1, DURABLE, [0, 1, 2])
     core.written(2, DURABLE, [0, 1, 2])
@@ -86,7 +86,7 @@ def test_other_units_of_pings_and_pings_that_begin_anew_cancel_nothing() -> None
     assert len(core.told("save_passed")) == 1
 
 
-def test_without_pings_the_time_of_a_save_is_over_after_save_timeout() -> None:
+def test_without_pings_a_checkpoint_is_abandoned_after_save_timeout() -> None:
     core = SavingHarness((2, 2), msgspec.structs.replace(DURABLE_ONLY, save_timeout=7.0)).open()
     began = core.now
     core.written(100, DURABLE, [0, 2])
@@ -101,7 +101,7 @@ def test_without_pings_the_time_of_a_save_is_over_after_save_timeout() -> None:
     assert core.pruned("n0", DURABLE) == [100], "a late shard makes nothing complete"
 
 
-def test_at_the_end_it_is_said_and_counted_and_nothing_stays() -> None:
+def test_pending_checkpoints_are_logged_counted_and_deleted_at_the_end() -> None:
     core = SavingHarness((2, 2), DURABLE_ONLY).open()
     core.published(50)
     core.written(100, DURABLE, [0])
@@ -115,7 +115,7 @@ def test_at_the_end_it_is_said_and_counted_and_nothing_stays() -> None:
     assert (core.finished.saves, core.finished.level) == ("1 of 2 checkpoints committed", "warning")
 
 
-def test_a_step_that_a_fault_cut_short_and_that_was_saved_again_is_not_missing() -> None:
+def test_a_step_interrupted_by_a_fault_and_saved_again_is_not_missing() -> None:
     core = SavingHarness((2, 2), BOTH).open()
     core.written(100, DURABLE, [0, 1])
     core.restart()
@@ -130,8 +130,8 @@ def test_a_step_that_a_fault_cut_short_and_that_was_saved_again_is_not_missing()
 
 
 @pytest.mark.parametrize(("saves", "told"), [(2, 0), (3, 1)])
-def test_a_job_that_ends_before_it_was_noticed_names_who_never_saves(saves: int, told: int) -> None:
-    """Two saves may be under way on a rank that is slow."""
+def test_a_job_that_ends_before_detection_names_the_ranks_that_never_save(saves: int, told: int) -> None:
+    """A slow rank may have two checkpoints in progress."""
     core = SavingHarness((2, 2), DURABLE_ONLY).open()
     for number in range(saves):
         core.written(100 * (number + 1), DURABLE, [0])
@@ -143,7 +143,7 @@ def test_a_job_that_ends_before_it_was_noticed_names_who_never_saves(saves: int,
     ] * told
 
 
-def test_a_rank_that_died_before_its_saves_were_written_is_not_said_to_pass_them() -> None:
+def test_a_rank_that_died_while_saving_is_not_reported_as_passing() -> None:
     core = SavingHarness((2, 2), msgspec.structs.replace(DURABLE_ONLY, num_in_job_restarts=0)).open()
     for step in (100, 200, 300):
         core.written(step, DURABLE, [0, 1, 2])
@@ -154,7 +154,7 @@ def test_a_rank_that_died_before_its_saves_were_written_is_not_said_to_pass_them
     assert core.told("save_passed") == []
 
 
-def test_a_job_that_saves_nothing_says_nothing_of_it() -> None:
+def test_a_job_without_checkpoints_logs_nothing_about_them() -> None:
     core = SavingHarness((2, 2), BOTH).open()
     complete(core)
     leave(core)
@@ -162,8 +162,8 @@ def test_a_job_that_saves_nothing_says_nothing_of_it() -> None:
     assert core.finished.saves == ""
 
 
-def test_what_is_unfinished_is_swept_when_the_ranks_have_left() -> None:
-    """By one agent from the durable tier, by each node from its own: also what nobody has told of."""
+def test_unfinished_checkpoints_are_swept_after_the_ranks_exit() -> None:
+    """One agent sweeps the durable tier and each node its local tier, including files that were never reported."""
     core = SavingHarness((2, 2), BOTH).open()
     kept = core.written(100, LOCAL)
     core.written(120, LOCAL, [0])
@@ -178,7 +178,7 @@ def test_what_is_unfinished_is_swept_when_the_ranks_have_left() -> None:
     assert core.orders("n0").sweep[0].keep == (core.save(130),), "it has become complete after all"
 
 
-def test_what_was_skipped_by_all_counts_as_missing() -> None:
+def test_a_checkpoint_skipped_by_all_ranks_counts_as_missing() -> None:
     core = SavingHarness((2, 2), DURABLE_ONLY).open()
     for rank in range(4):
         agent = core.seats[rank].split("/")[0]
@@ -189,7 +189,7 @@ def test_what_was_skipped_by_all_counts_as_missing() -> None:
     assert (core.finished.saves, core.finished.level) == ("0 of 1 checkpoints committed", "warning")
 
 
-def test_an_abridged_heartbeat_says_the_same_of_each_rank() -> None:
+def test_an_abridged_heartbeat_applies_to_each_rank() -> None:
     core = SavingHarness((5,), DURABLE_ONLY).open()
     once, twice = ((10, 10),), ((10, 10), (20, 20))
     beats = [RankBeat(index, core.index, 25, saves) for index, saves in enumerate((twice, twice, (), once, once))]

@@ -1,4 +1,4 @@
-"""Checkpoints from which no round gets on: the other tier, then an older one, then the end; and what does not count."""
+"""If a checkpoint makes training fail, the job tries its other tier, then an older one, and then ends."""
 
 import msgspec
 import pytest
@@ -14,7 +14,7 @@ from ..harness_with_saves import BOTH, DURABLE, LOCAL, SavingHarness
 
 
 def saved() -> SavingHarness:
-    """Steps 50 (durable) and 100 (both tiers) are there; round 1 resumes from the second."""
+    """Return a job with steps 50 (durable) and 100 (both tiers), whose round 1 resumes from step 100."""
     core = SavingHarness().open()
     core.published(50)
     core.published(100)
@@ -30,7 +30,7 @@ def fail(core: SavingHarness, times: int, slot: str = "n0/1", error: str = "NaN"
         core.again(slot, error, **fault)
 
 
-def test_two_equal_failures_lead_to_the_other_tier_and_then_to_an_older_step() -> None:
+def test_two_equal_failures_fall_back_to_the_other_tier_then_to_an_older_step() -> None:
     core = saved()
     fail(core, 1)
     assert core.resumed == (100, "local")
@@ -46,21 +46,21 @@ def test_two_equal_failures_lead_to_the_other_tier_and_then_to_an_older_step() -
     assert core.pruned("n0", LOCAL) == []
 
 
-def test_when_all_are_struck_the_job_ends_with_a_code_of_its_own() -> None:
+def test_the_job_ends_with_a_dedicated_code_when_all_checkpoints_are_quarantined() -> None:
     core = saved()
     fail(core, 6)
     assert core.ending[0] == ExitCode.CHECKPOINTS_SPENT
 
 
-def test_an_older_step_that_trains_is_kept_to() -> None:
+def test_the_quarantine_stays_when_an_older_step_trains() -> None:
     core = saved()
     fail(core, 4)
     core.published(60)
     core.restart()
-    assert core.resumed == (60, "durable"), "step 100 stays set aside"
+    assert core.resumed == (60, "durable"), "step 100 stays quarantined"
 
 
-def test_the_same_failure_at_the_same_step_from_elsewhere_is_the_programs() -> None:
+def test_the_same_failure_at_the_same_step_from_another_checkpoint_is_attributed_to_the_script() -> None:
     core = saved()
     fail(core, 4, step=103)
     assert core.resumed == (50, "durable")
@@ -70,7 +70,7 @@ def test_the_same_failure_at_the_same_step_from_elsewhere_is_the_programs() -> N
     assert core.ending[0] == ExitCode.NO_PROGRESS
 
 
-def test_the_same_failure_after_new_saves_is_the_programs() -> None:
+def test_the_same_failure_after_new_checkpoints_is_attributed_to_the_script() -> None:
     core = saved()
     fail(core, 4)
     for step in (60, 70, 80):
@@ -83,7 +83,7 @@ def test_the_same_failure_after_new_saves_is_the_programs() -> None:
 @pytest.mark.parametrize(
     "changes", [{"error": "Other"}, {"kind": FaultKind.SOFT_HANG}, {"peer_error": True}, {"place": "elsewhere.py:7"}]
 )
-def test_two_failures_that_are_not_the_same_strike_nothing(changes: dict[str, object]) -> None:
+def test_two_different_failures_quarantine_nothing(changes: dict[str, object]) -> None:
     core = saved()
     fail(core, 1)
     core.again("n0/1", **{"error": "NaN", **changes})
@@ -91,7 +91,7 @@ def test_two_failures_that_are_not_the_same_strike_nothing(changes: dict[str, ob
     assert core.told("struck") == []
 
 
-def test_progress_takes_the_blame_from_the_checkpoint() -> None:
+def test_progress_clears_the_checkpoint_of_suspicion() -> None:
     core = saved()
     for step in (110, 120, 130):
         core.report("n0/0", step=step)
@@ -101,7 +101,7 @@ def test_progress_takes_the_blame_from_the_checkpoint() -> None:
 
 
 @pytest.mark.parametrize(("code", "struck"), [(-9, False), (-11, True)])
-def test_a_sigkill_says_nothing_of_a_checkpoint_and_a_crash_does(code: int, struck: bool) -> None:
+def test_a_crash_counts_against_a_checkpoint_but_a_sigkill_does_not(code: int, struck: bool) -> None:
     core = SavingHarness((1, 1, 1, 1)).open()
     core.published(100)
     for slot in ("n3/0", "n2/0", "n1/0"):
@@ -112,7 +112,7 @@ def test_a_sigkill_says_nothing_of_a_checkpoint_and_a_crash_does(code: int, stru
     assert bool(core.told("struck")) is struck
 
 
-def test_a_restore_error_strikes_at_once_all_that_was_tried() -> None:
+def test_a_restore_error_immediately_quarantines_every_tier_tried() -> None:
     core = saved()
     save = core.save(100, 0)
     core.say("n0", core.save_report(save, SaveEvent.BAD, LOCAL, 0, "host0", why="a flipped bit"))
@@ -120,7 +120,7 @@ def test_a_restore_error_strikes_at_once_all_that_was_tried() -> None:
     assert core.resumed == (50, "durable")
 
 
-def test_a_restore_error_beside_a_lost_node_strikes_nothing() -> None:
+def test_a_restore_error_together_with_a_lost_node_quarantines_nothing() -> None:
     core = saved()
     core.fault("n0/1", error="RestoreError")
     core.silent("n1")
@@ -130,9 +130,9 @@ def test_a_restore_error_beside_a_lost_node_strikes_nothing() -> None:
 
 
 @pytest.mark.parametrize("drained", [False, True])
-def test_a_slot_that_a_reserve_can_replace_is_suspected_before_the_last_tier_of_a_save(drained: bool) -> None:
+def test_a_replaceable_slot_is_suspected_before_the_last_tier_of_a_checkpoint(drained: bool) -> None:
     core = SavingHarness((2, 2, 1), msgspec.structs.replace(BOTH, active_world_size=3)).open()
-    if drained:  # that says nothing of the others
+    if drained:  # no evidence against the other checkpoints
         core.do(OperatorAsked(OperatorRequest("1", Action.DRAIN, "ada", "host2")))
     core.published(50)
     core.published(100)
@@ -148,8 +148,8 @@ def test_a_slot_that_a_reserve_can_replace_is_suspected_before_the_last_tier_of_
 # ---- a node that cannot read -------------------------------------------------------------------------------------
 
 
-def test_a_reserve_that_would_go_with_the_slot_does_not_speak_for_the_save() -> None:
-    """It is on the same node, which is left out as a whole: so nobody is, and an older save is tried."""
+def test_a_spare_on_the_failing_node_does_not_prevent_the_quarantine() -> None:
+    """The spare would be excluded together with its node, so no node is excluded and an older checkpoint is tried."""
     core = SavingHarness((3,), msgspec.structs.replace(BOTH, granularity="node", active_world_size=2))
     core.stock["n0"] = [core.found(50), core.found(100)]
     core.open()
@@ -159,8 +159,8 @@ def test_a_reserve_that_would_go_with_the_slot_does_not_speak_for_the_save() -> 
     assert core.resumed == (50, "durable")
 
 
-def with_reserve(*steps: int, layout: tuple[int, ...] = (2, 2, 2), active: int = 4) -> SavingHarness:
-    """Steps are published; round 1 resumes from the last one."""
+def with_spare(*steps: int, layout: tuple[int, ...] = (2, 2, 2), active: int = 4) -> SavingHarness:
+    """Return a job with the given steps committed, whose round 1 resumes from the last one."""
     core = SavingHarness(layout, msgspec.structs.replace(BOTH, active_world_size=active)).open()
     for step in steps:
         core.published(step)
@@ -170,16 +170,16 @@ def with_reserve(*steps: int, layout: tuple[int, ...] = (2, 2, 2), active: int =
 
 
 def unreadable(core: SavingHarness, *slots: str) -> None:
-    """Ranks there find nothing wrong with the save: their file system fails."""
+    """Fail the restore on these slots because of their file system, without reporting any damage."""
     for slot in slots:
         core.fault(slot, error="RestoreError")
     core.settle()
 
 
-def test_a_node_that_can_read_no_save_is_left_out_and_all_of_them_count_again() -> None:
-    core = with_reserve(50, 100, 150)
+def test_a_node_that_reads_no_checkpoint_is_excluded_and_the_quarantine_lifted() -> None:
+    core = with_spare(50, 100, 150)
     unreadable(core, "n1/0")
-    assert core.resumed == (100, "durable"), "the save may be to blame"
+    assert core.resumed == (100, "durable"), "the checkpoint may be the cause"
     unreadable(core, "n1/1")
     assert core.resumed == (150, "durable")
     assert core.seats == ["n0/0", "n0/1", "n2/0", "n2/1"]
@@ -190,23 +190,23 @@ def test_a_node_that_can_read_no_save_is_left_out_and_all_of_them_count_again() 
     assert len(core.told("struck")) == 1
 
 
-def test_a_node_that_cannot_read_the_only_save_is_left_out_at_once() -> None:
-    core = with_reserve(100)
+def test_a_node_that_cannot_read_the_only_checkpoint_is_excluded_immediately() -> None:
+    core = with_spare(100)
     unreadable(core, "n1/0")
     assert core.resumed == (100, "durable")
     assert core.seats == ["n0/0", "n0/1", "n2/0", "n2/1"]
 
 
-def test_several_nodes_that_can_read_no_save_are_left_out_together() -> None:
-    core = with_reserve(50, 100, layout=(1,) * 6, active=4)
+def test_several_nodes_that_read_no_checkpoint_are_excluded_together() -> None:
+    core = with_spare(50, 100, layout=(1,) * 6, active=4)
     for _ in range(2):
         unreadable(core, "n1/0", "n3/0")
     assert core.resumed == (100, "durable")
     assert sorted(core.seats) == ["n0/0", "n2/0", "n4/0", "n5/0"]
 
 
-def test_nodes_that_lose_their_mount_one_after_the_other_are_each_left_out() -> None:
-    core = with_reserve(50, 100, layout=(1,) * 6, active=3)
+def test_nodes_that_lose_their_mount_in_turn_are_each_excluded() -> None:
+    core = with_spare(50, 100, layout=(1,) * 6, active=3)
     for slot in ("n0/0", "n1/0"):
         for _ in range(2):
             unreadable(core, slot)
@@ -217,16 +217,16 @@ def test_nodes_that_lose_their_mount_one_after_the_other_are_each_left_out() -> 
     assert sorted(core.seats) == ["n2/0", "n3/0", "n4/0"]
 
 
-def test_saves_that_nobody_can_read_do_not_use_up_the_reserve() -> None:
-    core = with_reserve(50, 100, 150, layout=(1,) * 12, active=3)
+def test_checkpoints_that_no_node_can_read_do_not_use_up_the_spares() -> None:
+    core = with_spare(50, 100, 150, layout=(1,) * 12, active=3)
     for _ in range(2 * TIMES_LEFT_OUT + 2):
         unreadable(core, core.seats[1])
     assert core.resumed == (50, "durable")
     assert len(core.told("suspect")) == TIMES_LEFT_OUT
 
 
-def test_what_the_reserve_cannot_read_either_is_struck() -> None:
-    core = with_reserve(50, 100, 150)
+def test_a_checkpoint_that_the_spare_cannot_read_either_is_quarantined() -> None:
+    core = with_spare(50, 100, 150)
     unreadable(core, "n1/0")
     unreadable(core, "n1/0")
     for step in (150, 100):
@@ -236,8 +236,8 @@ def test_what_the_reserve_cannot_read_either_is_struck() -> None:
     assert len(core.told("suspect")) == 1
 
 
-def test_what_was_found_damaged_is_struck_whoever_read_it() -> None:
-    core = with_reserve(50, 100, 150)
+def test_a_damaged_checkpoint_is_quarantined_regardless_of_its_reader() -> None:
+    core = with_spare(50, 100, 150)
     for step in (150, 100):
         core.bad(core.save(step, 0), DURABLE, 2)
         unreadable(core, "n1/0")
@@ -245,8 +245,8 @@ def test_what_was_found_damaged_is_struck_whoever_read_it() -> None:
     assert core.told("suspect") == []
 
 
-def test_a_node_that_has_worked_since_it_could_not_read_a_save_is_not_left_out_for_the_next_one() -> None:
-    core = with_reserve(50, 100)
+def test_progress_resets_the_read_failures_of_a_node() -> None:
+    core = with_spare(50, 100)
     unreadable(core, "n1/0")
     core.published(60)
     core.restart()
@@ -256,8 +256,8 @@ def test_a_node_that_has_worked_since_it_could_not_read_a_save_is_not_left_out_f
 
 
 @pytest.mark.parametrize("who", ["nobody is left", "all nodes fail"])
-def test_where_nobody_can_take_over_the_job_ends_with_the_cause(who: str) -> None:
-    core = with_reserve(50, 100, layout=(2, 2) if who == "nobody is left" else (2, 2, 1), active=4)
+def test_without_a_replacement_node_the_job_ends_with_the_root_cause(who: str) -> None:
+    core = with_spare(50, 100, layout=(2, 2) if who == "nobody is left" else (2, 2, 1), active=4)
     slots = ("n1/0",) if who == "nobody is left" else ("n1/0", "n0/0")
     unreadable(core, *slots)
     unreadable(core, *slots)

@@ -1,4 +1,4 @@
-"""Retention: old saves are deleted by number, and never the last good one, nor one that is being read."""
+"""Old checkpoints are deleted by count, but never the last usable one or one that is being read."""
 
 import msgspec
 
@@ -13,7 +13,7 @@ def keeping(count: int | None) -> SavingHarness:
     return SavingHarness((2, 2), msgspec.structs.replace(BOTH, most_recent_k=count))
 
 
-def test_the_newest_k_published_ones_stay() -> None:
+def test_the_newest_k_committed_checkpoints_are_kept() -> None:
     core = keeping(2).open()
     for step in (100, 200, 300, 400):
         core.published(step)
@@ -22,14 +22,14 @@ def test_the_newest_k_published_ones_stay() -> None:
     assert core.pruned("n0", DURABLE) == [200]
 
 
-def test_all_stay_if_no_number_is_given() -> None:
+def test_all_checkpoints_are_kept_without_most_recent_k() -> None:
     core = keeping(None).open()
     for step in (100, 200, 300):
         core.published(step)
     assert core.pruned("n0", DURABLE) == []
 
 
-def test_nothing_is_deleted_for_a_save_that_is_not_published_yet() -> None:
+def test_an_uncommitted_checkpoint_supersedes_nothing() -> None:
     core = keeping(1).open()
     core.published(100)
     save = core.written(200, DURABLE)
@@ -39,7 +39,7 @@ def test_nothing_is_deleted_for_a_save_that_is_not_published_yet() -> None:
     assert core.pruned("n0", DURABLE) == [] == core.pruned("n1", DURABLE)
 
 
-def test_one_that_is_bad_does_not_count() -> None:
+def test_a_bad_checkpoint_does_not_count_toward_k() -> None:
     core = keeping(1).open()
     core.published(100)
     core.published(200)
@@ -49,7 +49,7 @@ def test_one_that_is_bad_does_not_count() -> None:
     assert core.pruned("n0", DURABLE) == [100, 200]
 
 
-def test_with_the_newest_bad_an_older_one_stays() -> None:
+def test_an_older_checkpoint_is_kept_if_the_newest_is_bad() -> None:
     core = keeping(2).open()
     for step in (100, 200):
         core.published(step)
@@ -58,7 +58,7 @@ def test_with_the_newest_bad_an_older_one_stays() -> None:
     assert core.pruned("n0", DURABLE) == []
 
 
-def test_what_is_read_stays_until_the_round_has_saved_something() -> None:
+def test_the_resumed_checkpoint_is_kept_until_the_round_has_saved() -> None:
     core = keeping(1)
     core.stock["n0"] = [core.found(100)]
     core.open()
@@ -75,8 +75,8 @@ def test_what_is_read_stays_until_the_round_has_saved_something() -> None:
     assert core.pruned("n0", DURABLE) == [100, 200]
 
 
-def test_newest_means_youngest_not_furthest() -> None:
-    """After a fall back to an older step, what is saved then has smaller steps than what was found bad."""
+def test_retention_orders_by_age_not_by_step() -> None:
+    """After a fallback, new checkpoints have smaller steps than the bad ones."""
     core = keeping(1)
     core.settings = msgspec.structs.replace(core.settings, ckpt_step=50)
     core.state.settings = core.settings
@@ -86,7 +86,7 @@ def test_newest_means_youngest_not_furthest() -> None:
     assert core.pruned("n0", DURABLE) == [50, 500]
 
 
-def test_a_failed_save_goes_when_a_newer_one_is_published() -> None:
+def test_a_failed_checkpoint_is_deleted_when_a_newer_one_is_committed() -> None:
     core = keeping(None).open()
     core.written(100, DURABLE, ranks=(0, 1))
     core.say("n1", core.save_report(core.save(100), SaveEvent.FAILED, DURABLE, 2, why="ENOSPC"))
@@ -95,7 +95,7 @@ def test_a_failed_save_goes_when_a_newer_one_is_published() -> None:
     assert core.pruned("n0", DURABLE) == [100]
 
 
-def test_two_complete_ones_stay_on_the_local_tier() -> None:
+def test_two_complete_checkpoints_are_kept_on_the_local_tier() -> None:
     core = keeping(None).open()
     for step in (10, 20):
         core.written(step, LOCAL)
@@ -108,7 +108,7 @@ def test_two_complete_ones_stay_on_the_local_tier() -> None:
     assert core.pruned("n1", LOCAL) == []
 
 
-def test_unfinished_local_ones_go_with_their_round() -> None:
+def test_unfinished_local_checkpoints_are_deleted_when_their_round_ends() -> None:
     core = keeping(None).open()
     core.written(10, LOCAL, ranks=(0, 1))
     core.restart()
@@ -116,14 +116,14 @@ def test_unfinished_local_ones_go_with_their_round() -> None:
     assert core.pruned("n1", LOCAL) == []
 
 
-def test_what_comes_to_light_on_a_node_that_was_away_goes_too() -> None:
+def test_a_dropped_checkpoint_on_a_returning_node_is_deleted() -> None:
     core = keeping(None).open()
     for step in (10, 20, 30):
         core.written(step, LOCAL)
     core.link_lost("n1")
     hello = core.hello("n1", process=ProcessId("boot", 99, 9))
     core.do(Attached(hello))
-    assert core.pruned("n1", LOCAL) == [], "nobody knows what lies there"
+    assert core.pruned("n1", LOCAL) == [], "the node's contents are unknown"
     shards = [
         core.save_report(core.save(step), SaveEvent.WRITTEN, LOCAL, rank, "host1")
         for step in (10, 20)
@@ -134,7 +134,7 @@ def test_what_comes_to_light_on_a_node_that_was_away_goes_too() -> None:
     assert core.pruned("n1", LOCAL) == [10]
 
 
-def test_an_old_stock_does_not_bring_back_what_is_deleted() -> None:
+def test_a_stale_inventory_does_not_revive_a_deleted_checkpoint() -> None:
     core = keeping(1).open()
     core.published(100)
     core.published(200)
