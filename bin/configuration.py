@@ -154,8 +154,10 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     for heading, knobs in itertools.groupby(KNOBS.values(), lambda knob: knob.group):
         group = parser.add_argument_group(heading)
         for knob in knobs:
-            off = f"; off: {knob.off}" if knob.off else ""
-            text = f"{knob.meaning} (default: {show(knob.default)}{off})"
+            default = show(knob.default)
+            if knob.off:
+                default += f", meaning {knob.off}" if default == "off" else f"; off: {knob.off}"
+            text = f"{knob.meaning} (default: {default})"
             if knob.kind is KnobKind.FLAG:
                 group.add_argument(knob.flag, action=argparse.BooleanOptionalAction, help=text)
             else:

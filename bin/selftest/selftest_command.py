@@ -35,16 +35,35 @@ MIN_TIMEOUT_S, MAX_TIMEOUT_S = 10.0, 1200.0
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     add = parser.add_argument
     add(
-        "--nproc", type=ranks, metavar="N", help="ranks on each node (default: one per GPU; with gloo 3, or 2 per node)"
+        "--nproc",
+        type=ranks,
+        metavar="N",
+        help="Start N ranks per node. (default: one per GPU; with gloo 3, or 2 per node)",
     )
-    add("--backend", choices=("nccl", "gloo"), help="default: nccl if this node has GPUs, otherwise gloo")
-    add("--cases", default="*", metavar="NAMES", help="comma-separated names or patterns, such as 'kill-*,leaks'")
-    add("--list", action="store_true", help="print the names of the selected cases and exit")
-    add("--timeout", type=float, default=120.0, metavar="SECONDS", help="time limit of each case (default: 120)")
-    add("--report", type=Path, default=Path("perdure-selftest.json"), metavar="FILE", help="default: %(default)s")
-    add("--run-dir", metavar="DIR", help="for logs and checkpoints; shared by all nodes (default: perdure-runs)")
-    add("--nnodes", type=int, metavar="N", help="number of nodes, if they are not started by srun (default: 1)")
-    add("--node-rank", type=int, metavar="I", help="with --nnodes: the index of this node, from 0")
+    add(
+        "--backend",
+        choices=("nccl", "gloo"),
+        help="Process group backend. (default: nccl if this node has GPUs, else gloo)",
+    )
+    add(
+        "--cases", default="*", metavar="NAMES", help="Run the cases that match these patterns, such as 'kill-*,leaks'."
+    )
+    add("--list", action="store_true", help="Print the names of the selected cases and exit.")
+    add("--timeout", type=float, default=120.0, metavar="SECONDS", help="Timeout of each case. (default: 120)")
+    add(
+        "--report",
+        type=Path,
+        default=Path("perdure-selftest.json"),
+        metavar="FILE",
+        help="Write the JSON report to FILE. (default: %(default)s)",
+    )
+    add(
+        "--run-dir",
+        metavar="DIR",
+        help="Directory for logs and checkpoints, shared by all nodes. (default: perdure-runs)",
+    )
+    add("--nnodes", type=int, metavar="N", help="Number of nodes, if they are not started by srun. (default: 1)")
+    add("--node-rank", type=int, metavar="I", help="Index of this node, from 0. Use with --nnodes.")
 
 
 def main(args: argparse.Namespace) -> int:

@@ -287,7 +287,8 @@ def test_the_help_has_every_knob_and_its_default_in_the_knobs_group(monkeypatch:
     groups = dict(part.split(":\n", 1) for part in parser.format_help().split("\n\n") if ":\n" in part)
     for knob in KNOBS.values():
         (line,) = re.findall(rf"^  {knob.flag}[ ,].*(?:\n {{20}}.*)*", groups[knob.group], re.MULTILINE)
-        off = f"; off: {knob.off}" if knob.off else ""
+        separator = ", meaning " if show(knob.default) == "off" else "; off: "
+        off = separator + knob.off if knob.off else ""
         assert " ".join(line.split()).endswith(f"{knob.meaning} (default: {show(knob.default)}{off})")
         assert re.fullmatch(r"[A-Z].*\.", knob.meaning), "a help text consists of complete sentences"
         assert line.count("\n") <= 4
