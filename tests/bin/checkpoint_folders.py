@@ -1,4 +1,4 @@
-"""Folders with checkpoints for the tests of `perdure checkpoints`, and how it is called."""
+"""Helpers that create checkpoint directories and call `perdure checkpoints`."""
 
 import json
 import os
@@ -29,7 +29,7 @@ def published(folder: Path, step: int, world_size: int = 2) -> Path:
 
 
 def aged(folder: Path) -> Path:
-    """As if nobody had written to it for two hours."""
+    """Set the modification times to two hours ago."""
     for path in [*folder.iterdir(), folder]:
         then = path.stat().st_mtime - HOURS_AGO
         os.utime(path, (then, then))

@@ -1,4 +1,4 @@
-"""Both tiers with saves in every state."""
+"""Fixtures with checkpoints in every state on both tiers."""
 
 from pathlib import Path
 
@@ -22,7 +22,7 @@ def save(tmp_path: Path) -> Path:
 
 @pytest.fixture
 def local(tmp_path: Path) -> Path:
-    """The local tier of two nodes: 25 with copies, 35 without, 45 with a shard only."""
+    """The local tier of two nodes: step 25 with replicas, 35 without, and 45 with only one shard."""
     folder = tmp_path / "local"
     for node in ("n0", "n1"):
         local_save_of(folder, node, save_of(25), [0, 1])

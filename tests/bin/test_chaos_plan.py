@@ -1,4 +1,4 @@
-"""What a chaos plan says, and that the same seed draws the same faults."""
+"""Parsing fault injection plans, and their reproducibility from a seed."""
 
 import pytest
 
@@ -14,7 +14,7 @@ mtbf = "30s"
 """
 
 
-def test_a_plan_that_leaves_nothing_to_chance() -> None:
+def test_a_plan_without_random_choices() -> None:
     text = """
     [[fault]]
     kind = "sigkill"
@@ -30,7 +30,7 @@ def test_a_plan_that_leaves_nothing_to_chance() -> None:
     assert second == PlannedFault(2, ChaosKind.SLOW_RANK, after_s=10.0, draw=second.draw, lasts_s=5.0)
 
 
-def test_a_step_that_is_wrong() -> None:
+def test_a_plan_that_corrupts_a_step() -> None:
     text = """
     [[fault]]
     kind = "wrong_value"
@@ -53,7 +53,7 @@ def test_the_same_seed_draws_the_same_faults() -> None:
     assert read_plan(without, 7) == read_plan(MANY, 1) != read_plan(without, 8)
 
 
-def test_what_strikes_often_strikes_at_the_mean_time_between_failures() -> None:
+def test_repeated_faults_follow_the_mtbf() -> None:
     faults = read_plan(MANY, 0)
     assert [fault.number for fault in faults] == list(range(1, 401))
     assert 25.0 < faults[-1].after_s / len(faults) < 35.0
@@ -85,7 +85,7 @@ def test_what_strikes_often_strikes_at_the_mean_time_between_failures() -> None:
         ('kind = "wrong_parameter"\nstep = 1\nverdict = "broken"', "use one of transient, persistent, correct"),
     ],
 )
-def test_a_plan_that_cannot_be_used_says_why(line: str, why: str) -> None:
+def test_an_invalid_plan_gives_the_reason(line: str, why: str) -> None:
     with pytest.raises(BadPlan) as raised:
         read_plan(f"[[fault]]\n{line}", 1)
     assert why in str(raised.value)

@@ -35,7 +35,7 @@ def test_without_any_source_the_defaults_hold(tmp_path: Path) -> None:
     assert "soft_timeout = 60 s (default)" in found.lines
 
 
-def test_the_stronger_source_wins_and_each_value_says_its_source(tmp_path: Path) -> None:
+def test_later_sources_win_and_each_value_records_its_source(tmp_path: Path) -> None:
     found = read(
         tmp_path,
         'soft_timeout = "10s"\nhard_timeout = 20\nheartbeat_interval = 1\n',
@@ -89,11 +89,11 @@ BESIDE = {
         LOCAL + "non_persistent_save_interval = 3\n",
     ),
 }
-"""What must stand in the file so that a knob may have a value of its own."""
+"""The prerequisites that the file needs for each setting to take a non-default value."""
 
 
 @pytest.mark.parametrize("name", KNOBS)
-def test_every_knob_can_be_set_from_every_source(tmp_path: Path, name: str) -> None:
+def test_every_setting_can_be_set_from_every_source(tmp_path: Path, name: str) -> None:
     knob, default = KNOBS[name], getattr(Settings(), name)
     if isinstance(default, bool):
         value, in_file, as_text = not default, str(not default).lower(), str(not default)
@@ -111,7 +111,7 @@ def test_every_knob_can_be_set_from_every_source(tmp_path: Path, name: str) -> N
         assert getattr(found.settings, name) == value
 
 
-def test_options_are_handed_on_as_they_were_given(tmp_path: Path) -> None:
+def test_options_are_forwarded_unchanged(tmp_path: Path) -> None:
     parser = argparse.ArgumentParser(allow_abbrev=False)
     add_arguments(parser)
     given = ["--soft-timeout=50s", "--save=/my disk/a", "--save-interval=5", "--no-async-save"]
@@ -151,12 +151,12 @@ def test_a_wrong_value_is_an_error_even_where_it_is_overridden(tmp_path: Path) -
     assert found.startswith('perdure.toml: soft_timeout = "soon"')
 
 
-def test_no_rule_is_judged_on_a_knob_whose_value_is_unusable(tmp_path: Path) -> None:
+def test_rules_skip_a_setting_with_an_invalid_value(tmp_path: Path) -> None:
     (found,) = errors(tmp_path, 'hard_timeout = "soon"\nsoft_timeout = 100\n')
     assert found.startswith("perdure.toml: hard_timeout")
 
 
-def test_a_pasted_bridge_configuration_is_told_which_lines_to_delete(tmp_path: Path) -> None:
+def test_errors_name_the_bridge_lines_to_delete(tmp_path: Path) -> None:
     pasted = """
         enabled = true
         max_iterations = "none"
@@ -185,7 +185,7 @@ def test_a_pasted_bridge_configuration_is_told_which_lines_to_delete(tmp_path: P
     assert read(tmp_path, kept).settings == Settings()
 
 
-def test_a_pasted_checkpoint_configuration_of_bridge_is_made_right_by_its_errors(tmp_path: Path) -> None:
+def test_errors_explain_how_to_fix_a_bridge_checkpoint_configuration(tmp_path: Path) -> None:
     pasted = """
         save = "/ckpt"
         load = "/ckpt"
@@ -213,7 +213,7 @@ def test_a_pasted_checkpoint_configuration_of_bridge_is_made_right_by_its_errors
     ]
 
 
-def test_needs_are_judged_on_the_effective_values_and_cite_their_sources(tmp_path: Path) -> None:
+def test_needs_rules_use_effective_values_and_cite_their_sources(tmp_path: Path) -> None:
     (found,) = errors(tmp_path, 'save = "/ckpt"\nsave_interval = 5\n', {"PERDURE_SAVE": "off"})
     assert found.startswith("save_interval = 5 (perdure.toml), save = off (PERDURE_SAVE)\n")
     (found,) = errors(tmp_path, "#\n", words="--on-busy skip")
@@ -227,7 +227,7 @@ def test_only_restart_mode_process_needs_respawn(tmp_path: Path) -> None:
     assert "restart_mode = process needs respawn" in found
 
 
-def test_no_need_is_judged_on_a_folder_that_is_unusable(tmp_path: Path) -> None:
+def test_needs_rules_skip_an_invalid_directory(tmp_path: Path) -> None:
     (found,) = errors(tmp_path, 'save = "ckpt"\nsave_interval = 5\n')
     assert found.startswith('perdure.toml: save = "ckpt"')
 
@@ -249,18 +249,18 @@ def test_a_refused_name_in_the_environment(tmp_path: Path) -> None:
         ("zzz = 1\n", "unknown setting zzz"),
     ],
 )
-def test_files_that_are_wrong(tmp_path: Path, toml: str, words: str) -> None:
+def test_invalid_files_are_refused(tmp_path: Path, toml: str, words: str) -> None:
     (found,) = errors(tmp_path, toml)
     assert words in found
 
 
-def test_a_file_that_is_no_text(tmp_path: Path) -> None:
+def test_a_binary_file_is_refused(tmp_path: Path) -> None:
     (tmp_path / "perdure.toml").write_bytes(b"\xff\xfe\x00")
     (found,) = errors(tmp_path)
     assert "the configuration file must be valid TOML" in found
 
 
-def test_a_folder_in_place_of_the_file(tmp_path: Path) -> None:
+def test_a_directory_in_place_of_the_file_is_refused(tmp_path: Path) -> None:
     (tmp_path / "perdure.toml").mkdir()
     (found,) = errors(tmp_path)
     assert "must be readable" in found
@@ -280,7 +280,7 @@ def test_a_named_file_is_read_in_place_of_the_usual_one(tmp_path: Path) -> None:
     assert found.sources == {"soft_timeout": "other.toml"}
 
 
-def test_the_help_has_every_knob_and_its_default_in_the_knobs_group(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_help_lists_every_setting_with_its_default_in_its_group(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("COLUMNS", "100")
     parser = Parser()
     add_arguments(parser)
@@ -294,8 +294,8 @@ def test_the_help_has_every_knob_and_its_default_in_the_knobs_group(monkeypatch:
         assert line.count("\n") <= 4
 
 
-def test_every_variable_of_ours_in_the_source_is_known() -> None:
-    """A variable that the code reads and that this list lacks would be refused as a misspelt knob."""
+def test_every_perdure_variable_in_the_source_is_known() -> None:
+    """A variable that the code uses but RESERVED lacks would be refused as a misspelled setting."""
     root = Path(str(perdure.__file__)).parent
     folders = ("bin", "checkpoint_io", "controller", "protocol", "worker_runtime")
     sources = [path for folder in folders for path in (root / folder).rglob("*.py")]
@@ -304,6 +304,6 @@ def test_every_variable_of_ours_in_the_source_is_known() -> None:
     assert used - known == set()
 
 
-def test_a_knob_that_is_set_to_its_default_is_not_told_as_changed() -> None:
+def test_a_setting_set_to_its_default_is_not_reported_as_changed() -> None:
     sources = {"soft_timeout": "perdure.toml", "hard_timeout": "perdure.toml"}
     assert Configuration(Settings(soft_timeout=30.0), sources).changed == {"soft_timeout": "30 s"}

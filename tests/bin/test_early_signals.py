@@ -1,4 +1,4 @@
-"""Signals that come before a command listens for them end it at once, and it leaves nothing behind."""
+"""A signal that arrives before the event loop starts ends the command at once, leaving no files."""
 
 import signal
 import subprocess
@@ -22,7 +22,7 @@ sys.exit(main())
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
-def test_while_the_run_directory_is_tried(tmp_path: Path, number: signal.Signals) -> None:
+def test_a_signal_during_the_run_directory_check(tmp_path: Path, number: signal.Signals) -> None:
     command = [sys.executable, "-P", "-c", SLOW_FOLDER, "controller", "--run-dir", str(tmp_path), "--job", "j"]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.PIPE) as process:
         assert process.stdout

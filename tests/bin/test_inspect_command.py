@@ -69,7 +69,7 @@ def inspect(*arguments: object) -> "subprocess.CompletedProcess[str]":
     return subprocess.run(command, capture_output=True, text=True, timeout=300, check=False)
 
 
-def test_the_story_of_a_job(run_dir: Path) -> None:
+def test_the_history_of_a_finished_job(run_dir: Path) -> None:
     done = inspect(run_dir)
     assert (done.returncode, done.stderr) == (0, "")
     assert "job demo, attempt 1: ended with code 0 (COMPLETED)" in done.stdout
@@ -89,7 +89,7 @@ def test_one_round_and_json(run_dir: Path) -> None:
     assert only == rounds[0]
 
 
-def test_a_running_job_is_told_of_and_left_alone(running: Path) -> None:
+def test_inspecting_a_running_job_does_not_disturb_it(running: Path) -> None:
     before = (running / "lock").read_bytes()
     done = inspect(running)
     assert done.returncode == 0
@@ -98,7 +98,7 @@ def test_a_running_job_is_told_of_and_left_alone(running: Path) -> None:
     assert (running / "lock").read_bytes() == before
 
 
-def test_damage_is_told_after_what_is_readable(run_dir: Path, tmp_path: Path) -> None:
+def test_damage_is_reported_after_the_readable_history(run_dir: Path, tmp_path: Path) -> None:
     content = bytearray((run_dir / "journal").read_bytes())
     before_last, _ = list(read_records(run_dir / "journal"))[-2]  # damage in the last record is a torn tail
     content[before_last] ^= 0xFF
@@ -117,7 +117,7 @@ def test_damage_is_told_after_what_is_readable(run_dir: Path, tmp_path: Path) ->
         ([__file__], "is not a perdure journal"),
     ],
 )
-def test_what_is_no_journal_is_refused(arguments: list[str], why: str, tmp_path: Path) -> None:
+def test_a_file_that_is_not_a_journal_is_refused(arguments: list[str], why: str, tmp_path: Path) -> None:
     command = [str(PERDURE), "inspect", *arguments]
     done = subprocess.run(command, capture_output=True, text=True, timeout=300, check=False, cwd=tmp_path)
     assert (done.returncode, done.stdout) == (1, "")
@@ -126,14 +126,14 @@ def test_what_is_no_journal_is_refused(arguments: list[str], why: str, tmp_path:
     assert done.stderr.count("\n") == 1
 
 
-def test_a_round_that_never_was_is_refused(run_dir: Path) -> None:
+def test_an_unknown_round_is_refused(run_dir: Path) -> None:
     done = inspect(run_dir, "--round", 7)
     assert done.returncode == 1
     assert "there is no round 7" in done.stderr
     assert "rounds 0 to 2" in done.stderr
 
 
-def test_a_reader_that_has_seen_enough_is_no_error(run_dir: Path) -> None:
+def test_a_closed_stdout_pipe_is_not_an_error(run_dir: Path) -> None:
     read, write = os.pipe()
     os.close(read)
     with open(write, "wb") as closed:

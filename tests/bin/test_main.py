@@ -21,7 +21,7 @@ def test_every_command_has_a_module_and_a_help(name: str, capsys: pytest.Capture
 
 
 @pytest.mark.parametrize("words", [[], ["dance"], ["run", "--no-such-option"], ["--no-such-option"]])
-def test_what_is_not_understood_is_a_usage_error(words: list[str], capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_bad_command_line_is_a_usage_error(words: list[str], capsys: pytest.CaptureFixture[str]) -> None:
     with pytest.raises(SystemExit) as caught:
         main(words)
     assert caught.value.code == ExitCode.USAGE == 78, "2 is the trainer's"
@@ -51,9 +51,7 @@ def test_what_is_not_understood_is_a_usage_error(words: list[str], capsys: pytes
         ("run --xyzzy -- python t.py", "unknown option --xyzzy; see --help"),
     ],
 )
-def test_an_unknown_option_is_answered_with_what_stands_in_its_place(
-    line: str, said: str, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_an_unknown_option_gets_a_suggestion(line: str, said: str, capsys: pytest.CaptureFixture[str]) -> None:
     words = line.split()
     with pytest.raises(SystemExit) as caught:
         main(words)
@@ -65,7 +63,7 @@ def test_an_unknown_option_is_answered_with_what_stands_in_its_place(
         assert "\n" not in rest.rstrip(), "the knobs of `usage` do not push it off the screen"
 
 
-def test_options_behind_the_command_are_the_commands(capsys: pytest.CaptureFixture[str]) -> None:
+def test_options_after_the_program_belong_to_the_program(capsys: pytest.CaptureFixture[str]) -> None:
     with pytest.raises(SystemExit):
         main(["run", "--nprok", "1", "--", "python", "t.py", "--lr", "3", "--nnodes", "2"])
     said = capsys.readouterr().err
@@ -74,7 +72,7 @@ def test_options_behind_the_command_are_the_commands(capsys: pytest.CaptureFixtu
     assert "--nnodes" not in said
 
 
-def test_all_wrong_options_are_told_at_once(capsys: pytest.CaptureFixture[str]) -> None:
+def test_all_unknown_options_are_reported_together(capsys: pytest.CaptureFixture[str]) -> None:
     line = "run --nproc 2 --tee 3 --run-path -r 3 --no-plain --role=x --nprok 4 python t.py --tee 5 --lr 3"
     with pytest.raises(SystemExit):
         main(line.split())
@@ -93,13 +91,13 @@ def test_the_public_names_are_listed_and_nothing_heavy_is_loaded_for_it() -> Non
     assert loaded == ""
 
 
-def test_the_installed_command_says_its_version() -> None:
+def test_the_installed_command_prints_its_version() -> None:
     command = Path(sys.executable).with_name("perdure")
     done = subprocess.run([command, "--version"], capture_output=True, text=True, timeout=300, check=True)
     assert done.stdout == f"perdure {perdure.__version__}\n"
 
 
-def test_an_exception_that_nobody_catches_is_no_exit_code_of_a_trainer(
+def test_an_uncaught_exception_exits_with_the_internal_error_code(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     def fail(args: object) -> int:

@@ -1,4 +1,4 @@
-"""Options that people can read, and what is said of those that do not exist."""
+"""Help formatting, and suggestions for misspelled options."""
 
 import pytest
 
@@ -15,7 +15,7 @@ def test_a_misspelt_name_is_recognised(wrong: str, meant: str | None) -> None:
 
 
 @pytest.mark.parametrize("command", ["run", "controller", "inspect", "checkpoints"])
-def test_the_help_is_no_wider_than_people_read(
+def test_the_help_width_is_limited(
     command: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setenv("COLUMNS", "200")

@@ -13,7 +13,7 @@ APART = ROOT / "build" / "launchers"
 
 
 def run_with(package: str, *command: str | Path, folder: Path, home: Path | None = None) -> str:
-    """What a Python program prints. Skips the test if `package` is not to be had. folder: where it runs"""
+    """Run a Python program in `folder` and return its output. Skips the test if `package` is missing."""
     if find_spec(package) is None and not (APART / package).exists():
         name = package.replace("_", "-")
         pytest.skip(f"{name} is not installed; .ci/run does it, or: pip install --target build/launchers {name}")

@@ -1,4 +1,4 @@
-"""What `perdure slurm` prints is the example's script, but for what the job has chosen."""
+"""What `perdure slurm` prints is the example script, except for the job's own choices."""
 
 import difflib
 import subprocess
@@ -21,12 +21,12 @@ def changes(**request: object) -> list[str]:
     ]
 
 
-def test_what_a_job_does_not_choose_stays_as_it_was_tested() -> None:
+def test_other_lines_of_the_example_are_unchanged() -> None:
     last = ["- [ $# -gt 0 ] || set -- python examples/train_gpt.py", "+ [ $# -gt 0 ] || set -- python t.py"]
     assert changes() == ["- #", *last]
 
 
-def test_what_a_job_chooses_is_in_its_script() -> None:
+def test_the_request_appears_in_the_script() -> None:
     options = {"--time": "8:00:00", "--exclusive": "", "--cpus-per-task": "96"}
     chosen = {"nodes": 17, "nproc": 8, "notice_s": 90, "program": ["python", "-c", "a 'b"], "options": options}
     added = [line[2:] for line in changes(**chosen, knobs={"PERDURE_SAVE": "/a b"}) if line[0] == "+"]

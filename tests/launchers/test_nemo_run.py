@@ -65,7 +65,7 @@ def last_srun(batch: str) -> str:
     return re.findall(r"^srun --output .*$", batch, re.MULTILINE)[-1]
 
 
-def test_perdure_starts_the_ranks_and_srun_kills_nobody(told: dict[str, list[str]]) -> None:
+def test_perdure_starts_the_ranks_and_srun_kills_no_task(told: dict[str, list[str]]) -> None:
     batch, started = told["script"]
     assert started.endswith("exec perdure run --nproc 8 -- python t.py --lr 3")
     for line in ("#SBATCH --no-kill", "#SBATCH --ntasks-per-node=1", "#SBATCH --signal=B:USR1@90"):
@@ -105,6 +105,6 @@ def test_a_plugin_that_is_switched_off_leaves_the_job_as_it_is(told: dict[str, l
     assert "perdure" not in "".join(told["off"])
 
 
-def test_what_perdure_cannot_run_is_refused_with_what_to_do(told: dict[str, list[str]]) -> None:
+def test_unsupported_jobs_are_refused_with_a_fix(told: dict[str, list[str]]) -> None:
     assert told["refused"][0].startswith("LocalExecutor is not a SlurmExecutor")
     assert "add each task as a separate job" in told["refused"][1]

@@ -1,4 +1,4 @@
-"""What of a site's configuration hurts a job, said with its fix; and nothing else is said."""
+"""Harmful Slurm settings are reported with a fix, and harmless ones are not."""
 
 import pytest
 
@@ -24,18 +24,18 @@ def said(config: dict[str, str], partition: dict[str, str] | None = None, script
         (PREEMPTS, {"PreemptMode": "OFF", "GraceTime": "0"}),
     ],
 )
-def test_what_does_no_harm_is_not_mentioned(config: dict[str, str], partition: dict[str, str]) -> None:
+def test_harmless_settings_are_not_reported(config: dict[str, str], partition: dict[str, str]) -> None:
     assert said(config, partition) == ""
 
 
-def test_codes_that_slurm_acts_on_against_the_verdict() -> None:
+def test_conflicting_requeue_exit_codes_are_reported() -> None:
     assert "with code 16 (RESUME_TO_DISAMBIGUATE), 90 (BUDGET_SPENT), 91 (WORLD_TOO_SMALL);" in said(
         {"RequeueExit": "16,75,89-91"}
     )
     assert "scontrol release" in said({"RequeueExitHold": "70-80"})
 
 
-def test_preemption_that_leaves_no_time_or_no_way_back() -> None:
+def test_preemption_without_grace_time_or_requeue_is_reported() -> None:
     partition = {"PartitionName": "short", "PreemptMode": "REQUEUE", "GraceTime": "20"}
     assert "in partition short is killed after 50 s (GraceTime and KillWait), but needs 60 s" in said(
         PREEMPTS, partition
@@ -45,14 +45,14 @@ def test_preemption_that_leaves_no_time_or_no_way_back() -> None:
     assert "killed" not in lines
 
 
-def test_gpus_that_nobody_asks_for() -> None:
+def test_a_missing_gpu_request_is_reported() -> None:
     gpus = {"GresTypes": "gpu,nvme"}
     assert "--sbatch gpus-per-node=N" in said(gpus)
     for option in ("--gpus-per-node=8", "--gres=gpu:8"):
         assert said(gpus, script=SCRIPT.replace("#SBATCH --requeue", f"#SBATCH {option}")) == ""
 
 
-def test_ports_that_may_be_the_only_open_ones() -> None:
+def test_a_restricted_port_range_is_reported() -> None:
     assert "srun perdure doctor" in said({"SrunPortRange": "60001-63000"})
 
 

@@ -1,4 +1,4 @@
-"""Knobs one by one, and the rules between them."""
+"""Parsing individual settings, and the rules between them."""
 
 import ast
 import math
@@ -66,8 +66,7 @@ BRIDGE_NAMES = frozenset(
         "logger_name",
     }
 )
-"""Of its in-process restart and its detection of stragglers, all; of its checkpoints, those that say when, where and
-how is saved."""
+"""All restart and straggler settings of Megatron Bridge, and its settings for when, where and how to checkpoint."""
 
 
 NODES_OWN = {"non_persistent_local_ckpt_dir": "/local", "non_persistent_save_interval": 10}
@@ -77,8 +76,8 @@ def test_every_setting_has_a_knob_and_every_knob_a_setting() -> None:
     assert tuple(KNOBS) == Settings.__struct_fields__
 
 
-def test_every_knob_is_read_where_it_has_an_effect() -> None:
-    """Where settings are declared, or copied for a rank, does not count."""
+def test_every_setting_is_used() -> None:
+    """Declaring a setting, or copying it for a rank, does not count as using it."""
     files = {path for folder in FOLDERS for path in (ROOT / folder).rglob("*.py")}
     trees = [ast.parse(path.read_text()) for path in files - {ROOT / "checkpoint_io" / "settings.py"}]
     attributes = [node for tree in trees for node in ast.walk(tree) if isinstance(node, ast.Attribute)]
@@ -86,7 +85,7 @@ def test_every_knob_is_read_where_it_has_an_effect() -> None:
     assert KNOBS.keys() - read == set()
 
 
-def test_a_knob_is_complete_with_what_its_field_says() -> None:
+def test_a_knob_is_completed_from_its_field() -> None:
     knob = KNOBS["granularity"]
     assert (knob.flag, knob.variable, knob.default) == ("--granularity", "PERDURE_GRANULARITY", "node")
     assert (knob.kind, knob.choices) == (KnobKind.CHOICE, ("node", "rank"))
@@ -103,12 +102,12 @@ OF_HANGS = {
     "rank_heartbeat_timeout",
     "output_timeout",
 }
-"""Times of hang detection."""
+"""The timeouts of hang detection."""
 
 CAN_BE_OFF = OF_HANGS | {"takeover_timeout", "straggler_report_time_interval"}
 
 
-def test_off_has_a_meaning_where_the_type_has_a_value_for_it() -> None:
+def test_off_is_documented_wherever_the_type_allows_it() -> None:
     types = {field.name: get_args(field.type)[0] for field in msgspec.structs.fields(Settings)}
     optional = {name for name, type_ in types.items() if type(None) in get_args(type_)}
     assert {name for name, knob in KNOBS.items() if knob.off} == optional | CAN_BE_OFF
@@ -128,7 +127,7 @@ def test_the_defaults_break_no_rule() -> None:
     assert violations(Settings()) == []
 
 
-def test_settings_cross_the_wire_with_limits_that_are_off() -> None:
+def test_settings_with_disabled_timeouts_round_trip() -> None:
     sent = Settings(soft_timeout=OFF, active_world_size=4, monitor_process_logdir="/logs")
     assert msgspec.msgpack.decode(msgspec.msgpack.encode(sent), type=Settings) == sent
 
@@ -158,7 +157,7 @@ def test_a_time_is_a_number_of_seconds_or_a_text_with_a_unit(given: object, seco
 @pytest.mark.parametrize(
     "given", [0, -1, "0", "-5s", "90x", "s", "", "1m30s", True, None, [], math.nan, math.inf, "inf"]
 )
-def test_what_is_no_time_is_an_error(given: object) -> None:
+def test_invalid_durations_are_rejected(given: object) -> None:
     with pytest.raises(Unusable, match="soft_timeout must be"):
         parse(KNOBS["soft_timeout"], given, text=False)
 
@@ -181,7 +180,7 @@ def test_a_wait_cannot_be_off(name: str) -> None:
         (" eval = 1.5h , step=off", "setup=600,step=off,checkpointing=420,eval=5400"),
     ],
 )
-def test_limits_of_sections_replace_the_defaults_or_stand_beside_them(given: object, limits: str) -> None:
+def test_section_timeouts_are_merged_with_the_defaults(given: object, limits: str) -> None:
     knob = KNOBS["rank_section_timeouts"]
     assert parse(knob, given, text=isinstance(given, str)) == limits
     assert parse(knob, limits, text=True) == limits
@@ -189,12 +188,12 @@ def test_limits_of_sections_replace_the_defaults_or_stand_beside_them(given: obj
 
 
 @pytest.mark.parametrize("given", [3, "", "step", "step=", "step=0", "step=-1", "a b=3", "=3", {}, {"step": True}, []])
-def test_what_is_no_limit_of_a_section_is_an_error(given: object) -> None:
+def test_invalid_section_timeouts_are_rejected(given: object) -> None:
     with pytest.raises(Unusable, match="rank_section_timeouts must be a duration for each section name"):
         parse(KNOBS["rank_section_timeouts"], given, text=isinstance(given, str))
 
 
-def test_there_are_only_so_many_sections() -> None:
+def test_the_number_of_sections_is_limited() -> None:
     with pytest.raises(Unusable, match="at most 16 names, including setup, step, checkpointing"):
         parse(KNOBS["rank_section_timeouts"], {f"s{n}": 1 for n in range(14)}, text=False)
 
@@ -276,7 +275,7 @@ def test_values_of_a_file(name: str, given: object, value: object) -> None:
         ("preload", "auto,json", "must be auto or module names, not both"),
     ],
 )
-def test_wrong_values_of_a_file_say_the_rule(name: str, given: object, rule: str) -> None:
+def test_invalid_toml_values_state_the_rule(name: str, given: object, rule: str) -> None:
     with pytest.raises(Unusable) as caught:
         parse(KNOBS[name], given, text=False)
     assert caught.value.rule.startswith(f"{name} {rule}")
@@ -296,7 +295,7 @@ def test_wrong_values_of_a_file_say_the_rule(name: str, given: object, rule: str
         ("replication", "off", True, "write replication = 0"),
     ],
 )
-def test_a_value_of_another_framework_is_told_what_to_write(name: str, given: object, text: bool, fix: str) -> None:
+def test_a_value_of_another_framework_gets_advice(name: str, given: object, text: bool, fix: str) -> None:
     with pytest.raises(Unusable) as caught:
         parse(KNOBS[name], given, text=text)
     assert caught.value.fix == fix
@@ -319,7 +318,7 @@ def test_texts_of_the_environment(name: str, given: str, value: object) -> None:
 
 
 @pytest.mark.parametrize(("name", "given"), [("active_world_size", "8.5"), ("respawn", "maybe"), ("respawn", "")])
-def test_texts_that_mean_nothing_are_errors(name: str, given: str) -> None:
+def test_invalid_strings_are_rejected(name: str, given: str) -> None:
     with pytest.raises(Unusable):
         parse(KNOBS[name], given, text=True)
 
@@ -398,7 +397,7 @@ def test_all_contradictions_come_in_one_error() -> None:
         assert words in text
 
 
-def test_a_default_that_was_asked_for_needs_what_it_is_about() -> None:
+def test_an_explicit_default_still_needs_its_prerequisite() -> None:
     given: dict[str, str] = dict.fromkeys(
         ("on_busy", "non_persistent_local_ckpt_algo", "replication", "save_interval"), "perdure.toml"
     )

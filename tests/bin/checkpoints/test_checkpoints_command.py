@@ -1,4 +1,4 @@
-"""`perdure checkpoints` on folders with real saves, whole, unfinished and damaged."""
+"""`perdure checkpoints` on real checkpoints that are complete, unfinished or damaged."""
 
 import fcntl
 import os
@@ -30,7 +30,7 @@ from ..checkpoint_folders import PERDURE, aged, call, objects, published, save_o
 
 
 def without_ages(table: str) -> list[str]:
-    """They grow from one call to the next."""
+    """Ages increase between calls, so they cannot be compared."""
     return [re.sub(r" +\d+ (s|min)  ", "  ", line) for line in table.splitlines()]
 
 
@@ -59,20 +59,20 @@ def test_the_table_has_both_tiers_the_newest_last(save: Path, local: Path, capsy
         assert without_ages(call(capsys, *words)[1]) == without_ages(out)
 
 
-def test_a_save_that_a_job_has_certified_is_marked(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_certified_checkpoint_is_marked(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     for step in (10, 20):
         published(tmp_path, step)
     begin = Begin("n0", "127.0.0.1", str(tmp_path), None, 60.0, None, durable=True)
     (told,) = carry_out(Certify(save_of(10)), begin, print, print)
     assert told.event is SaveEvent.CERTIFIED
-    with pytest.raises(BadFormat, match="by now"):  # another one has its name
+    with pytest.raises(BadFormat, match="by now"):  # another checkpoint has taken its name
         carry_out(Certify(save_of(20, round=0)), begin, print, print)
     assert [each["certified"] for each in objects(capsys, "--save", tmp_path)] == [True, False]
     found = [(report.save.step, report.event) for report in durable_stock(begin).reports]
     assert found == [(20, SaveEvent.PUBLISHED), (10, SaveEvent.PUBLISHED), (10, SaveEvent.CERTIFIED)]
 
 
-def test_one_object_a_line_for_machines(save: Path, local: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_json_output_has_one_object_per_line(save: Path, local: Path, capsys: pytest.CaptureFixture[str]) -> None:
     found = objects(capsys, "--save", save, "--local", local)
     first, copied = found[0], found[2]
     assert (first["step"], first["tier"], first["epoch"], first["round"]) == (10, "durable", "abc", 1)
@@ -91,7 +91,9 @@ def test_one_object_a_line_for_machines(save: Path, local: Path, capsys: pytest.
     assert only["tier"] == "local"
 
 
-def test_what_is_not_whole_says_why(save: Path, local: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_incomplete_checkpoints_are_listed_with_the_reason(
+    save: Path, local: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     (save / "iter_0000010" / data_name(1, 0)).unlink()
     mark_bad(save / "iter_0000020", "its digest was wrong when rank 3 read it")
     (save / "iter_0009999").mkdir()
@@ -123,7 +125,7 @@ def test_a_checkpoint_of_plain_torch_is_listed_and_never_deleted(
     assert "was not written by perdure" in call(capsys, "copy", "--save", save, "--step", 5, save / "out")[2]
 
 
-def test_a_reader_that_has_seen_enough_is_no_error(save: Path) -> None:
+def test_a_closed_stdout_pipe_is_not_an_error(save: Path) -> None:
     read, write = os.pipe()
     os.close(read)
     with open(write, "wb") as closed:
@@ -135,7 +137,7 @@ def test_a_reader_that_has_seen_enough_is_no_error(save: Path) -> None:
 # ---- folders --------------------------------------------------------------------------------------------------
 
 
-def test_without_options_the_folders_are_those_of_the_configuration(
+def test_directories_default_to_the_configured_ones(
     save: Path, local: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.chdir(tmp_path)
@@ -152,7 +154,7 @@ def test_without_options_the_folders_are_those_of_the_configuration(
     assert (code, err.splitlines()[0]) == (78, "perdure checkpoints: 3 errors in the configuration:")
 
 
-def test_folders_that_are_not_there(
+def test_missing_directories_are_reported(
     save: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.chdir(tmp_path)
@@ -171,7 +173,7 @@ def test_folders_that_are_not_there(
 # ---- verify ---------------------------------------------------------------------------------------------------
 
 
-def test_verify_reads_what_is_finished(save: Path, local: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_verify_reads_finished_checkpoints(save: Path, local: Path, capsys: pytest.CaptureFixture[str]) -> None:
     found = objects(capsys, "verify", "--save", save, "--local", local)
     assert {each["step"]: each["verified"] for each in found} == {
         **dict.fromkeys((10, 20, 25, 30, 35, 45), True),
@@ -181,7 +183,7 @@ def test_verify_reads_what_is_finished(save: Path, local: Path, capsys: pytest.C
 
 
 @pytest.mark.parametrize("name", [data_name(1, 0), data_name(0, 1), sidecar_name(0), ".metadata", "manifest.json"])
-def test_verify_finds_a_flipped_bit_of_a_published_save(
+def test_verify_finds_a_flipped_bit_in_a_committed_checkpoint(
     save: Path, name: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     flip_bit(save / "iter_0000020" / name, 200)
@@ -193,7 +195,7 @@ def test_verify_finds_a_flipped_bit_of_a_published_save(
     assert call(capsys, "verify", "--save", save, "--step", 20)[0] == 1
 
 
-def test_verify_reads_every_copy_of_a_local_shard(local: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_verify_reads_every_replica_of_a_local_shard(local: Path, capsys: pytest.CaptureFixture[str]) -> None:
     flip_bit(local / "n1" / local_name(save_of(25)) / data_name(0, 0), 77)
     code, _, err = call(capsys, "verify", "--local", local)
     assert code == 1
@@ -202,7 +204,7 @@ def test_verify_reads_every_copy_of_a_local_shard(local: Path, capsys: pytest.Ca
     assert "their digest differs" in err
 
 
-def test_verify_says_nothing_of_what_a_job_deletes_meanwhile(save: Path, local: Path) -> None:
+def test_verify_ignores_checkpoints_deleted_concurrently(save: Path, local: Path) -> None:
     rows = {(row.step, row.tier): row for row in read_rows(save, local)}
     shutil.rmtree(save / "iter_0000010")
     shutil.rmtree(local / "n1" / local_name(save_of(25)))
@@ -212,7 +214,7 @@ def test_verify_says_nothing_of_what_a_job_deletes_meanwhile(save: Path, local: 
     assert (gone.verified, gone.good, half_gone.verified, half_gone.problems) == (None, True, True, ())
 
 
-def test_verify_counts_what_is_marked_as_bad(save: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_verify_reports_checkpoints_marked_as_bad(save: Path, capsys: pytest.CaptureFixture[str]) -> None:
     mark_bad(save / "iter_0000030", "crashed the trainer twice")
     code, _, err = call(capsys, "verify", "--save", save)
     assert (code, err) == (1, "perdure checkpoints: iter_0000030: crashed the trainer twice\n")
@@ -221,7 +223,7 @@ def test_verify_counts_what_is_marked_as_bad(save: Path, capsys: pytest.CaptureF
 # ---- prune ----------------------------------------------------------------------------------------------------
 
 
-def test_prune_keeps_the_newest_and_only_tells_without_yes(
+def test_prune_keeps_the_newest_and_is_a_dry_run_without_yes(
     save: Path, local: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     words = ("prune", "--keep", 2, "--save", save, "--local", local)
@@ -242,15 +244,15 @@ def test_prune_keeps_the_newest_and_only_tells_without_yes(
     assert call(capsys, *words, "--yes")[1] == "there is nothing to delete\n"
 
 
-def test_prune_counts_only_what_is_complete(save: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_prune_counts_only_complete_checkpoints(save: Path, capsys: pytest.CaptureFixture[str]) -> None:
     mark_bad(save / "iter_0000030", "no good")
     (save / "iter_0000020" / data_name(0, 0)).unlink()
     assert call(capsys, "prune", "--keep", 1, "--yes", "--save", save)[1] == "there is nothing to delete\n"
     assert len(steps(save)) == 4
 
 
-def test_prune_keeps_the_only_complete_local_save(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    """A job was killed while it saved step 200: of the other shard nothing is known here."""
+def test_prune_keeps_the_only_complete_local_checkpoint(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    """A job was killed while saving step 200, so the other shard may not exist anywhere."""
     local_save_of(tmp_path, "n0", save_of(100), [0, 1])
     local_save_of(tmp_path, "n0", save_of(150), [0, 1])
     local_save_of(tmp_path, "n0", save_of(200), [0])
@@ -260,7 +262,7 @@ def test_prune_keeps_the_only_complete_local_save(tmp_path: Path, capsys: pytest
     assert steps(tmp_path / "n0") == [local_name(save_of(150)), local_name(save_of(200))]
 
 
-def test_prune_keeps_a_save_that_only_lacks_its_name(save: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_prune_keeps_a_checkpoint_that_awaits_its_commit(save: Path, capsys: pytest.CaptureFixture[str]) -> None:
     folder = save / saving_name(save_of(40))
     small_shard(folder, save_of(40), 1, 2)
     aged(folder)
@@ -269,7 +271,7 @@ def test_prune_keeps_a_save_that_only_lacks_its_name(save: Path, capsys: pytest.
     assert not folder.exists()
 
 
-def test_prune_takes_unfinished_saves_that_nobody_writes_to(
+def test_prune_deletes_stale_unfinished_checkpoints(
     save: Path, local: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     aged(save / saving_name(save_of(40)))
@@ -287,7 +289,7 @@ def test_prune_takes_unfinished_saves_that_nobody_writes_to(
     assert steps(local / "n1") == [local_name(save_of(step)) for step in (25, 35, 45)]
 
 
-def test_prune_sees_that_one_file_of_an_unfinished_save_still_grows(
+def test_prune_keeps_an_unfinished_checkpoint_with_a_growing_file(
     save: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     folder = aged(save / saving_name(save_of(40)))
@@ -298,7 +300,7 @@ def test_prune_sees_that_one_file_of_an_unfinished_save_still_grows(
     assert "may still be in progress" in err
 
 
-def test_prune_of_one_step_never_takes_the_newest_complete(
+def test_prune_step_never_deletes_the_newest_complete_checkpoint(
     save: Path, local: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     mark_bad(save / "iter_0000030", "no good")
@@ -318,7 +320,7 @@ def test_prune_of_one_step_never_takes_the_newest_complete(
 @pytest.mark.parametrize(
     "words", [["prune"], ["prune", "--keep", "0"], ["prune", "--keep", "1", "--step", "2"], ["copy"]]
 )
-def test_what_must_be_said_is_asked_for(words: list[str], save: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_required_options_are_enforced(words: list[str], save: Path, capsys: pytest.CaptureFixture[str]) -> None:
     with pytest.raises(SystemExit) as caught:
         main(["checkpoints", "--save", str(save), *words])
     assert caught.value.code == 78
@@ -358,7 +360,7 @@ def test_the_command_is_torch_free(save: Path) -> None:
     assert done.stdout.splitlines()[-1] == "False"
 
 
-def test_prune_keeps_what_a_job_has_saved_that_went_back(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_prune_keeps_checkpoints_saved_after_a_rollback(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     for step in (10, 20, 30):
         published(tmp_path, step)
     publish(tmp_path, written_save(tmp_path, SaveId(15, save_of(0).epoch + 1, 0)), created=0.0)

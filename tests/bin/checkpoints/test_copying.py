@@ -18,7 +18,7 @@ from ...checkpoint_io.made_saves import flip_bit
 from ..checkpoint_folders import call, objects, published, save_of, steps
 
 
-def test_a_copy_is_a_checkpoint_of_its_own(save: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_copy_is_a_valid_checkpoint(save: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     to = tmp_path / "archive" / "run-7"
     code, out, _ = call(capsys, "copy", "--save", save, "--step", 20, to)
     assert (code, out) == (0, f"copied step 20, 8.3 kB, every byte verified: {to / 'iter_0000020'}\n")
@@ -35,7 +35,7 @@ def test_a_copy_is_a_checkpoint_of_its_own(save: Path, tmp_path: Path, capsys: p
     assert "already exists" in err
 
 
-def test_the_key_goes_with_what_is_sealed(save: Path, tmp_path: Path) -> None:
+def test_the_key_is_copied_with_sealed_values(save: Path, tmp_path: Path) -> None:
     to = tmp_path / "to"
     source = PublishedSource(save / "iter_0000020")
     copy(source, to, lambda _: None)
@@ -60,7 +60,7 @@ def test_a_damaged_checkpoint_is_not_copied(
     assert steps(tmp_path / "to") == []
 
 
-def test_what_cannot_be_copied_says_why(save: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_copy_errors_give_the_reason(save: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     mark_bad(save / "iter_0000030", "no good")
     assert "no good" in call(capsys, "copy", "--save", save, "--step", 30, tmp_path)[2]
     assert "complete steps: 10, 20\n" in call(capsys, "copy", "--save", save, "--step", 40, tmp_path)[2]
@@ -87,7 +87,7 @@ def test_a_copy_that_fails_midway_leaves_nothing(save: Path, tmp_path: Path) -> 
 def test_a_copy_that_is_interrupted_leaves_nothing(tmp_path: Path, number: signal.Signals) -> None:
     save = tmp_path / "save"
     source = published(save, 10)
-    # The copy waits for the FIFO's other end, where a sidecar was when the source was looked at.
+    # A sidecar is replaced by a FIFO after the source was validated, so the copy blocks on it.
     program = """
 import os, sys
 from perdure.bin import main

@@ -1,4 +1,4 @@
-"""Which saves are the newest, where a job has several resilient functions and was started several times."""
+"""Finding the newest checkpoints of a job with several resilient functions and several attempts."""
 
 from pathlib import Path
 
@@ -15,7 +15,7 @@ def row(step: int, epoch: int, function: int) -> Row:
     return Row(step=step, save=save, tier=Tier.DURABLE, kind=found.kind, found=(found,), folders=(path,), **about)  # pyright: ignore[reportArgumentType]
 
 
-def test_a_later_job_s_second_function_has_not_gone_back_behind_the_first() -> None:
+def test_a_second_function_is_not_mistaken_for_a_rollback() -> None:
     """Each function counts its own steps."""
     first = [row(step, 1, 0) for step in (20, 500, 1000)]
     second = [row(10, 1, 1), row(30, 2, 1)]

@@ -1,4 +1,4 @@
-"""`perdure chaos` where there is no job to break: it says so at once, and does not wait for one."""
+"""`perdure chaos` fails immediately if there is no running job."""
 
 from pathlib import Path
 

@@ -1,4 +1,4 @@
-"""`perdure stop` and the like where there is no job for them: each says so at once, and what to do."""
+"""`perdure stop` and similar commands fail immediately, with a fix, if there is no running job."""
 
 import os
 import subprocess
@@ -21,7 +21,7 @@ os.setresgid(65534, 65534, 65534)
 os.setresuid(65534, 65534, 65534)
 sys.exit(main(sys.argv[1:]))
 """
-"""All is imported before: the other user need not be able to read our Python."""
+"""Everything is imported first, because the other user may be unable to read this Python installation."""
 
 
 @pytest.fixture(autouse=True)
@@ -36,7 +36,7 @@ def said(capsys: pytest.CaptureFixture[str], *words: str) -> str:
     return capsys.readouterr().err
 
 
-def test_a_job_that_is_not_named_is_looked_for(capsys: pytest.CaptureFixture[str]) -> None:
+def test_running_jobs_are_suggested_if_none_is_named(capsys: pytest.CaptureFixture[str]) -> None:
     assert "--run-dir perdure-runs/JOB" in said(capsys, "stop")
     for job in ("done", "b"):
         run_dir = RunDirectory(Path("perdure-runs", job))
@@ -46,7 +46,7 @@ def test_a_job_that_is_not_named_is_looked_for(capsys: pytest.CaptureFixture[str
     assert said(capsys, "stop").endswith("--run-dir perdure-runs/b\n")
 
 
-def test_nobody_waits_for_a_job_that_is_not_there(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
+def test_a_missing_job_fails_without_waiting(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
     assert f"no job runs in {tmp_path}/perdure-runs/17 " in said(capsys, "reload", "--job", "17")
     os.utime(tmp_path, (0, 0))
     assert f"no job has begun in {tmp_path}:" in said(capsys, "drain", "n1", "--run-dir", ".")
@@ -54,7 +54,7 @@ def test_nobody_waits_for_a_job_that_is_not_there(capsys: pytest.CaptureFixture[
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can be another user")
 @pytest.mark.parametrize("command", [("stop", "--run-dir"), ("inspect",)])
-def test_a_job_of_somebody_else_is_refused(command: tuple[str, ...], tmp_path: Path) -> None:
+def test_another_users_job_is_refused(command: tuple[str, ...], tmp_path: Path) -> None:
     run_dir = RunDirectory(tmp_path / "run")
     done = subprocess.run(
         [sys.executable, "-c", AS_NOBODY, *command, str(run_dir.path)], capture_output=True, text=True, check=False

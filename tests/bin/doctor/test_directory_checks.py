@@ -1,4 +1,4 @@
-"""A run directory whose locks count on one node only would let two controllers lead one job."""
+"""A run directory with node-local locks would let two controllers run the same job."""
 
 from pathlib import Path
 
@@ -33,6 +33,6 @@ def test_a_lock_that_another_node_holds_must_be_seen(tmp_path: Path) -> None:
     assert "two controllers could run the same job" in found.text
 
 
-def test_a_folder_that_is_looked_at_is_as_before(tmp_path: Path) -> None:
+def test_checking_a_directory_leaves_no_files(tmp_path: Path) -> None:
     assert [diagnosis for diagnosis in check_folder(tmp_path) if diagnosis.is_error] == []
     assert list(tmp_path.iterdir()) == []

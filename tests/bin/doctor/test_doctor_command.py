@@ -13,7 +13,7 @@ def _in_a_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
 
 
-def test_a_machine_that_is_well(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_healthy_node_passes(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     code = main(["doctor"])
     *_, last = capsys.readouterr().out.splitlines()
     assert last.startswith("checked ")
@@ -22,7 +22,7 @@ def test_a_machine_that_is_well(tmp_path: Path, capsys: pytest.CaptureFixture[st
     assert list(tmp_path.iterdir()) == []
 
 
-def test_everything_that_is_wrong_is_told_at_once(
+def test_all_problems_are_reported_together(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     tmp_path.chmod(0o777)

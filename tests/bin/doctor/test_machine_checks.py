@@ -1,4 +1,4 @@
-"""What one machine lacks is found from what it says of itself."""
+"""The checks of a single node."""
 
 import ipaddress
 import os
@@ -24,7 +24,7 @@ from perdure.bin.doctor.machine_checks import check_interfaces, check_memory, ch
         ({"GLOO_SOCKET_IFNAME": "ib"}, False),
     ],
 )
-def test_interfaces_that_variables_name_are_there(environ: dict[str, str], is_right: bool) -> None:
+def test_interfaces_named_in_variables_must_exist(environ: dict[str, str], is_right: bool) -> None:
     found = list(check_interfaces(environ, {"lo", "ib0", "ib1"}))
     assert [diagnosis.text for diagnosis in found if "use one of ib0, ib1, lo" not in diagnosis.text] == []
     assert (not found) is is_right
@@ -39,7 +39,7 @@ def test_the_shared_memory_of_a_container_is_too_small() -> None:
     assert list(check_memory(large, RLIM_INFINITY)) == []
 
 
-def test_facts_are_versions_and_what_sets_how_ranks_communicate() -> None:
+def test_facts_include_versions_and_communication_variables() -> None:
     found = facts({"NCCL_DEBUG": "WARN", "HOME": "/", "SLURM_NODEID": "3"})
     assert {"perdure", "Python", "torch", "Linux", "NCCL_DEBUG"} <= found.keys()
     assert not {"HOME", "SLURM_NODEID"} & found.keys()
@@ -52,7 +52,7 @@ def test_slurm_is_needed_in_a_step_only() -> None:
     assert "squeue, scancel, scontrol not found on this node" in found.text
 
 
-def test_the_name_server_is_asked_for_an_address_of_ipv6_as_torch_asks_it(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_reverse_dns_uses_an_ipv6_address_like_torch(monkeypatch: pytest.MonkeyPatch) -> None:
     asked: list[str] = []
     monkeypatch.setattr(socket, "getnameinfo", lambda address, flags: asked.append(address[0]))
     assert list(check_names()) == []

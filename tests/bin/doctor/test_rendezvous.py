@@ -1,4 +1,4 @@
-"""Nodes meet over real sockets and a real folder; all of them are this machine."""
+"""The doctor's rendezvous over real sockets and a real directory, with all nodes on this host."""
 
 import json
 import socket
@@ -19,7 +19,7 @@ def node(number: int) -> NodeReport:
     return NodeReport(f"n{number}", (), {"torch": str(number)})
 
 
-def test_all_nodes_tell_the_first_one(tmp_path: Path) -> None:
+def test_all_nodes_report_to_the_first(tmp_path: Path) -> None:
     reports: list[NodeReport] = []
 
     async def meet() -> None:
@@ -37,7 +37,7 @@ def test_all_nodes_tell_the_first_one(tmp_path: Path) -> None:
 
 
 def test_a_node_that_cannot_be_called_back_is_named(tmp_path: Path) -> None:
-    """It connects, but its own ports are closed."""
+    """The node connects, but its own ports are closed."""
     with socket.socket() as closed:
         closed.bind(("127.0.0.1", 0))
         listens = {"address": "127.0.0.1", "port": closed.getsockname()[1], "token": ""}
@@ -60,7 +60,7 @@ def test_a_node_that_cannot_be_called_back_is_named(tmp_path: Path) -> None:
     assert f"the first node cannot connect to 127.0.0.1:{listens['port']}" in report.diagnoses[0].text
 
 
-def test_nodes_that_do_not_come_are_not_waited_for_without_end(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_waiting_for_missing_nodes_times_out(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(rendezvous, "WITHIN_S", 0.1)
     assert trio.run(gather, tmp_path, 1) == []
     with pytest.raises(NotMet, match="choose a --run-dir that all nodes share"):

@@ -1,4 +1,4 @@
-"""What is said of several nodes: everything once, the worst first, and where they differ."""
+"""Merging the reports of several nodes: no duplicates, errors first, and differences between nodes."""
 
 from perdure.bin.doctor.report import Diagnosis, NodeReport, judge
 
@@ -13,11 +13,11 @@ def said(*reports: NodeReport) -> list[str]:
     return [f"{'E' if diagnosis.is_error else 'w'} {where}: {diagnosis.text}" for where, diagnosis in judge(reports)]
 
 
-def test_nodes_that_are_the_same_and_well_have_nothing_to_say() -> None:
+def test_identical_healthy_nodes_give_no_diagnosis() -> None:
     assert said(report(0), report(1, ahead_s=-0.4)) == []
 
 
-def test_a_finding_is_told_once_with_its_nodes_and_errors_come_first() -> None:
+def test_diagnoses_are_merged_across_nodes_with_errors_first() -> None:
     slow, broken = Diagnosis("slow", is_error=False), Diagnosis("broken")
     reports = [report(node, slow, *([broken] if node % 2 else [])) for node in range(12)]
     assert said(*reports) == ["E n1, n3, n5, n7 and 2 others: broken", "w n0, n1, n2, n3 and 8 others: slow"]
@@ -31,6 +31,6 @@ def test_versions_must_agree_and_other_facts_should() -> None:
     ]
 
 
-def test_clocks_that_are_off_are_named_with_the_worst() -> None:
+def test_clock_skew_names_the_worst_node() -> None:
     (line,) = said(report(0), report(1, ahead_s=1.5), report(2, ahead_s=-61.0))
     assert line.startswith("w nodes differ: clocks are off on n1 and n2, by -61.0 s on n2")

@@ -1,4 +1,4 @@
-"""The retries of a job: somebody must be there who can queue it again."""
+"""Job retries are enabled by default only if a scheduler can requeue the job."""
 
 import pytest
 
@@ -18,7 +18,7 @@ KNOB = "num_job_retries_on_failure"
     ],
     ids=["by hand", "Slurm", "asked for", "another knob"],
 )
-def test_a_job_asks_to_be_queued_again_where_somebody_can_do_that(
+def test_job_retries_need_slurm_or_an_explicit_setting(
     sources: dict[str, str], environ: dict[str, str], retries: int
 ) -> None:
     assert retries_of(Settings(), sources, environ).num_job_retries_on_failure == retries

@@ -1,4 +1,4 @@
-"""Who a process is, by the environment in which it finds itself."""
+"""Deriving an agent's identity from its environment."""
 
 import socket
 
@@ -15,7 +15,7 @@ BATCH = {
     "SLURM_NTASKS": "4",
     "SLURMD_NODENAME": "n0",
 }
-"""What a batch shell has, and all that it starts without srun."""
+"""The variables of a batch shell, inherited by processes that it starts without srun."""
 
 
 def step(tasks_per_node: str, procid: int, nodeid: int, localid: int, tasks: int, node: str) -> dict[str, str]:
@@ -31,13 +31,13 @@ def step(tasks_per_node: str, procid: int, nodeid: int, localid: int, tasks: int
     }
 
 
-def test_a_machine_alone_starts_its_controller() -> None:
+def test_a_single_node_starts_its_controller() -> None:
     place = find_place({}, None, None)
     assert (place.agent, place.agents, place.alone) == (socket.gethostname(), 1, True)
     assert place.job.startswith("local-")
 
 
-def test_one_of_several_machines_does_not() -> None:
+def test_a_node_of_a_multi_node_job_starts_no_controller() -> None:
     for environ, agents in (({}, 3), ({"PERDURE_AGENTS": "3"}, None)):
         place = find_place(environ, "llama", agents)
         assert (place.agents, place.alone) == (3, False)
@@ -70,13 +70,13 @@ def test_a_step_of_one_task_has_its_controller_beside_it() -> None:
     assert find_place({**environ, "PERDURE_AGENTS": "1"}, None, None).alone
 
 
-def test_what_a_batch_shell_starts_is_no_task() -> None:
-    """It has SLURM_PROCID and SLURM_NTASKS all the same."""
+def test_a_child_of_the_batch_shell_is_not_a_slurm_task() -> None:
+    """Such a process inherits SLURM_PROCID and SLURM_NTASKS although it is not in a step."""
     place = find_place(BATCH, None, None)
     assert (place.job, place.agent, place.agents, place.alone) == ("77", "n0", 1, True)
 
 
-def test_the_job_is_named_by_the_nearest() -> None:
+def test_precedence_of_job_id_sources() -> None:
     assert find_job({**BATCH, "PERDURE_JOB": "llama"}, "mine") == "mine"
     assert find_job({**BATCH, "PERDURE_JOB": "llama"}, None) == "llama"
     assert find_job(BATCH, None) == "77"

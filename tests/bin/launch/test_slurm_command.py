@@ -1,4 +1,4 @@
-"""`perdure slurm`: options become the script's, and errors are told before anything is printed."""
+"""`perdure slurm`: options are written into the script, and errors are reported before anything is printed."""
 
 from pathlib import Path
 
@@ -14,7 +14,7 @@ def _without_slurm(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
 
 
-def test_reserves_are_further_machines(capsys: pytest.CaptureFixture[str]) -> None:
+def test_reserves_are_extra_nodes(capsys: pytest.CaptureFixture[str]) -> None:
     line = "slurm --nodes 4 --nproc 8 --reserves 1 --hard-timeout 100 --sbatch time=9:00 -- python t.py --lr 3"
     assert main(line.split()) == ExitCode.COMPLETED
     script, said = capsys.readouterr()
@@ -43,7 +43,7 @@ def test_a_job_that_cannot_start_gets_no_script(line: str, said: str, capsys: py
 
 
 @pytest.mark.parametrize("line", ["--nodes 0 -- t", "--nproc x -- t", "--sbatch -p -- t", "--sbatch 8:00:00 -- t"])
-def test_options_that_are_no_options(line: str, capsys: pytest.CaptureFixture[str]) -> None:
+def test_malformed_options_are_rejected(line: str, capsys: pytest.CaptureFixture[str]) -> None:
     with pytest.raises(SystemExit) as caught:
         main(["slurm", *line.split()])
     assert caught.value.code == ExitCode.USAGE

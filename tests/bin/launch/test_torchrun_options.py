@@ -1,4 +1,4 @@
-"""Command lines of torchrun and ft_launcher: what they mean here."""
+"""Translating torchrun and ft_launcher command lines."""
 
 import argparse
 import socket
@@ -40,7 +40,7 @@ def test_the_size_and_the_name_of_a_job(line: str, nproc: int, agents: int | Non
     assert (args.nproc, args.agents, args.job) == (nproc, agents, job)
 
 
-def test_limits_and_restarts_are_knobs(tmp_path: Path) -> None:
+def test_timeout_and_restart_options_map_to_settings(tmp_path: Path) -> None:
     line = "--max-restarts=3 --ft-rank_section_timeouts=setup:180,step:30 --ft-rank-heartbeat-timeout null t.py"
     settings = settings_of(line, tmp_path)
     assert settings.num_in_job_restarts == 3
@@ -48,7 +48,7 @@ def test_limits_and_restarts_are_knobs(tmp_path: Path) -> None:
     assert settings.rank_heartbeat_timeout == OFF
 
 
-def test_a_range_of_nodes_begins_with_the_fewest_after_a_while(tmp_path: Path) -> None:
+def test_a_node_range_sets_the_minimum_and_the_wait(tmp_path: Path) -> None:
     args = parse("--nnodes=1:4 --nproc-per-node=2 t.py")
     assert args.agents == 4
     settings = configuration.load(args, {}, tmp_path).settings
@@ -60,7 +60,7 @@ def test_a_range_of_nodes_begins_with_the_fewest_after_a_while(tmp_path: Path) -
 @pytest.mark.parametrize(
     "line", ["--nnodes=4:1 t", "--nproc=some t", "--rdzv-conf=is_host=1 t", "--rdzv-backend=etcd t"]
 )
-def test_what_cannot_be_done_is_refused(line: str, capsys: pytest.CaptureFixture[str]) -> None:
+def test_unsupported_values_are_refused(line: str, capsys: pytest.CaptureFixture[str]) -> None:
     with pytest.raises(SystemExit) as caught:
         parse(line)
     assert caught.value.code == 78

@@ -1,4 +1,4 @@
-"""What is encoded comes back; what is not a message is one clear error; nothing that a trainer says breaks encoding."""
+"""Messages round-trip, invalid bytes raise BadMessage, and no data from a trainer breaks encoding."""
 
 import math
 import pickle
@@ -46,7 +46,7 @@ def a_hello(slots: tuple[SlotState, ...]) -> Hello:
     return Hello(1, AgentName("n0"), "n0", "host", "10.0.0.1", 0, 2, process, 5, slots, pending=slots[:1])
 
 
-def test_a_message_comes_back_whole() -> None:
+def test_messages_round_trip() -> None:
     for message in (
         a_hello((a_state(),)),
         Report((a_state(), a_state(index=2))),
@@ -108,7 +108,7 @@ def test_another_version_is_refused_by_name() -> None:
         bytes(codec.MESSAGE_LIMIT + 1),
     ],
 )
-def test_foreign_bytes_are_one_error_and_little_memory(frame: bytes) -> None:
+def test_invalid_bytes_raise_bad_message_with_bounded_memory(frame: bytes) -> None:
     tracemalloc.start()
     try:
         for decode in (codec.unpack, codec.decode_from_agent, codec.decode_from_controller, codec.decode_from_rank):
@@ -139,7 +139,7 @@ def test_a_damaged_message_is_a_message_or_bad(data: st.DataObject) -> None:
         pass
 
 
-def test_what_msgpack_cannot_say_is_mended() -> None:
+def test_unencodable_values_are_sanitized() -> None:
     state = a_state(step=2**70, fault=a_fault(message="file \udcff", stale_s=float("nan"), code=-(2**70)))
     (received,) = codec.decode_from_agent(codec.encode_body(Report((state,)))).slots  # type: ignore[union-attr]
     assert received.fault.message == "file \\udcff"
@@ -167,7 +167,7 @@ def test_long_texts_are_cut_with_a_mark_and_the_rest_is_kept() -> None:
     assert len(packet) <= RANK_MESSAGE_LIMIT
 
 
-def test_what_cannot_be_cut_to_fit_says_so() -> None:
+def test_a_message_that_cannot_be_shortened_raises() -> None:
     with pytest.raises(BadMessage, match="send it in parts"):
         codec.encode_body(
             Report(tuple(msgspec.structs.replace(a_state(index=i), slot="n" * 500) for i in range(2_500)))

@@ -1,4 +1,4 @@
-"""The endpoint file: whole or not at all."""
+"""The endpoint file is written atomically and validated when read."""
 
 import os
 import threading
@@ -14,7 +14,7 @@ def an_endpoint(incarnation: int = 1) -> Endpoint:
     return Endpoint("job", 0, incarnation, "tcp://10.0.0.1:4242", this_process(), "k" * 40)
 
 
-def test_it_comes_back_and_leaves_nothing_else(tmp_path: Path) -> None:
+def test_the_endpoint_round_trips_without_temporary_files(tmp_path: Path) -> None:
     path = tmp_path / "endpoint.json"
     assert Endpoint.read(path) is None
     for incarnation in (1, 2):
@@ -23,7 +23,7 @@ def test_it_comes_back_and_leaves_nothing_else(tmp_path: Path) -> None:
     assert os.listdir(tmp_path) == ["endpoint.json"]
 
 
-def test_a_reader_never_sees_half_of_it(tmp_path: Path) -> None:
+def test_a_reader_never_sees_a_partial_file(tmp_path: Path) -> None:
     path = tmp_path / "endpoint.json"
     an_endpoint(0).publish(path)
     writer = threading.Thread(target=lambda: [an_endpoint(i).publish(path) for i in range(1, 200)])
@@ -38,14 +38,14 @@ def test_a_reader_never_sees_half_of_it(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("data", [b"", b"{", b"[]", b'{"job": 1}', b"\xff\xff", b" " * 100_000])
-def test_what_is_no_endpoint_is_one_error_that_names_the_file(tmp_path: Path, data: bytes) -> None:
+def test_an_invalid_file_raises_an_error_that_names_it(tmp_path: Path, data: bytes) -> None:
     path = tmp_path / "endpoint.json"
     path.write_bytes(data)
     with pytest.raises(EndpointError, match=r"endpoint\.json"):
         Endpoint.read(path)
 
 
-def test_what_cannot_be_read_or_written_says_so(tmp_path: Path) -> None:
+def test_io_errors_are_reported(tmp_path: Path) -> None:
     with pytest.raises(EndpointError, match="cannot read"):
         Endpoint.read(tmp_path)
     with pytest.raises(EndpointError, match="must be writable"):

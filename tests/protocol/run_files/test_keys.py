@@ -59,7 +59,7 @@ def test_a_file_of_another_owner_is_refused(tmp_path: Path) -> None:
         load_keys(path)
 
 
-def test_what_is_not_a_plain_file_is_refused_without_waiting(tmp_path: Path) -> None:
+def test_a_special_file_is_refused_without_blocking(tmp_path: Path) -> None:
     fifo, link = tmp_path / "fifo", tmp_path / "link"
     os.mkfifo(fifo, 0o600)
     with pytest.raises(KeysError, match="not a regular file"):
