@@ -42,14 +42,14 @@ class Fetching:
         self,
         settings: CheckpointSettings,
         context: RoundContext,
-        tell: Callable[[SaveReport], None],
+        report: Callable[[SaveReport], None],
         limit_s: float = FETCH_S,
     ) -> None:
         self._settings = settings
         self._context = context
-        self._tell = tell
+        self._report = report
         self._limit_s = limit_s
-        self._one = threading.Lock()
+        self._lock = threading.Lock()
         """Serialises requests, because a restore looks up shards from several threads."""
         self._process: _FetchProcess | None = None
         self._closed = False
@@ -61,15 +61,15 @@ class Fetching:
         limit_s = self._limit_s + GRACE_S
         try:
             # Pause hang detection, because a large shard can take long.
-            with self._one, context.pause(limit_s):
-                answer = self._present().ask(encode(task), limit_s)
-        except (BadFetchPacket, _Broken) as error:
+            with self._lock, context.pause(limit_s):
+                answer = self._current_process().ask(encode(task), limit_s)
+        except (BadFetchPacket, _FetchFailed) as error:
             raise OSError(f"reading from {place.address} into {settings.local}: {error}") from None
         if answer.error:
             raise OSError(answer.error)
         world_size = context.resume.world_size if context.resume is not None else 0
         # Report the new replica, so that the controller can delete it later.
-        self._tell(
+        self._report(
             SaveReport(save, SaveEvent.WRITTEN, Tier.LOCAL, place.rank, settings.node, world_size, nbytes=answer.nbytes)
         )
 
@@ -78,12 +78,12 @@ class Fetching:
         self._closed = True
         process = self._process
         if process is not None:
-            process.hang_up()
-            with self._one:
+            process.shut_down_socket()
+            with self._lock:
                 # An idle process has no partial files to remove, so kill it without waiting.
                 process.end(END_S if process.busy else 0)
 
-    def _present(self) -> "_FetchProcess":
+    def _current_process(self) -> "_FetchProcess":
         """Return the current process if it can take a request, or else start a new one."""
         self._refuse_if_closed()
         if self._process is not None:
@@ -106,7 +106,7 @@ class Fetching:
             raise OSError("the restore has already ended")
 
 
-class _Broken(Exception):
+class _FetchFailed(Exception):
     """The fetch process failed and has been stopped. The message gives the reason."""
 
 
@@ -140,22 +140,22 @@ class _FetchProcess:
                 return answer
         except TimeoutError:
             self.end(0)
-            raise _Broken(f"no answer in {limit_s:g} s; the fetch process was killed") from None
+            raise _FetchFailed(f"no answer in {limit_s:g} s; the fetch process was killed") from None
         except BadFetchPacket as error:
             self.end(0)
-            raise _Broken(f"the fetch process sent an invalid reply: {error}") from None
+            raise _FetchFailed(f"the fetch process sent an invalid reply: {error}") from None
         except OSError:
             pass  # the process has exited
-        raise _Broken(f"the fetch process {self.end(END_S)}")
+        raise _FetchFailed(f"the fetch process {self.end(END_S)}")
 
-    def hang_up(self) -> None:
+    def shut_down_socket(self) -> None:
         """Shut down the socket, so that the fetch process and any thread waiting for its reply see EOF."""
         with suppress(OSError):
             self._socket.shutdown(socket.SHUT_RDWR)
 
     def end(self, within_s: float) -> str:
         """Stop the process, killing it after `within_s` seconds, and describe how it ended. Idempotent."""
-        self.hang_up()
+        self.shut_down_socket()
         self._socket.close()
         if self._pidfd >= 0:
             if not has_ended(self._pidfd, within_s):

@@ -73,7 +73,7 @@ FREE_DEATHS = 3
 """After this many consecutive deaths the next start is delayed by FIRST_PAUSE_S, doubling with each further death."""
 FIRST_PAUSE_S = 10.0
 LONGEST_PAUSE_S = 600.0
-DEFECTS = 10
+MAX_THREAD_ERRORS = 10
 """The number of unexpected exceptions after which the monitor thread exits."""
 
 
@@ -143,7 +143,7 @@ class Child:
         self.lost = ""
         self.ends = inf
 
-    def take(self, reply: FromWriter) -> Outcome | LogLine | None:
+    def handle_reply(self, reply: FromWriter) -> Outcome | LogLine | None:
         """Update the pending work from a reply, and return what to report to the caller, if anything."""
         if isinstance(reply, WriterReady):
             self.ready = True
@@ -154,15 +154,15 @@ class Child:
         if flight is None:
             return None
         if isinstance(reply, ImageReleased):
-            told, flight.reads = flight.reads, False
+            report, flight.reads = flight.reads, False
         else:
             # Report a written shard even if its checkpoint was abandoned, because the files exist.
-            told = reply.tier in flight.left or (flight.abandoned and isinstance(reply, Written))
+            report = reply.tier in flight.left or (flight.abandoned and isinstance(reply, Written))
             flight.left = tuple(tier for tier in flight.left if tier is not reply.tier)
             flight.silent.discard(reply.tier)
         if not flight.silent and not flight.reads:
             del self.flights[reply.save]
-        return reply if told else None
+        return reply if report else None
 
     def abandon(self, epoch: int, round: int, limit: float) -> None:
         """Abandon the checkpoints of other rounds. Their staging buffers must be released by the time `limit`."""
@@ -171,19 +171,19 @@ class Child:
                 flight.abandoned = True
                 flight.left = ()
                 flight.due = min(flight.due, limit)
-        self._pass_on(Abandon(epoch, round))
+        self._try_send(Abandon(epoch, round))
 
     def drop(self, save: SaveId) -> None:
         """Cancel the unwritten tiers of `save`. The process replies once it has removed the partial files."""
         flight = self.flights.get(save)
         if flight is not None and flight.left:
-            self._pass_on(DropSave(save))
+            self._try_send(DropSave(save))
 
     def assign(self, order: AssignWriters) -> None:
         if order.save in self.flights:
-            self._pass_on(order)
+            self._try_send(order)
 
-    def _pass_on(self, order: Abandon | DropSave | AssignWriters) -> None:
+    def _try_send(self, order: Abandon | DropSave | AssignWriters) -> None:
         with suppress(OSError):  # a dead or stuck process is detected by its pidfd or deadline
             send(self.socket, encode(order))
 
@@ -196,18 +196,20 @@ class Child:
 
     def fail(self, why: str) -> list[Outcome]:
         """Return a `Failed` outcome for every pending tier, and stop waiting for them."""
-        told: list[Outcome] = [Failed(save, tier, why) for save, flight in self.flights.items() for tier in flight.left]
+        outcomes: list[Outcome] = [
+            Failed(save, tier, why) for save, flight in self.flights.items() for tier in flight.left
+        ]
         for flight in self.flights.values():
             flight.left = ()
-        return told
+        return outcomes
 
     def release(self) -> list[Outcome]:
         """Return an `ImageReleased` outcome for every staging buffer that the exited process still held."""
-        told: list[Outcome] = [
+        outcomes: list[Outcome] = [
             ImageReleased(save, flight.order.image) for save, flight in self.flights.items() if flight.reads
         ]
         self.flights.clear()
-        return told
+        return outcomes
 
     def next_due(self) -> float:
         """Return the monotonic time of the process's next deadline."""
@@ -260,7 +262,7 @@ class Writer:
         """
         self._agent = agent
         self._on_fact = on_fact
-        self._note = note
+        self._log = note
         self._lock = threading.Lock()
         """Protects the attributes below."""
         self._children: list[Child] = []
@@ -268,7 +270,7 @@ class Writer:
         self._layouts: dict[int, bytes] = {}
         self._images: dict[int, tuple[int, int]] = {}
         """For each staging buffer, a descriptor that this object owns and the size in bytes."""
-        self._told: deque[Outcome | LogLine] = deque()
+        self._outbox: deque[Outcome | LogLine] = deque()
         """Outcomes and log messages that wait for their callback."""
         self._restarts = RestartLimiter(FREE_DEATHS - 1, first_pause_s=FIRST_PAUSE_S, longest_pause_s=LONGEST_PAUSE_S)
         self._wakes = 0.0
@@ -277,7 +279,7 @@ class Writer:
         self._drops: deque[SaveId] = deque()  # not protected by the lock, because `drop` must not block
         self._assignments: deque[AssignWriters] = deque()
         self._pid = os.getpid()
-        self._bell = -1
+        self._wakeup_fd = -1
         """The eventfd that wakes the monitor thread, or -1 if the thread is not running."""
         self._thread = threading.Thread(target=self._run, name="perdure-writer", daemon=True)
         _writers.add(self)
@@ -288,9 +290,9 @@ class Writer:
         """Start the thread and the process. Idempotent. A failed process start is retried at the first checkpoint."""
         with self._open():
             if self._thread.ident is None:
-                self._bell = os.eventfd(0, os.EFD_CLOEXEC | os.EFD_NONBLOCK)
+                self._wakeup_fd = os.eventfd(0, os.EFD_CLOEXEC | os.EFD_NONBLOCK)
                 with suppress(OSError):
-                    self._present()
+                    self._current_child()
                 self._thread.start()
 
     def use_layout(self, layout: UseLayout) -> None:
@@ -303,7 +305,7 @@ class Writer:
                 del self._layouts[next(iter(self._layouts))]
             for child in self._children:
                 child.layouts.discard(layout.layout)
-            self._introduce_now(layout.layout, None)
+            self._send_early(layout.layout, None)
 
     def use_image(self, image: int, descriptor: int, size: int) -> None:
         """Register `descriptor` as the staging buffer `image`. The release of a buffer it replaces is not reported."""
@@ -314,44 +316,46 @@ class Writer:
                 os.close(former[0])
             for child in self._children:
                 child.forget_image(image)
-            self._introduce_now(None, image)
+            self._send_early(None, image)
 
     def write(self, order: WriteSave) -> None:
         """Send a checkpoint to the process. Failures are reported later, as outcomes.
 
         Raises ValueError if the request names no tier, or if the checkpoint is already being written.
         """
-        order = msgspec.structs.replace(order, local_dir=_full(order.local_dir), durable_dir=_full(order.durable_dir))
+        order = msgspec.structs.replace(
+            order, local_dir=_absolute(order.local_dir), durable_dir=_absolute(order.durable_dir)
+        )
         if order.local_dir is None and order.durable_dir is None:
             raise ValueError(f"{order.save}: no tier to write to; pass local_dir, durable_dir, or both")
         with self._open():
             if any(order.save in child.flights for child in self._children):
                 raise ValueError(f"{order.save} is already being written; save each step at most once per round")
             try:
-                self._give(order)
+                self._send_order(order)
             except (WriterRefused, OSError, BadWriterPacket) as error:
                 reason = "it has stopped reading requests" if isinstance(error, BlockingIOError) else str(error)
                 for tier in order.tiers:
-                    self._told.append(Failed(order.save, tier, f"the writer process cannot be used: {reason}"))
-                self._told.append(ImageReleased(order.save, order.image))
-                self._ring()
+                    self._outbox.append(Failed(order.save, tier, f"the writer process cannot be used: {reason}"))
+                self._outbox.append(ImageReleased(order.save, order.image))
+                self._wake_thread()
 
     def abandon(self, epoch: int, round: int) -> None:
         """Abandon all checkpoints of other rounds. Only their buffer releases and completed shards are reported."""
         with self._open():
             for child in self._children:
                 child.abandon(epoch, round, monotonic() + ABANDON_LIMIT_S)
-            self._ring()
+            self._wake_thread()
 
     def drop(self, saves: Iterable[SaveId]) -> None:
         """Cancel the unwritten tiers of `saves` without blocking. Do not call this after `close`."""
         self._drops.extend(saves)
-        self._ring()
+        self._wake_thread()
 
     def assign(self, save: SaveId, writers: tuple[int, ...]) -> None:
         """Answer a `Hashed` outcome. Does not block, and does nothing after `close`."""
         self._assignments.append(AssignWriters(save, writers))
-        self._ring()
+        self._wake_thread()
 
     def close(self) -> None:
         """Stop the process, and report unfinished checkpoints as failed."""
@@ -360,8 +364,8 @@ class Writer:
         with self._lock:
             self._closed = True
             for child in self._children:
-                self._lose(child, "the job ended before it was written")
-            self._ring()
+                self._mark_lost(child, "the job ended before it was written")
+            self._wake_thread()
         if self._thread.is_alive():
             # A process that is stuck in the kernel is sent SIGKILL and left behind.
             self._thread.join(STOP_LIMIT_S + 2 * GRACE_S)
@@ -369,9 +373,9 @@ class Writer:
             for descriptor, _ in self._images.values():
                 os.close(descriptor)
             self._images.clear()
-            if self._bell >= 0 and not self._thread.is_alive():
-                os.close(self._bell)
-                self._bell = -1
+            if self._wakeup_fd >= 0 and not self._thread.is_alive():
+                os.close(self._wakeup_fd)
+                self._wakeup_fd = -1
 
     # ---- under the lock -------------------------------------------------------------------------------------
 
@@ -382,12 +386,12 @@ class Writer:
             raise RuntimeError("cannot save: the checkpoint writer is closed")
         return self._lock
 
-    def _ring(self) -> None:
-        if self._bell >= 0:
+    def _wake_thread(self) -> None:
+        if self._wakeup_fd >= 0:
             with suppress(OSError):  # a wake-up is already pending
-                os.eventfd_write(self._bell, 1)
+                os.eventfd_write(self._wakeup_fd, 1)
 
-    def _present(self) -> Child:
+    def _current_child(self) -> Child:
         """Return the current process, starting one if needed."""
         if self._children and not self._children[-1].lost:
             return self._children[-1]
@@ -396,27 +400,27 @@ class Writer:
             raise WriterRefused(f"it died {deaths} times in a row; the next restart is allowed in {pause_s:.0f} s")
         child = Child(self._agent)
         self._children.append(child)
-        self._ring()
+        self._wake_thread()
         return child
 
-    def _give(self, order: WriteSave) -> None:
+    def _send_order(self, order: WriteSave) -> None:
         for again in (True, False):
-            child = self._present()
+            child = self._current_child()
             try:
-                self._introduce(child, order.layout, order.image)
+                self._send_prerequisites(child, order.layout, order.image)
                 send(child.socket, encode(order))
                 break
             except ConnectionError:
                 # The process died and the monitor thread has not noticed yet.
-                self._lose(child, "the writer process died")
+                self._mark_lost(child, "the writer process died")
                 if not again:
                     raise
         tiers, due = order.tiers, order.began + order.deadline_s + GRACE_S
         child.flights[order.save] = SaveInFlight(msgspec.structs.replace(order, values=()), due, tiers, set(tiers))
         if due < self._wakes:
-            self._ring()
+            self._wake_thread()
 
-    def _introduce(self, child: Child, layout: int | None, image: int | None) -> None:
+    def _send_prerequisites(self, child: Child, layout: int | None, image: int | None) -> None:
         """Send the layout and the staging buffer, unless the process already has them."""
         if layout in self._layouts and layout not in child.layouts:
             send(child.socket, self._layouts[layout])
@@ -426,13 +430,13 @@ class Writer:
             send(child.socket, encode(UseImage(image, size)), descriptor)
             child.images.add(image)
 
-    def _introduce_now(self, layout: int | None, image: int | None) -> None:
+    def _send_early(self, layout: int | None, image: int | None) -> None:
         """Try to send a layout or buffer ahead of the first request. On failure, the request sends it."""
         with suppress(OSError):
             if self._children and not self._children[-1].lost:
-                self._introduce(self._children[-1], layout, image)
+                self._send_prerequisites(self._children[-1], layout, image)
 
-    def _lose(self, child: Child, why: str) -> None:
+    def _mark_lost(self, child: Child, why: str) -> None:
         """Mark the process as lost, so that it gets no more work, and count its death once."""
         if child.lost:
             return
@@ -443,23 +447,23 @@ class Writer:
     # ---- the monitor thread -------------------------------------------------------------------------------------
 
     def _run(self) -> None:
-        for _ in range(DEFECTS):
+        for _ in range(MAX_THREAD_ERRORS):
             try:
-                while self._turn():
+                while self._run_once():
                     pass
                 return
             except Exception:
                 # Keep running, because no outcome is reported without this thread.
                 with suppress(Exception):
-                    self._note("error", f"bug in perdure's checkpoint writer thread: {traceback.format_exc()}")
+                    self._log("error", f"bug in perdure's checkpoint writer thread: {traceback.format_exc()}")
 
-    def _turn(self) -> bool:
+    def _run_once(self) -> bool:
         """Wait for one event and handle it. Return False once the writer is closed and no process is left."""
         self._sleep()
         with self._lock:
             now = monotonic()
             for child in list(self._children):
-                self._hear(child)
+                self._receive_replies(child)
             while self._drops:
                 save = self._drops.popleft()
                 for child in self._children:
@@ -469,14 +473,14 @@ class Writer:
                 for child in self._children:
                     child.assign(order)
             for child in list(self._children):
-                self._judge(child, now)
+                self._check_deadlines(child, now)
             over = self._closed and not self._children
-        self._tell()
+        self._run_callbacks()
         return not over
 
     def _sleep(self) -> None:
         poller = select.poll()
-        poller.register(self._bell, select.POLLIN)
+        poller.register(self._wakeup_fd, select.POLLIN)
         with self._lock:
             for child in self._children:
                 poller.register(child.pidfd, select.POLLIN)
@@ -486,9 +490,9 @@ class Writer:
             limit = None if self._wakes == inf else max(self._wakes - monotonic(), 0) * 1000 + 1
         poller.poll(limit)
         with suppress(BlockingIOError):
-            os.eventfd_read(self._bell)
+            os.eventfd_read(self._wakeup_fd)
 
-    def _hear(self, child: Child) -> None:
+    def _receive_replies(self, child: Child) -> None:
         gone = has_ended(child.pidfd, 0)
         while child.socket.fileno() >= 0:
             try:
@@ -498,7 +502,7 @@ class Writer:
             except ConnectionError:
                 reply = None
             except BadWriterPacket as error:
-                self._lose(child, f"the writer process sent an invalid message: {error}")
+                self._mark_lost(child, f"the writer process sent an invalid message: {error}")
                 reply = None
             if reply is None:
                 child.socket.close()
@@ -507,8 +511,8 @@ class Writer:
                 break
             if isinstance(reply, Written):
                 self._restarts.succeeded()
-            if (told := child.take(reply)) is not None:
-                self._told.append(told)
+            if (report := child.handle_reply(reply)) is not None:
+                self._outbox.append(report)
         if gone:
             self._reap(child)
 
@@ -519,22 +523,22 @@ class Writer:
         why = f"{child.lost}; {how}" if child.lost else f"the writer process died: {how}"
         if not self._closed:
             text = f"checkpoints: {why}; restarting it for the next checkpoint"
-            self._told.append(LogLine("checkpoints", text, "warning"))
-        self._lose(child, why)
-        self._told.extend([*child.fail(why), *child.release()])
+            self._outbox.append(LogLine("checkpoints", text, "warning"))
+        self._mark_lost(child, why)
+        self._outbox.extend([*child.fail(why), *child.release()])
 
-    def _judge(self, child: Child, now: float) -> None:
+    def _check_deadlines(self, child: Child, now: float) -> None:
         if self._closed:
             self._end(child, now)
         elif not child.lost and (where := child.stuck(now)):
             why = f"{where}; the writer process {child.pid} is stuck and was killed"
-            self._lose(child, why)
-            self._told.extend(child.fail(why))
+            self._mark_lost(child, why)
+            self._outbox.extend(child.fail(why))
             kill(child.pidfd)
 
     def _end(self, child: Child, now: float) -> None:
         if child.ends == inf:
-            self._told.extend(child.fail(child.lost))
+            self._outbox.extend(child.fail(child.lost))
             child.socket.close()
             child.ends = now + STOP_LIMIT_S
         elif now >= child.ends:
@@ -544,20 +548,20 @@ class Writer:
                 return
             # Do not release the staging buffers, because the process may still read them.
             text = f"checkpoints: writer process {child.pid} was sent SIGKILL but is stuck in the kernel"
-            self._told.append(LogLine("checkpoints", text, "warning"))
+            self._outbox.append(LogLine("checkpoints", text, "warning"))
             self._children.remove(child)
             child.close()
 
-    def _tell(self) -> None:
-        while self._told:
-            told = self._told.popleft()
-            if isinstance(told, LogLine):
-                self._note(told.level, told.text)
+    def _run_callbacks(self) -> None:
+        while self._outbox:
+            report = self._outbox.popleft()
+            if isinstance(report, LogLine):
+                self._log(report.level, report.text)
                 continue
             try:
-                self._on_fact(told)
+                self._on_fact(report)
             except Exception:
-                self._note("error", f"checkpoints: error while handling {told}: {traceback.format_exc()}")
+                self._log("error", f"checkpoints: error while handling {report}: {traceback.format_exc()}")
 
     def after_fork(self) -> None:
         """Close the inherited descriptors in a forked child. Takes no lock, because its holder does not exist here."""
@@ -565,10 +569,10 @@ class Writer:
             child.close()
         for descriptor, _ in self._images.values():
             os.close(descriptor)
-        if self._bell >= 0:
-            os.close(self._bell)
-        self._children, self._images, self._bell = [], {}, -1
+        if self._wakeup_fd >= 0:
+            os.close(self._wakeup_fd)
+        self._children, self._images, self._wakeup_fd = [], {}, -1
 
 
-def _full(path: str | None) -> str | None:
+def _absolute(path: str | None) -> str | None:
     return None if path is None else os.path.abspath(path)

@@ -23,7 +23,7 @@ from ...protocol.host.line_state import VARIABLE, LineWriter, ends_mid_line
 QUEUE_LIMIT = 8 << 20
 """The capacity of one output's queue in bytes."""
 
-_PATIENCE_S = 1.0
+_STALL_TIMEOUT_S = 1.0
 """How long a write waits for a stalled reader. After one timeout, writes fail immediately until the reader resumes."""
 
 _CHUNK = select.PIPE_BUF
@@ -51,17 +51,17 @@ class Descriptor(LogTarget):
         self._lines = _line_writer(fd)
         self._regular = stat.S_ISREG(os.fstat(fd).st_mode)
         self._torn = False
-        self._patience_s = _PATIENCE_S
+        self._timeout_s = _STALL_TIMEOUT_S
 
     def write(self, data: bytes) -> None:
         rest = b"\n" + data if self._torn else data
-        begun = 0
+        written = 0
         try:
-            while begun < len(rest):
+            while written < len(rest):
                 self._wait_writable()
-                begun += self._lines.write(rest[begun : begun + (len(rest) if self._regular else _CHUNK)])
+                written += self._lines.write(rest[written : written + (len(rest) if self._regular else _CHUNK)])
         except OSError:
-            self._forget(begun)
+            self._undo_partial_write(written)
             raise
         self._torn = False
 
@@ -70,19 +70,19 @@ class Descriptor(LogTarget):
             return
         poll = select.poll()
         poll.register(self.fd, select.POLLOUT)
-        if not poll.poll(self._patience_s * 1000):
-            self._patience_s = 0.0
+        if not poll.poll(self._timeout_s * 1000):
+            self._timeout_s = 0.0
             raise OSError(errno.EAGAIN, "it is not being read")
-        self._patience_s = _PATIENCE_S
+        self._timeout_s = _STALL_TIMEOUT_S
 
-    def _forget(self, begun: int) -> None:
+    def _undo_partial_write(self, written: int) -> None:
         """Clean up after a partial line: truncate a regular file, or else start the next write with a newline."""
-        if not begun:
+        if not written:
             return
         self._torn = True
         if self._regular:
             with contextlib.suppress(OSError):
-                os.ftruncate(self.fd, os.fstat(self.fd).st_size - begun)
+                os.ftruncate(self.fd, os.fstat(self.fd).st_size - written)
                 self._torn = False
 
 
@@ -151,7 +151,7 @@ class Output:
         self.lost = 0
         self._target = target
         self._gap = gap
-        self._untold = 0
+        self._unreported = 0
         self._failing = False
         self._queue: deque[bytes] = deque()
         self._waiting = 0
@@ -197,26 +197,28 @@ class Output:
             return data
 
     def _write(self, data: bytes) -> None:
-        untold = self._untold
+        unreported = self._unreported
         try:
-            self._target.write(self._gap(untold) + data if untold else data)
+            self._target.write(self._gap(unreported) + data if unreported else data)
         except OSError as error:
             with self._changed:
                 self._count_lost()
             if not self._failing:
                 self._failing = True
-                _say(f"perdure: cannot write {self.name}: {error.strerror}; its lines are dropped and counted")
+                _print_to_stderr(
+                    f"perdure: cannot write {self.name}: {error.strerror}; its lines are dropped and counted"
+                )
             return
         with self._changed:
-            self._untold -= untold
+            self._unreported -= unreported
         self._failing = False
 
     def _count_lost(self) -> None:
         self.lost += 1
-        self._untold += 1
+        self._unreported += 1
 
 
-def _say(text: str) -> None:
+def _print_to_stderr(text: str) -> None:
     """Write a line to this process's stderr, unless that would block."""
     stream: Any = sys.__stderr__
     with contextlib.suppress(Exception):

@@ -26,16 +26,16 @@ FAILURE_WINDOW_S = 6 * 3600.0
 """The window for counting crashes. It is long because replaying the journal may trigger the same crash much later."""
 RETRY_S = 1.0
 """The delay before retrying when the system refuses a new process or descriptor."""
-FAREWELL_S = 5.0
+EXIT_WAIT_S = 5.0
 """How long the controller may take to write `verdict.json` after the agent has finished."""
 
 
 async def keep_controller(
     command: Sequence[str],
     log: Callable[[str], None],
-    refused: Callable[[int], None],
+    on_exit: Callable[[int], None],
     is_over: Callable[[], bool],
-    farewell: Callable[[], int | None],
+    stop_signal: Callable[[], int | None],
 ) -> None:
     """Run the controller, restarting it as needed, until it exits normally or has died too often.
 
@@ -47,22 +47,22 @@ async def keep_controller(
         stop_signal: Returns the signal to send to the controller when this task is cancelled, or None.
     """
     deaths, failures = RestartLimiter(RESTARTS, RESTART_WINDOW_S), RestartLimiter(RESTARTS, FAILURE_WINDOW_S)
-    told = ""
+    logged = ""
     while True:
         try:
             pid = claim_child(_start(command))
         except OSError as error:  # for example out of memory; the ranks keep training
             why = f"the controller cannot be started ({error.strerror})"
-            if why != told:
+            if why != logged:
                 log(f"{why}; retrying every {RETRY_S:g} s")
-            told = why
+            logged = why
             await trio.sleep(RETRY_S)
             continue
-        told = ""
-        code = await _wait(pid, farewell)
+        logged = ""
+        code = await _wait(pid, stop_signal)
         failed = code == ExitCode.INTERNAL and not is_over()
         if code >= 0 and not failed:
-            refused(code)
+            on_exit(code)
             return
         now = trio.current_time()
         restarts, window_s = (failures, FAILURE_WINDOW_S) if failed else (deaths, RESTART_WINDOW_S)
@@ -70,7 +70,7 @@ async def keep_controller(
         if restarts.pause_s(now):
             log(f"the controller died {restarts.deaths} times within {window_s:g} s; not restarting it again")
             if failed:
-                refused(code)
+                on_exit(code)
             return
         how = "failed with the traceback above" if failed else f"was killed by signal {-code}"
         log(f"the controller (pid {pid}) {how}; restarting it")
@@ -90,18 +90,18 @@ async def _open(pid: int) -> int:
             await trio.sleep(RETRY_S)
 
 
-async def _wait(pid: int, farewell: Callable[[], int | None]) -> int:
+async def _wait(pid: int, stop_signal: Callable[[], int | None]) -> int:
     """Return the controller's exit code or negated signal number. On cancellation, give it EXIT_WAIT_S to exit."""
     pidfd = await _open(pid)
     try:
         await trio.lowlevel.wait_readable(pidfd)
         return exit_code(pidfd, os.WNOWAIT) or 0
     except trio.Cancelled:
-        number = farewell()
+        number = stop_signal()
         if number is not None:
             with suppress(OSError):
                 signal.pidfd_send_signal(pidfd, number)
-        with trio.move_on_after(FAREWELL_S, shield=True):
+        with trio.move_on_after(EXIT_WAIT_S, shield=True):
             await trio.lowlevel.wait_readable(pidfd)
         raise
     finally:

@@ -54,17 +54,17 @@ RESTARTS = 5
 
 RESTART_WINDOW_S = 60.0
 RESTART_PAUSE_S = 0.2
-WITHOUT_S = 60.0
+BACKOFF_S = 60.0
 """The restart delay after too many deaths."""
 
 FINISH_S = 5.0
 """How long the daemon may take to finish its commits and deletions at the end of the job."""
 
-FAREWELL_S = 1.0
+EXIT_WAIT_S = 1.0
 """How long the daemon may take to exit once it has no work left."""
 
 
-STOCKTAKERS = 4
+DURABLE_SCANNERS = 4
 """How many of the job's first agents scan the shared durable tier. More than one, because an agent may be lost."""
 
 
@@ -94,9 +94,9 @@ class DepotLink:
         self._finishing = False
         self._changed = False
         """Whether the current daemon was killed because `_begin` changed."""
-        self._bell = trio.Event()
+        self._wakeup = trio.Event()
         """Set when there is something to send."""
-        self._listened = trio.Event()
+        self._drained = trio.Event()
         """Set when all of the daemon's messages have been read."""
         self._over = trio.Event()
         self.pid = 0
@@ -112,12 +112,12 @@ class DepotLink:
         """Replace the daemon's orders."""
         self._orders = orders
         self._publishing = set(orders.publish)
-        self._bell.set()
+        self._wakeup.set()
 
     def begin_session(self) -> None:
         """Make the daemon report its checkpoint inventory to the controller that has just accepted this agent."""
         self._session += 1
-        self._bell.set()
+        self._wakeup.set()
 
     def change(self, begin: Begin) -> None:
         """Restart the daemon if a new controller has changed its settings or this host's address."""
@@ -140,9 +140,9 @@ class DepotLink:
         if self._begin is None:
             return
         self._finishing = True
-        self._bell.set()
+        self._wakeup.set()
         works = self._publishing or self._orders.prune or self._orders.sweep
-        with trio.move_on_after(FAREWELL_S + (FINISH_S if works else 0.0)):
+        with trio.move_on_after(EXIT_WAIT_S + (FINISH_S if works else 0.0)):
             await self._over.wait()
             return
         left = ", ".join(str(order.save) for order in self._publishing)
@@ -151,7 +151,7 @@ class DepotLink:
     # ---- the daemon process -------------------------------------------------------------------------------------
 
     async def _keep_serving(self) -> None:
-        restarts = RestartLimiter(RESTARTS, RESTART_WINDOW_S, first_pause_s=WITHOUT_S)
+        restarts = RestartLimiter(RESTARTS, RESTART_WINDOW_S, first_pause_s=BACKOFF_S)
         while not self._finishing:
             assert self._begin is not None
             self._changed = False
@@ -164,31 +164,31 @@ class DepotLink:
             restarts.died(now)
             if restarts.pause_s(now):
                 count = f"{restarts.deaths} failures within {RESTART_WINDOW_S:g} s"
-                await self._do_without(f"the checkpoint daemon {why} ({count})")
+                await self._back_off(f"the checkpoint daemon {why} ({count})")
                 continue
             self._write("warning", f"the checkpoint daemon {why}; restarting it")
             await trio.sleep(RESTART_PAUSE_S)
 
-    async def _do_without(self, why: str) -> None:
+    async def _back_off(self, why: str) -> None:
         """Report every order as failed for BACKOFF_S seconds, so that the controller does not wait for a reply."""
-        pause = f"restarting it in {WITHOUT_S:g} s; until then this agent cannot commit or replicate checkpoints"
+        pause = f"restarting it in {BACKOFF_S:g} s; until then this agent cannot commit or replicate checkpoints"
         self._write("error", f"{why}; {pause}")
         assert self._begin is not None
-        told: frozenset[Publish | Replicate] = frozenset()
-        until = trio.current_time() + WITHOUT_S
+        reported: frozenset[Publish | Replicate] = frozenset()
+        until = trio.current_time() + BACKOFF_S
         while not self._finishing and trio.current_time() < until:
             orders = (*self._orders.publish, *self._orders.replicate)
-            reports = failures([order for order in orders if order not in told], self._begin.node, why)
-            told = frozenset(orders)
+            reports = failures([order for order in orders if order not in reported], self._begin.node, why)
+            reported = frozenset(orders)
             if reports:
-                self._done(reports)
-            self._bell = trio.Event()
+                self._forward_reports(reports)
+            self._wakeup = trio.Event()
             with trio.move_on_at(until):
-                await self._bell.wait()
+                await self._wakeup.wait()
 
     async def _serve_once(self, begin: Begin) -> str:
         """Run one daemon until it exits, and describe how it ended."""
-        self._listened = trio.Event()
+        self._drained = trio.Event()
         try:
             self.pid, ours = self._launch()
         except OSError as error:
@@ -199,12 +199,12 @@ class DepotLink:
         code: int | None = None
         try:
             async with trio.open_nursery() as nursery:
-                nursery.start_soon(self._speak, stream, begin)
-                nursery.start_soon(self._listen, stream)
+                nursery.start_soon(self._send_orders, stream, begin)
+                nursery.start_soon(self._receive_replies, stream)
                 await trio.lowlevel.wait_readable(pidfd)
                 code = exit_code(pidfd, os.WNOWAIT)
-                with trio.move_on_after(FAREWELL_S):
-                    await self._listened.wait()
+                with trio.move_on_after(EXIT_WAIT_S):
+                    await self._drained.wait()
                 nursery.cancel_scope.cancel()
         finally:
             stream.socket.close()
@@ -230,19 +230,19 @@ class DepotLink:
             theirs.close()
         return claim_child(pid), ours
 
-    async def _speak(self, stream: trio.SocketStream, begin: Begin) -> None:
+    async def _send_orders(self, stream: trio.SocketStream, begin: Begin) -> None:
         """Send the orders whenever they change."""
         sent: Order | None = None
         try:
             await send_frame(stream, encode(begin))
             while not self._finishing:
-                self._bell = trio.Event()
+                self._wakeup = trio.Event()
                 order = Order(self._session, self._orders)
                 if order != sent:
                     await send_frame(stream, encode(order))
                     sent = order
                     continue  # the orders may have changed during the send
-                await self._bell.wait()
+                await self._wakeup.wait()
             order = Order(self._session, self._orders)
             if order != sent:
                 await send_frame(stream, encode(order))  # new orders may have arrived together with `finish`
@@ -250,30 +250,30 @@ class DepotLink:
         except trio.BrokenResourceError:
             pass  # the daemon died, which `_serve_once` detects through its pidfd
 
-    async def _listen(self, stream: trio.SocketStream) -> None:
+    async def _receive_replies(self, stream: trio.SocketStream) -> None:
         frames = Frames(stream)
         try:
             while (frame := await frames.next()) is not None:
-                self._hear(frame)
+                self._handle_reply(frame)
         except BadFrame as error:
             self._write("error", f"killing the checkpoint daemon, which sent an invalid message: {error}")
             os.kill(self.pid, signal.SIGKILL)
-        self._listened.set()
+        self._drained.set()
 
-    def _hear(self, frame: bytes) -> None:
+    def _handle_reply(self, frame: bytes) -> None:
         message = decode_from_depot(frame)
         match message:
             case FoundSaves():
                 durable = self._begin is not None and self._begin.durable
                 self._deliver(Stock(message.address, message.reports, durable, message.last))
             case SaveReports():
-                self._done(message.reports)
+                self._forward_reports(message.reports)
             case Tried():
                 self._deliver(Unwritable(message.bad))
             case LogLine():
                 self._write(message.level, message.text)
 
-    def _done(self, reports: tuple[SaveReport, ...]) -> None:
+    def _forward_reports(self, reports: tuple[SaveReport, ...]) -> None:
         answered = {report.save for report in reports if report.event in (SaveEvent.PUBLISHED, SaveEvent.UNPUBLISHED)}
         self._publishing = {order for order in self._publishing if order.save not in answered}
         self._deliver(SaveReports(reports))
@@ -292,7 +292,7 @@ def begin_of(
     save, local = settings.save, settings.non_persistent_local_ckpt_dir
     if save is None and local is None:
         return None
-    durable = options.order < STOCKTAKERS
+    durable = options.order < DURABLE_SCANNERS
     return Begin(
         options.node, host, save, local, settings.save_timeout, keys, durable, job, this_process() if job else None
     )

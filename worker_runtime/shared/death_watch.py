@@ -45,17 +45,17 @@ def hold(descriptor: int) -> bool:
     return True
 
 
-class LastBreath:
+class DeathWatch:
     """The agent's side: calls `callback` from a background thread when OWNER_DIED is set."""
 
-    def __init__(self, descriptor: int, told: Callable[[], None]) -> None:
-        self._told = told
+    def __init__(self, descriptor: int, callback: Callable[[], None]) -> None:
+        self._callback = callback
         self._lock = threading.Lock()
         self._over = futex.NUMBER is None
         if not self._over:
             self._base = map_page(None, MAP_SHARED, descriptor)
             try:
-                threading.Thread(target=self._watch, name="perdure-last-breath", daemon=True).start()
+                threading.Thread(target=self._watch, name="perdure-death-watch", daemon=True).start()
             except RuntimeError:  # the thread limit is reached; the pidfd still reports the death, later
                 self._over = True
                 unmap_page(self._base)
@@ -65,7 +65,7 @@ class LastBreath:
         word = ctypes.c_uint32.from_address(address)
         while not (value := word.value) & OWNER_DIED:
             futex.wait(address, value)
-        self._told()
+        self._callback()
         with self._lock:
             self._over = True
             unmap_page(self._base)

@@ -36,7 +36,7 @@ from .beat_page import (
 
 SHORT_NS = 1 << 29
 """Sections shorter than this (0.54 s) are counted but not entered in the histogram."""
-_FIRST_STEP = 59
+_FIRST_BUCKET = 59
 """The bit length of SHORT_NS squared. A duration's square gains one bit each time the duration grows by 1.4."""
 
 
@@ -46,8 +46,8 @@ def note_section(words: "memoryview[int]", number: int, entered_ns: int, now: in
     if words[W_ENTRIES + number] <= WARM_UP:
         words[W_FIRST + number] = max(words[W_FIRST + number], took)
     elif took >= SHORT_NS:
-        step = min((took * took).bit_length() - _FIRST_STEP, TIME_STEPS - 1)
-        words[W_TIMES + number * TIME_STEPS + step] += 1
+        bucket = min((took * took).bit_length() - _FIRST_BUCKET, TIME_STEPS - 1)
+        words[W_TIMES + number * TIME_STEPS + bucket] += 1
 
 
 def note_outside(words: "memoryview[int]", now: int) -> None:
@@ -89,10 +89,10 @@ def _seen_of(words: "memoryview[int]", number: int, name: str) -> SeenTime:
     count = words[W_ENTRIES + number] - WARM_UP
     left_out = max(count // 100, int(count >= ENOUGH))
     usual = SHORT_NS if count > 0 else 0
-    for step in reversed(range(TIME_STEPS)):
-        left_out -= words[W_TIMES + number * TIME_STEPS + step]
+    for bucket in reversed(range(TIME_STEPS)):
+        left_out -= words[W_TIMES + number * TIME_STEPS + bucket]
         if left_out < 0:
-            usual = int(2 ** ((_FIRST_STEP + step) / 2))  # the bucket's upper bound, to err on the long side
+            usual = int(2 ** ((_FIRST_BUCKET + bucket) / 2))  # the bucket's upper bound, to err on the long side
             break
     return _seen(name, count, usual, words[W_FIRST + number])
 

@@ -23,9 +23,9 @@ _THREAD = re.compile(r"^(?:Current t|T)hread 0x", re.MULTILINE)
 _FRAME = re.compile(r'^  File "([^"]*)", line (\d+) in (\S+)', re.MULTILINE)
 
 _PACKAGE = Path(__file__).parents[2]
-_ROOMS = ("worker_runtime", "protocol", "checkpoint_io")
+_SUBPACKAGES = ("worker_runtime", "protocol", "checkpoint_io")
 _PATHS = ("stdlib", "platstdlib", "purelib", "platlib")
-_LIBRARIES = (*(f"{_PACKAGE / room}/" for room in _ROOMS), *(f"{sysconfig.get_path(name)}/" for name in _PATHS))
+_LIBRARIES = (*(f"{_PACKAGE / name}/" for name in _SUBPACKAGES), *(f"{sysconfig.get_path(name)}/" for name in _PATHS))
 """The path prefixes of code that is not the user's: perdure, the standard library and installed packages."""
 
 
@@ -69,21 +69,21 @@ def for_people(printed: str) -> str:
     return "\n\n".join(thread for thread in reversed(threads) if f" in {print_now.__name__}" not in thread)
 
 
-class MainStand(NamedTuple):
+class MainFrame(NamedTuple):
     """The main thread's `file:line` and function name. Both are empty if unknown."""
 
     place: str = ""
     function: str = ""
 
 
-def main_thread_of(printed: str) -> MainStand:
+def main_thread_of(printed: str) -> MainFrame:
     """Return the main thread's innermost frame in the user's code, or else its innermost frame, from a dump."""
     threads = [match.start() for match in _THREAD.finditer(printed)]
     if not threads:
-        return MainStand()
+        return MainFrame()
     # The interpreter lists its threads from the newest to the oldest.
     frames: list[tuple[str, str, str]] = _FRAME.findall(printed[threads[-1] :])
     if not frames:
-        return MainStand()
+        return MainFrame()
     file, line, function = next((each for each in frames if not each[0].startswith(_LIBRARIES)), frames[0])
-    return MainStand(f"{file}:{line}", function)
+    return MainFrame(f"{file}:{line}", function)

@@ -64,10 +64,12 @@ class ImportWatch:
         """Record the import of `fullname`. The result is None or that of a later finder, so imports are unaffected."""
         if self.cut or (self._in_library() and fullname not in ALWAYS):
             return None
-        self._note(fullname)
-        return None if self._agent is None else self._tell(fullname, path, target)
+        self._record(fullname)
+        return None if self._agent is None else self._find_and_report(fullname, path, target)
 
-    def _tell(self, fullname: str, path: "Sequence[str] | None", target: "ModuleType | None") -> "ModuleSpec | None":
+    def _find_and_report(
+        self, fullname: str, path: "Sequence[str] | None", target: "ModuleType | None"
+    ) -> "ModuleSpec | None":
         """Find the module and return its spec. Report it to the agent if it is a library or recording just stopped."""
         assert self._agent is not None
         after = sys.meta_path[sys.meta_path.index(self) + 1 :]
@@ -102,8 +104,8 @@ class ImportWatch:
             return None
         return (about.st_dev, about.st_ino) if stat.S_ISSOCK(about.st_mode) else None
 
-    def _note(self, fullname: str) -> None:
-        self.cut = self._elsewhere()
+    def _record(self, fullname: str) -> None:
+        self.cut = self._why_not_replayable()
         if not self.cut:
             self._open.append(fullname)
             self.steps.append((fullname, self.changes()))
@@ -135,11 +137,13 @@ class ImportWatch:
         gone: Changes = [(name, None) for name in former if name not in now]
         return gone + [(name, value) for name, value in now.items() if former.get(name) != value]
 
-    def _elsewhere(self) -> str:
+    def _why_not_replayable(self) -> str:
         """Return why the fork server could not replay an import made now, or an empty string if it could."""
         if len(self.steps) >= LIMIT:
             return f"the script looked up more than {LIMIT} modules"
-        if any(finder not in self._finders and not self.is_library(_home(finder)) for finder in sys.meta_path):
+        if any(
+            finder not in self._finders and not self.is_library(_defining_module(finder)) for finder in sys.meta_path
+        ):
             return "the script installed an import hook before an import"
         if os.sched_getaffinity(0) != self._cpus:
             return "the script changed its CPU affinity before an import"
@@ -192,12 +196,12 @@ def _list(values: list[bytes]) -> bytes:
     return b"\xdd" + _length(values) + b"".join(values)
 
 
-def _home(finder: object) -> str:
+def _defining_module(finder: object) -> str:
     """Return the name of the module that defines `finder`, which may be a class or an instance."""
     return (finder if isinstance(finder, type) else type(finder)).__module__
 
 
-def _step_aside() -> None:
+def _run_shadowed_sitecustomize() -> None:
     """Remove this directory from sys.path and PYTHONPATH, and run the `sitecustomize` that this one shadowed."""
     here = os.path.dirname(os.path.abspath(__file__))
     sys.path[:] = [entry for entry in sys.path if entry != here]
@@ -214,7 +218,7 @@ def _step_aside() -> None:
         spec.loader.exec_module(module)
 
 
-def _ignore_warnings() -> None:
+def _ignore_warning_signals() -> None:
     """Ignore SIGUSR1 and SIGUSR2, which schedulers send to every process as a warning and which kill by default."""
     for number in (_signal.SIGUSR1, _signal.SIGUSR2):
         if _signal.getsignal(number) == _signal.SIG_DFL:
@@ -222,8 +226,8 @@ def _ignore_warnings() -> None:
 
 
 if os.environ.get("PERDURE_RANK_FD"):
-    _ignore_warnings()
+    _ignore_warning_signals()
     try:
-        _step_aside()
+        _run_shadowed_sitecustomize()
     finally:
         sys.meta_path.insert(0, ImportWatch())

@@ -1,4 +1,4 @@
-"""One process brings all far shards of a restore; what goes wrong costs one of them, and nothing is left at the end."""
+"""One process fetches all remote shards of a restore. A failure affects one shard, and nothing is left behind."""
 
 import gc
 import os
@@ -52,7 +52,7 @@ def patient(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def helpers(of: int = 0) -> set[int]:
-    """The children that fetch, dead ones included, of a process, or of this one."""
+    """Return the fetch processes, including zombies, among the children of a process (by default this one)."""
     found: set[int] = set()
     for entry in Path("/proc").glob("[0-9]*"):
         with suppress(OSError):  # it is gone
@@ -65,7 +65,7 @@ def helpers(of: int = 0) -> set[int]:
 
 @pytest.fixture(autouse=True)
 def _nothing_waits_for_the_collector() -> None:  # pyright: ignore[reportUnusedFunction]
-    """What earlier tests left in circles must not be closed in the middle of one that counts descriptors."""
+    """Collect garbage first, so that cycles from earlier tests do not close descriptors while they are counted."""
     gc.collect()
 
 
@@ -74,12 +74,12 @@ def descriptors() -> set[str]:
 
 
 def is_open(fd: int) -> bool:
-    """Not the one by which the folder was listed."""
+    """Exclude the descriptor that was used to list the directory."""
     return os.path.lexists(f"/proc/self/fd/{fd}")
 
 
 class Site:
-    """A world of WORLD ranks was saved on n0, whose depot runs; this rank is on n1."""
+    """A checkpoint of WORLD ranks is on n0, whose checkpoint daemon runs. This rank is on n1."""
 
     def __init__(self, root: Path, depot: DepotProcess, digests: list[bytes]) -> None:
         self.root = root
@@ -116,7 +116,7 @@ def site(tmp_path: Path) -> Iterator[Site]:
 
 @pytest.fixture
 def silent(site: Site) -> Iterator[Site]:
-    """The depot's machine accepts connections, and nothing else comes of them until `go_on`."""
+    """The daemon's host accepts connections but does not reply until `go_on`."""
     site.depot.stop()
     yield site
     site.depot.go_on()
@@ -126,14 +126,14 @@ def wait_begun(of: int = 0) -> int:
     until = time.monotonic() + DEADLINE_S
     while not (found := helpers(of)):
         assert time.monotonic() < until
-        time.sleep(0.001)  # whoever looks all the time keeps a busy machine from starting it
+        time.sleep(0.001)  # busy polling would delay its start on a loaded machine
     (pid,) = found
     return pid
 
 
 @contextmanager
 def once_begun(do: Callable[[int], object]) -> Iterator[None]:
-    """Call it with the process id as soon as there is a process that fetches, in a thread."""
+    """Call the action with the pid, from a thread, as soon as a fetch process exists."""
 
     thread = threading.Thread(target=lambda: do(wait_begun()))
     thread.start()
@@ -149,7 +149,7 @@ def kill(pid: int) -> None:
 
 @contextmanager
 def dying(pid: int) -> Iterator[None]:
-    """It is gone soon after the end of this."""
+    """The fetch process exits soon after this block ends."""
     descriptor = os.pidfd_open(pid)
     try:
         yield
@@ -161,7 +161,7 @@ def dying(pid: int) -> Iterator[None]:
 # ---- one process ----------------------------------------------------------------------------------------------
 
 
-def test_all_shards_come_by_one_process(site: Site) -> None:
+def test_one_process_fetches_all_shards(site: Site) -> None:
     before = descriptors()
     seen: list[set[int]] = []
     with site.fetching() as made:
@@ -178,7 +178,7 @@ def test_all_shards_come_by_one_process(site: Site) -> None:
     assert all(report.nbytes > 4096 for report in site.reports)
 
 
-def test_threads_share_it(site: Site) -> None:
+def test_threads_share_one_fetch_process(site: Site) -> None:
     with site.fetching() as made:
         threads = [threading.Thread(target=made.fetch, args=(SAVE, place)) for place in site.places]
         for thread in threads:
@@ -204,7 +204,7 @@ def test_a_restore_leaves_nothing_behind(site: Site) -> None:
 # ---- what goes wrong ------------------------------------------------------------------------------------------
 
 
-def test_one_that_fails_is_told_and_the_same_process_goes_on(site: Site) -> None:
+def test_a_failed_fetch_raises_and_the_process_is_reused(site: Site) -> None:
     with site.fetching() as made:
         made.fetch(SAVE, site.places[1])
         first = helpers()
@@ -217,7 +217,7 @@ def test_one_that_fails_is_told_and_the_same_process_goes_on(site: Site) -> None
     assert [report.rank for report in site.reports] == [1, 2]
 
 
-def test_a_silent_depot_is_given_up_in_time(silent: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_unresponsive_checkpoint_daemon_times_out(silent: Site, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(fetching, "GRACE_S", 60.0)  # for the process to start, on a busy machine
     with silent.fetching(limit_s=0.5) as made:
         with pytest.raises(OSError, match="not here within the time given"):
@@ -229,7 +229,7 @@ def test_a_silent_depot_is_given_up_in_time(silent: Site, monkeypatch: pytest.Mo
         assert helpers() == first
 
 
-def test_a_process_that_is_killed_costs_one_shard(silent: Site) -> None:
+def test_a_killed_process_fails_only_the_current_shard(silent: Site) -> None:
     with silent.fetching() as made:
         with once_begun(kill), pytest.raises(OSError, match=r"reading from tcp://.* the fetch process was killed by"):
             made.fetch(SAVE, silent.places[0])
@@ -239,7 +239,7 @@ def test_a_process_that_is_killed_costs_one_shard(silent: Site) -> None:
         assert len(helpers()) == 1
 
 
-def test_one_that_is_killed_between_two_shards_costs_none(site: Site) -> None:
+def test_a_process_killed_between_two_shards_fails_neither(site: Site) -> None:
     with site.fetching() as made:
         made.fetch(SAVE, site.places[0])
         (first,) = helpers()
@@ -250,7 +250,7 @@ def test_one_that_is_killed_between_two_shards_costs_none(site: Site) -> None:
         assert second != first
 
 
-def test_a_rank_that_is_killed_takes_it_along(silent: Site) -> None:
+def test_the_fetch_process_exits_when_its_rank_is_killed(silent: Site) -> None:
     rank = os.fork()
     if not rank:
         try:
@@ -267,7 +267,7 @@ def test_a_rank_that_is_killed_takes_it_along(silent: Site) -> None:
         os.waitpid(rank, 0)
 
 
-def test_a_process_that_hangs_costs_one_shard(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_hung_process_fails_only_the_current_shard(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(fetching, "GRACE_S", 60.0)  # for the process to start, on a busy machine
     with site.fetching() as made:
         made.fetch(SAVE, site.places[0])
@@ -294,13 +294,13 @@ def test_a_process_that_does_not_start(site: Site, monkeypatch: pytest.MonkeyPat
     assert descriptors() == before
 
 
-def test_one_that_says_what_it_must_not(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_invalid_reply_fails_the_fetch(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(fetching, "COMMAND", ("/bin/sh", "-c", "echo nonsense >&0; exec cat"))
     with site.fetching() as made, pytest.raises(OSError, match="sent an invalid reply: 9 bytes that are no answer"):
         made.fetch(SAVE, site.places[0])
 
 
-def test_what_is_closed_starts_nothing_and_lets_nobody_wait(silent: Site) -> None:
+def test_close_fails_waiting_fetches_and_starts_no_process(silent: Site) -> None:
     errors: list[str] = []
 
     def fetch(made: Fetching) -> None:
@@ -372,7 +372,7 @@ class InFunction:
 
 @pytest.fixture
 def interrupter() -> Iterator[Interrupter]:
-    """With a thread that goes on asking, as a rank's runtime thread does: one request may come where it has to wait."""
+    """A thread repeats the interrupt request, as the runtime thread does, because one request may be deferred."""
     over = threading.Event()
     with Interrupter(lambda: None, lambda *_: None) as made:
 
@@ -413,7 +413,7 @@ def test_the_interrupt_ends_a_restore_in_the_middle_of_a_fetch(silent: Site, int
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 def test_an_interrupt_at_any_time_leaves_nothing(site: Site, interrupter: Interrupter, seed: int) -> None:
-    """The main thread closes it as far as it gets, and again before the next round."""
+    """`close` may be interrupted, and is called again before the next round."""
     before, chance = descriptors(), random.Random(seed)
     for most_s in [0.005] * 8 + [0.25] * 4:
         with InFunction(interrupter) as inside:

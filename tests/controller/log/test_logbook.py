@@ -1,4 +1,4 @@
-"""The log is complete and readable, and whatever happens to it nobody waits."""
+"""The log is complete and readable, and a failing output never blocks the caller."""
 
 import io
 import json
@@ -34,7 +34,7 @@ def until(condition: Callable[[], object]) -> None:
         select.select([], [], [], 0.002)
 
 
-def test_a_line_for_people_and_a_line_for_programs(tmp_path: Path) -> None:
+def test_readable_and_json_formats(tmp_path: Path) -> None:
     stream = io.StringIO()
     book = Logbook(tmp_path, "llama", "head", stream)
     book.line("start", "controller 1 leads job llama: 4 agents expected")
@@ -102,7 +102,7 @@ def test_fields_can_be_anything(tmp_path: Path) -> None:
     assert len(texts(tmp_path)[3]) < 20_000
 
 
-def test_a_longer_text_has_its_first_line_for_people_and_the_rest_in_detail(tmp_path: Path) -> None:
+def test_further_lines_of_a_message_go_to_the_detail_field(tmp_path: Path) -> None:
     stream = io.StringIO()
     book = Logbook(tmp_path, "llama", "head", stream)
     book.line("ending", "ending the job with code 1: boom\nTraceback:\n  File x\nboom")
@@ -114,7 +114,7 @@ def test_a_longer_text_has_its_first_line_for_people_and_the_rest_in_detail(tmp_
     assert record["detail"] == "Traceback:\n  File x\nboom"
 
 
-def test_the_stream_is_spared_what_only_a_search_needs(tmp_path: Path) -> None:
+def test_debug_lines_are_not_written_to_the_stream(tmp_path: Path) -> None:
     stream = io.StringIO()
     book = Logbook(tmp_path, "llama", "head", stream)
     book.line("setting", "soft_timeout = 60 s (default)", level="debug")
@@ -125,7 +125,7 @@ def test_the_stream_is_spared_what_only_a_search_needs(tmp_path: Path) -> None:
     assert "soft_timeout" in texts(tmp_path)[0]
 
 
-def test_the_columns_say_who_so_the_text_does_not(tmp_path: Path) -> None:
+def test_the_rank_column_is_not_repeated_in_the_text(tmp_path: Path) -> None:
     book = Logbook(tmp_path, "llama", "head")
     book.line("fault", "rank 3 (n2/1): killed by SIGKILL", round=7, rank=3, slot="n2/1")
     book.line("killed", "rank 3 (n2/1) was killed: no progress", round=7, rank=3, slot="n2/1")
@@ -178,7 +178,7 @@ def test_half_a_line_of_a_killed_writer_does_not_swallow_the_next(tmp_path: Path
     assert texts(tmp_path)[1].endswith("again")
 
 
-def test_a_full_disk_costs_lines_and_nothing_else(
+def test_a_full_disk_only_drops_lines(
     small_disk: Path, fill: Callable[[Path], Path], capfd: pytest.CaptureFixture[str]
 ) -> None:
     book = Logbook(small_disk, "llama", "head")
@@ -205,7 +205,7 @@ def test_a_full_disk_costs_lines_and_nothing_else(
     assert capfd.readouterr().err.count("No space left on device; its lines are dropped") == 2
 
 
-def test_a_reader_that_leaves_costs_its_own_lines_only(tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> None:
+def test_a_closed_pipe_does_not_affect_the_files(tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> None:
     with subprocess.Popen(["head", "-1"], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as head:
         assert head.stdin is not None
         assert head.stdout is not None
@@ -237,7 +237,7 @@ def test_a_fifo_without_a_reader_and_a_device_that_is_full(tmp_path: Path) -> No
     assert heard[1].endswith("somebody listens")
 
 
-def test_a_frozen_reader_holds_nobody_back(tmp_path: Path) -> None:
+def test_a_stalled_reader_does_not_block_logging(tmp_path: Path) -> None:
     os.mkfifo(tmp_path / "perdure.log")
     frozen = os.open(tmp_path / "perdure.log", os.O_RDONLY | os.O_NONBLOCK)
     reading, writing = os.pipe()

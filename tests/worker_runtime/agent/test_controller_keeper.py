@@ -49,7 +49,7 @@ def test_a_controller_that_fails_is_started_again_unless_it_always_does(
     starts: int,
     code: int,
 ) -> None:
-    """With 70 it says that an exception has ended it; or that the job has ended with a trainer's own 70."""
+    """Exit code 70 means a crash, unless the job has ended with a trainer's own exit code 70."""
     said: list[str] = []
     codes: list[int] = []
     started = tmp_path / "started"

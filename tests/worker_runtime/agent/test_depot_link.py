@@ -1,4 +1,4 @@
-"""The agent keeps a depot, whatever happens to it, never waits for it, and leaves none behind."""
+"""The agent keeps its checkpoint daemon running, never blocks on it, and leaves none behind."""
 
 import errno
 import os
@@ -40,11 +40,11 @@ Run = Callable[[Callable[[], Any]], Any]
 Until = Callable[[Callable[[], bool]], Awaitable[None]]
 SAVE = SaveId(100, 0xAB, 1)
 NOTHING_THERE = Publish(SAVE, 1, b"x")
-"""An order that is answered at once: there is no such save."""
+"""An order that fails immediately, because the checkpoint does not exist."""
 
 
 class Agent:
-    """What an agent is told by its depot."""
+    """Records what the checkpoint daemon reports to its agent."""
 
     def __init__(self, env: dict[str, str], folder: Path) -> None:
         self.begin = Begin("n0", "127.0.0.1", str(folder / "s"), str(folder / "l"), 20.0, new_keys(), True)
@@ -77,7 +77,7 @@ def agent(env: dict[str, str], tmp_path: Path) -> Agent:
     return Agent(env, tmp_path)
 
 
-def test_orders_go_there_and_what_became_of_them_comes_back(run: Run, agent: Agent, until: Until) -> None:
+def test_orders_are_sent_and_results_are_forwarded(run: Run, agent: Agent, until: Until) -> None:
     async def main() -> None:
         async with agent.serving() as depot:
             depot.begin_session()
@@ -90,15 +90,15 @@ def test_orders_go_there_and_what_became_of_them_comes_back(run: Run, agent: Age
             await until(lambda: len(agent.reports) == 2 and len(agent.found) == 2)
             started = trio.current_time()
             await depot.finish()
-            assert trio.current_time() - started < depot_link.FAREWELL_S
+            assert trio.current_time() - started < depot_link.EXIT_WAIT_S
             await until(lambda: children() == [])
 
     run(main)
     assert not [line for line in agent.lines if "cannot publish" not in line]
 
 
-def test_a_folder_that_cannot_be_written_is_told_before_anything_else(run: Run, agent: Agent, until: Until) -> None:
-    """And a controller that comes back with other settings has another depot, which tries them anew."""
+def test_an_unwritable_directory_is_reported_first(run: Run, agent: Agent, until: Until) -> None:
+    """A controller that returns with other settings gets a new daemon, which checks the directories again."""
     (Path(agent.begin.save or "") / "x").write_text("a file")
     bad = msgspec.structs.replace(agent.begin, save=f"{agent.begin.save}/x/y")
     good, agent.begin = agent.begin, bad
@@ -118,7 +118,7 @@ def test_a_folder_that_cannot_be_written_is_told_before_anything_else(run: Run, 
     assert not [line for line in agent.lines if "restarting it" in line]
 
 
-def test_at_the_end_what_is_unfinished_is_deleted_and_nothing_else(run: Run, agent: Agent, until: Until) -> None:
+def test_only_unfinished_checkpoints_are_deleted_at_the_end(run: Run, agent: Agent, until: Until) -> None:
     durable, local = Path(agent.begin.save or ""), Path(agent.begin.local or "") / "n0"
     for name in (
         "iter_0000001.saving-7-0",
@@ -145,7 +145,7 @@ def test_at_the_end_what_is_unfinished_is_deleted_and_nothing_else(run: Run, age
     assert {path.name for path in local.iterdir()} == {"iter_0000002.7-0", "iter_0000003.6-0"}
 
 
-def test_a_depot_that_is_killed_is_replaced_and_told_again(run: Run, agent: Agent, until: Until) -> None:
+def test_a_killed_daemon_is_replaced_and_gets_the_orders_again(run: Run, agent: Agent, until: Until) -> None:
     async def main() -> None:
         async with agent.serving() as depot:
             depot.begin_session()
@@ -182,9 +182,7 @@ def test_an_agent_without_a_free_descriptor_goes_on_and_tries_again(
     assert "Too many open files; restarting it" in agent.lines[0]
 
 
-def test_where_no_depot_can_live_every_order_is_answered(
-    run: Run, agent: Agent, until: Until, env: dict[str, str]
-) -> None:
+def test_every_order_fails_if_the_daemon_keeps_dying(run: Run, agent: Agent, until: Until, env: dict[str, str]) -> None:
     write = agent.lines.append
     agent.depot = DepotLink({**env, "PYTHONHOME": "/nowhere"}, agent.deliver, lambda level, text: write(text))
     copy = Replicate(SAVE, ShardPlace(3, "n1", "tcp://127.0.0.1:9"))
@@ -206,9 +204,11 @@ def test_where_no_depot_can_live_every_order_is_answered(
     assert len([line for line in agent.lines if "exited with code" in line]) == depot_link.RESTARTS + 1
 
 
-def test_a_frozen_depot_holds_up_nobody(run: Run, agent: Agent, until: Until, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_stopped_daemon_does_not_block_the_agent(
+    run: Run, agent: Agent, until: Until, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(depot_link, "FINISH_S", 0.3)
-    monkeypatch.setattr(depot_link, "FAREWELL_S", 0.2)
+    monkeypatch.setattr(depot_link, "EXIT_WAIT_S", 0.2)
     many = tuple(Publish(SaveId(step, 1, 1), 1, b"x" * 16) for step in range(10_000))
 
     async def main() -> None:
@@ -228,8 +228,8 @@ def test_a_frozen_depot_holds_up_nobody(run: Run, agent: Agent, until: Until, mo
     assert agent.lines == [f"the checkpoint daemon did not exit in time; not committed: {SAVE}"]
 
 
-def test_it_carries_the_agents_token(run: Run, agent: Agent, env: dict[str, str], until: Until) -> None:
-    """So the guard finds it if the agent is killed."""
+def test_the_daemon_carries_the_agents_token(run: Run, agent: Agent, env: dict[str, str], until: Until) -> None:
+    """The guard finds the daemon by this token if the agent is killed."""
 
     async def main() -> None:
         async with agent.serving() as depot:
@@ -243,7 +243,7 @@ def test_it_carries_the_agents_token(run: Run, agent: Agent, env: dict[str, str]
     run(main)
 
 
-def test_an_agent_without_checkpoints_has_none(run: Run, agent: Agent) -> None:
+def test_an_agent_without_checkpoints_has_no_daemon(run: Run, agent: Agent) -> None:
     async def main() -> None:
         agent.depot.begin_session()
         await agent.depot.finish()
@@ -252,7 +252,7 @@ def test_an_agent_without_checkpoints_has_none(run: Run, agent: Agent) -> None:
     run(main)
 
 
-def test_what_a_depot_is_told_first(tmp_path: Path) -> None:
+def test_the_first_message_to_the_daemon(tmp_path: Path) -> None:
     options = AgentOptions("j", AgentName("n0"), "n0", "h", 0, 1, "", tmp_path, ("true",), 1, Settings())
     keys = new_keys()
     assert begin_of(options, Settings(), "10.0.0.1", keys) is None

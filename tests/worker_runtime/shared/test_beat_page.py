@@ -1,4 +1,4 @@
-"""The beat page, its writers in a round, and what the agent reads."""
+"""The heartbeat page: what a round writes and what the agent reads."""
 
 import math
 import os
@@ -84,7 +84,7 @@ def test_the_agent_reads_what_the_rank_writes(page: BeatPage, round: Round) -> N
 
 
 @pytest.mark.parametrize(("limit_s", "written"), [(math.inf, 0), (1e12, 0), (9e9, 9 * 10**18), (0.5, 500_000_000)])
-def test_limits_that_somebody_has_written_as_none_have_room(page: BeatPage, limit_s: float, written: int) -> None:
+def test_a_huge_timeout_does_not_overflow_its_word(page: BeatPage, limit_s: float, written: int) -> None:
     page.begin_round(0, Settings(rank_heartbeat_timeout=limit_s, rank_section_timeouts=f"step={limit_s}"))
     assert page.words[W_HEARTBEAT_LIMIT] == page.words[W_LIMITS] == written
 
@@ -130,7 +130,7 @@ def test_a_pause_is_bounded_and_nests(page: BeatPage, round: Round) -> None:
 
 
 def test_the_time_in_a_pause_is_forgotten_with_the_pause(page: BeatPage, round: Round) -> None:
-    """It came in a section, after a ping, and in a call into C; each has its limit."""
+    """The pause occurs in a section, after a ping and in a C call, each of which has its own timeout."""
     limits = Limits(Settings())
     round.ping(1)
     with round.section("step"):
@@ -144,12 +144,12 @@ def test_the_time_in_a_pause_is_forgotten_with_the_pause(page: BeatPage, round: 
     assert not judge(progress_of(page.read()), time.monotonic(), limits, with_ping=True).soft
 
 
-def test_a_section_is_for_the_thread_that_is_judged(round: Round) -> None:
+def test_sections_are_restricted_to_the_main_thread(round: Round) -> None:
     with ThreadPoolExecutor(1) as threads, pytest.raises(RuntimeError, match="main thread only"):
         threads.submit(round.section, "step").result()
 
 
-def test_a_scribbling_rank_does_not_break_the_reader(page: BeatPage) -> None:
+def test_a_corrupted_page_does_not_break_the_reader(page: BeatPage) -> None:
     for at in range(1, PAGE_BYTES // 8):
         page.words[at] = -(1 << 60) + at
     page.read()
@@ -160,7 +160,7 @@ def test_a_scribbling_rank_does_not_break_the_reader(page: BeatPage) -> None:
         os.ftruncate(page.fd, 0)
 
 
-def test_what_is_no_page_is_refused() -> None:
+def test_an_invalid_page_is_refused() -> None:
     fd = os.memfd_create("not-a-page")
     with pytest.raises(ValueError, match="0 bytes"):
         BeatPage.attach(fd)
@@ -193,7 +193,7 @@ def test_hot_calls_are_cheap(round: Round) -> None:
     assert cost_ns(sections) < 5000
 
 
-def test_the_automatic_stamp_tells_stuck_from_busy(tmp_path: Path) -> None:
+def test_the_automatic_heartbeat_distinguishes_stuck_from_busy(tmp_path: Path) -> None:
     """The trainer stays in a loop of Python, then in a call into C, until the test has seen what the stamp does."""
     os.mkfifo(fifo := tmp_path / "fifo")
     (flag := tmp_path / "flag").write_bytes(b"\0")

@@ -1,11 +1,11 @@
-"""A rank's death is heard at once, or later where that is not possible."""
+"""A rank's death is detected immediately, or later if the watcher thread cannot start."""
 
 import threading
 
 import pytest
 
 from perdure.worker_runtime.shared.beat_page import BeatPage
-from perdure.worker_runtime.shared.death_watch import LastBreath
+from perdure.worker_runtime.shared.death_watch import DeathWatch
 
 
 def test_where_no_thread_may_be_started_the_rank_runs_without_the_watch(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -17,7 +17,7 @@ def test_where_no_thread_may_be_started_the_rank_runs_without_the_watch(monkeypa
     page, heard = BeatPage.create(), threading.Event()
     with monkeypatch.context() as patch:
         patch.setattr(threading.Thread, "start", refuse)
-        watch = LastBreath(page.fd, heard.set)
+        watch = DeathWatch(page.fd, heard.set)
     watch.stop()
     assert not heard.is_set()
     page.close()

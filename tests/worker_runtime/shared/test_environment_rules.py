@@ -110,7 +110,7 @@ def test_each_rule(environ: dict[str, str], stack: Stack, settings: Settings, ru
     assert found.fix
 
 
-def test_what_depends_on_a_knob_is_judged_when_the_controllers_value_is_known() -> None:
+def test_rules_that_need_settings_wait_for_the_controller() -> None:
     environ = GOOD | {"TORCH_NCCL_HEARTBEAT_TIMEOUT_SEC": "60"}
     assert judge(environ, GPU, None) == []
     assert len(judge(environ, GPU, Settings())) == 1
@@ -126,7 +126,7 @@ def test_what_depends_on_a_knob_is_judged_when_the_controllers_value_is_known() 
         ({"SLURM_STEP_ID": "0", "SLURM_KILL_BAD_EXIT": "0", "SLURM_WAIT": "0"}, Settings()),
     ],
 )
-def test_what_is_fine(environ: dict[str, str], settings: Settings) -> None:
+def test_accepted_environments(environ: dict[str, str], settings: Settings) -> None:
     assert judge(GOOD | environ, GPU, settings) == []
 
 
@@ -142,7 +142,7 @@ def test_what_is_fine(environ: dict[str, str], settings: Settings) -> None:
     ],
 )
 def test_the_variables_are_those_of_the_class_that_nccl_means(torch: str, chosen: str | None, nccl2: bool) -> None:
-    """Each has a watchdog of its own; what the other one hears is nobody's business."""
+    """Each class has its own watchdog, so the other class's variables are not checked."""
     choice = {} if chosen is None else {"TORCH_DIST_USE_NCCL2": chosen}
     stack = Stack(cuda=True, torch=torch, nccl="2.28.9")
     found = judge({"TORCH_NCCL_RETHROW_CUDA_ERRORS": "1"} | choice, stack, Settings())

@@ -1,4 +1,4 @@
-"""What is seen of a process's sections: long ones, first ones, and what must not count."""
+"""Measured section durations: long sections, warm-up sections, and what is excluded."""
 
 from collections.abc import Iterator
 from contextlib import suppress
@@ -17,7 +17,7 @@ SECOND = 1_000_000_000
 
 
 class Rank:
-    """A rank whose sections took as long as is said, without waiting for it."""
+    """A rank whose sections take given durations on a fake clock."""
 
     def __init__(self, page: BeatPage) -> None:
         self.page = page
@@ -41,14 +41,14 @@ class Rank:
 
 @pytest.fixture
 def rank(monkeypatch: pytest.MonkeyPatch) -> Iterator[Rank]:
-    now = monotonic_ns()  # it stands still: a busy machine adds nothing to what a section is said to take
+    now = monotonic_ns()  # a fake clock, so that machine load does not affect durations
     monkeypatch.setattr(round, "monotonic_ns", lambda: now)
     page = BeatPage.create()
     yield Rank(page)
     page.close()
 
 
-def test_the_usual_time_is_a_little_more_than_nearly_all_took(rank: Rank) -> None:
+def test_the_usual_time_is_just_above_most_durations(rank: Rank) -> None:
     assert rank.seen("step") is None
     for took_s in (30, 40, 20):
         rank.section("step", took_s)
@@ -61,7 +61,7 @@ def test_the_usual_time_is_a_little_more_than_nearly_all_took(rank: Rank) -> Non
     assert 2.0 <= seen.usual_s <= 2.0 * 1.5
 
 
-def test_a_hang_that_ended_by_itself_teaches_nothing(rank: Rank) -> None:
+def test_a_hang_that_resolved_itself_is_ignored(rank: Rank) -> None:
     for number in range(WARM_UP + ENOUGH):
         rank.section("step", 300 if number == WARM_UP + 5 else 1.0)
     seen = rank.seen("step")
@@ -70,7 +70,7 @@ def test_a_hang_that_ended_by_itself_teaches_nothing(rank: Rank) -> None:
     assert seen.usual_s < 2
 
 
-def test_of_a_hundred_one_does_not_count_and_two_do(rank: Rank) -> None:
+def test_one_outlier_in_a_hundred_is_ignored_but_not_two(rank: Rank) -> None:
     for number in range(WARM_UP + 199):
         rank.section("step", 100 if number in (50, 60) else 0.1)
     seen = rank.seen("step")
@@ -82,7 +82,7 @@ def test_of_a_hundred_one_does_not_count_and_two_do(rank: Rank) -> None:
     assert seen.usual_s == pytest.approx(0.54)
 
 
-def test_what_was_left_by_an_exception_or_spent_in_a_pause_does_not_count(rank: Rank) -> None:
+def test_failed_sections_and_pauses_are_excluded(rank: Rank) -> None:
     for _ in range(WARM_UP + 2):
         rank.section("step", 1.0)
     before = rank.seen("step")
@@ -109,7 +109,7 @@ def test_between_sections_the_longest_time_counts_to_the_very_end(rank: Rank) ->
     assert rank.seen(OUTSIDE, end) == SeenTime(OUTSIDE, ENOUGH, 50.0, 3.0), "it has returned"
 
 
-def test_sections_of_perdure_s_own_say_nothing_of_the_time_between(rank: Rank) -> None:
+def test_checkpointing_sections_alone_yield_no_out_of_section_time(rank: Rank) -> None:
     for _ in range(30):
         rank.section("checkpointing", 2.0)
         rank.outside(100)

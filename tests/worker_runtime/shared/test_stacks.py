@@ -1,4 +1,4 @@
-"""From what faulthandler prints: the place that a person looks for."""
+"""Finding the main thread's position in faulthandler's output."""
 
 import sysconfig
 import threading
@@ -35,7 +35,7 @@ def test_the_innermost_frame_of_the_program_is_named(printed: str, place: tuple[
     assert main_thread_of(printed) == place
 
 
-def test_people_see_the_main_thread_first_and_not_the_one_that_printed() -> None:
+def test_the_main_thread_comes_first_and_the_dumping_thread_is_omitted() -> None:
     ours = 'Current thread 0x3 (most recent call first):\n  File "/x/stacks.py", line 1 in print_now\n'
     assert for_people(f"{ours}\n{OTHER}\nThread 0x2 {MAIN}") == f"Thread 0x2 {MAIN}\n{OTHER}".strip()
     assert for_people("") == ""

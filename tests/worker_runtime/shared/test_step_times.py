@@ -17,7 +17,7 @@ SETUP, STEP, CHECKPOINTING = range(3)
 
 
 class Rank:
-    """A `Round` on a page, and a clock that only moves when it is told to. Times are in microseconds."""
+    """A `Round` on a heartbeat page, with a manually advanced clock. Times are in microseconds."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
         self.now = 7_000_000
@@ -38,7 +38,7 @@ class Rank:
         )
 
     def passes(self, time: int, word: int | None = None) -> None:
-        """word: of the page, for what that time was spent"""
+        """Advance the clock, and add the time to the page's total at the index `word`."""
         self.now += time
         if word is not None:
             self.page.words[word] += 1000 * time
@@ -55,7 +55,7 @@ def rank(monkeypatch: pytest.MonkeyPatch) -> Iterator[Rank]:
     rank.page.close()
 
 
-def test_a_ping_tells_all_that_was_before_it_and_nothing_that_came_later(rank: Rank) -> None:
+def test_totals_include_only_the_time_before_the_last_ping(rank: Rank) -> None:
     assert rank.times is None
     rank.passes(100, W_WAITED)
     rank.passes(20, W_LOADING)
@@ -65,7 +65,7 @@ def test_a_ping_tells_all_that_was_before_it_and_nothing_that_came_later(rank: R
     assert rank.times == StepTimes(5, 3, 8, 7_000_123, 100, 20, 3)
 
 
-def test_sections_count_without_what_was_waited_for_others(rank: Rank) -> None:
+def test_section_totals_exclude_waits_for_other_ranks(rank: Rank) -> None:
     for _ in range(2):
         with rank.round.section("step"):
             rank.passes(30)

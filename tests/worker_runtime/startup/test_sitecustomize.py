@@ -11,7 +11,7 @@ from perdure.worker_runtime.startup.sitecustomize import ImportWatch
 @pytest.mark.parametrize(
     ("package", "is_library"), [("site-packages/loaded", True), ("target/models", True), ("target/models_own", False)]
 )
-def test_what_is_installed_may_come_by_the_path(
+def test_packages_installed_on_pythonpath_count_as_libraries(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, package: str, is_library: bool
 ) -> None:
     folder = tmp_path / package

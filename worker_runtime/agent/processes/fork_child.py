@@ -52,9 +52,9 @@ MARK_ROOM = 240
 """Bytes reserved in the server's initial environment for a rank's marks; see `_show_marks`."""
 TITLE_ROOM = 600
 """Bytes reserved in the server's initial arguments for a rank's command line; see `_show_title`."""
-HARMLESS = frozenset({"/dev/null", "/dev/urandom", "/dev/random", "/dev/zero"})
+SHAREABLE_FILES = frozenset({"/dev/null", "/dev/urandom", "/dev/random", "/dev/zero"})
 """Files that forks may share."""
-MODULE_ENDS = tuple(importlib.machinery.all_suffixes())
+MODULE_SUFFIXES = tuple(importlib.machinery.all_suffixes())
 RANK_NAMES = ("PERDURE_SLOT", "PERDURE_GENERATION")
 
 
@@ -115,7 +115,7 @@ def main() -> None:
         signal.signal(number, signal.SIG_IGN)  # schedulers send these to every process of the job
     sock = socket.socket(fileno=int(sys.argv[1]))
     preload = json.loads(sock.recv(LIMIT))
-    with _silent(), _few_collections():
+    with _discard_stdout(), _infrequent_gc():
         imports = Imports(preload["paths"])
         imports.run(preload["steps"])
     # Exclude the imported objects from future collections, which would write to their pages and so make every fork copy
@@ -133,7 +133,7 @@ def main() -> None:
 
 
 @contextmanager
-def _few_collections() -> Generator[None]:
+def _infrequent_gc() -> Generator[None]:
     """Make garbage collection rare. During imports it finds almost nothing but takes a tenth of the time."""
     usual = gc.get_threshold()
     rare = (1_000_000, *usual[1:])
@@ -146,7 +146,7 @@ def _few_collections() -> Generator[None]:
 
 
 @contextmanager
-def _silent() -> Generator[None]:
+def _discard_stdout() -> Generator[None]:
     """Discard what libraries print to stdout on import, because the first rank processes already printed it."""
     kept = os.dup(1)
     nowhere = os.open(os.devnull, os.O_WRONLY)
@@ -180,7 +180,7 @@ class Imports:
             if step["base"]:
                 self._import(step["module"])
             else:
-                self._import_more(step["module"])
+                self._import_checked(step["module"])
             if self.failed:
                 return
 
@@ -194,13 +194,13 @@ class Imports:
             if os.environ.get(name) != before.get(name):
                 self.made[name] = os.environ.get(name)
 
-    def _import_more(self, module: str) -> None:
-        threads, held = _threads(), _held()
+    def _import_checked(self, module: str) -> None:
+        threads, held = _threads(), _unsafe_resources()
         former = sys.path[:]
         sys.path[:0] = self._paths
         self._import(module)
         sys.path[:] = former
-        more = [what for what in _held() if what not in held]
+        more = [what for what in _unsafe_resources() if what not in held]
         torch = sys.modules.get("torch")
         if module in self.missing:
             self.why = f"could not be imported ({self.missing.pop(module)})"
@@ -235,7 +235,7 @@ def _threads_after_fork() -> int:
     return _threads()
 
 
-def _held() -> list[str]:
+def _unsafe_resources() -> list[str]:
     """Describe the child processes and open files that forks must not share. Read-only files are allowed."""
     found: list[str] = []
     for fd in os.listdir("/proc/self/fd"):
@@ -246,7 +246,7 @@ def _held() -> list[str]:
         except OSError:
             continue  # the descriptor that `listdir` used
         read_only = stat.S_ISREG(info.st_mode) and flags & os.O_ACCMODE == os.O_RDONLY
-        if not read_only and not stat.S_ISDIR(info.st_mode) and name not in HARMLESS:
+        if not read_only and not stat.S_ISDIR(info.st_mode) and name not in SHAREABLE_FILES:
             found.append(name)
     pid = os.getpid()
     with open(f"/proc/self/task/{pid}/children") as file:
@@ -295,7 +295,7 @@ def _shadowed(folder: str) -> str:
     """Return the name of a preloaded module that a file or package in `folder` shadows, or an empty string."""
     try:
         with os.scandir(folder) as entries:
-            names = {e.name.partition(".")[0] for e in entries if e.name.endswith(MODULE_ENDS) or _is_package(e)}
+            names = {e.name.partition(".")[0] for e in entries if e.name.endswith(MODULE_SUFFIXES) or _is_package(e)}
     except OSError:
         return ""  # `folder` does not exist, or is a zip file
     for name in names & sys.modules.keys():
@@ -322,7 +322,7 @@ def _fork_twice() -> tuple[int, str]:
         os.close(write)
         return 0, f"fork: {error.strerror}"
     if middle == 0:
-        _fork_and_leave(write)
+        _fork_and_exit(write)
         os.close(read)
         os.close(write)
         return 0, ""
@@ -333,7 +333,7 @@ def _fork_twice() -> tuple[int, str]:
     return (int(text), "") if text else (0, "fork: out of processes or memory")
 
 
-def _fork_and_leave(write: int) -> None:
+def _fork_and_exit(write: int) -> None:
     """In the intermediate process: fork, send the new pid to `write`, and exit. Only the new process returns."""
     try:
         os.setsid()  # leave the server's process group, which is killed when the server exits

@@ -35,7 +35,7 @@ from .tree import read_entry, send
 
 READY_S = 300.0
 """The timeout for preloading."""
-PATIENCE_S = 10.0
+READY_WAIT_S = 10.0
 """How long a rank's start waits for preloading before it falls back to exec."""
 REPLY_S = 5.0
 """The timeout for one fork request."""
@@ -80,11 +80,11 @@ class ForkServer:
         return target_of(command, self._cwd) is not None and all(env.get(n) == self._env.get(n) for n in names)
 
     async def wait_ready(self) -> bool:
-        """Return whether the server is ready, waiting up to PATIENCE_S because exec would repeat the same imports."""
-        with trio.move_on_after(PATIENCE_S if self._serving else 0) as wait:
+        """Return whether the server is ready, waiting up to READY_WAIT_S because exec would repeat the same imports."""
+        with trio.move_on_after(READY_WAIT_S if self._serving else 0) as wait:
             await self.ready.wait()
         if wait.cancelled_caught and self._serving:
-            self._log(f"fork server: still importing after {PATIENCE_S:g} s; starting this rank without it")
+            self._log(f"fork server: still importing after {READY_WAIT_S:g} s; starting this rank without it")
         return self.ready.is_set()
 
     def _not_ready(self) -> None:
@@ -106,12 +106,12 @@ class ForkServer:
             try:
                 await self._serve_once()
             except _PreloadFailed as error:
-                self._leave_out(error, one=attempt + 1 < RESTARTS)
+                self._reduce_preload(error, one=attempt + 1 < RESTARTS)
             except (OSError, ForkRefused) as error:
                 self._log(f"fork server: {error}; ranks start without the fork server until it is restarted")
         self._log(f"fork server: gave up after {RESTARTS + 1} attempts; ranks start without it from now on")
 
-    def _leave_out(self, error: "_PreloadFailed", *, one: bool) -> None:
+    def _reduce_preload(self, error: "_PreloadFailed", *, one: bool) -> None:
         if one and error.module:
             self.preload = self.preload.without(error.module)
             self._log(f"fork server: {error}; this module is not preloaded")
@@ -136,7 +136,7 @@ class ForkServer:
         self._start = entry.start if entry else 0
         pidfd = os.pidfd_open(self.pid)
         try:
-            await self._greet()
+            await self._preload()
             await trio.lowlevel.wait_readable(pidfd)
             raise ForkRefused(f"process {self.pid} died")
         finally:
@@ -158,21 +158,21 @@ class ForkServer:
             )
         )
 
-    async def _greet(self) -> None:
+    async def _preload(self) -> None:
         """Send the modules to preload, and wait until the server has imported them."""
         assert self._sock is not None
         with trio.move_on_after(READY_S):
             try:
                 await self._sock.send(json.dumps(self.preload.message()).encode())
-                greeting = await self._receive()
+                reply = await self._receive()
             except ForkRefused:
                 if self.preload.rest:
                     raise _PreloadFailed("the server died while preloading the script's modules") from None
                 raise
-            for name, error in greeting["missing"].items():
+            for name, error in reply["missing"].items():
                 self._log(f"fork server: {name} could not be imported ({error}); ranks import it themselves")
-            if greeting["failed"]:
-                raise _PreloadFailed(greeting["why"], greeting["failed"])
+            if reply["failed"]:
+                raise _PreloadFailed(reply["why"], reply["failed"])
             self.ready.set()
             return
         if self.preload.rest:
@@ -201,7 +201,7 @@ class ForkServer:
                 raise ForkRefused("the server is not ready")
             go_read, go_write = os.pipe()
             try:
-                return await self._ask(command, env, (*descriptors, go_read), go_write)
+                return await self._request_fork(command, env, (*descriptors, go_read), go_write)
             except (OSError, ForkRefused) as error:
                 self._log(f"fork server: {error}; starting this rank without the fork server")
                 raise ForkRefused(str(error)) from None
@@ -209,7 +209,9 @@ class ForkServer:
                 os.close(go_read)
                 os.close(go_write)
 
-    async def _ask(self, command: Sequence[str], env: Mapping[str, str], descriptors: Sequence[int], go: int) -> int:
+    async def _request_fork(
+        self, command: Sequence[str], env: Mapping[str, str], descriptors: Sequence[int], go: int
+    ) -> int:
         assert self._sock is not None
         self._request += 1
         request = {"id": self._request, "command": list(command), "env": dict(env), "cwd": self._cwd}

@@ -22,7 +22,7 @@ class Forks:
         self._environ = dict(environ)
         self._forkable = target_of(command, os.getcwd()) is not None
         self._log = log
-        self._told: dict[Slot, Imported] = {}
+        self._reported: dict[Slot, Imported] = {}
         self._wanted: str | None = None
         self._nursery: trio.Nursery | None = None
         self._server: ForkServer | None = None
@@ -36,13 +36,13 @@ class Forks:
         self._settling = trio.CancelScope()
         self._settled = 0
         """How many times the unmodified scripts appeared to have finished importing."""
-        self._complained: set[tuple[Slot, str]] = set()
+        self._warned: set[tuple[Slot, str]] = set()
 
     def told(self, slot: Slot, imported: Imported) -> None:
         """Record the imports that the first process of `slot` reported at the restart barrier."""
-        self._told[slot] = imported
+        self._reported[slot] = imported
         server = self._server
-        if server is None or all(disagreement(server.preload, each) for each in self._told.values()):
+        if server is None or all(disagreement(server.preload, each) for each in self._reported.values()):
             self._scope.cancel()
             self._begin()
 
@@ -65,14 +65,14 @@ class Forks:
             await trio.sleep(SETTLED_S * 2**self._settled)
             self._settled += 1
             for slot, (_, imported) in self._importing.items():
-                known = self._told.get(slot)
+                known = self._reported.get(slot)
                 if known is None or len(imported.steps) >= len(known.steps):  # otherwise it died while importing
-                    self._told[slot] = imported
-            if most_alike([*self._told.values()], self._wanted) != self._preload:
+                    self._reported[slot] = imported
+            if most_alike([*self._reported.values()], self._wanted) != self._preload:
                 former = self._scope
                 self._begin()
                 assert self._nursery is not None
-                self._nursery.start_soon(self._relieve, former, self._server)
+                self._nursery.start_soon(self._stop_when_replaced, former, self._server)
 
     def start(self, nursery: trio.Nursery, wanted: str | None) -> None:
         """Start the server. Call this once the first round runs, so that it does not slow down the ranks' imports.
@@ -84,7 +84,7 @@ class Forks:
             self._begin()
 
     def _begin(self) -> None:
-        preload = most_alike([*self._told.values()], self._wanted)
+        preload = most_alike([*self._reported.values()], self._wanted)
         if preload is None or self._nursery is None:
             return
         if preload.cut:
@@ -94,7 +94,7 @@ class Forks:
         self._scope = trio.CancelScope()
         self._nursery.start_soon(self._serve, self._server, self._scope)
 
-    async def _relieve(self, former: trio.CancelScope, successor: ForkServer | None) -> None:
+    async def _stop_when_replaced(self, former: trio.CancelScope, successor: ForkServer | None) -> None:
         """Stop the previous server once its successor has finished importing."""
         while successor is not None and not successor.ready.is_set():
             await successor.ready.wait()
@@ -113,9 +113,9 @@ class Forks:
             return None
         # A slot that has not run the unmodified script yet uses the imports of another slot, which runs the same
         # script.
-        told = self._told.get(slot) or next((each for _, each in self._importing.values()), None)
+        told = self._reported.get(slot) or next((each for _, each in self._importing.values()), None)
         why = disagreement(server.preload, told)
-        if why and (slot, why) not in self._complained:
-            self._complained.add((slot, why))
+        if why and (slot, why) not in self._warned:
+            self._warned.add((slot, why))
             self._log(f"{slot} starts without the fork server, which is slower: {why}")
         return None if why else server

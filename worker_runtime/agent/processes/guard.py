@@ -15,7 +15,7 @@ from .tree import is_exiting, kill_all, marked, send
 
 GOODBYE = b"goodbye\n"
 GRACE_S = 1.0
-HUNT_S = 20.0
+KILL_TIMEOUT_S = 20.0
 """How long the guard keeps trying to kill the processes."""
 PAUSE_S = 0.02
 
@@ -25,21 +25,21 @@ def main() -> None:
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2):
         # A signal sent to every process of the job must not kill the guard before the agent.
         signal.signal(number, signal.SIG_IGN)
-    said = b""
+    received = b""
     while chunk := os.read(0, 4096):
-        said += chunk
-    token, _, rest = said.partition(b"\n")
+        received += chunk
+    token, _, rest = received.partition(b"\n")
     if token and rest != GOODBYE:
-        hunt(b"PERDURE_TOKEN=" + token)
+        kill_marked(b"PERDURE_TOKEN=" + token)
 
 
-def hunt(mark: bytes) -> None:
+def kill_marked(mark: bytes) -> None:
     """Terminate, then kill, every process with `mark` (`NAME=value`) in its environment."""
     started = time.monotonic()
     for entry in marked((mark,)):
         send(entry.key, signal.SIGTERM)
         send(entry.key, signal.SIGCONT)
-    while (left := marked((mark,))) and time.monotonic() < started + HUNT_S:
+    while (left := marked((mark,))) and time.monotonic() < started + KILL_TIMEOUT_S:
         if time.monotonic() > started + GRACE_S and not all(is_exiting(entry.pid) for entry in left):
             kill_all(lambda: marked((mark,)))
         time.sleep(PAUSE_S)

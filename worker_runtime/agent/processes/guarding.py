@@ -18,7 +18,7 @@ RESTARTS = 3
 """How many guards are replaced without backoff."""
 FIRST_PAUSE_S, LONGEST_PAUSE_S = 10.0, 600.0
 """The first and the maximum backoff delay."""
-FAREWELL_S = 1.0
+EXIT_WAIT_S = 1.0
 """How long the guard may take to exit after GOODBYE."""
 
 
@@ -44,17 +44,17 @@ async def keep_guard(
             return
         pidfd = os.pidfd_open(pid)
         try:
-            _tell(write, token.encode() + b"\n")
+            _send(write, token.encode() + b"\n")
             task_status.started()
             await trio.lowlevel.wait_readable(pidfd)
             log(f"the guard process (pid {pid}) died; restarting it")
         finally:
             is_done = is_over() or has_ended(pidfd)
             if is_done:
-                _tell(write, GOODBYE)
+                _send(write, GOODBYE)
             os.close(write)
             if is_done:
-                with trio.move_on_after(FAREWELL_S, shield=True):
+                with trio.move_on_after(EXIT_WAIT_S, shield=True):
                     await trio.lowlevel.wait_readable(pidfd)
                 await reap(pid, pidfd)
             else:  # the guard now kills the ranks, then exits
@@ -87,6 +87,6 @@ def _launch() -> tuple[int, int]:
     return claim_child(pid), write
 
 
-def _tell(write: int, data: bytes) -> None:
+def _send(write: int, data: bytes) -> None:
     with suppress(OSError):
         os.write(write, data)

@@ -29,7 +29,7 @@ from .tree import send
 
 PRINT_S = 0.5
 """How long the signal handler may take to dump the stacks."""
-FIRST_LOOK_S, LAST_LOOK_S = 0.001, 0.02
+FIRST_POLL_S, MAX_POLL_S = 0.001, 0.02
 """The first and the maximum polling interval while waiting for the dump."""
 READ_BYTES = 1 << 20
 """The maximum number of bytes read from a dump."""
@@ -39,34 +39,34 @@ ANSWER_S = 2.0
 """The timeout for the runtime thread's reply."""
 SILENT_S = 0.5
 """A runtime thread that has not run for this long probably cannot get the GIL."""
-LAST_CHANCE_S = 0.1
+SHORT_ANSWER_S = 0.1
 """The reply timeout for a runtime thread that has not run for SILENT_S."""
 
 
-async def locate(process: RankProcess, say: Callable[[Locate], None]) -> tuple[Position, str]:
+async def locate(process: RankProcess, send_request: Callable[[Locate], None]) -> tuple[Position, str]:
     """Return the position and the stacks of `process`. `send_request` sends a message to the rank.
 
     Raises OSError if the process is gone.
     """
-    told, trouble = await _ask(process, say), ""
+    reply, trouble = await _query_runtime(process, send_request), ""
     stacks = _read_stacks(process)
     if not main_thread_of(stacks).place:
         trouble = await _signal(process)
         stacks = _read_stacks(process)
     if trouble:
-        stacks = await _spy(process.pid)
+        stacks = await _run_py_spy(process.pid)
     place, function = main_thread_of(stacks)
     position = Position(
         place=clean(place)[-PLACE_LIMIT:],
         function=clean(function)[:NAME_LIMIT],
         trouble=trouble,
-        begun=told.begun if told else (),
-        entered=told.entered if told else (),
+        begun=reply.begun if reply else (),
+        entered=reply.entered if reply else (),
     )
     return position, clip(for_people(clean(stacks)), STACKS_LIMIT)
 
 
-async def _ask(process: RankProcess, say: Callable[[Locate], None]) -> Located | None:
+async def _query_runtime(process: RankProcess, send_request: Callable[[Locate], None]) -> Located | None:
     """Query the runtime thread. Return None if it does not reply in time."""
     if path := _stacks_file(process):
         os.truncate(path, 0)
@@ -74,8 +74,8 @@ async def _ask(process: RankProcess, say: Callable[[Locate], None]) -> Located |
         return None
     silent_s = time.monotonic() - process.beats.words[W_LISTENS] / 1e9
     question = process.question = Question(process.question.number + 1)
-    say(Locate(question.number))
-    with trio.move_on_after(ANSWER_S if silent_s < SILENT_S else LAST_CHANCE_S):
+    send_request(Locate(question.number))
+    with trio.move_on_after(ANSWER_S if silent_s < SILENT_S else SHORT_ANSWER_S):
         await question.answered.wait()
     return question.answer
 
@@ -105,17 +105,17 @@ async def _signal(process: RankProcess) -> str:
 
 async def _wait_for_print(process: RankProcess, number: int) -> str:
     """Wait for the signal handler's dump. Return why there is none, or an empty string on success."""
-    pause_s = FIRST_LOOK_S
+    pause_s = FIRST_POLL_S
     until = time.monotonic() + PRINT_S
     while time.monotonic() < until:
         await trio.sleep(pause_s)
-        pause_s = min(pause_s * 2, LAST_LOOK_S)
+        pause_s = min(pause_s * 2, MAX_POLL_S)
         state = _status(process.pid)
         if state["State"][:1] in ("T", "t"):
             return "is stopped (SIGSTOP, or a debugger)"
         # The signal is pending until just before the handler starts, and blocked until the handler returns.
-        at_work = any(int(state[mask], 16) >> (number - 1) & 1 for mask in ("SigPnd", "ShdPnd", "SigBlk"))
-        if not at_work and _read_stacks(process):
+        handling = any(int(state[mask], 16) >> (number - 1) & 1 for mask in ("SigPnd", "ShdPnd", "SigBlk"))
+        if not handling and _read_stacks(process):
             return ""
     return "does not run signal handlers (blocked in the kernel, or the machine is overloaded)"
 
@@ -131,7 +131,7 @@ def find_spy() -> str | None:
     return shutil.which("py-spy", path=os.pathsep.join((str(Path(sys.executable).parent), os.environ.get("PATH", ""))))
 
 
-async def _spy(pid: int) -> str:
+async def _run_py_spy(pid: int) -> str:
     """Return py-spy's dump in faulthandler's format, or an empty string if py-spy is missing or fails."""
     found = find_spy()
     if found is None:
@@ -160,10 +160,10 @@ class SpyThread(msgspec.Struct):
     os_thread_id: int | None = None
 
 
-def as_printed(told: bytes, pid: int) -> str:
+def as_printed(reply: bytes, pid: int) -> str:
     """Convert py-spy's JSON for process `pid` to faulthandler's format. An unknown schema gives an empty string."""
     try:
-        threads = msgspec.json.decode(told, type=list[SpyThread])
+        threads = msgspec.json.decode(reply, type=list[SpyThread])
     except msgspec.MsgspecError:
         return ""
     lines: list[str] = []

@@ -27,7 +27,7 @@ import trio
 
 from ....protocol.host.line_state import LineWriter, create_state, state_path
 from ...shared.stderr import PREFIX
-from .screen import Screen, Told
+from .screen import LogCallback, Screen
 
 KEEP_BYTES = 65_536
 KEEP_LINES = 200
@@ -63,8 +63,8 @@ class Outlets:
 class AgentOutput:
     """The agent's stdout and stderr, which the ranks share, and the optional per-rank output files."""
 
-    def __init__(self, run_dir: Path, agent: str, told: Told) -> None:
-        self._told = told
+    def __init__(self, run_dir: Path, agent: str, log: LogCallback) -> None:
+        self._log = log
         self._screens: dict[int, Screen] = {}
         self._closed = False
         prefix = f"{agent}.{os.getpid()}"
@@ -72,17 +72,17 @@ class AgentOutput:
         for descriptor, name in ((1, "stdout"), (2, "stderr")):
             if _is_read(descriptor):
                 state = state_path() if _is_read(2) and os.path.sameopenfile(descriptor, 2) else ""
-                self._screens[descriptor] = Screen(name, descriptor, run_dir, prefix, told, state)
+                self._screens[descriptor] = Screen(name, descriptor, run_dir, prefix, log, state)
         self._folder: LogFolder | None = None
-        self._former: list[LogFolder] = []
+        self._old_folders: list[LogFolder] = []
 
     def copy_to(self, folder: str | None) -> None:
         """Copy the output of ranks started from now on to files in `folder`. None turns copying off."""
         if folder == (None if self._folder is None else self._folder.folder):
             return
         if self._folder is not None:
-            self._former.append(self._folder)
-        self._folder = None if folder is None else LogFolder(folder, self._told)
+            self._old_folders.append(self._folder)
+        self._folder = None if folder is None else LogFolder(folder, self._log)
 
     @property
     def outlets(self) -> Outlets:
@@ -108,14 +108,14 @@ class AgentOutput:
 
     def held_up(self) -> list[str]:
         """Return a warning for each stream whose reader is far behind. Call this before `close`, which may wait."""
-        return [said for screen in self._screens.values() if (said := screen.held_up())]
+        return [warning for screen in self._screens.values() if (warning := screen.held_up())]
 
     def close(self) -> list[str]:
         """Flush all buffers, blocking for a limited time. Return warnings about output that was not shown."""
         self._closed = True
-        for folder in filter(None, (self._folder, *self._former)):
+        for folder in filter(None, (self._folder, *self._old_folders)):
             folder.close(1.0)
-        return [said for screen in self._screens.values() if (said := screen.close())]
+        return [warning for screen in self._screens.values() if (warning := screen.close())]
 
 
 def _is_read(descriptor: int) -> bool:
@@ -133,13 +133,13 @@ class LogFolder:
     Output that does not fit in the queue or cannot be written is dropped and counted.
     """
 
-    def __init__(self, folder: str, told: Told = lambda level, text: None) -> None:
+    def __init__(self, folder: str, log: LogCallback = lambda level, text: None) -> None:
         self.folder = folder
         self.dropped = 0
         """The number of bytes dropped."""
         self.error = ""
         """The most recent reason for dropping output."""
-        self._told = told
+        self._log = log
         self._files: dict[str, int] = {}
         self._waiting: deque[tuple[str, bytes]] = deque()
         self._size = 0
@@ -169,7 +169,7 @@ class LogFolder:
     def _fail(self, why: str) -> None:
         first, self.error = not self.error, why
         if first:
-            self._told("warning", f"the per-rank output files are incomplete: {why}")
+            self._log("warning", f"the per-rank output files are incomplete: {why}")
 
     def _work(self) -> None:
         with suppress(OSError):
@@ -223,13 +223,13 @@ class RankStream:
         """When output last arrived, or when the stream was created."""
         self._outlets = outlets
         self._stream = trio.lowlevel.FdStream(descriptor)
-        self._begun = b""
+        self._partial = b""
 
     async def pump(self) -> None:
         """Forward output until every process has closed the write end."""
         try:
             while True:
-                with trio.move_on_after(PARTIAL_S if self._begun else float("inf")) as waiting:
+                with trio.move_on_after(PARTIAL_S if self._partial else float("inf")) as waiting:
                     chunk = await self._stream.receive_some(CHUNK)
                     if not chunk:
                         break
@@ -249,20 +249,20 @@ class RankStream:
         self.fed_at = time.monotonic()
         end = chunk.rfind(b"\n") + 1
         rest = chunk[end:]
-        if b"\r" in rest or len(rest) + len(self._begun) > PARTIAL_BYTES:
+        if b"\r" in rest or len(rest) + len(self._partial) > PARTIAL_BYTES:
             end, rest = len(chunk), b""
         if end:
-            self._pass_on(self._begun + chunk[:end])
-            self._begun = rest
+            self._forward(self._partial + chunk[:end])
+            self._partial = rest
         else:
-            self._begun += rest
+            self._partial += rest
 
     def _flush(self) -> None:
-        begun, self._begun = self._begun, b""
-        if begun:
-            self._pass_on(begun)
+        partial, self._partial = self._partial, b""
+        if partial:
+            self._forward(partial)
 
-    def _pass_on(self, data: bytes) -> None:
+    def _forward(self, data: bytes) -> None:
         for outlet in self._outlets:
             outlet.put(self.name, data)
 

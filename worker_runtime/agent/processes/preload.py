@@ -86,23 +86,23 @@ def plain(*modules: str) -> Preload:
     return Preload(tuple(PreloadStep(module) for module in modules))
 
 
-def preload_of(told: Imported, wanted: str | None) -> Preload:
+def preload_of(reported: Imported, wanted: str | None) -> Preload:
     """Return the preload for ranks with the imports `reported`. `wanted` is the value of the `preload` setting."""
     named = () if wanted in (None, AUTO) else tuple(str(wanted).split(","))
     steps: list[PreloadStep] = []
-    for module, environ in _environments(told):
+    for module, environ in _environments(reported):
         base = module.partition(".")[0] in BASE
         if base or wanted == AUTO or module in named:
             steps.append(PreloadStep(module, environ, base))
         else:
             steps.append(PreloadStep("", environ))
-    last = _decoded(told.changes)
+    last = _decoded(reported.changes)
     known = {step.module for step in steps}
     more = WITH_TORCH if "torch" in known else ()
     ends = [PreloadStep(module, base=True) for module in (*more, *OURS) if module not in known]
     ends += [PreloadStep(module, base=False) for module in named if module not in known]
     ends[:1] = [msgspec.structs.replace(ends[0], environ=last)] if ends else []
-    return Preload(tuple(_filtered([*steps, *ends], with_rest=True)), told.paths, told.cut)
+    return Preload(tuple(_filtered([*steps, *ends], with_rest=True)), reported.paths, reported.cut)
 
 
 def _filtered(steps: Sequence[PreloadStep], *, with_rest: bool = False) -> Iterator[PreloadStep]:
@@ -115,8 +115,8 @@ def _filtered(steps: Sequence[PreloadStep], *, with_rest: bool = False) -> Itera
             before = {}
 
 
-def _environments(told: Imported) -> Iterator[tuple[str, Environment]]:
-    for step in told.steps:
+def _environments(reported: Imported) -> Iterator[tuple[str, Environment]]:
+    for step in reported.steps:
         yield step.module, _decoded(step.changes)
 
 
@@ -129,26 +129,26 @@ def _text(data: bytes) -> str:
     return data.decode("utf-8", "surrogateescape")
 
 
-def with_next(told: Imported, next: Importing) -> Imported:
+def with_next(reported: Imported, next: Importing) -> Imported:
     """Return the imports of an unmodified script with one more import appended."""
     if next.cut:
-        return msgspec.structs.replace(told, cut=next.cut)
-    return msgspec.structs.replace(told, steps=(*told.steps, Step(next.module, next.changes)), paths=next.paths)
+        return msgspec.structs.replace(reported, cut=next.cut)
+    return msgspec.structs.replace(reported, steps=(*reported.steps, Step(next.module, next.changes)), paths=next.paths)
 
 
-def disagreement(preload: Preload, told: Imported | None) -> str:
+def disagreement(preload: Preload, reported: Imported | None) -> str:
     """Return why a process with the imports `reported` must not be forked from `preload`, or an empty string."""
-    if told is None:
+    if reported is None:
         return "the slot's first process has not reported its imports"
     ours = _at_import((step.module, step.environ) for step in preload.steps)
-    theirs = _at_import(_environments(told))
+    theirs = _at_import(_environments(reported))
     if "torch" in ours and "torch" not in theirs:
-        return told.cut or "the script had not imported torch"
+        return reported.cut or "the script had not imported torch"
     for module in ours.keys() & theirs.keys():
         names = {name for name in {**ours[module], **theirs[module]} if not _same(name, ours[module], theirs[module])}
         if names:
             return f"the script had different values of {_listed(names)} when {module} was imported"
-    if preload.paths != told.paths:
+    if preload.paths != reported.paths:
         return "the script had a different sys.path"
     return ""
 
@@ -172,12 +172,12 @@ def _at_import(steps: Any) -> dict[str, Environment]:
     return found
 
 
-def most_alike(told: Sequence[Imported], wanted: str | None) -> Preload | None:
+def most_alike(reported: Sequence[Imported], wanted: str | None) -> Preload | None:
     """Return the preload that is compatible with the most reports, or None if there are no reports."""
     best, most = None, 0
-    for each in told:
+    for each in reported:
         preload = preload_of(each, wanted)
-        count = sum(not disagreement(preload, other) for other in told)
+        count = sum(not disagreement(preload, other) for other in reported)
         if count > most:
             best, most = preload, count
     return best

@@ -24,7 +24,7 @@ from ....protocol.messages.agent_rank import Located
 from ....protocol.names import Slot
 from ....protocol.settings import Settings
 from ...shared.beat_page import W_OUTLIVES, BeatPage
-from ...shared.death_watch import LastBreath
+from ...shared.death_watch import DeathWatch
 from .fork_child import target_of
 from .fork_server import ForkRefused, ForkServer
 from .oom import OomWatch
@@ -92,7 +92,7 @@ class RankProcess:
     oom: OomWatch
     dying: trio.Event
     """Set when the process starts to exit. With a lot of memory, that is long before `wait_exit` returns."""
-    breath: LastBreath
+    death_watch: DeathWatch
     """The watcher that sets `dying`."""
     forked: bool
     """Whether the fork server started the process."""
@@ -169,22 +169,22 @@ async def spawn(
     if "PERDURE_TOKEN" not in env:
         raise ValueError(f"the environment of rank {slot} has no PERDURE_TOKEN, so its process tree could not be found")
     full = {**env, "PERDURE_SLOT": slot, "PERDURE_GENERATION": str(generation)}
-    with ExitStack() as always, ExitStack() as unless_done:
+    with ExitStack() as always, ExitStack() as on_error:
         ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-        unless_done.callback(ours.close)
+        on_error.callback(ours.close)
         always.callback(theirs.close)
         for end in (ours, theirs):
             end.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, SOCKET_BUFFER)
         ours.setblocking(False)
         beats = BeatPage.create()
-        unless_done.callback(beats.close)
+        on_error.callback(beats.close)
         if settings is not None:
             beats.set_terms(settings, world_size)
         streams = Streams.open(f"{slot.replace('/', '-')}.{generation}", outlets)
         always.callback(streams.close_theirs)
-        unless_done.callback(streams.close_ours)
+        on_error.callback(streams.close_ours)
         pid, forked = await _start(command, slot, full, (theirs.fileno(), beats.fd, *streams.theirs), fork_server)
-        unless_done.callback(_abandon, pid)
+        on_error.callback(_abandon, pid)
         dying = trio.Event()
         process = RankProcess(
             slot=slot,
@@ -198,10 +198,10 @@ async def spawn(
             marks=rank_marks(env["PERDURE_TOKEN"], slot, generation),
             oom=OomWatch(pid),
             dying=dying,
-            breath=LastBreath(beats.fd, _teller(pid, dying)),
+            death_watch=DeathWatch(beats.fd, _death_callback(pid, dying)),
             forked=forked,
         )
-        unless_done.pop_all()
+        on_error.pop_all()
     return process
 
 
@@ -263,7 +263,7 @@ def _execute(command: Sequence[str], slot: Slot, env: dict[str, str], descriptor
     given = {**env, "PERDURE_RANK_FD": str(rank_socket), "PERDURE_BEAT_FD": str(beat_page)}
     is_python = target_of(command, os.getcwd()) is not None
     if is_python:
-        given = watched(given)
+        given = with_sitecustomize(given)
     try:
         return claim_child(
             start(
@@ -299,11 +299,11 @@ def _explain(error: OSError, command: Sequence[str], slot: Slot) -> str:
     return f"cannot start rank {slot}: {program!r}: {error.strerror or error}: {fix}"
 
 
-def _teller(pid: int, dying: trio.Event) -> Callable[[], None]:
+def _death_callback(pid: int, dying: trio.Event) -> Callable[[], None]:
     """Return the `DeathWatch` callback, which runs in another thread and sets `dying` unless `pid` only called exec."""
     token = trio.lowlevel.current_trio_token()
 
-    def told() -> None:
+    def on_owner_died() -> None:
         # The main thread may die first. The others follow as soon as they are scheduled.
         until = time.monotonic() + DYING_WAIT_S
         while not (gone := is_exiting(pid)) and time.monotonic() < until:
@@ -312,7 +312,7 @@ def _teller(pid: int, dying: trio.Event) -> Callable[[], None]:
             with suppress(trio.RunFinishedError):
                 token.run_sync_soon(dying.set)
 
-    return told
+    return on_owner_died
 
 
 async def wait_exit(process: RankProcess) -> int:
@@ -408,12 +408,12 @@ async def finish(process: RankProcess, grace_s: float) -> str:
             nursery.cancel_scope.cancel()
         return result
     finally:
-        _let_go(process)
+        _release(process)
 
 
-def _let_go(process: RankProcess) -> None:
+def _release(process: RankProcess) -> None:
     process.finished = True
-    process.breath.stop()
+    process.death_watch.stop()
     with suppress(ChildProcessError):
         code = exit_code(process.pidfd)
         process.code = code if process.code is None else process.code
@@ -430,7 +430,7 @@ def _let_go(process: RankProcess) -> None:
     process.beats.close()
 
 
-def watched(environ: dict[str, str]) -> dict[str, str]:
+def with_sitecustomize(environ: dict[str, str]) -> dict[str, str]:
     """Return `environ` with our `sitecustomize` on PYTHONPATH. It restores PYTHONPATH before the script runs."""
     before = environ.get("PYTHONPATH")
     path = str(STARTUP) if not before else f"{STARTUP}{os.pathsep}{before}"

@@ -38,19 +38,21 @@ RETRY_S = 1.0
 """The delay before a failed write to a regular file is retried."""
 STALLED_S = 1.0
 """`close` stops waiting for a reader that has read nothing for this long."""
-LAST_S = 30.0
+CLOSE_TIMEOUT_S = 30.0
 """The longest that `close` waits for a reader that is still reading."""
-LEAVE_S = 5.0
+SAVE_TIMEOUT_S = 5.0
 """How long `close` waits for the unread output to be saved to disk."""
 
-Told = Callable[[str, str], None]
+LogCallback = Callable[[str, str], None]
 """A callback that logs a message, given its level and text. Any thread may call it."""
 
 
 class Screen:
     """Buffers the output for one stream."""
 
-    def __init__(self, name: str, descriptor: int, folder: Path, prefix: str, told: Told, state: str = "") -> None:
+    def __init__(
+        self, name: str, descriptor: int, folder: Path, prefix: str, log: LogCallback, state: str = ""
+    ) -> None:
         """
         Args:
             name: `stdout` or `stderr`.
@@ -66,11 +68,11 @@ class Screen:
         self._fd = descriptor
         self._lines = LineWriter(descriptor, b"%d" % descriptor, state)
         self._chunk = LARGE_CHUNK if stat.S_ISREG(os.fstat(descriptor).st_mode) else CHUNK
-        self._told = told
+        self._log = log
         self._memory: deque[bytes] = deque()
-        self._waiting = 0
+        self._queued_bytes = 0
         """The number of bytes in `_memory`."""
-        self._file = _Backlog(folder / f"{prefix}.{name}.waiting")
+        self._file = _SpillFile(folder / f"{prefix}.{name}.waiting")
         self._spilling = False
         """Whether the spiller is writing or removing the spill file."""
         self._moving = 0
@@ -83,18 +85,18 @@ class Screen:
         """The part of the writer's current piece that is not written yet."""
         self._reading = False
         """Whether the writer is reading its next piece from the spill file."""
-        self._open_by = ""
+        self._unfinished_by = ""
         """The source that left the last line unfinished, or an empty string."""
         self._gap = 0
         """The number of bytes dropped since `put` last accepted data."""
-        self._gone = False
+        self._reader_gone = False
         """Whether the reader has exited or was given up."""
         self._closed = False
         self._full = False
         """Whether `put` drops everything until the reader has caught up."""
         self._dropping = False
         """Whether the warning about dropped output has been logged."""
-        self._moved_at = time.monotonic()
+        self._last_read_at = time.monotonic()
         """When the reader last read something or was fully caught up."""
         self._changed = threading.Condition()
         self._spiller: threading.Thread | None = None
@@ -106,21 +108,21 @@ class Screen:
     def put(self, owner: str, data: bytes) -> None:
         """Queue `data` without blocking. `owner` identifies its source: a rank's stream or the agent."""
         with self._changed:
-            if self._gone or self._closed or self._waiting + len(data) > 2 * MEMORY_BYTES or self._full:
+            if self._reader_gone or self._closed or self._queued_bytes + len(data) > 2 * MEMORY_BYTES or self._full:
                 self.lost += len(data)
                 self._gap += len(data)
                 return
             if self._gap:
                 data = b"\n[perdure: %d bytes of output are missing here]\n" % self._gap + data
                 self._gap = 0
-            elif self._open_by not in ("", owner) and data[:1] not in (b"\r", b"\n"):
+            elif self._unfinished_by not in ("", owner) and data[:1] not in (b"\r", b"\n"):
                 data = b"\n" + data
-            self._open_by = "" if data.endswith(b"\n") else owner
-            if not self._left():
-                self._moved_at = time.monotonic()  # the reader was caught up until now
+            self._unfinished_by = "" if data.endswith(b"\n") else owner
+            if not self._pending_bytes():
+                self._last_read_at = time.monotonic()  # the reader was caught up until now
             self._memory.append(data)
-            self._waiting += len(data)
-            if self._waiting > MEMORY_BYTES and self._spiller is None:
+            self._queued_bytes += len(data)
+            if self._queued_bytes > MEMORY_BYTES and self._spiller is None:
                 spiller = threading.Thread(target=self._spill, name=f"perdure-kept-{self.name}", daemon=True)
                 with suppress(RuntimeError):  # the thread limit is reached; the next `put` retries
                     spiller.start()
@@ -130,8 +132,8 @@ class Screen:
     def held_up(self) -> str:
         """Return a warning for the end of the job if the reader is far behind, else an empty string."""
         with self._changed:
-            left = self._left()
-            far = self._moving or self._file.size or time.monotonic() - self._moved_at > STALLED_S
+            left = self._pending_bytes()
+            far = self._moving or self._file.size or time.monotonic() - self._last_read_at > STALLED_S
             if not left or not far:
                 return ""
         return f"{left} bytes of {self.name} are not shown yet; unread output will be saved in {self.unshown}"
@@ -139,27 +141,27 @@ class Screen:
     def close(self) -> str:
         """Flush the buffer while the reader keeps reading, and save the rest in a file.
 
-        Blocks for at most LAST_S + LEAVE_S. Returns a warning if any output was not shown, else an empty string.
+        Blocks for at most CLOSE_TIMEOUT_S + SAVE_TIMEOUT_S. Returns a warning if any output was not shown.
         """
         with self._changed:
             self._closed = True
-            self._moved_at = time.monotonic()
+            self._last_read_at = time.monotonic()
             self._changed.notify_all()
-        end = time.monotonic() + LAST_S
-        while self._writer.is_alive() and time.monotonic() < min(end, self._moved_at + STALLED_S):
+        end = time.monotonic() + CLOSE_TIMEOUT_S
+        while self._writer.is_alive() and time.monotonic() < min(end, self._last_read_at + STALLED_S):
             self._writer.join(0.05)
         shown = not self._writer.is_alive()
-        last = threading.Thread(target=self._file.remove if shown else self._leave_rest, daemon=True)
+        last = threading.Thread(target=self._file.remove if shown else self._save_unread, daemon=True)
         last.start()
-        last.join(LEAVE_S)
-        said = f"{self.lost} bytes of {self.name} were dropped" if self.lost else ""
+        last.join(SAVE_TIMEOUT_S)
+        warning = f"{self.lost} bytes of {self.name} were dropped" if self.lost else ""
         if not shown:
             where = f"could not be saved: {self._file.error}" if self._file.error else f"is in {self.unshown}"
-            said = f"{self.name} is not being read: its remaining output {where}{'; ' if said else ''}{said}"
-        return said
+            warning = f"{self.name} is not being read: its remaining output {where}{'; ' if warning else ''}{warning}"
+        return warning
 
-    def _left(self) -> int:
-        return len(self._rest) + self._waiting + self._moving + self._file.size
+    def _pending_bytes(self) -> int:
+        return len(self._rest) + self._queued_bytes + self._moving + self._file.size
 
     # ---- the writer -------------------------------------------------------------------------------------------
 
@@ -179,17 +181,17 @@ class Screen:
                 self._stale = True
                 self._changed.notify_all()
         if caught_up:
-            self._told("info", f"{self.name} is being read again, and all buffered output has been shown")
+            self._log("info", f"{self.name} is being read again, and all buffered output has been shown")
         with self._changed:
             while not self._file.size:
-                if self._gone or (self._closed and not self._spilling and not self._memory):
+                if self._reader_gone or (self._closed and not self._spilling and not self._memory):
                     return False
                 if self._memory and not self._spilling:
                     self._rest = memoryview(self._memory.popleft())
-                    self._waiting -= len(self._rest)
+                    self._queued_bytes -= len(self._rest)
                     return True
                 self._changed.wait()
-            if self._gone:
+            if self._reader_gone:
                 return False
             self._reading = True
         data = self._file.read(LARGE_CHUNK)
@@ -202,32 +204,32 @@ class Screen:
         """Write `_rest` to the stream. Return False if the reader has exited."""
         while self._rest:
             try:
-                self._rest = self._rest[self._lines.write(self._piece()) :]
+                self._rest = self._rest[self._lines.write(self._next_piece()) :]
             except BlockingIOError:  # another process has made the stream non-blocking
                 waiter = select.poll()
                 waiter.register(self._fd, select.POLLOUT)
                 waiter.poll()
             except OSError as error:
                 if self._chunk == CHUNK:
-                    self._reader_left(error)
+                    self._on_reader_exit(error)
                     return False
                 time.sleep(RETRY_S)  # the disk may be full
-            self._moved_at = time.monotonic()
+            self._last_read_at = time.monotonic()
         return True
 
-    def _piece(self) -> bytes:
+    def _next_piece(self) -> bytes:
         """Return the next bytes to write: whole lines if possible, because the controller may share the stream."""
         piece = bytes(self._rest[: self._chunk])
         end = piece.rfind(b"\n") + 1
         return piece[:end] if end else piece
 
-    def _reader_left(self, error: OSError) -> None:
+    def _on_reader_exit(self, error: OSError) -> None:
         with self._changed:
-            self._gone = True
-            self.lost += self._left()
+            self._reader_gone = True
+            self.lost += self._pending_bytes()
             self._memory.clear()
-            self._waiting = 0
-        self._told("warning", f"{self.name} has lost its reader ({error.strerror}): further output is dropped")
+            self._queued_bytes = 0
+        self._log("warning", f"{self.name} has lost its reader ({error.strerror}): further output is dropped")
 
     # ---- the spiller ------------------------------------------------------------------------------------------
 
@@ -237,29 +239,29 @@ class Screen:
             with self._changed:
                 self._spilling = False
                 self._changed.notify_all()
-                while self._waiting <= MEMORY_BYTES and not self._stale:
+                while self._queued_bytes <= MEMORY_BYTES and not self._stale:
                     if self._closed:
                         return
                     self._changed.wait()
                 stale, self._stale = self._stale, False
                 batch: list[bytes] = []
-                if self._waiting > MEMORY_BYTES:
+                if self._queued_bytes > MEMORY_BYTES:
                     batch, self._memory = list(self._memory), deque[bytes]()
-                    self._waiting, self._moving = 0, self._waiting
+                    self._queued_bytes, self._moving = 0, self._queued_bytes
                 self._spilling = True
             if stale:
                 self._file.remove()
             if batch:
-                self._keep(batch)
+                self._write_spill_file(batch)
 
-    def _keep(self, batch: list[bytes]) -> None:
+    def _write_spill_file(self, batch: list[bytes]) -> None:
         kept = self._file.append(batch)
         with self._changed:
             self._moving = 0
             first, self._behind = not self._behind, self._behind or kept
         if first and kept:
             where = f"its output is buffered in {self._file.path}"
-            self._told("warning", f"{self.name} is read slowly or not at all: {where}")
+            self._log("warning", f"{self.name} is read slowly or not at all: {where}")
         if not kept or self._file.size > FILE_BYTES:
             self._drop(0 if kept else sum(map(len, batch)))
 
@@ -269,25 +271,23 @@ class Screen:
         with self._changed:
             self.lost += size
             self._gap += size
-            told, self._dropping, self._full = self._dropping, True, bool(self._file.size)
-        if not told:
-            self._told(
-                "warning", f"{self.name} is read slowly or not at all, and output is dropped from here on: {why}"
-            )
+            warned, self._dropping, self._full = self._dropping, True, bool(self._file.size)
+        if not warned:
+            self._log("warning", f"{self.name} is read slowly or not at all, and output is dropped from here on: {why}")
 
-    def _leave_rest(self) -> None:
+    def _save_unread(self) -> None:
         """Save all unread output in the file `unshown`."""
         with self._changed:
             # Data in transit to or from the spill file is in neither memory nor the file, so wait for it.
-            if not self._changed.wait_for(lambda: not self._spilling and not self._reading, LEAVE_S):
+            if not self._changed.wait_for(lambda: not self._spilling and not self._reading, SAVE_TIMEOUT_S):
                 self.lost += self._moving
-            self._gone = True
+            self._reader_gone = True
             memory = list(self._memory)
-        if self._file.leave(self.unshown, bytes(self._rest), memory):
+        if self._file.save_as(self.unshown, bytes(self._rest), memory):
             self._file.remove()
 
 
-class _Backlog:
+class _SpillFile:
     """The spill file: a FIFO queue on disk, with one reader at a time."""
 
     def __init__(self, path: Path) -> None:
@@ -329,7 +329,7 @@ class _Backlog:
         self._read += len(data) or self.size  # skip the contents of an unreadable file
         return data
 
-    def leave(self, path: Path, before: bytes, after: list[bytes]) -> bool:
+    def save_as(self, path: Path, before: bytes, after: list[bytes]) -> bool:
         """Write `before`, the unread contents and `after` to `path`. Return whether that succeeded."""
         try:
             with open(path, "wb") as file:

@@ -1,4 +1,4 @@
-"""A rank from the fork server is the same as one that was started the plain way, and no server is needed."""
+"""A forked rank behaves like one started by exec, and ranks also start when the server fails."""
 
 import json
 import os
@@ -76,7 +76,7 @@ async def end_of(
 
 
 @pytest.mark.parametrize("flags", [(), ("-u",), ("-m",), ("-u", "-m")])
-def test_a_forked_rank_is_like_a_plain_one(
+def test_a_forked_rank_matches_one_started_by_exec(
     run: Run, env: dict[str, str], tmp_path: Path, flags: tuple[str, ...]
 ) -> None:
     folder = tmp_path / "sub"
@@ -129,7 +129,7 @@ ENDINGS = {
 
 
 @pytest.mark.slow
-def test_every_ending_is_like_that_of_a_plain_rank(run: Run, env: dict[str, str], tmp_path: Path) -> None:
+def test_a_forked_rank_exits_like_one_started_by_exec(run: Run, env: dict[str, str], tmp_path: Path) -> None:
     async def main() -> None:
         async with serving(env, print, cwd=tmp_path) as server:
             for name, source in ENDINGS.items():
@@ -180,20 +180,18 @@ def test_only_this_interpreter_with_a_script_or_module_is_forked(
     assert target_of([str(other), "a.py"], cwd) is None
 
 
-def test_a_differing_environment_is_started_the_plain_way(env: dict[str, str], tmp_path: Path) -> None:
+def test_a_different_environment_falls_back_to_exec(env: dict[str, str], tmp_path: Path) -> None:
     (tmp_path / "a.py").touch()
     server = ForkServer(env, print, plain(), str(tmp_path))
     command = [sys.executable, "a.py"]
-    assert not trio.run(server.wait_ready)  # nobody serves
+    assert not trio.run(server.wait_ready)  # the server is not running
     server.ready.set()
     assert server.can_fork(command, {**env, "PERDURE_SLOT": "x", "RANK": "1"})
     assert not server.can_fork(command, {**env, "OMP_NUM_THREADS": "3"})
     assert not server.can_fork(command, {k: v for k, v in env.items() if k != "PATH"})
 
 
-def test_a_script_beside_a_file_that_shadows_a_library_is_started_the_plain_way(
-    run: Run, env: dict[str, str], tmp_path: Path
-) -> None:
+def test_a_file_that_shadows_a_library_forces_exec(run: Run, env: dict[str, str], tmp_path: Path) -> None:
     (tmp_path / "decimal.py").write_text("where = 'mine'")
     (tmp_path / "a.py").write_text("import decimal, sys; sys.stderr.write(decimal.where)")
     lines: list[str] = []
@@ -211,7 +209,7 @@ def test_a_script_beside_a_file_that_shadows_a_library_is_started_the_plain_way(
 
 
 @pytest.mark.parametrize("how", [signal.SIGKILL, signal.SIGSTOP])
-def test_a_dead_or_hung_server_costs_only_its_speed(
+def test_a_dead_or_hung_server_falls_back_to_exec(
     run: Run, env: dict[str, str], tmp_path: Path, how: signal.Signals, monkeypatch: pytest.MonkeyPatch, until: Until
 ) -> None:
     monkeypatch.setattr(fork_server, "REPLY_S", 0.2)
@@ -235,10 +233,10 @@ def test_a_dead_or_hung_server_costs_only_its_speed(
     assert any("without the fork server" in line for line in lines)
 
 
-def test_who_no_longer_waits_for_the_imports_is_told(
+def test_a_timeout_while_waiting_for_preloading_is_logged(
     run: Run, env: dict[str, str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(fork_server, "PATIENCE_S", 0.0)
+    monkeypatch.setattr(fork_server, "READY_WAIT_S", 0.0)
     (tmp_path / "endless.py").write_text("import time\ntime.sleep(1000)")
     lines: list[str] = []
 
@@ -315,7 +313,7 @@ def test_the_orphans_of_a_forked_rank_are_found(run: Run, env: dict[str, str], t
 
 @pytest.mark.slow
 def test_with_torch(run: Run, env: dict[str, str], tmp_path: Path) -> None:
-    """The real thing: torch and numpy work in a fork, are seeded apart, and are there in a moment."""
+    """torch and numpy work in a fork, get distinct seeds, and are available immediately."""
     path = tmp_path / "train.py"
     path.write_text(
         "import sys, time; started = time.monotonic()\n"

@@ -1,4 +1,4 @@
-"""Fork servers relieve each other while a plain program imports more and more."""
+"""Fork servers replace each other while an unmodified script imports more modules."""
 
 import sys
 from collections.abc import Awaitable, Callable
@@ -16,7 +16,7 @@ SLOT = Slot("n0/0")
 WAITS = "import os, time\nwhile not os.path.exists(__file__ + '.go'): time.sleep(0.01)"
 
 
-def test_the_newest_server_that_is_ready_stands_in(
+def test_the_newest_ready_server_is_used(
     run: Callable[..., Any],
     until: Callable[..., Awaitable[None]],
     env: dict[str, str],

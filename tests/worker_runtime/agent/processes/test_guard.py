@@ -1,4 +1,4 @@
-"""The guard: a killed agent leaves nothing, and an orderly end or a dead guard harms nobody."""
+"""A killed agent leaves no process behind, and neither a clean exit nor a dead guard kills a rank."""
 
 import errno
 import os
@@ -79,7 +79,7 @@ def test_a_killed_agent_leaves_nothing(tmp_path: Path) -> None:
         reap_orphans()
 
 
-def test_goodbye_harms_nobody_and_the_guard_leaves(run: Run) -> None:
+def test_after_a_clean_exit_the_guard_exits_without_killing(run: Run) -> None:
     token = secrets.token_hex(8)
 
     async def main() -> None:

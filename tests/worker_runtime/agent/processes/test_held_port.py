@@ -1,11 +1,11 @@
-"""A port that is held is nobody else's, and yet free for the program that it is held for."""
+"""A reserved port is not handed out to other processes, but the script can listen on it."""
 
 import socket
 
 from perdure.worker_runtime.agent.processes.held_port import HeldPort
 
 
-def test_a_program_can_listen_on_it_and_nobody_gets_it_by_chance() -> None:
+def test_a_reserved_port_accepts_a_listener_but_is_not_handed_out() -> None:
     held = HeldPort()
     others = [HeldPort() for _ in range(50)]
     try:

@@ -1,4 +1,4 @@
-"""What another tool says of a rank that prints nothing itself."""
+"""Parsing py-spy's output for a rank that cannot dump its own stacks."""
 
 import json
 
@@ -14,10 +14,10 @@ THREADS = [
 ]
 
 
-def test_the_main_thread_is_found_in_what_py_spy_tells() -> None:
+def test_the_main_thread_is_found_in_py_spy_output() -> None:
     assert main_thread_of(as_printed(json.dumps(THREADS).encode(), 70)) == ("/home/me/loader.py:88", "fetch")
 
 
 @pytest.mark.parametrize("told", [b"", b"warning: no symbols\n[]", b'{"threads": []}', b'[{"frames": [{"name": 1}]}]'])
-def test_another_form_tells_nothing_and_ends_no_agent(told: bytes) -> None:
+def test_unknown_py_spy_output_is_ignored(told: bytes) -> None:
     assert as_printed(told, 70) == ""

@@ -1,4 +1,4 @@
-"""An OOM kill is told from a plain SIGKILL, by the counts of the kernel."""
+"""The kernel's counters distinguish an OOM kill from an ordinary SIGKILL."""
 
 import os
 import secrets
@@ -56,7 +56,7 @@ async def eater(env: dict[str, str], folder: Path) -> Any:
     return process
 
 
-def test_an_oom_kill_is_told_from_kill_9(run: Run, env: dict[str, str], group: Path) -> None:
+def test_an_oom_kill_is_distinguished_from_kill_9(run: Run, env: dict[str, str], group: Path) -> None:
     """Two ranks share a cgroup: one is the OOM killer's, the other one is killed by hand after it."""
 
     async def main() -> None:
@@ -86,7 +86,9 @@ def test_a_plain_kill_is_never_oom(run: Run, env: dict[str, str]) -> None:
     run(main)
 
 
-def test_a_kill_that_the_rank_outlived_was_another_ones(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_oom_kill_that_the_rank_survived_is_not_attributed_to_it(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     counts = tmp_path / "memory.events"
     counts.write_text("low 0\noom 3\noom_kill 3\noom_group_kill 0\n")
     monkeypatch.setattr(oom, "count_file", lambda _: str(counts))
@@ -101,7 +103,7 @@ def test_a_kill_that_the_rank_outlived_was_another_ones(tmp_path: Path, monkeypa
         watch.look()
         process.kill()
         os.waitid(os.P_PID, process.pid, os.WEXITED | os.WNOWAIT)
-        watch.look()  # A dead process lays nothing aside.
+        watch.look()  # `look` discards no increment for a dead process.
         assert watch.claim()
         assert not watch.claim()
 

@@ -1,4 +1,4 @@
-"""What ranks write to stderr: passed on, kept, bounded, and never in the way."""
+"""Rank output is forwarded, buffered within bounds, and never blocks the agent."""
 
 import contextlib
 import fcntl
@@ -76,7 +76,7 @@ def test_only_the_last_lines_and_the_last_state_of_a_progress_bar_are_kept(run: 
     run(main)
 
 
-def test_a_full_disk_or_a_missing_folder_costs_only_the_copy(tmp_path: Path) -> None:
+def test_a_full_disk_or_a_missing_directory_loses_only_the_file_copy(tmp_path: Path) -> None:
     (tmp_path / "full").symlink_to("/dev/full")
     outlet = LogFolder(str(tmp_path))
     outlet.put("full", b"12345")
@@ -91,7 +91,7 @@ def test_a_full_disk_or_a_missing_folder_costs_only_the_copy(tmp_path: Path) -> 
     assert gone.dropped == 2
 
 
-def test_a_reader_that_stalls_never_stalls_us(tmp_path: Path) -> None:
+def test_a_stalled_reader_does_not_block_the_writer(tmp_path: Path) -> None:
     os.mkfifo(tmp_path / "stuck")
     outlet = LogFolder(str(tmp_path))
     started = time.monotonic()
@@ -107,7 +107,7 @@ def test_a_reader_that_stalls_never_stalls_us(tmp_path: Path) -> None:
     os.close(reader)
 
 
-def test_a_grandchild_that_holds_stderr_does_not_delay_the_news(run: Run, env: dict[str, str]) -> None:
+def test_a_grandchild_that_holds_stderr_does_not_delay_the_exit_report(run: Run, env: dict[str, str]) -> None:
     async def main() -> None:
         process = await spawn(["/bin/sh", "-c", "sleep 60 & echo last words >&2; exit 9"], SLOT, 1, env)
         started = time.monotonic()
@@ -121,24 +121,24 @@ def test_a_grandchild_that_holds_stderr_does_not_delay_the_news(run: Run, env: d
     run(main)
 
 
-class Shown:
-    """A screen whose reader is the test, and what it said for the log."""
+class ScreenReader:
+    """A `Screen` whose reader is the test, and the messages that it logged."""
 
     def __init__(self, folder: Path) -> None:
-        self.told: list[tuple[str, str]] = []
+        self.logged: list[tuple[str, str]] = []
         self._before = set(threading.enumerate())
         self.read, self._write = os.pipe()
         fcntl.fcntl(self.read, fcntl.F_SETPIPE_SZ, 4096)
-        self.screen = Screen("stdout", self._write, folder, "n0.7", self._tell)
+        self.screen = Screen("stdout", self._write, folder, "n0.7", self._log)
         self.folder = folder
 
-    def _tell(self, level: str, text: str) -> None:
-        self.told.append((level, text))
+    def _log(self, level: str, text: str) -> None:
+        self.logged.append((level, text))
 
     def until(self, condition: Callable[[], object]) -> None:
         end = time.monotonic() + 20.0
         while not condition():
-            assert time.monotonic() < end, self.told
+            assert time.monotonic() < end, self.logged
             time.sleep(0.002)
 
     def take(self, size: int) -> bytes:
@@ -151,7 +151,7 @@ class Shown:
         """As ranks do: piece by piece, so that the disk keeps up."""
         for at in range(0, len(data), 1000):
             self.screen.put("n0/0", data[at : at + 1000])
-            self.until(lambda: self.screen._waiting <= MEMORY)  # pyright: ignore[reportPrivateUsage]
+            self.until(lambda: self.screen._queued_bytes <= MEMORY)  # pyright: ignore[reportPrivateUsage]
 
     def close(self) -> None:
         os.set_blocking(self.read, False)
@@ -167,10 +167,10 @@ class Shown:
 
 
 @pytest.fixture
-def shown(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Shown]:
+def shown(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[ScreenReader]:
     monkeypatch.setattr(screen_module, "MEMORY_BYTES", MEMORY)
     monkeypatch.setattr(screen_module, "FILE_BYTES", FILE)
-    made = Shown(tmp_path)
+    made = ScreenReader(tmp_path)
     yield made
     made.close()
 
@@ -179,35 +179,35 @@ def lines_of(rank: int, size: int) -> bytes:
     return b"".join(b"rank %d line %06d\n" % (rank, number) for number in range(size // 19 + 1))[:size]
 
 
-def test_what_nobody_reads_waits_in_a_file_and_is_shown_in_order(shown: Shown) -> None:
+def test_unread_output_is_spilled_to_a_file_and_shown_in_order(shown: ScreenReader) -> None:
     for again in (1, 2):
         printed = lines_of(again, 60_000)
         shown.put(printed)
         assert (shown.folder / "n0.7.stdout.waiting").stat().st_size > 0
         assert shown.take(len(printed)) == printed
         shown.until(lambda: not os.listdir(shown.folder))
-        assert [level for level, _ in shown.told] == ["warning", "info"] * again
-    assert "n0.7.stdout.waiting" in shown.told[0][1]
+        assert [level for level, _ in shown.logged] == ["warning", "info"] * again
+    assert "n0.7.stdout.waiting" in shown.logged[0][1]
     assert shown.screen.close() == ""
     assert shown.screen.lost == 0
 
 
-def test_what_does_not_fit_is_counted_in_its_place(shown: Shown) -> None:
+def test_dropped_output_is_replaced_by_its_size(shown: ScreenReader) -> None:
     printed = lines_of(0, 300_000)
     shown.put(printed)
     lost = shown.screen.lost
     assert 100_000 < lost < 250_000
-    assert "output is dropped from here on" in shown.told[1][1]
+    assert "output is dropped from here on" in shown.logged[1][1]
     assert shown.take(len(printed) - lost) == printed[: len(printed) - lost]
-    shown.until(lambda: shown.told[-1][0] == "info")
+    shown.until(lambda: shown.logged[-1][0] == "info")
     shown.screen.put("n0/0", b"again\n")
     mark = b"\n[perdure: %d bytes of output are missing here]\nagain\n" % lost
     assert shown.take(len(mark)) == mark
     assert f"{lost} bytes" in shown.screen.close()
 
 
-def test_what_is_not_read_at_the_end_is_left_in_a_file(shown: Shown) -> None:
-    """Nothing of it twice, nothing missing, whether it was in memory, in the file or being written."""
+def test_unread_output_is_saved_on_close(shown: ScreenReader) -> None:
+    """Nothing is lost or duplicated, whether it was in memory, in the spill file or being written."""
     printed = lines_of(0, 60_000)
     shown.put(printed)
     assert "are not shown yet" in shown.screen.held_up()
@@ -221,7 +221,7 @@ def test_what_is_not_read_at_the_end_is_left_in_a_file(shown: Shown) -> None:
     assert os.listdir(shown.folder) == ["n0.7.stdout.unshown"]
 
 
-def test_what_a_slow_disk_has_not_taken_yet_counts(shown: Shown, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_output_that_is_being_spilled_counts_as_pending(shown: ScreenReader, monkeypatch: pytest.MonkeyPatch) -> None:
     """A job of a second may end while all that it printed is on its way from memory to the file."""
     write, go_on, begun = os.pwrite, threading.Event(), threading.Event()
 
@@ -235,16 +235,14 @@ def test_what_a_slow_disk_has_not_taken_yet_counts(shown: Shown, monkeypatch: py
     shown.put(printed)
     assert begun.wait(60)
     try:
-        said = shown.screen.held_up()
+        warning = shown.screen.held_up()
     finally:
         go_on.set()
-    assert "are not shown yet" in said
-    assert len(printed) - 8192 <= int(said.split()[0]) <= len(printed)
+    assert "are not shown yet" in warning
+    assert len(printed) - 8192 <= int(warning.split()[0]) <= len(printed)
 
 
-def test_what_a_slow_disk_takes_only_at_the_end_is_left_in_the_file(
-    shown: Shown, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_close_waits_for_a_slow_spill_and_saves_it(shown: ScreenReader, monkeypatch: pytest.MonkeyPatch) -> None:
     write, begun, closing = os.pwrite, threading.Event(), threading.Event()
 
     def slow(descriptor: int, data: bytes, offset: int) -> int:
@@ -254,11 +252,11 @@ def test_what_a_slow_disk_takes_only_at_the_end_is_left_in_the_file(
 
     def leave() -> None:
         closing.set()
-        leave_rest()
+        save_unread()
 
     monkeypatch.setattr(os, "pwrite", slow)
-    leave_rest = shown.screen._leave_rest  # pyright: ignore[reportPrivateUsage]
-    monkeypatch.setattr(shown.screen, "_leave_rest", leave)
+    save_unread = shown.screen._save_unread  # pyright: ignore[reportPrivateUsage]
+    monkeypatch.setattr(shown.screen, "_save_unread", leave)
     printed = lines_of(0, 2 * MEMORY)
     shown.put(printed)
     assert begun.wait(60)
@@ -271,12 +269,12 @@ def test_what_a_slow_disk_takes_only_at_the_end_is_left_in_the_file(
     assert left.endswith(printed[len(read) :])
 
 
-def test_a_line_after_a_long_silence_is_not_held_up(shown: Shown) -> None:
+def test_a_line_after_a_long_silence_is_not_reported_as_stalled(shown: ScreenReader) -> None:
     def an_hour_later() -> None:
-        shown.screen._moved_at = time.monotonic() - 3600  # pyright: ignore[reportPrivateUsage]
+        shown.screen._last_read_at = time.monotonic() - 3600  # pyright: ignore[reportPrivateUsage]
 
     shown.put(lines_of(0, 4096))  # all that the pipe takes
-    shown.until(lambda: not shown.screen._left())  # pyright: ignore[reportPrivateUsage]
+    shown.until(lambda: not shown.screen._pending_bytes())  # pyright: ignore[reportPrivateUsage]
     an_hour_later()
     shown.screen.put("n0/0", b"the end\n")
     assert shown.screen.held_up() == ""
@@ -285,24 +283,24 @@ def test_a_line_after_a_long_silence_is_not_held_up(shown: Shown) -> None:
     assert "8 bytes of stdout are not shown yet" in shown.screen.held_up()
 
 
-def test_a_reader_that_leaves_and_a_disk_that_does_not_take_it(shown: Shown, tmp_path: Path) -> None:
+def test_output_is_dropped_if_the_spill_fails_or_the_reader_exits(shown: ScreenReader, tmp_path: Path) -> None:
     shown.folder.rmdir()
     shown.put(lines_of(0, 60_000))
-    shown.until(lambda: shown.told)
-    assert "No such file" in shown.told[0][1]
+    shown.until(lambda: shown.logged)
+    assert "No such file" in shown.logged[0][1]
     assert shown.screen.lost > 0
     reader, shown.read = shown.read, os.open("/dev/null", os.O_RDONLY)
     os.close(reader)
-    shown.until(lambda: len(shown.told) == 2)
-    assert "lost its reader (Broken pipe)" in shown.told[1][1]
+    shown.until(lambda: len(shown.logged) == 2)
+    assert "lost its reader (Broken pipe)" in shown.logged[1][1]
     before = shown.screen.lost
     shown.screen.put("n0/0", b"x" * 10)
     assert shown.screen.lost == before + 10
     tmp_path.mkdir()
 
 
-def test_lines_of_ranks_do_not_run_into_each_other(run: Run, shown: Shown) -> None:
-    """They come in pieces that end in the middle of a line; a progress bar, or a prompt, comes without an end."""
+def test_lines_of_ranks_do_not_run_into_each_other(run: Run, shown: ScreenReader) -> None:
+    """Output arrives in pieces that end mid-line, and progress bars and prompts have no newline."""
 
     async def main() -> None:
         pipes = [os.pipe() for _ in range(2)]
@@ -338,7 +336,9 @@ def test_lines_of_ranks_do_not_run_into_each_other(run: Run, shown: Shown) -> No
     run(main)
 
 
-def test_what_is_being_read_from_the_file_at_the_end_is_not_lost(shown: Shown, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_output_being_read_from_the_spill_file_survives_close(
+    shown: ScreenReader, monkeypatch: pytest.MonkeyPatch
+) -> None:
     screen: Any = shown.screen
     read, wait_for, taken, ending = screen._file.read, screen._changed.wait_for, threading.Event(), threading.Event()
 

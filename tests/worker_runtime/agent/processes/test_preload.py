@@ -1,4 +1,4 @@
-"""What the first process had set when it imported its libraries, a respawned one has, too; or it is started plain."""
+"""A forked rank's libraries were imported with the first process's environment. Otherwise it is started by exec."""
 
 import json
 import os
@@ -42,9 +42,9 @@ notes = take_notes()
 
 
 def noted(folder: Path, source: str, **environ: str) -> tuple[Imported, dict[str, Any]]:
-    """The notes of a plain Python that ran `source` in `folder`, and what it tells in `told`."""
+    """Run `source` in `folder` in a fresh interpreter. Return its recorded imports and the value that it reports."""
     (folder / "program.py").write_text(f"told = {{}}\n{source}\n{NOTES}" + AND_TELL)
-    given = rank_process.watched({**os.environ, "PERDURE_RANK_FD": "0", **environ})
+    given = rank_process.with_sitecustomize({**os.environ, "PERDURE_RANK_FD": "0", **environ})
     command = [sys.executable, str(folder / "program.py")]
     done = subprocess.run(command, cwd=folder, env=given, capture_output=True, text=True, timeout=300, check=True)
     path, _, told = done.stdout.strip().splitlines()[-1].partition(" ")
@@ -61,7 +61,7 @@ def names(imported: Imported) -> list[str]:
     return [step.module for step in imported.steps]
 
 
-def test_libraries_are_noted_in_order_with_what_was_set_before_each(tmp_path: Path) -> None:
+def test_imports_are_recorded_in_order_with_environment_changes(tmp_path: Path) -> None:
     (tmp_path / "mine.py").write_text("import os\nos.environ['INSIDE'] = 'b'\nimport decimal\n")
     source = """
 import os, sys
@@ -104,7 +104,7 @@ os.environ["LAST"] = "d"
         ("class Mine:\n    def find_spec(*_): pass\nsys.meta_path.append(Mine())", "hook"),
     ],
 )
-def test_notes_end_where_an_import_elsewhere_could_not_be_the_same(tmp_path: Path, change: str, word: str) -> None:
+def test_recording_stops_at_an_import_that_cannot_be_replayed(tmp_path: Path, change: str, word: str) -> None:
     if "affinity" in change and len(os.sched_getaffinity(0)) < 2:
         pytest.skip("there is one CPU")
     imported, _ = noted(tmp_path, f"import os, sys\nimport json\n{change}\nimport fractions")
@@ -113,7 +113,7 @@ def test_notes_end_where_an_import_elsewhere_could_not_be_the_same(tmp_path: Pat
     assert word in imported.cut
 
 
-def test_a_plain_program_tells_of_each_library_as_it_imports_it(tmp_path: Path) -> None:
+def test_an_unmodified_script_reports_each_import_immediately(tmp_path: Path) -> None:
     (tmp_path / "mine.py").write_text("import os\nos.environ['INSIDE'] = 'b'\nimport decimal\n")
     source = """
 import os, sys
@@ -131,7 +131,7 @@ import colorsys, wave
     with ours, theirs:
         given = {**os.environ, "PERDURE_RANK_FD": str(theirs.fileno()), "PERDURE_ROUND": "0"}
         command = [sys.executable, str(tmp_path / "program.py")]
-        environ = rank_process.watched(given)
+        environ = rank_process.with_sitecustomize(given)
         subprocess.run(command, cwd=tmp_path, env=environ, pass_fds=[theirs.fileno()], timeout=300, check=True)
         theirs.close()
         told: list[object] = []
@@ -148,7 +148,7 @@ import colorsys, wave
 
 
 @pytest.mark.parametrize("closer", ["the launcher", "the program"])
-def test_a_file_that_has_got_the_number_of_the_closed_socket_is_left_alone(tmp_path: Path, closer: str) -> None:
+def test_a_file_that_reuses_the_socket_descriptor_is_not_written(tmp_path: Path, closer: str) -> None:
     source = """
 import os
 number = int(os.environ["PERDURE_RANK_FD"])
@@ -164,13 +164,13 @@ import json, fractions
         given = {**os.environ, "PERDURE_RANK_FD": str(theirs.fileno()), "PERDURE_ROUND": "0"}
         passed = [theirs.fileno()] if closer == "the program" else []
         command = [sys.executable, str(tmp_path / "program.py")]
-        environ = rank_process.watched(given)
+        environ = rank_process.with_sitecustomize(given)
         subprocess.run(command, cwd=tmp_path, env=environ, pass_fds=passed, timeout=300, check=True)
     assert (tmp_path / "data").read_bytes() == b""
 
 
 @pytest.mark.parametrize("path", [None, "", "one:two"])
-def test_the_watch_leaves_no_trace_and_the_own_sitecustomize_runs(tmp_path: Path, path: str | None) -> None:
+def test_recording_is_invisible_and_the_users_sitecustomize_runs(tmp_path: Path, path: str | None) -> None:
     (tmp_path / "site").mkdir()
     (tmp_path / "site" / "sitecustomize.py").write_text("import sys\nsys.mine = __file__")
     ours = f"{tmp_path}/site{os.pathsep}{path}" if path == "one:two" else path
@@ -197,7 +197,7 @@ def imported(*steps: tuple[str, dict[bytes, bytes | None]], cut: str = "", paths
 TOLD = imported(("json", {b"A": b"1"}), ("torch", {b"OMP_NUM_THREADS": b"2", b"RANK": b"0"}), ("lib.sub", {b"A": None}))
 
 
-def test_what_is_imported_is_what_preload_says() -> None:
+def test_the_preload_setting_selects_the_modules() -> None:
     auto = preload_of(TOLD, AUTO)
     assert [step.module for step in auto.steps[:3]] == ["json", "torch", "lib.sub"]
     assert [step.environ for step in auto.steps[:3]] == [{"A": "1"}, {"OMP_NUM_THREADS": "2"}, {"A": None}]
@@ -217,7 +217,7 @@ def test_what_is_imported_is_what_preload_says() -> None:
     assert [step.module.partition(".")[0] for step in light.steps] == ["perdure"]
 
 
-def test_who_had_something_else_set_is_told_by_the_names_alone() -> None:
+def test_an_environment_mismatch_names_variables_without_values() -> None:
     preload = preload_of(TOLD, AUTO)
     assert disagreement(preload, TOLD) == ""
     other = imported(("json", {b"A": b"1"}), ("torch", {b"OMP_NUM_THREADS": b"secret"}))
@@ -235,7 +235,7 @@ def test_who_had_something_else_set_is_told_by_the_names_alone() -> None:
     assert most_alike([], AUTO) is None
 
 
-def test_a_slot_that_differs_is_started_the_plain_way_and_the_server_follows_the_slots(
+def test_a_differing_slot_uses_exec_until_the_server_matches_no_slot(
     run: Run, env: dict[str, str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (tmp_path / "a.py").touch()
@@ -253,7 +253,7 @@ def test_a_slot_that_differs_is_started_the_plain_way_and_the_server_follows_the
             assert first is not None
             for _ in range(2):
                 assert forks.server_for(Slot("n0/1")) is None
-            forks.told(Slot("n0/0"), two)  # it was started the plain way after all, and the program is another one now
+            forks.told(Slot("n0/0"), two)  # it was started by exec, and the script has changed
             second = forks.server_for(Slot("n0/0"))
             assert second not in (None, first)
             assert forks.server_for(Slot("n0/1")) is second
@@ -266,7 +266,7 @@ def test_a_slot_that_differs_is_started_the_plain_way_and_the_server_follows_the
     assert "SEED" in lines[0]
 
 
-def test_a_plain_program_that_is_started_again_tells_the_same_and_the_server_stays(
+def test_a_restarted_script_with_the_same_imports_keeps_the_server(
     run: Run, env: dict[str, str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (tmp_path / "a.py").touch()
@@ -290,7 +290,7 @@ def test_a_plain_program_that_is_started_again_tells_the_same_and_the_server_sta
 
 
 async def serve_once(preload: Preload, env: dict[str, str], folder: Path, lines: list[str], source: str) -> str:
-    """What a process from a server with `preload` says on stderr when it runs `source`."""
+    """Return the stderr of `source` in a process forked from a server with `preload`."""
     path = folder / "forked.py"
     path.write_text(source)
     server = ForkServer(env, lines.append, preload, str(folder))
@@ -337,10 +337,10 @@ def test_a_library_that_cannot_be_forked_is_named_and_left_out(
     assert how == "death" or f"lib_{how}" in lines[0]
 
 
-def test_what_a_library_sets_and_prints_is_as_in_a_plain_process(
+def test_import_side_effects_match_a_fresh_process(
     run: Run, env: dict[str, str], tmp_path: Path, capfd: pytest.CaptureFixture[str]
 ) -> None:
-    """Another one lies in a folder that the program puts before libraries: that is for the plain way."""
+    """A module that is shadowed through the script's `sys.path` forces a start by exec."""
     (tmp_path / "lib_sets.py").write_text("import os; os.environ['SET_BY_LIB'] = os.environ['GIVEN']; print('printed')")
     env["PYTHONPATH"] = str(tmp_path)
     preload = Preload((PreloadStep("lib_sets", {"GIVEN": "g"}, base=False), PreloadStep("decimal")))
@@ -386,7 +386,7 @@ sys.stderr.write(json.dumps({
 
 @pytest.mark.slow
 def test_a_respawned_rank_has_the_settings_of_the_first(run: Run, env: dict[str, str], tmp_path: Path) -> None:
-    """With torch itself: what it reads when it is imported, and nowhere else."""
+    """Uses torch settings that are read only at import."""
     path = tmp_path / "settings.py"
     path.write_text(SETTINGS)
     (tmp_path / "more").mkdir()

@@ -1,4 +1,4 @@
-"""Real processes: starting them, learning of their end, ending them."""
+"""Starting, waiting for and killing real rank processes."""
 
 import gc
 import os
@@ -34,7 +34,7 @@ Until = Callable[[Callable[[], bool]], Awaitable[None]]
 SLOT = Slot("n0/3")
 
 
-def test_every_exit_code_and_signal_is_told(run: Run, env: dict[str, str]) -> None:
+def test_every_exit_code_and_signal_is_reported(run: Run, env: dict[str, str]) -> None:
     async def one(script: str, wanted: int, limit: trio.CapacityLimiter) -> None:
         async with limit:
             process = await spawn(["/bin/sh", "-c", script], Slot(f"n0/{wanted}"), 1, env)
@@ -129,8 +129,10 @@ child(True, True, True)
 
 
 @pytest.mark.parametrize("end", ["exits", "killed", "lives"])
-def test_the_whole_tree_goes(run: Run, env: dict[str, str], python: Python, end: str, line_from: Line) -> None:
-    """Children in the same session, in their own, orphans in their own, deaf to SIGTERM or not."""
+def test_the_whole_process_tree_is_killed(
+    run: Run, env: dict[str, str], python: Python, end: str, line_from: Line
+) -> None:
+    """Covers children in the same session, children and orphans in their own, and ones that ignore SIGTERM."""
     source = FAMILY + ("say('done')\n" if end == "exits" else "say('done'); time.sleep(60)\n")
 
     async def main() -> None:
@@ -240,7 +242,7 @@ def test_a_cancelled_wait_loses_nothing(run: Run, env: dict[str, str], python: P
     run(main)
 
 
-def test_thirty_lives_leave_nothing(run: Run, env: dict[str, str]) -> None:
+def test_thirty_restarts_leak_nothing(run: Run, env: dict[str, str]) -> None:
     async def main() -> None:
         gc.collect()  # or it may close what earlier tests left, between the two counts
         before = len(os.listdir("/proc/self/fd"))
@@ -274,8 +276,8 @@ def test_a_host_out_of_descriptors_leaks_none(run: Run, env: dict[str, str]) -> 
     run(main)
 
 
-def test_unkillable_is_said(run: Run, env: dict[str, str], monkeypatch: pytest.MonkeyPatch) -> None:
-    """No process here can withstand SIGKILL, so the signal is kept from it."""
+def test_an_unkillable_process_is_reported(run: Run, env: dict[str, str], monkeypatch: pytest.MonkeyPatch) -> None:
+    """No test process can survive SIGKILL, so the test withholds the signal."""
     monkeypatch.setattr(processes, "KILL_WAIT_S", 0.1)
 
     async def main() -> None:
@@ -288,7 +290,7 @@ def test_unkillable_is_said(run: Run, env: dict[str, str], monkeypatch: pytest.M
     run(main)
 
 
-def test_the_host_is_not_searched_for_a_process_that_has_left_nobody(
+def test_proc_is_not_scanned_if_a_dead_rank_left_no_orphans(
     run: Run, env: dict[str, str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(processes, "family", lambda *_: pytest.fail("all processes were looked at"))

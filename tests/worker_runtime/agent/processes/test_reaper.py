@@ -1,4 +1,4 @@
-"""Orphans are adopted and reaped; children that somebody waits for are left alone."""
+"""Orphans are adopted and reaped, and claimed children are left alone."""
 
 import os
 import shutil
@@ -28,7 +28,7 @@ for i in range(20):
 """
 
 
-def test_orphans_are_buried_on_sigchld(run: Run, until: Until) -> None:
+def test_orphans_are_reaped_on_sigchld(run: Run, until: Until) -> None:
     async def main() -> None:
         process = subprocess.Popen([sys.executable, "-S", "-c", ORPHANS])  # noqa: ASYNC220
         claim_child(process.pid)

@@ -1,4 +1,4 @@
-"""Process trees: nobody of the family is missed, no stranger is touched."""
+"""Every process of a rank's tree is found, and no unrelated process is signalled."""
 
 import os
 import signal
@@ -34,7 +34,7 @@ def test_a_process_name_may_hold_anything() -> None:
     assert (entry.parent, entry.session, entry.start, entry.dead) == (3, 5, 99, False)
 
 
-def test_a_stranger_with_a_recycled_pid_is_never_signalled() -> None:
+def test_a_process_with_a_reused_pid_is_never_signalled() -> None:
     with start("sleep", "60") as stranger:
         pid, started = key_of(stranger)
         recorded = (pid, started - 1)
@@ -46,7 +46,7 @@ def test_a_stranger_with_a_recycled_pid_is_never_signalled() -> None:
     assert not send((pid, started), signal.SIGKILL)
 
 
-def test_gone_processes_are_nobody() -> None:
+def test_missing_processes_are_handled() -> None:
     process = start("true")
     key = key_of(process)
     process.wait()
