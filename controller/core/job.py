@@ -59,7 +59,7 @@ from .state.events import (
     StepWronged,
     Stocked,
     StopAsked,
-    StragglersSought,
+    StragglersSearched,
     Tick,
     TimesReported,
 )
@@ -67,24 +67,24 @@ from .state.job_state import JobState
 from .state.phase import JobPhase, Timer
 
 HANDLERS: dict[type[Event], Callable[..., None]] = {
-    Opened: failover.opened,
+    Opened: failover.on_opened,
     Attached: links.attached,
-    Reported: intake.reported,
+    Reported: intake.on_report,
     LinkLost: links.lost,
     Silent: links.silent,
     Orphaned: links.orphaned,
     SavesReported: ledger.saved,
     Stocked: ledger.stocked,
     FoldersUnwritable: folders.unwritable,
-    Beaten: output_timeout.beaten,
-    Planned: chaos.planned,
-    OperatorAsked: operator_requests.asked,
+    Beaten: output_timeout.on_heartbeat,
+    Planned: chaos.on_plan,
+    OperatorAsked: operator_requests.on_request,
     Missed: chaos.missed,
-    StepWronged: chaos.wronged,
-    TimesReported: learned_limits.reported,
-    StragglersSought: stragglers.sought,
-    ReplicasCompared: replica_mismatch.compared,
-    StopAsked: stopping.asked,
+    StepWronged: chaos.on_step_fault,
+    TimesReported: learned_limits.on_times,
+    StragglersSearched: stragglers.on_search,
+    ReplicasCompared: replica_mismatch.on_comparison,
+    StopAsked: stopping.on_request,
     Tick: links.tick,
 }
 """The function that records each type of event in the state."""
@@ -94,41 +94,41 @@ Rule = Callable[[JobState], bool]
 
 RULES: dict[JobPhase, tuple[tuple[Timer | None, Rule], ...]] = {
     JobPhase.FORMING: (
-        (Timer.NEWCOMERS, links.tell_newcomers),
+        (Timer.NEWCOMERS, links.log_newcomers),
         (None, preview.announce),
         (None, preview.adopt_unmodified_script),
-        (None, forming.some_are_missing),
-        (None, forming.enough_are_there),
-        (None, forming.everybody_is_there),
+        (None, forming.on_forming_timeout),
+        (None, forming.start_after_elastic_wait),
+        (None, forming.start_when_complete),
     ),
-    JobPhase.PLANNING: ((None, replacing.renew), (None, planning.begin_the_next_round)),
+    JobPhase.PLANNING: ((None, replacing.replace_processes), (None, planning.start_next_round)),
     JobPhase.RUNNING: (
-        (Timer.LOCATE, hangs.some_do_not_tell),
-        (None, running.a_fault_ends_the_round),
-        (None, running.all_have_entered),
-        (Timer.ENTRY, running.some_do_not_enter),
-        (None, running.the_first_returns),
-        (None, reconfiguring.a_save_will_do),
-        (Timer.GRACE, reconfiguring.some_do_not_leave),
-        (None, output_timeout.nobody_prints),
-        (None, straggler_actions.a_straggler_leaves),
+        (Timer.LOCATE, hangs.on_locate_timeout),
+        (None, running.abort_on_fault),
+        (None, running.note_all_entered),
+        (Timer.ENTRY, running.on_entry_timeout),
+        (None, running.start_completing),
+        (None, reconfiguring.restart_after_checkpoint),
+        (Timer.GRACE, reconfiguring.on_stop_timeout),
+        (None, output_timeout.check_output),
+        (None, straggler_actions.act_on_stragglers),
     ),
     JobPhase.COMPLETING: (
-        (Timer.LOCATE, hangs.some_do_not_tell),
-        (None, running.a_fault_ends_the_round),
-        (None, running.all_have_entered),
-        (None, running.all_have_returned),
-        (Timer.COMPLETION, running.some_do_not_return),
-        (Timer.GRACE, reconfiguring.some_do_not_leave),
-        (None, output_timeout.nobody_prints),
+        (Timer.LOCATE, hangs.on_locate_timeout),
+        (None, running.abort_on_fault),
+        (None, running.note_all_entered),
+        (None, running.complete_when_all_returned),
+        (Timer.COMPLETION, running.on_completion_timeout),
+        (Timer.GRACE, reconfiguring.on_stop_timeout),
+        (None, output_timeout.check_output),
     ),
     JobPhase.RELEASED: (
-        (None, released.all_have_exited),
-        (None, released.all_call_another_function),
-        (None, released.some_call_another_function),
+        (None, released.end_when_all_exited),
+        (None, released.start_next_function),
+        (None, released.await_next_function),
     ),
-    JobPhase.ABORTING: ((Timer.BARRIER, aborting.some_do_not_leave), (None, aborting.all_have_left)),
-    JobPhase.STOPPING: ((None, links.tell_newcomers), (None, ending.all_have_ended)),
+    JobPhase.ABORTING: ((Timer.BARRIER, aborting.on_barrier_timeout), (None, aborting.close_when_all_left)),
+    JobPhase.STOPPING: ((None, links.log_newcomers), (None, ending.finish_when_stopped)),
     JobPhase.ENDED: (),
 }
 """The rules of each phase, in order. A rule with a timer runs only when that timer fires."""
@@ -159,9 +159,9 @@ class Job:
             for timer, rule in RULES[job.phase]:
                 if not moved and (timer is None or (job.timers.get(timer, inf) <= now and job.is_due(timer))):
                     moved = rule(job)
-            moved = moved or ((job.chaos.waiting or job.chaos.last) and chaos.strike(job))
+            moved = moved or ((job.chaos.waiting or job.chaos.last) and chaos.inject_when_due(job))
         if job.touched:
-            job.commands += directives.answer(job)
+            job.commands += directives.changed_directives(job)
         return job.commands
 
     def deadline(self) -> float | None:

@@ -19,7 +19,7 @@ from ....protocol.messages.controller_agent import Hello
 from ....protocol.settings import KNOBS, LOCAL, SAVE, Settings
 from ..state.job_state import JobState
 
-FOLDERS = (SAVE, LOCAL)
+DIRECTORIES = (SAVE, LOCAL)
 
 
 def opened(job: JobState, settings: Settings, sources: Mapping[str, str], *, first: bool) -> None:
@@ -28,7 +28,7 @@ def opened(job: JobState, settings: Settings, sources: Mapping[str, str], *, fir
     if first:
         return
     others = {name for name in KNOBS if getattr(former, name) != getattr(settings, name)}
-    stay = others.intersection(FOLDERS)
+    stay = others.intersection(DIRECTORIES)
     stay |= {name for name, knob in KNOBS.items() if stay.intersection(" or ".join(knob.needs).split(" or "))}
     for name in (name for name in KNOBS if name in others):
         was, now = getattr(former, name), getattr(settings, name)
@@ -44,7 +44,7 @@ def opened(job: JobState, settings: Settings, sources: Mapping[str, str], *, fir
 def refusal(job: JobState, hello: Hello) -> str:
     """Return why the agent's settings prevent it from joining, or an empty string."""
     for given in hello.given:
-        if given.name in FOLDERS and given.value is not None and getattr(job.settings, given.name) is None:
+        if given.name in DIRECTORIES and given.value is not None and getattr(job.settings, given.name) is None:
             flag = KNOBS[given.name].flag
             return (
                 f"agent {hello.agent} was given {given.name} = {show(given.value)} ({given.source}), and the "
@@ -59,14 +59,14 @@ def compare(job: JobState, hello: Hello) -> None:
     for given in hello.given:
         if given.name not in KNOBS or given in job.other_settings:
             continue  # unknown to this version, or already logged
-        counts = getattr(job.settings, given.name)
-        if counts == given.value:
+        effective = getattr(job.settings, given.name)
+        if effective == given.value:
             continue
         job.other_settings.add(given)
         job.tell(
             "settings",
             f"agent {hello.agent} was given {given.name} = {show(given.value)} ({given.source}); "
-            f"using the controller's {show(counts)} ({job.sources.get(given.name, 'default')})",
+            f"using the controller's {show(effective)} ({job.sources.get(given.name, 'default')})",
             level="warning",
             host=hello.host,
         )

@@ -31,7 +31,7 @@ _RUN = Phase.RUN  # enum member lookup is slow in Python 3.11
 _CONFIRMED = DepotOrders(confirmed=True)
 
 
-def answer(job: JobState) -> list[Direct]:
+def changed_directives(job: JobState) -> list[Direct]:
     """Return a directive for each touched agent whose desired state differs from the last one sent."""
     shared, saves = _shared(job), job.saves
     round = job.preview if shared.phase is Phase.HOLD and job.preview is not None else job.round
@@ -46,7 +46,7 @@ def answer(job: JobState) -> list[Direct]:
         directive = shared
         if seats := seats_of.get(name):
             directive = _with_seats(directive, round, agent, seats)
-        if agent.singled_out or job.round.hang.shown:
+        if agent.has_slot_orders or job.round.hang.shown:
             directive = _with_slot_orders(directive, job.round, agent)
         if depots_work and (depot := _for_depot(job, agent, shared.depot)) != shared.depot:
             directive = msgspec.structs.replace(directive, depot=depot)

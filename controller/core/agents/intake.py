@@ -31,7 +31,7 @@ _GATE, _RUNNING, _READY, _INSIDE = Stage.GATE, Stage.RUNNING, Standing.READY, St
 _RESTARTING = frozenset({JobPhase.ABORTING, JobPhase.RUNNING})
 
 
-def reported(job: JobState, event: Reported) -> None:
+def on_report(job: JobState, event: Reported) -> None:
     agent = job.roster.agents.get(event.agent)
     if agent is None or agent.lost:
         return
@@ -56,7 +56,7 @@ def _take_quickly(job: JobState, agent: AgentRecord, slots: Iterable[SlotState])
             or not (state.fault is None and state.position is None and state.checked is None)
             or (state.passed is not None and state.stage is _RUNNING)
         ):
-            _take_slot(job, agent, state)
+            _record_slot(job, agent, state)
         elif state.stage is _GATE and record.standing is _INSIDE:
             record.state, record.standing, record.left_round = state, _READY, state.round
             census.ready += 1
@@ -66,16 +66,16 @@ def _take_quickly(job: JobState, agent: AgentRecord, slots: Iterable[SlotState])
             census.ready -= 1
             round.to_enter.discard(rank)
         else:
-            _take_slot(job, agent, state)
+            _record_slot(job, agent, state)
 
 
 def take(job: JobState, agent: AgentRecord, slots: Iterable[SlotState]) -> None:
     """Record the reported states of the agent's slots."""
     for state in slots:
-        _take_slot(job, agent, state)
+        _record_slot(job, agent, state)
 
 
-def _take_slot(job: JobState, agent: AgentRecord, state: SlotState) -> None:
+def _record_slot(job: JobState, agent: AgentRecord, state: SlotState) -> None:
     record, budget = _updated(job, agent, state), job.budget
     if record is None:
         return
@@ -85,19 +85,19 @@ def _take_slot(job: JobState, agent: AgentRecord, state: SlotState) -> None:
         record.ready_since = job.now
     if job.phase is JobPhase.RELEASED and record.waits_for(job.completed):
         job.gathered.add(record)
-    if agent.singled_out and record.standing in (Standing.CONDEMNED, Standing.AWAITED):
+    if agent.has_slot_orders and record.standing in (Standing.CONDEMNED, Standing.AWAITED):
         job.touch(agent)
     _pass_barriers(job.round, record)
-    _take_position(job, record)
-    _take_activity(job, record)
-    _take_stop_answer(job, record)
+    _record_position(job, record)
+    _record_activity(job, record)
+    _record_stop_reply(job, record)
     if state.checked is not None:
-        results.take(job, record, state.checked)
+        results.record_checks(job, record, state.checked)
     if state.fault is not None:
-        _take_fault(job, record, state.fault)
+        _record_fault(job, record, state.fault)
     if state.stage is Stage.GONE:
         assert state.exit is not None, "a slot that is GONE has an exit record"
-        _take_exit(job, record, state.exit)
+        _record_exit(job, record, state.exit)
 
 
 def _updated(job: JobState, agent: AgentRecord, state: SlotState) -> SlotRecord | None:
@@ -146,7 +146,7 @@ def _pass_barriers(round: RoundState, record: SlotRecord) -> None:
                 round.exited.add(rank)
 
 
-def _take_stop_answer(job: JobState, record: SlotRecord) -> None:
+def _record_stop_reply(job: JobState, record: SlotRecord) -> None:
     """Note what a rank reports during an orderly stop, besides its last step."""
     stop, state = job.stop, record.state
     if state.passed is None or record.rank is None or state.round != job.round.index:
@@ -156,7 +156,7 @@ def _take_stop_answer(job: JobState, record: SlotRecord) -> None:
         stop.parked.add(record.rank)
 
 
-def _take_position(job: JobState, record: SlotRecord) -> None:
+def _record_position(job: JobState, record: SlotRecord) -> None:
     """Record where the rank is blocked. A rank that has left the training function is no longer waited for."""
     round, rank, state = job.round, record.rank, record.state
     if rank is None:
@@ -167,7 +167,7 @@ def _take_position(job: JobState, record: SlotRecord) -> None:
         round.hang.to_locate.discard(rank)
 
 
-def _take_activity(job: JobState, record: SlotRecord) -> None:
+def _record_activity(job: JobState, record: SlotRecord) -> None:
     """Record whether a rank waits or does long work. `completion_timeout` does not run during declared work."""
     round, state = job.round, record.state
     if record.rank is None or state.round != round.index or job.phase not in IN_THE_FUNCTION:
@@ -182,7 +182,7 @@ def _take_activity(job: JobState, record: SlotRecord) -> None:
 # ---- faults ---------------------------------------------------------------------------------------------------
 
 
-def _take_fault(job: JobState, record: SlotRecord, fault: Fault) -> None:
+def _record_fault(job: JobState, record: SlotRecord, fault: Fault) -> None:
     round, rank, stage = job.round, record.rank, record.state.stage
     if rank is None or fault.generation != record.state.generation:
         return
@@ -199,7 +199,7 @@ def _take_fault(job: JobState, record: SlotRecord, fault: Fault) -> None:
         round.faults.has_witness = True
     if fault.round == round.index:
         job.budget.recovery.note(fault, rank)
-        _note(job, round, record, fault, answered=stage is Stage.GATE, level=_level_of(round, fault))
+        _add_finding(job, round, record, fault, answered=stage is Stage.GATE, level=_level_of(round, fault))
 
 
 def _level_of(round: RoundState, fault: Fault) -> str:
@@ -217,7 +217,7 @@ def _level_of(round: RoundState, fault: Fault) -> str:
     return "warning" if is_first else "debug"
 
 
-def _take_exit(job: JobState, record: SlotRecord, exit: ExitRecord) -> None:
+def _record_exit(job: JobState, record: SlotRecord, exit: ExitRecord) -> None:
     # An exit without a rank in the last round is a late report of a death in an earlier round.
     if record.outside or (job.phase is JobPhase.RELEASED and record.rank is not None):
         # A process that perdure killed earlier does not affect the job's exit code.
@@ -225,9 +225,9 @@ def _take_exit(job: JobState, record: SlotRecord, exit: ExitRecord) -> None:
             job.late_codes[record] = exit_status(exit)
         return
     fault, rank = _fault_of_exit(record.state, exit), record.rank
-    said = record.state.fault
-    if record.state.plain and said is not None and said.kind is FaultKind.EXCEPTION and not exit.killed_by:
-        fault = said  # the exception says more than the exit code
+    last_fault = record.state.fault
+    if record.state.plain and last_fault is not None and last_fault.kind is FaultKind.EXCEPTION and not exit.killed_by:
+        fault = last_fault  # the exception says more than the exit code
     # While the job is ending, a process that exits with the job's code was told to do so.
     by_itself = not exit.killed_by and not (job.phase in ENDING and exit.code == job.code)
     _note_death(job, record, fault, by_itself=by_itself)
@@ -237,9 +237,9 @@ def _take_exit(job: JobState, record: SlotRecord, exit: ExitRecord) -> None:
         if by_itself and rank is not None:
             job.round.faults.add(fault, rank, job.now)
     elif rank is not None:
-        _take_exit_of_rank(job, record, rank, fault, exit.killed_by)
+        _record_rank_exit(job, record, rank, fault, exit.killed_by)
     elif not exit.killed_by and not _was_known(job, record, fault):
-        _tell_gone(job, record, fault)
+        _log_exit(job, record, fault)
 
 
 def exit_status(exit: ExitRecord) -> int:
@@ -263,7 +263,7 @@ def _fault_of_exit(state: SlotState, exit: ExitRecord) -> Fault:
     )
 
 
-def _take_exit_of_rank(job: JobState, record: SlotRecord, rank: int, fault: Fault, killed_by: str) -> None:
+def _record_rank_exit(job: JobState, record: SlotRecord, rank: int, fault: Fault, killed_by: str) -> None:
     round = job.round
     known = round.faults.findings.get((fault.slot, fault.generation))
     if killed_by:
@@ -274,8 +274,8 @@ def _take_exit_of_rank(job: JobState, record: SlotRecord, rank: int, fault: Faul
             return
     if known is not None and known.fault.kind not in (fault.kind, FaultKind.SIGNAL):
         # The rank already has another kind of fault, so log its death separately.
-        _tell_gone(job, record, fault, rank)
-    _note(job, round, record, fault)
+        _log_exit(job, record, fault, rank)
+    _add_finding(job, round, record, fault)
 
 
 def _was_known(job: JobState, record: SlotRecord, fault: Fault) -> bool:
@@ -286,11 +286,11 @@ def _was_known(job: JobState, record: SlotRecord, fault: Fault) -> bool:
     rank = closed.rank_of.get(record)
     if rank is None or closed.generations[rank] != fault.generation:
         return False
-    _note(job, closed, record, fault)
+    _add_finding(job, closed, record, fault)
     return True
 
 
-def _note(
+def _add_finding(
     job: JobState,
     round: RoundState,
     record: SlotRecord,
@@ -318,7 +318,7 @@ def _note(
     )
 
 
-def _tell_gone(job: JobState, record: SlotRecord, fault: Fault, rank: int | None = None) -> None:
+def _log_exit(job: JobState, record: SlotRecord, fault: Fault, rank: int | None = None) -> None:
     job.tell(
         "slot_gone",
         wording.describe(fault, rank),
@@ -352,7 +352,9 @@ def give_up(job: JobState, ranks: Iterable[int], why: str, *, kill: bool = True)
             round.to_settle.discard(rank)
             job.touch(record.agent)
             _note_death(job, record, fault, by_itself=False)
-        _note(job, round, record, fault, level=_level_of(round, fault) if job.phase in IN_THE_FUNCTION else "error")
+        _add_finding(
+            job, round, record, fault, level=_level_of(round, fault) if job.phase in IN_THE_FUNCTION else "error"
+        )
 
 
 def blame_exits(job: JobState, others: str) -> None:
@@ -362,7 +364,7 @@ def blame_exits(job: JobState, others: str) -> None:
         record = round.seats[rank]
         state, why = record.state, f"exited with code 0 inside the training function, but {others}"
         fault = Fault(state.slot, state.generation, round.index, FaultKind.EXIT, why, step=state.step)
-        _note(job, round, record, fault)
+        _add_finding(job, round, record, fault)
 
 
 def lose_agent(job: JobState, agent: AgentRecord, why: str) -> None:
@@ -400,5 +402,5 @@ def _last_step(job: JobState, record: SlotRecord) -> int:
     """Return the last step that a lost rank is known to have reached, from its reports or its checkpoint shards."""
     if record.rank is None:
         return -1
-    told = record.state.step if record.state.round == job.round.index else -1
-    return max(told, job.round.checkpoints.shard_steps.get(record.rank, -1))
+    reported_step = record.state.step if record.state.round == job.round.index else -1
+    return max(reported_step, job.round.checkpoints.shard_steps.get(record.rank, -1))

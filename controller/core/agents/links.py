@@ -23,9 +23,9 @@ RETURN_S = 3.0
 LINK_GRACE_WITH_PEER_ERRORS_S = 0.25
 """How long an agent may take to reconnect if other ranks already report broken connections."""
 
-TOLD_ONE_BY_ONE = 64
+LOGGED_ONE_BY_ONE = 64
 NEWCOMERS_S = 1.0
-"""In a job with more than TOLD_ONE_BY_ONE agents, those that join within this interval share one log line."""
+"""In a job with more than LOGGED_ONE_BY_ONE agents, those that join within this interval share one log line."""
 
 
 def attached(job: JobState, event: Attached) -> None:
@@ -49,7 +49,7 @@ def attached(job: JobState, event: Attached) -> None:
     intake.lose_slots(job, replaced, FaultKind.AGENT_LOST, f"agent {agent.name} was replaced by another process")
     job.links.pop(agent.name, None)
     job.expected = job.expected or hello.expected
-    if known is None and job.phase is JobPhase.FORMING and job.expected > TOLD_ONE_BY_ONE:
+    if known is None and job.phase is JobPhase.FORMING and job.expected > LOGGED_ONE_BY_ONE:
         job.newcomers.append(agent.name)
         job.timers.setdefault(Timer.NEWCOMERS, job.now + NEWCOMERS_S)
     else:
@@ -61,10 +61,10 @@ def attached(job: JobState, event: Attached) -> None:
     job.commands.append(Accept(agent.name))
     job.sent.pop(agent.name, None)  # the agent may have missed the last directive
     job.touch(agent)
-    _look_who_is_back(job)
+    _end_wait_if_all_reconnected(job)
 
 
-def tell_newcomers(job: JobState) -> bool:
+def log_newcomers(job: JobState) -> bool:
     job.timers.pop(Timer.NEWCOMERS, None)
     names, job.newcomers = job.newcomers, []
     if names:
@@ -75,7 +75,7 @@ def tell_newcomers(job: JobState) -> bool:
     return False
 
 
-def _look_who_is_back(job: JobState) -> None:
+def _end_wait_if_all_reconnected(job: JobState) -> None:
     """End the wait for reconnecting agents as soon as none is missing."""
     if Timer.ATTACH in job.timers and not job.roster.away:
         del job.timers[Timer.ATTACH]
@@ -144,7 +144,7 @@ def tick(job: JobState, event: Tick) -> None:
     for name in [name for name, at in job.links.items() if job.now >= at]:
         del job.links[name]
         _give_up(job, job.roster.agents[name], "its connection closed and it did not reconnect")
-        _look_who_is_back(job)
+        _end_wait_if_all_reconnected(job)
     if job.is_due(Timer.ATTACH):
         limit = "before the job had to end" if job.stop.request else f"within {job.settings.heartbeat_timeout:g} s"
         why = f"did not reconnect to the controller {limit}"
@@ -183,7 +183,7 @@ def expect_no_return(job: JobState, node: str) -> None:
             job.links[agent.name] = job.now + RETURN_S
 
 
-def hurry(job: JobState, grace_s: float) -> None:
+def limit_wait(job: JobState, grace_s: float) -> None:
     """Limit the wait for disconnected agents to `grace_s`, because the job is about to end."""
     if Timer.ATTACH in job.timers:
         job.timers[Timer.ATTACH] = min(job.timers[Timer.ATTACH], job.now + max(grace_s, RETURN_S))

@@ -7,7 +7,7 @@ from ..state.roster import LeftOut, SlotRecord
 from ..state.verdicts import Case, CaseKey, Verdict, begin, follow
 
 
-def take(job: JobState, record: SlotRecord, checked: CheckedStep) -> None:
+def record_checks(job: JobState, record: SlotRecord, checked: CheckedStep) -> None:
     """Process a validation report once, although it is repeated with every change of its slot."""
     round, rank = job.round, record.rank
     if rank is None or checked.round != round.index or round.validation.checked.get(rank) == checked:
@@ -27,14 +27,14 @@ def take(job: JobState, record: SlotRecord, checked: CheckedStep) -> None:
         if found is not None and found.ends_round:
             round.validation.unaccepted[key] = checked.device
         if known is None or case.verdict is not known.verdict:
-            _tell(job, record, key, case, checked.device, found)
+            _log(job, record, key, case, checked.device, found)
             if case.verdict is Verdict.PERSISTENT:
                 job.saves.doubted = True
             if not case.is_open:
-                acquit(job)
+                readmit_cleared(job)
 
 
-def acquit(job: JobState) -> None:
+def readmit_cleared(job: JobState) -> None:
     """Readmit slots that were excluded for a rerun elsewhere, unless their case is open or their device is faulty."""
     if not job.verdicts.left_out:
         return
@@ -46,7 +46,7 @@ def acquit(job: JobState) -> None:
     job.verdicts.left_out = [record for record in job.verdicts.left_out if record.slot in stay]
 
 
-def _tell(job: JobState, record: SlotRecord, key: CaseKey, case: Case, device: str, found: Rejection | None) -> None:
+def _log(job: JobState, record: SlotRecord, key: CaseKey, case: Case, device: str, found: Rejection | None) -> None:
     """Log a diagnosis. Repeats of the same diagnosis on other ranks are logged at debug level."""
     alike = key.step, key.check, case.verdict
     level = "error" if case.verdict is Verdict.PERSISTENT else "warning"
@@ -55,7 +55,7 @@ def _tell(job: JobState, record: SlotRecord, key: CaseKey, case: Case, device: s
     job.round.validation.logged.add(alike)
     job.tell(
         "result",
-        f"{shortened(key.check, USER_TEXT_LIMIT)} of step {key.step} {_meaning(case, device, found)}",
+        f"{shortened(key.check, USER_TEXT_LIMIT)} of step {key.step} {_describe(case, device, found)}",
         level=level,
         rank=key.rank,
         slot=record.slot,
@@ -68,7 +68,7 @@ def _tell(job: JobState, record: SlotRecord, key: CaseKey, case: Case, device: s
     )
 
 
-def _meaning(case: Case, device: str, found: Rejection | None) -> str:
+def _describe(case: Case, device: str, found: Rejection | None) -> str:
     why = found.why if found is not None else ""
     goes_on = "; training continues" if found is not None and found.again and not found.ends_round else ""
     match case.verdict:

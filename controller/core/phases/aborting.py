@@ -16,7 +16,7 @@ from ..state.round import RoundState
 from . import planning
 
 
-def some_do_not_leave(job: JobState) -> bool:
+def on_barrier_timeout(job: JobState) -> bool:
     """Kill the ranks that have not left the training function within `barrier_timeout`."""
     round = job.round
     limit = f"within {job.settings.barrier_timeout:g} s (barrier_timeout)"
@@ -26,15 +26,15 @@ def some_do_not_leave(job: JobState) -> bool:
     return True
 
 
-def all_have_left(job: JobState) -> bool:
+def close_when_all_left(job: JobState) -> bool:
     """Close the round once all ranks have left it, then plan the next one or end the job."""
     round = job.round
-    if round.to_settle or (Timer.BARRIER in job.timers and _needs_cause(job, round)):
+    if round.to_settle or (Timer.BARRIER in job.timers and _needs_exit_status(job, round)):
         return False
     round.times.quiesced = job.now
     job.timers.pop(Timer.BARRIER, None)
     if job.closed is not None:
-        round_summary.tell_running(job)  # it failed before all ranks had entered, so log the previous recovery now
+        round_summary.log_running(job)  # it failed before all ranks had entered, so log the previous recovery now
     job.closed = round
     if not _close(job, round):
         has_steps = job.budget.furthest_step >= 0
@@ -47,7 +47,7 @@ def all_have_left(job: JobState) -> bool:
     return True
 
 
-def _needs_cause(job: JobState, round: RoundState) -> bool:
+def _needs_exit_status(job: JobState, round: RoundState) -> bool:
     """Whether to wait for the signal or exit code of a dying rank.
 
     That can decide whether the job ends, and with which code. There is no wait if the next round can begin at once.
@@ -70,55 +70,53 @@ def _needs_cause(job: JobState, round: RoundState) -> bool:
 def _close(job: JobState, round: RoundState) -> bool:
     """Charge the budgets for a round whose ranks have all left. Return whether the job ends."""
     certified.go_back(job)
-    verdict = round.faults.attribute()
-    cause = verdict.cause.fault
-    culprits = 1 + len(verdict.companions)
-    agent = str(round.seats[verdict.cause.rank].agent.name) if verdict.cause.rank in round.seats else ""
+    blame = round.faults.attribute()
+    cause = blame.cause.fault
+    culprits = 1 + len(blame.companions)
+    agent = str(round.seats[blame.cause.rank].agent.name) if blame.cause.rank in round.seats else ""
     worked_s = max(round.times.ran_s - cause.stale_s, 0.0)
     job.retries.failed(cause, worked_s)
-    learned_limits.doubt(job, cause)
-    spent = job.budget.spend(verdict.cause, culprits, job.settings, agent=agent, worked_s=worked_s)
+    learned_limits.discard_after_hang(job, cause)
+    spent = job.budget.spend(blame.cause, culprits, job.settings, agent=agent, worked_s=worked_s)
     round.faults.charged = culprits
     if cannot_restore(cause):
-        why = f"{_told(verdict)}; not retried, and no checkpoint was changed:\n{cause.detail}"
+        why = f"{_describe_cause(blame)}; not retried, and no checkpoint was changed:\n{cause.detail}"
         return job.end(ExitCode.STATE_MISMATCH, why)
     if not job.budget.sound and is_hopeless(cause):
         code = cause.code if cause.kind is FaultKind.EXIT else ExitCode.FAILED
-        return job.end(code, wording.hopeless(cause, verdict.cause.rank))
+        return job.end(code, wording.hopeless(cause, blame.cause.rank))
     if spent:
-        return job.end(ExitCode.BUDGET_SPENT, f"{spent}; last: {_told(verdict)}")
+        return job.end(ExitCode.BUDGET_SPENT, f"{spent}; last: {_describe_cause(blame)}")
     if round.validation.unaccepted:
-        return _cannot_accept(job, round, cause)
+        return _handle_rejected_result(job, round, cause)
     if job.settings.num_in_job_restarts == 0:
-        why = f"{_told(verdict)}; no restart is allowed (num_in_job_restarts=0)"
+        why = f"{_describe_cause(blame)}; no restart is allowed (num_in_job_restarts=0)"
         return job.end(ExitCode.BUDGET_SPENT, why, retry=True)
     if quarantine.judge(job, round, cause):
         job.budget.forgive()  # the next round resumes from another checkpoint
         return False
-    if job.budget.loops() and _break_loop(job, round, verdict):
+    if job.budget.loops() and _break_loop(job, round, blame):
         return True
     wasted = job.budget.out_of_restarts(job.settings)
     return bool(wasted) and job.end(ExitCode.NO_PROGRESS, wasted, retry=True)
 
 
-def _cannot_accept(job: JobState, round: RoundState, cause: Fault) -> bool:
+def _handle_rejected_result(job: JobState, round: RoundState, cause: Fault) -> bool:
     """Handle a result that was rejected twice by trying another device or checkpoint. Return whether the job ends."""
-    if rerun_elsewhere.seek(job, round, cause):
+    if rerun_elsewhere.choose_remedy(job, round, cause):
         return True
     wasted = job.budget.out_of_restarts(job.settings)
     return bool(wasted) and job.end(ExitCode.NO_PROGRESS, wasted, retry=True)
 
 
-def _break_loop(job: JobState, round: RoundState, verdict: Blame) -> bool:
-    """Break a crash loop: exclude the failing slot if a hot spare can replace it. Otherwise end the job and return
-    True.
-    """
-    fault = verdict.cause.fault
-    record = round.seats.get(verdict.cause.rank)
+def _break_loop(job: JobState, round: RoundState, blame: Blame) -> bool:
+    """Exclude a slot that keeps failing if a hot spare can replace it, else end the job. Return whether it ends."""
+    fault = blame.cause.fault
+    record = round.seats.get(blame.cause.rank)
     count = job.budget.same_failures
     if record is not None and not record.suspect and job.budget.same_slot and job.has_stand_in(record):
         job.leave_out(
-            job.taken_out_with(record), f"{counted(count, 'identical failure')} in {fault.slot} without progress"
+            job.excluded_with(record), f"{counted(count, 'identical failure')} in {fault.slot} without progress"
         )
         job.budget.left_out()
         return False
@@ -126,10 +124,10 @@ def _break_loop(job: JobState, round: RoundState, verdict: Blame) -> bool:
     step = job.budget.furthest_step
     unsaid = "" if round.is_plain else " without any step (round.ping)"
     progress = f" without progress beyond step {step}" if step >= 0 else unsaid
-    text = f"the same failure {times} in a row{progress}: {_told(verdict)}"
+    text = f"the same failure {times} in a row{progress}: {_describe_cause(blame)}"
     # Requeue only if one slot fails, because its node may be faulty. If several fail, the program is the cause.
-    return job.end(ExitCode.NO_PROGRESS, text, retry=job.budget.same_slot and not verdict.companions)
+    return job.end(ExitCode.NO_PROGRESS, text, retry=job.budget.same_slot and not blame.companions)
 
 
-def _told(verdict: Blame) -> str:
-    return wording.describe(verdict.cause.fault, verdict.cause.rank)
+def _describe_cause(blame: Blame) -> str:
+    return wording.describe(blame.cause.fault, blame.cause.rank)

@@ -10,7 +10,7 @@ from ..state.phase import JobPhase, Timer
 from ..state.roster import has_process
 
 
-def all_have_ended(job: JobState) -> bool:
+def finish_when_stopped(job: JobState) -> bool:
     """End the job once all processes have exited and all commits are done, or the deadline has passed."""
     if orders.is_publishing(job) or job.roster.has_any(has_process):
         if not job.is_due(Timer.STOP):
@@ -33,19 +33,19 @@ def finish(job: JobState) -> None:
     The summary counts steps, so a checkpoint that a fault interrupted is not missing if a later round saved that step.
     """
     asked, kept = job.saves.asked, job.saves.kept
-    said: list[str] = []
+    parts: list[str] = []
     for tier, where in ((Tier.DURABLE, "committed"), (Tier.LOCAL, "complete on the local tier")):
         if steps := {each for each in asked if each[0] is tier}:
-            said.append(f"{len(steps & kept)} of {len(steps)} checkpoints {where}")
+            parts.append(f"{len(steps & kept)} of {len(steps)} checkpoints {where}")
     level = "warning" if job.level == "info" and not asked <= kept else job.level
     safe_step = resumable.last_step(job)
     if job.stop.request is not None:
-        _tell_stopped(job, safe_step)
-    learned_limits.keep(job)
-    job.commands.append(Finished(job.code, job.reason, level, ", ".join(said), safe_step))
+        _log_resume_step(job, safe_step)
+    learned_limits.store(job)
+    job.commands.append(Finished(job.code, job.reason, level, ", ".join(parts), safe_step))
 
 
-def _tell_stopped(job: JobState, safe_step: int) -> None:
+def _log_resume_step(job: JobState, safe_step: int) -> None:
     """Log which checkpoint a later attempt will resume from."""
     if not job.keeps_saves:
         return
@@ -55,7 +55,7 @@ def _tell_stopped(job: JobState, safe_step: int) -> None:
         if safe_step >= 0
         else "no checkpoint is committed"
     )
-    if safe_step < 0 and not job.round.seats and not job.roster.has_looked:
+    if safe_step < 0 and not job.round.seats and not job.roster.durable_scanned:
         text = "stopped before any rank had run: the checkpoints are unchanged"
     kept, local = safe_step, job.saves.last_local
     if job.settings.save is None and local is not None and local.local.sound:

@@ -10,7 +10,7 @@ from ..state.phase import ENDING, IN_THE_FUNCTION, JobPhase, Timer
 from . import ending, planning, running
 
 
-def opened(job: JobState, event: Opened) -> None:
+def on_opened(job: JobState, event: Opened) -> None:
     """Initialise the job, or after a failover restart its timers and wait for the agents to reconnect."""
     first = job.incarnation == 0
     configuration.opened(job, event.settings, event.sources, first=first)
@@ -24,11 +24,11 @@ def opened(job: JobState, event: Opened) -> None:
         job.epoch = int(event.wall)
         job.retries.follow(event.past)
         job.verdicts.inherit(event.past.cases)
-        chaos.simulate(job, has_struck=event.past.simulated)
+        chaos.simulate(job, was_injected=event.past.simulated)
         job.learning.known = event.limits  # only the first controller loads these
         job.arm(Timer.FORMING, job.settings.forming_timeout)
         return
-    links.tell_newcomers(job)
+    links.log_newcomers(job)
     if job.phase is JobPhase.ENDED:
         ending.finish(job)  # the previous controller may have died before it wrote the exit status
     for agent in job.roster.agents.values():
@@ -39,7 +39,7 @@ def opened(job: JobState, event: Opened) -> None:
         job.round.times.runs_since = job.now  # the old value is on the previous controller's clock
     job.sent.clear()  # the previous controller's directives may not have arrived
     job.touch_all()
-    _begin_anew(job)
+    _restart_timers(job)
     if former != job.node:
         links.expect_no_return(job, former)
     job.tell(
@@ -50,7 +50,7 @@ def opened(job: JobState, event: Opened) -> None:
     )
 
 
-def _begin_anew(job: JobState) -> None:
+def _restart_timers(job: JobState) -> None:
     """Restart all running timers, because the new controller may be on another node's clock."""
     settings = job.settings
     job.stop.reasons.clear()
@@ -70,13 +70,13 @@ def _begin_anew(job: JobState) -> None:
     if job.phase in per_phase:
         job.arm(*per_phase[job.phase])
     if job.phase is JobPhase.COMPLETING:
-        running.await_the_others(job)
+        running.arm_completion_timer(job)
     if job.round.hang.to_locate and job.phase in IN_THE_FUNCTION:
         job.arm(Timer.LOCATE, hangs.LOCATE_S)
     if job.phase is JobPhase.PLANNING:
         planning.await_ranks(job)
     if job.stop.holds and job.phase in (*IN_THE_FUNCTION, JobPhase.RELEASED):
-        stopping.go_on(job)
+        stopping.start_deadline(job)
     if job.saves.put_off:
         copies.pause(job)
     for record in job.round.checkpoints.awaited.values():

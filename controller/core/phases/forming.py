@@ -5,7 +5,7 @@ import math
 from ....protocol.exit_codes import ExitCode
 from ....protocol.host.text import counted
 from ..agents.intake import exit_status
-from ..agents.links import tell_newcomers
+from ..agents.links import log_newcomers
 from ..saves import folders, orders
 from ..saves.resume_wait import STOCK_TIMEOUT_S, give_up_inventories
 from ..state import wording
@@ -19,7 +19,7 @@ def _is_complete(job: JobState) -> bool:
     return job.roster.agents_not_lost() >= max(job.expected, 1) and not job.roster.census.has_any(COMING | LEAVING)
 
 
-def some_are_missing(job: JobState) -> bool:
+def on_forming_timeout(job: JobState) -> bool:
     """After `forming_timeout`, start with the ranks that are ready, or end the job if they are too few."""
     if Timer.ATTACH in job.timers or job.now < job.timers.get(Timer.FORMING, math.inf) or _is_complete(job):
         return False
@@ -39,13 +39,13 @@ def some_are_missing(job: JobState) -> bool:
     if ready < needed:
         text = f"{text}; ready: {counted(ready, 'rank')}, needed: at least {needed}"
         return job.end(ExitCode.NOT_FORMED, text, retry=True)
-    if _is_blind(job):
-        return _end_blind(job)
+    if _durable_tier_unknown(job):
+        return _end_without_scan(job)
     job.tell("forming_late", f"starting with {counted(ready, 'rank')}; {text}", level="warning")
     return _begin(job)
 
 
-def enough_are_there(job: JobState) -> bool:
+def start_after_elastic_wait(job: JobState) -> bool:
     """Start without the missing ranks once enough ranks have been ready for `elastic_wait`.
 
     Only agents that have reported their checkpoint inventory count. Otherwise the job could start from scratch although
@@ -54,7 +54,7 @@ def enough_are_there(job: JobState) -> bool:
     limit = job.settings.elastic_wait
     if limit >= job.settings.forming_timeout or Timer.ATTACH in job.timers:
         return False
-    if _is_complete(job) or _is_blind(job):
+    if _is_complete(job) or _durable_tier_unknown(job):
         job.timers.pop(Timer.ENOUGH, None)
         return False
     has_waited = job.is_due(Timer.ENOUGH)
@@ -73,32 +73,32 @@ def enough_are_there(job: JobState) -> bool:
     return _begin(job)
 
 
-def everybody_is_there(job: JobState) -> bool:
+def start_when_complete(job: JobState) -> bool:
     """Start once all ranks are ready and the checkpoint inventories are known."""
     if Timer.ATTACH in job.timers or not _is_complete(job):
         job.timers.pop(Timer.STOCK, None)  # this timer runs only while nothing else is missing
         return False
-    if _some_never_called(job):
+    if _end_if_function_not_called(job):
         return True
-    if _is_blind(job):
+    if _durable_tier_unknown(job):
         job.timers.pop(Timer.STOCK, None)
-        return job.is_due(Timer.FORMING) and _end_blind(job)
-    return _has_taken_stock(job) and (folders.refuse_useless_tier(job) or _begin(job))
+        return job.is_due(Timer.FORMING) and _end_without_scan(job)
+    return _inventories_done(job) and (folders.refuse_useless_tier(job) or _begin(job))
 
 
-def _some_never_called(job: JobState) -> bool:
+def _end_if_function_not_called(job: JobState) -> bool:
     """End the job if processes exited without calling a resilient function. Return whether it ends."""
     dead = job.roster.census.of[Standing.DEAD]
-    if len(dead) < job.roster.not_lost() and not any(map(_has_ended_well, dead)):
+    if len(dead) < job.roster.not_lost() and not any(map(_exited_with_zero, dead)):
         return False
     slots = [record for agent in job.roster.agents.values() if not agent.lost for record in agent.slots.values()]
     if len(dead) == len(slots):
         return _end_without_function(job, slots)
     why = "some ranks wait in the resilient function, but these exited with code 0 without calling it"
-    return job.end(ExitCode.FAILED, f"{why}: {wording.missing(filter(_has_ended_well, slots))}")
+    return job.end(ExitCode.FAILED, f"{why}: {wording.missing(filter(_exited_with_zero, slots))}")
 
 
-def _has_ended_well(record: SlotRecord) -> bool:
+def _exited_with_zero(record: SlotRecord) -> bool:
     return record.state.exit is not None and record.state.exit.code == 0
 
 
@@ -108,16 +108,16 @@ def _end_without_function(job: JobState, slots: list[SlotRecord]) -> bool:
     why = "all processes exited without calling a resilient training function"
     if worst:
         return job.end(worst, why)
-    mend = "nothing was protected: decorate the training function with @perdure.resilient, or pass --plain"
-    return job.end(worst, f"{why}, so {mend}", level="warning")
+    fix = "nothing was protected: decorate the training function with @perdure.resilient, or pass --plain"
+    return job.end(worst, f"{why}, so {fix}", level="warning")
 
 
-def _is_blind(job: JobState) -> bool:
+def _durable_tier_unknown(job: JobState) -> bool:
     """Whether the job has a durable tier whose contents no agent has reported yet."""
-    return job.settings.save is not None and not job.roster.has_looked
+    return job.settings.save is not None and not job.roster.durable_scanned
 
 
-def _end_blind(job: JobState) -> bool:
+def _end_without_scan(job: JobState) -> bool:
     """End the job, because starting from scratch next to checkpoints that could not be listed would be worse."""
     settings = job.settings
     text = f"no agent could scan {settings.save} within {settings.forming_timeout:g} s (forming_timeout)"
@@ -126,7 +126,7 @@ def _end_blind(job: JobState) -> bool:
     return job.end(ExitCode.NOT_FORMED, reason, retry=True)
 
 
-def _has_taken_stock(job: JobState) -> bool:
+def _inventories_done(job: JobState) -> bool:
     """Whether all inventories are in and an earlier job's pending commits are done, or that wait has timed out."""
     missing = job.roster.without_stock
     if not job.keeps_saves or not (missing or orders.publishers(job)):
@@ -145,7 +145,7 @@ def _has_taken_stock(job: JobState) -> bool:
 
 
 def _begin(job: JobState) -> bool:
-    tell_newcomers(job)
+    log_newcomers(job)
     job.timers.pop(Timer.STOCK, None)
     job.timers.pop(Timer.FORMING, None)
     job.timers.pop(Timer.ENOUGH, None)

@@ -13,43 +13,43 @@ from ..state.roster import COMING, SlotRecord
 from . import reconfiguring
 
 
-def asked(job: JobState, event: OperatorAsked) -> None:
+def on_request(job: JobState, event: OperatorAsked) -> None:
     """Execute each request once, and reply every time it arrives."""
     request = event.request
     if request.name not in job.operator_answers:
-        job.operator_answers[request.name] = _carry_out(job, request)
+        job.operator_answers[request.name] = _execute(job, request)
     job.commands.append(Answer(request.name, job.operator_answers[request.name]))
 
 
-def _carry_out(job: JobState, request: OperatorRequest) -> str:
+def _execute(job: JobState, request: OperatorRequest) -> str:
     """Execute the request. Return why it is refused, or an empty string."""
     why = f"perdure {request.action.value}{f' {request.target}' if request.target else ''} by {request.who}"
     match request.action:
         case Action.STOP:
             if job.phase in ENDING:
                 return "the job is already ending"
-            stopping.asked(job, StopAsked(request.code, why))
+            stopping.on_request(job, StopAsked(request.code, why))
             return ""
         case Action.DRAIN:
             return _drain(job, request.target, why)
         case Action.RELOAD:
-            return reconfiguring.ask(job, why, renews=True)
+            return reconfiguring.plan_restart(job, why, renews=True)
         case Action.GROW:
             return _grow(job, why)
 
 
 def _drain(job: JobState, target: str, why: str) -> str:
-    out = [record for record in _found(job, target) if not record.agent.lost]
+    out = [record for record in _slots_of_target(job, target) if not record.agent.lost]
     if not out:
         nodes = dict.fromkeys(agent.node for agent in job.roster.agents.values() if not agent.lost)
         ranks = f", and ranks 0-{job.round.size - 1}" if job.round.size else ""
         return f"there is no node or rank {target}; the job has {wording.listing(nodes)}{ranks}"
     if all(record.dismissed for record in out):
         return f"{target} is already drained"
-    return reconfiguring.ask(job, why, out, dismisses=True)
+    return reconfiguring.plan_restart(job, why, out, dismisses=True)
 
 
-def _found(job: JobState, target: str) -> list[SlotRecord]:
+def _slots_of_target(job: JobState, target: str) -> list[SlotRecord]:
     """Return the slots of the node `target`, or the slot of the rank `target`."""
     of_node = [record for record in job.roster.slots() if record.agent.node == target]
     if of_node or not target.isdecimal():
@@ -60,11 +60,11 @@ def _found(job: JobState, target: str) -> list[SlotRecord]:
 
 def _grow(job: JobState, why: str) -> str:
     if job.phase not in IN_THE_FUNCTION:
-        return reconfiguring.ask(job, why)
+        return reconfiguring.plan_restart(job, why)
     coming = [record for record in job.roster.slots() if record.standing in COMING]
     try:
         if reconfiguring.size_without(job, coming) > job.round.size:
-            return reconfiguring.ask(job, why)
+            return reconfiguring.plan_restart(job, why)
         if reconfiguring.size_without(job) > job.round.size:  # a restart now would make all ranks wait
             slots = wording.listing(sorted(record.slot for record in coming))
             return f"these processes are still starting: {slots}; try again when they have finished their imports"

@@ -12,12 +12,12 @@ from ..state import wording
 from ..state.job_state import JobState, StopState
 from ..state.phase import JobPhase, Timer
 from ..state.resume_plan import ResumePlan
-from ..state.roster import ALIVE, SlotRecord, Standing, is_to_come
+from ..state.roster import ALIVE, SlotRecord, Standing, is_on_its_way
 from ..state.round import RoundState
 from ..state.round_records import RoundValidation, Times
 
 
-def begin_the_next_round(job: JobState) -> bool:
+def start_next_round(job: JobState) -> bool:
     """Start the next round once no more ranks are expected and the backoff has passed."""
     is_held_back = Timer.BACKOFF in job.timers and not job.is_due(Timer.BACKOFF)
     roster, function, respawn = job.roster, job.completed, job.settings.respawn
@@ -31,11 +31,11 @@ def begin_the_next_round(job: JobState) -> bool:
     wanted = min(target, roster.not_lost()) if may_wait else 0
     is_staffed = job.closed is None or job.closed.times.staffed is not None
     if (is_held_back and is_staffed) or (
-        roster.census.ready < wanted and roster.has_any(is_to_come, function, respawn)
+        roster.census.ready < wanted and roster.has_any(is_on_its_way, function, respawn)
     ):
         return False
     ready = roster.candidates(function, job.settings.granularity)
-    if len(ready) < wanted and roster.has_any(is_to_come, function, respawn):
+    if len(ready) < wanted and roster.has_any(is_on_its_way, function, respawn):
         return False
     if job.closed is not None and not is_staffed:
         job.closed.times.staffed = job.now
@@ -57,32 +57,32 @@ def _plan(job: JobState, index: int, ready: list[SlotRecord], target: int) -> bo
         seats = place(ready, job.round.seats, world_size(len(ready), target, minimum, multiple))
         plan = choose(job, first=index == 0) if job.keeps_saves else None
     except CannotPlace as error:
-        return _are_too_few(job, ready, error)
+        return _handle_too_few(job, ready, error)
     except NoCheckpoint as error:
-        return job.end(error.code, f"{error}{_lastly(job)}")
+        return job.end(error.code, f"{error}{_last_cause(job)}")
     if plan is None and index == 0 and job.keeps_saves:
         job.tell("no_resume", f"{NO_CHECKPOINT}; the trainer may still load one of its own")
-    _tell_what_was_left(job, plan, index)
+    _warn_of_higher_step(job, plan, index)
     tell_out_of_reach(job, plan, first=index == 0)
     _open_round(job, index, seats, plan)
     return True
 
 
-def _are_too_few(job: JobState, ready: list[SlotRecord], error: CannotPlace) -> bool:
+def _handle_too_few(job: JobState, ready: list[SlotRecord], error: CannotPlace) -> bool:
     """Wait for more processes, reuse slots that were excluded but still work, or end the job."""
     # `startup_timeout` kills processes that never become ready.
-    if job.roster.has_any(is_to_come, job.completed, job.settings.respawn):
+    if job.roster.has_any(is_on_its_way, job.completed, job.settings.respawn):
         job.arm(Timer.RESPAWN, job.settings.barrier_timeout)
         return False
-    if _seat_after_all(job, max(job.settings.min_world_size, job.settings.world_size_multiple_of) - len(ready)):
+    if _reuse_excluded(job, max(job.settings.min_world_size, job.settings.world_size_multiple_of) - len(ready)):
         return True
-    return job.end(ExitCode.WORLD_TOO_SMALL, f"{error}; {_why_so_few(job, ready)}", retry=True)
+    return job.end(ExitCode.WORLD_TOO_SMALL, f"{error}; {_describe_shortage(job, ready)}", retry=True)
 
 
-def _seat_after_all(job: JobState, missing: int) -> bool:
+def _reuse_excluded(job: JobState, missing: int) -> bool:
     """Reuse slow and drained slots if they make up for the `missing` ranks. Return whether they do."""
     broken = job.roster.broken_nodes() if job.settings.granularity == "node" else set[str]()
-    out = [r for r in job.roster.waiting(job.completed) if r.would_do and r.agent.node not in broken]
+    out = [r for r in job.roster.waiting(job.completed) if r.usable_if_needed and r.agent.node not in broken]
     if len(out) < missing:
         return False
     for record in out:
@@ -93,7 +93,7 @@ def _seat_after_all(job: JobState, missing: int) -> bool:
     return True
 
 
-def _tell_what_was_left(job: JobState, plan: ResumePlan | None, index: int) -> None:
+def _warn_of_higher_step(job: JobState, plan: ResumePlan | None, index: int) -> None:
     """Warn if a higher step exists than the one resumed from, because an earlier job rolled back or started over."""
     if plan is None or index > 0 or job.settings.ckpt_step is not None:
         return
@@ -101,8 +101,8 @@ def _tell_what_was_left(job: JobState, plan: ResumePlan | None, index: int) -> N
     last = max((record.step for record in good), default=-1)
     if last > plan.resume.step:
         text = f"resuming from step {plan.resume.step}, not step {last}, because a more recent job wrote it"
-        mend = f"ckpt_step={last} resumes from the older job's checkpoint; `perdure checkpoints prune` deletes it"
-        job.tell("older_branch", f"{text}; {mend}", level="warning")
+        fix = f"ckpt_step={last} resumes from the older job's checkpoint; `perdure checkpoints prune` deletes it"
+        job.tell("older_branch", f"{text}; {fix}", level="warning")
 
 
 def _refusal(job: JobState, index: int) -> str:
@@ -130,7 +130,7 @@ def await_ranks(job: JobState) -> None:
 def _open_round(job: JobState, index: int, seats: dict[int, SlotRecord], plan: ResumePlan | None) -> None:
     if index == 0:  # even if the clock was set back, this job must be newer than all existing checkpoints
         job.epoch = max(job.epoch, *(record.save.epoch + 1 for record in job.saves.records.values()), 0)
-    moved, generations = _give_ranks(job.round, seats)
+    moved, generations = _assign_ranks(job.round, seats)
     replicas = job.round.validation.replicas or job.round.validation.former_replicas
     is_alike = len(replicas) == len(seats) and index > job.budget.first_round
     before, idle_since = job.round.limits, job.round.times.quiesced
@@ -152,7 +152,7 @@ def _open_round(job: JobState, index: int, seats: dict[int, SlotRecord], plan: R
     if index == 0:
         tell_if_too_wide(job)
     job.stop = StopState()  # any planned restart has now happened
-    replacing.dismiss(job)
+    replacing.end_drained(job)
     if job.learning.known:
         learned_limits.apply(job, before)
     if job.saves.records:
@@ -162,7 +162,7 @@ def _open_round(job: JobState, index: int, seats: dict[int, SlotRecord], plan: R
     job.move(JobPhase.RUNNING)
 
 
-def _give_ranks(before: RoundState, seats: dict[int, SlotRecord]) -> tuple[list[int], dict[int, int]]:
+def _assign_ranks(before: RoundState, seats: dict[int, SlotRecord]) -> tuple[list[int], dict[int, int]]:
     """Set each slot's rank. Return the ranks that get another process, and the generations of all ranks."""
     moved = [rank for rank, record in seats.items() if record.rank != rank]
     generations = before.generations.copy()
@@ -177,7 +177,7 @@ def _give_ranks(before: RoundState, seats: dict[int, SlotRecord]) -> tuple[list[
     return moved, generations
 
 
-def _lastly(job: JobState) -> str:
+def _last_cause(job: JobState) -> str:
     """Return a suffix for the job's exit reason that names the root cause of the last round."""
     if job.closed is None:
         return ""
@@ -185,13 +185,13 @@ def _lastly(job: JobState) -> str:
     return f"; last: {wording.describe(cause.fault, cause.rank)}"
 
 
-def _why_so_few(job: JobState, ready: list[SlotRecord]) -> str:
+def _describe_shortage(job: JobState, ready: list[SlotRecord]) -> str:
     slots = list(job.roster.slots())
     gone = [record for record in slots if record.standing not in ALIVE]
     chosen = set(ready)
     healthy = [record for record in slots if record.standing is Standing.READY and not record.suspect]
     out = [record for record in healthy if record not in chosen]
-    text = f"dead: {wording.listing(map(_how_gone, gone)) if gone else 'none'}"
+    text = f"dead: {wording.listing(map(_describe_dead, gone)) if gone else 'none'}"
     if out and job.settings.granularity == "node":
         text += (
             f"; healthy but excluded with their node (granularity=node): {wording.listing(r.slot for r in out)}; "
@@ -200,6 +200,6 @@ def _why_so_few(job: JobState, ready: list[SlotRecord]) -> str:
     return text
 
 
-def _how_gone(record: SlotRecord) -> str:
+def _describe_dead(record: SlotRecord) -> str:
     exit = record.state.exit
     return f"{record.slot} ({record.state.stage.value if exit is None else f'exit code {exit_status(exit)}'})"

@@ -1,7 +1,7 @@
 """Planned restarts: nothing has failed, but the next round needs another rank assignment or new processes.
 
 Rules:
-1. Both operator requests and the job's own policies start a planned restart through `ask`.
+1. Both operator requests and the job's own policies start a planned restart through `plan_restart`.
 2. All ranks stop after a common step (`policies/stopping.py`) and save it. The next round begins when that checkpoint
    is usable, so no step is lost.
 3. If no rank ever checks whether to stop, the round ends right after its next complete checkpoint instead.
@@ -22,7 +22,7 @@ from ..state.roster import ALIVE, COMING, LeftOut, SlotRecord
 from . import planning
 
 
-def ask(
+def plan_restart(
     job: JobState, why: str, out: Collection[SlotRecord] = (), *, dismisses: bool = False, renews: bool = False
 ) -> str:
     """Plan a restart. Return an empty string, or why it is refused; nothing is changed in that case.
@@ -33,7 +33,7 @@ def ask(
     renews: replace all processes before the next round.
     """
     # Not a set, whose order differs between processes: replaying the journal must give the same decisions.
-    out = dict.fromkeys(each for record in out for each in job.taken_out_with(record))
+    out = dict.fromkeys(each for record in out for each in job.excluded_with(record))
     if refusal := _refusal(job, out):
         return refusal
     for record in out:
@@ -50,7 +50,7 @@ def ask(
         stop.saved_before = job.round.checkpoints.saved_step
     stop.planned = f"{stop.planned}, {why}" if stop.planned else why
     if job.phase in IN_THE_FUNCTION:
-        stopping.go_on(job)
+        stopping.start_deadline(job)
         job.tell("planned", f"{why}: restarting after all ranks have stopped at the same step")
         job.touch_all()
     return ""
@@ -83,7 +83,7 @@ def size_without(job: JobState, out: Collection[SlotRecord] = ()) -> int:
     return world_size(len(there), settings.active_world_size, settings.min_world_size, settings.world_size_multiple_of)
 
 
-def begin(job: JobState) -> bool:
+def end_round(job: JobState) -> bool:
     """End the round for a planned restart once its last checkpoint is committed. Return whether it has ended.
 
     During a drain, also wait for the checkpoint's replicas, because the drained node may be switched off next.
@@ -106,14 +106,14 @@ def begin(job: JobState) -> bool:
     return True
 
 
-def forget(job: JobState) -> None:
+def cancel(job: JobState) -> None:
     """Cancel the planned restart, because the training function has completed and must not run again."""
     job.tell("planned", f"{job.stop.planned}: restart cancelled, because the training function is complete")
     job.stop = StopState()
     job.timers.pop(Timer.GRACE, None)
 
 
-def a_save_will_do(job: JobState) -> bool:
+def restart_after_checkpoint(job: JobState) -> bool:
     """If no rank checks whether to stop, restart after the next complete checkpoint. Only later steps are lost."""
     stop = job.stop
     if (
@@ -126,19 +126,19 @@ def a_save_will_do(job: JobState) -> bool:
     is_copying = job.saves.copying or copies.may_follow(job)
     if is_copying and job.depots.drained() and not copies.one_is_through(job, stop.saved_before):
         return False
-    return not orders.is_publishing(job) and begin(job)  # the next round needs the committed checkpoint
+    return not orders.is_publishing(job) and end_round(job)  # the next round needs the committed checkpoint
 
 
-def some_do_not_leave(job: JobState) -> bool:
+def on_stop_timeout(job: JobState) -> bool:
     """Handle ranks that have not stopped for a planned restart within `save_timeout`."""
     round = job.round
     limit = f"{stopping.lead_s(job):g} s (save_timeout)"
     if job.stop.step < 0:  # the other ranks are blocked until these reply
-        intake.give_up(job, stopping.unheard(job), f"did not report its step within {limit}", kill=False)
+        intake.give_up(job, stopping.unanswered(job), f"did not report its step within {limit}", kill=False)
         return True
     if len(round.to_return) < round.size:
         intake.give_up(job, round.to_return, f"did not stop within {limit} for a planned restart", kill=False)
-        return True  # if all ranks have stopped, only the commit is late, and `begin` stops waiting for it
+        return True  # if all ranks have stopped, only the commit is late, and `end_round` stops waiting for it
     text = f"no rank stopped within {limit}: training continues, and restarts when the ranks stop or a fault occurs"
     job.tell("planned", text, level="warning")
     return False

@@ -12,9 +12,9 @@ from ..state.roster import ALIVE, SlotRecord, Standing
 _ABSENT = frozenset(Standing) - ALIVE - {Standing.DYING}
 
 
-def all_have_exited(job: JobState) -> bool:
+def end_when_all_exited(job: JobState) -> bool:
     """End the job once all processes have exited and the last checkpoints are done."""
-    if _is_anybody_present(job) or _awaits_last_saves(job):
+    if _has_live_process(job) or _awaits_last_checkpoints(job):
         return False
     job.timers.pop(Timer.PUBLISH, None)
     passing.conclude(job)
@@ -42,7 +42,7 @@ def _was_cut_off(job: JobState, record: SlotRecord) -> bool:
     return returned or (state.stage is Stage.OUTSIDE and state.functions >= job.completed)
 
 
-def _awaits_last_saves(job: JobState) -> bool:
+def _awaits_last_checkpoints(job: JobState) -> bool:
     """Whether the last checkpoints are still being committed or replicated, within `save_timeout`."""
     if not orders.is_publishing(job) and not copies.are_awaited(job):
         return False
@@ -55,7 +55,7 @@ def _awaits_last_saves(job: JobState) -> bool:
     return False
 
 
-def all_call_another_function(job: JobState) -> bool:
+def start_next_function(job: JobState) -> bool:
     """Plan a round once all live processes wait in the next resilient function."""
     if job.stop.request is not None and copies.are_awaited(job):
         return False
@@ -69,7 +69,7 @@ def all_call_another_function(job: JobState) -> bool:
     return True
 
 
-def some_call_another_function(job: JobState) -> bool:
+def await_next_function(job: JobState) -> bool:
     """End the job if only some processes have called the next resilient function within `forming_timeout`."""
     if not _is_another_called(job):
         job.timers.pop(Timer.REGATHER, None)
@@ -87,7 +87,7 @@ def _is_another_called(job: JobState) -> bool:
     return any(record.waits_for(job.completed) for record in job.gathered)
 
 
-def _is_anybody_present(job: JobState) -> bool:
+def _has_live_process(job: JobState) -> bool:
     """Whether any process is alive, or is dying with an unknown exit status."""
     return sum(len(job.roster.census.of[standing]) for standing in _ABSENT) < job.roster.size
 

@@ -15,7 +15,7 @@ from ..state.round import RoundState
 from . import reconfiguring, straggler_actions
 
 
-def a_fault_ends_the_round(job: JobState) -> bool:
+def abort_on_fault(job: JobState) -> bool:
     """Abort the round if it has a fault. If a stop was requested, end the job instead."""
     round = job.round
     if not round.faults.findings:
@@ -24,9 +24,9 @@ def a_fault_ends_the_round(job: JobState) -> bool:
         return stopping.after_a_fault(job)
     round.times.fault = job.now if round.times.fault is None else round.times.fault
     if not round.faults.has_failure:
-        if hangs.are_being_located(job):
+        if hangs.await_positions(job):
             return False
-        hangs.tell(job)
+        hangs.log_diagnosis(job)
     round.times.ran_s = 0.0 if round.times.runs_since is None else job.now - round.times.runs_since
     round.to_settle = {
         rank for rank, record in round.seats.items() if record.rank == rank and record.left_round < round.index
@@ -35,39 +35,39 @@ def a_fault_ends_the_round(job: JobState) -> bool:
         job.timers.pop(timer, None)
     job.arm(Timer.BARRIER, job.settings.barrier_timeout)
     if round.stragglers.found:
-        straggler_actions.leave_out(job)
+        straggler_actions.exclude_stragglers(job)
         stragglers.conclude(job)
     job.move(JobPhase.ABORTING)
     return True
 
 
-def all_have_entered(job: JobState) -> bool:
+def note_all_entered(job: JobState) -> bool:
     round = job.round
     if not round.to_enter and round.times.entered is None:
         round.times.entered = round.times.runs_since = job.now
         job.timers.pop(Timer.ENTRY, None)
-        round_summary.tell_running(job)
+        round_summary.log_running(job)
     return False
 
 
-def some_do_not_enter(job: JobState) -> bool:
+def on_entry_timeout(job: JobState) -> bool:
     limit = job.settings.barrier_timeout
     intake.give_up(job, job.round.to_enter, f"did not enter the round within {limit:g} s (barrier_timeout)")
     return True
 
 
-def the_first_returns(job: JobState) -> bool:
+def start_completing(job: JobState) -> bool:
     round = job.round
     if len(round.to_return) == round.size:
         return False
     job.timers.pop(Timer.ENTRY, None)  # the completion timeout also covers ranks that have not entered
     stragglers.conclude(job)
-    await_the_others(job)
+    arm_completion_timer(job)
     job.move(JobPhase.COMPLETING)
     return True
 
 
-def await_the_others(job: JobState) -> None:
+def arm_completion_timer(job: JobState) -> None:
     """Set the deadline for the other ranks after the first one has returned.
 
     An unmodified script has no deadline, as under torchrun. During an orderly stop the stop's deadline applies, because
@@ -75,22 +75,22 @@ def await_the_others(job: JobState) -> None:
     """
     if job.stop.holds:
         if Timer.GRACE not in job.timers:  # the ranks are stopping after the planned restart's deadline
-            stopping.go_on(job)
+            stopping.start_deadline(job)
     elif not job.round.is_plain:
         job.arm(Timer.COMPLETION, job.settings.completion_timeout)
 
 
-def all_have_returned(job: JobState) -> bool:
+def complete_when_all_returned(job: JobState) -> bool:
     round = job.round
     if round.to_return:
         return False
-    if job.stop.request is None and (further := _went_on_after_an_exit(round)):
+    if job.stop.request is None and (further := _continued_after_exit(round)):
         intake.blame_exits(job, f"{wording.ranks(further)} continued and returned")
         return True
     if job.stop.planned and job.stop.request is None:
         if any(record.state.left for record in round.seats.values()):
-            return reconfiguring.begin(job)
-        reconfiguring.forget(job)
+            return reconfiguring.end_round(job)
+        reconfiguring.cancel(job)
     job.timers.pop(Timer.COMPLETION, None)
     _log_outcome(job)
     if late := [record.slot for record in job.roster.slots() if record.standing is Standing.STARTING]:
@@ -105,7 +105,7 @@ def all_have_returned(job: JobState) -> bool:
     return True
 
 
-def _went_on_after_an_exit(round: RoundState) -> list[int]:
+def _continued_after_exit(round: RoundState) -> list[int]:
     """If some ranks have called `sys.exit(0)`, return those that returned and are not known to have the same step."""
     if not round.exited:
         return []
@@ -128,7 +128,7 @@ def _log_outcome(job: JobState) -> None:
         job.tell("complete", f"round {round.index} is complete: {everyone} {how}")
 
 
-def some_do_not_return(job: JobState) -> bool:
+def on_completion_timeout(job: JobState) -> bool:
     """Record a fault after `completion_timeout`, unless a rank is doing declared long work."""
     round, limit = job.round, job.settings.completion_timeout
     if round.activities.work is Activity.DECLARED:

@@ -15,7 +15,7 @@ from ....protocol.exit_codes import ExitCode
 from ....protocol.host.text import lasting
 from ..policies import stopping
 from ..policies.placement import CannotPlace
-from ..policies.stragglers import is_grave
+from ..policies.stragglers import is_severe
 from ..state.events import StopAsked
 from ..state.job_state import JobState
 from ..state.roster import LeftOut, SlotRecord
@@ -23,7 +23,7 @@ from ..state.stragglers import Straggler
 from . import reconfiguring
 
 
-def a_straggler_leaves(job: JobState) -> bool:
+def act_on_stragglers(job: JobState) -> bool:
     """Swap out the most expensive straggler or stop the job, if the stragglers have changed."""
     if not job.round.stragglers.undecided:
         return False
@@ -31,39 +31,39 @@ def a_straggler_leaves(job: JobState) -> bool:
     swaps = job.settings.on_straggler == "swap"
     if job.settings.on_straggler == "log" or job.stop.holds or (swaps and not job.keeps_saves):
         return False
-    for straggler in _to_leave(job, least_s=job.round.stragglers.start_s if swaps else 0.0):
+    for straggler in _actionable(job, least_s=job.round.stragglers.start_s if swaps else 0.0):
         record = job.round.seats[straggler.rank]
         why = f"rank {straggler.rank} ({record.slot}) is a straggler and cost {lasting(straggler.lost_s)}"
         if job.settings.on_straggler == "stop":
-            stopping.asked(job, StopAsked(ExitCode.STRAGGLER, f"{why} (on_straggler=stop)"))
+            stopping.on_request(job, StopAsked(ExitCode.STRAGGLER, f"{why} (on_straggler=stop)"))
             return True
         return _swap(job, straggler, record, why)
     return False
 
 
-def leave_out(job: JobState) -> None:
+def exclude_stragglers(job: JobState) -> None:
     """With `on_straggler=swap`, exclude the stragglers of a round that is ending anyway."""
     if job.settings.on_straggler == "swap":
-        for straggler in _to_leave(job):
+        for straggler in _actionable(job):
             record = job.round.seats[straggler.rank]
             job.swapped[straggler.rank] = record.slot
-            for each in job.taken_out_with(record):
+            for each in job.excluded_with(record):
                 each.left_out |= {LeftOut.SLOW}
 
 
-def _to_leave(job: JobState, least_s: float = 0.0) -> Iterator[Straggler]:
+def _actionable(job: JobState, least_s: float = 0.0) -> Iterator[Straggler]:
     """Yield the stragglers that cost more than `least_s` seconds and can be acted on, most expensive first."""
     for each in sorted(job.round.stragglers.found.values(), key=lambda each: -each.lost_s):
         if (
             each.lost_s > least_s
-            and is_grave(job, each)
+            and is_severe(job, each)
             and each.rank not in job.round.stragglers.staying
-            and _may(job, each)
+            and _can_help(job, each)
         ):
             yield each
 
 
-def _may(job: JobState, straggler: Straggler) -> bool:
+def _can_help(job: JobState, straggler: Straggler) -> bool:
     """Whether `on_straggler` can help with this straggler. If not, log why."""
     rank, record = straggler.rank, job.round.seats[straggler.rank]
     if job.settings.on_straggler == "stop":
@@ -71,7 +71,7 @@ def _may(job: JobState, straggler: Straggler) -> bool:
     before = job.swapped.get(rank)
     if before is not None and before != record.slot:
         why = f"the rank was also slow on {before}, so the cause is its workload, not the hardware"
-    elif not _has_reserves(job, record):
+    elif not _has_spares(job, record):
         why = "no hot spare is available"
     else:
         return True
@@ -80,16 +80,16 @@ def _may(job: JobState, straggler: Straggler) -> bool:
     return False
 
 
-def _has_reserves(job: JobState, record: SlotRecord) -> bool:
+def _has_spares(job: JobState, record: SlotRecord) -> bool:
     """Whether the world size stays the same without this slot and those that are excluded with it."""
     try:
-        return reconfiguring.size_without(job, job.taken_out_with(record)) >= job.round.size
+        return reconfiguring.size_without(job, job.excluded_with(record)) >= job.round.size
     except CannotPlace:
         return False
 
 
 def _swap(job: JobState, straggler: Straggler, record: SlotRecord, why: str) -> bool:
-    refusal = reconfiguring.ask(job, f"{why} (on_straggler=swap)", [record])
+    refusal = reconfiguring.plan_restart(job, f"{why} (on_straggler=swap)", [record])
     if refusal:
         job.round.stragglers.staying.add(straggler.rank)
         job.tell("straggler", f"not replaced: {refusal}", rank=straggler.rank, slot=record.slot, level="warning")

@@ -16,7 +16,7 @@ from ....protocol.control.chaos import (
 )
 from ....protocol.host.text import counted
 from ..state import wording
-from ..state.chaos import Struck
+from ..state.chaos import LastInjection
 from ..state.commands import Answer, Strike
 from ..state.events import Missed, Planned, StepWronged
 from ..state.job_state import JobState
@@ -31,11 +31,11 @@ SIMULATED = 0
 """The number of the fault that `simulate_fault` requests. The faults of a plan are numbered from 1."""
 
 
-def simulate(job: JobState, *, has_struck: bool) -> None:
+def simulate(job: JobState, *, was_injected: bool) -> None:
     """Turn `simulate_fault` into a plan with one fault. The job's epoch serves as the random seed."""
     settings, chaos = job.settings, job.chaos
-    chaos.has_simulated = has_struck
-    if not settings.simulate_fault or has_struck:
+    chaos.has_simulated = was_injected
+    if not settings.simulate_fault or was_injected:
         return
     hangs = settings.simulated_fault_type == "rank_hung"
     if settings.simulated_fault_type == "random":
@@ -46,7 +46,7 @@ def simulate(job: JobState, *, has_struck: bool) -> None:
     chaos.waiting = [PlannedFault(SIMULATED, kind, after_s=after_s, rank=rank, draw=job.epoch // 2)]
 
 
-def planned(job: JobState, event: Planned) -> None:
+def on_plan(job: JobState, event: Planned) -> None:
     """Accept or refuse a plan. A plan that is sent again is only acknowledged."""
     plan, chaos = event.plan, job.chaos
     if plan.name != chaos.plan:
@@ -62,32 +62,32 @@ def planned(job: JobState, event: Planned) -> None:
 def missed(job: JobState, event: Missed) -> None:
     """Log a fault that could not be injected, and let the next one proceed."""
     chaos = job.chaos
-    fault = _take_off(job, event.number)
+    fault = _pop_step_fault(job, event.number)
     if fault is not None:
-        chaos.last = chaos.last or Struck(fault, job.round.index, 0.0)
+        chaos.last = chaos.last or LastInjection(fault, job.round.index, 0.0)
     elif chaos.last is not None and chaos.last.fault.number == event.number:
         fault, chaos.last.until_s = chaos.last.fault, 0.0
     if fault is not None:
         rank = fault.rank_in(job.round.size)
-        _tell(job, fault, f"did not strike: {event.why}", rank, job.round.seats.get(rank), missed=True)
+        _log(job, fault, f"did not strike: {event.why}", rank, job.round.seats.get(rank), missed=True)
 
 
-def wronged(job: JobState, event: StepWronged) -> None:
+def on_step_fault(job: JobState, event: StepWronged) -> None:
     """Log that a step fault was injected. Unless it is transient, it recurs whenever its step runs."""
-    fault, chaos = _take_off(job, event.number), job.chaos
+    fault, chaos = _pop_step_fault(job, event.number), job.chaos
     if fault is None:
         return
     if fault.verdict is not Recurrence.TRANSIENT:
         chaos.lasting.append(msgspec.structs.replace(fault, device=event.device))
     if chaos.last is None or chaos.last.fault.kind in OF_STEPS:
-        chaos.last = Struck(fault, job.round.index, math.inf)
+        chaos.last = LastInjection(fault, job.round.index, math.inf)
     rank = fault.rank_in(job.round.size)
     what = f"{fault.check} of step {fault.step}" if fault.check else f"step {fault.step}"
     text = f"injected into {what} on rank {rank}; expected diagnosis: {fault.verdict.value}"
-    _tell(job, fault, text, rank, job.round.seats.get(rank))
+    _log(job, fault, text, rank, job.round.seats.get(rank))
 
 
-def _take_off(job: JobState, number: int) -> PlannedFault | None:
+def _pop_step_fault(job: JobState, number: int) -> PlannedFault | None:
     """Remove a step fault from the plan and return it. Return None if no such fault is pending."""
     found = next((f for f in job.chaos.waiting if f.number == number and f.kind in OF_STEPS), None)
     if found is not None:
@@ -116,14 +116,14 @@ def _refusal(job: JobState, faults: tuple[PlannedFault, ...]) -> str:
     return "; ".join(why)
 
 
-def strike(job: JobState) -> bool:
+def inject_when_due(job: JobState) -> bool:
     """Inject the next fault if it is due. This rule runs in every phase while there is a plan."""
     chaos = job.chaos
     runs = job.phase is JobPhase.RUNNING and job.round.times.entered is not None and Timer.ATTACH not in job.timers
     runs = runs and job.stop.request is None
     chaos.pass_time(job.now, runs=runs)
     job.timers.pop(Timer.CHAOS, None)
-    if runs and chaos.last is not None and _is_got_over(job, chaos.last):
+    if runs and chaos.last is not None and _has_recovered(job, chaos.last):
         chaos.last = None
         if chaos.is_over:
             job.tell("chaos_over", "all faults of the plan have been injected")
@@ -131,7 +131,7 @@ def strike(job: JobState) -> bool:
         _announce(job)
     if runs and chaos.last is None and (fault := next((f for f in chaos.waiting if _is_due(job, f)), None)):
         chaos.waiting.remove(fault)
-        _strike(job, fault)
+        _inject(job, fault)
     _watch(job, runs=runs)
     return False
 
@@ -143,19 +143,19 @@ def _announce(job: JobState) -> None:
         rank = fault.rank_in(round.size)
         record = round.seats.get(rank)
         if record is None or record.state.plain:
-            missed(job, Missed(fault.number, _hindrance(rank, round.size, record)))
+            missed(job, Missed(fault.number, _why_not_injectable(rank, round.size, record)))
         elif fault not in round.chaos:
             round.chaos += (fault,)
             job.commands.append(Strike(fault, record.agent.name, record.slot, record.state.generation))
 
 
-def _hindrance(rank: int, size: int, record: SlotRecord | None) -> str:
+def _why_not_injectable(rank: int, size: int, record: SlotRecord | None) -> str:
     if record is None:
         return f"there is no rank {rank} in a world of {size}"
     return f"rank {rank} has no resilient function"
 
 
-def _is_got_over(job: JobState, last: Struck) -> bool:
+def _has_recovered(job: JobState, last: LastInjection) -> bool:
     if job.chaos.ran_s >= last.until_s:
         return True
     if last.fault.kind in OF_STEPS:  # a later step implies that the diagnosis is known
@@ -190,39 +190,39 @@ def _watch(job: JobState, *, runs: bool) -> None:
         job.timers[Timer.CHAOS] = job.now + max(wait_s, 0.0) + 0.001
 
 
-def _strike(job: JobState, fault: PlannedFault) -> None:
+def _inject(job: JobState, fault: PlannedFault) -> None:
     round = job.round
     lasts_s = fault.lasts_s if fault.kind in HARMLESS else FOUND_WITHIN_S
     job.chaos.has_simulated = job.chaos.has_simulated or fault.number == SIMULATED
-    job.chaos.last = Struck(fault, round.index, job.chaos.ran_s + lasts_s)
+    job.chaos.last = LastInjection(fault, round.index, job.chaos.ran_s + lasts_s)
     rank = fault.rank_in(round.size)
     record = round.seats.get(rank)
     if record is None or (record.state.plain and fault.kind in IN_THE_TRAINER):
-        missed(job, Missed(fault.number, _hindrance(rank, round.size, record)))
+        missed(job, Missed(fault.number, _why_not_injectable(rank, round.size, record)))
     elif fault.kind is ChaosKind.CONTROLLER_LOSS:
-        _tell(job, fault, f"kills controller incarnation {job.incarnation}")
+        _log(job, fault, f"kills controller incarnation {job.incarnation}")
         job.commands.append(Strike(fault))
     elif fault.kind is ChaosKind.NODE_LOSS:
-        _strike_node(job, fault, rank, record)
+        _inject_into_node(job, fault, rank, record)
     else:
-        whom = f"node {record.agent.node}" if fault.kind in OF_NODES else f"rank {rank} ({record.slot})"
-        _tell(job, fault, f"injected into {whom}", rank, record)
+        target = f"node {record.agent.node}" if fault.kind in OF_NODES else f"rank {rank} ({record.slot})"
+        _log(job, fault, f"injected into {target}", rank, record)
         job.commands.append(Strike(fault, record.agent.name, record.slot, record.state.generation))
 
 
-def _strike_node(job: JobState, fault: PlannedFault, rank: int, record: SlotRecord) -> None:
+def _inject_into_node(job: JobState, fault: PlannedFault, rank: int, record: SlotRecord) -> None:
     """Inject the fault into all agents on the node of `rank`."""
     node = record.agent.node
     agents = [agent for agent in job.roster.agents.values() if agent.node == node and not agent.lost]
     if all(agent.lost or agent.node == node for agent in job.roster.agents.values()):
-        _tell(job, fault, f"did not strike: node {node} is the last one", missed=True)
+        _log(job, fault, f"did not strike: node {node} is the last one", missed=True)
         return
-    _tell(job, fault, f"injected into node {node}: {wording.listing(agent.name for agent in agents)}", rank, record)
+    _log(job, fault, f"injected into node {node}: {wording.listing(agent.name for agent in agents)}", rank, record)
     for agent in agents:
         job.commands.append(Strike(fault, agent.name))
 
 
-def _tell(
+def _log(
     job: JobState,
     fault: PlannedFault,
     text: str,

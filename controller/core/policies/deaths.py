@@ -16,7 +16,7 @@ from ..state.phase import ENDING, JobPhase
 START_FAILURES_LIMIT = 2
 """How many consecutive failed starts a slot may have. After one more it stays empty."""
 
-OF_USE_S = 60.0
+STARTED_AFTER_S = 60.0
 """A start has succeeded if the process got a rank, or was a hot spare for this many seconds."""
 
 _AFTER_POLICY = len(POLICY_CODES)
@@ -70,8 +70,8 @@ def _replace(job: JobState, death: Death) -> None:
     record, fault = death.record, death.fault
     if not death.given_up:
         # Not `death.rank`: a hot spare may have taken the rank before the exit was reported.
-        was_of_use = record.served == fault.generation or death.ready_s >= OF_USE_S
-        record.failed_starts = 0 if was_of_use else record.failed_starts + 1
+        has_started = record.served == fault.generation or death.ready_s >= STARTED_AFTER_S
+        record.failed_starts = 0 if has_started else record.failed_starts + 1
     if job.phase is JobPhase.RELEASED or job.phase in ENDING or not job.settings.respawn or record.dismissed:
         return
     if job.stop.request is not None:

@@ -20,22 +20,22 @@ LOCATE_S = 3.0
 """How long ranks may take to report their positions. An idle machine needs a fraction of a second."""
 
 
-def are_being_located(job: JobState) -> bool:
+def await_positions(job: JobState) -> bool:
     """Request the ranks' positions if necessary. Return whether the abort must still wait for some."""
     round = job.round
     if round.hang.to_locate is None:
-        round.hang.to_locate = {rank for rank, record in round.seats.items() if _can_tell(job, rank, record)}
+        round.hang.to_locate = {rank for rank, record in round.seats.items() if _can_report(job, rank, record)}
         job.arm(Timer.LOCATE, LOCATE_S)
         job.touch_all()
     return bool(round.hang.to_locate)
 
 
-def _can_tell(job: JobState, rank: int, record: SlotRecord) -> bool:
+def _can_report(job: JobState, rank: int, record: SlotRecord) -> bool:
     inside = record.state.stage is Stage.RUNNING and record.state.round == job.round.index
     return inside and record.rank == rank and record.agent.attached and not record.condemned
 
 
-def some_do_not_tell(job: JobState) -> bool:
+def on_locate_timeout(job: JobState) -> bool:
     """Stop waiting for positions after `LOCATE_S`."""
     if not job.round.hang.to_locate:
         return False
@@ -43,7 +43,7 @@ def some_do_not_tell(job: JobState) -> bool:
     return True
 
 
-def tell(job: JobState) -> None:
+def log_diagnosis(job: JobState) -> None:
     """Log which rank blocks the round and where, and record that for root-cause attribution."""
     round = job.round
     found = explain(round.hang.positions, {finding.rank for finding in round.faults.findings.values()})
@@ -52,7 +52,7 @@ def tell(job: JobState) -> None:
     if found is not None and found.culprits:
         text = f"{found.text}, and {wording.ranks(found.waiting)} waited{timeout}"
         for rank in found.culprits:
-            _accuse(job, rank, text, timed_out.fault.stale_s)
+            _record_culprit(job, rank, text, timed_out.fault.stale_s)
     cause = round.faults.attribute().cause
     if found is None:
         alike = sorted(each.rank for each in round.faults.findings.values() if _is_like(each, cause))
@@ -60,7 +60,7 @@ def tell(job: JobState) -> None:
         found = Explanation(tuple(alike), (), f"{verb}: {wording.plain(cause.fault.message)}")
     first = cause.rank if cause.rank in found.culprits or not found.culprits else found.culprits[0]
     position = _position_of(job, first)
-    round.hang.diagnosis = _sentence(job, found, first, position) + timeout
+    round.hang.diagnosis = _format_diagnosis(job, found, first, position) + timeout
     round.hang.shown = tuple(round.seats[rank].slot for rank in dict.fromkeys((first, *found.waiting[:1])))
     record = round.seats[first] if found.culprits else None
     job.tell(
@@ -94,7 +94,7 @@ def _position_of(job: JobState, rank: int) -> Position:
     return job.round.hang.positions.get(rank, Position())
 
 
-def _accuse(job: JobState, rank: int, text: str, stale_s: float) -> None:
+def _record_culprit(job: JobState, rank: int, text: str, stale_s: float) -> None:
     """Record that other ranks wait for `rank`, whose own timeout may not have expired.
 
     stale_s: how long the other ranks have waited. The restart budget must not count that time as work.
@@ -111,7 +111,7 @@ def _accuse(job: JobState, rank: int, text: str, stale_s: float) -> None:
     round.faults.blame = None
 
 
-def _sentence(job: JobState, found: Explanation, first: int, position: Position) -> str:
+def _format_diagnosis(job: JobState, found: Explanation, first: int, position: Position) -> str:
     """Format `rank 3 (n0/3) never entered all_reduce 9 of group dp; it is blocked at loader.py:88; ranks 0-2 wait`.
 
     first: the culprit that is at `position`.

@@ -10,7 +10,7 @@ from ..state.events import TimesReported
 from ..state.job_state import JobState
 
 
-def reported(job: JobState, event: TimesReported) -> None:
+def on_times(job: JobState, event: TimesReported) -> None:
     job.learning.take(event.times)
 
 
@@ -29,7 +29,7 @@ def apply(job: JobState, before: LearnedLimits | None) -> None:
         job.tell("limits", f"timeouts learned by earlier runs with {counted(round.size, 'rank')}: {listed}")
 
 
-def doubt(job: JobState, cause: Fault) -> None:
+def discard_after_hang(job: JobState, cause: Fault) -> None:
     """Return to the configured timeouts if `cause` is a hang.
 
     The apparent hang may be work that earlier runs never reached, such as an evaluation after many hours.
@@ -40,7 +40,7 @@ def doubt(job: JobState, cause: Fault) -> None:
     job.tell("limits", "a rank hung while learned timeouts were in use: switching to the configured timeouts")
 
 
-def keep(job: JobState) -> None:
+def store(job: JobState) -> None:
     """At the end of the job, store the learned timeouts for the next similar run."""
     if not job.round.seats:
         return

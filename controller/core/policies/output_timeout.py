@@ -18,7 +18,7 @@ def wants_beats(job: JobState) -> bool:
     return job.settings.output_timeout != OFF and job.phase in IN_THE_FUNCTION and job.round.is_plain
 
 
-def beaten(job: JobState, event: Beaten) -> None:
+def on_heartbeat(job: JobState, event: Beaten) -> None:
     round = job.round
     if wants_beats(job) and event.agent in round.seats_of:
         round.hang.heartbeat_at[event.agent] = job.now
@@ -27,7 +27,7 @@ def beaten(job: JobState, event: Beaten) -> None:
     passing.beaten(job, event)
 
 
-def nobody_prints(job: JobState) -> bool:
+def check_output(job: JobState) -> bool:
     """Record a hang if no rank has written output for `output_timeout`."""
     round, limit = job.round, job.settings.output_timeout
     if (

@@ -5,7 +5,7 @@ from ..state.phase import Timer
 from ..state.roster import ALIVE
 
 
-def renew(job: JobState) -> bool:
+def replace_processes(job: JobState) -> bool:
     """Replace processes before the next round.
 
     A reload replaces all of them. A job that does not recover in process replaces those that have trained.
@@ -31,9 +31,9 @@ def renew(job: JobState) -> bool:
     return True
 
 
-def dismiss(job: JobState) -> None:
+def end_drained(job: JobState) -> None:
     """End the processes of drained slots, because the next round has started without them."""
-    concerned = [agent for agent in job.roster.agents.values() if agent.singled_out]
+    concerned = [agent for agent in job.roster.agents.values() if agent.has_slot_orders]
     for record in (record for agent in concerned for record in agent.slots.values()):
         if record.dismissed and not record.condemned and record.standing in ALIVE:
             record.condemn(record.dismissed, makes_room=True)

@@ -27,7 +27,7 @@ CHECK = "parameters"
 BLAMED = (Verdict.TRANSIENT, Verdict.PERSISTENT)
 
 
-def compared(job: JobState, event: ReplicasCompared) -> None:
+def on_comparison(job: JobState, event: ReplicasCompared) -> None:
     """Handle the result of a replica comparison."""
     round = job.round
     if event.round != round.index or job.phase not in IN_THE_FUNCTION or round.validation.dispute is not None:
@@ -37,12 +37,12 @@ def compared(job: JobState, event: ReplicasCompared) -> None:
         round.validation.agreed_step = event.step
         certified.certify(job)
     elif not round.validation.replicas:
-        _tell_parted(job, event.step, event.dispute)
+        _warn_of_restored_mismatch(job, event.step, event.dispute)
     else:
-        _settle(job, round, event.step, event.dispute)
+        _handle_mismatch(job, round, event.step, event.dispute)
 
 
-def _tell_parted(job: JobState, step: int, dispute: Dispute) -> None:
+def _warn_of_restored_mismatch(job: JobState, step: int, dispute: Dispute) -> None:
     """Warn that the last round's replicas differ right after the restore.
 
     The faulty rank can no longer be identified, and there may be no better checkpoint, so the user must decide.
@@ -51,26 +51,26 @@ def _tell_parted(job: JobState, step: int, dispute: Dispute) -> None:
     than = f" as {wording.ranks(dispute.peers)}" if dispute.peers else ""
     plan = job.round.resumes_from
     saved = f"the checkpoint of step {plan.resume.step}" if plan is not None else "their initial state"
-    mend = "Find a certified checkpoint with `perdure checkpoints`, and resume from it with ckpt_step"
+    fix = "Find a certified checkpoint with `perdure checkpoints`, and resume from it with ckpt_step"
     job.tell(
-        "replicas", f"{who}{than}: the mismatch is in {saved}. {mend}", level="warning", step=step, ranks=dispute.ranks
+        "replicas", f"{who}{than}: the mismatch is in {saved}. {fix}", level="warning", step=step, ranks=dispute.ranks
     )
 
 
-def _settle(job: JobState, round: RoundState, step: int, dispute: Dispute) -> None:
+def _handle_mismatch(job: JobState, round: RoundState, step: int, dispute: Dispute) -> None:
     first = dispute.ranks[0]
     record = round.seats[first]
     key, device = CaseKey(job.completed, step, CHECK, rank=0, world_size=0), dispute.device or record.slot
     has_reserve = any(not reserve.suspect for reserve in job.reserves)
-    verdict = _judge(job, job.verdicts.cases.get(key), device, dispute, has_reserve=has_reserve)
+    verdict = _diagnose(job, job.verdicts.cases.get(key), device, dispute, has_reserve=has_reserve)
     job.verdicts.cases[key] = Case(verdict, record.slot, device, "", "")
     if verdict is Verdict.PERSISTENT and has_reserve:
         record.left_out |= {LeftOut.DOUBTED}
         job.verdicts.left_out.append(record)
-    _tell(job, step, dispute, record, device, verdict)
+    _log(job, step, dispute, record, device, verdict)
     if verdict is Verdict.CORRECT:
         job.replicas_drift = True
-        results.acquit(job)
+        results.readmit_cleared(job)
         return
     round.validation.dispute = dispute
     certified.go_back(job)
@@ -83,7 +83,7 @@ def _settle(job: JobState, round: RoundState, step: int, dispute: Dispute) -> No
         round.faults.add(fault, rank, job.now)
 
 
-def _judge(job: JobState, before: Case | None, device: str, dispute: Dispute, *, has_reserve: bool) -> Verdict:
+def _diagnose(job: JobState, before: Case | None, device: str, dispute: Dispute, *, has_reserve: bool) -> Verdict:
     """Diagnose a mismatch. `before` is the earlier case at the same step, if any."""
     if before is not None and not (before.device == device and before.verdict in BLAMED and has_reserve):
         return Verdict.CORRECT
@@ -93,7 +93,7 @@ def _judge(job: JobState, before: Case | None, device: str, dispute: Dispute, *,
     return Verdict.PERSISTENT if any(case.verdict in BLAMED for case in known) else Verdict.TRANSIENT
 
 
-def _tell(job: JobState, step: int, dispute: Dispute, record: SlotRecord, device: str, verdict: Verdict) -> None:
+def _log(job: JobState, step: int, dispute: Dispute, record: SlotRecord, device: str, verdict: Verdict) -> None:
     rank, one = dispute.ranks[0], len(dispute.ranks) == 1
     who = f"rank {rank} ({record.slot}) has" if one else f"{wording.ranks(dispute.ranks)} have"
     what = f"parameters that differ from {wording.ranks(dispute.peers)}" if dispute.peers else "different parameters"

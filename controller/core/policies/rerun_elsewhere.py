@@ -23,7 +23,7 @@ from ..saves import quarantine
 from ..saves.choose import has_other
 from ..state import wording
 from ..state.job_state import JobState
-from ..state.roster import LeftOut, SlotRecord, is_to_come
+from ..state.roster import LeftOut, SlotRecord, is_on_its_way
 from ..state.round import RoundState
 from ..state.verdicts import Case, CaseKey
 
@@ -37,7 +37,7 @@ CHECKPOINTS_TRIED = 2
 """The most older checkpoints that are tried for one case."""
 
 
-def seek(job: JobState, round: RoundState, cause: Fault) -> bool:
+def choose_remedy(job: JobState, round: RoundState, cause: Fault) -> bool:
     """Choose a remedy for the results that `round` could not accept. Return whether the job ends."""
     keys = _narrowest(list(round.validation.unaccepted))
     known = job.verdicts.cases
@@ -51,24 +51,24 @@ def seek(job: JobState, round: RoundState, cause: Fault) -> bool:
     if settled is not None and not is_broken:
         if may_go_on and _try_another_checkpoint(job, round, [settled], cause):
             return False
-        why = f"{_named(settled, known[settled])}; the diagnosis is {known[settled].verdict.value}"
+        why = f"{_describe(settled, known[settled])}; the diagnosis is {known[settled].verdict.value}"
         return job.end(ExitCode.FAILED_VALIDATION, f"{why}: a restart would reject it again")
 
     rounds, inherited = max(case.rounds for case in cases), any(case.inherited for case in cases)
     suspects = [round.seats[key.rank] for key in keys]
 
-    def ask_reserves(*, coming: bool = False) -> bool:
-        return (is_broken or rounds <= TRIES) and _seat_elsewhere(job, suspects, keys[0].step, coming=coming)
+    def try_spares(*, coming: bool = False) -> bool:
+        return (is_broken or rounds <= TRIES) and _replace_with_spares(job, suspects, keys[0].step, coming=coming)
 
-    def doubt_checkpoint() -> bool:
+    def try_checkpoint() -> bool:
         return _has_just_resumed(round, keys[0].step) and _try_another_checkpoint(job, round, keys, cause)
 
     tries_again = rounds < TRIES and not inherited and not is_broken
     others_accept = len(keys) == 1 < round.size
-    remedies = (ask_reserves, doubt_checkpoint) if others_accept or is_broken else (doubt_checkpoint, ask_reserves)
-    if may_go_on and (any(remedy() for remedy in remedies) or tries_again or ask_reserves(coming=True)):
+    remedies = (try_spares, try_checkpoint) if others_accept or is_broken else (try_checkpoint, try_spares)
+    if may_go_on and (any(remedy() for remedy in remedies) or tries_again or try_spares(coming=True)):
         return False
-    why = f"{_named(keys[0], cases[0])} each time, and no hot spare is available to recompute it on another device"
+    why = f"{_describe(keys[0], cases[0])} each time, and no hot spare is available to recompute it on another device"
     if inherited:
         return job.end(ExitCode.FAILED_VALIDATION, f"{why}, in a second attempt")
     return job.end(ExitCode.RESUME_TO_DISAMBIGUATE, f"{why}: start the job again on other nodes")
@@ -93,7 +93,7 @@ def _try_another_checkpoint(job: JobState, round: RoundState, keys: list[CaseKey
     return True
 
 
-def _seat_elsewhere(job: JobState, suspects: list[SlotRecord], step: int, *, coming: bool) -> bool:
+def _replace_with_spares(job: JobState, suspects: list[SlotRecord], step: int, *, coming: bool) -> bool:
     """Exclude the suspects if enough hot spares can replace them. Return whether there are enough.
 
     coming: also count hot spares that are still starting.
@@ -101,7 +101,7 @@ def _seat_elsewhere(job: JobState, suspects: list[SlotRecord], step: int, *, com
     reserves = job.reserves
     if coming:
         unseated = (record for record in job.roster.slots() if record.rank is None)
-        reserves += [record for record in unseated if is_to_come(record, job.completed, job.settings.respawn)]
+        reserves += [record for record in unseated if is_on_its_way(record, job.completed, job.settings.respawn)]
     if sum(not reserve.suspect for reserve in reserves) < len(suspects):
         return False
     for record in suspects:
@@ -120,5 +120,5 @@ def _narrowest(keys: list[CaseKey]) -> list[CaseKey]:
     return min(by_check.values(), key=len)
 
 
-def _named(key: CaseKey, case: Case) -> str:
+def _describe(key: CaseKey, case: Case) -> str:
     return f"{key.check} of step {key.step} on rank {key.rank} is {case.again}"

@@ -9,12 +9,12 @@ from ..state.round import RoundState
 NO_CHECKPOINT = "perdure has no complete checkpoint"
 
 
-def tell_running(job: JobState) -> None:
+def log_running(job: JobState) -> None:
     """Log the start of the round, and the recovery that led to it if there was one."""
     round = job.round
     reserves = len(job.reserves)
     if job.closed is not None:
-        _tell_recovered(job, job.closed, round, reserves)
+        _log_recovered(job, job.closed, round, reserves)
         job.closed = None
         return
     ranks = f"round {round.index} runs with {counted(round.size, 'rank')} and {counted(reserves, 'hot spare')}"
@@ -30,7 +30,7 @@ def _planned(round: RoundState) -> str:
     return f"{round.follows}{cost}" if round.follows else ""
 
 
-def _tell_recovered(job: JobState, old: RoundState, new: RoundState, reserves: int) -> None:
+def _log_recovered(job: JobState, old: RoundState, new: RoundState, reserves: int) -> None:
     """Log the recovery: times, world size, checkpoint, rank changes, budgets, and lastly the failed ranks.
 
     The failed ranks come last because earlier lines have already described them in detail.
@@ -38,8 +38,8 @@ def _tell_recovered(job: JobState, old: RoundState, new: RoundState, reserves: i
     verdict = old.faults.attribute()
     cause = verdict.cause
     phases = phase_times(old, new)
-    said = (timing(phases), world(old, new, reserves), _resumes(job, new), wording.moves(old, new))
-    parts = [*filter(None, (*said, _spending(job, new.index))), *blamed(old, verdict)]
+    details = (timing(phases), world(old, new, reserves), _resumes(job, new), wording.moves(old, new))
+    parts = [*filter(None, (*details, _budget_use(job, new.index))), *blamed(old, verdict)]
     job.tell(
         "recovered",
         "; ".join(parts),
@@ -63,26 +63,26 @@ def _resumes(job: JobState, round: RoundState) -> str:
     return f"{NO_CHECKPOINT} of this function" if job.completed else NO_CHECKPOINT
 
 
-def _spending(job: JobState, index: int) -> str:
+def _budget_use(job: JobState, index: int) -> str:
     """Describe how much of each configured budget is used."""
-    settings, said = job.settings, list[str]()
+    settings, details = job.settings, list[str]()
     if settings.max_rank_faults is not None:
-        said.append(f"rank fault {job.budget.rank_faults} of {settings.max_rank_faults}")
+        details.append(f"rank fault {job.budget.rank_faults} of {settings.max_rank_faults}")
     if settings.max_iterations is not None:
-        said.append(f"round {index + 1} of {settings.max_iterations}")
-    return ", ".join(said)
+        details.append(f"round {index + 1} of {settings.max_iterations}")
+    return ", ".join(details)
 
 
 def blamed(round: RoundState, verdict: Blame) -> list[str]:
     """Describe the root cause, the concurrent failures, the victims and the killed ranks."""
-    said = [f"after {wording.describe(verdict.cause.fault, verdict.cause.rank, short=True)}"]
+    details = [f"after {wording.describe(verdict.cause.fault, verdict.cause.rank, short=True)}"]
     if verdict.companions:
-        said.append(f"also failed: {wording.ranks(f.rank for f in verdict.companions)}")
+        details.append(f"also failed: {wording.ranks(f.rank for f in verdict.companions)}")
     if verdict.victims:
-        said.append(f"victims: {wording.ranks(f.rank for f in verdict.victims)}")
+        details.append(f"victims: {wording.ranks(f.rank for f in verdict.victims)}")
     if round.faults.killed:
-        said.append(f"killed: {wording.given_up(round.faults.killed)}")
-    return said
+        details.append(f"killed: {wording.given_up(round.faults.killed)}")
+    return details
 
 
 def world(old: RoundState, new: RoundState, reserves: int) -> str:
@@ -116,7 +116,7 @@ def timing(phases: dict[str, float | None]) -> str:
         return "not timed because of a controller failover"
     names = {f"{word}_ms": word for word in ("abort", "respawn", "backoff", "checkpoint", "enter")}
     always = ("abort_ms", "enter_ms")
-    told = ", ".join(f"{word} {phases[key]}" for key, word in names.items() if phases.get(key) or key in always)
+    stages = ", ".join(f"{word} {phases[key]}" for key, word in names.items() if phases.get(key) or key in always)
     if phases["total_ms"] is None:
-        return f"ended before all ranks had entered ({told.removesuffix(', enter None')} ms)"
-    return f"{phases['total_ms']} ms ({told})"
+        return f"ended before all ranks had entered ({stages.removesuffix(', enter None')} ms)"
+    return f"{phases['total_ms']} ms ({stages})"

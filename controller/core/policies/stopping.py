@@ -33,7 +33,7 @@ ASKED = "warning"
 """The log level of a requested stop, which is not an error but leaves the training incomplete."""
 
 
-def asked(job: JobState, event: StopAsked) -> None:
+def on_request(job: JobState, event: StopAsked) -> None:
     stop = job.stop
     echo_s = 0.0 if event.code == ExitCode.INTERRUPTED else ECHO_S  # a second Ctrl-C is never a duplicate
     at = job.now if event.at is None else event.at
@@ -44,7 +44,7 @@ def asked(job: JobState, event: StopAsked) -> None:
         if job.phase in IN_THE_FUNCTION and job.round.times.entered is not None:
             _begin(job, event)
         elif job.phase is JobPhase.RELEASED and copies.are_awaited(job):
-            go_on(job)
+            start_deadline(job)
             _await_last_save(job)
         else:
             end(job)
@@ -58,8 +58,8 @@ def asked(job: JobState, event: StopAsked) -> None:
 
 def _begin(job: JobState, request: StopAsked) -> None:
     # If no agent is connected, they were probably stopped first, and the requester waits for the exit status.
-    links.hurry(job, lead_s(job) if job.roster.attached else job.settings.termination_grace_time)
-    go_on(job)
+    links.limit_wait(job, lead_s(job) if job.roster.attached else job.settings.termination_grace_time)
+    start_deadline(job)
     how = "get SIGTERM" if job.round.is_plain else "stop after the same step"
     job.tell("stopping", f"{request.reason}: all ranks {how}, within {_limit(job)}")
     job.touch_all()
@@ -88,7 +88,7 @@ def end(job: JobState) -> bool:
     code, reason = request.code, request.reason
     if job.late_code in POLICY_CODES:
         code, reason = job.late_code, f"{reason}; a process exited with code {job.late_code} afterwards"
-    links.hurry(job, job.settings.termination_grace_time)
+    links.limit_wait(job, job.settings.termination_grace_time)
     ended = job.end(code, reason, level=ASKED)
     if ended and orders.is_publishing(job):
         job.arm(Timer.STOP, max(lead_s(job), job.settings.termination_grace_time + STOP_GRACE_S))
@@ -113,7 +113,7 @@ def agree(job: JobState) -> bool:
     if job.phase in ENDING:
         return False
     if stop.step < 0 and job.phase in IN_THE_FUNCTION and not job.roster.has_any(_owes_an_answer, job.round):
-        _settle(job)
+        _set_stop_step(job)
     parking.decide(job, lead_s(job))
     if stop.request is None:
         return False
@@ -123,7 +123,7 @@ def agree(job: JobState) -> bool:
             job.arm(Timer.GRACE, stop.until - job.now)
             _await_last_save(job)
             return False
-        _tell_missing(job)
+        _log_late_ranks(job)
         return end(job)
     return stop.saves_last and not _is_saving(job) and end(job)
 
@@ -133,14 +133,14 @@ def _await_last_save(job: JobState) -> None:
     job.tell("stop_waits", f"a checkpoint is being saved: the job ends after it, within {_limit(job)}")
 
 
-def go_on(job: JobState) -> None:
+def start_deadline(job: JobState) -> None:
     """Start the stop's deadline, or restart it after a failover."""
     limit = lead_s(job)
     job.stop.until = job.now + limit
     job.arm(Timer.GRACE, limit)
 
 
-def _settle(job: JobState) -> None:
+def _set_stop_step(job: JobState) -> None:
     """Set the last step, now that all ranks have replied."""
     stop = job.stop
     passed = [record.state.passed for record in job.round.seats.values()]
@@ -158,7 +158,7 @@ def _settle(job: JobState) -> None:
     job.touch_all()
 
 
-def unheard(job: JobState) -> list[int]:
+def unanswered(job: JobState) -> list[int]:
     """Return the ranks that have not reported the last step that they passed."""
     return [rank for rank, record in job.round.seats.items() if _owes_an_answer(record, job.round)]
 
@@ -170,7 +170,7 @@ def _is_saving(job: JobState) -> bool:
     return bool(job.stop.last_saves & passing.steps_under_way(job)) or orders.is_publishing(job)
 
 
-def _tell_missing(job: JobState) -> None:
+def _log_late_ranks(job: JobState) -> None:
     if job.phase is JobPhase.RELEASED:
         late = wording.missing(r for r in job.roster.slots() if r.standing in ALIVE)
         what = f"left the training function, but did not exit within {_limit(job)}: {late}"

@@ -4,7 +4,7 @@ from collections.abc import Callable, Iterable
 
 from ....protocol.host.text import lasting
 from ..state import wording
-from ..state.events import StragglersSought
+from ..state.events import StragglersSearched
 from ..state.job_state import JobState
 from ..state.phase import JobPhase
 from ..state.stragglers import Score, Scores, Straggler
@@ -13,26 +13,26 @@ NORMAL = 0.95
 """A report whose scores are all above this value is logged at debug level."""
 
 
-def sought(job: JobState, event: StragglersSought) -> None:
+def on_search(job: JobState, event: StragglersSearched) -> None:
     """Replace the round's stragglers with the result of a new search, and log the changes."""
     if event.round != job.round.index or job.phase is not JobPhase.RUNNING:
         return
     known, found = job.round.stragglers.found, {each.rank: each for each in event.found}
-    _tell(job, [each for each in event.found if each.rank not in known], _begins)
-    _tell(job, [each for rank, each in known.items() if rank not in found], _is_over)
+    _log(job, [each for each in event.found if each.rank not in known], _describe_start)
+    _log(job, [each for rank, each in known.items() if rank not in found], _describe_recovery)
     job.round.stragglers.found, job.round.stragglers.start_s = found, event.start_s
     job.round.stragglers.undecided = bool(found)
     if event.scores is not None:
-        _tell_scores(job, event.scores)
+        _log_scores(job, event.scores)
 
 
 def conclude(job: JobState) -> None:
     """Log and forget the stragglers at the end of a round, because their ranks may get other processes."""
-    _tell(job, list(job.round.stragglers.found.values()), _is_cut_short)
+    _log(job, list(job.round.stragglers.found.values()), _describe_round_end)
     job.round.stragglers.found = {}
 
 
-def _tell(job: JobState, stragglers: Iterable[Straggler], say: Callable[[Straggler], str]) -> None:
+def _log(job: JobState, stragglers: Iterable[Straggler], describe: Callable[[Straggler], str]) -> None:
     """Log one line per node, because several slow ranks on a node usually share a cause."""
     nodes: dict[str, list[Straggler]] = {}
     for each in stragglers:
@@ -40,17 +40,17 @@ def _tell(job: JobState, stragglers: Iterable[Straggler], say: Callable[[Straggl
     for members in nodes.values():
         worst = max(members, key=lambda each: each.lost_s)
         record = job.round.seats[worst.rank]
-        text = say(worst)
+        text = describe(worst)
         if len(members) > 1:
             text = f"{wording.ranks(each.rank for each in members)}: each {text}"
-        grave = say is _begins and any(is_grave(job, each) for each in members)
-        if grave and job.settings.on_straggler == "log" and not job.warned_of_straggler:
+        severe = describe is _describe_start and any(is_severe(job, each) for each in members)
+        if severe and job.settings.on_straggler == "log" and not job.warned_of_straggler:
             text = f"{text}; not replaced (on_straggler=log)"
             job.warned_of_straggler = True
         job.tell(
             "straggler",
             text,
-            level="warning" if grave else "info",
+            level="warning" if severe else "info",
             rank=worst.rank if len(members) == 1 else None,
             slot=record.slot if len(members) == 1 else None,
             host=record.agent.host,
@@ -61,23 +61,23 @@ def _tell(job: JobState, stragglers: Iterable[Straggler], say: Callable[[Straggl
         )
 
 
-def is_grave(job: JobState, straggler: Straggler) -> bool:
+def is_severe(job: JobState, straggler: Straggler) -> bool:
     """Whether the straggler is slow enough for a warning and for `on_straggler` to apply."""
     by_peers, by_past = job.settings.gpu_relative_perf_threshold, job.settings.gpu_individual_perf_threshold
     return 1 / straggler.slower < float(by_past if straggler.by_past else by_peers)
 
 
-def _begins(straggler: Straggler) -> str:
+def _describe_start(straggler: Straggler) -> str:
     measure = "as long as before" if straggler.by_past else "as long as its peers"
     cause = f", {straggler.cause}" if straggler.cause else ""
     return f"takes {straggler.slower:.2f}x {measure} on a step{cause}; cost {_cost(straggler)}"
 
 
-def _is_over(straggler: Straggler) -> str:
+def _describe_recovery(straggler: Straggler) -> str:
     return f"is no longer a straggler; it cost {_cost(straggler)}"
 
 
-def _is_cut_short(straggler: Straggler) -> str:
+def _describe_round_end(straggler: Straggler) -> str:
     return f"was a straggler until the end of the round; it cost {_cost(straggler)}"
 
 
@@ -85,10 +85,10 @@ def _cost(straggler: Straggler) -> str:
     return f"{lasting(straggler.lost_s)} in {lasting(straggler.slow_s)}"
 
 
-def _tell_scores(job: JobState, scores: Scores) -> None:
+def _log_scores(job: JobState, scores: Scores) -> None:
     """Log the ranks' speeds in one line, with the full scores as JSON fields."""
     lost = f"stragglers cost {lasting(scores.lost_s)} in {lasting(scores.seconds)}"
-    slowest, fastest = (", ".join(map(_one, each)) for each in (scores.slowest, scores.fastest))
+    slowest, fastest = (", ".join(map(_format_score, each)) for each in (scores.slowest, scores.fastest))
     normal = all((each.relative or 1.0) > NORMAL and (each.individual or 1.0) > NORMAL for each in scores.slowest)
     job.tell(
         "scores",
@@ -101,7 +101,7 @@ def _tell_scores(job: JobState, scores: Scores) -> None:
     )
 
 
-def _one(score: Score) -> str:
+def _format_score(score: Score) -> str:
     """Format a rank and its score as `5 0.71`, or with `-` if there is no baseline."""
     value = score.relative if score.relative is not None else score.individual
     return f"{score.rank} {'-' if value is None else f'{value:.2f}'}"

@@ -46,7 +46,7 @@ FALLBACKS_LIMIT = 3
 """How often checkpoints that are saved again after a rollback count as progress. A new highest step resets this."""
 
 _CAUSES_LIMIT = 16
-_CAUSES_TOLD = 4
+_CAUSES_LOGGED = 4
 """How many distinct causes of rounds without progress are stored, and how many are logged."""
 
 _LOST = frozenset({FaultKind.NODE_LOST, FaultKind.AGENT_LOST})
@@ -160,7 +160,7 @@ class Budget:
         if cause.kind in _LOST and agent not in self._lost:
             self._lost.add(agent)
         else:
-            self._count_same(cause, anew=further or (long and not self._is_at_the_last_step(cause)))
+            self._count_same(cause, reset=further or (long and not self._is_at_the_last_step(cause)))
             self.restarts += 1
             if not (further or saved or long):
                 self._count_without_progress(finding)
@@ -172,8 +172,8 @@ class Budget:
         self._lost.clear()
         self._suspects = 0
 
-    def _count_same(self, cause: Fault, *, anew: bool) -> None:
-        if anew or self._last is None or not _is_like(cause, self._last):
+    def _count_same(self, cause: Fault, *, reset: bool) -> None:
+        if reset or self._last is None or not _is_like(cause, self._last):
             self.same_failures = 0
             self.same_slot = True
         elif cause.slot != self._last.slot:
@@ -199,11 +199,11 @@ class Budget:
             return ""
         beyond = "a step" if self.furthest_step < 0 else f"a step beyond {self.furthest_step}"
         seen = sorted(self._causes.items(), key=lambda item: -len(item[1]))
-        said = [f"{len(ranks)}x {text} ({wording.ranks(set(ranks))})" for text, ranks in seen[:_CAUSES_TOLD]]
-        if len(seen) > _CAUSES_TOLD:
-            said.append(f"{sum(len(ranks) for _, ranks in seen[_CAUSES_TOLD:])}x other causes")
+        parts = [f"{len(ranks)}x {text} ({wording.ranks(set(ranks))})" for text, ranks in seen[:_CAUSES_LOGGED]]
+        if len(seen) > _CAUSES_LOGGED:
+            parts.append(f"{sum(len(ranks) for _, ranks in seen[_CAUSES_LOGGED:])}x other causes")
         restarts = counted(limit, "restart")
-        return f"{restarts} without {beyond} or a new checkpoint (num_in_job_restarts={limit}): {', '.join(said)}"
+        return f"{restarts} without {beyond} or a new checkpoint (num_in_job_restarts={limit}): {', '.join(parts)}"
 
     def backoff_s(self, settings: Settings, ran_s: float) -> float:
         """Return the delay of the next round in seconds, given that the last one ran for `ran_s`.
@@ -226,7 +226,7 @@ class Budget:
 
     def loops(self) -> bool:
         """Whether the same failure has recurred too often without progress."""
-        wrong = not self.sound and self._last is not None and _is_of_the_program(self._last)
+        wrong = not self.sound and self._last is not None and _is_program_error(self._last)
         limit = SAME_FAILURE_LIMIT if wrong or self.furthest_step >= 0 else SAME_FAILURE_LIMIT_WITHOUT_STEPS
         return self.same_failures >= limit
 
@@ -249,7 +249,7 @@ def _is_like(cause: Fault, last: Fault) -> bool:
     return cause.signature == last.signature
 
 
-def _is_of_the_program(cause: Fault) -> bool:
+def _is_program_error(cause: Fault) -> bool:
     return cause.kind is FaultKind.EXCEPTION and cause.error in _PROGRAM_ERRORS and not cause.peer_error
 
 

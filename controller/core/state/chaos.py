@@ -11,7 +11,7 @@ from ....protocol.control.chaos import OF_STEPS, PlannedFault
 
 
 @dataclass(slots=True)
-class Struck:
+class LastInjection:
     """The most recently injected fault."""
 
     fault: PlannedFault
@@ -30,7 +30,7 @@ class Chaos:
     waiting: list[PlannedFault] = field(default_factory=list[PlannedFault])
     lasting: list[PlannedFault] = field(default_factory=list[PlannedFault])
     """Injected step faults that recur whenever the current function runs their step again."""
-    last: Struck | None = None
+    last: LastInjection | None = None
     """None once the job has recovered from the last fault."""
     ran_s: float = 0.0
     """Seconds for which all ranks have run since the plan was accepted."""

@@ -167,7 +167,7 @@ class TimesReported(msgspec.Struct, frozen=True, tag="times"):
     times: SectionTimes
 
 
-class StragglersSought(msgspec.Struct, frozen=True, tag="stragglers"):
+class StragglersSearched(msgspec.Struct, frozen=True, tag="stragglers"):
     """The complete result of one straggler search; see `stragglers/search.py`.
 
     scores: the ranks' speeds, if a periodic report is due.
@@ -215,7 +215,7 @@ Event = (
     | Missed
     | StepWronged
     | TimesReported
-    | StragglersSought
+    | StragglersSearched
     | ReplicasCompared
     | Tick
 )

@@ -30,7 +30,7 @@ class Explanation:
 
 
 @dataclass(slots=True)
-class Meeting:
+class PendingOperation:
     """One operation, and the ranks that are in it."""
 
     operation: Operation
@@ -63,14 +63,14 @@ def explain(positions: Mapping[int, Position], hanging: Collection[int]) -> Expl
     positions: the known positions, by rank.
     hanging: the ranks that have been declared hung.
     """
-    meetings = _meetings(positions)
-    open_ones = [each for each in meetings if any(rank in hanging for rank in (*each.inside, *each.missing))]
-    waits: dict[int, list[Meeting]] = {}
+    operations = _pending_operations(positions)
+    open_ones = [each for each in operations if any(rank in hanging for rank in (*each.inside, *each.missing))]
+    waits: dict[int, list[PendingOperation]] = {}
     for each in open_ones:
         for rank in each.inside if each.missing else ():
             waits.setdefault(rank, []).append(each)
     if not waits:
-        return _all_are_there(open_ones)
+        return _diagnose_complete_group(open_ones)
     awaited: dict[int, int] = {}
     for each in open_ones:
         for rank in each.missing:
@@ -78,31 +78,31 @@ def explain(positions: Mapping[int, Position], hanging: Collection[int]) -> Expl
     # Prefer ranks that are not waiting. In a cycle, the rank that most others wait for has the deviating order.
     causes = {rank: count for rank, count in awaited.items() if rank not in waits} or awaited
     first = min(causes, key=lambda rank: (-causes[rank], rank))
-    meeting = max((each for each in open_ones if first in each.missing), key=lambda each: (len(each.inside), str(each)))
+    pending = max((each for each in open_ones if first in each.missing), key=lambda each: (len(each.inside), str(each)))
     if first in waits:
         here = min(waits[first], key=str)
-        text = f"{meeting.lacks}, and waits in {here} for {wording.ranks(here.missing)}"
+        text = f"{pending.lacks}, and waits in {here} for {wording.ranks(here.missing)}"
         return Explanation((first,), _others(waits, (first,)), f"{text}: the order of their collectives differs")
-    culprits = tuple(sorted(rank for rank in meeting.missing if rank not in waits))
-    return Explanation(culprits, _others(waits, culprits), meeting.lacks)
+    culprits = tuple(sorted(rank for rank in pending.missing if rank not in waits))
+    return Explanation(culprits, _others(waits, culprits), pending.lacks)
 
 
 def _others(ranks: Iterable[int], but: tuple[int, ...]) -> tuple[int, ...]:
     return tuple(sorted(set(ranks).difference(but)))
 
 
-def _meetings(positions: Mapping[int, Position]) -> list[Meeting]:
-    found: dict[tuple[object, ...], Meeting] = {}
+def _pending_operations(positions: Mapping[int, Position]) -> list[PendingOperation]:
+    found: dict[tuple[object, ...], PendingOperation] = {}
     for rank in sorted(positions):
         for each in positions[rank].begun:
             # Earlier versions of torch give one name to the groups that `split_group` makes at once.
             key = (each.group, each.ranks, each.number) if each.number else (each.group, each.name, rank, each.ranks)
-            found.setdefault(key, Meeting(each)).inside[rank] = each.name
+            found.setdefault(key, PendingOperation(each)).inside[rank] = each.name
     entered = {rank: dict(position.entered) for rank, position in positions.items()}
-    for meeting in found.values():
-        operation = meeting.operation
-        there = meeting.inside if operation.number else _partners(positions, meeting)
-        meeting.missing = frozenset(
+    for pending in found.values():
+        operation = pending.operation
+        there = pending.inside if operation.number else _partners(positions, pending)
+        pending.missing = frozenset(
             rank
             for rank in ranks_of(operation.ranks).difference(there)
             if not operation.number or entered.get(rank, {}).get(operation.group, 0) < operation.number
@@ -110,30 +110,30 @@ def _meetings(positions: Mapping[int, Position]) -> list[Meeting]:
     return list(found.values())
 
 
-def _partners(positions: Mapping[int, Position], meeting: Meeting) -> set[int]:
+def _partners(positions: Mapping[int, Position], pending: PendingOperation) -> set[int]:
     """Return the peers that are in the matching half of a `send` or `recv`."""
     found: set[int] = set()
-    for rank in ranks_of(meeting.operation.ranks):
+    for rank in ranks_of(pending.operation.ranks):
         theirs = positions[rank].begun if rank in positions else ()
-        if any(not each.number and ranks_of(each.ranks) & meeting.inside.keys() for each in theirs):
+        if any(not each.number and ranks_of(each.ranks) & pending.inside.keys() for each in theirs):
             found.add(rank)
     return found
 
 
-def _all_are_there(meetings: Iterable[Meeting]) -> Explanation | None:
+def _diagnose_complete_group(operations: Iterable[PendingOperation]) -> Explanation | None:
     """Diagnose an operation that all its ranks have entered. If there are several, use the one with most ranks."""
-    meeting = max(meetings, key=lambda each: (len(each.inside), str(each)), default=None)
-    if meeting is None:
+    pending = max(operations, key=lambda each: (len(each.inside), str(each)), default=None)
+    if pending is None:
         return None
     by_name: dict[str, list[int]] = {}
-    for rank, name in meeting.inside.items():
+    for rank, name in pending.inside.items():
         by_name.setdefault(name, []).append(rank)
     if len(by_name) == 1:
-        who = wording.ranks(meeting.inside)
-        return Explanation((), tuple(meeting.inside), f"{who}: all have entered {meeting}, but it does not complete")
+        who = wording.ranks(pending.inside)
+        return Explanation((), tuple(pending.inside), f"{who}: all have entered {pending}, but it does not complete")
     few = min(by_name, key=lambda name: (len(by_name[name]), name))
-    others = {rank: name for rank, name in meeting.inside.items() if name != few}
-    group, number = meeting.operation.label or meeting.operation.group, meeting.operation.number
+    others = {rank: name for rank, name in pending.inside.items() if name != few}
+    group, number = pending.operation.label or pending.operation.group, pending.operation.number
     they = f"{wording.ranks(others)} entered {', '.join(sorted(set(others.values())))}"
     text = f"entered {few} as operation {number} of group {group}, but {they}"
     return Explanation(tuple(by_name[few]), tuple(others), text)

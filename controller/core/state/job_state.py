@@ -210,7 +210,7 @@ class JobState:
     @property
     def past(self) -> Past:
         """The history to pass to the next attempt if the job is requeued."""
-        retries, cases = self.retries.hand_on(self._reached), self.verdicts.hand_on()
+        retries, cases = self.retries.for_next_attempt(self._reached), self.verdicts.for_next_attempt()
         return msgspec.structs.replace(retries, simulated=self.chaos.has_simulated, cases=cases)
 
     def function_of(self, save: SaveId) -> int:
@@ -241,8 +241,8 @@ class JobState:
         if self.phase in ENDING:
             return False
         if retry:
-            again, said = self.retries.ask(self.settings.num_job_retries_on_failure, self._reached)
-            code, reason = ExitCode.REQUEUE if again else code, reason + said
+            again, suffix = self.retries.ask(self.settings.num_job_retries_on_failure, self._reached)
+            code, reason = ExitCode.REQUEUE if again else code, reason + suffix
         self._set_end(code, reason, level or ("error" if code else "info"))
         self.timers = {timer: at for timer, at in self.timers.items() if timer is Timer.ATTACH}
         self.arm(Timer.STOP, self.settings.termination_grace_time + STOP_GRACE_S)
@@ -258,7 +258,7 @@ class JobState:
         self.code, self.reason, self.level = int(code), reason, level
         self.tell("ending", f"ending the job with code {int(code)}: {reason}", level=level)
 
-    def taken_out_with(self, record: SlotRecord) -> list[SlotRecord]:
+    def excluded_with(self, record: SlotRecord) -> list[SlotRecord]:
         """Return the slots that are excluded together with `record` under `granularity`, including `record`."""
         agents = self.roster.on_node(record.node)
         by_node = self.settings.granularity == "node"
@@ -266,7 +266,7 @@ class JobState:
 
     def has_stand_in(self, record: SlotRecord) -> bool:
         """Whether a hot spare could replace `record` if it were excluded."""
-        taken_out = self.taken_out_with(record)
+        taken_out = self.excluded_with(record)
         return any(not reserve.suspect and reserve not in taken_out for reserve in self.reserves)
 
     def leave_out(self, suspects: Iterable[SlotRecord], why: str) -> None:

@@ -18,9 +18,9 @@ from ....protocol.config.section_limits import BETWEEN_HEARTBEATS, ENOUGH, OUTSI
 from ....protocol.messages.controller_agent import SectionTimes
 from ....protocol.settings import Settings
 
-STEP = 2.0
+MAX_FACTOR = 2.0
 """The largest factor by which a timeout changes from one run to the next."""
-TOO_LITTLE = 0.1
+MIN_CHANGE = 0.1
 """Changes smaller than this fraction of the timeout are ignored."""
 
 
@@ -60,13 +60,13 @@ class Learning:
             old = self.present(program, world_size, settings) or limits_in(settings, program, world_size)
             new = old.changed(partial(self._next, times, settings))
             changed = [name for name, limit in new.limits.items() if limit != old.limits[name]]
-            yield new, [_tell_change(name, old, new, times(name)) for name in changed]
+            yield new, [_describe_change(name, old, new, times(name)) for name in changed]
 
     def _next(self, times: Callable[[str], SeenTime], settings: Settings, name: str, limit_s: float) -> float:
         return next_limit(limit_s, times(name), settings, self._group_timeout_s)
 
 
-def _tell_change(name: str, old: LearnedLimits, new: LearnedLimits, times: SeenTime) -> str:
+def _describe_change(name: str, old: LearnedLimits, new: LearnedLimits, times: SeenTime) -> str:
     took = times.usual_s if times.count else times.first_s
     return f"{name}: {show(old.limits[name])} -> {show(new.limits[name])}, because it took up to {took:g} s"
 
@@ -96,10 +96,10 @@ def next_limit(limit_s: float, seen: SeenTime, settings: Settings, group_timeout
     if not seen.count and wanted <= settings.section_warmup_timeout:
         return limit_s  # only warm-up was measured, and `section_warmup_timeout` covers it
     if wanted > limit_s:
-        new = min(wanted, limit_s * STEP, max(group_timeout_s, limit_s))
+        new = min(wanted, limit_s * MAX_FACTOR, max(group_timeout_s, limit_s))
     elif seen.count >= ENOUGH:
-        new = max(wanted, limit_s / STEP, min(least, limit_s))
+        new = max(wanted, limit_s / MAX_FACTOR, min(least, limit_s))
     else:
         return limit_s
     new = float(round(new)) if new >= 10 else round(new, 2)
-    return limit_s if abs(new - limit_s) < TOO_LITTLE * limit_s else new
+    return limit_s if abs(new - limit_s) < MIN_CHANGE * limit_s else new

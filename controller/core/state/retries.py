@@ -66,7 +66,7 @@ class Retries:
         of = f" of {limit}" if limit is not None else ""
         return True, f"; requesting a requeue: retry {row + 1}{of} (num_job_retries_on_failure)"
 
-    def hand_on(self, reached: tuple[int, int]) -> Past:
+    def for_next_attempt(self, reached: tuple[int, int]) -> Past:
         """Return the history for the next attempt."""
         function, step = max(reached, (self._past.function, self._past.step))
         return Past(self._row(reached) + self._is_asked_for, function, step, self._failed_at)

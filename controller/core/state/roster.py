@@ -146,7 +146,7 @@ class AgentRecord:
         self.bad_folder = ""
         """Why the node cannot write to its local checkpoint directory; empty if it can."""
         self.slots: dict[Slot, SlotRecord] = {}
-        self.singled_out = False
+        self.has_slot_orders = False
         """Whether any of its slots was ever condemned, awaited or dismissed. If not, scans can skip the agent."""
 
     @property
@@ -157,7 +157,7 @@ class AgentRecord:
     @property
     def drained(self) -> bool:
         """Whether all of the agent's slots have been drained on request."""
-        return self.singled_out and all(record.dismissed for record in self.slots.values())
+        return self.has_slot_orders and all(record.dismissed for record in self.slots.values())
 
 
 class SlotRecord:
@@ -245,20 +245,20 @@ class SlotRecord:
         return bool(self.left_out or self.dismissed)
 
     @property
-    def would_do(self) -> bool:
+    def usable_if_needed(self) -> bool:
         """Whether the slot is excluded but usable if needed, because it is only slow or being drained."""
         return self.suspect and self.left_out <= {LeftOut.SLOW}
 
     def condemn(self, why: str, *, makes_room: bool = False) -> None:
         """Order the slot's process to be killed."""
         self.condemned, self.makes_room = why, makes_room
-        self.agent.singled_out = True
+        self.agent.has_slot_orders = True
         self.update_standing()
 
     def await_generation(self, generation: int) -> None:
         """Request a process of this generation or a later one."""
         self.wanted = max(self.wanted, generation)
-        self.agent.singled_out = True
+        self.agent.has_slot_orders = True
         self.update_standing()
 
     def waits_for(self, function: int) -> bool:
@@ -277,7 +277,7 @@ def has_process(record: SlotRecord) -> bool:
     return record.state.stage is not Stage.GONE and not record.agent.lost
 
 
-def is_to_come(record: SlotRecord, function: int, respawn: bool) -> bool:
+def is_on_its_way(record: SlotRecord, function: int, respawn: bool) -> bool:
     """Whether a process is on its way to the restart barrier of `function`, or will be after a respawn."""
     if record.standing is _READY:  # the common case
         return record.state.functions < function
@@ -301,7 +301,7 @@ class Roster:
         """Agents that are disconnected but not yet declared lost."""
         self.without_stock: set[AgentRecord] = set()
         """Agents that have not reported their checkpoint inventory yet."""
-        self._have_looked: set[AgentRecord] = set()
+        self._scanned_durable: set[AgentRecord] = set()
         self._by_node: dict[str, list[AgentRecord]] = {}
         self._witnesses: dict[Callable[..., bool], list[SlotRecord]] = {}
 
@@ -317,9 +317,9 @@ class Roster:
         vars(self).pop("_slots", None)
 
     @property
-    def has_looked(self) -> bool:
+    def durable_scanned(self) -> bool:
         """Whether any agent has reported the contents of the durable tier."""
-        return bool(self._have_looked)
+        return bool(self._scanned_durable)
 
     def on_node(self, node: str) -> list[AgentRecord]:
         return self._by_node.get(node, [])
@@ -396,7 +396,7 @@ class Roster:
     def _remove(self, agent: AgentRecord) -> list[SlotRecord]:
         self.set_lost(agent, lost=True)
         self._by_node[agent.node].remove(agent)
-        self._have_looked.discard(agent)
+        self._scanned_durable.discard(agent)
         self.census.of[Standing.LOST].difference_update(agent.slots.values())
         self._resize(-len(agent.slots))
         return list(agent.slots.values())
@@ -439,14 +439,14 @@ class Roster:
         agent.has_told = agent.has_told or last
         self._sort_in(agent)
         if durable and last:
-            self._have_looked.add(agent)
+            self._scanned_durable.add(agent)
 
     # ---- slots ------------------------------------------------------------------------------------------------
 
     def dismiss(self, record: SlotRecord, why: str) -> None:
         """Drain the slot. An empty `why` cancels the drain."""
         record.dismissed = why
-        record.agent.singled_out = True
+        record.agent.has_slot_orders = True
         self.version += 1
 
     def add(self, agent: AgentRecord, state: SlotState) -> SlotRecord:

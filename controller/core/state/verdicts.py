@@ -148,7 +148,7 @@ class Verdicts:
             key: msgspec.structs.replace(case, inherited=True, from_other_checkpoint=False) for key, case in cases
         }
 
-    def hand_on(self) -> tuple[tuple[CaseKey, Case], ...]:
+    def for_next_attempt(self) -> tuple[tuple[CaseKey, Case], ...]:
         return tuple(self.cases.items())[-CASES_KEPT:]
 
     def doubted(self, function: int, world_size: int) -> dict[tuple[int, int], tuple[str, ...]]:

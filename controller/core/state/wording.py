@@ -49,12 +49,14 @@ def plain(message: str) -> str:
 def hopeless(fault: Fault, rank: int | None = None) -> str:
     """Explain why a program is not retried. The first line has the reason, and the rest its traceback or stderr."""
     left = fault.kind is FaultKind.EXIT
-    text = f"{describe(fault, rank)}{_said_last(fault) if left else ''}; not retried, because it would fail again"
+    text = (
+        f"{describe(fault, rank)}{_last_stderr_line(fault) if left else ''}; not retried, because it would fail again"
+    )
     detail = fault.detail.strip()
     return f"{text}:\n{fault.detail}" if "\n" in detail or (detail and not left) else text
 
 
-def _said_last(fault: Fault) -> str:
+def _last_stderr_line(fault: Fault) -> str:
     """Return the last line of an exited process's stderr, where Python prints the error: `: KeyError: 'lr'`."""
     *_, last = fault.detail.strip().split("\n")
     return f": {shortened(last, USER_TEXT_LIMIT)}" if last else ""
@@ -116,25 +118,25 @@ class Move:
 
 def moves(old: RoundState, new: RoundState) -> str:
     """Describe the changes in rank assignment: `n0/4 takes rank 1`, `n7/0-7 take ranks 8-15`."""
-    return _tell_runs(_moved(old, new), _one_move)
+    return _format_runs(_moved(old, new), _one_move)
 
 
 def seating(round: RoundState) -> str:
     """Describe the rank assignment: `ranks 0-7: n0/0-7, rank 8: n4/0`."""
     seats = (Move(rank, record, respawned=False, was=None) for rank, record in sorted(round.seats.items()))
-    return _tell_runs(seats, lambda run: f"{ranks(move.rank for move in run)}: {_slots(run)}")
+    return _format_runs(seats, lambda run: f"{ranks(move.rank for move in run)}: {_slots(run)}")
 
 
-def _tell_runs(every: Iterable[Move], tell: Callable[[list[Move]], str]) -> str:
+def _format_runs(every: Iterable[Move], describe_run: Callable[[list[Move]], str]) -> str:
     runs: list[list[Move]] = []
     for move in every:
         if runs and move.continues(runs[-1][-1]):
             runs[-1].append(move)
         else:
             runs.append([move])
-    said = ", ".join(tell(run) for run in runs[:LIST_LIMIT])
+    text = ", ".join(describe_run(run) for run in runs[:LIST_LIMIT])
     more = sum(len(run) for run in runs[LIST_LIMIT:])
-    return f"{said} and {more} more" if more else said
+    return f"{text} and {more} more" if more else text
 
 
 def _moved(old: RoundState, new: RoundState) -> Iterator[Move]:

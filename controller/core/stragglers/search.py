@@ -19,7 +19,7 @@ from ....protocol.config.knobs import limits_of
 from ....protocol.names import NO_ROUND, AgentName
 from ....protocol.reports.step_times import StepTimes
 from ....protocol.settings import Settings
-from ..state.events import StragglersSought
+from ..state.events import StragglersSearched
 from ..state.job_state import JobState
 from ..state.phase import JobPhase
 from ..state.stragglers import Score, Scores, Straggler
@@ -111,7 +111,7 @@ class StragglerSearch:
         """Whether `hear` would process step times now."""
         return job.phase is JobPhase.RUNNING and (job.round.index != self._round or now >= self._paused_until)
 
-    def hear(self, job: JobState, name: AgentName, times: Iterable[StepTimes], now: float) -> StragglersSought | None:
+    def hear(self, job: JobState, name: AgentName, times: Iterable[StepTimes], now: float) -> StragglersSearched | None:
         """Record the step times from agent `name`. Return an event if they complete a sample with news to report."""
         round, agent = job.round, job.roster.agents.get(name)
         if agent is None or not self.wants_times(job, now):
@@ -138,7 +138,7 @@ class StragglerSearch:
             track.newest = times
         self._updated.add(rank)
 
-    def _sample(self, settings: Settings, now: float) -> StragglersSought | None:
+    def _sample(self, settings: Settings, now: float) -> StragglersSearched | None:
         self._updated.clear()
         self._sampled_at = now
         tracks = [track for track in self._tracks.values() if track.steps > 0]
@@ -162,7 +162,7 @@ class StragglerSearch:
         before, self._previous_stragglers = self._previous_stragglers, {track.rank for track in slow}
         for track in tracks:
             track.last = track.newest
-        return StragglersSought(self._round, found, scores, self._start_s) if found or before or scores else None
+        return StragglersSearched(self._round, found, scores, self._start_s) if found or before or scores else None
 
     def _noise_level(self) -> float:
         """Return the second largest recent noise estimate, because a rank that slows down causes one spike.

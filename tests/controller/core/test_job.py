@@ -20,7 +20,7 @@ from perdure.controller.core.state.events import (
     Silent,
     Stocked,
     StopAsked,
-    StragglersSought,
+    StragglersSearched,
     Tick,
 )
 from perdure.controller.core.state.job_state import JobState
@@ -101,12 +101,12 @@ EVENTS: dict[str, Callable[[CoreHarness], Event]] = {
         AgentName("n0"), (BadFolder(Tier.LOCAL, "no"), BadFolder(Tier.DURABLE, "no"))
     ),
     "beaten": lambda core: Beaten(AgentName("n0"), (RankBeat(0, 0, 900), RankBeat(1, 0, 900, ((7, 7), (8, 8))))),
-    "stragglers": lambda core: StragglersSought(
+    "stragglers": lambda core: StragglersSearched(
         0,
         (Straggler(0, 2.0, by_past=False, lost_s=9.0, slow_s=60.0),),
         Scores((Score(0, 0.5, None),), (), 1, 9.0, 60.0),
     ),
-    "stragglers of another round": lambda core: StragglersSought(7, ()),
+    "stragglers of another round": lambda core: StragglersSearched(7, ()),
     "tick": lambda core: Tick(),
 }
 WITHOUT_EFFECT = (

@@ -20,7 +20,7 @@ from perdure.controller.core.state.events import (
     Reported,
     SavesReported,
     Stocked,
-    StragglersSought,
+    StragglersSearched,
 )
 from perdure.controller.core.state.phase import JobPhase
 from perdure.controller.core.state.stragglers import Straggler
@@ -120,7 +120,7 @@ def test_a_planned_round_of_10240_ranks_with_stragglers_costs_no_look_at_everybo
     job = crowd.job.state
     began = time.process_time()
     slow = tuple(Straggler(rank, 2.0, by_past=False, lost_s=1.0, slow_s=60.0) for rank in range(64))
-    crowd.take([StragglersSought(0, slow, start_s=20.0)])
+    crowd.take([StragglersSearched(0, slow, start_s=20.0)])
     crowd.take([OperatorAsked(OperatorRequest("1", Action.DRAIN, "ada", "5"))])
     change_one_by_one(crowd, passed=7)
     change_one_by_one(crowd, stage=Stage.RETURNED, left=True)

@@ -3,7 +3,7 @@
 import msgspec
 import pytest
 
-from perdure.controller.core.policies.deaths import OF_USE_S, START_FAILURES_LIMIT
+from perdure.controller.core.policies.deaths import START_FAILURES_LIMIT, STARTED_AFTER_S
 from perdure.controller.core.state.budget import FIRST_STEPS_S, SAME_FAILURE_LIMIT, SAME_FAILURE_LIMIT_WITHOUT_STEPS
 from perdure.controller.core.state.commands import Log
 from perdure.controller.core.state.events import LinkLost, Opened
@@ -198,7 +198,7 @@ def test_a_slot_whose_processes_die_as_reserves_within_moments_stays_empty() -> 
     for _ in range(START_FAILURES_LIMIT):
         core.gone("n0/1", 1)
         core.respawn("n0/1")
-    core.now += OF_USE_S
+    core.now += STARTED_AFTER_S
     for _ in range(START_FAILURES_LIMIT + 1):
         assert core.told("slot_empty") == []
         core.gone("n0/1", 1)

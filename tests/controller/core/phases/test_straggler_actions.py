@@ -5,7 +5,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from perdure.controller.core.state.events import StragglersSought
+from perdure.controller.core.state.events import StragglersSearched
 from perdure.controller.core.state.phase import JobPhase
 from perdure.controller.core.state.stragglers import Straggler
 from perdure.protocol.exit_codes import ExitCode
@@ -25,7 +25,7 @@ def running(layout: tuple[int, ...] = (1, 1, 1), **knobs: Any) -> SavingHarness:
 
 def find(core: SavingHarness, rank: int = 1, *, slower: float = 2.0, lost_s: float = COST_S + 1) -> None:
     found = Straggler(rank, slower, by_past=False, lost_s=lost_s, slow_s=60.0)
-    core.do(StragglersSought(core.index, (found,), start_s=COST_S))
+    core.do(StragglersSearched(core.index, (found,), start_s=COST_S))
 
 
 def leave(core: SavingHarness) -> None:
@@ -106,7 +106,7 @@ def test_a_round_that_ends_in_any_case_takes_it_along() -> None:
 def test_no_more_are_taken_along_than_there_are_reserves() -> None:
     core = running((1, 1, 1))
     found = tuple(Straggler(rank, 2.0, by_past=False, lost_s=1.0, slow_s=60.0) for rank in (0, 1))
-    core.do(StragglersSought(core.index, found, start_s=COST_S))
+    core.do(StragglersSearched(core.index, found, start_s=COST_S))
     core.fault("n0/0")
     core.settle()
     assert len(core.seats) == 2

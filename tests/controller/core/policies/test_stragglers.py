@@ -3,7 +3,7 @@
 import pytest
 
 from perdure.controller.core.state.commands import Log
-from perdure.controller.core.state.events import StragglersSought
+from perdure.controller.core.state.events import StragglersSearched
 from perdure.controller.core.state.stragglers import Score, Scores, Straggler
 
 from ..harness import CoreHarness
@@ -17,10 +17,10 @@ def told(core: CoreHarness, event: str = "straggler") -> list[Log]:
 
 def test_one_line_when_it_begins_and_one_when_it_is_over() -> None:
     core = CoreHarness().form()
-    core.do(StragglersSought(0, (SLOW,)))
-    core.do(StragglersSought(0, (Straggler(2, 1.35, by_past=False, lost_s=41.2, slow_s=610.0),)))
-    core.do(StragglersSought(0, ()))
-    core.do(StragglersSought(0, ()))
+    core.do(StragglersSearched(0, (SLOW,)))
+    core.do(StragglersSearched(0, (Straggler(2, 1.35, by_past=False, lost_s=41.2, slow_s=610.0),)))
+    core.do(StragglersSearched(0, ()))
+    core.do(StragglersSearched(0, ()))
     assert [(said.rank, said.slot, said.text) for said in told(core)] == [
         (2, "n1/0", "takes 1.31x as long as its peers on a step, in section forward (1.9x); cost 6.1 s in 90 s"),
         (2, "n1/0", "is no longer a straggler; it cost 41 s in 10 min"),
@@ -32,15 +32,15 @@ def test_one_line_when_it_begins_and_one_when_it_is_over() -> None:
 )
 def test_below_the_threshold_it_is_a_warning(slower: float, by_past: bool, level: str) -> None:
     core = CoreHarness().form()
-    core.do(StragglersSought(0, (Straggler(2, slower, by_past=by_past, lost_s=6.1, slow_s=90.0),)))
+    core.do(StragglersSearched(0, (Straggler(2, slower, by_past=by_past, lost_s=6.1, slow_s=90.0),)))
     assert [said.level for said in told(core)] == [level]
 
 
 def test_what_becomes_of_one_is_said_with_the_first_warning() -> None:
     core = CoreHarness().form()
     for slower in (1.2, 2.0, 1.0, 2.0):
-        core.do(StragglersSought(0, (Straggler(2, slower, by_past=False, lost_s=6.1, slow_s=90.0),)))
-        core.do(StragglersSought(0, ()))
+        core.do(StragglersSearched(0, (Straggler(2, slower, by_past=False, lost_s=6.1, slow_s=90.0),)))
+        core.do(StragglersSearched(0, ()))
     begun = [said.text for said in told(core) if "takes" in said.text]
     assert ["on_straggler=log" in text for text in begun] == [False, True, False, False]
 
@@ -48,7 +48,7 @@ def test_what_becomes_of_one_is_said_with_the_first_warning() -> None:
 def test_ranks_of_one_node_are_one_line() -> None:
     core = CoreHarness((2, 2)).form()
     slow = [Straggler(rank, 1.1 + rank / 10, by_past=False, lost_s=rank, slow_s=90.0) for rank in (0, 2, 3)]
-    core.do(StragglersSought(0, tuple(slow)))
+    core.do(StragglersSearched(0, tuple(slow)))
     assert [(said.rank, said.host, said.text) for said in told(core)] == [
         (0, "host0", "takes 1.10x as long as its peers on a step; cost 0.0 s in 90 s"),
         (None, "host1", "ranks 2-3: each takes 1.40x as long as its peers on a step; cost 3.0 s in 90 s"),
@@ -57,19 +57,19 @@ def test_ranks_of_one_node_are_one_line() -> None:
 
 def test_the_end_of_the_round_ends_it() -> None:
     core = CoreHarness().form()
-    core.do(StragglersSought(0, (SLOW,)))
+    core.do(StragglersSearched(0, (SLOW,)))
     core.fault("n0/0")
     assert told(core)[-1].text == "was a straggler until the end of the round; it cost 6.1 s in 90 s"
-    core.do(StragglersSought(0, (SLOW,)))
+    core.do(StragglersSearched(0, (SLOW,)))
     assert len(told(core)) == 2
 
 
 def test_the_scores_are_one_line_where_there_is_something_to_see() -> None:
     core = CoreHarness().form()
     fine = tuple(Score(rank, 0.99, 1.0) for rank in range(4))
-    core.do(StragglersSought(0, (), Scores(fine, (), 4, 0.0, 300.0)))
-    core.do(StragglersSought(0, (), Scores((Score(2, 0.7, None), *fine[:1]), fine[1:2], 3, 41.0, 300.0)))
-    core.do(StragglersSought(0, (), Scores((Score(0, None, 0.5),), (), 1, 0.0, 300.0)))
+    core.do(StragglersSearched(0, (), Scores(fine, (), 4, 0.0, 300.0)))
+    core.do(StragglersSearched(0, (), Scores((Score(2, 0.7, None), *fine[:1]), fine[1:2], 3, 41.0, 300.0)))
+    core.do(StragglersSearched(0, (), Scores((Score(0, None, 0.5),), (), 1, 0.0, 300.0)))
     assert [(said.level, said.text) for said in told(core, "scores")] == [
         ("debug", "stragglers cost 0.0 s in 5 min; speed of ranks: 0 0.99, 1 0.99, 2 0.99, 3 0.99"),
         ("info", "stragglers cost 41 s in 5 min; speed of ranks: 2 0.70, 0 0.99 ... 1 0.99"),

@@ -6,7 +6,7 @@ import random
 from collections.abc import Mapping
 from typing import Any
 
-from perdure.controller.core.state.events import StragglersSought
+from perdure.controller.core.state.events import StragglersSearched
 from perdure.controller.core.stragglers.search import StragglerSearch
 from perdure.protocol.names import AgentName
 from perdure.protocol.reports.step_times import StepTimes
@@ -34,7 +34,7 @@ class TrainingRanks:
         self.core = CoreHarness(layout, settings).form()
         self.layout = layout
         self.search = StragglerSearch()
-        self.found: list[StragglersSought] = []
+        self.found: list[StragglersSearched] = []
         self.step = 0
         self._stages = stages or {}
         self._noise, self._random = noise, random.Random(seed)
@@ -44,14 +44,14 @@ class TrainingRanks:
 
     def train(
         self, samples: int, slower: Mapping[int, float] | None = None, *, all_ranks: float = 1.0, loading: float = 0.0
-    ) -> list[StragglersSought]:
+    ) -> list[StragglersSearched]:
         """Train for `samples` intervals and return the events that the detector produced.
 
         slower: slowdown factor by rank.
         all_ranks: slowdown factor for every rank.
         loading: fraction of the extra time spent in the data loader.
         """
-        events: list[StragglersSought] = []
+        events: list[StragglersSearched] = []
         for _ in range(samples):
             events += self._pass_interval(slower or {}, all_ranks, loading)
         self.found += events
@@ -64,7 +64,7 @@ class TrainingRanks:
             for number in range(len(self.layout)):
                 self._beat(number)
 
-    def _pass_interval(self, slower: Mapping[int, float], common: float, loading: float) -> list[StragglersSought]:
+    def _pass_interval(self, slower: Mapping[int, float], common: float, loading: float) -> list[StragglersSearched]:
         usual = [common * self._random.gauss(1.0, self._noise / STEPS**0.5) for _ in self._at]
         work = [STEPS * each * slower.get(rank, 1.0) for rank, each in enumerate(usual)]
         self.step += STEPS
@@ -79,7 +79,7 @@ class TrainingRanks:
         events = [self._beat(number) for number in range(len(self.layout))]
         return [each for each in events if each is not None]
 
-    def _beat(self, number: int) -> StragglersSought | None:
+    def _beat(self, number: int) -> StragglersSearched | None:
         first = sum(self.layout[:number])
         times = tuple(self._times(index, first + index) for index in range(self.layout[number]))
         sought = self.search.hear(self.core.state, AgentName(f"n{number}"), times, self.core.now)
