@@ -1,4 +1,4 @@
-"""Plays every agent of a job by hand: each call is one event, and what the core answers is kept to look at."""
+"""Simulates all agents of a job: each call sends one event to the core, and the resulting commands are kept."""
 
 from __future__ import annotations
 
@@ -31,10 +31,10 @@ from perdure.protocol.reports.position import Position
 from perdure.protocol.settings import Settings
 
 RANK = Settings(granularity="rank", respawn=False, num_job_retries_on_failure=0)
-"""The plainest settings: a dead rank takes only itself out, nobody comes instead, and the job is not queued again."""
+"""The simplest settings: a dead rank excludes only itself, is not respawned, and the job is not requeued."""
 
 LATER_S = ECHO_S + 0.1
-"""After so long the same request is a second one."""
+"""After this long, a repeated stop request counts as a second one."""
 
 
 class CoreHarness:
@@ -77,7 +77,7 @@ class CoreHarness:
     # ---- events -----------------------------------------------------------------------------------------------
 
     def do(self, event: Event, after_s: float | None = None) -> list[Command]:
-        """One event, and the Tick that is due, as the shell would."""
+        """Process one event, and a Tick if one is due, as the controller would."""
         self.now += self.pause_s if after_s is None else after_s
         commands = self._take(event)
         deadline = self.job.deadline()
@@ -95,7 +95,7 @@ class CoreHarness:
         return commands
 
     def wait(self) -> list[Command]:
-        """Nothing happens until the next deadline."""
+        """Advance to the next deadline."""
         deadline = self.job.deadline()
         assert deadline is not None, f"{self.state.phase} waits for ever"
         self.now = max(self.now, deadline)
@@ -115,13 +115,13 @@ class CoreHarness:
             self.do(Attached(self.hello(agent)))
 
     def report(self, slot: str, **changes: object) -> list[Command]:
-        """The agent says that a slot changed."""
+        """Report a change of a slot's state."""
         state = self.states[slot]
         state = self.states[slot] = msgspec.structs.replace(state, change=state.change + 1, **changes)
         return self.do(Reported(AgentName(slot.split("/")[0]), (state,)))
 
     def gate(self, *slots: str) -> None:
-        """At the gate, after the present round if it took part in it or was told that it is over."""
+        """Report that the slots have reached the restart barrier, after the current round if it is over."""
         for slot in slots:
             state = self.states[slot]
             index = (
@@ -136,12 +136,12 @@ class CoreHarness:
             )
 
     def returns(self, *slots: str, left: bool = False) -> None:
-        """left: since it was told to, after the step on which all had agreed."""
+        """Report that the ranks have returned. `left` means that they stopped after the agreed step."""
         for slot in slots:
             self.report(slot, stage=Stage.RETURNED, left=left)
 
     def fault(self, slot: str, kind: FaultKind = FaultKind.EXCEPTION, **changes: object) -> Fault:
-        """Its process says that it failed, or its agent does."""
+        """Report a fault of the slot's process."""
         state = self.states[slot]
         text = f"{kind.value} in {slot}"
         fault = Fault(Slot(slot), state.generation, state.round, kind, text, error="ValueError", step=state.step)
@@ -152,7 +152,7 @@ class CoreHarness:
         return fault
 
     def locate(self, positions: Mapping[int, Position] | None = None) -> None:
-        """Ranks that are asked where they are tell it: those in `positions`; all, if that is None."""
+        """Report the requested positions of the ranks in `positions`, or of all ranks if it is None."""
         for rank in sorted(self.state.round.hang.to_locate or ()):
             if positions is None or rank in positions:
                 self.report(self.seats[rank], position=(positions or {}).get(rank, Position("train.py:1")))
@@ -162,7 +162,7 @@ class CoreHarness:
         return self.report(slot, stage=Stage.GONE, exit=exit)
 
     def respawn(self, slot: str) -> None:
-        """The agent starts the next process in a slot, and it comes to the gate."""
+        """Start the slot's next process and bring it to the restart barrier."""
         state = self.states[slot]
         self.states[slot] = SlotState(Slot(slot), state.index, state.generation + 1, Stage.STARTING)
         self.report(slot)
@@ -178,18 +178,18 @@ class CoreHarness:
         self.do(StopAsked(code, reason), after_s)
 
     def stop_at_once(self, code: int = 143, reason: str = "SIGTERM") -> None:
-        """The same somebody asks twice."""
+        """Send the same stop request twice."""
         self.stop(code, reason)
         self.stop(code, reason, LATER_S)
 
     def passed(self, slot: str, step: int) -> None:
-        """A rank that was told to hold says which step it passed last."""
+        """Report the last step that a rank passed before a stop."""
         self.report(slot, passed=step)
 
     # ---- longer ways ------------------------------------------------------------------------------------------
 
     def form(self) -> CoreHarness:
-        """All agents attach, all ranks come to the gate, and enter round 0."""
+        """Connect all agents, and let all ranks reach the restart barrier and enter round 0."""
         self.attach()
         self.gate(*self.states)
         self.enter(*self.seats)
@@ -197,7 +197,7 @@ class CoreHarness:
         return self
 
     def settle(self) -> None:
-        """Everybody who is awaited comes back to the gate; then, after a backoff, whoever has a seat enters."""
+        """Let all ranks leave the failed round, wait for any backoff, and let them enter the next one."""
         self.gate(*[self.state.round.seats[rank].slot for rank in sorted(self.state.round.to_settle)])
         while self.state.phase is JobPhase.PLANNING and "backoff" in self.state.timers:
             self.wait()
@@ -223,7 +223,7 @@ class CoreHarness:
         return [said.text for said in self.commands if isinstance(said, Log) and said.event == event]
 
     def order(self, agent: str) -> Directive:
-        """What an agent was told last."""
+        """Return the last directive that was sent to an agent."""
         return [c.directive for c in self.commands if isinstance(c, Direct) and c.agent == agent][-1]
 
     @property
@@ -232,7 +232,7 @@ class CoreHarness:
 
     @property
     def ending(self) -> tuple[int, str]:
-        """With which code and reason the job ends or has ended."""
+        """The job's exit code and reason."""
         assert self.phase in (JobPhase.STOPPING, JobPhase.ENDED), self.phase
         return self.state.code, self.state.reason
 

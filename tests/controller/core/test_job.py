@@ -1,4 +1,4 @@
-"""Every phase against every kind of event: nothing moves where no arrow leads, and the past moves nothing."""
+"""Every kind of event in every phase: only legal transitions occur, and stale events change nothing."""
 
 import copy
 from collections.abc import Callable
@@ -65,12 +65,12 @@ def core_in(phase: JobPhase) -> CoreHarness:
 
 
 def stale_report(core: CoreHarness) -> Event:
-    """Of a process that is long gone."""
+    """Return a report about a process that was replaced long ago."""
     return Reported(AgentName("n0"), (SlotState(Slot("n0/0"), 0, 0, Stage.GATE, 7, port=1),))
 
 
 def reports_of_everything() -> tuple[SaveReport, ...]:
-    """Each kind of report, of the present round, of one before and of another job, on both tiers."""
+    """Return every kind of report on both tiers, for the current round, an earlier one and another job."""
     return tuple(
         SaveReport(SaveId(7, epoch, round), what, tier, rank, "host0", 3)
         for epoch in (0, 9)
@@ -127,7 +127,7 @@ WITHOUT_EFFECT = (
 
 
 def sight(job: JobState) -> tuple[object, ...]:
-    """What counts of a job's state. The timer of a save that is not complete says nothing of the job."""
+    """Return the relevant parts of a job's state. The timer of an incomplete checkpoint is not relevant."""
     round = job.round
     timers = {name: at for name, at in job.timers.items() if name != Timer.SAVES}
     return (
@@ -154,7 +154,7 @@ def test_every_event_in_every_phase(phase: JobPhase, name: str) -> None:
 
 @pytest.mark.parametrize("phase", JobPhase)
 def test_without_its_only_agent_a_job_ends_in_every_phase(phase: JobPhase) -> None:
-    """A controller that an agent has started for itself: nobody else will ever come."""
+    """The agent started this controller for itself, so no other agent can join."""
     core = core_in(phase)
     told = (core.state.code, core.state.reason)
     core.do(Orphaned(4711), 0.0)
@@ -164,7 +164,7 @@ def test_without_its_only_agent_a_job_ends_in_every_phase(phase: JobPhase) -> No
 
 
 def reachable(start: JobPhase, end: JobPhase) -> bool:
-    """By arrows; one event may take several."""
+    """Return the phases reachable by legal transitions. One event may cause several."""
     seen, todo = {start}, [start]
     while todo:
         for following in TRANSITIONS[todo.pop()] - seen:
@@ -175,7 +175,7 @@ def reachable(start: JobPhase, end: JobPhase) -> bool:
 
 @pytest.mark.parametrize("old", JobPhase)
 @pytest.mark.parametrize("new", JobPhase)
-def test_where_no_arrow_leads_nothing_moves(old: JobPhase, new: JobPhase) -> None:
+def test_an_illegal_transition_changes_nothing(old: JobPhase, new: JobPhase) -> None:
     core = core_in(old)
     if new in TRANSITIONS[old]:
         core.state.move(new)
@@ -193,7 +193,7 @@ def test_every_phase_can_end() -> None:
 
 @pytest.mark.parametrize("phase", JobPhase)
 def test_a_journal_replays_to_the_bit_from_every_phase(phase: JobPhase) -> None:
-    """The same events into another machine: the same commands and the same state."""
+    """The same events give a new state machine the same commands and the same state."""
     core = core_in(phase)
     again = Job()
     assert [msgspec.msgpack.encode(again.on(event, now)) for now, event in core.journal] == core.answers

@@ -1,4 +1,4 @@
-"""Ten thousand ranks: a round is decided at once, and no event costs a look at everybody."""
+"""Ten thousand ranks: a round is planned quickly, and no event scans all slots."""
 
 import importlib
 import itertools
@@ -43,7 +43,7 @@ def benchmark(name: str) -> ModuleType:
 
 
 def lines_run(storm: Iterable[tuple[Any, list[Any]]]) -> int:
-    """Of Python, by the core. Unlike time, that is the same on every machine."""
+    """Count the lines of Python that the core executes. Unlike time, that is the same on every machine."""
     lines, former = itertools.count(), sys.gettrace()
 
     def count(*_: object) -> Any:
@@ -99,7 +99,7 @@ def test_10240_ranks_that_all_raise_are_not_compared_with_each_other() -> None:
     assert time.process_time() - began < 2 * GENEROUS_S
 
 
-def test_forming_and_leaving_one_by_one_cost_no_look_at_everybody() -> None:
+def test_forming_and_leaving_one_by_one_do_not_scan_all_slots() -> None:
     """10,240 single reports, in the order in which a walk over all slots is longest."""
     crowd = benchmark("crowd").Crowd(1_280, 8)
     began = time.process_time()
@@ -115,7 +115,7 @@ def test_forming_and_leaving_one_by_one_cost_no_look_at_everybody() -> None:
     assert time.process_time() - began < 5 * GENEROUS_S
 
 
-def test_a_planned_round_of_10240_ranks_with_stragglers_costs_no_look_at_everybody() -> None:
+def test_a_planned_restart_of_10240_ranks_with_stragglers_does_not_scan_all_slots() -> None:
     crowd = saving_crowd(active_world_size=10_176, on_straggler="swap")
     job = crowd.job.state
     began = time.process_time()
@@ -149,8 +149,8 @@ def saving_crowd(**knobs: Any) -> Any:
     return crowd
 
 
-def test_a_save_of_10240_ranks_costs_a_few_microseconds_for_each() -> None:
-    """Each rank tells of its shard alone, on both tiers, and every shard is copied to another node."""
+def test_a_checkpoint_of_10240_ranks_costs_a_few_microseconds_per_rank() -> None:
+    """Each rank reports its shard separately on both tiers, and every shard is replicated to another node."""
     crowd = saving_crowd(replication=1)
     save, size, events = SaveId(100, 0, 0), 10_240, list[SavesReported]()
     for rank in range(size):
@@ -173,8 +173,8 @@ def test_a_save_of_10240_ranks_costs_a_few_microseconds_for_each() -> None:
     assert time.process_time() - began < 2 * GENEROUS_S
 
 
-def test_a_save_that_one_of_10240_ranks_skips_is_told_to_each_agent_once() -> None:
-    """Half of the others have written it by then, and the others give it up."""
+def test_a_checkpoint_that_one_of_10240_ranks_skips_is_cancelled_once_per_agent() -> None:
+    """Half of the other ranks have written it by then, and the rest abandon it."""
     crowd = saving_crowd()
     save, size, events = SaveId(100, 0, 0), 10_240, list[SavesReported]()
     for rank in [77, *range(77), *range(78, size)]:
@@ -197,7 +197,7 @@ def test_a_save_that_one_of_10240_ranks_skips_is_told_to_each_agent_once() -> No
     assert spent_s < 2 * GENEROUS_S
 
 
-def test_the_end_waits_for_copies_that_a_lost_reserve_had_though_they_are_sought_after_a_pause() -> None:
+def test_the_end_waits_for_delayed_replacement_of_a_lost_spares_replicas() -> None:
     storms = benchmark("storms")
     crowd = storms.running(126, active_world_size=1_000, **storms.SAVING)
     crowd.take(storms.shards(crowd, 1, Tier.LOCAL))
@@ -211,7 +211,7 @@ def test_the_end_waits_for_copies_that_a_lost_reserve_had_though_they_are_sought
 
 
 @pytest.mark.parametrize("away", [1, 70])
-def test_a_drain_waits_for_copies_that_were_put_off_whoever_stays_away(away: int) -> None:
+def test_a_drain_waits_for_delayed_replicas_even_if_an_agent_stays_disconnected(away: int) -> None:
     storms = benchmark("storms")
     crowd = storms.running(100 + away, active_world_size=800, **storms.SAVING)
     job = crowd.job.state

@@ -1,4 +1,4 @@
-"""What the controller has counts; what somebody gave an agent instead is one line, or a refusal."""
+"""The controller's settings apply. An agent's conflicting settings are logged once, or the agent is refused."""
 
 import msgspec
 
@@ -12,7 +12,7 @@ from ..harness import RANK, CoreHarness
 from ..harness_with_saves import SavingHarness
 
 
-def test_a_value_that_does_not_count_is_one_line_however_many_have_it_and_however_often_they_come() -> None:
+def test_an_overridden_agent_setting_is_logged_once() -> None:
     core = CoreHarness()
     given = (Given("soft_timeout", 30.0, "--soft-timeout"), Given("granularity", "rank", "perdure.toml"))
     for agent in ("n0", "n1", "n0"):
@@ -25,7 +25,7 @@ def test_a_value_that_does_not_count_is_one_line_however_many_have_it_and_howeve
     assert "off (PERDURE_SOFT_TIMEOUT)" in core.told("settings")[1]
 
 
-def test_each_knob_is_compared() -> None:
+def test_every_setting_is_compared() -> None:
     core = CoreHarness((1,))
     other = {name: f"other than {name}" for name in KNOBS if name not in ("save", "non_persistent_local_ckpt_dir")}
     core.do(Attached(core.hello("n0", given=tuple(Given(name, value, "x") for name, value in other.items()))))
@@ -36,7 +36,7 @@ def test_each_knob_is_compared() -> None:
     assert again.told("settings") == []
 
 
-def test_an_agent_that_was_to_save_where_the_controller_has_no_folder_is_refused_and_the_job_not_begun() -> None:
+def test_an_agent_with_a_checkpoint_directory_that_the_controller_lacks_ends_the_job() -> None:
     core = CoreHarness()
     core.do(Attached(core.hello("n0", given=(Given("save", "/ck", "--save"),))))
     assert "pass --save to `perdure controller`" in core.refused[0]
@@ -48,14 +48,14 @@ def test_an_agent_that_was_to_save_where_the_controller_has_no_folder_is_refused
     assert late.phase is JobPhase.RUNNING, "who comes later is not let in, and ends nothing"
 
 
-def test_another_folder_than_the_controllers_is_told() -> None:
+def test_a_different_checkpoint_directory_is_logged() -> None:
     core = CoreHarness((1,), msgspec.structs.replace(RANK, save="/a"))
     core.do(Attached(core.hello("n0", given=(Given("save", "/b", "--save"),))))
     assert core.refused == []
     assert core.told("settings") == ["agent n0 was given save = /b (--save); using the controller's /a (default)"]
 
 
-def test_a_controller_that_takes_over_with_other_settings_says_what_changes_and_keeps_the_folders() -> None:
+def test_a_failover_logs_changed_settings_and_keeps_the_checkpoint_directories() -> None:
     core = SavingHarness((1,), msgspec.structs.replace(RANK, save="/a", save_interval=20)).open()
     now: Settings = msgspec.structs.replace(RANK, save="/b", soft_timeout=30.0)
     core.do(Opened("job", 1, 2, 1, now, sources={"save": "--save", "soft_timeout": "perdure.toml"}))
@@ -69,7 +69,7 @@ def test_a_controller_that_takes_over_with_other_settings_says_what_changes_and_
     assert core.state.settings == msgspec.structs.replace(RANK, save="/a", save_interval=20, soft_timeout=30.0)
 
 
-def test_how_to_save_may_change_where_the_folder_is_the_same() -> None:
+def test_checkpoint_settings_may_change_if_the_directory_is_the_same() -> None:
     core = SavingHarness((1,), msgspec.structs.replace(RANK, save="/a", save_interval=20)).open()
     core.do(Opened("job", 1, 2, 1, msgspec.structs.replace(RANK, save="/a", save_interval=30)))
     assert core.state.settings.save_interval == 30

@@ -1,4 +1,4 @@
-"""Which directives may leave before the journal is on the disk."""
+"""Which directives may be sent before the journal is synced."""
 
 from collections.abc import Callable
 
@@ -20,7 +20,7 @@ def running() -> CoreHarness:
 
 
 @pytest.mark.parametrize("kind", [FaultKind.EXCEPTION, FaultKind.SIGNAL])
-def test_the_abort_after_a_ranks_failure_does_not_wait_for_the_disk_and_the_plan_does(kind: FaultKind) -> None:
+def test_an_abort_after_a_failure_needs_no_journal_sync_but_the_plan_does(kind: FaultKind) -> None:
     core = running()
     core.fault("n0/1", kind)
     assert core.order("n0").phase is core.order("n1").phase is Phase.ABORT
@@ -44,7 +44,7 @@ def die_after_the_return(core: CoreHarness) -> None:
 
 
 @pytest.mark.parametrize("trouble", [lose_node, hang, die_after_the_return])
-def test_an_abort_that_the_next_controller_might_not_order_waits(trouble: Callable[[CoreHarness], None]) -> None:
+def test_an_abort_that_the_next_controller_might_not_order_needs_a_sync(trouble: Callable[[CoreHarness], None]) -> None:
     core = running()
     trouble(core)
     assert core.phase is JobPhase.ABORTING
@@ -53,15 +53,15 @@ def test_an_abort_that_the_next_controller_might_not_order_waits(trouble: Callab
     assert not any(each.is_inevitable for each in aborts)
 
 
-def test_the_order_to_replace_the_witness_waits() -> None:
-    """Its agent forgets the fault with the process."""
+def test_replacing_the_failed_process_needs_a_sync() -> None:
+    """The agent forgets the fault together with the process."""
     core = running()
     core.fault("n0/1", FaultKind.SIGNAL)
     assert need_sync(core.gone("n0/1"))
     assert core.order("n0").generations == {"n0/1": 2}
 
 
-def test_also_if_it_comes_with_the_abort() -> None:
+def test_replacing_the_failed_process_needs_a_sync_even_with_the_abort() -> None:
     core = running()
     fault = running().fault("n0/1")
     assert need_sync(core.report("n0/1", stage=Stage.GONE, exit=ExitRecord(1), fault=fault))

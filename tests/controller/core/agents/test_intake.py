@@ -1,4 +1,4 @@
-"""Two reports of one moment: whichever is read first, the job goes on, or ends, in the same way."""
+"""The order of two simultaneous reports does not change how the job continues or ends."""
 
 from collections.abc import Callable
 from itertools import combinations_with_replacement
@@ -41,7 +41,7 @@ def play(*reports: tuple[str, str]) -> CoreHarness:
 
 
 def outcome(core: CoreHarness) -> dict[str, object]:
-    """What the reports have led to, and what the next round, if there is one, is like."""
+    """Return the job's state after the reports, including the next round if there is one."""
     job = core.state
     verdict = judge(list(job.round.faults.findings.values())) if job.round.faults.findings else None
     seen: dict[str, object] = {
@@ -63,27 +63,27 @@ def test_two_reports_end_the_same_in_both_orders(one: str, other: str) -> None:
     reports = ("n0/1", one), ("n1/0", other)
     first, second = outcome(play(*reports)), outcome(play(*reversed(reports)))
     if one == other and one in POLICY:
-        # With the code of the job a process leaves that was told to. So it is chance which of the two is named.
+        # A process that exits with the job's code was told to, so either of the two may be named.
         assert first.pop("code") == second.pop("code") != 0
         del first["reason"], second["reason"]
     assert first == second
 
 
 @pytest.mark.parametrize(("codes", "expected"), [((16, 75), 16), ((75, 17), 17), ((17, 16), 17)])
-def test_of_two_codes_of_policy_a_stated_one_counts(codes: tuple[int, int], expected: int) -> None:
+def test_policy_exit_codes_have_a_fixed_precedence(codes: tuple[int, int], expected: int) -> None:
     core = CoreHarness((1, 1, 1)).form()
     for slot, code in zip(core.states, codes, strict=False):
         core.gone(slot, code)
     assert core.phase in ENDING
     assert core.ending[0] == expected
-    assert core.order("n2").code == expected, "agents are told the code that counts"
+    assert core.order("n2").code == expected, "agents get the final exit code"
     core.gone("n2/0", expected)
     assert core.finished is not None
     assert core.finished.code == expected
 
 
-def test_whoever_leaves_as_it_was_told_does_not_change_the_end() -> None:
-    """Agents end their ranks with the code of the job, and kill those that do not obey."""
+def test_a_process_that_exits_on_request_does_not_change_the_exit_code() -> None:
+    """Agents end their ranks with the job's exit code, and kill those that do not exit."""
     core = CoreHarness((1, 1, 1)).form()
     core.gone("n1/0", 75)
     reason = core.ending[1]
@@ -92,7 +92,7 @@ def test_whoever_leaves_as_it_was_told_does_not_change_the_end() -> None:
     assert core.ending == (75, reason)
 
 
-def test_of_two_programs_that_cannot_start_the_first_slot_counts() -> None:
+def test_the_first_slot_decides_if_two_programs_cannot_start() -> None:
     for order in (("n0/0", "n1/0"), ("n1/0", "n0/0")):
         core = CoreHarness((1, 1, 1))
         core.attach()
@@ -102,7 +102,7 @@ def test_of_two_programs_that_cannot_start_the_first_slot_counts() -> None:
         assert "n0/0: exited with code 3" in core.ending[1]
 
 
-def test_a_program_that_dies_while_the_job_is_stopped_is_not_its_end() -> None:
+def test_a_death_during_a_stop_does_not_change_the_exit_code() -> None:
     core = CoreHarness((1, 1))
     core.attach()
     core.stop(130, "Ctrl-C")
@@ -110,8 +110,8 @@ def test_a_program_that_dies_while_the_job_is_stopped_is_not_its_end() -> None:
     assert core.ending == (130, "Ctrl-C")
 
 
-def test_a_stage_is_reported_before_its_cause_and_after_it() -> None:
-    """A process that dies is told of twice; between the two reports another rank may leave with a code of policy."""
+def test_a_policy_exit_between_the_two_reports_of_a_death() -> None:
+    """A death is reported twice. In between, another rank may exit with a policy code."""
     core = CoreHarness((1, 1, 1)).form()
     core.report("n0/0", stage=Stage.DYING)
     core.gone("n1/0", 75)
@@ -119,7 +119,7 @@ def test_a_stage_is_reported_before_its_cause_and_after_it() -> None:
     assert core.ending[0] == 17
 
 
-def test_a_death_on_the_way_into_a_round_is_not_the_exception_of_the_round_before() -> None:
+def test_a_death_before_entering_a_round_is_not_the_previous_exception() -> None:
     core = CoreHarness((2,)).form()
     core.fault("n0/0")
     core.gate("n0/0", "n0/1")
@@ -130,8 +130,8 @@ def test_a_death_on_the_way_into_a_round_is_not_the_exception_of_the_round_befor
     assert core.state.round.faults.attribute().cause.fault.message == "killed by SIGKILL"
 
 
-def test_one_report_may_tell_of_a_death_and_of_the_next_process() -> None:
-    """The successor is the one that was wanted: nobody waits for a third."""
+def test_one_report_may_contain_a_death_and_the_next_process() -> None:
+    """The new process is the requested one, so the job does not wait for a third."""
     core = CoreHarness((2,), msgspec.structs.replace(RANK, respawn=True)).form()
     old = core.states["n0/1"]
     dead = msgspec.structs.replace(old, stage=Stage.GONE, exit=ExitRecord(-9), change=old.change + 1)

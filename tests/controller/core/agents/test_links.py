@@ -1,4 +1,4 @@
-"""Agents that are lost, come back or are replaced, and controllers that do; and how long a lost connection has."""
+"""Agents that are lost, reconnect or are replaced; controller failover; and the time allowed to reconnect."""
 
 import msgspec
 import pytest
@@ -16,7 +16,7 @@ def with_(**changes: object) -> Settings:
     return msgspec.structs.replace(RANK, **changes)
 
 
-def test_both_agents_of_a_node_make_one_round() -> None:
+def test_losing_both_agents_of_a_node_causes_one_restart() -> None:
     core = CoreHarness((2, 2, 2, 2), with_(granularity="node", active_world_size=4), per_node=2).form()
     core.link_lost("n0")
     core.link_lost("n1")
@@ -30,7 +30,7 @@ def test_both_agents_of_a_node_make_one_round() -> None:
     assert "rank 0 (n0/0): agent n0 is lost" in story
 
 
-def test_a_lost_agent_that_comes_back_brings_reserves() -> None:
+def test_the_processes_of_a_lost_agent_that_reconnects_become_spares() -> None:
     core = CoreHarness((2, 2)).form()
     core.silent("n1")
     core.settle()
@@ -45,7 +45,7 @@ def test_a_lost_agent_that_comes_back_brings_reserves() -> None:
     assert core.seats == ["n1/0", "n0/1", "n1/1"], "the world grows again, up to active_world_size"
 
 
-def test_a_controller_that_hears_nobody_waits_before_it_blames_them() -> None:
+def test_a_controller_that_reaches_no_agent_waits_before_declaring_them_lost() -> None:
     core = CoreHarness((2, 2), with_(heartbeat_timeout=60.0)).form()
     core.link_lost("n0")
     core.link_lost("n1")
@@ -62,8 +62,8 @@ def test_a_controller_that_hears_nobody_waits_before_it_blames_them() -> None:
     assert core.ending[0] == 91
 
 
-def test_a_job_whose_agents_are_all_gone_ends_soon_when_it_is_asked_to() -> None:
-    """`scancel JOB.0` kills all agents at once, and the batch script then tells the controller."""
+def test_a_job_without_agents_stops_promptly_on_request() -> None:
+    """`scancel JOB.0` kills all agents at once, and the batch script then signals the controller."""
     core = CoreHarness((2, 2), with_(heartbeat_timeout=60.0)).form()
     core.link_lost("n0")
     core.link_lost("n1")
@@ -77,7 +77,7 @@ def test_a_job_whose_agents_are_all_gone_ends_soon_when_it_is_asked_to() -> None
     assert core.now - asked < 8.0
 
 
-def test_a_second_process_of_the_same_name_is_refused_while_the_first_is_there() -> None:
+def test_a_second_agent_with_the_same_name_is_refused_while_the_first_is_connected() -> None:
     core = CoreHarness().form()
     core.processes["n0"] = 77
     core.attach("n0")
@@ -110,12 +110,12 @@ def test_another_protocol_is_refused() -> None:
 
 
 def reopen(core: CoreHarness, node: str = "") -> None:
-    """Another controller takes over, on another machine's clock."""
+    """Fail over to a controller with another node's clock."""
     core.now = 5.0
     core.do(Opened("job", 1, core.state.incarnation + 1, 0, core.settings, node=node))
 
 
-def test_after_a_controllers_return_nothing_is_decided_before_all_are_back() -> None:
+def test_nothing_is_planned_after_a_failover_until_all_agents_reconnect() -> None:
     core = CoreHarness((2, 2, 2), with_(active_world_size=4, completion_timeout=1.0, barrier_timeout=100.0)).form()
     core.gone("n0/0")
     reopen(core)
@@ -127,11 +127,11 @@ def test_after_a_controllers_return_nothing_is_decided_before_all_are_back() -> 
     assert core.seats == ["n2/0", "n0/1", "n1/0", "n1/1"]
 
 
-def test_after_a_controllers_return_the_missing_are_given_up_when_their_time_has_passed() -> None:
+def test_agents_that_do_not_reconnect_after_a_failover_are_declared_lost() -> None:
     core = CoreHarness((2, 2), with_(heartbeat_timeout=60.0)).form()
     reopen(core)
     core.attach("n0")
-    assert core.phase is JobPhase.RUNNING, "training goes on untouched"
+    assert core.phase is JobPhase.RUNNING, "training continues"
     began = core.now
     core.wait()
     assert core.now - began == pytest.approx(60.0, abs=1.0)
@@ -140,7 +140,7 @@ def test_after_a_controllers_return_the_missing_are_given_up_when_their_time_has
     assert core.seats == ["n0/0", "n0/1"]
 
 
-def test_agents_that_were_lost_with_the_controller_are_not_waited_for_as_long() -> None:
+def test_agents_on_the_failed_controllers_node_get_a_shorter_timeout() -> None:
     core = CoreHarness((2, 2, 2), with_(heartbeat_timeout=60.0, active_world_size=4))
     core.state.node = "host0"
     core.form()
@@ -157,7 +157,7 @@ def test_agents_that_were_lost_with_the_controller_are_not_waited_for_as_long() 
     assert core.seats == ["n2/0", "n2/1", "n1/0", "n1/1"]
 
 
-def test_a_return_in_a_running_round_leaves_no_timer_behind() -> None:
+def test_a_failover_in_a_running_round_leaves_no_timer() -> None:
     core = CoreHarness((2,)).form()
     reopen(core)
     core.attach()
@@ -165,7 +165,7 @@ def test_a_return_in_a_running_round_leaves_no_timer_behind() -> None:
     assert core.phase is JobPhase.RUNNING
 
 
-def test_completion_is_not_judged_while_agents_are_still_to_come_back() -> None:
+def test_the_completion_timeout_waits_for_reconnecting_agents() -> None:
     core = CoreHarness((2, 2), with_(completion_timeout=1.0, heartbeat_timeout=60.0)).form()
     reopen(core)
     core.attach("n0")
@@ -177,8 +177,8 @@ def test_completion_is_not_judged_while_agents_are_still_to_come_back() -> None:
     assert core.phase is JobPhase.RELEASED
 
 
-def test_the_end_is_said_again_by_the_next_controller() -> None:
-    """Its predecessor may have died between the decision and the verdict."""
+def test_the_next_controller_repeats_the_end_of_the_job() -> None:
+    """The previous controller may have died before it wrote the exit status."""
     core = CoreHarness((1,)).form()
     core.returns("n0/0")
     core.report("n0/0", stage=Stage.OUTSIDE, functions=1)
@@ -190,11 +190,11 @@ def test_the_end_is_said_again_by_the_next_controller() -> None:
     assert core.finished.code == 0
 
 
-def test_a_controller_that_returns_while_stopping_still_ends_the_agents() -> None:
+def test_a_failover_while_stopping_still_stops_the_agents() -> None:
     core = CoreHarness((1, 1)).form()
     core.state.end(143, "SIGTERM")
     reopen(core)
-    assert core.phase is JobPhase.STOPPING, "nobody has been told"
+    assert core.phase is JobPhase.STOPPING, "nothing has been sent"
     core.attach("n0")
     assert core.order("n0").phase is Phase.END
     core.gone("n0/0", 143)
@@ -203,7 +203,7 @@ def test_a_controller_that_returns_while_stopping_still_ends_the_agents() -> Non
     assert core.finished is not None
 
 
-def test_a_lost_connection_has_a_moment_to_come_back() -> None:
+def test_a_disconnected_agent_has_time_to_reconnect() -> None:
     core = CoreHarness((2, 2)).form()
     core.link_lost("n1")
     assert core.phase is JobPhase.RUNNING
@@ -214,8 +214,8 @@ def test_a_lost_connection_has_a_moment_to_come_back() -> None:
 
 
 @pytest.mark.parametrize("errors_come_first", [True, False])
-def test_it_has_less_when_ranks_elsewhere_see_broken_connections_too(errors_come_first: bool) -> None:
-    """Which of the two is heard of first is chance: both are the work of one kernel that closes a node's sockets."""
+def test_peer_errors_shorten_the_time_to_reconnect(errors_come_first: bool) -> None:
+    """Either may be reported first, because one kernel closes all sockets of the node."""
     core = CoreHarness((2, 2)).form()
     if errors_come_first:
         core.fault("n0/1", peer_error=True)
@@ -231,7 +231,7 @@ def test_it_has_less_when_ranks_elsewhere_see_broken_connections_too(errors_come
     assert core.seats == ["n0/0", "n0/1"]
 
 
-def test_agents_of_a_large_job_are_told_of_together_and_none_is_left_out() -> None:
+def test_joining_agents_of_a_large_job_are_all_logged_in_batches() -> None:
     core = CoreHarness((1,) * 70, RANK)
     core.states = {slot: msgspec.structs.replace(state, stage=Stage.GATE) for slot, state in core.states.items()}
     names = [f"n{number}" for number in range(70)]
@@ -246,7 +246,7 @@ def test_agents_of_a_large_job_are_told_of_together_and_none_is_left_out() -> No
     assert not core.told("agent")
 
 
-def test_who_has_joined_is_told_though_the_job_ends_at_once() -> None:
+def test_joined_agents_are_logged_even_if_the_job_ends_at_once() -> None:
     core = CoreHarness((1,) * 70, RANK)
     core.attach("n0")
     core.stop(after_s=0.0)

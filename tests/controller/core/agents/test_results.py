@@ -1,4 +1,4 @@
-"""What follows from results that ranks reject: verdicts, who is seated where, and how the job ends."""
+"""Rejected results: their diagnosis, the rank assignment that follows, and the job's exit code."""
 
 from itertools import permutations
 
@@ -46,26 +46,26 @@ def verdicts(core: CoreHarness) -> list[str]:
 def test_a_transient_fault_costs_no_round() -> None:
     core = job()
     check(core, "n1/0", msgspec.structs.replace(NAN, again=""))
-    core.report("n1/0", step=STEP)  # the same state, told again
+    core.report("n1/0", step=STEP)  # the same state, reported again
     assert (core.phase, core.index, verdicts(core)) == (JobPhase.RUNNING, 0, ["transient"])
     assert len(core.told("result")) == 1
 
 
-def test_a_device_that_computes_wrong_is_left_out() -> None:
+def test_a_faulty_device_is_excluded() -> None:
     core = job()
     reject(core, "n1/0")
     assert core.seats == ["n0/0", "n2/0"]
     assert core.order("n2").doubted == (STEP,)
-    check(core, "n0/0")  # of rank 0 nothing was in doubt
+    check(core, "n0/0")  # rank 0 had no open case
     assert verdicts(core) == ["needs another device"]
     check(core, "n2/0")
     assert verdicts(core) == ["persistent"]
     core.fault("n2/0")
     core.settle()
-    assert (core.seats, core.order("n2").doubted) == (["n0/0", "n2/0"], ()), "n1/0 stays out though it is at the gate"
+    assert (core.seats, core.order("n2").doubted) == (["n0/0", "n2/0"], ()), "n1/0 stays excluded although it is ready"
 
 
-def test_one_model_that_is_sound_says_nothing_of_another_one_in_the_same_step() -> None:
+def test_a_valid_model_does_not_clear_another_model_in_the_same_step() -> None:
     core = job()
     reject(core, "n1/0")
     for checks, rejected in ((("other loss",), ()), (("loss",), (NAN,))):
@@ -73,7 +73,7 @@ def test_one_model_that_is_sound_says_nothing_of_another_one_in_the_same_step() 
     assert verdicts(core) == ["correct"]
 
 
-def test_a_slot_that_is_acquitted_while_its_node_is_drained_stays_out() -> None:
+def test_a_cleared_slot_on_a_drained_node_stays_excluded() -> None:
     core = job((1, 1, 1, 1))
     reject(core, "n1/0")
     core.do(OperatorAsked(OperatorRequest("1", Action.DRAIN, "ada", "host1")))
@@ -82,7 +82,7 @@ def test_a_slot_that_is_acquitted_while_its_node_is_drained_stays_out() -> None:
     assert [record.slot for record in core.state.roster.slots() if record.suspect] == ["n1/0"]
 
 
-def test_what_every_device_computes_ends_the_job_and_acquits_the_first() -> None:
+def test_a_result_that_all_devices_compute_ends_the_job_and_clears_the_first_device() -> None:
     core = job()
     reject(core, "n1/0")
     reject(core, "n2/0")
@@ -91,7 +91,7 @@ def test_what_every_device_computes_ends_the_job_and_acquits_the_first() -> None
     assert not any(record.suspect for record in core.state.roster.slots())
 
 
-def test_training_goes_on_with_what_every_device_computes_if_the_trainer_lets_it() -> None:
+def test_training_continues_with_a_reproducible_result_if_the_trainer_allows_it() -> None:
     core = job()
     reject(core, "n1/0")
     assert core.order("n2").doubted == (STEP,), "so the rank knows that another device was asked"
@@ -102,7 +102,7 @@ def test_training_goes_on_with_what_every_device_computes_if_the_trainer_lets_it
     assert core.order("n2").doubted == (STEP,), "the step may run again, and is no case again"
 
 
-def test_without_a_reserve_the_checkpoint_is_tried_once_then_other_nodes() -> None:
+def test_without_a_spare_the_step_is_rerun_from_the_checkpoint_then_on_other_nodes() -> None:
     core = job((1, 1))
     reject(core, "n1/0")
     assert (core.index, core.seats) == (1, ["n0/0", "n1/0"])
@@ -122,11 +122,11 @@ def test_without_a_reserve_the_checkpoint_is_tried_once_then_other_nodes() -> No
     assert verdicts(elsewhere) == ["persistent"]
 
 
-def test_a_job_does_not_end_for_want_of_a_reserve_that_is_being_started() -> None:
+def test_the_job_waits_for_a_spare_that_is_starting() -> None:
     core = job(settings=msgspec.structs.replace(TWO, respawn=True))
     core.gone("n2/0")
     reject(core, "n1/0")
-    assert core.seats == ["n0/0", "n1/0"], "nobody waits for it as long as the first device may try again"
+    assert core.seats == ["n0/0", "n1/0"], "the first device is retried first"
     reject(core, "n1/0")
     assert core.phase is JobPhase.PLANNING
     core.respawn("n2/0")
@@ -143,7 +143,7 @@ def test_a_result_that_was_wrong_in_memory_only_is_transient() -> None:
     assert (core.phase, verdicts(core)) == (JobPhase.RUNNING, ["transient"])
 
 
-def test_a_closed_case_is_not_judged_again_by_the_next_attempt() -> None:
+def test_the_next_attempt_does_not_reopen_a_closed_case() -> None:
     core = job()
     reject(core, "n1/0")
     reject(core, "n2/0")
@@ -153,14 +153,14 @@ def test_a_closed_case_is_not_judged_again_by_the_next_attempt() -> None:
     assert again.index == 0, "no further round is spent on it"
 
 
-def test_no_restart_is_no_second_opinion() -> None:
+def test_no_rerun_elsewhere_if_restarts_are_disabled() -> None:
     core = job(settings=msgspec.structs.replace(TWO, num_in_job_restarts=0))
     reject(core, "n1/0")
     assert core.ending[0] == 16
 
 
-def test_a_training_that_is_not_deterministic_condemns_no_device() -> None:
-    """Its step differs on the reserve, too, which says so and goes on."""
+def test_nondeterministic_training_excludes_no_device() -> None:
+    """The step also differs on the hot spare, which reports that and continues."""
     differs = Rejection(OUTCOME, "not the same twice (gradient of 0.weight)", "1", "3")
     core = job()
     reject(core, "n1/0", differs)
@@ -173,7 +173,7 @@ GRADIENTS = Rejection("gradients", "nan", "nan", "nan")
 
 
 @pytest.mark.parametrize("order", list(permutations(("n0/0", "n1/0", "n2/0"))))
-def test_the_rank_is_found_whose_wrong_loss_spoils_the_gradients_of_all(order: tuple[str, ...]) -> None:
+def test_the_rank_whose_wrong_loss_corrupts_all_gradients_is_found(order: tuple[str, ...]) -> None:
     core = job((1, 1, 1, 1), msgspec.structs.replace(RANK, active_world_size=3))
     for slot in order:
         check(core, slot, *([GRADIENTS, NAN] if slot == "n1/0" else [GRADIENTS]))
@@ -186,7 +186,7 @@ def test_the_rank_is_found_whose_wrong_loss_spoils_the_gradients_of_all(order: t
 SAVING = msgspec.structs.replace(TWO, save="/save")
 
 
-def test_another_checkpoint_is_tried_before_the_data_are_to_blame() -> None:
+def test_another_checkpoint_is_tried_before_the_data_is_blamed() -> None:
     core = SavingHarness((1, 1, 1), SAVING).open()
     core.published(2)
     core.published(4)
@@ -208,14 +208,14 @@ def after_a_restart(layout: tuple[int, ...]) -> SavingHarness:
     return core
 
 
-def test_a_checkpoint_is_doubted_first_if_all_ranks_are_wrong_right_after_it() -> None:
+def test_the_checkpoint_is_suspected_first_if_all_ranks_fail_right_after_it() -> None:
     core = after_a_restart((1, 1, 1, 1))
     seats = core.seats
     for slot in seats:
         check(core, slot, NAN)
         core.fault(slot, error="ResultRejected", step=STEP)
     core.settle()
-    assert (core.resumed, core.seats) == ((2, "durable"), seats), "two reserves are there, and are not needed"
+    assert (core.resumed, core.seats) == ((2, "durable"), seats), "the two spares are not needed"
     for slot in seats:
         check(core, slot)
     assert verdicts(core) == ["correct", "correct"]
@@ -223,18 +223,18 @@ def test_a_checkpoint_is_doubted_first_if_all_ranks_are_wrong_right_after_it() -
     assert not any(record.suspect for record in core.state.roster.slots())
 
 
-def test_a_device_is_doubted_first_if_one_rank_alone_is_wrong_right_after_a_checkpoint() -> None:
+def test_the_device_is_suspected_first_if_one_rank_fails_right_after_a_checkpoint() -> None:
     core = after_a_restart((1, 1, 1))
     reject(core, "n1/0")
     assert (core.resumed, core.seats) == ((STEP - 1, "durable"), ["n0/0", "n2/0"])
     alone = after_a_restart((1, 1))
     reject(alone, "n1/0")
-    assert (alone.resumed, alone.seats) == ((2, "durable"), ["n0/0", "n1/0"]), "nobody else could compute it"
+    assert (alone.resumed, alone.seats) == ((2, "durable"), ["n0/0", "n1/0"]), "no other device is available"
     check(alone, "n1/0")
     assert verdicts(alone) == ["correct"]
 
 
-def test_a_broken_device_that_comes_back_is_left_out_at_once() -> None:
+def test_a_faulty_device_that_rejoins_is_excluded_at_once() -> None:
     core = job()
     reject(core, "n1/0")
     check(core, "n2/0")
@@ -247,8 +247,8 @@ def test_a_broken_device_that_comes_back_is_left_out_at_once() -> None:
     assert (without_reserve.ending[0], without_reserve.index) == (17, 0)
 
 
-def test_what_a_smaller_world_computes_says_nothing_of_a_device() -> None:
-    """There a rank has other data."""
+def test_a_result_at_another_world_size_does_not_diagnose_a_device() -> None:
+    """A rank gets other data at another world size."""
     core = job((1, 1, 1, 1), msgspec.structs.replace(RANK, active_world_size=3))
     reject(core, "n1/0")
     assert core.seats == ["n0/0", "n3/0", "n2/0"]
@@ -259,7 +259,7 @@ def test_what_a_smaller_world_computes_says_nothing_of_a_device() -> None:
     assert verdicts(core) == ["needs another device"]
 
 
-def test_of_many_ranks_that_reject_the_same_one_is_told() -> None:
+def test_the_same_rejection_on_many_ranks_is_logged_once() -> None:
     core = job((1,) * 8, RANK)
     for slot in core.seats:
         check(core, slot, NAN)
@@ -267,7 +267,7 @@ def test_of_many_ranks_that_reject_the_same_one_is_told() -> None:
     assert levels == ["warning", *["debug"] * 7]
 
 
-def test_steps_that_were_checked_while_the_controller_was_away_get_their_verdicts() -> None:
+def test_steps_checked_during_a_failover_are_diagnosed() -> None:
     core, once = job(), (msgspec.structs.replace(NAN, again=""),)
     state = core.states["n1/0"]
     pending = tuple(

@@ -1,4 +1,4 @@
-"""Rounds: how they end, who is waited for, and when the next one begins."""
+"""How a failed round ends, which ranks it waits for, and when the next round begins."""
 
 import msgspec
 import pytest
@@ -17,7 +17,7 @@ def with_(**changes: object) -> Settings:
     return msgspec.structs.replace(RANK, **changes)
 
 
-def test_a_job_forms_when_all_agents_and_ranks_are_there() -> None:
+def test_a_job_forms_when_all_agents_and_ranks_are_ready() -> None:
     core = CoreHarness((2, 2))
     core.attach("n0")
     core.gate("n0/0", "n0/1")
@@ -34,7 +34,7 @@ def test_a_job_forms_when_all_agents_and_ranks_are_there() -> None:
     assert (order.master_addr, order.master_port) == ("10.0.0.1", 9000)
 
 
-def test_an_exception_brings_the_others_to_the_gate_and_everybody_keeps_the_rank() -> None:
+def test_an_exception_restarts_all_ranks_with_the_same_assignment() -> None:
     core = CoreHarness().form()
     core.fault("n0/1")
     assert core.phase is JobPhase.ABORTING
@@ -51,7 +51,7 @@ def test_an_exception_brings_the_others_to_the_gate_and_everybody_keeps_the_rank
     assert "world 4, 0 hot spares" in story
 
 
-def test_a_reserve_takes_the_dead_rank() -> None:
+def test_a_spare_takes_the_dead_rank() -> None:
     core = CoreHarness((3, 3), with_(active_world_size=4)).form()
     assert core.seats == ["n0/0", "n0/1", "n0/2", "n1/0"]
     core.gone("n0/0")
@@ -61,7 +61,7 @@ def test_a_reserve_takes_the_dead_rank() -> None:
     assert "n1/1 takes rank 0" in core.told("recovered")[0]
 
 
-def test_without_reserves_the_world_shrinks() -> None:
+def test_without_spares_the_world_shrinks() -> None:
     core = CoreHarness((2, 2), with_(world_size_multiple_of=2)).form()
     core.gone("n1/0")
     core.settle()
@@ -76,7 +76,7 @@ def test_a_dead_rank_takes_its_node_out_under_granularity_node() -> None:
     assert core.seats == ["n2/0", "n2/1", "n1/0", "n1/1"]
 
 
-def test_too_small_a_world_ends_the_job_and_says_what_would_have_helped() -> None:
+def test_too_few_ranks_end_the_job_with_advice() -> None:
     core = CoreHarness((2, 2), with_(granularity="node", min_world_size=3)).form()
     core.gone("n1/0")
     core.settle()
@@ -87,7 +87,7 @@ def test_too_small_a_world_ends_the_job_and_says_what_would_have_helped() -> Non
     assert "healthy but excluded with their node (granularity=node): n1/1;" in reason
 
 
-def test_four_reporters_of_one_fault_make_one_round() -> None:
+def test_four_reports_of_one_fault_cause_one_restart() -> None:
     core = CoreHarness((4,)).form()
     for slot in ("n0/0", "n0/2", "n0/3"):
         core.fault(slot, peer_error=True)
@@ -100,7 +100,7 @@ def test_four_reporters_of_one_fault_make_one_round() -> None:
     assert core.state.budget.rank_faults == 1, "victims cost nothing"
 
 
-def test_failures_twenty_seconds_apart_make_one_round_while_somebody_is_awaited() -> None:
+def test_failures_twenty_seconds_apart_cause_one_restart_while_the_abort_waits() -> None:
     """1,000 ranks that time out one after the other must not miss each other (field case Q5)."""
     core = CoreHarness((4,)).form()
     core.fault("n0/0", peer_error=True)
@@ -112,7 +112,7 @@ def test_failures_twenty_seconds_apart_make_one_round_while_somebody_is_awaited(
     assert core.index == 1
 
 
-def test_news_of_an_earlier_generation_or_round_changes_nothing() -> None:
+def test_a_report_of_an_earlier_generation_or_round_is_ignored() -> None:
     core = CoreHarness((2, 2), with_(respawn=True)).form()
     old = core.states["n0/0"]
     core.gone("n0/0")
@@ -128,7 +128,7 @@ def test_news_of_an_earlier_generation_or_round_changes_nothing() -> None:
     core.states["n0/0"] = old
     core.fault("n0/0")
     core.gone("n0/0")
-    assert (core.index, core.phase) == (1, JobPhase.RUNNING), "a dead process's last words touch nobody"
+    assert (core.index, core.phase) == (1, JobPhase.RUNNING), "a report of a dead process changes nothing"
     core.states["n0/0"] = new
     core.fault("n0/0", round=0)
     assert core.phase is JobPhase.RUNNING, "a fault of an earlier round"
@@ -136,8 +136,8 @@ def test_news_of_an_earlier_generation_or_round_changes_nothing() -> None:
     assert core.phase is JobPhase.ABORTING
 
 
-def test_an_older_state_after_a_newer_one_is_old_news() -> None:
-    """A Hello says the newest; reports from before it may come after it."""
+def test_a_stale_state_is_ignored() -> None:
+    """A Hello carries the newest state, and older reports may arrive after it."""
     core = CoreHarness((2,)).form()
     running = core.states["n0/1"]
     core.fault("n0/0")
@@ -150,7 +150,7 @@ def test_an_older_state_after_a_newer_one_is_old_news() -> None:
     assert core.state.roster.agents["n0"].slots["n0/1"].state == back
 
 
-def test_a_fault_while_aborting_is_noted_and_makes_no_second_round() -> None:
+def test_a_fault_while_aborting_is_recorded_and_causes_no_second_restart() -> None:
     core = CoreHarness((4,), with_(active_world_size=2)).form()
     core.fault("n0/0")
     core.gone("n0/1")
@@ -160,7 +160,7 @@ def test_a_fault_while_aborting_is_noted_and_makes_no_second_round() -> None:
     assert core.state.budget.rank_faults == 2
 
 
-def test_a_death_while_planning_waits_counts_and_makes_no_second_round() -> None:
+def test_a_death_while_planning_is_counted_and_causes_no_second_restart() -> None:
     core = CoreHarness((2, 2), with_(respawn=True)).form()
     core.gone("n0/0")
     core.gate("n0/1", "n1/0", "n1/1")
@@ -179,10 +179,10 @@ def test_respawn_is_waited_for_only_where_it_is_needed() -> None:
     core.gone("n0/0")
     assert core.order("n0").generations == {"n0/0": 2}
     core.settle()
-    assert core.seats == ["n0/2", "n0/1"], "the reserve was there"
+    assert core.seats == ["n0/2", "n0/1"], "a spare was ready"
 
 
-def test_a_respawn_that_does_not_come_is_not_waited_for_for_ever() -> None:
+def test_the_wait_for_a_respawn_times_out() -> None:
     core = CoreHarness((2,), with_(respawn=True, barrier_timeout=20.0)).form()
     core.gone("n0/0")
     core.gate("n0/1")
@@ -193,7 +193,7 @@ def test_a_respawn_that_does_not_come_is_not_waited_for_for_ever() -> None:
     assert core.seats == ["n0/1"]
 
 
-def test_a_slot_whose_processes_never_reach_the_gate_stays_empty() -> None:
+def test_a_slot_whose_processes_never_become_ready_stays_empty() -> None:
     core = CoreHarness((2,), with_(respawn=True)).form()
     core.gone("n0/0")
     core.gate("n0/1")
@@ -208,8 +208,8 @@ def test_a_slot_whose_processes_never_reach_the_gate_stays_empty() -> None:
     assert core.seats == ["n0/1"]
 
 
-def test_a_rank_that_dies_on_its_way_in_ends_the_round_at_once() -> None:
-    """The kernel needs a while to tear it down; nobody waits for that."""
+def test_a_rank_that_dies_before_entering_ends_the_round_at_once() -> None:
+    """The job does not wait for the kernel to tear the process down."""
     core = CoreHarness((2, 2))
     core.attach()
     core.gate(*core.states)
@@ -218,7 +218,7 @@ def test_a_rank_that_dies_on_its_way_in_ends_the_round_at_once() -> None:
     assert core.phase is JobPhase.ABORTING
 
 
-def test_who_does_not_come_back_is_named_killed_and_left_out() -> None:
+def test_a_rank_that_does_not_leave_is_logged_killed_and_excluded() -> None:
     core = CoreHarness((2, 2), with_(barrier_timeout=20.0, respawn=True, active_world_size=3)).form()
     core.fault("n0/0")
     core.gate("n0/0", "n1/0")
@@ -229,7 +229,7 @@ def test_who_does_not_come_back_is_named_killed_and_left_out() -> None:
     assert core.seats == ["n0/0", "n1/1", "n1/0"]
 
 
-def test_who_does_not_enter_is_named() -> None:
+def test_a_rank_that_does_not_enter_is_logged() -> None:
     core = CoreHarness((2, 2), with_(barrier_timeout=20.0))
     core.attach()
     core.gate(*core.states)
@@ -245,7 +245,7 @@ def test_who_does_not_enter_is_named() -> None:
     assert core.seats == ["n0/0", "n0/1", "n1/0"]
 
 
-def test_who_does_not_finish_is_named_and_not_killed() -> None:
+def test_a_rank_that_does_not_return_is_logged_and_not_killed() -> None:
     core = CoreHarness((4,), with_(completion_timeout=10.0)).form()
     core.returns("n0/0", "n0/1")
     assert core.phase is JobPhase.COMPLETING
@@ -267,9 +267,7 @@ def test_who_does_not_finish_is_named_and_not_killed() -> None:
         pytest.param((0, 1, 1 << 60), "ranks 0-2 hang: no progress", id="nonsense"),
     ],
 )
-def test_only_groups_that_number_their_ranks_as_the_job_does_accuse_anybody(
-    members: tuple[int, ...], said: str
-) -> None:
+def test_only_groups_with_the_jobs_rank_numbers_identify_a_culprit(members: tuple[int, ...], said: str) -> None:
     core = CoreHarness((3,)).form()
     for slot in core.seats:
         fault = Fault(Slot(slot), 1, 0, FaultKind.SOFT_HANG, "no progress")
@@ -280,7 +278,7 @@ def test_only_groups_that_number_their_ranks_as_the_job_does_accuse_anybody(
     assert core.phase is JobPhase.ABORTING
 
 
-def test_a_fault_at_the_completion_barrier_runs_everybody_again() -> None:
+def test_a_fault_at_the_completion_barrier_restarts_all_ranks() -> None:
     core = CoreHarness((3,), with_(active_world_size=2)).form()
     core.returns("n0/0")
     core.gone("n0/1")
@@ -289,7 +287,7 @@ def test_a_fault_at_the_completion_barrier_runs_everybody_again() -> None:
     assert core.seats == ["n0/0", "n0/2"]
 
 
-def test_a_round_that_ends_before_all_had_entered_leaves_no_gap_in_the_story() -> None:
+def test_a_round_that_fails_before_all_entered_leaves_no_gap_in_the_log() -> None:
     core = CoreHarness((4,), with_(active_world_size=2)).form()
     core.fault("n0/0")
     core.gate("n0/0", "n0/1")
@@ -302,7 +300,7 @@ def test_a_round_that_ends_before_all_had_entered_leaves_no_gap_in_the_story() -
     assert "rank 1 (n0/1): killed by SIGKILL" in second
 
 
-def test_an_unfit_process_is_not_seated_while_it_leaves() -> None:
+def test_a_process_that_failed_its_health_check_gets_no_rank() -> None:
     core = CoreHarness((3,), with_(active_world_size=2)).form()
     core.fault("n0/0")
     core.gate("n0/1")

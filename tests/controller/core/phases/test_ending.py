@@ -1,4 +1,4 @@
-"""How a job ends: codes, reasons, budgets, loops, and what is not retried."""
+"""How a job ends: exit codes, reasons, budgets, crash loops, and errors that are not retried."""
 
 import msgspec
 import pytest
@@ -23,7 +23,7 @@ def with_(**changes: object) -> Settings:
 
 
 def rounds_until_the_end(core: CoreHarness, *, step: bool = True, limit: int = 20, error: str = "OSError") -> int:
-    """Rank 0 fails in every round, each time with another error if there is progress; how many rounds ran."""
+    """Fail rank 0 in every round, with another error each time if there is progress. Return the number of rounds."""
     for number in range(limit):
         if step:
             core.report("n0/0", step=number * 10)
@@ -53,7 +53,7 @@ def test_max_rank_faults_is_the_exact_number_of_faults_survived(limit: int) -> N
     assert "rank 0 (n0/0): exception in n0/0" in reason
 
 
-def test_a_budget_outlasts_controllers() -> None:
+def test_a_budget_survives_a_failover() -> None:
     core = CoreHarness((2,), with_(max_rank_faults=2)).form()
     for number in range(3):
         core.report("n0/0", step=number)
@@ -64,7 +64,7 @@ def test_a_budget_outlasts_controllers() -> None:
     assert core.ending[0] == 90
 
 
-def test_a_rank_that_dies_while_the_next_round_is_planned_is_on_the_same_budget() -> None:
+def test_a_death_during_planning_counts_against_the_budget() -> None:
     core = CoreHarness((2, 2), with_(respawn=True, max_rank_faults=1)).form()
     core.gone("n0/0")
     core.gate("n0/1", "n1/0", "n1/1")
@@ -74,7 +74,7 @@ def test_a_rank_that_dies_while_the_next_round_is_planned_is_on_the_same_budget(
     assert core.ending[1].startswith("2 rank faults, more than the limit of 1 (max_rank_faults)")
 
 
-def test_equal_failures_without_progress_end_the_job() -> None:
+def test_identical_failures_without_progress_end_the_job() -> None:
     core = CoreHarness((2,)).form()
     core.report("n0/0", step=5)
     assert rounds_until_the_end(core, step=False) == SAME_FAILURE_LIMIT
@@ -83,13 +83,13 @@ def test_equal_failures_without_progress_end_the_job() -> None:
     assert f"the same failure {SAME_FAILURE_LIMIT} times in a row without progress beyond step 5" in reason
 
 
-def test_equal_failures_of_a_function_that_never_pings_are_told_so() -> None:
+def test_identical_failures_without_pings_mention_ping() -> None:
     core = CoreHarness((2,)).form()
     rounds_until_the_end(core, step=False)
     assert "times in a row without any step (round.ping): rank" in core.ending[1]
 
 
-def test_equal_failures_with_progress_go_on() -> None:
+def test_identical_failures_with_progress_are_retried() -> None:
     core = CoreHarness((2,)).form()
     for number in range(12):
         core.report("n0/0", step=number)
@@ -98,24 +98,24 @@ def test_equal_failures_with_progress_go_on() -> None:
     assert (core.phase, core.index) == (JobPhase.RUNNING, 12)
 
 
-def test_a_function_that_never_pings_gets_more_patience() -> None:
+def test_a_function_that_never_pings_gets_more_retries() -> None:
     core = CoreHarness((2,)).form()
     assert rounds_until_the_end(core, step=False) == SAME_FAILURE_LIMIT_WITHOUT_STEPS
     assert core.ending[0] == 93
 
 
-def test_a_wrong_program_that_never_pings_gets_no_more_patience_than_others() -> None:
+def test_a_buggy_program_that_never_pings_gets_no_extra_retries() -> None:
     core = CoreHarness((2,)).form()
     assert rounds_until_the_end(core, step=False, error="RuntimeError") == SAME_FAILURE_LIMIT
 
 
-def test_an_error_of_the_program_that_has_worked_before_is_no_proof() -> None:
+def test_a_program_error_after_the_job_has_worked_gets_the_extra_retries() -> None:
     core = CoreHarness((2,)).form()
     core.now += FIRST_STEPS_S
     assert rounds_until_the_end(core, step=False, error="RuntimeError") == SAME_FAILURE_LIMIT_WITHOUT_STEPS
 
 
-def test_a_suspect_is_left_out_before_the_job_is_given_up() -> None:
+def test_a_suspect_slot_is_excluded_before_the_job_ends() -> None:
     core = CoreHarness((3,), with_(active_world_size=2)).form()
     core.report("n0/0", step=5)
     for _ in range(SAME_FAILURE_LIMIT):
@@ -126,7 +126,7 @@ def test_a_suspect_is_left_out_before_the_job_is_given_up() -> None:
 
 
 @pytest.mark.parametrize("error", ["ImportError", "ModuleNotFoundError", "TypeError", "SyntaxError"])
-def test_a_wrong_program_is_not_retried(error: str) -> None:
+def test_a_buggy_program_is_not_retried(error: str) -> None:
     core = CoreHarness((2,)).form()
     core.fault("n0/0", error=error, detail="Traceback: the last line")
     core.settle()
@@ -138,8 +138,8 @@ def test_a_wrong_program_is_not_retried(error: str) -> None:
 
 @pytest.mark.parametrize("error", ["StateMismatch", "Untrusted"])
 @pytest.mark.parametrize("step", [None, 30])
-def test_a_state_and_a_checkpoint_that_do_not_go_together_end_the_job(error: str, step: int | None) -> None:
-    """At once, whatever was done before, and with a code of their own: no other checkpoint is tried."""
+def test_a_state_that_does_not_match_the_checkpoint_ends_the_job(error: str, step: int | None) -> None:
+    """The job ends at once with its own exit code, whatever its progress. No other checkpoint is tried."""
     core = CoreHarness((2,)).form()
     if step is not None:
         core.report("n0/1", step=step)
@@ -168,7 +168,7 @@ def test_the_same_error_of_a_function_that_never_pings_but_ran_for_long_is_retri
     assert core.index == 1
 
 
-def test_a_save_or_a_long_round_shows_that_a_function_can_work_though_it_never_pings() -> None:
+def test_a_checkpoint_or_a_long_round_shows_that_a_function_works_without_pings() -> None:
     """A later round may fail at once for a reason of its own."""
     core = CoreHarness((2,)).form()
     core.now += FIRST_STEPS_S
@@ -180,8 +180,8 @@ def test_a_save_or_a_long_round_shows_that_a_function_can_work_though_it_never_p
 
 
 @pytest.mark.parametrize("stage", [Stage.STARTING, Stage.GATE])
-def test_a_reserve_that_exits_costs_a_running_job_nothing(stage: Stage) -> None:
-    """Of a node that comes late, say, where the program cannot even be imported."""
+def test_a_spare_that_exits_does_not_affect_a_running_job(stage: Stage) -> None:
+    """For example, a node that joins late may be unable to import the program."""
     core = CoreHarness((1,), with_(respawn=True, active_world_size=1), expected=1).form()
     core.nodes["n1"], core.groups["n1"], core.processes["n1"] = "host1", "", 2
     core.states["n1/0"] = SlotState(Slot("n1/0"), 0, 1, Stage.STARTING)
@@ -193,7 +193,7 @@ def test_a_reserve_that_exits_costs_a_running_job_nothing(stage: Stage) -> None:
     assert core.order("n1").generations == {"n1/0": 2}
 
 
-def test_a_slot_whose_processes_die_as_reserves_within_moments_stays_empty() -> None:
+def test_a_slot_whose_spares_keep_dying_at_once_stays_empty() -> None:
     core = CoreHarness((2,), with_(respawn=True, active_world_size=1)).form()
     for _ in range(START_FAILURES_LIMIT):
         core.gone("n0/1", 1)
@@ -208,7 +208,7 @@ def test_a_slot_whose_processes_die_as_reserves_within_moments_stays_empty() -> 
     assert core.phase is JobPhase.RUNNING
 
 
-def test_a_rank_whose_seat_is_taken_before_its_exit_is_known_was_of_use() -> None:
+def test_a_rank_replaced_before_its_exit_is_reported_is_not_a_failed_start() -> None:
     core = CoreHarness((2,), with_(respawn=True, active_world_size=1)).form()
     for step in range(2 * (START_FAILURES_LIMIT + 1)):
         [slot] = core.seats
@@ -222,8 +222,8 @@ def test_a_rank_whose_seat_is_taken_before_its_exit_is_known_was_of_use() -> Non
 
 
 @pytest.mark.parametrize("respawn", [True, False])
-def test_a_dead_reserve_does_not_take_its_node_out(respawn: bool) -> None:
-    """A rank that has died does, with `granularity=node`."""
+def test_a_dead_spare_does_not_exclude_its_node(respawn: bool) -> None:
+    """A dead rank does, with `granularity=node`."""
     core = CoreHarness((3,), with_(respawn=respawn, active_world_size=2, granularity="node")).form()
     for _ in range(START_FAILURES_LIMIT + 1 if respawn else 1):
         core.gone("n0/2", 1)
@@ -234,7 +234,7 @@ def test_a_dead_reserve_does_not_take_its_node_out(respawn: bool) -> None:
     assert (core.phase, core.seats) == (JobPhase.RUNNING, ["n0/0", "n0/1"])
 
 
-def test_an_exit_before_check_in_is_told_with_its_code_and_its_last_words() -> None:
+def test_an_exit_before_check_in_is_logged_with_its_code_and_stderr() -> None:
     core = CoreHarness((2, 2))
     core.attach()
     core.gate("n0/0", "n0/1", "n1/0")
@@ -246,7 +246,7 @@ def test_an_exit_before_check_in_is_told_with_its_code_and_its_last_words() -> N
     assert rest == ["Traceback (most recent call last):", "  ...", "KeyError: 'lr'"]
 
 
-def test_one_line_of_last_words_is_told_once() -> None:
+def test_a_single_line_of_stderr_is_logged_once() -> None:
     core = CoreHarness((1,))
     core.attach()
     core.gone("n0/0", 2, stderr="python: can't open file 'trian.py'\n")
@@ -254,7 +254,7 @@ def test_one_line_of_last_words_is_told_once() -> None:
 
 
 @pytest.mark.parametrize("code", [16, 17, 75])
-def test_codes_of_policy_are_passed_through(code: int) -> None:
+def test_policy_exit_codes_are_passed_through(code: int) -> None:
     core = CoreHarness((2, 2), with_(active_world_size=2)).form()
     core.gone("n0/1", code)
     assert core.ending[0] == code
@@ -271,7 +271,7 @@ def test_an_early_exit_with_code_0_is_a_fault() -> None:
 
 
 def complete(core: CoreHarness) -> None:
-    """Everybody returns and is let go, reserves as well."""
+    """Let all ranks return, and release them and the hot spares."""
     core.returns(*core.seats)
     assert core.phase is JobPhase.RELEASED
     for slot, state in core.states.items():
@@ -279,7 +279,7 @@ def complete(core: CoreHarness) -> None:
         core.report(slot, stage=Stage.OUTSIDE, functions=state.functions + 1)
 
 
-def test_a_completed_job_ends_with_0_and_its_reserves_too() -> None:
+def test_a_completed_job_and_its_spares_exit_with_0() -> None:
     core = CoreHarness((2, 2), with_(active_world_size=3)).form()
     complete(core)
     for slot in core.states:
@@ -289,8 +289,8 @@ def test_a_completed_job_ends_with_0_and_its_reserves_too() -> None:
 
 
 @pytest.mark.parametrize(("after", "code"), [(True, ExitCode.WORLD_TOO_SMALL), (False, ExitCode.COMPLETED)])
-def test_a_node_that_is_lost_while_scripts_run_on_after_the_function_spoils_the_end(after: bool, code: int) -> None:
-    """Its scripts may have been about to write the result. One that was lost earlier had been done without."""
+def test_losing_a_node_after_the_function_fails_the_job(after: bool, code: int) -> None:
+    """Its scripts may have been about to write the result. A node that was lost earlier does not matter."""
     core = CoreHarness((1, 1)).form()
     if after:
         complete(core)
@@ -305,7 +305,7 @@ def test_a_node_that_is_lost_while_scripts_run_on_after_the_function_spoils_the_
 
 
 @pytest.mark.parametrize(("codes", "expected"), [((0, 5), 5), ((0, -11), 139), ((3, 4), 3)])
-def test_a_code_after_completion_is_the_jobs(codes: tuple[int, int], expected: int) -> None:
+def test_an_exit_code_after_completion_becomes_the_jobs(codes: tuple[int, int], expected: int) -> None:
     core = CoreHarness((2,)).form()
     complete(core)
     for slot, code in zip(core.states, codes, strict=True):
@@ -316,14 +316,14 @@ def test_a_code_after_completion_is_the_jobs(codes: tuple[int, int], expected: i
     assert f"a process exited with code {expected} afterwards" in core.finished.reason
 
 
-def test_how_a_process_died_is_waited_for_after_completion() -> None:
+def test_the_job_waits_for_the_exit_status_of_a_dying_process_after_completion() -> None:
     core = CoreHarness((1,)).form()
     complete(core)
     core.report("n0/0", stage=Stage.DYING)
     assert core.phase is JobPhase.RELEASED
 
 
-def test_a_suspect_s_node_has_no_reserve_that_could_take_its_place() -> None:
+def test_a_spare_on_the_suspects_node_cannot_replace_it() -> None:
     core = CoreHarness((3,), with_(granularity="node", active_world_size=2)).form()
     core.report("n0/0", step=5)
     for _ in range(SAME_FAILURE_LIMIT):
@@ -334,8 +334,8 @@ def test_a_suspect_s_node_has_no_reserve_that_could_take_its_place() -> None:
     assert "the same failure" in reason
 
 
-def test_a_process_that_still_imports_is_waited_for_if_too_few_are_there() -> None:
-    """`barrier_timeout` is for the ranks that were there; what is new has `startup_timeout`."""
+def test_a_starting_process_is_waited_for_if_too_few_are_ready() -> None:
+    """`barrier_timeout` applies to existing ranks, and `startup_timeout` to new processes."""
     core = CoreHarness((2,), with_(respawn=True, min_world_size=2)).form()
     core.gone("n0/1")
     core.gate("n0/0")
@@ -349,8 +349,8 @@ def test_a_process_that_still_imports_is_waited_for_if_too_few_are_there() -> No
 
 
 @pytest.mark.parametrize("when", ["before", "after"])
-def test_a_death_that_is_known_in_full_only_after_the_end_of_a_later_round_does_not_spoil_it(when: str) -> None:
-    """The kernel tells how a process died when it has freed its memory, and the next round may be shorter than that."""
+def test_a_late_exit_status_from_an_earlier_round_does_not_fail_the_job(when: str) -> None:
+    """The kernel reports the exit status after freeing the memory, which may take longer than the next round."""
     core = CoreHarness((2, 2)).form()
     core.report("n0/1", stage=Stage.DYING)
     core.fault("n0/1", FaultKind.SIGNAL, error="")
@@ -385,7 +385,7 @@ def test_a_second_resilient_function_is_the_next_round() -> None:
     assert core.finished.code == 0
 
 
-def test_a_process_that_starts_late_is_let_through_the_functions_that_are_completed() -> None:
+def test_a_process_that_starts_late_skips_the_completed_functions() -> None:
     core = CoreHarness((2, 2), with_(respawn=True)).form()
     complete(core)
     core.gate(*core.states)
@@ -406,7 +406,7 @@ def test_a_process_that_starts_late_is_let_through_the_functions_that_are_comple
     assert (core.phase, core.seats) == (JobPhase.RUNNING, ["n0/0", "n0/1", "n1/0", "n1/1"])
 
 
-def test_who_does_not_call_the_second_function_is_named() -> None:
+def test_a_rank_that_does_not_call_the_second_function_is_named() -> None:
     core = CoreHarness((2,), with_(forming_timeout=30.0)).form()
     complete(core)
     core.gate("n0/0")
@@ -437,7 +437,7 @@ def test_forming_with_enough_ranks_starts_without_the_missing() -> None:
     assert "starting with 3 ranks; missing after 30 s (forming_timeout): ranks n1/1 (starting)" in said
 
 
-def test_nobody_comes_at_all() -> None:
+def test_no_agent_joins() -> None:
     core = CoreHarness((1,), with_(forming_timeout=30.0), expected=0)
     core.wait()
     assert core.ending[0] == 92
@@ -462,7 +462,7 @@ def test_some_ranks_that_leave_without_calling_the_function_end_the_job() -> Non
     assert "exited with code 0 without calling it: n0/1 (gone)" in core.ending[1]
 
 
-def test_a_stop_ends_everybody_with_its_code() -> None:
+def test_a_stop_ends_all_processes_with_its_code() -> None:
     core = CoreHarness((1, 1)).form()
     core.stop_at_once(143, "SIGTERM")
     core.stop(130, "SIGINT")
@@ -493,14 +493,14 @@ def test_a_failed_agent_is_not_waited_for_while_stopping() -> None:
     assert core.finished is not None
 
 
-def test_signatures_leave_out_who_and_when() -> None:
+def test_fault_signatures_ignore_rank_and_time() -> None:
     core = CoreHarness((2,)).form()
     one = core.fault("n0/0", FaultKind.EXCEPTION, place="a.py:1", step=3)
     two = msgspec.structs.replace(one, slot="n9/9", step=8, message="other", generation=4, round=7)
     assert one.signature == two.signature
 
 
-def test_scripts_that_never_call_a_resilient_function_are_warned_and_told_how_to_mend_it() -> None:
+def test_scripts_without_a_resilient_function_get_a_warning_with_the_fix() -> None:
     core = CoreHarness((2,))
     core.attach()
     core.gone("n0/0", 0)
@@ -511,7 +511,7 @@ def test_scripts_that_never_call_a_resilient_function_are_warned_and_told_how_to
     assert [said.level for said in core.commands if isinstance(said, Log) and said.event == "ending"] == ["warning"]
 
 
-def test_a_complete_job_names_the_reserves_that_it_waits_for() -> None:
+def test_a_completed_job_names_the_spares_that_it_waits_for() -> None:
     core = CoreHarness((2,), Settings(granularity="rank", active_world_size=1)).form()
     core.gone("n0/1")
     core.report("n0/1", generation=2, stage=Stage.STARTING, exit=None)

@@ -1,4 +1,4 @@
-"""Another round though nothing has failed: it resumes from what all have saved, and who was to go is gone."""
+"""Planned restarts: the next round resumes from the common checkpoint, without the drained slots."""
 
 from itertools import permutations
 
@@ -20,7 +20,7 @@ SAVING = msgspec.structs.replace(RANK, save="/save", respawn=True)
 
 
 def ask(core: CoreHarness, action: Action, target: str = "", name: str = "") -> str:
-    """The answer: why not; empty if it is done."""
+    """Send an operator request. Return the refusal, or an empty string."""
     name = name or f"{len(core.journal)}"
     core.do(OperatorAsked(OperatorRequest(name, action, "ada", target, 143)))
     return [said for said in core.commands if isinstance(said, Answer) and said.name == name][-1].refusal
@@ -31,7 +31,7 @@ def running(active: int | None = 2, settings: Settings = SAVING, layout: tuple[i
 
 
 def leave(core: SavingHarness, step: int) -> None:
-    """All ranks answer, save the step, publish it, and return."""
+    """Let all ranks report their step, save and commit it, and return."""
     for slot in core.seats:
         core.passed(slot, step - 1)
     core.published(step)
@@ -54,7 +54,7 @@ def test_a_drained_node_is_replaced_and_no_step_is_lost() -> None:
     assert (core.index, core.seats, core.resumed) == (1, ["n0/0", "n2/0"], (8, "durable"))
     assert [(kill.slot, kill.planned) for kill in core.order("n1").kill] == [("n1/0", True)]
     core.gone("n1/0", killed_by="drained")
-    assert core.order("n1").generations == {}, "nobody comes in its place"
+    assert core.order("n1").generations == {}, "it is not replaced"
     assert core.phase is JobPhase.RUNNING
     assert not core.order("n0").hold
     assert core.state.budget.rank_faults == 0
@@ -63,7 +63,7 @@ def test_a_drained_node_is_replaced_and_no_step_is_lost() -> None:
 
 
 @pytest.mark.parametrize("order", list(permutations(("n0/0", "n1/0"))))
-def test_the_next_round_waits_until_the_last_save_can_be_resumed_from(order: tuple[str, ...]) -> None:
+def test_the_next_round_waits_until_the_last_checkpoint_is_usable(order: tuple[str, ...]) -> None:
     core = running()
     ask(core, Action.DRAIN, "1")
     for slot in core.seats:
@@ -79,8 +79,8 @@ def test_the_next_round_waits_until_the_last_save_can_be_resumed_from(order: tup
 
 
 @pytest.mark.parametrize("before", [0, 1, 2])
-def test_a_function_that_is_complete_meanwhile_is_not_run_again(before: int) -> None:
-    """before: ranks that had returned when somebody asked."""
+def test_a_function_that_completes_first_is_not_run_again(before: int) -> None:
+    """before: the ranks that had returned when the request arrived."""
     core = running()
     core.published(5)
     core.returns(*core.seats[:before])
@@ -97,7 +97,7 @@ def test_a_function_that_is_complete_meanwhile_is_not_run_again(before: int) -> 
     assert core.ending == (0, "completed")
 
 
-def test_a_fault_meanwhile_leads_to_the_same_round() -> None:
+def test_a_fault_during_a_planned_restart_leads_to_the_same_round() -> None:
     core = running()
     ask(core, Action.DRAIN, "host1")
     core.fault("n0/0")
@@ -106,7 +106,7 @@ def test_a_fault_meanwhile_leads_to_the_same_round() -> None:
     assert not core.order("n0").hold
 
 
-def test_a_node_that_is_to_be_drained_helps_out_if_the_job_would_end_without_it() -> None:
+def test_a_drained_node_is_reused_if_the_job_would_end_without_it() -> None:
     core = running(settings=msgspec.structs.replace(SAVING, min_world_size=2, respawn=False))
     assert ask(core, Action.DRAIN, "host1") == ""
     core.silent("n2")
@@ -117,7 +117,7 @@ def test_a_node_that_is_to_be_drained_helps_out_if_the_job_would_end_without_it(
 
 
 @pytest.mark.parametrize("later_s", [1.0, 599.9])
-def test_what_is_left_of_its_time_after_a_fault_concerns_nobody(later_s: float) -> None:
+def test_a_fault_cancels_the_timer_of_the_planned_restart(later_s: float) -> None:
     core = running()
     ask(core, Action.DRAIN, "host1")
     core.do(Tick(), later_s)
@@ -129,7 +129,7 @@ def test_what_is_left_of_its_time_after_a_fault_concerns_nobody(later_s: float) 
     assert len(core.told("planned")) == 1
 
 
-def test_a_save_that_is_never_published_does_not_hold_up_the_next_round_for_ever() -> None:
+def test_the_wait_for_the_commit_times_out() -> None:
     core = running()
     ask(core, Action.DRAIN, "1")
     for slot in core.seats:
@@ -140,7 +140,7 @@ def test_a_save_that_is_never_published_does_not_hold_up_the_next_round_for_ever
     assert core.phase is JobPhase.PLANNING
 
 
-def test_those_who_leave_after_their_time_are_followed_by_the_others() -> None:
+def test_the_restart_proceeds_if_ranks_stop_after_the_deadline() -> None:
     core = running()
     ask(core, Action.DRAIN, "host1")
     for slot in core.seats:
@@ -152,7 +152,7 @@ def test_those_who_leave_after_their_time_are_followed_by_the_others() -> None:
     assert core.phase is JobPhase.ABORTING
 
 
-def test_where_no_rank_asks_the_next_save_ends_the_round() -> None:
+def test_without_should_stop_the_next_checkpoint_ends_the_round() -> None:
     core = running()
     core.published(10)
     ask(core, Action.DRAIN, "host1")
@@ -165,7 +165,7 @@ def test_where_no_rank_asks_the_next_save_ends_the_round() -> None:
     assert core.resumed == (20, "durable")
 
 
-def test_the_round_does_not_end_before_that_save_can_be_resumed_from() -> None:
+def test_the_round_does_not_end_before_that_checkpoint_is_usable() -> None:
     core = running()
     core.published(10)
     ask(core, Action.DRAIN, "host1")
@@ -179,7 +179,7 @@ def test_the_round_does_not_end_before_that_save_can_be_resumed_from() -> None:
     assert core.resumed == (20, "durable")
 
 
-def test_a_rank_that_does_not_say_how_far_it_is_holds_the_others_up_for_a_time_only() -> None:
+def test_the_wait_for_a_ranks_step_times_out() -> None:
     core = running()
     ask(core, Action.DRAIN, "host2")
     core.passed("n0/0", 3)
@@ -189,7 +189,7 @@ def test_a_rank_that_does_not_say_how_far_it_is_holds_the_others_up_for_a_time_o
     assert core.state.round.faults.attribute().cause.rank == 1
 
 
-def test_who_never_leaves_is_not_interrupted() -> None:
+def test_ranks_that_never_stop_are_not_interrupted() -> None:
     core = running()
     ask(core, Action.DRAIN, "host1")
     for slot in core.seats:
@@ -201,7 +201,7 @@ def test_who_never_leaves_is_not_interrupted() -> None:
     assert core.told("planned")[-1].startswith("no rank stopped within 600 s")
 
 
-def test_one_that_does_not_follow_the_others_is_a_fault() -> None:
+def test_a_rank_that_does_not_stop_with_the_others_is_a_fault() -> None:
     core = running()
     ask(core, Action.DRAIN, "host2")
     for slot in core.seats:
@@ -242,7 +242,7 @@ def test_a_drained_node_may_be_shut_down() -> None:
 
 
 @pytest.mark.parametrize(("step", "reason"), [(10, "completed after step 10 (exit_interval=5)"), (12, "completed")])
-def test_a_job_that_leaves_at_a_step_it_was_given_says_so(step: int, reason: str) -> None:
+def test_a_job_that_stops_at_exit_interval_logs_that(step: int, reason: str) -> None:
     core = running(settings=msgspec.structs.replace(SAVING, exit_interval=5))
     core.published(step)
     core.returns(*core.seats)
@@ -264,7 +264,7 @@ def test_a_drained_node_gets_no_new_processes() -> None:
     assert [kill.slot for kill in core.order("n1").kill] == ["n1/0"]
 
 
-def test_a_rank_that_would_take_its_node_along_says_so() -> None:
+def test_a_refused_drain_names_the_slots_that_granularity_would_exclude() -> None:
     core = running(layout=(3,), settings=msgspec.structs.replace(SAVING, granularity="node"))
     refusal = ask(core, Action.DRAIN, "1")
     assert refusal.endswith("without n0/0, n0/1, n0/2 (granularity=node) the job would end")
@@ -272,7 +272,7 @@ def test_a_rank_that_would_take_its_node_along_says_so() -> None:
     assert ask(core, Action.DRAIN, "1") == ""
 
 
-def test_the_world_grows_by_those_who_have_come_since() -> None:
+def test_the_world_grows_by_the_slots_that_joined_later() -> None:
     core = SavingHarness((1, 1, 1), msgspec.structs.replace(SAVING, elastic_wait=1.0))
     core.attach("n0", "n1")
     core.take_stock("n0")
@@ -291,7 +291,7 @@ def test_the_world_grows_by_those_who_have_come_since() -> None:
     assert core.seats == ["n0/0", "n1/0", "n2/0"]
 
 
-def test_a_stop_meanwhile_ends_the_job_after_the_same_step() -> None:
+def test_a_stop_during_a_planned_restart_ends_the_job_after_the_same_step() -> None:
     core = running()
     ask(core, Action.DRAIN, "host1")
     for slot in core.seats:
@@ -319,14 +319,16 @@ def test_each_request_is_carried_out_once_and_answered_twice() -> None:
         (None, 3, "host1", "2 healthy ranks are left, at least 3 needed"),
     ],
 )
-def test_what_cannot_be_is_refused_and_changes_nothing(active: int | None, least: int, target: str, why: str) -> None:
+def test_an_impossible_request_is_refused_and_changes_nothing(
+    active: int | None, least: int, target: str, why: str
+) -> None:
     core = running(active, msgspec.structs.replace(SAVING, min_world_size=least))
     assert ask(core, Action.DRAIN, target).startswith(why)
     assert not core.order("n0").hold
     assert not any(record.suspect for record in core.state.roster.slots())
 
 
-def test_another_controller_goes_on_with_it() -> None:
+def test_a_planned_restart_survives_a_failover() -> None:
     core = running()
     ask(core, Action.DRAIN, "host1")
     core.now += 100.0

@@ -1,4 +1,4 @@
-"""Jobs of plain programs: their agents play the gate, and processes are new in every round."""
+"""Jobs of unmodified scripts: the agents stand in for the restart barrier, and every round has new processes."""
 
 import signal
 
@@ -24,7 +24,7 @@ def plain(*layout: int) -> CoreHarness:
 
 
 def renew(core: CoreHarness, *slots: str) -> None:
-    """The agent has ended what ran there, or the controller has asked for another process."""
+    """Start a new process in the slot, after the agent ended the old one or the controller requested it."""
     for slot in slots:
         state = core.states[slot]
         fresh = type(state)(state.slot, state.index, state.generation + 1, Stage.GATE, round=core.index, plain=True)
@@ -32,7 +32,7 @@ def renew(core: CoreHarness, *slots: str) -> None:
         core.report(slot, port=9000)
 
 
-def test_a_death_restarts_all_and_only_the_dead_one_is_told() -> None:
+def test_a_death_restarts_all_ranks_and_only_the_dead_one_is_logged() -> None:
     core = plain()
     core.gone("n0/1", -signal.SIGKILL)
     assert core.phase is JobPhase.ABORTING
@@ -47,20 +47,20 @@ def test_a_death_restarts_all_and_only_the_dead_one_is_told() -> None:
     assert "after rank 1 (n0/1): killed by SIGKILL" in said
 
 
-def test_nobody_waits_a_limited_time_for_ranks_that_go_on() -> None:
+def test_there_is_no_completion_timeout() -> None:
     core = plain()
     core.returns("n0/0")
     assert core.phase is JobPhase.COMPLETING
     assert Timer.COMPLETION not in core.state.timers
 
 
-def test_the_agents_know_the_number_of_their_node() -> None:
+def test_the_agents_get_their_group_rank() -> None:
     core = plain(1, 1, 1)
     orders = [core.order(agent) for agent in core.nodes]
     assert [(order.group_rank, order.group_world_size) for order in orders] == [(0, 3), (1, 3), (2, 3)]
 
 
-def test_ranks_that_were_told_to_leave_are_not_said_to_have_completed_their_work() -> None:
+def test_ranks_that_were_stopped_are_not_logged_as_complete() -> None:
     core = plain(2)
     core.enter(*core.seats)
     core.stop()
@@ -79,7 +79,7 @@ def test_a_command_that_cannot_run_is_not_retried_and_its_code_is_the_jobs(code:
     assert rest == ["usage: train.py [--lr LR]", "train.py: error: no such option"]
 
 
-def test_what_the_agent_has_read_in_stderr_is_the_fault_and_a_victim_is_none() -> None:
+def test_the_exception_in_stderr_is_the_fault_and_a_victim_is_not_the_cause() -> None:
     core = plain(2)
     core.fault("n0/0", error="RuntimeError", peer_error=True)
     core.gone("n0/0", 1)
@@ -90,7 +90,7 @@ def test_what_the_agent_has_read_in_stderr_is_the_fault_and_a_victim_is_none() -
     assert "after rank 1 (n0/1): killed by SIGKILL; victims: rank 0" in said
 
 
-def test_a_program_that_hung_and_was_killed_for_its_memory_died_of_that() -> None:
+def test_an_oom_kill_outranks_an_earlier_hang() -> None:
     core = plain(2)
     core.fault("n0/0", FaultKind.SOFT_HANG)
     core.gone("n0/0", -signal.SIGKILL, oom=True)
@@ -108,7 +108,7 @@ def test_an_import_error_ends_the_job_with_code_1() -> None:
 
 
 @pytest.mark.parametrize("arrived", [1, 2])
-def test_a_job_that_may_be_smaller_does_not_wait_long_for_the_rest(arrived: int) -> None:
+def test_an_elastic_job_does_not_wait_long_for_the_rest(arrived: int) -> None:
     core = CoreHarness((1, 1, 1), msgspec.structs.replace(REPLACED, min_world_size=2, elastic_wait=30.0))
     for agent in list(core.nodes)[:arrived]:
         core.attach(agent)
@@ -121,12 +121,12 @@ def test_a_job_that_may_be_smaller_does_not_wait_long_for_the_rest(arrived: int)
         assert core.now > REPLACED.forming_timeout - 1
 
 
-def test_a_job_that_may_be_smaller_waits_for_what_has_been_saved() -> None:
-    """`elastic_wait` passes first while a rank is missing, and then while all are there and one has not told."""
+def test_an_elastic_job_waits_for_the_checkpoint_inventory() -> None:
+    """`elastic_wait` passes first while a rank is missing, and then while only an inventory is missing."""
     core = SavingHarness((1, 1, 1), msgspec.structs.replace(BOTH, save=None, min_world_size=2, elastic_wait=10.0))
     core.attach("n0", "n1")
     core.gate("n0/0", "n1/0")
-    assert Timer.ENOUGH not in core.state.timers, "nobody has told what there is"
+    assert Timer.ENOUGH not in core.state.timers, "no inventory has arrived"
     core.take_stock("n0")
     core.take_stock("n1")
     core.do(Tick(), 9.0)

@@ -1,4 +1,4 @@
-"""`on_straggler`: who loses its seat, when, and who keeps it."""
+"""`on_straggler`: which stragglers are replaced, and when."""
 
 from typing import Any
 
@@ -18,7 +18,7 @@ COST_S = 20.0
 
 
 def running(layout: tuple[int, ...] = (1, 1, 1), **knobs: Any) -> SavingHarness:
-    """Two ranks, and the others as reserves."""
+    """Start a job with two ranks, and the other slots as hot spares."""
     settings = {"save": "/save", "active_world_size": 2, "on_straggler": "swap", **knobs}
     return SavingHarness(layout, msgspec.structs.replace(RANK, **settings)).open()
 
@@ -29,7 +29,7 @@ def find(core: SavingHarness, rank: int = 1, *, slower: float = 2.0, lost_s: flo
 
 
 def leave(core: SavingHarness) -> None:
-    """All ranks save their last step, return, and come to the gate."""
+    """Let all ranks save their last step, return, and reach the restart barrier."""
     for slot in core.seats:
         core.passed(slot, 7)
     core.published(8)
@@ -39,7 +39,7 @@ def leave(core: SavingHarness) -> None:
     core.enter(*core.seats)
 
 
-def test_a_reserve_gets_the_seat_of_a_straggler_that_cost_more_than_a_round() -> None:
+def test_a_spare_replaces_a_straggler_that_cost_more_than_a_restart() -> None:
     core = running()
     find(core, lost_s=COST_S - 1)
     assert not core.order("n0").hold
@@ -64,8 +64,8 @@ def test_a_slow_rank_is_better_than_the_end_of_the_job() -> None:
     assert core.seats == ["n0/0", "n1/0"]
 
 
-def test_a_rank_that_is_slow_everywhere_keeps_its_seat() -> None:
-    """It was not the place."""
+def test_a_rank_that_is_slow_in_every_slot_is_not_moved_again() -> None:
+    """Its workload is the cause, not the hardware."""
     core = running((1, 1, 1, 1))
     find(core)
     leave(core)
@@ -79,7 +79,7 @@ def test_a_rank_that_is_slow_everywhere_keeps_its_seat() -> None:
 
 
 @pytest.mark.parametrize(("slower", "knobs"), [(1.2, {}), (2.0, {"on_straggler": "log"}), (2.0, {"save": None})])
-def test_nobody_leaves_for_a_small_matter_or_unasked_or_if_the_work_would_be_lost(
+def test_no_swap_if_the_slowdown_is_small_or_swap_is_off_or_work_would_be_lost(
     slower: float, knobs: dict[str, Any]
 ) -> None:
     core = running(**knobs)
@@ -87,7 +87,7 @@ def test_nobody_leaves_for_a_small_matter_or_unasked_or_if_the_work_would_be_los
     assert not core.order("n0").hold
 
 
-def test_without_a_reserve_it_stays() -> None:
+def test_a_straggler_stays_without_a_spare() -> None:
     core = running((1, 1))
     find(core)
     find(core)
@@ -95,7 +95,7 @@ def test_without_a_reserve_it_stays() -> None:
     assert core.told("straggler")[1:] == ["not replaced: no hot spare is available"]
 
 
-def test_a_round_that_ends_in_any_case_takes_it_along() -> None:
+def test_a_straggler_is_excluded_when_the_round_ends_anyway() -> None:
     core = running((1, 1, 1))
     find(core, lost_s=COST_S / 2)
     core.fault("n0/0")
@@ -103,7 +103,7 @@ def test_a_round_that_ends_in_any_case_takes_it_along() -> None:
     assert core.seats == ["n0/0", "n2/0"]
 
 
-def test_no_more_are_taken_along_than_there_are_reserves() -> None:
+def test_no_more_stragglers_are_excluded_than_there_are_spares() -> None:
     core = running((1, 1, 1))
     found = tuple(Straggler(rank, 2.0, by_past=False, lost_s=1.0, slow_s=60.0) for rank in (0, 1))
     core.do(StragglersSearched(core.index, found, start_s=COST_S))
@@ -112,7 +112,7 @@ def test_no_more_are_taken_along_than_there_are_reserves() -> None:
     assert len(core.seats) == 2
 
 
-def test_the_job_stops_if_it_is_to() -> None:
+def test_on_straggler_stop_ends_the_job() -> None:
     core = running(on_straggler="stop")
     find(core)
     assert core.phase is JobPhase.RUNNING

@@ -1,4 +1,4 @@
-"""A chaos plan: each fault strikes once, when it is due and the job has got over the one before."""
+"""Fault injection plans: each fault is injected once, when it is due and the job has recovered from the last one."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def fault(number: int = 1, kind: ChaosKind = ChaosKind.SIGKILL, **rest: object) 
 
 
 def plan(core: CoreHarness, *faults: PlannedFault, name: str = "a") -> str:
-    """Why the job refuses the plan; empty if it does not."""
+    """Submit a plan. Return the refusal, or an empty string."""
     core.do(Planned(ChaosPlan(name, faults)))
     return [said.refusal for said in core.commands if isinstance(said, Answer)][-1]
 
@@ -36,15 +36,15 @@ def reach(core: CoreHarness, step: int) -> None:
 
 
 def get_over(core: CoreHarness, slot: str) -> None:
-    """The fault is found, and the next round runs."""
+    """Detect the fault and start the next round."""
     core.fault(slot, FaultKind.EXCEPTION, place=f"{core.index}")
     core.settle()
 
 
-def test_it_strikes_at_its_step_once() -> None:
+def test_a_fault_is_injected_once_at_its_step() -> None:
     core = CoreHarness().form()
     assert plan(core, fault(rank=2, step=30)) == ""
-    assert core.order("n0").watched_step == 30, "the agents are to tell"
+    assert core.order("n0").watched_step == 30, "the agents must report"
     reach(core, 29)
     assert struck(core) == []
     reach(core, 31)
@@ -71,23 +71,23 @@ def test_time_counts_only_while_all_ranks_run() -> None:
     assert core.now - began == pytest.approx(6.0, abs=0.1)
 
 
-def test_the_next_one_waits_until_the_job_has_got_over_the_last() -> None:
+def test_the_next_fault_waits_until_the_job_has_recovered() -> None:
     core = CoreHarness().form()
     plan(core, fault(1, rank=0), fault(2, rank=1))
     assert struck(core) == [(1, "n0/0")]
     reach(core, 5)
-    assert len(struck(core)) == 1, "nobody has found the first one yet"
+    assert len(struck(core)) == 1, "the first fault is undetected"
     get_over(core, "n0/0")
     assert struck(core) == [(1, "n0/0"), (2, "n0/1")]
 
 
-def test_no_replay_and_no_further_controller_strikes_again() -> None:
+def test_a_replay_or_failover_does_not_inject_again() -> None:
     core = CoreHarness().form()
     plan(core, fault(1, step=30), fault(2, step=60))
     reach(core, 30)
     replayed = Job()
     for now, event in core.journal:
-        replayed.on(event, now)  # what it orders is not carried out
+        replayed.on(event, now)  # its commands are not executed
     assert [each.number for each in replayed.state.chaos.waiting] == [2]
     core.do(Opened("job", 1, 2, 0, core.settings))
     core.attach()
@@ -99,7 +99,7 @@ def test_no_replay_and_no_further_controller_strikes_again() -> None:
     assert [number for number, _ in struck(core)] == [1, 2]
 
 
-def test_the_same_plan_is_taken_once_however_often_it_comes() -> None:
+def test_a_resent_plan_is_accepted_once() -> None:
     core = CoreHarness().form()
     assert plan(core, fault(step=1)) == ""
     assert plan(core, fault(step=1)) == ""
@@ -115,20 +115,20 @@ def test_the_same_plan_is_taken_once_however_often_it_comes() -> None:
         (fault(kind=ChaosKind.NODE_LOSS), "node_loss: the job has one node, and would end with it"),
     ],
 )
-def test_what_cannot_be_done_is_refused_at_the_start(each: PlannedFault, why: str) -> None:
+def test_an_impossible_plan_is_refused(each: PlannedFault, why: str) -> None:
     core = CoreHarness((2, 2), per_node=2).form()
     assert plan(core, each) == why
     assert core.state.chaos.is_over
 
 
-def test_a_plain_program_does_nothing_to_itself() -> None:
+def test_faults_inside_the_trainer_are_refused_for_an_unmodified_script() -> None:
     core = CoreHarness((1,)).form()
     core.report("n0/0", plain=True)
     assert plan(core, fault(kind=ChaosKind.EXCEPTION)).startswith("exception: this fault needs a resilient function")
     assert plan(core, fault(kind=ChaosKind.SIGKILL), name="b") == ""
 
 
-def test_a_plan_that_came_before_the_ranks_is_found_out_when_it_strikes() -> None:
+def test_a_plan_sent_before_the_ranks_joined_is_checked_at_injection() -> None:
     core = CoreHarness((1,))
     assert plan(core, fault(kind=ChaosKind.EXCEPTION)) == ""
     core.states["n0/0"] = msgspec.structs.replace(core.states["n0/0"], plain=True)
@@ -137,14 +137,14 @@ def test_a_plan_that_came_before_the_ranks_is_found_out_when_it_strikes() -> Non
     assert core.told("chaos") == ["fault injection: exception did not strike: rank 0 has no resilient function"]
 
 
-def test_a_lost_node_is_struck_through_all_its_agents() -> None:
+def test_a_node_loss_is_injected_into_all_agents_of_the_node() -> None:
     core = CoreHarness((1, 1, 1), per_node=2).form()
     plan(core, fault(kind=ChaosKind.NODE_LOSS, rank=1))
     core.wait()
     assert [each.agent for each in core.commands if isinstance(each, Strike)] == ["n0", "n1"]
 
 
-def test_what_could_not_be_carried_out_is_told_and_holds_up_nobody() -> None:
+def test_a_missed_fault_is_logged_and_does_not_block_the_plan() -> None:
     core = CoreHarness().form()
     plan(core, fault(1), fault(2))
     core.do(Missed(1, "it is another process by now"))
@@ -153,11 +153,11 @@ def test_what_could_not_be_carried_out_is_told_and_holds_up_nobody() -> None:
 
 
 def told_with_the_round(core: CoreHarness) -> list[tuple[int, str]]:
-    """Faults of steps, each with the device that it struck before."""
+    """Return the step faults sent with the round, each with the device that it was injected on before."""
     return [(each.number, each.device) for each in core.order("n0").chaos]
 
 
-def test_ranks_are_told_of_a_wrong_step_before_they_come_to_it() -> None:
+def test_ranks_receive_a_step_fault_before_they_reach_the_step() -> None:
     core = CoreHarness()
     wrong = fault(kind=ChaosKind.WRONG_VALUE, rank=2, step=30)
     assert plan(core, wrong) == ""
@@ -173,7 +173,7 @@ def test_ranks_are_told_of_a_wrong_step_before_they_come_to_it() -> None:
     assert late.told("chaos") == [], "nothing is wrong yet"
 
 
-def test_a_wrong_step_is_wrong_again_only_where_it_is_meant_to() -> None:
+def test_a_step_fault_recurs_only_as_planned() -> None:
     core = CoreHarness()
     often = [fault(number, ChaosKind.WRONG_VALUE, step=5, verdict=each) for number, each in enumerate(Recurrence, 1)]
     plan(core, *often)
@@ -186,13 +186,13 @@ def test_a_wrong_step_is_wrong_again_only_where_it_is_meant_to() -> None:
     replayed = Job()
     for now, event in core.journal:
         replayed.on(event, now)
-    assert replayed.state.chaos == core.state.chaos, "the next controller tells its ranks the same"
+    assert replayed.state.chaos == core.state.chaos, "the next controller sends the same"
     assert core.told("chaos_over") == [], "what the last one is found to be is not known yet"
     reach(core, 6)
     assert len(core.told("chaos_over")) == 1
 
 
-def test_a_step_that_cannot_be_made_wrong_holds_up_nobody() -> None:
+def test_a_missed_step_fault_does_not_block_the_plan() -> None:
     core = CoreHarness().form()
     plan(core, fault(1, ChaosKind.WRONG_VALUE, step=5), fault(2, step=1))
     core.do(Missed(1, "step 5 is past"))
@@ -201,7 +201,7 @@ def test_a_step_that_cannot_be_made_wrong_holds_up_nobody() -> None:
     assert [number for number, _ in struck(core)] == [1, 2]
 
 
-def test_simulate_fault_strikes_once_in_all_attempts() -> None:
+def test_simulate_fault_is_injected_once_across_attempts() -> None:
     knobs = msgspec.structs.replace(
         RANK,
         simulate_fault=True,

@@ -1,4 +1,4 @@
-"""A round that hangs is aborted when its ranks have told where they are, and one line says who holds it up."""
+"""A hung round is aborted after its ranks have reported their positions, and one log line names the root cause."""
 
 from perdure.controller.core.policies.hangs import LOCATE_S
 from perdure.controller.core.state.commands import Log
@@ -17,7 +17,7 @@ LOADS = Position("loader.py:88", "fetch", entered=(("1", 8),))
 
 
 def hang(core: CoreHarness, slot: str) -> None:
-    """Its agent finds that a rank hangs, and nobody has told where it is."""
+    """Report a hung rank, without any positions."""
     fault = Fault(Slot(slot), 1, core.index, FaultKind.SOFT_HANG, "no progress for 60 s", stale_s=60.0)
     core.report(slot, fault=fault)
 
@@ -33,7 +33,7 @@ def test_the_rank_that_others_wait_for_is_the_cause_and_the_only_error() -> None
     assert core.phase is JobPhase.RUNNING
     assert [core.order(agent).locate for agent in core.nodes] == [True, True]
     core.locate({0: WAITS, 1: WAITS, 3: WAITS})
-    assert core.phase is JobPhase.RUNNING, "one has not told yet"
+    assert core.phase is JobPhase.RUNNING, "one report is missing"
     core.locate({2: LOADS})
     assert core.phase is JobPhase.ABORTING
     [line] = errors(core)
@@ -83,7 +83,7 @@ def test_a_rank_that_has_returned_can_hold_up_the_others() -> None:
     ]
 
 
-def test_an_operation_that_all_have_entered_is_nobodys_fault() -> None:
+def test_a_collective_that_all_ranks_entered_has_no_culprit() -> None:
     core = CoreHarness((4,)).form()
     hang(core, "n0/1")
     core.locate(dict.fromkeys(range(4), WAITS))
@@ -92,7 +92,7 @@ def test_an_operation_that_all_have_entered_is_nobodys_fault() -> None:
     assert line.text == "ranks 0-3: all have entered all_reduce 9 of group dp, but it does not complete"
 
 
-def test_a_controller_that_comes_back_still_waits_for_positions() -> None:
+def test_the_wait_for_positions_survives_a_failover() -> None:
     core = CoreHarness((4,)).form()
     hang(core, "n0/0")
     core.do(Opened("job", 1, 2, 1, core.settings))

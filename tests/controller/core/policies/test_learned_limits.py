@@ -1,4 +1,4 @@
-"""Limits that a whole run learns, and that the next one has."""
+"""Timeouts that one run learns and the next run uses."""
 
 import msgspec
 
@@ -41,7 +41,7 @@ def next_run(limits: tuple[LearnedLimits, ...], settings: Settings = LEARNS) -> 
     return core.form()
 
 
-def test_the_next_run_has_what_this_one_has_learned() -> None:
+def test_the_next_run_uses_the_learned_timeouts() -> None:
     core = CoreHarness((2, 2), LEARNS).form()
     assert core.order("n0").limits is None
     see(core, "n0", 2.0)
@@ -65,8 +65,8 @@ def test_the_next_run_has_what_this_one_has_learned() -> None:
     assert unasked.order("n1").limits is None
 
 
-def test_a_later_controller_goes_on_with_what_was_seen() -> None:
-    """And with the limits that the run began with, though the file may have others by then."""
+def test_measured_durations_survive_a_failover() -> None:
+    """So do the timeouts that the run began with, even if the file has changed since."""
     core = CoreHarness((2, 2), LEARNS).form()
     see(core, "n0", 20.0)
     other = LearnedLimits("", 4, "", limits={"step": 1.0})
@@ -79,7 +79,7 @@ def test_a_later_controller_goes_on_with_what_was_seen() -> None:
     assert [each.limits for each in replayed if isinstance(each, KeepLimits)] == [kept(core)]
 
 
-def test_worlds_of_another_size_learn_for_themselves() -> None:
+def test_each_world_size_learns_separately() -> None:
     core = CoreHarness((2, 2), LEARNS).form()
     see(core, "n0", 20.0)
     see(core, "n0", 30.0, world_size=3)
@@ -94,8 +94,8 @@ def test_a_job_that_does_not_learn_writes_nothing() -> None:
     assert kept(core) == ()
 
 
-def test_after_a_hang_the_limits_count_that_were_set() -> None:
-    """Short runs came to no evaluation, and halved the limit each time: a long one must not end by that."""
+def test_a_hang_restores_the_configured_timeouts() -> None:
+    """Short runs never reached an evaluation and halved the timeout each time. That must not end a long run."""
     limits = msgspec.structs.replace(limits_in(LEARNS, "", 4), limits={"rank_out_of_section_timeout": 75.0})
     core = next_run((limits,))
     assert core.order("n0").limits is not None

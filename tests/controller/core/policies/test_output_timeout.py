@@ -1,4 +1,4 @@
-"""Plain programs that print nothing any more."""
+"""`output_timeout`: unmodified scripts that stop writing output."""
 
 import msgspec
 import pytest
@@ -22,19 +22,19 @@ def test_the_round_ends_when_no_rank_of_any_agent_prints() -> None:
     core = started()
     assert core.job.wants_beats
     core.do(Beaten(N0, (), 70.0), after_s=70.0)
-    assert core.phase is JobPhase.RUNNING, "the other agent has not said anything"
+    assert core.phase is JobPhase.RUNNING, "the other agent has not reported"
     core.do(Beaten(N1, (), 3.0))
     assert core.phase is JobPhase.RUNNING, "it prints"
     core.do(Beaten(N1, (), 65.0), after_s=62.0)
     assert not core.job.state.round.faults.findings, "the first agent may have heard something since"
     core.do(Beaten(N0, (), 132.0))
-    core.wait()  # ranks may tell where they are
+    core.wait()  # ranks may report their positions
     assert core.phase is JobPhase.ABORTING
     assert "no rank has printed anything for 65 s (output_timeout=60)" in core.told("hang")[0]
 
 
 @pytest.mark.parametrize("plain", [True, False])
-def test_a_new_round_and_a_program_with_a_runtime_are_not_judged_by_it(plain: bool) -> None:
+def test_the_timeout_restarts_with_each_round_and_ignores_resilient_functions(plain: bool) -> None:
     core = started(plain=plain)
     for agent in (N0, N1):
         core.do(Beaten(agent, (), 1000.0), after_s=10.0 if plain else 100.0)
@@ -51,7 +51,7 @@ def test_a_round_whose_last_rank_returns_after_a_long_silence_is_complete() -> N
     assert core.phase is JobPhase.RELEASED
 
 
-def test_the_time_without_a_controller_is_no_silence() -> None:
+def test_time_without_a_controller_does_not_count() -> None:
     core = started()
     for agent in (N0, N1):
         core.do(Beaten(agent, (), 1.0), after_s=10.0)

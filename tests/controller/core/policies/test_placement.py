@@ -22,12 +22,12 @@ class Candidate:
 
 
 def place(candidates: list[Candidate], previous: dict[int, Candidate], size: int) -> dict[int, str]:
-    """The names of those that are seated."""
+    """Return the names of the slots that get a rank."""
     return {rank: seated.slot for rank, seated in placement.place(candidates, previous, size).items()}
 
 
 def job(nodes: int, per_node: int, groups: int = 0) -> list[Candidate]:
-    """Candidates in their initial order; `groups`: nodes of one group."""
+    """Return candidates in their initial order. `groups` is the number of nodes in one group."""
     return [
         Candidate(f"n{node}/{index}", f"n{node}", f"g{node // groups}" if groups else "", index, (node, ""))
         for node in range(nodes)
@@ -41,12 +41,12 @@ def first_seats(slots: list[Candidate], size: int) -> dict[int, Candidate]:
 
 
 def check(slots: list[Candidate], dead: set[str], before: dict[int, Candidate], size: int) -> None:
-    """Every property that a plan must have."""
+    """Assert every property that an assignment must have."""
     alive = [candidate for candidate in slots if candidate.slot not in dead]
     by_name = {candidate.slot: candidate for candidate in slots}
     seats = place(alive, before, size)
     assert sorted(seats) == list(range(size)), "ranks are 0..n-1"
-    assert len(set(seats.values())) == size, "nobody sits twice"
+    assert len(set(seats.values())) == size, "no slot has two ranks"
     assert not set(seats.values()) & dead, "the dead do not run"
     for rank, candidate in before.items():
         if candidate.slot not in dead and rank < size:
@@ -54,7 +54,7 @@ def check(slots: list[Candidate], dead: set[str], before: dict[int, Candidate], 
     movers = {c.slot for rank, c in before.items() if rank >= size and c.slot not in dead}
     holes = [rank for rank in range(size) if rank not in before or before[rank].slot in dead]
     moved = movers & set(seats.values())
-    assert len(moved) == min(len(movers), len(holes)), "movers go in before reserves"
+    assert len(moved) == min(len(movers), len(holes)), "survivors move before spares are used"
     check_nearness(by_name, before, seats, holes, alive)
 
 
@@ -65,7 +65,7 @@ def check_nearness(
     holes: list[int],
     alive: list[Candidate],
 ) -> None:
-    """A hole filled from afar while somebody nearer is left over, or fills another node's hole, is a mistake."""
+    """Assert that no hole is filled from afar while a nearer candidate is unused or fills another node's hole."""
     seated = set(seats.values())
     idle = [c for c in alive if c.slot not in seated]
     was_active = {c.slot for c in before.values()}
@@ -75,7 +75,7 @@ def check_nearness(
             continue
         last, now = before[rank], by_name[seats[rank]]
         if now.slot in was_active:
-            continue  # a mover has to go somewhere; it is placed before any reserve
+            continue  # a survivor that must move is placed before any hot spare
         if now.node != last.node:
             assert not [c for c in idle_reserves if c.node == last.node], "same node first"
         if last.group and now.group != last.group:
@@ -144,7 +144,9 @@ def test_the_world_is_the_largest_that_is_allowed(
 
 def test_the_spare_of_the_same_node_takes_the_dead_rank() -> None:
     slots = job(2, 4)
-    before = {rank: slots[at] for rank, at in enumerate((0, 1, 2, 4, 5, 6))}  # the last slot of each node is a reserve
+    before = {
+        rank: slots[at] for rank, at in enumerate((0, 1, 2, 4, 5, 6))
+    }  # the last slot of each node is a hot spare
     seats = place([c for c in slots if c.slot != "n1/1"], before, 6)
     assert seats[4] == "n1/3"
     seats = place([c for c in slots if c.slot != "n0/2"], before, 6)

@@ -71,7 +71,7 @@ def test_a_script_that_ends_before_its_agent_knows_of_the_adoption_is_complete()
     assert core.phase is JobPhase.RELEASED
 
 
-def test_no_script_is_adopted_once_a_process_has_reached_the_gate():
+def test_no_script_is_adopted_once_a_process_has_reached_the_restart_barrier():
     core = joined("n0", layout=(2,))
     core.gate("n0/1")
     core.report("n0/0", port=7000)

@@ -1,4 +1,4 @@
-"""An orderly end: one step after which all ranks leave, and every way in which it becomes a plain end."""
+"""Orderly stops: all ranks stop after one step, unless something ends the job at once."""
 
 from itertools import permutations
 
@@ -23,7 +23,7 @@ LEAD_S = 18.0
 
 
 def held(*passed: int, spares: int = 0) -> CoreHarness:
-    """A job of one slot a node that was asked to stop; the first ranks have answered."""
+    """Return a job with one slot per node that was asked to stop, and whose first ranks have replied."""
     size = 3
     active = size if spares else None
     core = CoreHarness((1,) * (size + spares), msgspec.structs.replace(SETTINGS, active_world_size=active)).form()
@@ -34,7 +34,7 @@ def held(*passed: int, spares: int = 0) -> CoreHarness:
 
 
 def leave(core: CoreHarness) -> None:
-    """All ranks return and go on to the trainer's own code."""
+    """Let all ranks return and continue with the rest of the script."""
     core.returns(*core.seats)
     for slot in core.states:
         core.report(slot, stage=Stage.OUTSIDE, functions=1)
@@ -61,7 +61,7 @@ def test_ranks_that_have_passed_no_step_leave_after_their_first() -> None:
     ]
 
 
-def test_the_job_ends_with_the_stops_code_when_everybody_is_gone() -> None:
+def test_the_job_exits_with_the_requests_code_after_all_processes() -> None:
     core = held(3, 4, 4)
     leave(core)
     assert core.phase is JobPhase.RELEASED
@@ -72,7 +72,7 @@ def test_the_job_ends_with_the_stops_code_when_everybody_is_gone() -> None:
     assert core.finished.code == 143
 
 
-def test_a_trainer_that_wants_to_be_queued_again_has_the_last_word() -> None:
+def test_a_trainers_requeue_code_overrides_the_request() -> None:
     core = held(3, 4, 4)
     leave(core)
     for slot in core.states:
@@ -110,7 +110,7 @@ def test_a_lost_agent_meanwhile_ends_the_job_at_once() -> None:
     assert core.ending == (143, "SIGTERM")
 
 
-def test_a_reserve_that_dies_meanwhile_is_not_replaced() -> None:
+def test_a_spare_that_dies_meanwhile_is_not_replaced() -> None:
     core = CoreHarness((1, 1, 1, 1), msgspec.structs.replace(SETTINGS, active_world_size=3, respawn=True)).form()
     core.stop()
     reserve = next(slot for slot in core.states if slot not in core.seats)
@@ -126,14 +126,14 @@ def test_a_second_request_ends_at_once(answers: tuple[int, ...]) -> None:
     assert core.ending == (143, "SIGTERM")
 
 
-def test_a_signal_that_comes_twice_within_moments_is_one_wish() -> None:
-    """Slurm sends some of them so."""
+def test_a_signal_that_arrives_twice_within_moments_is_one_request() -> None:
+    """Slurm sends some signals twice."""
     core = held(5)
     core.stop()
     assert core.phase is JobPhase.RUNNING
 
 
-def test_who_cancels_a_preempted_job_does_not_want_it_back() -> None:
+def test_cancelling_a_preempted_job_prevents_the_requeue() -> None:
     core = CoreHarness((1, 1), SETTINGS).form()
     core.stop(75, "SIGTERM to agent n0")
     core.stop(143, "SIGTERM to the controller")
@@ -146,8 +146,8 @@ def test_who_cancels_a_preempted_job_does_not_want_it_back() -> None:
     assert core.ending == (143, "SIGTERM to the controller")
 
 
-def test_the_same_wish_from_another_side_changes_nothing() -> None:
-    """A scheduler tells every agent."""
+def test_the_same_request_from_another_agent_changes_nothing() -> None:
+    """A scheduler signals every agent."""
     core = held(5)
     core.stop(143, "SIGTERM to agent n1")
     assert core.phase is JobPhase.RUNNING
@@ -155,7 +155,7 @@ def test_the_same_wish_from_another_side_changes_nothing() -> None:
     assert core.ending == (143, "SIGTERM")
 
 
-def test_the_same_request_of_an_agent_delivered_to_the_next_controller_is_no_second_one() -> None:
+def test_a_request_that_an_agent_resends_after_a_failover_is_not_a_second_one() -> None:
     core = held(5)
     for _ in range(2):
         core.do(StopAsked(143, "SIGTERM to agent n1", "n1"))
@@ -176,7 +176,7 @@ def test_when_the_grace_has_passed_the_job_ends(answers: tuple[int, ...]) -> Non
     ]
 
 
-def test_where_nobody_asks_nobody_is_waited_for() -> None:
+def test_ranks_that_never_call_should_stop_are_not_waited_for() -> None:
     core = held(-1, -1, -1)
     began = core.now
     core.wait()
@@ -184,7 +184,7 @@ def test_where_nobody_asks_nobody_is_waited_for() -> None:
     assert core.ending == (143, "SIGTERM")
 
 
-def test_the_grace_holds_for_what_comes_after_the_function() -> None:
+def test_the_grace_also_covers_the_code_after_the_function() -> None:
     core = held(5, 5, 5)
     leave(core)
     core.gone("n0/0", 0)
@@ -193,7 +193,7 @@ def test_the_grace_holds_for_what_comes_after_the_function() -> None:
     assert core.told("stop_late")[0].endswith(": n1/0 (outside), n2/0 (outside)")
 
 
-def test_no_grace_is_an_end_at_once() -> None:
+def test_without_grace_the_job_ends_at_once() -> None:
     core = CoreHarness((1,), msgspec.structs.replace(RANK, termination_grace_time=0.0, preempt_time=0.0)).form()
     core.stop()
     assert core.ending == (143, "SIGTERM")
@@ -209,7 +209,7 @@ def test_no_further_function_is_begun() -> None:
 
 
 @pytest.mark.parametrize("answers", [(), (5,), (5, 5, 5)])
-def test_another_controller_goes_on_with_it(answers: tuple[int, ...]) -> None:
+def test_a_stop_survives_a_failover(answers: tuple[int, ...]) -> None:
     core = held(*answers)
     core.now += 100.0
     core.do(Opened("job", 1, 2, 3, SETTINGS))
@@ -227,7 +227,7 @@ def test_another_controller_goes_on_with_it(answers: tuple[int, ...]) -> None:
     assert [msgspec.msgpack.encode(again.on(event, now)) for now, event in core.journal] == core.answers
 
 
-def test_an_echo_is_known_by_when_it_came_and_never_by_the_clock_of_another_controller() -> None:
+def test_a_duplicate_is_recognised_by_its_arrival_time_but_not_across_controllers() -> None:
     core = CoreHarness((1, 1, 1), SETTINGS).form()
     core.do(StopAsked(143, "SIGTERM", at=10.0))
     core.do(StopAsked(143, "SIGTERM", at=10.1), LATER_S)
@@ -238,8 +238,8 @@ def test_an_echo_is_known_by_when_it_came_and_never_by_the_clock_of_another_cont
     assert core.phase is JobPhase.STOPPING
 
 
-def test_agents_that_are_on_their_way_to_another_controller_take_part_in_an_orderly_end() -> None:
-    """On a file server it takes them some seconds to see its address."""
+def test_agents_that_are_reconnecting_take_part_in_an_orderly_stop() -> None:
+    """On a network file system they need some seconds to see the new address."""
     core = CoreHarness((1, 1, 1), SETTINGS).form()
     core.do(Opened("job", 1, 2, 3, SETTINGS))
     core.attach("n0")
@@ -281,7 +281,7 @@ def test_a_request_in_another_phase_ends_at_once(phase: JobPhase) -> None:
     assert core.ending == (143, "SIGTERM")
 
 
-def test_what_a_rank_passed_in_an_earlier_round_is_no_answer() -> None:
+def test_a_step_from_an_earlier_round_is_not_a_reply() -> None:
     core = CoreHarness((1, 1), msgspec.structs.replace(SETTINGS, respawn=True)).form()
     core.states["n0/0"] = msgspec.structs.replace(core.states["n0/0"], passed=99)
     core.fault("n0/0")
@@ -295,7 +295,7 @@ def test_what_a_rank_passed_in_an_earlier_round_is_no_answer() -> None:
 
 
 @pytest.mark.parametrize("code", [130, 143])
-def test_an_end_that_somebody_asked_for_is_no_error(code: int) -> None:
+def test_a_requested_stop_is_not_an_error(code: int) -> None:
     core = CoreHarness((2,)).form()
     core.stop_at_once(code, "SIGINT to the controller")
     core.gone("n0/0")
@@ -308,7 +308,7 @@ def test_an_end_that_somebody_asked_for_is_no_error(code: int) -> None:
 
 
 def saving(settings: Settings = SETTINGS) -> SavingHarness:
-    """A job that was asked to stop, and whose function never asks whether to leave."""
+    """Return a job that was asked to stop, and whose function never calls `should_stop`."""
     core = SavingHarness((1, 1), msgspec.structs.replace(settings, save="/save")).open()
     core.published(10)
     core.stop(75, "SIGUSR1")
@@ -317,7 +317,7 @@ def saving(settings: Settings = SETTINGS) -> SavingHarness:
     return core
 
 
-def test_where_nobody_asks_the_save_that_is_under_way_is_the_last_one() -> None:
+def test_without_should_stop_the_checkpoint_in_progress_is_the_last_one() -> None:
     core = saving()
     core.written(20, Tier.DURABLE, ranks=[0])
     core.wait()
@@ -333,7 +333,7 @@ def test_where_nobody_asks_the_save_that_is_under_way_is_the_last_one() -> None:
     assert core.finished.safe_step == 20
 
 
-def test_a_save_that_is_begun_meanwhile_is_not_waited_for() -> None:
+def test_a_checkpoint_that_starts_later_is_not_waited_for() -> None:
     core = saving()
     core.written(20, Tier.DURABLE, ranks=[0])
     core.wait()
@@ -344,7 +344,7 @@ def test_a_save_that_is_begun_meanwhile_is_not_waited_for() -> None:
     assert core.ending == (75, "SIGUSR1")
 
 
-def test_a_save_that_is_not_done_in_time_does_not_hold_up_the_end() -> None:
+def test_a_late_checkpoint_does_not_delay_the_end() -> None:
     core = saving()
     began = core.now
     core.written(20, Tier.DURABLE, ranks=[0])
@@ -357,7 +357,7 @@ def test_a_save_that_is_not_done_in_time_does_not_hold_up_the_end() -> None:
     assert core.told("stopped") == ["step 10 is committed: a later attempt resumes from it; ranks had reached step 27"]
 
 
-def test_who_has_not_looked_at_the_checkpoints_does_not_say_that_there_are_none() -> None:
+def test_a_stop_before_the_inventory_does_not_claim_that_no_checkpoint_exists() -> None:
     core = SavingHarness((1, 1), msgspec.structs.replace(SETTINGS, save="/save"))
     core.stop(75, "SIGUSR1")
     while core.finished is None:

@@ -1,4 +1,4 @@
-"""What people read of stragglers."""
+"""The log lines about stragglers."""
 
 import pytest
 
@@ -15,7 +15,7 @@ def told(core: CoreHarness, event: str = "straggler") -> list[Log]:
     return [said for said in core.commands if isinstance(said, Log) and said.event == event]
 
 
-def test_one_line_when_it_begins_and_one_when_it_is_over() -> None:
+def test_a_straggler_is_logged_when_it_starts_and_when_it_recovers() -> None:
     core = CoreHarness().form()
     core.do(StragglersSearched(0, (SLOW,)))
     core.do(StragglersSearched(0, (Straggler(2, 1.35, by_past=False, lost_s=41.2, slow_s=610.0),)))
@@ -30,13 +30,13 @@ def test_one_line_when_it_begins_and_one_when_it_is_over() -> None:
 @pytest.mark.parametrize(
     ("slower", "by_past", "level"), [(1.4, False, "info"), (1.45, False, "warning"), (1.45, True, "warning")]
 )
-def test_below_the_threshold_it_is_a_warning(slower: float, by_past: bool, level: str) -> None:
+def test_a_speed_below_the_threshold_is_a_warning(slower: float, by_past: bool, level: str) -> None:
     core = CoreHarness().form()
     core.do(StragglersSearched(0, (Straggler(2, slower, by_past=by_past, lost_s=6.1, slow_s=90.0),)))
     assert [said.level for said in told(core)] == [level]
 
 
-def test_what_becomes_of_one_is_said_with_the_first_warning() -> None:
+def test_the_first_warning_mentions_on_straggler() -> None:
     core = CoreHarness().form()
     for slower in (1.2, 2.0, 1.0, 2.0):
         core.do(StragglersSearched(0, (Straggler(2, slower, by_past=False, lost_s=6.1, slow_s=90.0),)))
@@ -55,7 +55,7 @@ def test_ranks_of_one_node_are_one_line() -> None:
     ]
 
 
-def test_the_end_of_the_round_ends_it() -> None:
+def test_stragglers_are_concluded_at_the_end_of_the_round() -> None:
     core = CoreHarness().form()
     core.do(StragglersSearched(0, (SLOW,)))
     core.fault("n0/0")
@@ -64,7 +64,7 @@ def test_the_end_of_the_round_ends_it() -> None:
     assert len(told(core)) == 2
 
 
-def test_the_scores_are_one_line_where_there_is_something_to_see() -> None:
+def test_scores_are_logged_in_one_line_if_a_rank_is_slow() -> None:
     core = CoreHarness().form()
     fine = tuple(Score(rank, 0.99, 1.0) for rank in range(4))
     core.do(StragglersSearched(0, (), Scores(fine, (), 4, 0.0, 300.0)))

@@ -1,4 +1,4 @@
-"""Who is named as the cause, from what was seen and in which order."""
+"""Root-cause attribution, for each combination and order of faults."""
 
 import pytest
 
@@ -34,7 +34,7 @@ def seen(
 
 
 CASES: dict[str, tuple[list[Finding], int, list[int], list[int]]] = {
-    # name: (what was seen, in this order; the cause's rank; companions; victims)
+    # name: (faults in order of arrival, the root cause's rank, companions, victims)
     "one exception": ([seen(1, K.EXCEPTION)], 1, [], []),
     "the first of two exceptions": ([seen(2, K.EXCEPTION), seen(1, K.EXCEPTION)], 2, [1], []),
     "a death that is known late": (

@@ -1,4 +1,4 @@
-"""Rounds that get nowhere: what counts as progress, how far apart they are, and how the job ends."""
+"""Rounds without progress: what counts as progress, the backoff, and how the job ends."""
 
 from itertools import cycle, permutations
 
@@ -24,14 +24,14 @@ def with_(**changes: object) -> Settings:
 
 
 def fail(core: CoreHarness, place: str, kind: FaultKind = FaultKind.EXCEPTION, **fault: object) -> bool:
-    """One round fails in `place`. True if the job goes on."""
+    """Fail one round at `place`. Return whether the job continues."""
     core.fault("n0/0", kind, place=place, message=f"ValueError: {place}", **fault)
     core.settle()
     return core.phase is JobPhase.RUNNING
 
 
 def rounds_until_the_end(core: CoreHarness) -> int:
-    """Two errors in turns; how many rounds ran."""
+    """Alternate between two errors until the job ends. Return the number of rounds."""
     for number, place in enumerate(cycle(TWO_ERRORS), 1):
         if not fail(core, place):
             return number
@@ -49,7 +49,7 @@ def test_different_failures_without_progress_end_the_job_and_are_counted() -> No
 
 
 @pytest.mark.parametrize("limit", [1, 3])
-def test_the_limit_is_a_knob(limit: int) -> None:
+def test_the_limit_is_configurable(limit: int) -> None:
     core = CoreHarness((2,), with_(num_in_job_restarts=limit)).form()
     assert rounds_until_the_end(core) == 1 + limit
 
@@ -71,7 +71,7 @@ def test_a_lost_node_is_a_fault_where_no_restart_is_allowed() -> None:
     assert core.ending[0] == 90
 
 
-def test_without_a_limit_the_job_goes_on_with_its_rounds_apart() -> None:
+def test_without_a_limit_the_job_restarts_with_backoff() -> None:
     core = CoreHarness((2,), with_(num_in_job_restarts=None)).form()
     for place in [*TWO_ERRORS] * 20:
         assert fail(core, place)
@@ -80,7 +80,7 @@ def test_without_a_limit_the_job_goes_on_with_its_rounds_apart() -> None:
     assert core.now - began == pytest.approx(BACKOFF_LIMIT_S, abs=0.1)
 
 
-def test_many_different_causes_are_told_in_one_line() -> None:
+def test_many_different_causes_are_logged_in_one_line() -> None:
     core = CoreHarness((2,), with_(num_in_job_restarts=29)).form()
     for number in range(30):
         fail(core, f"pid {number} {'x' * 200}")
@@ -101,7 +101,7 @@ def test_a_hang_between_two_failures_changes_nothing() -> None:
     assert (rounds, core.ending[0]) == (1 + LIMIT, 93)
 
 
-def test_a_controller_that_comes_back_has_not_forgotten() -> None:
+def test_the_count_survives_a_failover() -> None:
     core = CoreHarness((2,)).form()
     for place in (*TWO_ERRORS, *TWO_ERRORS):
         fail(core, place)
@@ -110,7 +110,7 @@ def test_a_controller_that_comes_back_has_not_forgotten() -> None:
     assert rounds_until_the_end(core) == 1 + LIMIT - 4
 
 
-def test_a_controller_that_comes_back_during_a_backoff_waits_again() -> None:
+def test_a_failover_restarts_the_backoff() -> None:
     core = CoreHarness((2,)).form()
     for place in (*TWO_ERRORS, *TWO_ERRORS):
         fail(core, place)
@@ -127,7 +127,7 @@ def test_a_controller_that_comes_back_during_a_backoff_waits_again() -> None:
 # ---- what is progress ---------------------------------------------------------------------------------------------
 
 
-def test_a_further_step_begins_the_count_anew() -> None:
+def test_a_higher_step_resets_the_count() -> None:
     core = CoreHarness((2,)).form()
     for number in range(30):
         if number % 9 == 0:
@@ -135,7 +135,7 @@ def test_a_further_step_begins_the_count_anew() -> None:
         assert fail(core, TWO_ERRORS[number % 2])
 
 
-def test_a_save_beyond_what_was_resumed_from_is_progress_even_if_nobody_pings() -> None:
+def test_a_new_checkpoint_is_progress_even_without_pings() -> None:
     core = SavingHarness().open()
     for number in range(30):
         if number % 9 == 0:
@@ -143,8 +143,8 @@ def test_a_save_beyond_what_was_resumed_from_is_progress_even_if_nobody_pings() 
         assert fail(core, TWO_ERRORS[number % 2])
 
 
-def test_saves_that_every_round_makes_again_are_none() -> None:
-    """A trainer that begins at 0 each time, whatever there is to resume from."""
+def test_saving_the_same_steps_in_every_round_is_not_progress() -> None:
+    """The trainer starts at step 0 each time and ignores the checkpoint."""
     core = SavingHarness().open()
     rounds = 0
     while core.phase is JobPhase.RUNNING:
@@ -155,8 +155,8 @@ def test_saves_that_every_round_makes_again_are_none() -> None:
     assert (rounds, core.ending[0]) == (LIMIT + 1, 93)
 
 
-def test_rounds_that_work_for_long_are_no_loop_whatever_their_steps_say() -> None:
-    """Steps that begin anew in every epoch, and saves that perdure does not know of."""
+def test_long_rounds_are_progress_whatever_their_steps() -> None:
+    """The steps restart in every epoch, and the trainer saves its own checkpoints."""
     core = CoreHarness((2,)).form()
     core.report("n0/0", step=1000)
     for number in range(30):
@@ -176,7 +176,7 @@ def test_a_failure_at_the_same_step_after_long_rounds_is_the_same_failure() -> N
     assert (rounds, core.ending[0]) == (3, 93)
 
 
-def test_time_that_a_hanging_rank_stood_still_is_not_work() -> None:
+def test_time_spent_in_a_hang_is_not_work() -> None:
     core = CoreHarness((2,)).form()
     rounds = 0
     while core.phase is JobPhase.RUNNING and rounds < 50:
@@ -196,7 +196,7 @@ def test_a_second_function_counts_its_own_steps() -> None:
     for slot in ("n0/0", "n0/1"):
         core.report(slot, stage=Stage.OUTSIDE)
     core.gate("n0/0", "n0/1")
-    assert core.states["n0/0"].step == 1000, "what was said last is of the first function"
+    assert core.states["n0/0"].step == 1000, "the last report is of the first function"
     for slot in core.seats:
         core.report(slot, stage=Stage.RUNNING, round=core.index, port=0, step=-1)
     for number in range(30):
@@ -204,8 +204,8 @@ def test_a_second_function_counts_its_own_steps() -> None:
         assert fail(core, "x"), f"step {4 + number} is further than any before it in this function"
 
 
-def test_a_program_whose_first_function_trained_is_not_wrong_as_such() -> None:
-    """So what would end the job before its first step is retried at the beginning of the second function."""
+def test_an_error_after_the_first_function_has_trained_is_retried() -> None:
+    """An error that would end the job before its first step is retried at the start of the second function."""
     core = CoreHarness((2,)).form()
     core.report("n0/0", step=3)
     core.returns("n0/0", "n0/1")
@@ -218,7 +218,7 @@ def test_a_program_whose_first_function_trained_is_not_wrong_as_such() -> None:
 # ---- what is not the training's doing -----------------------------------------------------------------------------
 
 
-def test_a_storm_of_node_losses_before_the_first_step_is_not_the_trainings_fault() -> None:
+def test_many_node_losses_before_the_first_step_are_not_counted() -> None:
     core = CoreHarness((1,) * 40).form()
     for number in range(39):
         core.link_lost(f"n{number}")
@@ -228,7 +228,7 @@ def test_a_storm_of_node_losses_before_the_first_step_is_not_the_trainings_fault
     assert core.state.budget.restarts == 0
 
 
-def test_a_node_that_is_lost_again_and_again_is() -> None:
+def test_repeated_losses_of_the_same_node_are_counted() -> None:
     core = CoreHarness((1, 1), with_(num_in_job_restarts=3)).form()
     losses = 0
     while core.phase is JobPhase.RUNNING and losses < 20:
@@ -248,7 +248,7 @@ def test_a_node_that_is_lost_again_and_again_is() -> None:
 # ---- the backoff --------------------------------------------------------------------------------------------------
 
 
-def test_rounds_without_progress_are_ever_further_apart() -> None:
+def test_the_backoff_grows_without_progress() -> None:
     core = CoreHarness((2,)).form()
     waits: list[float] = []
     for place in [*TWO_ERRORS] * 4 + ["a"]:
@@ -293,8 +293,8 @@ def test_a_stop_does_not_wait_for_a_backoff() -> None:
 
 
 @pytest.mark.parametrize("order", list(permutations(("step", "save", "fault", "victim"))))
-def test_the_order_of_facts_changes_neither_the_count_nor_the_next_round(order: tuple[str, ...]) -> None:
-    """What a round reached may be known before or after it is known that it failed."""
+def test_the_order_of_reports_changes_neither_the_count_nor_the_next_round(order: tuple[str, ...]) -> None:
+    """A round's progress may be reported before or after its failure."""
     core = SavingHarness().open()
     for place in "aca":
         fail(core, place)
@@ -315,7 +315,7 @@ def test_the_order_of_facts_changes_neither_the_count_nor_the_next_round(order: 
 
 
 def fail_until(core: CoreHarness, times: int) -> bool:
-    """Different failures, so many times; whether the job ended."""
+    """Fail repeatedly with different errors. Return whether the job ended."""
     for number in range(times):
         fail(core, TWO_ERRORS[number % 2])
     return core.phase is not JobPhase.RUNNING

@@ -1,4 +1,4 @@
-"""What an agent's message is to the core."""
+"""The conversion of agents' messages to events."""
 
 import msgspec
 import pytest
@@ -37,12 +37,12 @@ MEANT: list[tuple[FromAgent, Event]] = [
 
 
 @pytest.mark.parametrize(("message", "event"), MEANT)
-def test_it_is_an_event_that_a_journal_can_hold(message: FromAgent, event: Event) -> None:
+def test_a_message_becomes_an_event_that_the_journal_can_store(message: FromAgent, event: Event) -> None:
     assert event_of(AGENT, message) == event
     entry = JournalEntry(1.0, event)
     assert msgspec.msgpack.decode(msgspec.msgpack.encode(entry), type=JournalEntry) == entry
 
 
 @pytest.mark.parametrize("message", [Heartbeat(), Acknowledge(), LogLine("note", "text")])
-def test_what_only_keeps_the_connection_is_none(message: FromAgent) -> None:
+def test_a_keepalive_message_is_not_an_event(message: FromAgent) -> None:
     assert event_of(AGENT, message) is None

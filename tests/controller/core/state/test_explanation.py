@@ -1,4 +1,4 @@
-"""Who holds up whom, from what ranks told of themselves. Jobs are played until nobody gets on any more."""
+"""Hang diagnosis from the ranks' positions. Each job is simulated until no rank can continue."""
 
 import random
 from collections.abc import Callable, Iterable
@@ -16,7 +16,7 @@ Program = Callable[[int], list[Call]]
 
 
 def play(members: dict[str, list[int]], ranks: Iterable[int], program: Program) -> dict[int, Position]:
-    """Where each rank is when none can go on. program: the collectives that a rank enters before it hangs."""
+    """Return each rank's position when all are blocked. `program` has the collectives entered before the hang."""
     calls = {rank: program(rank) for rank in ranks}
     done = dict.fromkeys(calls, 0)
     entered: dict[int, dict[str, int]] = {rank: {} for rank in calls}
@@ -86,7 +86,7 @@ def test_one_rank_holds_up_all_others_through_all_groups(tensor: int, data: int,
 
 
 @given(st.data())
-def test_neither_the_order_of_reports_nor_who_was_judged_first_matters(data: st.DataObject) -> None:
+def test_the_diagnosis_does_not_depend_on_the_order_of_reports_or_timeouts(data: st.DataObject) -> None:
     tensor, copies = data.draw(st.integers(1, 4)), data.draw(st.integers(2, 5))
     world = tensor * copies
     culprit, before = data.draw(st.integers(0, world - 1)), data.draw(st.integers(0, 7))
@@ -170,21 +170,21 @@ ALL = (0, 1, 2)
         ),
     ],
 )
-def test_what_is_said(
+def test_diagnosis_text(
     positions: dict[int, Position], hanging: Iterable[int], culprits: tuple[int, ...], text: str
 ) -> None:
     found = judged(positions, hanging)
     assert (found.culprits, found.text) == (culprits, text)
 
 
-def test_ranks_that_work_are_not_blamed_for_being_in_different_operations() -> None:
-    """Rank 2 hangs and has no part in the group; the others were just asked a moment apart."""
+def test_healthy_ranks_in_different_operations_are_not_blamed() -> None:
+    """Rank 2 hangs and is not in the group. The others were only sampled at different moments."""
     positions = {0: at(collective("a", 7, (0, 1))), 1: at(a=6), 2: at()}
     assert explain(positions, {2}) is None
 
 
-def test_groups_of_one_name_are_told_apart_by_their_ranks() -> None:
-    """Those that `split_group` makes at once have had one name in some versions of torch."""
+def test_groups_with_the_same_name_are_distinguished_by_their_ranks() -> None:
+    """Some versions of torch give one name to all groups of one `split_group` call."""
     positions = {
         0: at(collective("a", 7, (0, 1))),
         1: at(collective("a", 7, (0, 1))),
@@ -200,7 +200,7 @@ def test_the_ranks_of_a_group_take_little_room() -> None:
     assert runs_of([n * n for n in range(1000)]) == ()
 
 
-def test_a_rank_that_does_not_come_to_a_new_group_is_told_from_those_that_wait_for_it_there() -> None:
+def test_a_rank_that_does_not_enter_new_group_is_the_culprit() -> None:
     everybody = runs_of(range(3))
     waits = Position(begun=(Operation("", "", "init_process_group", 1, everybody),), entered=(("", 1),))
     found = explain({0: waits, 1: Position("data.py:3"), 2: waits}, {0, 2})

@@ -1,4 +1,4 @@
-"""How a limit follows from what was seen, and which runs have it."""
+"""How timeouts are learned from measured durations, and which runs use them."""
 
 import itertools
 
@@ -23,27 +23,27 @@ def seen(usual_s: float, count: int = ENOUGH, first_s: float = 0.0) -> SeenTime:
         (180, seen(20), 100),  # five times what is usual
         (180, seen(1), 90),  # never less than half
         (100, seen(1), 60),  # never less than soft_timeout
-        (20, seen(1), 20),  # but somebody may have set less
+        (20, seen(1), 20),  # unless the user has set less
         (180, seen(60), 300),
         (180, seen(100), 360),  # never more than twice
         (180, seen(34), 180),  # nearly the same
-        (180, seen(1, count=2), 180),  # seen twice only: it may take longer the next time,
-        (180, seen(60, count=2), 300),  # or is known to
+        (180, seen(1, count=2), 180),  # too few samples to lower it
+        (180, seen(60, count=2), 300),  # but enough to raise it
         (600, seen(0, count=0, first_s=100), 600),  # has section_warmup_timeout anyway
         (600, seen(0, count=0, first_s=200), 1000),
         (OFF, seen(1), OFF),
     ],
 )
-def test_the_next_limit(limit_s: float, times: SeenTime, new: float) -> None:
+def test_the_next_timeout(limit_s: float, times: SeenTime, new: float) -> None:
     assert next_limit(limit_s, times, LEARNS) == new
 
 
-def test_a_limit_stays_below_the_watchdog_of_nccl() -> None:
+def test_a_timeout_stays_below_the_nccl_watchdog() -> None:
     assert next_limit(420, seen(150), LEARNS, group_timeout_s=600) == 600
     assert next_limit(700, seen(300), LEARNS, group_timeout_s=600) == 700, "somebody has set it so"
 
 
-def test_without_interrupts_no_limit_means_anything() -> None:
+def test_nothing_is_learned_without_interrupts() -> None:
     off = msgspec.structs.replace(LEARNS, soft_timeout=OFF, hard_timeout=OFF)
     assert next_limit(180, seen(1), off) == 180
 
@@ -78,7 +78,7 @@ def test_heartbeats_are_learned_too() -> None:
     assert limits.limits["initial_rank_heartbeat_timeout"] == 2500
 
 
-def test_only_a_run_like_it_has_the_limits_of_a_run() -> None:
+def test_only_a_similar_run_uses_the_learned_timeouts() -> None:
     first = Learning()
     first.take(SectionTimes(8, (seen(1),)))
     ((limits, _),) = first.learned("train.py 1", LEARNS)
@@ -87,12 +87,12 @@ def test_only_a_run_like_it_has_the_limits_of_a_run() -> None:
     assert second.present("train.py 1", 8, LEARNS) == msgspec.structs.replace(limits, learned="")
     assert second.present("train.py 2", 8, LEARNS) is None
     assert second.present("train.py 1", 7, LEARNS) is None
-    assert second.present("train.py 1", 8, Settings()) is None, "nobody asks for learned limits"
+    assert second.present("train.py 1", 8, Settings()) is None, "learning is off"
     shorter = msgspec.structs.replace(LEARNS, rank_section_timeouts="setup=600,step=100,checkpointing=420")
-    assert second.present("train.py 1", 8, shorter) is None, "a limit that somebody sets anew counts"
+    assert second.present("train.py 1", 8, shorter) is None, "a newly configured timeout applies"
 
 
-def test_from_run_to_run_a_limit_comes_down_step_by_step() -> None:
+def test_a_timeout_decreases_gradually_over_runs() -> None:
     known: tuple[LearnedLimits, ...] = ()
     steps: list[float] = []
     for _ in range(4):
@@ -105,7 +105,7 @@ def test_from_run_to_run_a_limit_comes_down_step_by_step() -> None:
     assert steps == [90, 60, 60, 60]
 
 
-def test_what_people_write_into_the_file_obeys_the_same_rules() -> None:
+def test_hand_edited_timeouts_obey_the_same_rules() -> None:
     learning = Learning()
     learning.take(SectionTimes(8, (seen(1),)))
     ((limits, _),) = learning.learned("train.py 1", LEARNS)

@@ -1,4 +1,4 @@
-"""When the job asks to be queued again after a failure, and what one attempt hands on to the next."""
+"""When a failed job asks to be requeued, and what one attempt passes to the next."""
 
 import msgspec
 import pytest
@@ -23,7 +23,7 @@ def attempt(past: Past | None = None, layout: tuple[int, ...] = (2,), **knobs: o
 
 
 def end_of(core: CoreHarness, step: int, worked_s: float = 0.0) -> int:
-    """A rank fails at `step`; the job's code."""
+    """Fail a rank at `step`. Return the job's exit code."""
     if step >= 0:
         core.report("n0/0", step=step)
     core.now += worked_s
@@ -33,7 +33,7 @@ def end_of(core: CoreHarness, step: int, worked_s: float = 0.0) -> int:
 
 
 def codes_of(*steps: int, worked_s: float = 0.0) -> list[int]:
-    """One attempt after the other, each failing at its step, as long as the job is queued again."""
+    """Run one attempt for each step, failing at that step, for as long as the job is requeued."""
     past, codes = Past(), list[int]()
     for step in steps:
         core = attempt(past)
@@ -42,29 +42,29 @@ def codes_of(*steps: int, worked_s: float = 0.0) -> list[int]:
     return codes
 
 
-def test_without_progress_the_job_is_queued_again_as_often_as_allowed() -> None:
+def test_without_progress_the_job_is_requeued_up_to_the_limit() -> None:
     assert codes_of(-1, -1, -1) == [ExitCode.REQUEUE, ExitCode.REQUEUE, ExitCode.BUDGET_SPENT]
     assert codes_of(9, 9, 8) == [ExitCode.REQUEUE, ExitCode.REQUEUE, ExitCode.BUDGET_SPENT]
 
 
-def test_a_job_that_comes_further_is_queued_again_for_ever() -> None:
+def test_a_job_that_makes_progress_is_always_requeued() -> None:
     assert codes_of(*range(0, 500, 10)) == [ExitCode.REQUEUE] * 50
 
 
-def test_progress_begins_the_row_anew() -> None:
+def test_progress_resets_the_retry_count() -> None:
     again = ExitCode.REQUEUE
     assert codes_of(5, 5, 6, 6, 6) == [again, again, again, again, ExitCode.BUDGET_SPENT]
 
 
-def test_hours_of_work_are_progress_even_if_nobody_counts_steps() -> None:
+def test_hours_of_work_are_progress_even_without_steps() -> None:
     assert codes_of(*[-1] * 9, worked_s=LONG_ROUND_S) == [ExitCode.REQUEUE] * 9
 
 
-def test_hours_of_work_that_end_at_the_same_step_are_none() -> None:
+def test_hours_of_work_that_end_at_the_same_step_are_not_progress() -> None:
     assert codes_of(7, 7, 7, worked_s=LONG_ROUND_S)[-1] == ExitCode.BUDGET_SPENT
 
 
-def test_a_save_is_progress() -> None:
+def test_a_checkpoint_is_progress() -> None:
     core = SavingHarness((2,), msgspec.structs.replace(AGAIN, save="/save"))
     core.state.retries.follow(Past(retries=2, step=10))
     core.open().written(20, DURABLE)
@@ -74,7 +74,7 @@ def test_a_save_is_progress() -> None:
     assert core.state.past == Past(retries=1, step=20)
 
 
-def test_it_is_said_which_retry_it_is_and_why_there_is_none() -> None:
+def test_the_reason_gives_the_retry_number_or_why_there_is_no_retry() -> None:
     first = attempt(Past(retries=1))
     end_of(first, -1)
     assert first.ending[1].endswith("; requesting a requeue: retry 2 of 2 (num_job_retries_on_failure)")
@@ -84,7 +84,7 @@ def test_it_is_said_which_retry_it_is_and_why_there_is_none() -> None:
     assert last.ending[1].endswith(f"; not requeuing: {why}")
 
 
-def test_a_preempted_attempt_is_no_retry_and_forgets_none() -> None:
+def test_a_preemption_neither_counts_nor_resets_retries() -> None:
     core = attempt(Past(retries=1, step=100))
     core.gone("n0/1", 75)
     assert core.ending[0] == ExitCode.REQUEUE
@@ -97,10 +97,10 @@ def test_a_second_function_is_further_than_any_step_of_the_first() -> None:
     assert core.state.past == Past(function=1)
 
 
-# ---- what another attempt cannot heal -----------------------------------------------------------------------------
+# ---- failures that a requeue cannot fix -------------------------------------------------------------------------
 
 
-def test_a_wrong_program_is_not_queued_again() -> None:
+def test_a_buggy_program_is_not_requeued() -> None:
     core = attempt(num_in_job_restarts=10)
     core.fault("n0/0", error="ImportError")
     core.settle()
@@ -108,7 +108,7 @@ def test_a_wrong_program_is_not_queued_again() -> None:
 
 
 @pytest.mark.parametrize(("slots", "code"), [(("n0/0",), ExitCode.REQUEUE), (("n0/0", "n0/1"), ExitCode.NO_PROGRESS)])
-def test_the_same_failure_is_a_machine_s_if_it_stays_in_one_slot(slots: tuple[str, ...], code: ExitCode) -> None:
+def test_a_failure_that_repeats_in_one_slot_is_requeued(slots: tuple[str, ...], code: ExitCode) -> None:
     core = attempt(num_in_job_restarts=10)
     core.report("n0/0", step=3)
     number = 0
@@ -119,7 +119,7 @@ def test_the_same_failure_is_a_machine_s_if_it_stays_in_one_slot(slots: tuple[st
     assert (number, core.ending[0]) == (3, code)
 
 
-def test_too_few_machines_are_another_allocation_s_matter() -> None:
+def test_a_job_with_too_few_nodes_is_requeued() -> None:
     core = attempt(layout=(1, 1), num_in_job_restarts=10, min_world_size=2)
     core.link_lost("n1")
     while core.phase not in (JobPhase.STOPPING, JobPhase.ENDED):
@@ -128,7 +128,7 @@ def test_too_few_machines_are_another_allocation_s_matter() -> None:
     assert core.ending[0] == ExitCode.REQUEUE
 
 
-def test_a_controller_that_takes_over_knows_the_attempts_before() -> None:
+def test_the_retry_count_survives_a_failover() -> None:
     core = attempt(Past(retries=2, step=50))
     core.do(Opened("job", 1, 2, 0, core.settings))
     core.attach()

@@ -1,4 +1,4 @@
-"""How a slot stands: one answer for every combination of what is known of it."""
+"""`standing_of` for every combination of its inputs."""
 
 from itertools import product
 

@@ -1,4 +1,4 @@
-"""Every row of the table of verdicts."""
+"""Every row of the transition table for rejected results."""
 
 import msgspec
 import pytest
@@ -49,7 +49,7 @@ def test_an_open_case_comes_again(device: str, found: Rejection | None, verdict:
 
 
 @pytest.mark.parametrize("verdict", [Verdict.PERSISTENT, Verdict.CORRECT, Verdict.INCONCLUSIVE])
-def test_a_closed_case_is_never_judged_again(verdict: Verdict) -> None:
+def test_a_closed_case_is_never_reopened(verdict: Verdict) -> None:
     case = msgspec.structs.replace(OPEN, verdict=verdict)
     for found in (None, NAN, ONCE, OTHER, SPIKE):
         for device in ("gpu-a", "gpu-b"):
@@ -57,7 +57,7 @@ def test_a_closed_case_is_never_judged_again(verdict: Verdict) -> None:
 
 
 @pytest.mark.parametrize("first", [ONCE, SPIKE])
-def test_what_training_went_on_with_is_no_excuse_for_a_later_result(first: Rejection) -> None:
+def test_a_result_that_training_continued_with_does_not_excuse_a_later_one(first: Rejection) -> None:
     case = begin("n1/0", "gpu-a", first)
     assert follow(case, "n2/0", "gpu-b", first) == case
     later = follow(case, "n2/0", "gpu-b", NAN)

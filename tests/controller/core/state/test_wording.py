@@ -1,4 +1,4 @@
-"""How ranks, places and faults are said: in one line, however many there are."""
+"""The formatting of ranks, slots and faults, which stays on one line at any scale."""
 
 from typing import Any
 
@@ -30,7 +30,7 @@ from perdure.protocol.names import AgentName, Slot, slot_name
         (1, "ValueError: x\nTraceback", "", "1: ValueError: x"),
     ],
 )
-def test_the_last_line_has_the_whole_reason_and_the_count_of_saves(
+def test_the_last_line_has_the_whole_reason_and_the_checkpoint_count(
     code: int, reason: str, saves: str, said: str
 ) -> None:
     assert wording.ended(Finished(code, reason, saves=saves)) == f"the job ended with code {said}"
@@ -63,12 +63,12 @@ def test_ranks_are_ranges_and_what_is_left_out_is_counted_in_ranks(numbers: Any,
     assert wording.ranks(numbers) == said
 
 
-def test_a_reserve_takes_a_dead_seat() -> None:
+def test_a_spare_takes_a_dead_rank() -> None:
     n0, n1 = agent("n0", 2), agent("n1", 1)
     assert wording.moves(seated(*n0), seated(n0[0], n1[0])) == "n1/0 takes rank 1"
 
 
-def test_a_node_takes_the_seats_of_a_node_in_one_phrase() -> None:
+def test_a_node_that_replaces_a_node_is_one_phrase() -> None:
     n0, n1, n2 = agent("n0", 8), agent("n1", 8), agent("n2", 8)
     assert wording.moves(seated(*n0, *n1), seated(*n0, *n2)) == "n2/0-7 take ranks 8-15"
 
@@ -78,24 +78,24 @@ def test_a_new_process_in_the_same_slot_is_respawned() -> None:
     assert wording.moves(seated(*n0), seated(*n0, generations=2)) == "n0/0-1 (respawned) take ranks 0-1"
 
 
-def test_a_survivor_that_moves_is_told_with_its_former_rank() -> None:
+def test_a_survivor_that_moves_is_shown_with_its_former_rank() -> None:
     n0, n1 = agent("n0", 2), agent("n1", 2)
     assert wording.moves(seated(*n0, *n1), seated(*n1)) == "n1/0-1 (were ranks 2-3) take ranks 0-1"
     assert wording.moves(seated(*n0, n1[0]), seated(n1[0], n0[1])) == "n1/0 (was rank 2) takes rank 0"
 
 
-def test_nothing_is_said_of_those_who_stay() -> None:
+def test_unchanged_ranks_are_not_mentioned() -> None:
     n0 = agent("n0", 4)
     assert wording.moves(seated(*n0), seated(*n0)) == ""
     assert wording.moves(seated(*n0), seated(*n0[:3])) == ""
 
 
-def test_seats_are_told_by_agent() -> None:
+def test_the_rank_assignment_is_grouped_by_agent() -> None:
     n0, n1 = agent("n0", 2), agent("n1", 2)
     assert wording.seating(seated(*n0, n1[1])) == "ranks 0-1: n0/0-1, rank 2: n1/1"
 
 
-def test_the_killed_are_told_by_the_knob_that_ended_them() -> None:
+def test_killed_ranks_are_grouped_by_the_timeout_that_expired() -> None:
     late = {
         3: "not out within 120 s (barrier_timeout)",
         5: "not out within 120 s (barrier_timeout)",
@@ -112,7 +112,7 @@ def test_the_first_line_of_a_message_and_the_place_are_never_truncated() -> None
     assert wording.describe(deep, 1, short=True) == f"rank 1 (n0/1): RuntimeError: {'x' * 400} at {deep.place}, step 3"
 
 
-def test_what_gloo_says_besides_the_error_is_left_out_of_the_line() -> None:
+def test_gloo_boilerplate_is_removed() -> None:
     where = "[/__w/pytorch/pytorch/third_party/gloo/gloo/transport/tcp/pair.cc:553]"
     advice = "This is typically caused by a remote worker crashing. Check the logs. GLHF! \N{BEACH WITH UMBRELLA}"
     message = f"RuntimeError: {where} Connection closed by peer [127.0.0.1]:6040. {advice}"
