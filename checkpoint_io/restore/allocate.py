@@ -21,12 +21,15 @@ from ..state.dtensors import is_dtensor, local_of
 from ..state.statefuls import is_stateful
 from ..state.values import NotData, NoValue, as_data
 from .locate import dtype_of
+from .pickled import entries_of
 
 if TYPE_CHECKING:
     from torch.distributed.tensor import DTensor
 
 _DEPTH = 4
 """How many levels of attributes and containers are searched for meshes and devices."""
+_ENTRIES = 100_000
+"""Larger containers are not searched."""
 _FACTORIES = ("bool", "dict", "float", "int", "list", "set", "str", "tuple")
 
 
@@ -91,11 +94,24 @@ class TensorFactory:
 
     def is_parameter(self, tensor: Tensor) -> bool:
         """Whether `tensor` has the memory of a parameter of a model or optimizer in the state."""
-        return _address(tensor) in self._parameters
+        return address_of(tensor) in self._parameters
+
+    def is_model_state(self, tensor: Tensor) -> bool:
+        """Whether `tensor` has the memory of a parameter, a buffer or an optimizer's state."""
+        return address_of(tensor) in self._model_state
+
+    @cached_property
+    def _objects(self) -> list[Any]:
+        return list(_objects_in(self._state, _DEPTH, set()))
 
     @cached_property
     def _parameters(self) -> set[int]:
-        return {_address(each) for each in self._found if isinstance(each, torch.nn.Parameter)} - {0}
+        return {address_of(each) for each in self._found if isinstance(each, torch.nn.Parameter)} - {0}
+
+    @cached_property
+    def _model_state(self) -> set[int]:
+        owners = (each for each in self._objects if not isinstance(each, Tensor | DeviceMesh))
+        return {address_of(tensor) for each in owners for tensor in _tensors_of(each)} - {0}
 
     def _device(self, kind: str, like: Tensor | None) -> torch.device:
         if kind != "cpu":
@@ -119,7 +135,8 @@ class TensorFactory:
                 return torch.empty_like(candidates[0], dtype=dtype)
         if (made := self._on_saved_mesh(node, saved)) is not None:
             return made
-        if not self._same_world and not self._by_shape:  # a sharded checkpoint is read into an unsharded model
+        is_alone = not dist.is_initialized() or dist.get_world_size() == 1
+        if not self._by_shape and (is_alone or self._parameters):  # the model is not sharded any more
             return torch.empty(node.shape, dtype=dtype, device=self._device(node.device, None))
         raise CannotCreate(
             "was saved as a DTensor and is missing from the state, and no other tensor of the state shows how to shard"
@@ -154,7 +171,8 @@ class TensorFactory:
 
     @cached_property
     def _found(self) -> list[Tensor | DeviceMesh]:
-        return list(_tensors_and_meshes(self._state, _DEPTH, set()))
+        meshes = [each for each in self._objects if isinstance(each, DeviceMesh)]
+        return [*(tensor for each in self._objects for tensor in _tensors_of(each)), *meshes]
 
     @cached_property
     def _all_meshes(self) -> list[DeviceMesh]:
@@ -170,26 +188,40 @@ class TensorFactory:
         return found
 
 
-def _address(tensor: Tensor) -> int:
-    return 0 if is_lazy(tensor) or tensor.layout is not torch.strided else local_of(tensor).data_ptr()
+def address_of(tensor: Tensor) -> int:
+    """Return where this rank's part of a tensor starts, or 0 if it has no plain memory."""
+    return (
+        0 if is_lazy(tensor) or tensor.is_nested or tensor.layout is not torch.strided else local_of(tensor).data_ptr()
+    )
 
 
-def _tensors_and_meshes(value: Any, depth: int, seen: set[int]) -> Iterable[Tensor | DeviceMesh]:
-    """Search a state, including the attributes of its stateful objects, without calling `state_dict` again."""
+def tensors_held_by(stateful: object) -> Iterable[Tensor]:
+    return (tensor for each in _objects_in(stateful, _DEPTH, set()) for tensor in _tensors_of(each))
+
+
+def _tensors_of(found: Any) -> Iterable[Tensor]:
+    if isinstance(found, torch.nn.Module):
+        return *found.parameters(), *found.buffers()
+    if isinstance(found, torch.optim.Optimizer):
+        states = (each for state in found.state.values() for each in entries_of(state).values())
+        parameters = (each for group in found.param_groups for each in group["params"])
+        return *parameters, *(each for each in states if isinstance(each, Tensor))
+    return [found] if isinstance(found, Tensor) else []
+
+
+def _objects_in(value: Any, depth: int, seen: set[int]) -> Iterable[Any]:
+    """Yield the tensors, meshes, modules and optimizers in a state, and in the attributes of stateful objects."""
     if id(value) in seen or depth < 0:
         return
     seen.add(id(value))
-    if isinstance(value, Tensor | DeviceMesh):
+    if isinstance(value, Tensor | DeviceMesh | torch.nn.Module | torch.optim.Optimizer):
         yield value
-    elif isinstance(value, torch.nn.Module):
-        yield from (*value.parameters(), *value.buffers())
-    elif isinstance(value, torch.optim.Optimizer):
-        yield from (each for group in value.param_groups for each in group["params"])
     elif is_stateful(value):
         for each in getattr(value, "__dict__", {}).values():
-            yield from _tensors_and_meshes(each, depth - 1, seen)
+            yield from _objects_in(each, depth - 1, seen)
     elif isinstance(value, Mapping | list | tuple):
-        entries: Iterable[Any] = cast("Any", value).values() if isinstance(value, Mapping) else cast("Any", value)
-        for each in entries:
+        entries: Any = cast("Any", value).values() if isinstance(value, Mapping) else cast("Any", value)
+        # A loader may hold a dataset with millions of entries.
+        for each in entries if len(entries) <= _ENTRIES else ():
             if not isinstance(each, int | float | str):
-                yield from _tensors_and_meshes(each, depth, seen)
+                yield from _objects_in(each, depth, seen)

@@ -1,12 +1,14 @@
-"""Fills the tensors inside a value that was pickled whole, such as a tuple of parameters or a `torch.Generator`.
+"""Updates values in place that were pickled whole: tuples of parameters, arrays, lists and random generators.
 
-Replacing such a value would leave the tensors that the trainer uses unchanged.
+Replacing such a value in the state would leave the object that the trainer uses unchanged.
 """
 
+import random
 from collections import deque
 from collections.abc import Mapping
 from typing import Any, cast
 
+import numpy as np
 import torch
 from torch import Tensor
 
@@ -46,6 +48,27 @@ def merged(name: str, given: Any, saved: Any, *, dry_run: bool = False) -> Any:
     for key, each in () if dry_run else filled.items():
         saved[key] = each
     return saved
+
+
+def update_in_place(given: Any, saved: Any) -> bool:
+    """Make `given` equal to `saved`, if both are arrays, containers or generators of one kind. Returns whether."""
+    kind = cast("type[object]", type(given))
+    if kind is not type(saved) or given is saved:
+        return False
+    if kind is np.ndarray and given.flags.writeable and (given.shape, given.dtype) == (saved.shape, saved.dtype):
+        given[...] = saved
+    elif kind in (list, bytearray, set) or (kind is deque and given.maxlen == saved.maxlen):
+        given.clear()
+        (given.update if kind is set else given.extend)(saved)
+    elif kind is random.Random:
+        given.setstate(saved.getstate())
+    elif kind is np.random.RandomState and str(given) == str(saved):  # the same bit generator
+        given.set_state(saved.get_state(False))
+    elif kind is np.random.Generator and str(given) == str(saved):
+        given.bit_generator.state = saved.bit_generator.state
+    else:
+        return False
+    return True
 
 
 def _alike(one: Tensor, other: Tensor) -> bool:

@@ -33,7 +33,7 @@ from ..state.flatten import Flat
 from ..state.values import NotData, NoValue, as_data, as_object
 from .locate import BadShard, FoundShard, RestoreError, Shards, Where
 from .plan import Misfit, Plan, StateMismatch
-from .saved_state import saved_state
+from .saved_state import of_missing_ranks, saved_state
 from .shard_reader import ShardReader
 from .target import Target
 
@@ -102,6 +102,8 @@ def fill(
         notes += (
             f"{named(target.left_out)}: saved by only some ranks and not in this rank's state, so left to others",
         )
+    if orphans := of_missing_ranks(resume, where, set(map(str, state)), target.flat.paths):
+        notes += (f"{named(orphans)}: saved only by ranks that no longer exist; lost unless another rank asks for it",)
     return replace(restored, seconds=monotonic() - began, notes=notes), target.flat
 
 

@@ -36,6 +36,20 @@ def saved_state(own: Sidecar, resume: Resume, where: Where, parts: Container[str
     return SavedState(root, same_world, lambda name: name in names.counts, names.is_in_all)
 
 
+def of_missing_ranks(resume: Resume, where: Where, parts: Container[str], wanted: Container[str]) -> list[str]:
+    """After the world has shrunk, return the names inside `parts` that only ranks beyond the new world saved."""
+    if where.rank != 0 or not 0 < where.world_size < resume.world_size:
+        return []
+    present, missing = set[str](), set[str]()
+    shards = Shards(resume, where, wanted=())
+    for sidecar in shards.look(filter(shards.is_near, range(resume.world_size))):  # not worth fetching a shard for
+        if sidecar.rank < where.world_size:
+            present.update(sidecar.held, (item.fqn for item in sidecar.items))
+        else:
+            missing.update(item.fqn for item in sidecar.items if str(item.path[0]) in parts)
+    return sorted(name for name in missing - present if name not in wanted)
+
+
 def _of_format_1(own: Sidecar, resume: Resume, where: Where, parts: Container[str]) -> MappingNode:
     """Format 1 has only the paths of the items, and those that the rank left to others are in their sidecars."""
     items = {item.fqn: item for item in own.items}

@@ -4,12 +4,13 @@ A freshly built state often looks different from the saved one: an optimizer has
 data loader's position may be None. `Target` builds a tree with the saved structure that reuses the caller's tensors
 wherever they fit. The restore fills that tree, and `deliver` then updates the caller's state. The rules:
 
-1. A stateful object receives the state dict that it saved. Its fresh state dict only lends tensors to read into. The
-   exceptions are model parameters, and entries that a module loads by torch's default rule. They cannot take another
-   shape or name, so they are matched by rule 2, and a misfit is found before anything is changed.
-2. Elsewhere, the caller's tensors are filled in place and must fit. Values, None and empty containers are replaced by
-   what was saved. A saved value that the state lacks is added. A saved tensor that the state lacks is an error, because
-   the trainer would not notice that it was added.
+1. A stateful object receives the state dict that it saved, in new tensors: its fresh state dict may refer to anything,
+   such as a slice of the dataset. Only the tensors of modules and optimizers are read into directly, to save memory.
+   Model parameters, and entries that a module loads by torch's default rule, cannot take another shape or name, so
+   they are matched by rule 2, and a misfit is found before anything is changed.
+2. Elsewhere, the caller's tensors are filled in place and must fit. Arrays, lists and random generators are updated in
+   place if possible. Other values, None and empty containers are replaced by what was saved. A saved value that the
+   state lacks is added. A saved tensor that the state lacks is an error, because the trainer would not notice it.
 3. Top-level entries that the state lacks are not restored.
 4. If the ranks now divide the state differently, as pipeline stages do after a change of the world size, a rank takes
    the names that it asks for, and leaves the tensors that only some of the saving ranks had to the other ranks.
@@ -29,8 +30,8 @@ from ..format.structure import ListNode, MappingNode, Node, TensorNode, ValueNod
 from ..state.dtensors import local_of
 from ..state.flatten import Path, flatten, is_one_value, is_same_view
 from ..state.statefuls import is_stateful, refuse_hidden_state
-from .allocate import CannotCreate, TensorFactory, new_key, new_mapping
-from .pickled import contains_tensors, entries_of, merged
+from .allocate import CannotCreate, TensorFactory, address_of, new_key, new_mapping, tensors_held_by
+from .pickled import contains_tensors, entries_of, merged, update_in_place
 from .plan import Misfit, overlaps_itself
 from .saved_state import SavedState, prefixes
 
@@ -62,6 +63,20 @@ class _Place:
         return _Place((*self.path, key), self.owner, (*self.inner, key), flexible)
 
 
+@dataclass(frozen=True, slots=True)
+class _Use:
+    """One place in the tree where a tensor of the caller is filled.
+
+    source: the first name of the saved tensor, which is the same for tensors that were tied when they were saved.
+    """
+
+    tensor: Tensor
+    source: str
+    place: _Place
+    container: Any
+    key: Any
+
+
 class Target:
     """The tree that a restore fills.
 
@@ -86,20 +101,26 @@ class Target:
         """For each value, its container in `tree` and its key."""
         self._steps: list[Callable[[], object]] = []
         """What `deliver` does, in order."""
-        self._by_address: dict[int, list[tuple[Tensor, str, str]]] = {}
-        """The caller's tensors that are filled, each with its name and the first name of the saved tensor."""
+        self._uses: dict[int, list[_Use]] = {}
+        """The caller's tensors in `tree`, by address."""
+        self._updated: set[int] = set()
         self._allocated: dict[str, Tensor] = {}
         self._twins: list[tuple[str, Tensor, str, Tensor]] = []
         """Tensors that share memory in the state but were saved separately, and must turn out equal."""
         self._pickled: dict[str, Any] = {}
         """The caller's values that may contain tensors."""
         self._parameters: dict[int, list[Tensor]] = {}
+        self._shadowed: list[tuple[Tensor, Tensor]] = []
+        """For the stateful object that is being matched: its tensors that would have fitted, and the new ones."""
         self._reshapes = 0
+        """Counts the differences between fresh and saved state dicts."""
         holder: list[Any] = [None]
         try:
             self._entry(holder, 0, state, saved.root, _Place())
         except RecursionError as error:
             raise ValueError("the state is nested too deeply, or contains itself") from error
+        for uses in self._uses.values():
+            self._untie(uses)
         self.tree: dict[Any, Any] = holder[0]
         self.flat = flatten(self.tree)
         self._refuse_lacking()
@@ -127,15 +148,16 @@ class Target:
     def _entry(self, container: Any, key: Any, given: Any, node: Node | None, place: _Place) -> bool:
         """Set `container[key]` for the caller's `given`. Returns whether `given` itself is filled, not replaced."""
         if place.owner is None and is_stateful(given):
-            reshapes = self._reshapes
+            reshapes, self._shadowed = self._reshapes, []
             fresh = given.state_dict()
             self._entry(container, key, fresh, node, replace(place, owner=given, inner=(), flexible=True))
             self._steps.append(partial(_load, given, container, key, place.name, self._reshapes > reshapes))
+            self._steps.append(partial(_fill_shadowed, given, self._shadowed))
             return True
         if isinstance(given, Tensor) and place.flexible and self._has_parameters(given, place):
             place = replace(place, flexible=False)
         if isinstance(given, Tensor) and (node is None or isinstance(node, TensorNode) or not place.flexible):
-            container[key] = self._tensor(given, node, place)
+            self._tensor(container, key, given, node, place)
             return True
         if isinstance(given, Mapping) and (_is_kept(given, node, place) or isinstance(node, MappingNode)):
             self._mapping(container, key, cast("Mapping[Any, Any]", given), node, place)
@@ -192,7 +214,9 @@ class Target:
                 continue
             is_filled = self._entry(made, keys[name], given.get(keys[name], _ABSENT), entry, inside)
             if not rebuilt and not is_filled:
-                self._steps.append(partial(_copy_entry, given, made, keys[name]))
+                self._steps.append(
+                    partial(_hand_over, given, made, keys[name], self._updated if place.owner is None else None)
+                )
         if not rebuilt and place.owner is not None:
             self._steps.append(partial(container.__setitem__, key, given))
 
@@ -260,28 +284,39 @@ class Target:
             inside = saved[number] if number < len(saved) else None
             is_filled = self._entry(made, number, entry, inside, place.child(number))
             if not is_filled and not place.flexible and place.owner is None:
-                self._steps.append(partial(_copy_entry, given, made, number))
+                self._steps.append(partial(_hand_over, given, made, number, self._updated))
         return made
 
-    def _tensor(self, given: Tensor, node: Node | None, place: _Place) -> Tensor:
-        """Return the tensor to read into: `given` if possible. The plan reports a tensor that does not fit."""
+    def _tensor(self, container: Any, key: Any, given: Tensor, node: Node | None, place: _Place) -> None:
+        """Choose the tensor to read into. The plan reports a tensor of the caller that does not fit."""
         saved = node if isinstance(node, TensorNode) else None
+        container[key] = given
         if saved is not None and place.flexible and not _fits(given, saved):
             self._reshapes += 1
-            return made if (made := self._allocate(saved, place)) is not None else given
-        if is_lazy(given) or given.layout is not torch.strided or given.is_nested:
-            return given  # `flatten` refuses it
-        local = local_of(given)
-        source = place.name if saved is None else saved.tied_to or place.name
-        others = self._by_address.setdefault(local.data_ptr(), []) if local.numel() else []
-        for other, other_name, other_source in others:
-            if is_same_view(local, local_of(other)) and other_source != source and (saved or not self._partial):
-                separate = torch.empty_like(given)
-                if not place.flexible:
-                    self._twins.append((place.name, separate, other_name, other))
-                return separate
-        others.append((given, place.name, source))
-        return given
+            container[key] = self._allocate(saved, place)
+        elif saved is not None and place.flexible and not self._factory.is_model_state(given):
+            container[key] = self._allocated.setdefault(saved.tied_to or place.name, _empty_like(given, saved))
+            self._shadowed.append((given, container[key]))
+        elif (saved is not None or not self._partial) and (address := address_of(given)):
+            source = saved.tied_to or place.name if saved is not None else place.name
+            self._uses.setdefault(address, []).append(_Use(given, source, place, container, key))
+
+    def _untie(self, uses: list[_Use]) -> None:
+        """Read tensors separately if they share memory in the state but were saved separately.
+
+        The memory goes to the model, not to an object that merely refers to it, such as a tracker of the best weights.
+        """
+        while len(uses) > 1:
+            tied = [each for each in uses if is_same_view(local_of(each.tensor), local_of(uses[0].tensor))]
+            uses = [each for each in uses if not any(each is other for other in tied)]
+            first = next((each for each in tied if _is_direct(each.place)), tied[0])
+            is_contested = not _is_direct(first.place) and any(e.place.owner is not first.place.owner for e in tied)
+            for each in tied if any(each.source != first.source for each in tied) else ():
+                if each.source == first.source and not is_contested:
+                    continue
+                separate = each.container[each.key] = torch.empty_like(each.tensor)
+                if not is_contested and (_is_direct(each.place) or each.place.owner is first.place.owner):
+                    self._twins.append((each.place.name, separate, first.place.name, first.tensor))
 
     def _allocate(self, node: TensorNode, place: _Place) -> Tensor | None:
         source = node.tied_to or place.name
@@ -306,8 +341,9 @@ class Target:
         """An entry is not lacking if the state has its name with another nesting, as `{"a.b": x}` for `a` and `b`."""
         present = {prefix for name in self.flat.paths for prefix in prefixes(name)} if self._lacking else set[str]()
         self._problems += [
-            f"{name!r} is in the checkpoint but not in the state, and would be lost; add it to the state, pass the"
-            " object that owns it instead of its state_dict(), or leave out the whole top-level entry"
+            f"{name!r} is in the checkpoint but not in the state, and would be lost; create it before the"
+            " restore, or leave out the whole top-level entry. Objects other than modules may be passed in place of"
+            " their state_dict(), and then receive everything that they saved"
             for name in self._lacking
             if name not in present
         ]
@@ -326,8 +362,43 @@ def _is_traversed(given: list[Any], place: _Place) -> bool:
     return any(is_stateful(each) or (isinstance(each, list) and _is_traversed(each, place)) for each in given)  # pyright: ignore[reportUnknownArgumentType]
 
 
-def _copy_entry(target: Any, source: Any, key: Any) -> None:
-    target[key] = source[key]
+def _hand_over(given: Any, made: Any, key: Any, updated: set[int] | None) -> None:
+    """Put a restored entry into the caller's container, in place if possible: the trainer may hold the old value.
+
+    updated: the `id` of each value that was updated in place so far. None: always replace.
+    """
+    old = entries_of(given).get(key) if isinstance(made, dict) else given[key]
+    if updated is not None and id(old) not in updated and update_in_place(old, made[key]):
+        updated.add(id(old))
+    else:
+        given[key] = made[key]
+
+
+def _is_direct(place: _Place) -> bool:
+    """Whether the tensor was given as it is or by its module, not through another object."""
+    return place.owner is None or isinstance(place.owner, torch.nn.Module)
+
+
+def _empty_like(given: Tensor, saved: TensorNode) -> Tensor:
+    made = torch.empty_like(given)
+    if saved.is_parameter:
+        return torch.nn.Parameter(made, requires_grad=saved.requires_grad)
+    return made.requires_grad_(saved.requires_grad)
+
+
+def _fill_shadowed(stateful: Any, shadowed: list[tuple[Tensor, Tensor]]) -> None:
+    """Fill the tensors that an object still holds after `load_state_dict`.
+
+    `torch.distributed.checkpoint` reads into the fresh state dict, so some objects load nothing themselves.
+    """
+    held: dict[int, list[Tensor]] = {}
+    for tensor in tensors_held_by(stateful) if shadowed else ():
+        held.setdefault(address_of(tensor), []).append(tensor)
+    for fresh, restored in shadowed:
+        others = held.get(address_of(fresh) or -1, ())
+        if any(is_same_view(local_of(fresh), local_of(each)) for each in others):
+            with torch.inference_mode():
+                local_of(fresh).copy_(local_of(restored))
 
 
 def _load(stateful: Any, container: Any, key: Any, name: str, reshaped: bool) -> None:

@@ -174,3 +174,12 @@ def test_with_one_rank_nothing_is_compared(tmp_path: Path, ranks: Callable[..., 
     sidecar = decode_sidecar((tmp_path / published_name(4) / sidecar_name(0)).read_bytes())
     assert sidecar.checks == {}
     assert [item.fqn for item in sidecar.items if item.digest] == ["loader.offset", "lr"]
+
+
+def test_entries_of_ranks_that_no_longer_exist_are_reported(tmp_path: Path, pair) -> None:
+    _master, both = pair
+    save(both, 4, [{"seen": {f"rank{rank}": rank}} for rank in range(2)])
+    state = {"seen": {}}
+    [note] = back(tmp_path, 4, 0, 1, state).notes
+    assert state == {"seen": {"rank0": 0}}
+    assert note.startswith('"seen.rank1": saved only by ranks that no longer exist')

@@ -4,8 +4,10 @@ import argparse
 import collections
 import dataclasses
 import itertools
+import random
 import types
 
+import numpy as np
 import pytest
 import torch
 import torch.distributed.checkpoint as dcp
@@ -118,6 +120,70 @@ def test_an_object_gets_back_what_it_saved(saved, fresh, later):
     holder = Holder(fresh)
     checkpoint_io.load(saved({"holder": Holder(later)}), {"holder": holder})
     assert repr(holder.state) == repr(later)
+
+
+class Prefetcher:
+    def __init__(self, dataset, at):
+        self.dataset, self.batch, self.total = dataset, dataset[at : at + 2], torch.full((1,), float(at))
+
+    def state_dict(self):
+        return {"batch": self.batch, "total": self.total}
+
+    def load_state_dict(self, state):
+        self.batch = state["batch"]
+        self.total.zero_().add_(state["total"])
+
+
+def test_a_restore_does_not_write_into_what_a_fresh_state_dict_refers_to(saved):
+    loader = Prefetcher(torch.arange(8), 0)
+    checkpoint_io.load(saved({"loader": Prefetcher(torch.arange(8), 4)}), {"loader": loader})
+    assert (loader.dataset.tolist(), loader.batch.tolist(), loader.total.item()) == ([*range(8)], [4, 5], 4)
+
+
+def test_an_object_that_relies_on_being_filled_in_place_is_filled(saved):
+    class Passive(Holder):
+        def load_state_dict(self, state):
+            pass
+
+    holder = Passive({"w": [torch.zeros(2)]})
+    checkpoint_io.load(saved({"x": Holder({"w": [torch.ones(2)]})}), {"x": holder})
+    assert holder.state["w"][0].tolist() == [1, 1]
+
+
+@pytest.mark.parametrize("wrapped", [False, True])
+def test_a_tracker_that_starts_with_the_models_tensors_gets_its_own(saved, wrapped):
+    class Tracker:
+        def __init__(self, model, best):
+            self.model, self.best = model, best
+
+        def state_dict(self):
+            return {"best": self.best}
+
+        def load_state_dict(self, state):
+            self.best = state["best"]
+
+    def state_of(model, optimizer, best):
+        return {"tracker": Tracker(model, best), "model": App(model, optimizer) if wrapped else model}
+
+    trained, best, fresh = build(steps=3), build(steps=1)[0].state_dict(), build()
+    state = state_of(*fresh, fresh[0].state_dict())
+    checkpoint_io.load(saved(state_of(*trained, best)), state)
+    equal(state["tracker"].best, best)
+    equal(fresh[0].state_dict(), trained[0].state_dict())
+
+
+def test_generators_arrays_and_lists_that_the_trainer_holds_are_updated(saved):
+    def state_of(seed):
+        made = [random.Random(seed), np.random.default_rng(seed), np.random.RandomState(seed), np.full(2, seed)]
+        return dict(enumerate([*made, [seed] * seed, collections.deque([seed]), {seed}]))
+
+    wanted, held = state_of(3), state_of(1)
+    checkpoint_io.load(saved(wanted), dict(held))
+    assert [held[number].random() for number in range(3)] == [wanted[number].random() for number in range(3)]
+    assert repr([*held.values()][3:]) == repr([*wanted.values()][3:])
+    state = dict.fromkeys("ab", [])  # noqa: RUF024
+    checkpoint_io.load(saved({"a": [1], "b": [2]}), state)
+    assert state == {"a": [1], "b": [2]}
 
 
 def test_tied_tensors_stay_tied_when_they_are_created(saved):
