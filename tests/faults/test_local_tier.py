@@ -270,14 +270,14 @@ def test_a_smaller_world_resumes_from_the_shards_of_a_greater_one(launch: Callab
 
 
 def test_atomic_shards_need_nobody_else(launch: Callable[..., Job], tmp_path: Path) -> None:
-    """Each rank reads what its own node has; a node whose folder is gone reads all of it from another one."""
+    """Each rank reads what its own node has. Another rank's shard never stands in for a lost one."""
     job = train(launch, tmp_path, nodes=("n0", "n1"), nproc=1, non_persistent_local_ckpt_algo="atomic")
     first = job.wait_round(0)
     wait_kept(job, FIRST)
     wait_published(job, DURABLE_EVERY)
     shutil.rmtree(tmp_path / "saves")
     job.say("go-0")
-    second = after(job, first, 1)
+    after(job, first, 1)
     assert_resumed(job, 1, FIRST)
     for node, rank in (("n0", 0), ("n1", 1)):
         found = [path.name for path in local_folder(tmp_path, node, FIRST).glob("*.shard")]
@@ -286,11 +286,9 @@ def test_atomic_shards_need_nobody_else(launch: Callable[..., Job], tmp_path: Pa
     wait_steps(job, tmp_path, "n0", [FIRST, FIRST + 5])
     shutil.rmtree(tmp_path / "local" / "n0")
     job.say("go-1")
-    after(job, second, 2)
-    assert_resumed(job, 2, FIRST + 5)
     job.wait_log("bad_save", f"step {FIRST + 5} (round 1), local tier: shard 0 on n0 is bad")
-    assert job.finish() == 0
-    job.assert_rounds(3)
+    assert job.wait_end() == 95
+    assert [each.round for each in job.events("resumed", rank=0)] == [0, 1]
 
 
 # ---- checkpoints that cannot be trained from -----------------------------------------------------------------------
