@@ -70,16 +70,16 @@ def outcomes(story: JobStory) -> list[Outcome]:
     """Return the outcome of each fault in the job's most recent plan, in order."""
     notes = [(note, chapter) for chapter in story.chapters for note in chapter.notes]
     notes.sort(key=lambda each: each[0].at)
-    plans = [place for place, (note, _) in enumerate(notes) if note.tell.event == "chaos_plan"]
+    plans = [place for place, (note, _) in enumerate(notes) if note.log.event == "chaos_plan"]
     logged = notes[plans[-1] :] if plans else notes
-    injections = [number for number, (note, _) in enumerate(logged) if note.tell.event == INJECTION_EVENT]
+    injections = [number for number, (note, _) in enumerate(logged) if note.log.event == INJECTION_EVENT]
     found: dict[int, Outcome] = {}
     for place, following in zip(injections, [*injections[1:], len(logged)], strict=True):
         note, chapter = logged[place]
         after = [each for each, _ in logged[place + 1 : following]]
-        if note.tell.fields["kind"] == ChaosKind.BIT_FLIP:  # detected only when the checkpoint is read
-            after = [each for each, _ in logged[place + 1 :] if each.tell.event in BAD_CHECKPOINT_EVENTS]
-        if note.tell.fields["kind"] in OF_STEPS:  # the diagnosis may come after the next injection
+        if note.log.fields["kind"] == ChaosKind.BIT_FLIP:  # detected only when the checkpoint is read
+            after = [each for each, _ in logged[place + 1 :] if each.log.event in BAD_CHECKPOINT_EVENTS]
+        if note.log.fields["kind"] in OF_STEPS:  # the diagnosis may come after the next injection
             after = [each for each, _ in logged[place + 1 :] if _is_diagnosis_of(note, each)] or after
         outcome = _outcome(story, note, chapter, after)
         # if the injection failed, a second log line reports that and replaces the first
@@ -90,32 +90,32 @@ def outcomes(story: JobStory) -> list[Outcome]:
 
 
 def _is_diagnosis_of(injection: Said, note: Said) -> bool:
-    line, injected = note.tell, injection.tell
+    line, injected = note.log, injection.log
     return line.event == "result" and (line.rank, line.fields["step"]) == (injected.rank, injected.fields["step"])
 
 
 def _outcome(story: JobStory, injection: Said, chapter: Chapter, after: list[Said]) -> Outcome:
-    fields, round = injection.tell.fields, chapter.round
+    fields, round = injection.log.fields, chapter.round
     assert round is not None, "faults are injected only during a round"
     kind = ChaosKind(fields["kind"])
-    whom = f"rank {injection.tell.rank}" + (f" ({injection.tell.slot})" if injection.tell.slot else "")
+    whom = f"rank {injection.log.rank}" + (f" ({injection.log.slot})" if injection.log.slot else "")
     if kind in OF_NODES:
         whom = f"node {fields['node']}"
     if kind is ChaosKind.CONTROLLER_LOSS:
         whom = "the controller"
     outcome = Outcome(fields["number"], kind, whom, round.index, fields["step"])
     if fields["missed"]:
-        return msgspec.structs.replace(outcome, missed=injection.tell.text.partition("did not strike: ")[2])
-    warning = next((each for each in after if each.tell.level in ("warning", "error")), None)
+        return msgspec.structs.replace(outcome, missed=injection.log.text.partition("did not strike: ")[2])
+    warning = next((each for each in after if each.log.level in ("warning", "error")), None)
     if warning is not None:
         found_ms = _ms(injection.at, warning.at)
-        outcome = msgspec.structs.replace(outcome, found=warning.tell.text, found_ms=found_ms)
+        outcome = msgspec.structs.replace(outcome, found=warning.log.text, found_ms=found_ms)
     if kind in OF_STEPS:
         return _with_diagnosis(outcome, injection, after)
     if kind in (ChaosKind.BIT_FLIP, ChaosKind.DISK_FULL, ChaosKind.DISK_FROZEN):
         return outcome
     if kind is ChaosKind.CONTROLLER_LOSS:
-        back = [each.at for each in after if each.tell.event == "agent"]
+        back = [each.at for each in after if each.log.event == "agent"]
         return msgspec.structs.replace(
             outcome,
             found_by="its successor" if warning else "",
@@ -138,11 +138,11 @@ def _with_diagnosis(outcome: Outcome, injection: Said, after: list[Said]) -> Out
     last = after[-1]
     return msgspec.structs.replace(
         outcome,
-        found=last.tell.text,
+        found=last.log.text,
         found_by="its check",
         found_ms=_ms(injection.at, last.at),
-        blamed=last.tell.fields["verdict"],
-        rightly=last.tell.fields["verdict"] == injection.tell.fields["verdict"],
+        blamed=last.log.fields["verdict"],
+        rightly=last.log.fields["verdict"] == injection.log.fields["verdict"],
     )
 
 
@@ -151,9 +151,9 @@ def _with_root_cause(story: JobStory, outcome: Outcome, injection: Said, chapter
     round, following = chapter.round, story.chapter(outcome.round + 1)
     assert round is not None
     blamed = round.seats[cause.rank]
-    rightly = blamed.slot == injection.tell.slot
+    rightly = blamed.slot == injection.log.slot
     if outcome.kind in OF_NODES:
-        rightly = blamed.agent.node == injection.tell.fields["node"]
+        rightly = blamed.agent.node == injection.log.fields["node"]
     back = following.entered if following is not None else None
     lost = None
     if following is not None and following.round is not None:

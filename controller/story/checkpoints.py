@@ -13,7 +13,7 @@ EVENT = "checkpoint"
 
 
 def published(chapter: Chapter) -> list[Said]:
-    return [note for note in chapter.notes if note.tell.event == EVENT]
+    return [note for note in chapter.notes if note.log.event == EVENT]
 
 
 def resumed_from(chapter: Chapter) -> str:
@@ -36,7 +36,7 @@ def lines(chapter: Chapter, *, full: bool) -> Iterator[tuple[float, str]]:
     for number, note in enumerate(shown):
         if len(shown) < len(notes) and number == MAX_LISTED // 2:
             yield 0.0, f"... {len(notes) - len(shown)} more, shown with --round ..."
-        yield note.at, note.tell.text
+        yield note.at, note.log.text
 
 
 def resume_record(chapter: Chapter) -> dict[str, Any] | None:

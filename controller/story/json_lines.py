@@ -35,7 +35,7 @@ def round_record(story: JobStory, chapter: Chapter) -> dict[str, Any]:
         "story": chapter.story,
         "phases": chapter.phases,
         "resume": resume_record(chapter),
-        "checkpoints": [{"at": _stamp(note.at), **note.tell.fields} for note in published(chapter)],
+        "checkpoints": [{"at": _stamp(note.at), **note.log.fields} for note in published(chapter)],
         "cause": root_cause and _finding(story, chapter, root_cause.cause),
         "companions": [_finding(story, chapter, finding) for finding in root_cause.companions] if root_cause else [],
         "victims": [_finding(story, chapter, finding) for finding in root_cause.victims] if root_cause else [],
@@ -45,9 +45,9 @@ def round_record(story: JobStory, chapter: Chapter) -> dict[str, Any]:
         if round is None
         else {r: at.stacks for r, at in sorted(round.hang.positions.items()) if at.stacks},
         "killed": {} if round is None else dict(sorted(round.faults.killed.items())),
-        "controller_restarted": any(note.tell.event == "controller_back" for note in chapter.notes),
+        "controller_restarted": any(note.log.event == "controller_back" for note in chapter.notes),
         "events": [
-            {"at": _stamp(note.at), "event": note.tell.event, "level": note.tell.level, "text": note.tell.text}
+            {"at": _stamp(note.at), "event": note.log.event, "level": note.log.level, "text": note.log.text}
             for note in chapter.notes
         ],
         "budget": {

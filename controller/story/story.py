@@ -34,7 +34,7 @@ class Said:
 
     at: float
     """Wall time."""
-    tell: Log
+    log: Log
 
 
 @dataclass(slots=True)

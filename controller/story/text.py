@@ -350,7 +350,7 @@ def _death(story: JobStory, chapter: Chapter, finding: Finding) -> ExitRecord | 
 
 
 def _events(chapter: Chapter) -> list[Said]:
-    return [n for n in chapter.notes if n.tell.event not in EVENTS_WITH_OWN_ROW and n.tell.level != "debug"]
+    return [n for n in chapter.notes if n.log.event not in EVENTS_WITH_OWN_ROW and n.log.level != "debug"]
 
 
 def _event_lines(chapter: Chapter, *, full: bool) -> Iterator[str]:
@@ -360,7 +360,7 @@ def _event_lines(chapter: Chapter, *, full: bool) -> Iterator[str]:
         if len(shown) < len(notes) and number == EVENTS // 2:
             hint = "" if chapter.round is None else ", shown with --round"
             yield f"... {len(notes) - len(shown)} more{hint} ..."
-        yield f"{_clock(note.at)}   {note.tell.text.partition(chr(10))[0]}"
+        yield f"{_clock(note.at)}   {note.log.text.partition(chr(10))[0]}"
 
 
 # ---- small helpers --------------------------------------------------------------------------------------------

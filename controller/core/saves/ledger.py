@@ -119,7 +119,7 @@ def _written(job: JobState, report: SaveReport, agent: AgentRecord, *, stock: bo
         _add_holder(job, record, report)
     if not tier.complete and len(tier.digests) == record.world_size:
         _complete(job, record, report.tier, round, agent)
-    elif tier.is_hopeless(record.world_size):
+    elif tier.cannot_complete(record.world_size):
         retention.drop(job, record, report.tier)
 
 
@@ -204,7 +204,7 @@ def _failed(job: JobState, report: SaveReport, *, stock: bool) -> None:
         tier.failures[report.why] = report.rank if not copy else -1
     if not copy and not tier.dropped and 0 <= report.rank < record.world_size:
         tier.failed.add(report.rank)
-        if tier.is_hopeless(record.world_size):
+        if tier.cannot_complete(record.world_size):
             retention.drop(job, record, report.tier)
         cancelled.consider(job, record)
 
@@ -237,7 +237,7 @@ def give_up(job: JobState, record: SaveRecord, ranks: list[int]) -> None:
     for tier, on in record.on.items():
         if on.in_use and not on.complete and not on.dropped:
             on.failed.update(ranks)
-            if on.is_hopeless(record.world_size):
+            if on.cannot_complete(record.world_size):
                 retention.drop(job, record, tier)
     cancelled.consider(job, record)
 

@@ -10,7 +10,7 @@ from ....protocol.checkpoints import Publish, Replicate, SaveId, Tier
 from ....protocol.names import AgentName
 from ..state.job_state import JobState
 from ..state.roster import AgentRecord
-from ..state.saves import NOBODY, Publication
+from ..state.saves import NO_AGENT, Publication
 
 MAX_COMMIT_AGENTS = 3
 """A commit is abandoned after this many agents have failed permanently."""
@@ -79,7 +79,7 @@ def certify(job: JobState, save: SaveId) -> None:
 
 def end_certification(job: JobState, save: SaveId) -> None:
     """Remove the order to mark `save` as certified, because it is done or the checkpoint is dropped."""
-    _touch(job, job.saves.certifications.pop(save, NOBODY))
+    _touch(job, job.saves.certifications.pop(save, NO_AGENT))
 
 
 def first_rank(job: JobState) -> AgentRecord | None:
@@ -91,7 +91,7 @@ def first_rank(job: JobState) -> AgentRecord | None:
 def _assigned(job: JobState, wanted: AgentRecord | None) -> AgentName:
     chosen = wanted if wanted is not None and not wanted.lost else job.depots.first()
     if chosen is None:
-        return NOBODY
+        return NO_AGENT
     job.touch(chosen)
     return chosen.name
 
@@ -142,7 +142,7 @@ def _stop_copies_to(job: JobState, node: str) -> None:
 def end_prune(job: JobState, save: SaveId, tier: Tier, node: str) -> None:
     """Remove a deletion order that has been carried out."""
     if tier is Tier.DURABLE:
-        _touch(job, job.saves.durable_prunes.pop(save, NOBODY))
+        _touch(job, job.saves.durable_prunes.pop(save, NO_AGENT))
         return
     orders = job.saves.local_prunes.get(node)
     if orders is not None and save in orders:
@@ -196,7 +196,7 @@ def _keep_or_replace(job: JobState, assignee: AgentName, tried: frozenset[AgentN
     if agent is not None and not agent.lost:
         return assignee
     other = job.depots.first(tried)
-    return _touch(job, other.name) if other is not None else NOBODY
+    return _touch(job, other.name) if other is not None else NO_AGENT
 
 
 def _touch(job: JobState, name: AgentName) -> AgentName:

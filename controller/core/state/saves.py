@@ -17,7 +17,7 @@ from .roster import AgentRecord
 Age = tuple[bool, int, int, int]
 """A sort key; greater is newer. This job's checkpoints are always the newest, because epochs come from wall clocks."""
 
-NOBODY = AgentName("")
+NO_AGENT = AgentName("")
 """The assignee of an order while no agent is available."""
 
 
@@ -131,7 +131,7 @@ class OnTier:
         """Whether deletion has been ordered or is done."""
         return self.state in _DROPPED
 
-    def is_hopeless(self, world_size: int) -> bool:
+    def cannot_complete(self, world_size: int) -> bool:
         """Whether every rank has reported and at least one has failed, so the checkpoint can never complete."""
         if not self.failed or self.complete or len(self.failed) + len(self.digests) < world_size:
             return False
@@ -245,8 +245,8 @@ class Publication:
     order: Publish
     since: float
     """When the commit was first ordered."""
-    agent: AgentName = NOBODY
-    """The agent that has the order now, or NOBODY."""
+    agent: AgentName = NO_AGENT
+    """The agent that has the order now, or NO_AGENT."""
     tried: set[AgentName] = field(default_factory=set[AgentName])
     """Agents that have failed permanently to carry out the order."""
     is_late: bool = False

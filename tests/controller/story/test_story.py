@@ -77,7 +77,7 @@ def test_node_replaced_while_no_controller_was_running(past: Past) -> None:
     past.close()
     story = read_story(past.path)
     assert "agent_lost of rank 0: slot n0/0, generation 1, pid 100," in render(story)
-    assert [note.tell.event for note in story.rounds[0].notes if note.tell.level == "error"] == ["agent_lost"]
+    assert [note.log.event for note in story.rounds[0].notes if note.log.level == "error"] == ["agent_lost"]
 
 
 def test_killed_process_shows_its_signal_and_stderr_tail(past: Past) -> None:
