@@ -1,4 +1,4 @@
-"""A real trainer process whose agent is the test: the socket, the beat page and the environment are the real ones."""
+"""Runs a real trainer process, with the test as its agent: a real socket, heartbeat page and environment."""
 
 import contextlib
 import os
@@ -37,11 +37,11 @@ DEADLINE_S = 120.0
 NO_LIMITS = Settings(soft_timeout=OFF, hard_timeout=OFF)
 
 FEW_COLLECTIONS = "import atexit, gc\ngc.set_threshold(100_000)\natexit.register(gc.freeze)\n"
-"""torch is a million objects, none of them garbage: without looking at them a process begins and ends faster."""
+"""Avoids garbage collections over torch's million live objects, which slow down start and exit."""
 
 
 class Rank:
-    """One trainer. `source` is its program; it finds `perdure` imported."""
+    """One trainer process that runs `source`, with `perdure` already imported."""
 
     def __init__(
         self,
@@ -118,7 +118,7 @@ class Rank:
         self.send(Enter(index, rank, world_size, rank, world_size, "127.0.0.1", port, "test", settings=self.settings))
 
     def start(self, index: int = 0) -> None:
-        """From the gate into a round of one rank."""
+        """Wait for `Ready`, and start a round with one rank."""
         ready = self.expect(Ready)
         self.enter(index, port=ready.port)
         assert self.expect(Entered) == Entered(index)
@@ -129,8 +129,8 @@ class Rank:
         assert ready.round == index
         return ready
 
-    def at_gate(self) -> Ready:
-        """Ready, after an interrupt that a peer may have had first: then this rank fails by the peer's abort."""
+    def expect_ready(self) -> Ready:
+        """Return `Ready` after an interrupt. A peer error may precede it, if a peer has aborted first."""
         message = self.receive()
         if isinstance(message, Raised):
             assert message.fault.peer_error, message
@@ -139,7 +139,7 @@ class Rank:
         return message
 
     def wait_page(self, step: int) -> None:
-        """Until the rank has pinged `step`. The page has no wake-up, so this looks at it."""
+        """Poll the heartbeat page until the rank has pinged `step`."""
         end = time.monotonic() + DEADLINE_S
         while self.page.read().step < step:
             assert time.monotonic() < end, f"step {step} was not reached; page: {self.page.read()}"
@@ -151,12 +151,12 @@ class Rank:
         return self.end()
 
     def end(self) -> tuple[int, str, str]:
-        """Exit code, stdout, stderr."""
+        """Wait for the process, and return its exit code, stdout and stderr."""
         stdout, stderr = self.process.communicate(timeout=DEADLINE_S)
         return self.process.returncode, stdout, stderr
 
     def hang_up(self) -> None:
-        """The agent dies."""
+        """Simulate the agent's death."""
         self._ours.close()
 
     def close(self) -> None:

@@ -1,9 +1,9 @@
-"""Everything in torch that goes by rank, group or mesh, done in processes that change their ranks; run as a program.
+"""A script that runs torch's rank-, group- and mesh-dependent operations in processes whose ranks change.
 
-One process imports torch and forks all others, so each begins as fresh as one that was just started. First come worlds
-of every size, each of new processes: their results are the reference. Then a few processes go through rounds, in each
-with other ranks, and between two rounds do what perdure does there. Arguments: a folder, and the rounds as JSON, each a
-list with the rank of every process (null: it has no seat). Written there: `reference` and `rounds`, lines of JSON.
+One process imports torch and forks all others, so each starts fresh. First, new processes compute the reference results
+for every world size. Then a few processes run several rounds with different ranks, with perdure's cleanup in between.
+The arguments are a directory and the rounds as JSON, each a list of every process's rank (null for none). The results
+go to the files `reference` and `rounds` in that directory, as JSON lines.
 """
 
 import faulthandler
@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import Any
 
 from perdure.worker_runtime.collectives.hooks import TorchHooks
-from perdure.worker_runtime.collectives.memories import MESH_MODULE, Memories
+from perdure.worker_runtime.collectives.memories import MESH_MODULE, GlobalCaches
 from perdure.worker_runtime.collectives.teardown import await_released, destroy_groups
 
 with warnings.catch_warnings():
@@ -136,7 +136,7 @@ def collectives(rank: int, world: int, mesh: DeviceMesh) -> str:
 
 
 def saved(rank: int, world: int, mesh: DeviceMesh) -> str:
-    """torch's own checkpoint, with its cache of plans."""
+    """Save with torch's own checkpointing, which caches its plans."""
     rows = distribute_tensor(torch.arange(float(WIDTH * 3)).reshape(WIDTH, 3), mesh, [Shard(0)])
     path = FOLDER / f"checkpoint.{os.environ['WORLD']}"
     dcp.save({"rows": rows}, checkpoint_id=path, planner=DefaultSavePlanner(enable_plan_caching=True))
@@ -146,7 +146,7 @@ def saved(rank: int, world: int, mesh: DeviceMesh) -> str:
 
 
 def by_another_thread(rank: int, world: int, mesh: DeviceMesh) -> str:
-    """torch keeps caches for each thread; those of autograd's threads for devices live as long as the process."""
+    """Use torch's thread-local caches, which last as long as the process in autograd's device threads."""
     return THREAD.submit(on_a_line, rank, world, mesh).result(60)
 
 
@@ -192,7 +192,7 @@ def fresh(rank: int, world: int) -> None:
 
 
 def survivor(me: int, rounds: list[list[int | None]]) -> None:
-    memories = Memories(lambda level, text: write("notes", {"level": level, "text": text}))
+    memories = GlobalCaches(lambda level, text: write("notes", {"level": level, "text": text}))
     hooks = TorchHooks(watchers={MESH_MODULE: memories.watch})
     hooks.install()
     for index, ranks in enumerate(rounds):

@@ -61,7 +61,7 @@ class Compatibility:
         if missing := [name for name in PRIVATE_NAMES if not _has_attribute(c10d, name)]:
             effect = "process groups cannot be aborted or destroyed; set restart_mode=process"
             self._warn(f"{C10D} has no {', '.join(missing)}: {effect}")
-        if c10d.is_gloo_available() and (why := _why_gloo_waits_stay()):
+        if c10d.is_gloo_available() and (why := _why_lost_waits_unsupported()):
             effect = "a gloo rank that is left waiting after its peer has died is replaced instead"
             self._warn(f"cannot end gloo's lost waits, because {why}: {effect}")
 
@@ -75,7 +75,7 @@ def _has_attribute(owner: object, path: str) -> bool:
     return True
 
 
-def _why_gloo_waits_stay() -> str:
+def _why_lost_waits_unsupported() -> str:
     """Return why `gloo_waits.py` cannot work in this process, or an empty string."""
     if futex.NUMBER is None:
         return f"the futex system call of {platform.machine()} is unknown"

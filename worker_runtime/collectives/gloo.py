@@ -142,11 +142,11 @@ def _socket_inodes() -> set[int]:
     return {inode for _, inode in _fds()[0]}
 
 
-def _listening(sockets: list[tuple[int, int]], but: set[int]) -> set[int]:
-    """Return the inodes of the listening sockets in `sockets`, except those in `but`."""
+def _listening(sockets: list[tuple[int, int]], excluded: set[int]) -> set[int]:
+    """Return the inodes of the listening sockets in `sockets`, except those in `excluded`."""
     found: set[int] = set()
     for fd, inode in sockets:
-        if inode in but:
+        if inode in excluded:
             continue
         with contextlib.suppress(OSError), socket.socket(fileno=os.dup(fd)) as copy:
             if copy.getsockopt(socket.SOL_SOCKET, socket.SO_ACCEPTCONN):

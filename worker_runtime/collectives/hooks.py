@@ -91,7 +91,7 @@ class TorchHooks:
         self._makers = {HELPER: self._around_helper, STORE: self._around_store, DDP: _around_ddp, **(makers or {})}
         self._wrapped: dict[tuple[str, str], tuple[Callable[..., Any], Callable[..., Any]]] = {}
         """The original function and its replacement, for each applied patch."""
-        self._watchers = {COMPILER_RULES: _leave_us_alone, **(watchers or {})}
+        self._watchers = {COMPILER_RULES: _exclude_from_compile, **(watchers or {})}
 
     def limit(self, settings: Settings) -> None:
         """Record the job's `hard_timeout`, against which NCCL timeouts are checked."""
@@ -215,7 +215,7 @@ def _around_ddp(original: Callable[..., Any]) -> Callable[..., Any]:
     return initialize
 
 
-def _leave_us_alone(rules: Any) -> None:
+def _exclude_from_compile(rules: Any) -> None:
     if hasattr(rules, "add"):
         rules.add(__name__.rpartition(".collectives.")[0])
 

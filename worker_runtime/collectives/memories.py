@@ -4,7 +4,7 @@ In the next round a process may have another rank and other peers, and its new p
 cache that is keyed by a group name or a mesh is then silently wrong. For example, DTensor operations would use the
 previous rank's coordinate.
 
-- `MEMORIES` lists these caches and how to reset each. They are reset after every round, because the groups are gone
+- `CACHES` lists these caches and how to reset each. They are reset after every round, because the groups are gone
   even if the rank stays the same. Packages that are not imported are skipped.
 - Meshes of earlier rounds are *expired*: they no longer compare equal to new meshes. So a lookup with a new mesh cannot
   hit an old entry in the caches that are out of reach: the user's, and those of other threads such as autograd's.
@@ -34,7 +34,7 @@ MESH_MODULE = "torch.distributed.device_mesh"
 KILL_LIMIT_S = 5.0
 """How long to wait for torch's asynchronous checkpoint process to die."""
 
-LOOKS = (
+ROUND_METHODS = (
     "get_all_groups",
     "get_coordinate",
     "get_group",
@@ -46,7 +46,7 @@ LOOKS = (
 
 
 @dataclass(frozen=True, slots=True)
-class Remembered:
+class GlobalCache:
     """One global cache that outlives a round."""
 
     what: str
@@ -159,111 +159,111 @@ def _reset_compiled_code(dynamo: Any) -> None:
     dynamo.reset()
 
 
-MEMORIES = (
-    Remembered("output specs of DTensor operations", "torch.distributed.tensor", _forget_output_specs),
-    Remembered(
+CACHES = (
+    GlobalCache("output specs of DTensor operations", "torch.distributed.tensor", _forget_output_specs),
+    GlobalCache(
         "output specs of DTensor operations, in C++",
         "torch._C",
         _called("_clear_DTensor_sharding_propagator_cache"),
         since=(2, 10),
     ),
-    Remembered("shapes of DTensor operations", "torch.distributed.tensor._sharding_prop", _forget_tensor_meta),
-    Remembered(
+    GlobalCache("shapes of DTensor operations", "torch.distributed.tensor._sharding_prop", _forget_tensor_meta),
+    GlobalCache(
         "plans of redistribute",
         "torch.distributed.tensor._redistribute",
         _called("_gen_transform_infos.cache_clear"),
     ),
-    Remembered(
+    GlobalCache(
         "planners of redistribute",
         "torch.distributed.tensor._redistribute",
         _called("clear_redistribute_planner_cache"),
         since=(2, 13),
     ),
-    Remembered(
+    GlobalCache(
         "bandwidths of meshes",
         "torch.distributed.tensor._collective_utils",
         _called("MeshTopoInfo.build_from_mesh.cache_clear"),
     ),
-    Remembered("random numbers of DTensors", "torch.distributed.tensor._random", _set(None, "_rng_tracker")),
-    Remembered("the mesh of `with mesh:`", MESH_MODULE, _forget_mesh_context),
-    Remembered(
+    GlobalCache("random numbers of DTensors", "torch.distributed.tensor._random", _set(None, "_rng_tracker")),
+    GlobalCache("the mesh of `with mesh:`", MESH_MODULE, _forget_mesh_context),
+    GlobalCache(
         "stores and buffers of symmetric memory",
         "torch.distributed._symmetric_memory",
         _cleared("_group_name_to_store", "_group_name_to_workspace_tensor"),
     ),
-    Remembered(
+    GlobalCache(
         "the default group of ShardedTensor", "torch.distributed._shard.api", _set(None, "_CURRENT_PROCESS_GROUP")
     ),
-    Remembered("plans of torch's checkpoints", "torch.distributed.checkpoint.planner", _forget_save_plans),
-    Remembered(
+    GlobalCache("plans of torch's checkpoints", "torch.distributed.checkpoint.planner", _forget_save_plans),
+    GlobalCache(
         "the process that writes torch's checkpoints",
         "torch.distributed.checkpoint._async_process_executor",
         _end_save_process,
     ),
-    Remembered(
+    GlobalCache(
         "RPC's worker names",
         "torch.distributed.rpc.api",
         _cleared("_ALL_WORKER_NAMES", "_all_gather_sequence_id"),
     ),
-    Remembered("RPC's initialization counter", "torch.distributed.rpc", _set(0, "_init_counter")),
-    Remembered("Dynamo's process groups", "torch._dynamo.distributed", _set(None, "_COMPILE_PG", "_GUARD_PG")),
-    Remembered("Dynamo's sync group", "torch._dynamo.distributed", _set(None, "_COMPILE_SYNC_PG"), since=(2, 15)),
-    Remembered(
+    GlobalCache("RPC's initialization counter", "torch.distributed.rpc", _set(0, "_init_counter")),
+    GlobalCache("Dynamo's process groups", "torch._dynamo.distributed", _set(None, "_COMPILE_PG", "_GUARD_PG")),
+    GlobalCache("Dynamo's sync group", "torch._dynamo.distributed", _set(None, "_COMPILE_SYNC_PG"), since=(2, 15)),
+    GlobalCache(
         "Inductor's autotuning group", "torch._inductor.distributed_autotune", _set(None, "_AUTOTUNE_PG"), since=(2, 11)
     ),
     # ---- other packages ----
-    Remembered("Megatron's groups", "megatron.core.parallel_state", _called("destroy_model_parallel")),
-    Remembered("Megatron's buffers", "megatron.core.parallel_state", _called("destroy_global_memory_buffer")),
-    Remembered(
+    GlobalCache("Megatron's groups", "megatron.core.parallel_state", _called("destroy_model_parallel")),
+    GlobalCache("Megatron's buffers", "megatron.core.parallel_state", _called("destroy_global_memory_buffer")),
+    GlobalCache(
         "Megatron's number of microbatches",
         "megatron.core.num_microbatches_calculator",
         _called("destroy_num_microbatches_calculator"),
     ),
-    Remembered(
+    GlobalCache(
         "Megatron's state of result validation",
         "megatron.core.rerun_state_machine",
         _called("destroy_rerun_state_machine"),
     ),
-    Remembered(
+    GlobalCache(
         "perdure's state machine for Megatron",
         "perdure.worker_runtime.trainers.rerun_state_machine",
         _called("destroy_rerun_state_machine"),
     ),
-    Remembered("Megatron's arguments", "megatron.training.global_vars", _called("destroy_global_vars")),
-    Remembered("userbuffers of Transformer Engine", "transformer_engine.pytorch.module.base", _called("destroy_ub")),
-    Remembered("DeepSpeed's groups", "deepspeed.utils.groups", _forget_deepspeed_groups),
-    Remembered("DeepSpeed's backend", "deepspeed.comm.comm", _set(None, "cdb")),
-    Remembered("the state of accelerate", "accelerate.state", _called("AcceleratorState._reset_state", True)),
-    Remembered("gradient accumulation of accelerate", "accelerate.state", _called("GradientState._reset_state")),
+    GlobalCache("Megatron's arguments", "megatron.training.global_vars", _called("destroy_global_vars")),
+    GlobalCache("userbuffers of Transformer Engine", "transformer_engine.pytorch.module.base", _called("destroy_ub")),
+    GlobalCache("DeepSpeed's groups", "deepspeed.utils.groups", _forget_deepspeed_groups),
+    GlobalCache("DeepSpeed's backend", "deepspeed.comm.comm", _set(None, "cdb")),
+    GlobalCache("the state of accelerate", "accelerate.state", _called("AcceleratorState._reset_state", True)),
+    GlobalCache("gradient accumulation of accelerate", "accelerate.state", _called("GradientState._reset_state")),
 )
 """Reset after a round's process groups are destroyed."""
 
 ENTRIES = (
-    Remembered("Lightning's rank", "lightning_utilities.core.rank_zero", _forget_lightning_rank),
-    Remembered("Lightning's rank", "lightning_fabric.utilities.rank_zero", _forget_lightning_rank),
-    Remembered("Lightning's rank", "lightning.fabric.utilities.rank_zero", _forget_lightning_rank),
+    GlobalCache("Lightning's rank", "lightning_utilities.core.rank_zero", _forget_lightning_rank),
+    GlobalCache("Lightning's rank", "lightning_fabric.utilities.rank_zero", _forget_lightning_rank),
+    GlobalCache("Lightning's rank", "lightning.fabric.utilities.rank_zero", _forget_lightning_rank),
 )
 """Updated before each round."""
 
-CODE = (Remembered("compiled code", "torch._dynamo", _reset_compiled_code),)
+CODE = (GlobalCache("compiled code", "torch._dynamo", _reset_compiled_code),)
 """Reset if the rank or world size has changed or the last round created a mesh."""
 
 
-class Memories:
+class GlobalCaches:
     """Resets the global caches between rounds. All resilient functions share one instance: see `of_process`."""
 
-    _one: "ClassVar[Memories | None]" = None
+    _one: "ClassVar[GlobalCaches | None]" = None
 
     def __init__(self, note: Note) -> None:
         self._note = note
-        self._told: set[str] = set()
+        self._logged: set[str] = set()
         self._meshes = _Meshes()
-        self._seat: RankHere | None = None
-        self._forgotten = True
+        self._assignment: RankAssignment | None = None
+        self._is_reset = True
         self._tag = _CacheTag()
 
     @classmethod
-    def of_process(cls, note: Note) -> "Memories":
+    def of_process(cls, note: Note) -> "GlobalCaches":
         """Return this process's instance. `note` receives the level and text of a log line."""
         if cls._one is None:
             cls._one = cls(note)
@@ -281,42 +281,42 @@ class Memories:
 
     def forget(self) -> None:
         """Reset the caches after a round's process groups have been destroyed."""
-        self._all(MEMORIES)
+        self._reset_all(CACHES)
         self._meshes.retire()
-        self._forgotten = True
+        self._is_reset = True
 
     def enter(self, round: int, rank: int, world_size: int) -> None:
         """Prepare for a round. Its environment variables must already be set."""
-        seat = RankHere(round, rank, world_size)
-        moved = self._seat is not None and not self._seat.same_place(seat)
-        if not self._forgotten:
+        assignment = RankAssignment(round, rank, world_size)
+        moved = self._assignment is not None and not self._assignment.same_place(assignment)
+        if not self._is_reset:
             self.forget()  # an earlier resilient function completed, so its last round was not cleaned up
         if moved or self._meshes.any_made:
-            self._all(CODE)
+            self._reset_all(CODE)
         try:
-            self._meshes.expire(seat, self._note)
+            self._meshes.expire(assignment, self._note)
         except Exception as error:
-            self._tell(f"meshes ({MESH_MODULE})", error)
-        self._all(ENTRIES)
+            self._log_failure(f"meshes ({MESH_MODULE})", error)
+        self._reset_all(ENTRIES)
         self._tag.set(rank, world_size)
-        self._seat = seat
-        self._forgotten = False
+        self._assignment = assignment
+        self._is_reset = False
 
-    def _all(self, memories: tuple[Remembered, ...]) -> None:
+    def _reset_all(self, caches: tuple[GlobalCache, ...]) -> None:
         version = numbers(getattr(sys.modules.get("torch"), "__version__", ""))[:2]
-        for memory in memories:
-            module = sys.modules.get(memory.module)
-            if module is None or not memory.applies(version):
+        for cache in caches:
+            module = sys.modules.get(cache.module)
+            if module is None or not cache.applies(version):
                 continue
             try:
-                memory.forget(module)
+                cache.forget(module)
             except Exception as error:
-                self._tell(f"{memory.what} ({memory.module})", error)
+                self._log_failure(f"{cache.what} ({cache.module})", error)
 
-    def _tell(self, what: str, error: Exception) -> None:
+    def _log_failure(self, what: str, error: Exception) -> None:
         """Log, once per cache, that the cache could not be reset."""
-        if what not in self._told:
-            self._told.add(what)
+        if what not in self._logged:
+            self._logged.add(what)
             self._note("warning", f"{what} cannot be reset between rounds: {type(error).__name__}: {error}")
 
 
@@ -343,14 +343,14 @@ class _CacheTag:
 
 
 @dataclass(frozen=True, slots=True)
-class RankHere:
+class RankAssignment:
     """This process's rank assignment in one round."""
 
     round: int
     rank: int
     world_size: int
 
-    def same_place(self, other: "RankHere") -> bool:
+    def same_place(self, other: "RankAssignment") -> bool:
         return (self.rank, self.world_size) == (other.rank, other.world_size)
 
     def __str__(self) -> str:
@@ -415,10 +415,9 @@ class _Meshes:
         if groups:
             release(groups)
 
-    def expire(self, seat: RankHere, note: Note) -> None:
-        """Expire the retired meshes: they no longer equal new meshes, and their use is reported. `seat` is the new
-        assignment."""
-        before, self._now.seat, self._now.note = self._now.seat, seat, note
+    def expire(self, assignment: RankAssignment, note: Note) -> None:
+        """Start a round with `assignment`: retired meshes no longer equal new ones, and their use is reported."""
+        before, self._now.assignment, self._now.note = self._now.assignment, assignment, note
         self._expiries += 1
         self.any_made = False
         for reference in list(self._retired.values()):
@@ -428,14 +427,16 @@ class _Meshes:
             # Mesh equality and the guards of compiled code include `_thread_id`. torch itself sets it only if ranks are
             # threads of one process, which is never the case under perdure.
             mesh._thread_id = -self._expiries
-            mesh._perdure_seat = before
+            mesh._perdure_assignment = before
             mesh.__class__ = self._expired()
         self._retired.clear()
 
     def _expired(self) -> Any:
         if self._expired_kind is None:
             kind, now = self._kind, self._now
-            more: dict[str, Any] = {name: _told(getattr(kind, name), now) for name in LOOKS if hasattr(kind, name)}
+            more: dict[str, Any] = {
+                name: _guard_expired(getattr(kind, name), now) for name in ROUND_METHODS if hasattr(kind, name)
+            }
             more["__copy__"] = more["__deepcopy__"] = _itself
             more["__reduce_ex__"] = functools.partialmethod(_reduced, kind)
             self._expired_kind = type("DeviceMesh", (kind,), {"__module__": kind.__module__, **more})
@@ -450,7 +451,7 @@ def _itself(mesh: Any, *memo: object) -> Any:
 def _reduced(mesh: Any, kind: Any, protocol: int) -> Any:
     """Pickle an expired mesh as a normal one, because expiry has no meaning in the process that loads it."""
     state = {**mesh.__getstate__(), "_thread_id": None}
-    state.pop("_perdure_seat", None)
+    state.pop("_perdure_assignment", None)
     make: Any = vars(copyreg)["_reconstructor"]  # `__newobj__` needs the class that the mesh has now
     return make, (kind, object, None), state
 
@@ -459,25 +460,25 @@ class _Now:
     """The current rank assignment, for the methods of expired meshes."""
 
     def __init__(self) -> None:
-        self.seat: RankHere | None = None
+        self.assignment: RankAssignment | None = None
         self.note: Note | None = None
-        self.told = False
+        self.warned = False
 
 
-def _told(original: Callable[..., Any], now: _Now) -> Callable[..., Any]:
+def _guard_expired(original: Callable[..., Any], now: _Now) -> Callable[..., Any]:
     """Wrap the DeviceMesh method `original` so that it raises or warns when called on an expired mesh."""
 
     @functools.wraps(original)
     def look(mesh: Any, *args: Any, **kwargs: Any) -> Any:
-        made: RankHere | None = getattr(mesh, "_perdure_seat", None)
+        made: RankAssignment | None = getattr(mesh, "_perdure_assignment", None)
         text = (
-            f"a DeviceMesh of {made} is used in {now.seat}: its groups are destroyed. Create meshes, and the DTensors "
-            "and models that use them, inside the training function in every round"
+            f"a DeviceMesh of {made} is used in {now.assignment}: its groups are destroyed. Create meshes, and the "
+            "DTensors and models that use them, inside the training function in every round"
         )
-        if made is None or now.seat is None or not made.same_place(now.seat):
+        if made is None or now.assignment is None or not made.same_place(now.assignment):
             raise RuntimeError(text)
-        if not now.told and now.note is not None:
-            now.told = True
+        if not now.warned and now.note is not None:
+            now.warned = True
             now.note("warning", text)
         return original(mesh, *args, **kwargs)
 

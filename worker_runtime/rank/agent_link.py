@@ -53,11 +53,11 @@ from ..shared.environment_rules import add_missing
 from ..shared.stacks import print_now
 from ..shared.stderr import say
 from .blocked import BlockedWatch
-from .chaos import suffer
+from .chaos import inject_fault
 from .interrupt import FunctionCall, Interrupter
 from .supervision import Supervision
 
-GATE_STAMP_S = 0.25
+IDLE_STAMP_S = 0.25
 """The stamp interval before the first round, when stamps are not checked."""
 SEND_LIMIT_S = 60.0
 """The timeout for the agent to read a message."""
@@ -119,17 +119,17 @@ class AgentLink(Generic[RunT]):
         self._new_run = new_run
         self._socket = socket.socket(fileno=supervised.socket_fd)
         self._page = supervised.page
-        self._interval_s = GATE_STAMP_S
+        self._interval_s = IDLE_STAMP_S
         self._began_ns = 0
         """The wall time at which the round began."""
-        self._bell = -1
+        self._wake_fd = -1
         self._closing = False
         self._thread = threading.Thread(target=self._run, name="perdure-runtime", daemon=True)
         self._decoder: msgspec.msgpack.Decoder[ToRank] = msgspec.msgpack.Decoder(ToRank)
         self._encoder = msgspec.msgpack.Encoder()
 
     def open(self) -> None:
-        self._bell = os.eventfd(0, os.EFD_CLOEXEC | os.EFD_NONBLOCK)
+        self._wake_fd = os.eventfd(0, os.EFD_CLOEXEC | os.EFD_NONBLOCK)
         self._socket.setblocking(False)
         self._supervised.on_fork = self._after_fork
         self._thread.start()
@@ -140,22 +140,22 @@ class AgentLink(Generic[RunT]):
         self.wake()
         self._thread.join()
         self._supervised.on_fork = None
-        bell, self._bell = self._bell, -1
-        os.close(bell)
+        wake_fd, self._wake_fd = self._wake_fd, -1
+        os.close(wake_fd)
         self._socket.detach()
 
     def _after_fork(self) -> None:
         """Close the parent's connection in a forked child."""
         self._socket.close()
-        if self._bell >= 0:
-            os.close(self._bell)
-            self._bell = -1
+        if self._wake_fd >= 0:
+            os.close(self._wake_fd)
+            self._wake_fd = -1
         self.interrupter.after_fork()
 
     def wake(self) -> None:
-        if self._bell >= 0:
+        if self._wake_fd >= 0:
             with contextlib.suppress(BlockingIOError):
-                os.eventfd_write(self._bell, 1)
+                os.eventfd_write(self._wake_fd, 1)
 
     # ---- sending, from any thread ---------------------------------------------------------------------------
 
@@ -171,7 +171,7 @@ class AgentLink(Generic[RunT]):
                 waiter = select.poll()
                 waiter.register(self._socket, select.POLLOUT)
                 if not waiter.poll(max(deadline - monotonic(), 0) * 1000):
-                    self._leave(f"the agent has not read any message for {SEND_LIMIT_S:g} s")
+                    self._exit_process(f"the agent has not read any message for {SEND_LIMIT_S:g} s")
                     return  # the connection is being closed: the message is dropped
             except OSError:
                 return
@@ -197,12 +197,12 @@ class AgentLink(Generic[RunT]):
         except BaseException as error:
             # Without this thread the rank would wait for the agent's messages forever.
             self.note("error", f"the runtime thread failed, which is a bug in perdure: {traceback.format_exc()}")
-            self._leave(f"the runtime thread failed: {type(error).__name__}: {error}")
+            self._exit_process(f"the runtime thread failed: {type(error).__name__}: {error}")
 
     def _serve(self) -> None:
         poll = select.poll()
         poll.register(self._socket, select.POLLIN)
-        poll.register(self._bell, select.POLLIN)
+        poll.register(self._wake_fd, select.POLLIN)
         stamp_due = monotonic()
         while not self._closing:
             now = monotonic()
@@ -213,9 +213,9 @@ class AgentLink(Generic[RunT]):
             due = self.interrupter.due
             until = stamp_due if due is None else min(stamp_due, due)
             for fd, _ in poll.poll(max(until - monotonic(), 0) * 1000):
-                if fd == self._bell:
+                if fd == self._wake_fd:
                     with contextlib.suppress(BlockingIOError):
-                        os.eventfd_read(self._bell)
+                        os.eventfd_read(self._wake_fd)
                 else:
                     self._receive()
 
@@ -236,7 +236,7 @@ class AgentLink(Generic[RunT]):
             except OSError:
                 packet = b""
             if not packet:
-                self._leave("the agent is gone")
+                self._exit_process("the agent is gone")
                 return
             try:
                 order = self._decoder.decode(packet)
@@ -256,7 +256,7 @@ class AgentLink(Generic[RunT]):
             self.on_stop(order)
             return
         elif isinstance(order, Locate):
-            self._begin_to_locate(order.question)
+            self._start_locate(order.question)
             return
         elif isinstance(order, TellParameters):
             self.send(self.on_question(order))
@@ -265,7 +265,7 @@ class AgentLink(Generic[RunT]):
             self.on_drop(order.saves)
             return
         elif isinstance(order, BreakDown):
-            self._break_down(order.fault)
+            self._inject(order.fault)
             return
         elif order.rank != RESERVE:
             self._interval_s = stamp_interval(order.settings)
@@ -278,7 +278,7 @@ class AgentLink(Generic[RunT]):
             return
         self.orders.put(order)
 
-    def _begin_to_locate(self, question: int) -> None:
+    def _start_locate(self, question: int) -> None:
         print_now(self._page.words[W_STACKS_FILE])
         # Use a separate thread, because the lookup may block on a torch lock that the main thread holds.
         locating = threading.Thread(target=self._locate, args=(question,), name="perdure-locate", daemon=True)
@@ -287,11 +287,11 @@ class AgentLink(Generic[RunT]):
         except RuntimeError:  # running out of threads must not end this process
             self.send(Located(question, (), ()))
 
-    def _break_down(self, fault: PlannedFault) -> None:
+    def _inject(self, fault: PlannedFault) -> None:
         if fault.kind in OF_STEPS:
             self.on_step_fault(fault)
         else:
-            self.interrupter.break_down(lambda: suffer(fault, self.note))
+            self.interrupter.break_down(lambda: inject_fault(fault, self.note))
 
     def _locate(self, question: int) -> None:
         try:
@@ -301,7 +301,7 @@ class AgentLink(Generic[RunT]):
             found = Operations()
         self.send(Located(question, found.begun, found.entered))
 
-    def _leave(self, why: str) -> None:
+    def _exit_process(self, why: str) -> None:
         if self._closing:
             return
         say(f"{why}: this process (pid {os.getpid()}) exits with code {int(ExitCode.CONTROLLER_LOST)}")

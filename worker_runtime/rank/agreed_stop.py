@@ -38,7 +38,7 @@ class AgreedStop:
     __slots__ = (
         "_answer",
         "_asked",
-        "_bell",
+        "_wakeups",
         "_calls",
         "_reached",
         "_reached_before",
@@ -79,7 +79,7 @@ class AgreedStop:
         """The lowest final value of `_reached` among earlier steps."""
         self._answer: int | None = None
         # Not an Event: that is Python code, so an interrupt could leak its lock and block the runtime thread.
-        self._bell: SimpleQueue[None] = SimpleQueue()
+        self._wakeups: SimpleQueue[None] = SimpleQueue()
 
     # ---- the trainer's thread ---------------------------------------------------------------------------------
 
@@ -116,7 +116,7 @@ class AgreedStop:
 
     def sleep(self) -> None:
         """Wait for the next `wake`."""
-        self._bell.get()
+        self._wakeups.get()
 
     # ---- the runtime thread -----------------------------------------------------------------------------------
 
@@ -139,4 +139,4 @@ class AgreedStop:
         self.wake()
 
     def wake(self) -> None:
-        self._bell.put(None)
+        self._wakeups.put(None)

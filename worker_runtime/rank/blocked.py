@@ -46,7 +46,7 @@ class BlockedWatch:
 
     def look(self, *, ran_python: bool) -> None:
         """Update the deadlines. `ran_python` is whether the main thread has run Python since the last call."""
-        step = self._doubt(ran_python)
+        step = self._blocked_step(ran_python)
         if step != self._step:
             self._deadlines.end(self._step)
             self._step = step
@@ -54,7 +54,7 @@ class BlockedWatch:
             self._deadlines.begin(step)
         self._deadlines.flush()
 
-    def _doubt(self, ran_python: bool) -> str:
+    def _blocked_step(self, ran_python: bool) -> str:
         call = self._call
         if call.wanted is None or not call.inside or call.depth or not self._deadlines.aborted:
             return ""

@@ -27,7 +27,7 @@ class InjectedFault(PerdureError, RuntimeError):
     """
 
 
-def suffer(fault: PlannedFault, note: Callable[[str, str], None]) -> None:
+def inject_fault(fault: PlannedFault, note: Callable[[str, str], None]) -> None:
     """Inject `fault`. Most kinds do not return. `note` receives the level and text of a log line."""
     match fault.kind:
         case ChaosKind.EXCEPTION:
@@ -35,9 +35,9 @@ def suffer(fault: PlannedFault, note: Callable[[str, str], None]) -> None:
         case ChaosKind.EXIT:
             sys.exit(EXIT_CODE)
         case ChaosKind.GIL_HELD:
-            _hold_interpreter()
+            _deadlock_with_gil()
         case ChaosKind.WRONG_RESULT:
-            note("warning", f"on purpose: {_flip_parameter(fault.draw)}")
+            note("warning", f"fault injection: {_flip_parameter(fault.draw)}")
         case _:
             _spin()
 
@@ -47,7 +47,7 @@ def _spin() -> NoReturn:
         pass
 
 
-def _hold_interpreter() -> None:
+def _deadlock_with_gil() -> None:
     """Deadlock on a mutex while holding the GIL, which a PyDLL call does not release. No signal ends the wait."""
     libc = ctypes.PyDLL(None)
     mutex = ctypes.create_string_buffer(64)  # all zeros: a pthread_mutex_t of the normal kind
@@ -62,8 +62,8 @@ def _flip_parameter(draw: int) -> str:
     tensors = [each for each in gc.get_objects() if issubclass(type(each), torch.Tensor)] if torch else []
     found = [each for each in tensors if isinstance(each, torch.nn.Parameter) and _local_part(each).numel()]
     if not found:
-        return "no result is wrong, since this process has no parameter of a model"
-    return f"value {flip(found[draw % len(found)], draw)} of one of {len(found)} parameters is wrong"
+        return "nothing was corrupted, because this process has no model parameters"
+    return f"corrupted value {flip(found[draw % len(found)], draw)} of one of {len(found)} parameters"
 
 
 def flip(parameter: Any, draw: int) -> int:

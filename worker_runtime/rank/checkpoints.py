@@ -27,13 +27,13 @@ PAUSE_LIMIT_S = 86_400.0
 """The longest that a save may wait in a job without `save_timeout`."""
 STORE_LIMIT_S = 5.0
 """The timeout for a reply from the round's store."""
-NO_FOLDER = (
+NO_DIRECTORY = (
     "round.checkpointer: the job has no checkpoint directory, so nothing is saved; "
     "set save in perdure.toml, or --save of perdure run, to a directory that all nodes can access"
 )
 
 
-class RoundOfSaves(Protocol):
+class CheckpointRound(Protocol):
     """The part of `Round` that the checkpointer needs."""
 
     index: int
@@ -49,7 +49,7 @@ class RoundOfSaves(Protocol):
     def pause(self, *, max: float) -> AbstractContextManager[None]: ...
 
 
-def refusal(index: int, what: str) -> RuntimeError:
+def round_over_error(index: int, what: str) -> RuntimeError:
     """Return the error for using member `what` of a `Round` that is over."""
     return RuntimeError(
         f"round.{what}: round {index} is over, because its training function has exited; use the Round of the "
@@ -62,7 +62,7 @@ class Checkpoints:
 
     def __init__(
         self,
-        tell: Callable[[SaveReport], None],
+        report_save: Callable[[SaveReport], None],
         note: Callable[[str, str], None],
         called: Callable[[int], object] = lambda step: None,
         agent: int = -1,
@@ -70,7 +70,7 @@ class Checkpoints:
         """Set up the callbacks.
 
         Args:
-            tell: Receives the outcome of each save, unless the writer process has sent it to the agent directly.
+            report_save: Receives the outcome of each save, unless the writer process has sent it to the agent directly.
             note: Receives the level and text of a log line.
             called: Receives the step of each `save` call, so that the controller can find ranks that skipped one.
             agent: The file descriptor of the socket to the agent.
@@ -78,21 +78,21 @@ class Checkpoints:
         self._agent = agent
         self._settings: CheckpointSettings | None = None
         """None if the job has no checkpoint directory."""
-        self._tell = tell
+        self._report = report_save
         self._note = note
         self._called = called
         self._enter: Enter | None = None
         self._stop = AgreedStop()
         self._checkpointer: Checkpointer | None = None
-        self._told_of: RoundOfSaves | None = None
+        self._bound_round: CheckpointRound | None = None
         self._saved_step = -1
         """The step of the latest `save` call in the current round."""
         self._cancelled: set[SaveId] = set()
         """The cancelled saves of the current round. The runtime thread adds to them and the main thread reads them."""
-        self._handing = threading.Lock()
+        self._close_lock = threading.Lock()
         """Keeps `drop` from using a checkpointer that is being closed. Held only briefly."""
 
-    def begin(self, enter: Enter, round: RoundOfSaves, stop: AgreedStop) -> None:
+    def begin(self, enter: Enter, round: CheckpointRound, stop: AgreedStop) -> None:
         """Start a round. Unfinished saves of earlier rounds are dropped."""
         self._enter, self._stop, self._saved_step = enter, stop, -1
         settings = CheckpointSettings.of(enter.settings, enter.node, enter.keys)
@@ -101,15 +101,15 @@ class Checkpoints:
         self._settings = settings
         self._cancelled = set()  # no cancellation for this round can arrive before `Entered` is sent
         if self._checkpointer is not None:
-            self._tell_round(self._checkpointer, round)
+            self._bind_round(self._checkpointer, round)
 
-    def get(self, round: RoundOfSaves) -> "Checkpointer":
+    def get(self, round: CheckpointRound) -> "Checkpointer":
         """Return the checkpointer, bound to `round`."""
         made = self._checkpointer
         if made is None:
             made = self._checkpointer = self._make()
-        if self._told_of is not round:
-            self._tell_round(made, round)
+        if self._bound_round is not round:
+            self._bind_round(made, round)
         return made
 
     def drop(self, saves: tuple[SaveId, ...]) -> None:
@@ -119,7 +119,7 @@ class Checkpoints:
         then checks the mark. So at least one of the two notices the other.
         """
         self._cancelled.update(saves)
-        with self._handing:
+        with self._close_lock:
             if self._checkpointer is not None:
                 self._checkpointer.drop(saves)
 
@@ -151,24 +151,24 @@ class Checkpoints:
             self._checkpointer.end_round()
 
     def close(self) -> None:
-        with self._handing:
-            made, self._checkpointer, self._told_of = self._checkpointer, None, None
+        with self._close_lock:
+            made, self._checkpointer, self._bound_round = self._checkpointer, None, None
         if made is not None:
             made.close()
 
     def _make(self) -> "Checkpointer":
         settings = self._settings
         if settings is None:
-            self._note("warning", NO_FOLDER)
+            self._note("warning", NO_DIRECTORY)
             settings = CheckpointSettings(node="")
         from ...checkpoint_io.api.checkpointer import Checkpointer  # the trainer has imported torch by now
 
-        return Checkpointer(settings, self._tell, self._note, self._agent)
+        return Checkpointer(settings, self._report, self._note, self._agent)
 
-    def _tell_round(self, checkpointer: "Checkpointer", round: RoundOfSaves) -> None:
+    def _bind_round(self, checkpointer: "Checkpointer", round: CheckpointRound) -> None:
         from ...checkpoint_io.state.round_context import RoundContext
 
-        self._told_of = round
+        self._bound_round = round
         enter, last = self._enter, _LastStep(round, self._stop)
         checkpointer.begin(
             RoundContext(
@@ -194,7 +194,7 @@ class Checkpoints:
 class _LastStep:
     """Makes the checkpointer save the step after which all ranks stop."""
 
-    def __init__(self, round: RoundOfSaves, stop: AgreedStop) -> None:
+    def __init__(self, round: CheckpointRound, stop: AgreedStop) -> None:
         self._round, self._stop = round, stop
         self._saved_after = STEP_MAX
 
@@ -216,13 +216,13 @@ class _LastStep:
         return step >= stop.limit or stop.signalled or (stop.step is not None and step >= stop.step)
 
 
-def _section_of(round: RoundOfSaves) -> AbstractContextManager[None]:
+def _section_of(round: CheckpointRound) -> AbstractContextManager[None]:
     if threading.current_thread() is not threading.main_thread():
         raise RuntimeError(
             "round.checkpointer.save works in the main thread only: other threads are not interrupted when a round ends"
         )
     if round.over:
-        raise refusal(round.index, "checkpointer.save")
+        raise round_over_error(round.index, "checkpointer.save")
     return round.section("checkpointing")
 
 

@@ -30,7 +30,7 @@ from .interrupt import FunctionCall
 from .results import Results
 from .round import Round, end_round
 from .round_run import Hooks, RoundRun, Surroundings, is_unfit
-from .supervision import NotSupervised, Supervision, refuse_thread, supervision, tell_early_exit
+from .supervision import NotSupervised, Supervision, refuse_thread, report_early_exit, supervision
 from .training_function import TrainingFunction
 
 P = ParamSpec("P")
@@ -115,15 +115,15 @@ def resilient(
 
 
 def _resilient(function: Callable[..., Any], hooks: Hooks) -> Callable[..., Any]:
-    trained = TrainingFunction(function)
-    tell_early_exit()
+    training_function = TrainingFunction(function)
+    report_early_exit()
 
     @functools.wraps(function)
     def call(*args: Any, **kwargs: Any) -> Any:
         if threading.current_thread() is not threading.main_thread():
             refuse_thread()
-        bound = trained.bind(args, kwargs)
-        with _only_one(trained.name):
+        bound = training_function.bind(args, kwargs)
+        with _refuse_nesting(training_function.name):
             supervised = _supervised()
             return _run_once(bound) if supervised is None else _SupervisedCall(supervised, hooks).serve(bound)
 
@@ -135,7 +135,7 @@ class _Running:
 
 
 @contextmanager
-def _only_one(name: str) -> Generator[None]:
+def _refuse_nesting(name: str) -> Generator[None]:
     """Refuse nested resilient functions, because a process has only one rank assignment."""
     if _Running.name is not None:
         raise RuntimeError(
@@ -187,11 +187,11 @@ def _lone_round() -> Round:
         local_rank=int(os.environ.get("LOCAL_RANK", rank)),
         local_world_size=int(os.environ.get("LOCAL_WORLD_SIZE", world_size)),
         checkpoints=Checkpoints(lambda report: None, lambda level, text: say(text)),
-        results=Results(_say_rejected, lambda level, text: say(text)),
+        results=Results(_print_rejected, lambda level, text: say(text)),
     )
 
 
-def _say_rejected(checked: CheckedStep) -> None:
+def _print_rejected(checked: CheckedStep) -> None:
     for each in checked.rejected:
         came = f"{each.value or 'accepted'}, then {each.again or 'accepted'}"
         say(f"step {checked.step} ran again: {each.check} was {came}")
@@ -221,7 +221,7 @@ class _SupervisedCall:
             try:
                 return self._rounds(function)
             except KeyboardInterrupt:
-                self._tell_ctrl_c()
+                self._report_ctrl_c()
                 raise
             finally:
                 if os.getpid() == around.pid:
@@ -230,39 +230,39 @@ class _SupervisedCall:
                     link.close()
                     await_released()
                     self._exit_watch.resume()
-                    around.stop_signal.give_back()
+                    around.stop_signal.restore_handler()
                 around.loader_workers.unwatch()
                 around.torch.remove()
                 around.waits.remove()
-                around.memories.unwatch()
+                around.caches.unwatch()
 
     def _rounds(self, function: Callable[[Round], Any]) -> Any:
         ready = self._around.first_ready()
         if is_unfit(ready):
-            self._leave_unfit(ready)
-        order = self._at_gate(ready)
+            self._exit_unhealthy(ready)
+        order = self._wait_at_barrier(ready)
         while isinstance(order, RoundRun):
             round_run = order
             round_run.run(function, self._port)
             if os.getpid() != self._around.pid:
                 return round_run.value
-            following = self._returned(round_run) if round_run.returned else None
-            if isinstance(following, Finish):
+            next_order = self._wait_after_return(round_run) if round_run.returned else None
+            if isinstance(next_order, Finish):
                 self._around.checkpoints.finish()
                 round_run.end()
-                if following.code == 0 and round_run.exit is not None:
+                if next_order.code == 0 and round_run.exit is not None:
                     raise round_run.exit
-                return round_run.value if following.code == 0 else _leave(following)
+                return round_run.value if next_order.code == 0 else _exit_with(next_order)
             round_run.exit_if_asked()
             ready = round_run.come_back()
             if is_unfit(ready):
-                self._leave_unfit(ready)
-            order = following or self._at_gate(ready)
+                self._exit_unhealthy(ready)
+            order = next_order or self._wait_at_barrier(ready)
         if order.exits:
             raise SystemExit(0)  # no rank runs the rest of the script, so a hot spare must not either
-        return None if order.code == 0 else _leave(order)
+        return None if order.code == 0 else _exit_with(order)
 
-    def _at_gate(self, ready: Ready) -> RoundRun | Finish:
+    def _wait_at_barrier(self, ready: Ready) -> RoundRun | Finish:
         """Report that this process is at the restart barrier, and wait for a rank assignment or the end of the job."""
         self._close_port()
         self._port = Port(int(os.environ.pop(FIRST_PORT, 0)))
@@ -273,7 +273,7 @@ class _SupervisedCall:
                 return order
             # Ignore a late interrupt for a finished round, and an assignment as hot spare.
 
-    def _returned(self, round_run: RoundRun) -> RoundRun | Finish | None:
+    def _wait_after_return(self, round_run: RoundRun) -> RoundRun | Finish | None:
         """Report the function's return and wait for the other ranks. Returns None if a fault ends the round first."""
         self._link.send(round_run.report_of_return())
         while True:
@@ -283,7 +283,7 @@ class _SupervisedCall:
             if isinstance(order, Enter) or order.round == round_run.enter.round:
                 return None
 
-    def _tell_ctrl_c(self) -> None:
+    def _report_ctrl_c(self) -> None:
         # `RoundRun` has already reported a Ctrl-C that arrived inside the training function.
         if os.getpid() == self._around.pid and self._page.read().dying != beats.EXITING:
             self._page.last_words(beats.EXITING, ExitCode.INTERRUPTED)
@@ -294,7 +294,7 @@ class _SupervisedCall:
             self._port.close()
             self._port = None
 
-    def _leave_unfit(self, ready: Ready) -> NoReturn:
+    def _exit_unhealthy(self, ready: Ready) -> NoReturn:
         assert ready.fault is not None
         self._page.last_words(beats.EXITING, ExitCode.FAILED)
         self._link.send(ready)
@@ -303,7 +303,7 @@ class _SupervisedCall:
         raise SystemExit(int(ExitCode.FAILED))
 
 
-def _leave(order: Finish) -> NoReturn:
+def _exit_with(order: Finish) -> NoReturn:
     if os.environ.get("PERDURE_SLOT", "").endswith("/0"):  # print once per agent
         reason = order.reason.partition("\n")[0].removesuffix(":")
         say(f"the job ends with code {order.code}: {reason}")

@@ -35,19 +35,19 @@ THREADS_SHOWN = 4
 THREAD = "perdure-exit"
 
 
-class _AskedCode:
+class _RequestedExit:
     """The exit code that the script has requested."""
 
     code: int | None = None
     pid = 0
-    """The process that called `hear_exits`, or 0."""
+    """The process that called `record_exit_codes`, or 0."""
 
 
-def hear_exits() -> None:
+def record_exit_codes() -> None:
     """Patch `sys.exit` and `exit` to record their code, which is otherwise lost if the exit hangs and is killed."""
-    if _AskedCode.pid:
+    if _RequestedExit.pid:
         return
-    _AskedCode.pid = os.getpid()
+    _RequestedExit.pid = os.getpid()
     of_sys, of_site = sys.exit, _sitebuiltins.Quitter.__call__
 
     @wraps(of_sys)
@@ -65,8 +65,8 @@ def hear_exits() -> None:
 
 
 def _note(arguments: tuple[Any, ...]) -> None:
-    if threading.current_thread() is threading.main_thread() and os.getpid() == _AskedCode.pid:
-        _AskedCode.code = exit_status(SystemExit(*arguments))
+    if threading.current_thread() is threading.main_thread() and os.getpid() == _RequestedExit.pid:
+        _RequestedExit.code = exit_status(SystemExit(*arguments))
 
 
 def at_exit(begins: Callable[[], None]) -> None:
@@ -84,7 +84,7 @@ class ExitWatch:
         self._fd = socket_fd
         self._page = page
         self._pid = os.getpid()
-        self._told = False
+        self._reported = False
         self._changed = threading.Event()
         self._thread: threading.Thread | None = None
         at_exit(self.begins)
@@ -99,8 +99,8 @@ class ExitWatch:
     def resume(self) -> None:
         """Start watching again after a resilient function has exited."""
         at_exit(self.begins)
-        hear_exits()
-        _AskedCode.code = None
+        record_exit_codes()
+        _RequestedExit.code = None
         self._changed.clear()
         self._thread = threading.Thread(target=self._watch, name=THREAD, daemon=True)
         with suppress(RuntimeError):  # the interpreter is exiting already, or out of threads
@@ -108,13 +108,13 @@ class ExitWatch:
 
     def begins(self) -> None:
         """Report to the agent, once, that the interpreter has started to exit."""
-        if self._told or os.getpid() != self._pid:
+        if self._reported or os.getpid() != self._pid:
             return
-        self._told = True
+        self._reported = True
         self._send(Exiting(self._code()))
         self._changed.set()
         if self._thread is None:  # no resilient function was called yet, so no thread reports the place
-            self._send(Lingers(where_is_main(exiting=True)))
+            self._send(Lingers(describe_main_thread(exiting=True)))
 
     def _code(self) -> int:
         """Return the expected exit code. The code of a direct `raise SystemExit` in the script is not visible here."""
@@ -126,7 +126,7 @@ class ExitWatch:
             return exit_status(error)
         if error is not None:
             return 1
-        return _AskedCode.code or 0
+        return _RequestedExit.code or 0
 
     def _watch(self) -> None:
         pause = FIRST_LOOK_S
@@ -138,7 +138,7 @@ class ExitWatch:
                 return
             if getattr(threading, "_SHUTTING_DOWN", False):
                 self.begins()
-            self._send(Lingers(where_is_main(exiting=self._told)))
+            self._send(Lingers(describe_main_thread(exiting=self._reported)))
             pause = min(pause * 2, LONGEST_PAUSE_S)
 
     def _send(self, message: Exiting | Lingers) -> None:
@@ -150,7 +150,7 @@ class ExitWatch:
                 end.detach()
 
 
-def where_is_main(*, exiting: bool) -> str:
+def describe_main_thread(*, exiting: bool) -> str:
     """Describe the main thread's location and, if `exiting`, the threads that the exit may be waiting for."""
     frames: dict[int, Any] = sys._current_frames()  # pyright: ignore[reportPrivateUsage]
     text = _place(frames.get(threading.main_thread().ident or 0))

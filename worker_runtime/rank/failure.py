@@ -59,7 +59,7 @@ def chain(error: BaseException) -> Iterator[BaseException]:
         current = current.__cause__ or current.__context__
 
 
-def _what_failed(error: BaseException) -> BaseException:
+def _underlying_error(error: BaseException) -> BaseException:
     """Return the restore error that caused `error`, because its message names the fix, or else `error` itself.
 
     Only `__cause__` counts. With `__context__`, the trainer may have handled the failed restore and continued.
@@ -111,7 +111,7 @@ def _detail(error: BaseException) -> str:
         return f"(cannot format the traceback: {type(broken).__name__})"
 
 
-class Witness:
+class FaultFactory:
     """Builds this process's fault reports. In each method, `index` is the round and `step` the last pinged step."""
 
     def __init__(self, slot: Slot, generation: int) -> None:
@@ -120,7 +120,7 @@ class Witness:
 
     def exception(self, error: BaseException, index: int, step: int, *, entered: bool = True) -> Fault:
         """Return the fault for an exception from the training function."""
-        what = _what_failed(error)
+        what = _underlying_error(error)
         name = type(what).__name__
         text = _message(what)
         place, collective = _place_of_error(error)

@@ -30,21 +30,21 @@ class Results:
 
     def __init__(
         self,
-        tell: Callable[[CheckedStep], None],
+        report_step: Callable[[CheckedStep], None],
         note: Callable[[str, str], None],
-        tell_struck: Callable[[StepStruck], None] = lambda struck: None,
+        send_injection: Callable[[StepStruck], None] = lambda struck: None,
     ) -> None:
         """Set up the callbacks.
 
         Args:
-            tell: Receives the report on a checked step, for the controller.
+            report_step: Receives the report on a checked step, for the controller.
             note: Receives the level and text of a log line.
-            tell_struck: Receives the outcome of an injected fault.
+            send_injection: Receives the outcome of an injected fault.
         """
-        self.faults = StepFaults(tell_struck)
-        self._tell = tell
+        self.faults = StepFaults(send_injection)
+        self._report = report_step
         self._note = note
-        self._may_ask = False
+        self._can_restart = False
         """Whether a restart is allowed, so that another device can rerun a step."""
         self._round = 0
         self._pinged = -1
@@ -58,18 +58,18 @@ class Results:
         self._every: int | None = None
         """The number of steps between parameter comparisons, or None if they are off."""
         self._hashes: ParameterHashes | None = None
-        self._tell_hash: Callable[[ModelHash], None] = lambda told: None
+        self._send_hash: Callable[[ModelHash], None] = lambda model_hash: None
 
-    def begin(self, enter: Enter, tell_hash: Callable[[ModelHash], None]) -> None:
-        """Start a round. `tell_hash` receives the parameter hashes that the controller compares across ranks."""
+    def begin(self, enter: Enter, send_hash: Callable[[ModelHash], None]) -> None:
+        """Start a round. `send_hash` receives the parameter hashes that the controller compares across ranks."""
         Results.present = self
-        self._tell_hash, self._hashes = tell_hash, None
+        self._send_hash, self._hashes = send_hash, None
         self._every = enter.settings.replica_check_interval if enter.world_size > 1 else None
         self._round, self._doubted = enter.round, enter.doubted
         self._mode, self._replay_every = enter.settings.rerun_mode, enter.settings.replay_every
         self._steps = self._determinism = None
         self._baselines = None  # the round may resume from a much earlier step
-        self._may_ask = enter.settings.num_in_job_restarts != 0
+        self._can_restart = enter.settings.num_in_job_restarts != 0
         self._pinged = -1
         self.faults.begin(enter.chaos)
 
@@ -112,12 +112,12 @@ class Results:
             self._note("warning", f"{text} for the rest of the round: keep counting steps across epochs")
         elif self._hashes.is_due(step):
             try:
-                told = self._hashes.read(step, modules)
+                model_hash = self._hashes.read(step, modules)
             except (RuntimeError, TypeError) as error:  # a tensor type whose raw bytes cannot be read
                 self._every = None
                 self._note("info", f"parameters of this model cannot be compared: {type(error).__name__}: {error}")
             else:
-                self._tell_hash(told)
+                self._send_hash(model_hash)
 
     def answer(self, question: TellParameters) -> HashedParameters:
         """Return the parameter hashes that the controller asks for. Runs in the runtime thread."""
@@ -140,7 +140,7 @@ class Results:
             from ..results.checks import Rule
 
             steps = self.steps()
-            harmless, let_pass = not fatal and not self._may_ask, not fatal and steps.in_doubt
+            harmless, let_pass = not fatal and not self._can_restart, not fatal and steps.in_doubt
             rule = Rule(spikes=spikes, rejects=rejects, harmless=harmless, let_pass=let_pass, same=same)
             steps.validate(check, value, rule)
 
@@ -160,7 +160,7 @@ class Results:
                 self._round,
                 self._doubted,
                 self._baselines,
-                self._tell,
+                self._report,
                 replay_every=self._replay_every,
                 determinism=self._determinism,
                 note=self._note,

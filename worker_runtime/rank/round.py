@@ -37,7 +37,7 @@ from ..shared.beat_page import (
 )
 from ..shared.section_times import SHORT_NS, note_outside, note_section
 from ..shared.step_times import SPENT, SPENT_THEN
-from .checkpoints import Checkpoints, refusal
+from .checkpoints import Checkpoints, round_over_error
 from .interrupt import FunctionCall
 from .results import Results
 
@@ -127,7 +127,7 @@ class _Atomic:
         if get_ident() != main_thread().ident:
             raise RuntimeError("round.atomic() works in the main thread only: other threads are never interrupted")
         if self.over:
-            raise refusal(self._call.index, "atomic")
+            raise round_over_error(self._call.index, "atomic")
         self._call.enter_atomic()
 
     def __exit__(self, kind: object, error: object, at: object) -> None:
@@ -368,7 +368,7 @@ class Round:
             ```
         """
         if self.over:
-            raise refusal(self.index, "checkpointer")
+            raise round_over_error(self.index, "checkpointer")
         return self._checkpoints.get(self)
 
     def replayable(self, step: SupportsIndex, data: Iterator[T], *modules: "nn.Module") -> Iterator[Iterator[T]]:
@@ -406,7 +406,7 @@ class Round:
             ```
         """
         if self.over:
-            raise refusal(self.index, "replayable")
+            raise round_over_error(self.index, "replayable")
         return self._results.run(_number(step, "replayable(step, data, model)"), data, modules)
 
     def validate(
@@ -443,7 +443,7 @@ class Round:
             ```
         """
         if self.over:
-            raise refusal(self.index, "validate")
+            raise round_over_error(self.index, "validate")
         self._results.validate(check, value, spikes=spikes, rejects=rejects, fatal=fatal, same=same)
 
     def should_stop(self, step: SupportsIndex) -> bool:
@@ -484,7 +484,7 @@ class Round:
         """Wait until the ranks have agreed on the last step, and return whether that is `step`."""
         stop = self._stop
         if self.over:
-            raise refusal(self.index, "should_stop")
+            raise round_over_error(self.index, "should_stop")
         if step >= stop.limit:
             return True
         if stop.step is None:

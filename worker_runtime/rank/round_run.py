@@ -45,7 +45,7 @@ from ..collectives.gloo import GlooConnections
 from ..collectives.graphs import CapturedGraphs
 from ..collectives.health import HealthChecks
 from ..collectives.hooks import TorchHooks
-from ..collectives.memories import MESH_MODULE, Memories
+from ..collectives.memories import MESH_MODULE, GlobalCaches
 from ..collectives.store import Port, host_store
 from ..collectives.teardown import Unfit, destroy_groups, release_gpu_memory, run_finalize
 from ..collectives.wait_probe import WaitProbe
@@ -58,7 +58,7 @@ from .agent_link import AgentLink
 from .blocked import BlockedWatch
 from .checkpoints import Checkpoints
 from .data_loaders import renew_workers
-from .failure import Witness, exit_status, forget
+from .failure import FaultFactory, exit_status, forget
 from .interrupt import AllLeave, FunctionCall, RoundInterrupted
 from .results import Results
 from .round import Round, end_round
@@ -88,12 +88,12 @@ class Surroundings:
     def __init__(self, supervised: Supervision, hooks: Hooks) -> None:
         self.hooks = hooks
         self.page = supervised.page
-        self.witness = Witness(supervised.slot, supervised.generation)
+        self.faults = FaultFactory(supervised.slot, supervised.generation)
         self.link = AgentLink(supervised, self._new_round)
         self.loader_workers = LoaderWorkers()
-        self.memories = Memories.of_process(self.link.note)
+        self.caches = GlobalCaches.of_process(self.link.note)
         self.waits = Waits(self.page)
-        watchers = {MESH_MODULE: self.memories.watch, LOADER_SIGNALS: self.loader_workers.watch}
+        watchers = {MESH_MODULE: self.caches.watch, LOADER_SIGNALS: self.loader_workers.watch}
         self._local_rank = int(supervised.slot.rpartition("/")[2])
         self._compatibility, self.graphs = Compatibility(self.link.warn_once), CapturedGraphs()
         makers = {**self.waits.makers, **self.graphs.makers}
@@ -116,7 +116,7 @@ class Surroundings:
         self._stop_orders: StopOrders | None = None
         """The stop handling of the latest round."""
         self.link.on_stop = self._stop
-        self.link.on_stamp = self._look
+        self.link.on_stamp = self._on_stamp
         self.pid = os.getpid()
         """The pid of the rank, for detecting forked children."""
         self.shown = ""
@@ -134,10 +134,10 @@ class Surroundings:
     def unfit(self, error: Exception, round: int) -> Fault:
         """Return the fault of a process whose teardown or health check has raised `error`."""
         text, kind = (str(error), error.error) if isinstance(error, Unfit) else (f"{type(error).__name__}: {error}", "")
-        fault = self.witness.unhealthy(text, str(error.__cause__ or ""), round, self.page.words[W_STEP])
+        fault = self.faults.unhealthy(text, str(error.__cause__ or ""), round, self.page.words[W_STEP])
         return msgspec.structs.replace(fault, error=kind)
 
-    def _look(self) -> None:
+    def _on_stamp(self) -> None:
         self.stop_signal.watch()
         self._probe.probe()
         if self._stop_orders is not None:
@@ -234,7 +234,7 @@ class RoundRun:
         enter, around = self.enter, self._around
         around.link.interrupter.ensure()
         around.page.begin_round(enter.round, enter.settings, enter.world_size)
-        _Left.clear()
+        _LeftoverGroups.clear()
         if torch := _torch():
             self._had_gradients = torch.is_grad_enabled()
         os.environ.update(round_variables(enter))
@@ -244,7 +244,7 @@ class RoundRun:
         around.torch.limit(enter.settings)
         around.torch.connections = self._connections
         around.torch.store_port = enter.master_port
-        around.memories.enter(enter.round, enter.rank, enter.world_size)
+        around.caches.enter(enter.round, enter.rank, enter.world_size)
         if enter.rank == 0:
             self._store = host_store(port, enter.master_addr, enter.master_port)
         elif port is not None:
@@ -272,23 +272,25 @@ class RoundRun:
 
     def _judge(self, error: BaseException, entered: bool) -> None:
         wanted = self.call.close()
-        if isinstance(error, KeyboardInterrupt) or (isinstance(error, SystemExit) and not self._follows(error)):
-            self._last_words(error)
+        if isinstance(error, KeyboardInterrupt) or (
+            isinstance(error, SystemExit) and not self._is_caused_by_interrupt(error)
+        ):
+            self._report_exit(error)
             raise error
         if wanted is None:
-            self.fault = self._around.witness.exception(error, self.enter.round, self._step, entered=entered)
+            self.fault = self._around.faults.exception(error, self.enter.round, self._step, entered=entered)
             self._around.link.send(Raised(self.fault))
             self._around.page.last_words(beats.RAISED, 0)
         elif not isinstance(error, RoundInterrupted) and not self.call.where:
-            self.call.where = self._around.witness.exception(error, self.enter.round, self._step).place
+            self.call.where = self._around.faults.exception(error, self.enter.round, self._step).place
         self._around.graphs.destroy()
         self._abort.run()
         if self.fault is not None and not self.fault.peer_error:
-            self._say_failure(self.fault)
+            self._print_failure(self.fault)
         renew_workers(error)
         forget(error)
 
-    def _say_failure(self, fault: Fault) -> None:
+    def _print_failure(self, fault: Fault) -> None:
         """Print the fault to stderr. The traceback is omitted if the previous fault had the same one."""
         around, text = self._around, fault.detail.strip()
         same = text == around.shown
@@ -296,14 +298,14 @@ class RoundRun:
         who = f"rank {self.enter.rank} failed in round {self.enter.round}"
         say(f"{who} as before: {shortened(fault.message, USER_TEXT_LIMIT)}" if same else f"{who}:\n{text}")
 
-    def _follows(self, error: SystemExit) -> bool:
+    def _is_caused_by_interrupt(self, error: SystemExit) -> bool:
         # `except RuntimeError: sys.exit(1)` around an aborted collective is a consequence of the interrupt.
         return self.call.wanted is not None and error.__context__ is not None
 
-    def _last_words(self, error: BaseException) -> None:
+    def _report_exit(self, error: BaseException) -> None:
         code = exit_status(error)
         self._around.page.last_words(beats.EXITING, code)
-        fault = self._around.witness.exit(error, code, self.enter.round, self._step)
+        fault = self._around.faults.exit(error, code, self.enter.round, self._step)
         self._around.link.send(Leaving(code, fault))
 
     # ---- after the function ---------------------------------------------------------------------------------
@@ -319,7 +321,7 @@ class RoundRun:
         An exit in response to `should_stop` is dropped, because the rank is needed in the next round.
         """
         if self.exit is not None and not self.call.stop.left:
-            self._last_words(self.exit)
+            self._report_exit(self.exit)
             raise self.exit
 
     def come_back(self) -> Ready:
@@ -349,7 +351,7 @@ class RoundRun:
                 devices = used_devices()
                 destroy_groups(self._deadlines.backstop_s)
                 around.graphs.forget_compiled()
-                around.memories.forget()
+                around.caches.forget()
                 self._store = None
             run_finalize(around.hooks.finalize)
             timings["finalize"] = monotonic() - mark
@@ -378,11 +380,11 @@ class RoundRun:
         self._around.torch.connections = None
         distributed = sys.modules.get("torch.distributed")
         if distributed is not None and distributed.is_available() and distributed.is_initialized():
-            _Left.groups, _Left.store = True, self._store
+            _LeftoverGroups.groups, _LeftoverGroups.store = True, self._store
         self._store = None
 
 
-class _Left:
+class _LeftoverGroups:
     """The process groups that a completed resilient function left behind, and the store that rank 0 hosts for them.
 
     They would make `init_process_group` fail in the next resilient function. So they are destroyed when its first round

@@ -28,12 +28,12 @@ _PID_BYTES = 4
 
 
 class StopSignal:
-    """Only the main thread calls `take` and `give_back`. Any thread may call the other methods."""
+    """Only the main thread calls `take` and `restore_handler`. Any thread may call the other methods."""
 
-    def __init__(self, words: "memoryview[int]", tell: Callable[[int], object]) -> None:
-        """`words` is the heartbeat page. `tell` is called with the signal number when the signal arrives."""
+    def __init__(self, words: "memoryview[int]", report: Callable[[int], object]) -> None:
+        """`words` is the heartbeat page. `report` is called with the signal number when the signal arrives."""
         self._words = words
-        self._tell = tell
+        self._report = report
         self._pid = os.getpid()
         self._number = 0
         self._before: Any = signal.SIG_DFL
@@ -46,28 +46,28 @@ class StopSignal:
         wanted = self._exit_signal if settings.exit_signal_handler else 0
         if wanted == self._number and (not wanted or signal.getsignal(wanted) is not signal.SIG_DFL):
             return
-        self.give_back()
+        self.restore_handler()
         # The agent starts ranks with the scheduler's warning signals ignored, so SIG_IGN means "no handler" there.
         if wanted and signal.getsignal(wanted) is (signal.SIG_IGN if wanted in WARNINGS else signal.SIG_DFL):
-            self._before = signal.signal(wanted, self._heard)
+            self._before = signal.signal(wanted, self._on_signal)
             self._number = wanted
         self.watch()
 
-    def give_back(self) -> None:
+    def restore_handler(self) -> None:
         number, self._number = self._number, 0
-        if number and signal.getsignal(number) == self._heard:
+        if number and signal.getsignal(number) == self._on_signal:
             signal.signal(number, self._before)
         self.watch()
 
     def watch(self) -> None:
         """Record for the agent whether perdure still handles SIGTERM. The trainer may have replaced the handler."""
-        self._words[W_OUTLIVES] = self._number == signal.SIGTERM and signal.getsignal(signal.SIGTERM) == self._heard
+        self._words[W_OUTLIVES] = self._number == signal.SIGTERM and signal.getsignal(signal.SIGTERM) == self._on_signal
 
     def handled_by_trainer(self) -> int:
         """Return `exit_signal` or else SIGTERM if the trainer has its own handler for that signal, and 0 otherwise."""
         for number in (self._exit_signal, signal.SIGTERM):
             handler = signal.getsignal(number)
-            if callable(handler) and handler not in (self._heard, signal.default_int_handler):
+            if callable(handler) and handler not in (self._on_signal, signal.default_int_handler):
                 return number
         return 0
 
@@ -76,10 +76,10 @@ class StopSignal:
         self._forwarded = True
         os.kill(self._pid, number)
 
-    def _heard(self, number: int, frame: FrameType | None) -> None:
+    def _on_signal(self, number: int, frame: FrameType | None) -> None:
         if os.getpid() == self._pid:
             if not self._forwarded:  # a handler that calls the previous one must not turn a requeue into an end
-                self._tell(number)
+                self._report(number)
         elif number not in WARNINGS:  # a forked child other than a DataLoader worker
             signal.signal(number, signal.SIG_DFL)
             os.kill(os.getpid(), number)
@@ -107,7 +107,7 @@ class LoaderWorkers:
         def take_signals() -> None:
             original()
             if self.protects and os.getppid() == parent:
-                signal.signal(signal.SIGTERM, lambda number, frame: self._outlive(parent))
+                signal.signal(signal.SIGTERM, lambda number, frame: self._on_worker_sigterm(parent))
 
         def send_signal(child: Any, number: int) -> None:
             if number == signal.SIGTERM and os.getpid() == parent:
@@ -133,7 +133,7 @@ class LoaderWorkers:
         self._ended[at : at + _PID_BYTES] = pid.to_bytes(_PID_BYTES, "little")
         self._count += 1
 
-    def _outlive(self, parent: int) -> None:
+    def _on_worker_sigterm(self, parent: int) -> None:
         """Handle SIGTERM in a worker: exit only if the rank has sent it or has died."""
         pids = memoryview(self._ended[:]).cast("i")
         if os.getppid() != parent or parent in pids or os.getpid() in pids:

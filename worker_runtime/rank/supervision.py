@@ -16,7 +16,7 @@ from ...protocol.errors import PerdureError
 from ...protocol.names import Slot
 from ..shared import death_watch, stacks
 from ..shared.beat_page import W_STACKS, W_STACKS_FILE, BeatPage
-from .exit_watch import ExitWatch, at_exit, hear_exits
+from .exit_watch import ExitWatch, at_exit, record_exit_codes
 
 FIX = "start it with `perdure run -- python YOUR_SCRIPT`"
 
@@ -63,7 +63,7 @@ class Supervision:
         os.set_inheritable(self.socket_fd, False)
         os.set_inheritable(page_fd, False)
 
-    def let_go(self) -> None:
+    def release_after_fork(self) -> None:
         """Release the heartbeat page and the socket in a forked child."""
         self.page.detach_after_fork()
         if self.on_fork is not None:
@@ -94,7 +94,7 @@ def _after_fork() -> None:
     gc.freeze()
     if _ThisProcess.supervision is not None and not _ThisProcess.forked:
         _ThisProcess.forked = True
-        _ThisProcess.supervision.let_go()
+        _ThisProcess.supervision.release_after_fork()
 
 
 def supervision() -> Supervision:
@@ -107,7 +107,7 @@ def supervision() -> Supervision:
     return _ThisProcess.supervision
 
 
-def tell_early_exit() -> None:
+def report_early_exit() -> None:
     """Arrange to notify the agent if this process starts to exit before it has called a resilient function.
 
     Children inherit the rank's environment, so the rank itself is recognized by being the session leader.
@@ -121,7 +121,7 @@ def tell_early_exit() -> None:
             with suppress(NotSupervised):
                 supervision().exit_watch.begins()
 
-    hear_exits()
+    record_exit_codes()
     at_exit(begins)
 
 

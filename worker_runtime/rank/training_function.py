@@ -49,17 +49,17 @@ class TrainingFunction:
         if parameter is not None and parameter.name in kwargs:
             self._refuse(f"the caller passed the argument {parameter.name}; omit it, because perdure passes it")
         try:
-            signature.bind(*self._placed(None, args), **self._named(None, args, kwargs))
+            signature.bind(*self._positional_args(None, args), **self._keyword_args(None, args, kwargs))
         except TypeError as error:
-            self._refuse(f"the arguments do not match its signature: {error}; {self._given()}")
+            self._refuse(f"the arguments do not match its signature: {error}; {self._round_hint()}")
         return partial(self._run, args, kwargs)
 
-    def _given(self) -> str:
+    def _round_hint(self) -> str:
         name = self._parameter.name if self._parameter is not None else NAME
         return f"omit {name}, because perdure passes it"
 
     def _run(self, args: tuple[Any, ...], kwargs: dict[str, Any], round: Round) -> Any:
-        value = self._function(*self._placed(round, args), **self._named(round, args, kwargs))
+        value = self._function(*self._positional_args(round, args), **self._keyword_args(round, args, kwargs))
         if inspect.iscoroutine(value) or inspect.isgenerator(value) or inspect.isasyncgen(value):
             kind = type(value).__name__
             if not inspect.isasyncgen(value):
@@ -67,11 +67,11 @@ class TrainingFunction:
             self._refuse(f"it returned a {kind} that has not run; run that inside the function and return the result")
         return value
 
-    def _placed(self, round: Round | None, args: tuple[Any, ...]) -> tuple[Any, ...]:
+    def _positional_args(self, round: Round | None, args: tuple[Any, ...]) -> tuple[Any, ...]:
         at = self._at
         return (*args[:at], round, *args[at:]) if at is not None and at <= len(args) else args
 
-    def _named(self, round: Round | None, args: tuple[Any, ...], kwargs: dict[str, Any]) -> dict[str, Any]:
+    def _keyword_args(self, round: Round | None, args: tuple[Any, ...], kwargs: dict[str, Any]) -> dict[str, Any]:
         at, parameter = self._at, self._parameter
         return {**kwargs, parameter.name: round} if parameter and (at is None or at > len(args)) else kwargs
 

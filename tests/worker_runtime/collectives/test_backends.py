@@ -1,4 +1,4 @@
-"""Backends that perdure does not know, registered as packages do it: their own abort is what ends their collectives."""
+"""Tests that third-party backends are aborted through their own `abort` method."""
 
 import textwrap
 
@@ -70,7 +70,7 @@ ROUNDS: list[tuple[list[str], list[str]]] = [
 
 
 @pytest.mark.slow
-def test_a_backend_is_aborted_by_its_own_abort_and_told_of_if_not() -> None:
+def test_a_backends_abort_is_called_and_failures_are_logged() -> None:
     source = f"ROUNDS = {[kinds for kinds, _ in ROUNDS]}\n" + textwrap.dedent(SOURCE)
     with trainer(source, torch=True, settings=msgspec.structs.replace(NO_LIMITS, recovery_timeout=1.0)) as rank:
         ready = rank.expect(Ready, 100.0)

@@ -1,4 +1,4 @@
-"""Real gloo between real trainers: whoever waits for a silent peer comes out, and goes on with the others."""
+"""Tests with real gloo that ranks blocked on a hung peer are released, and continue without it."""
 
 import time
 
@@ -46,7 +46,7 @@ def _enter(ranks: list[Rank], index: int, readies: list[Ready]) -> None:
 @pytest.mark.parametrize(
     ("place", "silent"), [("collective", 1), ("collective", 0), ("group", 2), ("before", 0), ("before", 2)]
 )
-def test_peers_of_a_silent_rank_go_on_without_it(place: str, silent: int) -> None:
+def test_peers_of_a_hung_rank_continue_without_it(place: str, silent: int) -> None:
     ranks = _ranks(3, place, silent)
     with trainers(*ranks):
         _enter(ranks, 0, [rank.expect(Ready) for rank in ranks])
@@ -58,7 +58,7 @@ def test_peers_of_a_silent_rank_go_on_without_it(place: str, silent: int) -> Non
         began = time.monotonic()
         for rank in others:
             rank.send(Interrupt(0, "one is silent"))
-        readies = [rank.at_gate() for rank in others]
+        readies = [rank.expect_ready() for rank in others]
         took = time.monotonic() - began
         assert took < 5.0, f"{took * 1000:.0f} ms"
         _enter(others, 1, readies)
@@ -96,7 +96,7 @@ HALF_WAY = """
 """
 
 
-def test_a_peer_that_has_told_its_address_and_never_connects() -> None:
+def test_a_peer_that_publishes_its_address_and_never_connects() -> None:
     ranks = [Rank(HALF_WAY, slot=f"n0/{index}", torch=True) for index in range(3)]
     with trainers(*ranks):
         _enter(ranks, 0, [rank.expect(Ready) for rank in ranks])
@@ -106,14 +106,14 @@ def test_a_peer_that_has_told_its_address_and_never_connects() -> None:
         began = time.monotonic()
         for rank in ranks:
             rank.send(Interrupt(0, "one is silent"))
-        readies = [rank.at_gate() for rank in ranks]
+        readies = [rank.expect_ready() for rank in ranks]
         assert time.monotonic() - began < 5.0
         _enter(ranks, 1, readies)
         for rank in ranks:
             rank.expect(Returned)
 
 
-def test_a_killed_peer_is_told_apart_from_an_own_fault() -> None:
+def test_a_killed_peer_is_distinguished_from_a_local_fault() -> None:
     ranks = _ranks(2, "collective", 0)
     with trainers(*ranks):
         _enter(ranks, 0, [rank.expect(Ready) for rank in ranks])
@@ -130,8 +130,8 @@ def test_a_killed_peer_is_told_apart_from_an_own_fault() -> None:
         assert ranks[1].finish()[1] == "1.0\n"
 
 
-def test_groups_that_check_each_collective_keep_their_timeout_and_have_the_same_victims() -> None:
-    """With torch's own debugging each backend is hidden in another one, which has words of its own for a lost peer."""
+def test_debug_wrapped_groups_keep_their_timeout_and_report_peer_errors() -> None:
+    """torch's debug mode wraps each backend in another one, which has its own error text for a lost peer."""
     source = """
         @perdure.resilient
         def train(round):
@@ -223,7 +223,7 @@ def test_torch_imported_inside_the_function() -> None:
             rank.wait_page(2)
         for rank in ranks:
             rank.send(Interrupt(0, "one is silent"))
-        readies = [rank.at_gate() for rank in ranks]
+        readies = [rank.expect_ready() for rank in ranks]
         _enter(ranks, 1, readies)
         for rank in ranks:
             rank.expect(Returned)

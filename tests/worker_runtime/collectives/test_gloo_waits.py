@@ -1,4 +1,4 @@
-"""Waits in gloo that no broken connection ends: here, those for a peer that is stopped."""
+"""Tests ending gloo waits without breaking a connection. A stopped peer stands in for a lost wait."""
 
 import os
 import subprocess
@@ -53,7 +53,7 @@ os._exit(0)
 
 
 @pytest.mark.parametrize(("what", "by"), [("send", "itself"), ("receive", "itself"), ("send", "an abort")])
-def test_a_wait_that_nothing_else_ends(what: str, by: str, tmp_path: Path) -> None:
+def test_a_lost_wait_is_ended(what: str, by: str, tmp_path: Path) -> None:
     trainer = tmp_path / "rank.py"
     trainer.write_text(RANK)
     python = [sys.executable, "-W", "ignore"]

@@ -1,4 +1,4 @@
-"""What the simulated machine does not have: NICs, old drivers, mixed GPU models, MIG."""
+"""Tests the health checks that the simulator cannot cover: NICs, old drivers, mixed GPU models, MIG."""
 
 from types import SimpleNamespace
 
@@ -81,7 +81,7 @@ def test_a_flap_costs_the_process_and_not_the_slot(tmp_path, counters, monkeypat
 
 
 @pytest.mark.parametrize("functions", [{}, {"nvmlDeviceGetFieldValues": unsupported}])
-def test_what_the_driver_cannot_tell_is_no_failure(tmp_path, functions):
+def test_an_unsupported_query_is_not_a_failure(tmp_path, functions):
     monitor = GpuMonitor(nvml(**functions), tmp_path)
     assert [monitor.gpu_problem(gpu) for gpu in ("GPU-aaaa", "GPU-of-a-mig-slice", "")] == ["", "", ""]
 

@@ -1,4 +1,4 @@
-"""What is checked of a process group that was just made. NCCL needs a device, so a stand-in speaks for its group."""
+"""Tests the patches of torch. NCCL needs a GPU, so its groups are fakes."""
 
 import importlib
 import math
@@ -22,7 +22,7 @@ from perdure.worker_runtime.collectives.store import Port, host_store
 from ...checkpoint_io.ranks import run_ranks
 
 with warnings.catch_warnings():
-    warnings.simplefilter("ignore")  # torch tells of other packages when it is imported
+    warnings.simplefilter("ignore")  # torch warns about other packages on import
     import torch
     import torch.distributed
 
@@ -49,7 +49,7 @@ def _good_environment(monkeypatch: pytest.MonkeyPatch) -> None:  # pyright: igno
 
 
 @pytest.mark.parametrize("timeout_s", [30, 90])
-def test_an_nccl_group_that_gives_up_first_is_refused(timeout_s: float) -> None:
+def test_an_nccl_group_with_a_short_timeout_is_refused(timeout_s: float) -> None:
     with pytest.raises(ConfigurationError, match="hard_timeout"):
         check_nccl_group((Group("nccl", timeout_s), None), 90.0)
 
@@ -59,14 +59,14 @@ def test_an_nccl_group_that_waits_longer_is_fine() -> None:
     check_nccl_group(Group("nccl", 5), math.inf)
 
 
-def test_a_group_of_the_newer_class_is_judged_by_its_own_rule(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_nccl2_group_is_checked_by_its_own_rule(monkeypatch: pytest.MonkeyPatch) -> None:
     check_nccl_group(Group("nccl2", 5), 90.0)
     monkeypatch.setenv("TORCH_NCCL_ASYNC_ERROR_HANDLING", "3")
     with pytest.raises(ConfigurationError, match="TORCH_NCCL_ASYNC_ERROR_HANDLING=3"):
         check_nccl_group(Group("nccl2", 5), 90.0)
 
 
-def test_a_group_without_nccl_is_not_judged() -> None:
+def test_a_group_without_nccl_is_not_checked() -> None:
     """A real one: its backend is gloo for every device."""
     store = torch.distributed.HashStore()  # pyright: ignore[reportPrivateImportUsage]
     torch.distributed.init_process_group("gloo", store=store, rank=0, world_size=1)
@@ -79,7 +79,7 @@ def test_a_group_without_nccl_is_not_judged() -> None:
 @pytest.mark.parametrize(
     ("name", "stages"), [("PIPELINE_MODEL_PARALLEL_GROUP", [0]), ("mesh_pp", [0]), ("mesh_dp", []), (None, [])]
 )
-def test_the_place_in_a_pipeline_is_known_by_its_group(name: str | None, stages: list[int]) -> None:
+def test_the_pipeline_stage_is_taken_from_the_group(name: str | None, stages: list[int]) -> None:
     found: list[int] = []
     hooks = TorchHooks(note_stage=found.append)
     hooks.install()
@@ -95,7 +95,7 @@ def test_the_place_in_a_pipeline_is_known_by_its_group(name: str | None, stages:
     assert found == stages
 
 
-def test_what_others_put_there_stays_and_passes_through_ours(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_another_packages_patch_is_kept_and_ours_forwards(monkeypatch: pytest.MonkeyPatch) -> None:
     calls: list[str] = []
     for module, name in (HELPER, STORE):
         monkeypatch.setattr(sys.modules[module], name, lambda *args, name=name, **kwargs: calls.append(name))
@@ -119,7 +119,7 @@ def test_what_others_put_there_stays_and_passes_through_ours(monkeypatch: pytest
     theirs()
     assert calls == ["theirs", HELPER[1]]
 
-    # In the next call of a resilient function theirs is the original, and ours of before only passes on.
+    # In the next resilient function their patch is the original, and our earlier wrapper only forwards.
     following = TorchHooks()
     following.install()
     getattr(helper, HELPER[1])()
@@ -150,7 +150,7 @@ def test_rank_0_has_its_store_before_the_others_come() -> None:
     assert hosted.get("key") == b"value"
 
 
-def test_the_wait_for_a_store_looks_like_no_clean_up_to_an_interrupt(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_wait_for_a_store_does_not_defer_an_interrupt(monkeypatch: pytest.MonkeyPatch) -> None:
     def interrupt(seconds: float) -> None:
         raise InterruptedError(f"handling {sys.exception()}")
 

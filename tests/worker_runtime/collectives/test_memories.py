@@ -1,4 +1,4 @@
-"""What outlives a round inside a process: that all of it is forgotten, and that nothing else computes on it."""
+"""Tests that global caches are reset between rounds, so that no result depends on an earlier round."""
 
 import copy
 import importlib
@@ -15,14 +15,14 @@ from typing import Any
 import pytest
 
 from perdure.protocol.messages.agent_rank import Entered, Finish, Raised, Ready, Returned
-from perdure.worker_runtime.collectives.memories import CODE, ENTRIES, MEMORIES, Memories, Remembered
+from perdure.worker_runtime.collectives.memories import CACHES, CODE, ENTRIES, GlobalCache, GlobalCaches
 from perdure.worker_runtime.shared.environment_rules import numbers
 
 from ...warm import run_warm
 from ..harness import Rank, trainer, trainers
 
 with warnings.catch_warnings():
-    warnings.simplefilter("ignore")  # torch tells of other packages when it is imported
+    warnings.simplefilter("ignore")  # torch warns about other packages on import
     import torch
     import torch.distributed
 
@@ -32,7 +32,7 @@ OPERATIONS = Path(__file__).parent.with_name("operations.py")
 
 
 def _rounds(seed: int) -> list[list[int | None]]:
-    """Random seats: all processes first; then they exchange, and the world shrinks and grows."""
+    """Return random rank assignments: first all processes in order, then shuffled, with varying world sizes."""
     dice = random.Random(seed)
     plan: list[list[int | None]] = [list(range(PROCESSES))]
     for world in (PROCESSES, *(dice.choice((2, 3, PROCESSES)) for _ in range(ROUNDS - 3)), PROCESSES):
@@ -113,9 +113,9 @@ NEVER_COMPILES = """
     from unittest import mock
     from torch.distributed.device_mesh import init_device_mesh
     from torch.distributed.tensor import Shard, distribute_tensor
-    from perdure.worker_runtime.collectives.memories import Memories
+    from perdure.worker_runtime.collectives.memories import GlobalCaches
     dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
-    memories = Memories(print)
+    memories = GlobalCaches(print)
     memories.watch(dist.device_mesh)
     memories.enter(0, 0, 1)
     weight = distribute_tensor(torch.ones(2), init_device_mesh("cpu", (1,)), [Shard(0)]).requires_grad_()
@@ -171,36 +171,36 @@ def test_groups_that_a_function_leaves_last_until_the_next_function_begins() -> 
 # ---- the table ----------------------------------------------------------------------------------------------------
 
 
-def _of_torch() -> list[Remembered]:
+def _of_torch() -> list[GlobalCache]:
     version = numbers(torch.__version__)[:2]
-    return [each for each in (*MEMORIES, *ENTRIES, *CODE) if each.module.startswith("torch.") and each.applies(version)]
+    return [each for each in (*CACHES, *ENTRIES, *CODE) if each.module.startswith("torch.") and each.applies(version)]
 
 
 @pytest.mark.parametrize("memory", _of_torch(), ids=lambda memory: memory.what)
-def test_each_memory_is_where_the_table_says(memory: Remembered) -> None:
+def test_each_listed_cache_exists_in_torch(memory: GlobalCache) -> None:
     with warnings.catch_warnings():
         warnings.simplefilter("ignore")
         module = importlib.import_module(memory.module)
     memory.forget(module)
 
 
-def test_plans_of_saves_and_the_generator_of_random_numbers_are_forgotten() -> None:
+def test_save_plans_and_the_rng_tracker_are_reset() -> None:
     from torch.distributed.checkpoint.planner import SavePlan, SavePlanner
     from torch.distributed.tensor import _random
 
     SavePlanner._cached_save_plan["key"] = SavePlan([])  # pyright: ignore[reportPrivateUsage]
     setattr(_random, "_rng_tracker", object())  # noqa: B010 - its type is that of a tracker
-    Memories(_fail).forget()
+    GlobalCaches(_fail).forget()
     assert SavePlanner._cached_save_plan == {}  # pyright: ignore[reportPrivateUsage]
     assert _random._rng_tracker is None  # pyright: ignore[reportPrivateUsage]
 
 
-def test_a_mesh_of_an_earlier_round_is_told_of_and_can_still_be_copied_and_saved() -> None:
+def test_an_expired_mesh_warns_and_can_still_be_copied_and_pickled() -> None:
     from torch.distributed import device_mesh
 
     torch.distributed.init_process_group("gloo", store=_store(), rank=0, world_size=1)
     notes: list[str] = []
-    memories = Memories(lambda level, text: notes.append(text))
+    memories = GlobalCaches(lambda level, text: notes.append(text))
     memories.watch(device_mesh)
     try:
         memories.enter(0, 0, 1)
@@ -238,13 +238,13 @@ def _fail(level: str, text: str) -> None:
     raise AssertionError(f"{level}: {text}")
 
 
-def test_what_a_version_does_not_have_is_told_once_and_the_rest_is_forgotten(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_missing_cache_is_logged_once_and_the_others_are_reset(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "megatron.core.parallel_state", ModuleType("megatron.core.parallel_state"))
     cdb = ModuleType("deepspeed.comm.comm")
     cdb.cdb = object()  # pyright: ignore[reportAttributeAccessIssue]
     monkeypatch.setitem(sys.modules, "deepspeed.comm.comm", cdb)
     notes: list[str] = []
-    memories = Memories(lambda level, text: notes.append(f"{level}: {text}"))
+    memories = GlobalCaches(lambda level, text: notes.append(f"{level}: {text}"))
     memories.forget()
     memories.forget()
     assert [note.partition(" cannot be reset between rounds: AttributeError")[0] for note in notes] == [
@@ -281,25 +281,25 @@ def test_no_mesh_keeps_the_threads_of_its_round() -> None:
             assert rank.expect(Raised).fault.message == "ValueError: 0 threads more"
 
 
-def test_symmetric_memory_begins_anew() -> None:
+def test_symmetric_memory_is_reset() -> None:
     symmetric = pytest.importorskip("torch.distributed._symmetric_memory")
     symmetric._group_name_to_workspace_tensor["0"] = torch.zeros(1)
-    Memories(_fail).forget()
+    GlobalCaches(_fail).forget()
     assert not symmetric._group_name_to_workspace_tensor
 
 
-def test_accelerate_begins_anew() -> None:
+def test_accelerate_is_reset() -> None:
     """With the real package, where it is installed: nothing of perdure needs it."""
     state = pytest.importorskip("accelerate.state")
     state.PartialState(cpu=True)
     assert state.PartialState._shared_state
-    Memories(_fail).forget()
+    GlobalCaches(_fail).forget()
     assert not state.PartialState._shared_state
 
 
-def test_megatron_begins_anew() -> None:
+def test_megatron_is_reset() -> None:
     """With the real package, where it is installed."""
     parallel = pytest.importorskip("megatron.core.parallel_state")
     parallel.set_tensor_model_parallel_rank(3)
-    Memories(_fail).forget()
+    GlobalCaches(_fail).forget()
     assert parallel._MPU_TENSOR_MODEL_PARALLEL_RANK is None

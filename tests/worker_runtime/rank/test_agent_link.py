@@ -15,7 +15,7 @@ from perdure.worker_runtime.rank.agent_link import AgentLink
 from perdure.worker_runtime.shared.beat_page import BeatPage
 
 
-def test_a_process_that_can_have_no_further_thread_is_located_all_the_same(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_locate_is_answered_when_no_thread_can_be_started(monkeypatch: pytest.MonkeyPatch) -> None:
     def refuse(thread: threading.Thread) -> None:
         raise RuntimeError("can't start new thread")
 
@@ -33,7 +33,7 @@ def test_a_process_that_can_have_no_further_thread_is_located_all_the_same(monke
     assert answer == Located(7, (), ())
 
 
-def test_a_link_that_is_closed_does_not_wait_for_a_frozen_agent(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_closed_link_does_not_wait_for_a_frozen_agent(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(agent_link, "SEND_LIMIT_S", 0.05)
     ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     page = BeatPage.create()

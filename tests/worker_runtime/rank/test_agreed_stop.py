@@ -1,4 +1,4 @@
-"""`Round.should_stop`: held, released, interrupted in a real trainer; and that no step is passed behind an answer."""
+"""Tests `Round.should_stop`: holding, releasing and interrupting a real trainer, and the race with the report."""
 
 import signal
 import sys
@@ -50,11 +50,11 @@ def hold(rank: Rank, index: int = 0) -> int:
 
 
 def wait_blocked(rank: Rank, step: int) -> None:
-    """It has pinged the step after the one that it passed last, and asks about it."""
+    """Wait until the rank has pinged the step after its last passed one, and is blocked in `should_stop`."""
     rank.wait_page(step + 1)
 
 
-def test_held_it_waits_and_leaves_after_the_agreed_step() -> None:
+def test_a_held_rank_waits_and_stops_after_the_agreed_step() -> None:
     with trainer(ASKS) as rank:
         rank.start()
         rank.wait_page(100)
@@ -66,7 +66,7 @@ def test_held_it_waits_and_leaves_after_the_agreed_step() -> None:
         assert rank.finish()[:2] == (0, f"{passed + 20_000}\n")
 
 
-def test_it_leaves_at_once_if_the_agreed_step_is_its_next() -> None:
+def test_a_rank_stops_immediately_if_the_agreed_step_is_its_next() -> None:
     with trainer(ASKS) as rank:
         rank.start()
         rank.wait_page(100)
@@ -122,7 +122,7 @@ def test_a_job_that_ends_while_held_ends_the_process() -> None:
         assert "the grace has passed" in stderr
 
 
-def test_held_in_an_atomic_section_it_leaves_that_first() -> None:
+def test_a_rank_held_in_an_atomic_block_finishes_the_block_first() -> None:
     with trainer("""
         @perdure.resilient
         def train(round):
@@ -142,7 +142,7 @@ def test_held_in_an_atomic_section_it_leaves_that_first() -> None:
         assert (ready.fault, ready.swallowed) == (None, ())
 
 
-def test_ctrl_c_while_held_is_heard() -> None:
+def test_ctrl_c_works_while_held() -> None:
     with trainer("""
         @perdure.resilient
         def train(round):
@@ -162,7 +162,7 @@ def test_ctrl_c_while_held_is_heard() -> None:
         assert raised.fault.message == "ValueError: heard"
 
 
-def test_held_it_does_not_look_like_a_hang() -> None:
+def test_a_held_rank_does_not_look_hung() -> None:
     with trainer(ASKS) as rank:
         rank.start()
         rank.wait_page(100)
@@ -176,7 +176,7 @@ def test_held_it_does_not_look_like_a_hang() -> None:
         assert rank.page.read().pause_until_ns < time.monotonic_ns() + 10**9
 
 
-def test_orders_of_another_round_say_nothing() -> None:
+def test_stop_messages_for_another_round_are_ignored() -> None:
     with trainer(ASKS) as rank:
         rank.start()
         rank.wait_page(100)
@@ -188,7 +188,7 @@ def test_orders_of_another_round_say_nothing() -> None:
 
 
 @pytest.mark.parametrize("step", ["1.5", "'9'", "None"])
-def test_a_step_is_a_whole_number(step: str) -> None:
+def test_a_step_must_be_an_integer(step: str) -> None:
     with trainer(f"""
         @perdure.resilient
         def train(round):
@@ -200,16 +200,16 @@ def test_a_step_is_a_whole_number(step: str) -> None:
 
 
 @pytest.fixture
-def hasty_threads() -> Iterator[None]:
+def fast_thread_switches() -> Iterator[None]:
     before = sys.getswitchinterval()
     sys.setswitchinterval(1e-6)
     yield
     sys.setswitchinterval(before)
 
 
-@pytest.mark.usefixtures("hasty_threads")
-def test_no_step_is_passed_behind_an_answer() -> None:
-    """The race itself, many times: two threads of one process, as in a rank."""
+@pytest.mark.usefixtures("fast_thread_switches")
+def test_no_step_is_passed_beyond_the_reported_one() -> None:
+    """Runs the race between the main thread and the runtime thread many times."""
     for _ in range(300):
         stop = AgreedStop()
         last = -1
@@ -240,8 +240,8 @@ def test_steps_beyond_64_bits_are_clipped() -> None:
     assert other.hold() == -1
 
 
-def test_all_leave_after_each_step_of_an_interval() -> None:
-    """Without a word of the controller's: the next one after the step that is resumed from."""
+def test_exit_interval_stops_at_its_next_multiple() -> None:
+    """The multiple is counted from the resume step, and needs no message from the controller."""
     with trainer(ASKS) as rank:
         rank.settings = msgspec.structs.replace(rank.settings, exit_interval=700)
         rank.start()

@@ -1,4 +1,4 @@
-"""The loop around the training function: what goes in, what comes out, and what the agent hears of it."""
+"""Tests the restart loop around the training function, and its messages to the agent."""
 
 import os
 import signal
@@ -50,7 +50,7 @@ def test_each_round_has_the_grad_mode_of_the_caller(outside: bool) -> None:
         assert rank.finish()[1] == f"{outside}\n"
 
 
-def test_arguments_go_in_and_the_value_comes_out() -> None:
+def test_arguments_and_return_value_are_passed_through() -> None:
     with trainer("""
         @perdure.resilient
         def train(round, a, *, b):
@@ -70,7 +70,7 @@ def test_arguments_go_in_and_the_value_comes_out() -> None:
         assert stdout == "(1, 'two', 4, 2, 3, ['2', '3', '2', '3', '127.0.0.1', '4'])\n"
 
 
-def test_an_exception_is_told_and_the_next_round_runs() -> None:
+def test_an_exception_is_reported_and_the_next_round_runs() -> None:
     with trainer("""
         @perdure.resilient()
         def train(round):
@@ -99,7 +99,7 @@ def test_an_exception_is_told_and_the_next_round_runs() -> None:
         assert rank.finish()[:2] == (0, "1\n")
 
 
-def test_the_traceback_of_a_failure_that_comes_again_is_shown_once() -> None:
+def test_a_repeated_traceback_is_printed_once() -> None:
     with trainer("""
         @perdure.resilient
         def train(round):
@@ -127,7 +127,7 @@ def test_the_traceback_of_a_failure_that_comes_again_is_shown_once() -> None:
         ("raise KeyboardInterrupt", 130),
     ],
 )
-def test_a_process_that_wants_to_leave_leaves(leave: str, code: int) -> None:
+def test_an_exit_in_the_function_ends_the_process(leave: str, code: int) -> None:
     with trainer(f"""
         @perdure.resilient
         def train(round):
@@ -191,7 +191,7 @@ def test_the_end_of_the_job() -> None:
         assert running.finish(91, "world too small")[0] == 91
 
 
-def test_twice_in_one_process_and_nothing_left() -> None:
+def test_consecutive_resilient_functions_leak_nothing() -> None:
     with trainer("""
         import signal
         signal.signal(signal.SIGCHLD, signal.SIG_IGN)
@@ -203,7 +203,7 @@ def test_twice_in_one_process_and_nothing_left() -> None:
         def first(round): return 1
         @perdure.resilient
         def second(round): return 2
-        perdure.require()  # what this process has of its agent stays as long as it lives
+        perdure.require()  # the agent's resources last as long as the process
         before = state()
         for function in (first, second, first):
             print(function(), state() == before)
@@ -217,8 +217,8 @@ def test_twice_in_one_process_and_nothing_left() -> None:
         assert (code, stdout) == (0, "1 True\n2 True\n1 True\n"), stderr
 
 
-def test_the_exit_of_the_interpreter_is_told_by_the_rank_and_by_none_of_its_children() -> None:
-    """With its code, where the main thread is, and for which threads it waits: one that registered later, too."""
+def test_only_the_rank_reports_interpreter_exit_and_not_its_children() -> None:
+    """The report has the exit code, the main thread's location and the awaited threads, even late ones."""
     with trainer("""
         import multiprocessing
         @perdure.resilient
@@ -241,8 +241,8 @@ def test_the_exit_of_the_interpreter_is_told_by_the_rank_and_by_none_of_its_chil
         assert any("threads: uploader" in each.where for each in rank.lingers)
 
 
-def test_an_old_round_has_no_part_in_the_next_one() -> None:
-    """A thread that nobody has ended goes on telling of steps, sections and pauses, and asks whether to stop."""
+def test_an_old_round_does_not_affect_the_next_one() -> None:
+    """A leftover thread keeps calling `ping`, `section`, `pause` and `should_stop`."""
     with trainer("""
         said = []
         def tell(round, section):
@@ -278,7 +278,7 @@ def test_an_old_round_has_no_part_in_the_next_one() -> None:
         """) as rank:
         rank.start()
         rank.expect(Raised)
-        rank.enter(1, port=rank.at_gate().port)
+        rank.enter(1, port=rank.expect_ready().port)
         rank.expect(Entered)
         rank.expect(Returned)
         beat = rank.page.read()
@@ -287,7 +287,7 @@ def test_an_old_round_has_no_part_in_the_next_one() -> None:
         assert rank.finish()[1] == f"({[*names, 'round.atomic']}, True)\n"
 
 
-def test_an_interrupt_right_behind_the_seat() -> None:
+def test_an_interrupt_right_after_the_rank_assignment() -> None:
     with trainer("""
         @perdure.resilient
         def train(round):
@@ -302,7 +302,7 @@ def test_an_interrupt_right_behind_the_seat() -> None:
         assert rank.expect(Ready).round == 29
 
 
-def test_the_agent_is_gone() -> None:
+def test_a_rank_exits_when_its_agent_dies() -> None:
     with trainer("""
         @perdure.resilient
         def train(round):
@@ -320,7 +320,7 @@ def test_the_agent_is_gone() -> None:
         assert len(stderr.splitlines()) == 1
 
 
-def test_ctrl_c_at_the_gate() -> None:
+def test_ctrl_c_at_the_restart_barrier() -> None:
     with trainer("""
         @perdure.resilient
         def train(round): pass
@@ -332,7 +332,7 @@ def test_ctrl_c_at_the_gate() -> None:
         assert rank.end()[0] == -signal.SIGINT
 
 
-def test_hooks_run_in_order_and_an_unhealthy_rank_leaves() -> None:
+def test_hooks_run_in_order_and_an_unhealthy_rank_exits() -> None:
     with trainer("""
         def healthy(): print("health", flush=True); return len(rounds) < 2
         rounds = []
@@ -367,7 +367,7 @@ def _alone(source: str) -> subprocess.CompletedProcess[str]:
     return subprocess.run(command, env=environ, capture_output=True, text=True, timeout=300)
 
 
-def test_without_an_agent_it_runs_once_and_says_so() -> None:
+def test_without_an_agent_the_function_runs_once_with_a_notice() -> None:
     source = """
 @perdure.resilient
 def train(round):

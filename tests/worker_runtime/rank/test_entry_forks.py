@@ -1,4 +1,4 @@
-"""Forked and spawned children of a trainer are no ranks, and do not disturb theirs."""
+"""Tests that a trainer's forked and spawned children are not ranks, and do not disturb their parent."""
 
 import pytest
 
@@ -41,7 +41,7 @@ def test_two_hundred_forks_while_the_runtime_is_busy() -> None:
         assert rank.finish()[:2] == (0, "0\n")
 
 
-def test_a_forked_child_that_comes_out_of_the_function() -> None:
+def test_a_forked_child_may_exit_the_function() -> None:
     with trainer("""
         @perdure.resilient
         def train(round):
@@ -57,7 +57,7 @@ def test_a_forked_child_that_comes_out_of_the_function() -> None:
         print(value, flush=True)
         """) as rank:
         rank.start()
-        # Nothing is heard of the children, and the parent is there for its interrupt.
+        # The children send no message, and the parent still handles its interrupt.
         rank.interrupt()
         assert rank.finish(3)[1] in ("", "child\n", "child\nLookupError('child')\n")
 

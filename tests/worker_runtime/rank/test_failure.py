@@ -1,13 +1,13 @@
-"""What an exception of the training function is reported as."""
+"""Tests how an exception from the training function is reported."""
 
 import pytest
 
 from perdure.protocol.names import Slot
-from perdure.worker_runtime.rank.failure import Witness
+from perdure.worker_runtime.rank.failure import FaultFactory
 
 
 class StateMismatch(Exception):
-    """By its name, as the one of `checkpoint_io` is known: that needs torch."""
+    """Stands in for the class in `checkpoint_io`, which needs torch and is recognized by name."""
 
 
 def caught(how: str) -> BaseException:
@@ -30,8 +30,8 @@ def caught(how: str) -> BaseException:
 @pytest.mark.parametrize(
     ("how", "name"), [("from", "StateMismatch"), ("twice", "StateMismatch"), ("after", "RuntimeError")]
 )
-def test_a_state_that_does_not_fit_is_told_also_when_the_trainer_wraps_it(how: str, name: str) -> None:
-    fault = Witness(Slot("n0/0"), 1).exception(caught(how), 0, -1)
+def test_a_state_mismatch_is_reported_even_if_the_trainer_wraps_it(how: str, name: str) -> None:
+    fault = FaultFactory(Slot("n0/0"), 1).exception(caught(how), 0, -1)
     assert fault.error == name
     assert fault.message.startswith(name)
     assert ("has shape [5]" in fault.message) == (name == "StateMismatch")

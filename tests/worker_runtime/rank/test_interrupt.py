@@ -1,4 +1,4 @@
-"""Leaving the training function from outside, wherever its main thread is."""
+"""Tests interrupting the training function, wherever its main thread is."""
 
 import time
 
@@ -53,7 +53,7 @@ def test_interrupted_everywhere(place: str) -> None:
 
 
 def test_an_import_is_never_cut_short() -> None:
-    """torch, for one, cannot be imported again after half an import. One that takes long is named."""
+    """torch cannot be imported again after a partial import. A slow import is logged."""
     with trainer("""
         from perdure.worker_runtime.rank import interrupt
         interrupt.UNWIND_GRACE_S = 0.1
@@ -90,7 +90,7 @@ def test_an_import_is_never_cut_short() -> None:
         assert "<string>:15 still imports slow_to_import, which is never interrupted" in note.text
 
 
-def test_who_swallows_is_named() -> None:
+def test_code_that_swallows_the_interrupt_is_logged() -> None:
     with trainer("""
         def work(round):
             round.ping(1); time.sleep(1000)
@@ -112,7 +112,7 @@ def test_who_swallows_is_named() -> None:
         assert ready.where == "<string>:5"
 
 
-def test_an_event_loop_that_keeps_the_interrupt_of_a_task_is_no_swallower() -> None:
+def test_an_event_loop_that_stores_a_tasks_interrupt_is_not_blamed() -> None:
     with trainer("""
         import asyncio
         async def work(round):
@@ -176,7 +176,7 @@ def test_atomic_defers_interrupt_and_abort() -> None:
         assert rank.finish(3)[1] == "whole\nabort\n"
 
 
-def test_what_follows_from_an_interrupt_is_no_fault() -> None:
+def test_an_error_caused_by_an_interrupt_is_not_a_fault() -> None:
     with trainer("""
         @perdure.resilient
         def train(round):
@@ -222,7 +222,7 @@ def test_interrupts_at_the_moment_of_return_and_raise() -> None:
 
 
 @pytest.mark.slow
-def test_fifty_rounds_leave_nothing() -> None:
+def test_fifty_rounds_leak_nothing() -> None:
     with trainer("""
         import resource
         held = []
@@ -255,9 +255,8 @@ def test_fifty_rounds_leave_nothing() -> None:
         assert max(threads) <= min(threads) + 1
 
 
-def test_nothing_of_the_function_outlives_it() -> None:
-    """Neither the frame that was seen when the interrupt came nor those it was raised in: device memory hangs on
-    them, and the next round would have to wait for the garbage collection."""
+def test_the_functions_locals_are_freed_after_an_interrupt() -> None:
+    """No frame that the interrupt saw may stay alive, because it would hold GPU memory until a garbage collection."""
     with trainer("""
         import gc, weakref
         gc.disable()

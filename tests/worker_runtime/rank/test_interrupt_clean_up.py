@@ -1,4 +1,4 @@
-"""What an interrupt leaves whole: clean-up that is at work when it comes, imports, locks, and the next round."""
+"""Tests that an interrupt does not break running cleanup, imports, locks or the next round."""
 
 import sys
 
@@ -13,7 +13,7 @@ from perdure.worker_runtime.rank.safe_points import HoldReason
 from ..harness import Rank, trainer
 
 SOON_S = 4.5
-"""Less than the grace that clean-up has."""
+"""Less than the grace period for cleanup."""
 
 
 def _again(rank: Rank, port: int, index: int = 1) -> None:
@@ -53,8 +53,8 @@ CLEAN_UPS = {
 
 
 @pytest.mark.parametrize("kind", CLEAN_UPS)
-def test_the_clean_up_of_a_victim_is_left_whole(kind: str) -> None:
-    """Its collective has failed before the interrupt comes."""
+def test_cleanup_after_a_peer_error_completes(kind: str) -> None:
+    """The collective fails before the interrupt arrives."""
     with trainer(f"""
         def fail(): raise RuntimeError("connection closed by peer")
         def clean():
@@ -86,7 +86,7 @@ def test_the_clean_up_of_a_victim_is_left_whole(kind: str) -> None:
 
 
 @pytest.mark.parametrize("again", ["while True: time.sleep(0.001)", "time.sleep(1000)"])
-def test_a_victim_that_goes_on_is_interrupted_soon(again: str) -> None:
+def test_a_rank_that_ignores_a_peer_error_is_interrupted_soon(again: str) -> None:
     with trainer(f"""
         @perdure.resilient
         def train(round):
@@ -103,8 +103,8 @@ def test_a_victim_that_goes_on_is_interrupted_soon(again: str) -> None:
         assert rank.interrupt(deadline_s=SOON_S).fault is None
 
 
-def test_a_training_in_an_except_block_is_interrupted_soon() -> None:
-    """It is no clean-up: its steps go on."""
+def test_training_in_an_except_block_is_interrupted_soon() -> None:
+    """A block in which steps advance is not cleanup."""
     with trainer("""
         @perdure.resilient
         def train(round):
@@ -120,7 +120,7 @@ def test_a_training_in_an_except_block_is_interrupted_soon() -> None:
         assert rank.interrupt(deadline_s=SOON_S).fault is None
 
 
-def test_an_interrupt_lets_no_fork_pass_that_waits_for_a_thread() -> None:
+def test_an_interrupt_does_not_cut_short_the_wait_before_a_fork() -> None:
     with trainer("""
         from perdure.protocol.host.forking import no_fork
         inside = threading.Event()
@@ -161,7 +161,7 @@ def test_a_function_called_in_an_except_block_is_interrupted_soon() -> None:
         assert rank.interrupt(deadline_s=SOON_S).swallowed == ()
 
 
-def test_a_finally_block_without_an_exception_is_left_whole() -> None:
+def test_a_finally_block_without_an_exception_completes() -> None:
     with trainer("""
         lock = threading.Lock()
         @perdure.resilient
@@ -184,8 +184,8 @@ def test_a_finally_block_without_an_exception_is_left_whole() -> None:
         assert rank.notes == []
 
 
-def test_clean_up_that_takes_too_long_is_cut_and_named() -> None:
-    """Once, and then the blocks outside of it have their own time."""
+def test_slow_cleanup_is_interrupted_and_logged() -> None:
+    """The block is interrupted once, and the enclosing blocks then get their own grace period."""
     with trainer("""
         from perdure.worker_runtime.rank import interrupt
         interrupt.UNWIND_GRACE_S = 3
@@ -212,7 +212,7 @@ def test_clean_up_that_takes_too_long_is_cut_and_named() -> None:
         assert note.text.startswith("<string>:12 was still in an except or finally block 3 s after round 0 had ended")
 
 
-def test_who_swallows_for_ever_is_named_and_a_destructor_is_left_whole() -> None:
+def test_repeated_swallowing_is_logged_and_destructors_complete() -> None:
     with trainer("""
         class Slow:
             def __del__(self):
@@ -275,7 +275,7 @@ LOGS = """
 """
 
 
-def test_a_process_that_was_held_up_at_a_lock_has_not_waited_for_it(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_time_spent_suspended_does_not_count_as_waiting_for_a_lock(monkeypatch: pytest.MonkeyPatch) -> None:
     call = interrupt.FunctionCall(0, RoundAbort((), GlooConnections(0, 1), print), lambda: None)
     frame = (lambda: sys._getframe())()  # it stays at one instruction
 
@@ -287,8 +287,8 @@ def test_a_process_that_was_held_up_at_a_lock_has_not_waited_for_it(monkeypatch:
     assert any(is_taken_for_blocked(3.0 + 0.05 * look) for look in range(20))
 
 
-def test_a_lock_of_the_standard_library_is_never_left_taken() -> None:
-    """Another thread wants the same one all the time. The write lets it run, so signals are found in there."""
+def test_a_standard_library_lock_is_never_leaked() -> None:
+    """Another thread contends for the lock. The write releases the GIL, so signals arrive while the lock is held."""
     with trainer(f"""
         {LOGS}
         threading.Thread(target=other, daemon=True).start()
@@ -312,7 +312,7 @@ def test_a_lock_of_the_standard_library_is_never_left_taken() -> None:
         assert [note.text for note in rank.notes] == []
 
 
-def test_code_that_may_hold_a_lock_is_not_waited_for_without_end() -> None:
+def test_the_deferral_for_a_possible_lock_is_bounded() -> None:
     with trainer("""
         from perdure.worker_runtime.rank import interrupt
         interrupt.HOLD_LIMIT_S = 0.2
@@ -337,7 +337,7 @@ def test_code_that_may_hold_a_lock_is_not_waited_for_without_end() -> None:
         assert note.text.endswith("<string>:8")
 
 
-def test_a_signal_that_somebody_else_took_is_told_and_replaced() -> None:
+def test_a_replaced_signal_handler_is_logged_and_another_signal_is_used() -> None:
     with trainer("""
         import signal
         def theirs(number, frame): pass
@@ -365,7 +365,7 @@ def test_a_signal_that_somebody_else_took_is_told_and_replaced() -> None:
         assert "has got another handler, <function theirs" in rank.notes[0].text
         _again(rank, ready.port, 1)
         rank.expect(Raised)
-        _again(rank, rank.at_gate().port, 2)
+        _again(rank, rank.expect_ready().port, 2)
         rank.wait_page(1)
         _again(rank, rank.interrupt(2, deadline_s=SOON_S).port, 3)
         rank.expect(Returned)
@@ -373,7 +373,7 @@ def test_a_signal_that_somebody_else_took_is_told_and_replaced() -> None:
 
 
 def test_a_data_loader_that_waits_for_its_workers_can_be_used_in_the_next_round() -> None:
-    """It was made outside of the function. Its workers wait for the flag, and its next epoch for them."""
+    """The loader is created outside the function. Its workers wait for a flag, which blocks its next epoch."""
     with trainer(
         """
         from torch.utils.data import DataLoader

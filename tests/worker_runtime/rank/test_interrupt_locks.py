@@ -1,4 +1,4 @@
-"""An interrupt that finds the main thread where it waits for a lock, or has just got it."""
+"""Tests interrupts that arrive while the main thread waits for a lock or has just acquired it."""
 
 import sys
 import threading
@@ -21,7 +21,7 @@ class NoCommunicators:
 
 @pytest.fixture(autouse=True)
 def slow_switches() -> Iterator[None]:
-    """Whoever has got a lock waits long for the interpreter, as on a busy machine."""
+    """Make a thread that has acquired a lock wait long for the GIL, as on a busy machine."""
     before = sys.getswitchinterval()
     sys.setswitchinterval(SWITCH_S)
     yield
@@ -29,7 +29,7 @@ def slow_switches() -> Iterator[None]:
 
 
 class OtherThread:
-    """Has the lock for less time than an interrupt waits for, and keeps the interpreter busy when it gives it back."""
+    """Holds the lock for less time than an interrupt waits, and keeps the GIL busy after releasing it."""
 
     def __init__(self) -> None:
         self.lock = threading.Lock()
@@ -57,7 +57,7 @@ class OtherThread:
 
 
 def interrupted(function: Callable[[None], None], when: threading.Event) -> bool:
-    """Whether `function` was left by an interrupt, which is asked for once it runs and `when` is set."""
+    """Request an interrupt once `function` runs and `when` is set. Returns whether that ended the function."""
     awake, runs = threading.Event(), threading.Event()
 
     def run(_: None) -> None:
@@ -91,7 +91,7 @@ def interrupted(function: Callable[[None], None], when: threading.Event) -> bool
     return False
 
 
-def test_a_lock_that_comes_just_when_its_waiter_is_given_up_is_not_left_taken() -> None:
+def test_a_lock_acquired_just_as_its_waiter_looks_blocked_is_not_leaked() -> None:
     with OtherThread() as other:
 
         def train(_: None) -> None:
@@ -109,7 +109,7 @@ def test_a_lock_that_comes_just_when_its_waiter_is_given_up_is_not_left_taken() 
             assert is_free, "the interrupt has left the lock taken"
 
 
-def test_a_lock_that_nobody_gives_back_is_not_waited_for() -> None:
+def test_a_wait_for_a_lock_that_is_never_released_is_interrupted() -> None:
     lock, waits = threading.Lock(), threading.Event()
     lock.acquire()
 

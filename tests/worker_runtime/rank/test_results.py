@@ -1,4 +1,4 @@
-"""`round.validate` and faults on purpose, in a process that may not have come to torch yet."""
+"""Tests `round.validate` and injected step faults, in a process that may not have imported torch."""
 
 import pytest
 from torch import nn
@@ -16,7 +16,7 @@ WRONG = PlannedFault(1, ChaosKind.WRONG_GRADIENTS, step=30)
 @pytest.mark.parametrize(
     ("mode", "why"), [("validate_results", "without round.replayable"), ("disabled", "rerun_mode is disabled")]
 )
-def test_a_trainer_whose_steps_cannot_be_made_wrong_is_found_out(mode: str, why: str) -> None:
+def test_step_faults_are_reported_as_missed_without_replayable(mode: str, why: str) -> None:
     struck: list[StepStruck] = []
     results = Results(lambda checked: None, lambda level, text: None, struck.append)
     results.begin(
@@ -39,7 +39,7 @@ def test_without_the_model_gradients_would_count_twice(given: tuple[nn.Module, .
         results.run(1, iter(()), given)
 
 
-def test_a_round_that_begins_anew_has_no_spikes_because_the_last_one_had_come_far() -> None:
+def test_spike_baselines_are_reset_in_each_round() -> None:
     told: list[CheckedStep] = []
     results = Results(told.append, lambda level, text: None)
     for round, loss in enumerate((2.0, 5.5)):
@@ -51,7 +51,7 @@ def test_a_round_that_begins_anew_has_no_spikes_because_the_last_one_had_come_fa
     assert told == []
 
 
-def test_what_is_not_fatal_must_be_something_that_the_trainer_rejects() -> None:
+def test_fatal_false_requires_rejects() -> None:
     results = Results(lambda checked: None, lambda level, text: None)
     with pytest.raises(ValueError, match="pass `rejects` too"):
         results.validate("loss", 1.0, spikes=True, rejects=None, fatal=False)

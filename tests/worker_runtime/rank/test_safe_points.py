@@ -1,7 +1,6 @@
-"""Where an interrupt may be raised: real code is left, one run after the other, at each place where Python looks for
-signals, and must have given back what it took.
+"""Interrupts real code at each of the interpreter's signal checks in turn, and checks that no resource leaks.
 
-The places come from the interpreter itself: the handler of a real signal has itself called again at the next one.
+The interpreter itself provides the locations: the handler of a real signal re-arms itself for the next check.
 """
 
 import builtins
@@ -38,8 +37,7 @@ class Out(BaseException):
 
 
 class Steps:
-    """Runs a function and leaves it at its `leave`-th place; `careful`: places where an interrupt has to wait do not
-    count."""
+    """Runs a function and interrupts it at signal check number `leave`. If `careful`, only safe points count."""
 
     def __init__(self, leave: int, *, careful: bool = True) -> None:
         self.seen = 0
@@ -49,7 +47,7 @@ class Steps:
         self._on = False
 
     def __call__(self, function: Callable[[], object]) -> bool:
-        """Whether it was left early."""
+        """Return whether the function was interrupted."""
         signal.signal(SIGNAL, self._on_signal)
         try:
             self._on = True
@@ -94,11 +92,11 @@ def _is_inside(frame: FrameType | None) -> bool:
 
 
 Case = tuple[Callable[[], object], Callable[[], bool]]
-"""What is done, and whether all has been given back afterwards."""
+"""The code to interrupt, and a check that it has released everything."""
 
 
 def _free(lock: Any) -> bool:
-    """Whether another thread gets the lock."""
+    """Return whether another thread can acquire the lock."""
     got: list[bool] = []
     # An object that was left half made gives its locks back when it is collected; here nothing is left to collect.
     thread = threading.Thread(target=lambda: got.append(lock.acquire(timeout=0.05)))
@@ -218,7 +216,7 @@ def _plain_with() -> Case:
 
 
 class _Wrapper:
-    """The locks of libraries: tqdm's, for one."""
+    """A lock wrapper, as in tqdm."""
 
     def __init__(self) -> None:
         self.lock = threading.Lock()
@@ -339,13 +337,13 @@ CASES = {
         _executor,
     )
 }
-TORN_OTHERWISE = {"queue", "acquire_and_try", "finally", "wrapper", "context_manager"}
-"""Before Python 3.13 logging was, too."""
+LEAK_OTHERWISE = {"queue", "acquire_and_try", "finally", "wrapper", "context_manager"}
+"""The cases that leak without safe points. Before Python 3.13, logging does too."""
 
 
 @pytest.fixture(autouse=True)
-def nothing_is_said(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
-    """What cannot be raised in a destructor is told by this hook, which fails the test."""
+def no_unraisable_exceptions(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+    """Fail the test if an exception is raised in a destructor."""
     told: list[object] = []
     monkeypatch.setattr(sys, "unraisablehook", told.append)
     yield
@@ -353,7 +351,7 @@ def nothing_is_said(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
 
 
 def _places(make: Callable[[], Case], *, careful: bool) -> tuple[int, int]:
-    """How often it could be left, and how often that tore it."""
+    """Return the number of interruption points, and how many of them caused a leak."""
     torn = 0
     for leave in range(1, RUNS):
         use, whole = make()
@@ -366,19 +364,19 @@ def _places(make: Callable[[], Case], *, careful: bool) -> tuple[int, int]:
 
 
 @pytest.mark.parametrize("case", CASES)
-def test_whatever_is_left_has_given_back_what_it_took(case: str) -> None:
+def test_no_safe_point_leaks_a_resource(case: str) -> None:
     places, torn = _places(CASES[case], careful=True)
     assert torn == 0
     assert places > 0
 
 
-@pytest.mark.parametrize("case", sorted(TORN_OTHERWISE))
-def test_without_care_it_would_be_torn(case: str) -> None:
+@pytest.mark.parametrize("case", sorted(LEAK_OTHERWISE))
+def test_resources_leak_without_safe_points(case: str) -> None:
     assert _places(CASES[case], careful=False)[1] > 0
 
 
 Wait = tuple[Callable[[], object], Callable[[], object]]
-"""What waits, and what ends it."""
+"""A function that waits, and one that ends the wait."""
 
 
 def _wait_queue() -> Wait:
@@ -410,13 +408,13 @@ def _wait_selector() -> Wait:
 
 
 @pytest.mark.parametrize("make", [_wait_queue, _wait_event, _wait_join, _wait_selector])
-def test_a_wait_that_can_be_cut_short_is_left_at_once(make: Callable[[], Wait]) -> None:
+def test_an_interruptible_wait_is_a_safe_point(make: Callable[[], Wait]) -> None:
     wait, release = make()
     thread = threading.Thread(target=_call, args=(wait,))
     thread.start()
     end = time.monotonic() + FREE_S
     try:
-        # Where the thread is asleep, it may be left; on its way there and before, it is seen elsewhere.
+        # The place where the thread sleeps is safe. Before it gets there, it may be seen elsewhere.
         while hold(frame := _frame_of(thread), _call.__code__) is not None or not _waits(frame):
             assert time.monotonic() < end, frame
     finally:
@@ -438,7 +436,7 @@ def _here() -> FrameType | None:
 
 
 def test_the_stack_ends_where_the_function_was_called(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A function that is called while a module is imported can be left, but not in an import of its own."""
+    """A function that is called during an import can be interrupted, except in its own imports."""
     found: list[HoldReason | None] = []
     monkeypatch.setattr(builtins, "look", lambda: found.append(hold(_here(), _call.__code__)), raising=False)
     monkeypatch.setattr(builtins, "carry", _call, raising=False)
@@ -449,7 +447,7 @@ def test_the_stack_ends_where_the_function_was_called(tmp_path: Path, monkeypatc
     assert found == [None, HoldReason.IMPORT]
 
 
-def test_neither_handlers_nor_tracers_are_torn() -> None:
+def test_signal_handlers_and_tracers_are_not_interrupted() -> None:
     found: list[HoldReason | None] = []
 
     def handler(number: int, frame: FrameType | None) -> None:

@@ -1,4 +1,4 @@
-"""Which functions `perdure.resilient` takes, what they are called with, and what it refuses before anything runs."""
+"""Tests which functions `perdure.resilient` accepts, and how it passes their arguments."""
 
 import asyncio
 import functools
@@ -12,15 +12,15 @@ from perdure.worker_runtime.rank.round import Round
 
 
 @pytest.fixture(autouse=True)
-def nobody_supervises(monkeypatch: pytest.MonkeyPatch) -> None:
+def unsupervised(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("PERDURE_RANK_FD", raising=False)
 
 
 Seen = tuple[tuple[object, ...], dict[str, object]]
 
 
-def _told(*args: object, **kwargs: object) -> Seen:
-    """What a function was called with; `Round` stands for the one that it got."""
+def _arguments(*args: object, **kwargs: object) -> Seen:
+    """Return a function's arguments, with the class `Round` in place of the instance."""
     return (
         tuple(Round if isinstance(each, Round) else each for each in args),
         {name: Round if isinstance(each, Round) else each for name, each in kwargs.items()},
@@ -28,27 +28,27 @@ def _told(*args: object, **kwargs: object) -> Seen:
 
 
 def plain(round: Round, a: int, b: int = 2) -> Seen:
-    return _told(round, a, b)
+    return _arguments(round, a, b)
 
 
 def only_by_name(a: int, *, round: Round) -> Seen:
-    return _told(a, round=round)
+    return _arguments(a, round=round)
 
 
 def only_by_position(round: Round, /, a: int) -> Seen:
-    return _told(round, a)
+    return _arguments(round, a)
 
 
 def last(a: int, b: int, round: Round) -> Seen:
-    return _told(a, b, round)
+    return _arguments(a, b, round)
 
 
 def annotated(a: int, current: "perdure.Round") -> Seen:
-    return _told(a, current)
+    return _arguments(a, current)
 
 
 def otherwise_named(current: Any, a: int) -> Seen:
-    return _told(current, a)
+    return _arguments(current, a)
 
 
 def through(function: Callable[..., Any]) -> Callable[..., Any]:
@@ -65,7 +65,7 @@ def blind(function: Callable[..., Any]) -> Callable[..., Any]:
 
 class Called:
     def __call__(self, round: Round, a: int) -> Seen:
-        return _told(round, a)
+        return _arguments(round, a)
 
 
 resilient: Any = perdure.resilient
@@ -85,7 +85,7 @@ resilient: Any = perdure.resilient
         (resilient(blind(plain)), ((Round, 1, 2), {})),
         (through(resilient(plain)), ((Round, 1, 2), {})),
         (resilient(Called()), ((Round, 1), {})),
-        (resilient(lambda round, a: _told(round, a)), ((Round, 1), {})),
+        (resilient(lambda round, a: _arguments(round, a)), ((Round, 1), {})),
     ],
 )
 def test_the_round_goes_to_its_parameter(function: Callable[..., Any], expected: Seen) -> None:
@@ -97,37 +97,37 @@ class Trainer:
 
     @resilient
     def train(self, round: Round, a: int) -> Seen:
-        return _told(self.lr, round, a)
+        return _arguments(self.lr, round, a)
 
     @through
     @resilient
     def around(self, round: Round, a: int) -> Seen:
-        return _told(self.lr, round, a)
+        return _arguments(self.lr, round, a)
 
     @resilient
     @through
     def below(self, round: Round, *, a: int) -> Seen:
-        return _told(self.lr, round, a)
+        return _arguments(self.lr, round, a)
 
     @resilient
     @staticmethod
     def static(round: Round, a: int) -> Seen:
-        return _told(round, a)
+        return _arguments(round, a)
 
     @staticmethod
     @resilient
     def also_static(round: Round, a: int) -> Seen:
-        return _told(round, a)
+        return _arguments(round, a)
 
     @resilient
     @classmethod
     def of_class(cls, round: Round, a: int) -> Seen:
-        return _told(cls.lr, round, a)
+        return _arguments(cls.lr, round, a)
 
     @classmethod
     @resilient
     def also_of_class(cls, round: Round, a: int) -> Seen:
-        return _told(cls.lr, round, a)
+        return _arguments(cls.lr, round, a)
 
 
 class Heir(Trainer):
@@ -189,7 +189,7 @@ class Self:
         (5, "not 5"),
     ],
 )
-def test_what_cannot_run_is_refused_where_it_is_decorated(function: Any, why: str) -> None:
+def test_an_unusable_function_is_refused_when_decorated(function: Any, why: str) -> None:
     with pytest.raises(TypeError, match=why) as raised:
         resilient(function)
     assert "It must look like `def train(round, ...)`" in str(raised.value)
@@ -204,12 +204,12 @@ def test_what_cannot_run_is_refused_where_it_is_decorated(function: Any, why: st
         ((1,), {"round": 3}, "the caller passed the argument round"),
     ],
 )
-def test_a_call_that_does_not_fit_is_refused_before_a_round_begins(args: Any, kwargs: Any, why: str) -> None:
+def test_wrong_arguments_are_refused_before_a_round_begins(args: Any, kwargs: Any, why: str) -> None:
     with pytest.raises(TypeError, match=rf"plain\(round.*\).*{why}"):
         resilient(plain)(*args, **kwargs)
 
 
-def test_what_comes_back_without_having_run_is_refused() -> None:
+def test_a_returned_coroutine_or_generator_is_refused() -> None:
     for function, kind in (
         (blind(coroutine), "coroutine"),
         (blind(generator), "generator"),
@@ -228,7 +228,7 @@ def test_rounds_do_not_nest() -> None:
     assert inner(1) == ((Round, 1, 2), {})
 
 
-def test_a_round_that_is_over_tells_nothing_and_does_nothing() -> None:
+def test_a_round_that_is_over_has_no_effect() -> None:
     kept: list[Round] = []
     resilient(lambda round: kept.append(round))()
     (round,) = kept
