@@ -1,8 +1,8 @@
-"""Aborts the communicators of one round, so that no thread waits in a collective any more.
+"""Aborts the communicators of one round, so that no thread stays blocked in a collective.
 
-The user's steps come first, then every backend that has an abort (see `backends`), together with gloo and the store,
-since an abort may wait for a thread that waits for the store. All of it runs once: in the runtime thread or a thread of
-its own after an interrupt, in the main thread after a failure of the function.
+The user's abort hooks run first. Then the backends (see `backends.py`) are aborted together with gloo and the store,
+because a backend's abort may wait for a thread that is waiting for the store. The abort runs once per round: in the
+runtime thread or a separate thread after an interrupt, or in the main thread after the function has failed.
 """
 
 import threading
@@ -17,7 +17,7 @@ from .gloo_waits import LostWaits
 MEANWHILE_S = 0.1
 """The interval at which `bounded` calls `meanwhile`."""
 STEP_LIMIT_S = 10.0
-"""After so long the next step runs; the late one goes on in its thread."""
+"""The timeout of one abort hook. A late hook keeps running in its thread while the next one starts."""
 
 Hook = Callable[[], object]
 Note = Callable[[str, str], None]
@@ -30,12 +30,17 @@ def name_of(hook: object) -> str:
 def bounded(
     hook: Hook, limit_s: float, what: str, meanwhile: Hook | None = None, afterwards: Hook | None = None
 ) -> object:
-    """Call `hook` in a thread of its own, and wait for it for at most `limit_s` seconds.
+    """Call `hook` in a separate thread, and return its result or raise its exception.
 
-    what: the hook's name in the error and of the thread
-    meanwhile: called every MEANWHILE_S while `hook` runs
-    afterwards: called in the same thread when `hook` has ended, and not waited for
-    Returns what `hook` returns. Raises what it raises, or TimeoutError.
+    Args:
+        hook: The function to call.
+        limit_s: The timeout in seconds.
+        what: The name of the hook, for the thread and the error message.
+        meanwhile: Called every MEANWHILE_S while `hook` is running.
+        afterwards: Called in the hook's thread after `hook`, without being waited for.
+
+    Raises:
+        TimeoutError: If `hook` has not finished in time. It keeps running.
     """
     result: list[object] = []
     error: list[BaseException] = []
@@ -84,7 +89,7 @@ class RoundAbort:
         return not self._steps and not backends()
 
     def run(self) -> None:
-        """Run the steps, once; a second call waits for the first one. Raises nothing."""
+        """Run the abort once. A concurrent call waits for the first one. Never raises."""
         with self._lock:
             if self._done:
                 return
@@ -99,8 +104,8 @@ class RoundAbort:
             self._done = True
 
     def again(self) -> None:
-        """Repeat the steps that never block: a connection may have been opened since. Waits that gloo has forgotten
-        are rare, and are looked for only here. Raises nothing."""
+        """Repeat the non-blocking steps, because new connections may have been opened. Also ends gloo's lost waits,
+        which are too rare to look for in `run`. Never raises."""
         self._break_off()
         try:
             self._waits.end()

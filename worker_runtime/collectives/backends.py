@@ -1,13 +1,13 @@
-"""Aborts every backend of every process group that has an `abort`: that ends its collectives.
+"""Ends pending collectives by calling `abort` on every backend of every process group.
 
-Such are `ProcessGroupNCCL`, `ProcessGroupNCCL2` (since torch 2.15 the one that `nccl` means), and those that packages
-register. Backends are not chosen by their class: the ranks of an unknown class would wait for dead peers until they are
-killed. Each abort runs in a thread of its own, since one may wait for another, and there is one limit for all.
+This covers `ProcessGroupNCCL`, `ProcessGroupNCCL2` (which `nccl` means since torch 2.15) and third-party backends.
+Backends are not selected by class, because ranks with an unknown class would wait for dead peers until they are killed.
+Each abort runs in its own thread, because one may wait for another. All share one timeout.
 
 With `device_id=`, torch connects a backend before it registers the group. Such a backend is found in the main thread's
 stack, and is aborted repeatedly, because an abort has no effect on a communicator that is created after it.
 
-gloo has only torch's empty `abort`. It is aborted through its sockets (see `gloo`).
+gloo's `abort` does nothing, so gloo is aborted through its sockets (see `gloo.py`).
 """
 
 import sys
@@ -18,13 +18,13 @@ from types import FrameType
 from typing import Any, NamedTuple
 
 OTHERWISE_ABORTED = frozenset({"gloo", "fake"})
-"""`name()` of backends that are not aborted here: gloo is through its sockets, and `fake` does not communicate."""
+"""The names of backends to skip: gloo is aborted through its sockets, and `fake` does not communicate."""
 
 NOT_ABORTED = frozenset({"mpi", "ucc"})
-"""Backends of torch that cannot be aborted: UCC has the empty `abort`, and MPI's ends all processes of the program."""
+"""Backends that cannot be aborted: UCC's `abort` does nothing, and MPI's kills every process of the job."""
 
 Key = tuple[str, str]
-"""The name of a group, and a type of device."""
+"""A group name and a device type."""
 
 
 class Backend(NamedTuple):
@@ -33,15 +33,15 @@ class Backend(NamedTuple):
     key: Key
     backend: Any
     text: str
-    """Its description for the log."""
+    """The backend's description for the log."""
     connecting: bool = False
-    """Whether torch has yet to register its group."""
+    """Whether torch has not registered the backend's group yet."""
 
 
 def backends() -> list[Backend]:
-    """The backends of this process that are to be aborted."""
+    """Return the backends of this process that need an abort."""
     distributed: Any = sys.modules.get("torch.distributed")
-    # A module that is still being imported is in sys.modules, too, without most of its contents.
+    # A module that is still being imported is already in sys.modules, but lacks most of its contents.
     c10d: Any = sys.modules.get("torch.distributed.distributed_c10d")
     if not hasattr(distributed, "is_available") or not distributed.is_available() or not hasattr(c10d, "_world"):
         return []
@@ -69,7 +69,7 @@ def _unregistered(c10d: Any) -> dict[Any, str]:
 
 
 def _of_group(group: Any) -> Iterator[tuple[str, Any]]:
-    """Each device and its backend. A group that a package has written in Python may be its own backend."""
+    """Yield each device type and its backend. A group that is implemented in Python may be its own backend."""
     try:
         devices = list(group._device_types)
         pairs = [(device.type, group._get_backend(device)) for device in devices]
@@ -86,10 +86,9 @@ def _name(backend: Any) -> str:
 
 
 def can_abort(backend: Any) -> bool:
-    """Whether a backend has an abort of its own.
+    """Return whether `backend` overrides the `abort` of torch's base class, which does nothing.
 
-    torch's base class has an empty one. Classes of torch override it in C++, which cannot be seen from here; in classes
-    written in Python it can.
+    An override in C++ is not visible from Python, so torch's own classes are assumed to have one.
     """
     if not hasattr(backend, "abort") or _name(backend) in NOT_ABORTED:
         return False
@@ -104,14 +103,14 @@ def can_abort(backend: Any) -> bool:
 
 
 class BackendAborts:
-    """The aborts of one round. Failures are logged, since a rank cannot leave a communicator that is not aborted."""
+    """The backend aborts of one round. Failures are reported, because they can leave the rank blocked."""
 
-    def __init__(self, tell: Callable[[str], None]) -> None:
-        self._tell = tell
+    def __init__(self, report: Callable[[str], None]) -> None:
+        self._report = report
         self._begun: dict[Key, str] = {}
         self._failed: dict[Key, str] = {}
         self._threads: dict[Key, threading.Thread] = {}
-        self._told = False
+        self._reported = False
 
     def begin(self) -> None:
         """Start to abort the backends that are new since the last call or still connecting. Does not wait."""
@@ -135,8 +134,8 @@ class BackendAborts:
             self._fail(each.key, f"{type(error).__name__}: {error}")
 
     def _fail(self, key: Key, why: str) -> None:
-        if self._told:
-            self._tell(f"a communicator that came late is not aborted: {self._begun[key]} {why}")
+        if self._reported:
+            self._report(f"a communicator that came late is not aborted: {self._begun[key]} {why}")
         self._failed[key] = why
 
     def wait(self, limit_s: float) -> None:
@@ -149,5 +148,5 @@ class BackendAborts:
         if self._failed:
             done = len(self._begun) - len(self._failed)
             wrong = "; ".join(f"{self._begun[key]} {why}" for key, why in self._failed.items())
-            self._tell(f"{done} of {len(self._begun)} communicators aborted: {wrong}")
-        self._told = True
+            self._report(f"{done} of {len(self._begun)} communicators aborted: {wrong}")
+        self._reported = True

@@ -12,8 +12,8 @@ from typing import Any
 
 from .devices import devices_with_context
 
-PAIRS_MOST = 1000
-"""The limit of pairs that have not completed. Further waits are not measured while it is exceeded."""
+MAX_PENDING_PAIRS = 1000
+"""The maximum number of pending event pairs. Further waits are not measured while it is exceeded."""
 
 
 class DeviceWaits:
@@ -47,7 +47,12 @@ class DeviceWaits:
 
     def begin(self, stream: Any = None) -> Any:
         """Record an event before a wait of `stream`, by default the current one. None: the wait is not measured."""
-        if not self.in_use or self._broken or len(self._pairs) > PAIRS_MOST or _cuda().is_current_stream_capturing():
+        if (
+            not self.in_use
+            or self._broken
+            or len(self._pairs) > MAX_PENDING_PAIRS
+            or _cuda().is_current_stream_capturing()
+        ):
             return None
         waiting = _cuda().current_stream(self._stream.device) if stream is None else stream
         return self._record() if waiting == self._stream else None

@@ -1,8 +1,8 @@
 """Checks a rank's own GPU, its NVLinks and its nearest InfiniBand NIC, through NVML and sysfs.
 
 Links are compared with a baseline from the start of the process, because healthy machines have inactive ones: a PCIe
-card without a bridge reports all of them as down. A query that the driver does not support is no failure. NVML creates
-no CUDA context, so a hot spare or a CPU job takes no device memory here.
+card without a bridge reports all of them as down. A query that the driver does not support is not a failure. NVML
+creates no CUDA context, so a hot spare or a CPU job takes no device memory here.
 """
 
 import os
@@ -26,7 +26,7 @@ class LinkBaseline(NamedTuple):
     """The state of one GPU's links when the process started."""
 
     nvlinks: frozenset[int] = frozenset()
-    """The active ones."""
+    """The indices of the active NVLinks."""
     link_downs: Mapping[Path, int] = {}
     """The value of each `link_downed` counter of the nearest NICs."""
 
@@ -67,7 +67,7 @@ class GpuMonitor:
         entry = entries[0].strip() if entries else ""
         if entry.startswith("GPU-"):
             return next((name for name in self._names if name.startswith(entry)), "")
-        # NVML counts in PCI order. CUDA puts faster models first, unless it is told otherwise.
+        # NVML counts in PCI order. CUDA puts faster models first, unless CUDA_DEVICE_ORDER is set.
         same_order = len(self._models) <= 1 or environ.get("CUDA_DEVICE_ORDER") == "PCI_BUS_ID"
         return self._names[int(entry)] if entry.isdigit() and int(entry) < len(self._names) and same_order else ""
 

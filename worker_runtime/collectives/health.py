@@ -95,7 +95,7 @@ class HealthChecks:
 
 
 def _uuid(cuda: Any, device: int) -> str:
-    """Return the UUID of a CUDA device in NVML's notation, or an empty string if torch cannot tell."""
+    """Return the UUID of a CUDA device in NVML's notation, or an empty string if torch does not provide it."""
     try:
         return f"GPU-{str(cuda.get_device_properties(device).uuid).removeprefix('GPU-')}"
     except Exception:  # the CUDA check that follows decides whether the device works

@@ -1,14 +1,14 @@
-"""In which operations of torch.distributed this process is, and how far it is in each group.
+"""Reports the torch.distributed operations that this process is in, and its progress in each group.
 
-torch's Flight Recorder records every collective anyway (`TORCH_FR_BUFFER_SIZE`, 2,000 by default), so this costs the
-training nothing. gloo and NCCL have separate recorders, and separate sequence numbers even within one group.
+torch's Flight Recorder records every collective anyway (`TORCH_FR_BUFFER_SIZE`, 2,000 by default), so this adds no cost
+to training. gloo and NCCL have separate recorders, and separate sequence numbers even within one group.
 
-The recorder leaves out gloo's `send` and `recv`, and it may be off. Then the main thread's frames show which function
-of torch.distributed it has called, and the group's sequence number how many calls there were. A host that waits for its
-GPU is in no such function, so it is taken to be in the last collective of each NCCL group.
+The recorder omits gloo's `send` and `recv`, and it may be disabled. Then the main thread's stack shows the current
+function of torch.distributed, and the group's sequence number shows the number of calls. A host that waits for its GPU
+is in no such function, so it is assumed to be in the last collective of each NCCL group.
 
-Ranks that make a process group wait for each other, too, which only the frames tell. All ranks make groups in the same
-order, so these are the operations of one more group, which has no name.
+Ranks also wait for each other while they create a process group, which only the stack shows. All ranks create groups in
+the same order, so creations are reported as the operations of an extra group with an empty name.
 """
 
 import os
@@ -28,16 +28,17 @@ from .devices import has_queued_work
 
 _MODULE = "torch.distributed.distributed_c10d"
 _PARTNERS = {"send": "dst", "isend": "dst", "recv": "src", "irecv": "src"}
-"""Functions with one partner, and the argument that names it."""
+"""The point-to-point functions, and the argument that names the peer."""
 _PAIR = re.compile(r"(send|recv) \d+(?:->|<-)(\d+)$")
-"""How NCCL's entries name them: `nccl:recv 0<-1`, with ranks of the group."""
+"""Matches NCCL's point-to-point entries, such as `nccl:recv 0<-1`. The ranks are relative to the group."""
 
 
 class Entry(msgspec.Struct):
     """One operation in the Flight Recorder.
 
-    process_group: name and description.
-    retired: it has ended. `state` says so for NCCL, earlier.
+    Attributes:
+        process_group: The group's name and description.
+        retired: Whether the operation has finished. For NCCL, `state` shows that earlier.
     """
 
     process_group: tuple[str, str]
@@ -63,7 +64,7 @@ class Operations(NamedTuple):
 
 
 class KnownGroup(NamedTuple):
-    """A process group. label: its description; ranks: of the whole job, in the order of the group."""
+    """A process group. `label` is its description, and `ranks` are its global ranks in group order."""
 
     name: str
     label: str
@@ -94,10 +95,10 @@ def operations(since_ns: int, *, ask_device: bool = False) -> Operations:
 
 
 def _making(c10d: Any) -> tuple[Operation, ...]:
-    """The group that the main thread makes, and waits for its other ranks."""
+    """Return the group creation in which the main thread waits for other ranks, if any."""
     for frame in _frames():
         name, given = frame.f_code.co_name, frame.f_locals
-        if name == "_new_group_with_tag" and not given.get("use_local_synchronization"):  # those are not counted
+        if name == "_new_group_with_tag" and not given.get("use_local_synchronization"):  # torch does not count those
             ranks: list[int] = given.get("ranks") or list(range(c10d.get_world_size()))
             label = str(given.get("group_desc") or "")[:NAME_LIMIT]
             return (Operation("", label, "new_group", c10d._world.group_count, runs_of(sorted(ranks))),)
@@ -129,7 +130,7 @@ def _of_groups(c10d: Any, since_ns: int, ask_device: bool) -> Operations:
     for entry in reversed(entries):
         if not entry.is_p2p:
             last.setdefault(entry.process_group[0][:NAME_LIMIT], entry.collective_seq_id)
-    # A group's operations end one after the other; of NCCL's there may be hundreds that have not begun on the device.
+    # A group's operations finish in order, so report only the first. NCCL may have hundreds queued behind it.
     first: dict[tuple[str, bool], Entry] = {}
     for entry in entries:
         if not entry.retired and entry.state != "completed":
@@ -176,7 +177,7 @@ def _operation(entry: Entry, groups: dict[str, KnownGroup]) -> Operation:
 
 
 def _called(c10d: Any, groups: dict[str, KnownGroup]) -> tuple[Operation, ...]:
-    """The function of torch.distributed in which the main thread is."""
+    """Return the operation for the torch.distributed function that the main thread is in, if any."""
     for frame in _frames():
         name = frame.f_code.co_name
         if name in c10d.__all__ and "group" in frame.f_code.co_varnames:
@@ -185,7 +186,7 @@ def _called(c10d: Any, groups: dict[str, KnownGroup]) -> tuple[Operation, ...]:
 
 
 def _frames() -> Iterator[FrameType]:
-    """Those of the main thread in torch's module for collectives, innermost first."""
+    """Yield the main thread's frames in `distributed_c10d`, innermost first."""
     frame: FrameType | None = sys._current_frames().get(threading.main_thread().ident or 0)  # pyright: ignore[reportPrivateUsage]
     while frame is not None:
         if frame.f_globals.get("__name__") == _MODULE:
@@ -209,8 +210,8 @@ def _call(c10d: Any, groups: dict[str, KnownGroup], name: str, given: dict[str, 
 
 
 def _count(group: KnownGroup) -> int:
-    """How many operations were begun in a group."""
+    """Return the number of operations that were started in `group`."""
     try:
         return int(group.handle._get_sequence_number_for_group())
     except RuntimeError:
-        return 0  # none was, or its backend does not count
+        return 0  # no operation yet, or the backend does not count them

@@ -8,7 +8,7 @@ These functions of torch are wrapped to measure that:
 - `_broadcast_coalesced`: DistributedDataParallel begins each step with it if the model has buffers, and waits in C++.
 - `AsyncCollectiveTensor`: a collective of DTensors is waited for at the first use of its result.
 - `_engine_run_backward`: DistributedDataParallel waits in C++ for its last buckets, in a callback that autograd runs
-  when all gradients are computed. A callback of ours is queued before it and records that time.
+  when all gradients are computed. perdure queues a callback before it, to record that time.
 - The data loader's `__next__`.
 
 On a GPU it is the device that waits for other ranks, not the host (`device_waits.py`).
@@ -41,14 +41,15 @@ COLLECTIVES = (
 
 
 class Waits:
-    """makers: of the replaced functions, for `TorchHooks`, which puts them in place."""
+    """Measures waits. `makers` holds the wrappers that `TorchHooks` installs."""
 
     def __init__(self, page: BeatPage) -> None:
         self._page = page
         self._main = main_thread().ident
         self._collecting_since = 0
         self._autograd_ends = False
-        """All that happens now counts as waiting already: FSDP calls `Work.wait` there."""
+        """Whether autograd's final callbacks are running. That time already counts as waiting, so the `Work.wait` calls
+        that FSDP makes there must not count again."""
         self._device = DeviceWaits(self._device_has_waited)
         self.makers: Mapping[tuple[str, str], Maker] = {
             (C10D, "Work.wait"): self._around_wait,
@@ -118,7 +119,7 @@ class Waits:
         return _untraced(stream_wait, original)
 
     def _around_first_use(self, original: Callable[..., Any]) -> Callable[..., Any]:
-        """Each use of the tensor calls it, and only the first one waits."""
+        """Wrap `trigger_wait`, which every use of the tensor calls. Only the first call waits."""
         wait = self._around_wait(original)
 
         def trigger_wait(tensor: Any) -> Any:
@@ -138,7 +139,7 @@ class Waits:
     def _around_backward(self, original: Callable[..., Any]) -> Callable[..., Any]:
         def backward(outputs: Sequence[Any], *args: Any, **kwargs: Any) -> Any:
             node = next((each.grad_fn for each in outputs if getattr(each, "grad_fn", None) is not None), None)
-            if node is None or self._autograd_ends or get_ident() != self._main or not _waits_at_the_end():
+            if node is None or self._autograd_ends or get_ident() != self._main or not _backward_may_wait():
                 return original(outputs, *args, **kwargs)
             self._device.note_compute_stream()
             event, computed = None, 0
@@ -176,8 +177,9 @@ class Waits:
             self._page.words[total] += monotonic_ns() - began
 
 
-def _waits_at_the_end() -> bool:
-    """Whether autograd may wait for other ranks. Its compiler must not see our callback."""
+def _backward_may_wait() -> bool:
+    """Return whether to measure the end of a backward pass: groups exist, and compiled autograd is off, which must not
+    see perdure's callback."""
     c10d: Any = sys.modules.get(C10D)
     if c10d is None or c10d.GroupMember.WORLD is None:
         return False
@@ -185,7 +187,7 @@ def _waits_at_the_end() -> bool:
 
 
 def _untraced(ours: Callable[..., Any], original: Callable[..., Any]) -> Callable[..., Any]:
-    """`torch.compile` leaves out what has this mark, as it left out the original, which is in C++ or in torch."""
+    """Name `ours` after `original`, and make `torch.compile` skip it as it skipped the original."""
     for name in ("__name__", "__qualname__", "__doc__"):
         setattr(ours, name, getattr(original, name, None) or ours.__name__)
     ours._torchdynamo_disable = True  # pyright: ignore[reportFunctionMemberAccess]

@@ -1,17 +1,55 @@
-"""Interrupts the training function: a `FunctionCall` for each call of it, and the `Interrupter` that ends the call.
+"""Interrupts the training function by raising `RoundInterrupted` in the main thread.
 
-- `RoundInterrupted` is raised only in the main thread, only in the function, never inside `Round.atomic()`. The handler
-  of a real-time signal raises it, which also ends sleeps and waits for locks.
-- With gloo, communicators are aborted before the signal is sent: a thread in a collective runs no Python.
-  With other backends the signal comes first. An aborted NCCL collective raises no error and leaves incomplete data, on
-  which the trainer would run until the abort has returned.
-- The abort waits for `atomic()`, so `atomic()` first waits for the GPU, whose queued collectives only an abort may end.
-- At some places no code could clean up after the exception (see `safe_points`). There the handler has itself called
-  again as soon as possible, which is right after such a place, and the runtime thread repeats the signal.
-- `finally`, `except` and `__exit__` blocks that are at work on an exception have some seconds to end.
-- The signal is repeated, ever more slowly, until the main thread has left the function. If user code has caught the
-  exception and gone on, the next signal shows that, and the log names the place.
-- An interrupt that comes after the function was left raises nothing: it is only noted (`FunctionCall.wanted`).
+When one rank fails, all others must leave their training functions within milliseconds, wherever they are, and stay fit
+for the next round. Two classes share this work:
+
+- `Interrupter` lives as long as the resilient function. In the runtime thread (`agent_link.py`) it aborts the
+  communicators and sends signals to the main thread.
+- `FunctionCall` is the state of one call of the training function. In the main thread's signal handler it decides
+  whether the exception can be raised now.
+
+Why a signal
+------------
+`PyThreadState_SetAsyncExc` does not wake a thread that sleeps or waits for a lock, and gives no control over where the
+exception appears. A signal makes such waits return, and its handler sees the interrupted frame and can decline to
+raise. The signal is a real-time one, because trainers and schedulers use SIGTERM, SIGUSR1 and the like.
+
+Abort and signal
+----------------
+Python runs signal handlers only between bytecodes, so a thread inside a collective also needs an abort. The order
+matters:
+
+- With gloo alone, the abort comes first. The collective then raises an error, and Python runs again.
+- With any other backend, the signal comes first. An aborted NCCL collective raises no error and leaves incomplete data,
+  which the trainer would keep using until the abort returned.
+
+Both wait until the main thread has left `Round.atomic()`. So `atomic()` waits for the GPU *before* it opens: queued
+collectives may need an abort to finish, and waiting for them inside the block would deadlock.
+
+When the handler does not raise
+-------------------------------
+The exception is raised only inside the training function and outside `atomic()`. A request that arrives at another time
+is only recorded in `FunctionCall.wanted`. The handler also defers the exception in these places:
+
+- In an import, or in the wait before a fork: until that has finished.
+- In an `except`, `finally` or `__exit__` block: for up to UNWIND_GRACE_S, so that cleanup can finish.
+- Where an exception could leak a lock (see `safe_points.py`): for up to HOLD_LIMIT_S, or until the thread turns out to
+  be blocked there.
+
+A loop may spend nearly all its time in such places, so that signals sent at intervals would keep missing the gaps.
+After deferring, the handler therefore re-arms itself (`signal_again`) and runs again at the interpreter's very next
+signal check. In effect it single-steps the main thread to the first safe point.
+
+Swallowed interrupts
+--------------------
+User code can catch the exception and continue. So the signal is repeated, with backoff, until the function has exited.
+A handler that finds the function running normally after a raise compares the two stacks to log who caught the exception
+(`swallow.py`), and raises again. If nothing helps, the agent replaces the process after a timeout.
+
+Editing this file
+-----------------
+The handler may run between any two bytecodes of the main thread, including its own. It must not take a lock. It
+recognizes its own frames by file name (`_past_ours`), so moving code to another module changes behaviour.
 """
 
 import ctypes
@@ -38,47 +76,61 @@ U = TypeVar("U")
 
 FIRST_REPEAT_S = 0.025
 LAST_REPEAT_S = 1.0
-"""First and longest pause between two signals."""
+"""The initial and the longest interval between two signals."""
 EAGER_S = 1.0
-"""The first pause is kept for so long: a collective may have several waits, to be ended one after the other."""
+"""How long the initial interval lasts before backoff begins. A collective may have several waits to end in turn."""
 UNWIND_GRACE_S = 5.0
-"""How long `finally` and `except` blocks are not interrupted."""
+"""How long `finally` and `except` blocks may run before they are interrupted."""
 STEPS_IN_AN_EXCEPT = 2
-"""An `except` block in which the training makes so many further steps is no clean-up, and is interrupted."""
+"""An `except` block in which training advances by this many steps is not cleanup, and is interrupted."""
 HOLD_LIMIT_S = 5.0
-"""How long an interrupt waits, all in all, for code that may have just taken a lock."""
+"""The longest total deferral of an interrupt for code that may have just taken a lock."""
 STEPS_FOLLOWED = 500
-"""How often after each signal the handler has itself called again at once, which makes the code slow. This is a number
-and no time, since on a busy machine a time may pass without a step."""
+"""How many times the handler may re-arm itself after each signal. Single-stepping is slow, so it is bounded, and by a
+count because on a busy machine a time limit could expire without a single step."""
 BLOCKED_S = 0.02
 BLOCKED_LOOKS = 3
-"""If so many signals in at least so long a time find the main thread at the same instruction, it waits there."""
+"""The main thread counts as blocked if BLOCKED_LOOKS signals over BLOCKED_S find it at the same instruction."""
 BLOCKED_AT_A_LOCK_S = 1.0
-"""The same where the call may be the one that takes a lock. It may have taken it a moment ago, and look the same until
-the main thread has the interpreter back. A lock that is free now and then is mostly had before this time is over."""
+"""Replaces BLOCKED_S at a call that may acquire a lock. A thread that has just acquired the lock looks blocked until it
+regains the GIL. A contended lock is usually acquired within this time."""
 LONGEST_LOOK_S = 0.2
-"""Of the time between two looks no more counts as waiting: a process that was held up could not try for its lock."""
+"""The most that one gap between signals adds to the blocked time. A suspended process was not waiting for a lock."""
 FIRST_LOOK_S = 0.001
-"""The first pause between two signals while the interrupt waits for a safe place."""
+"""The initial interval between signals while the interrupt is deferred."""
 ATOMIC_POLL_S = 0.02
-"""How often the end of an atomic section is looked for. It also wakes the runtime thread, but not if an interrupt comes
-between."""
+"""The polling interval for the end of an atomic block. `leave_atomic` also wakes the runtime thread, but may be
+interrupted before it does."""
 BREAK_AGAIN_S = 0.005
-"""The pause between two signals that look for a place where a fault on purpose may strike."""
+"""The interval between signals that look for a safe point for an injected fault."""
 SWALLOWS_NAMED = 8
-"""Places that the log names for one round."""
+"""The maximum number of swallowing locations, and of other warnings, that are logged per round."""
 
 
 class RoundInterrupted(BaseException):
-    """The round is over: leave the training function. Never swallow it; clean up in `finally` and let it go on."""
+    """Raised in the training function to end the current round, usually because another rank has failed.
+
+    Like KeyboardInterrupt, it derives from BaseException and can appear almost anywhere in the main thread, except
+    inside `Round.atomic`. Clean up in `finally` or `with` blocks, which get 5 s, and let it propagate. If code swallows
+    it, perdure logs the location and raises it again.
+
+    Example:
+        ```python
+        try:
+            train_loop()
+        except perdure.RoundInterrupted:
+            writer.flush()
+            raise
+        ```
+    """
 
 
 class AllLeave(RoundInterrupted):
-    """The last step is done and saved: leave the training function, as if it had returned."""
+    """Ends the training function as if it had returned, after the last step of an orderly stop has been saved."""
 
 
 class Abortable(Protocol):
-    """See `RoundAbort`. No method raises an exception."""
+    """The interface of `RoundAbort`. No method raises an exception."""
 
     @property
     def quick(self) -> bool: ...
@@ -87,7 +139,11 @@ class Abortable(Protocol):
 
 
 class FunctionCall:
-    """One call of the training function, in one round."""
+    """The state of one call of the training function, shared by the main thread and the runtime thread.
+
+    The signal handler cannot take a lock, so the threads communicate through plain attributes. `_lock` only orders
+    `request` against `close`: a request either takes effect in this round or is refused.
+    """
 
     def __init__(
         self,
@@ -97,40 +153,41 @@ class FunctionCall:
         step: Callable[[], int] = lambda: 0,
         last_step: float = inf,
     ) -> None:
-        """last_step: all ranks leave after it, if nothing comes between"""
+        """`step` returns the last pinged step. All ranks stop after `last_step`, unless they stop earlier."""
         self.index = index
         self.abort = abort
         self.wanted: str | None = None
-        """Why this round is to be left; None while it is not."""
+        """The reason for the requested interrupt, or None if none was requested."""
         self.inside = False
         """Whether the main thread is in the training function. Written by the main thread only."""
         self.depth = 0
-        """How many `atomic()` sections are open. Written by the main thread only."""
+        """The number of open `atomic()` blocks. Written by the main thread only."""
         self.aborts_backends = False
         """Whether the abort of backends other than gloo has begun. Written by the runtime thread only."""
         self.stop = AgreedStop(last_step)
         self.where = ""
-        """Where the main thread was when the interrupt was wanted: `file:line` of user code."""
+        """The `file:line` of user code at which the main thread was when the interrupt was requested."""
         self.in_collective = False
-        """Whether it was in a collective then."""
+        """Whether the main thread was in a collective when the interrupt was requested."""
         self.swallowed: list[str] = []
-        """Places that have caught the interrupt and gone on."""
+        """The locations that caught the interrupt and continued."""
         self.remarks: list[str] = []
-        """Further lines for the log."""
+        """Warnings that the runtime thread logs on behalf of the signal handler."""
         self.wanted_at = 0.0
         self.closed = False
-        """The function was left for good."""
+        """Whether the function has exited and requests are refused."""
         self.kicks = 0
-        """How often the main thread was signalled. Written by the runtime thread only."""
+        """The number of signals sent to the main thread. The handler uses it to distinguish a new signal from a
+        re-armed call. Never written by the main thread."""
         self.waits_since = 0.0
-        """Since when the interrupt waits for a safe place; 0 while it does not."""
+        """The monotonic time at which the interrupt was first deferred, or 0 if it is not deferred."""
         self._wake = wake
         self._step = step
         self._lock = threading.Lock()
         self._stack: list[Spot] = []
         self._raised_at = 0.0
         self._outer: BaseException | None = None
-        """An exception that was being handled when the training function was called."""
+        """The exception that was already being handled when the function was called. It does not indicate cleanup."""
         self._looking = False
         self._whole: frozenset[CodeType] = frozenset()
         self._looked_kicks = 0
@@ -146,9 +203,11 @@ class FunctionCall:
         self._cleaning_steps = 0
 
     def run(self, function: Callable[[T], U], round: T) -> U | None:
-        """Call the training function. Its stack ends at this frame."""
+        """Call the training function, unless an interrupt was already requested. Stack inspection stops at this
+        frame."""
         self._outer = sys.exception()
         try:
+            # Set inside the `try`, because the handler may raise as soon as `inside` is True.
             self.inside = self.wanted is None
             return function(round) if self.inside else None
         finally:
@@ -156,26 +215,26 @@ class FunctionCall:
             self._outer = None
 
     def request(self, cause: str) -> bool:
-        """Ask for the end of this call; False if the function was left for good already."""
+        """Request an interrupt. Returns False if the function has already exited."""
         with self._lock:
             if self.closed:
                 return False
             if self.wanted is None:
                 self.wanted = cause
                 self.wanted_at = monotonic()
-                # Before the abort, which ends a collective in which the main thread waits.
+                # Record the location now, because the abort will move the main thread out of its collective.
                 self._look(_frame_of_main_thread())
                 self.stop.wake()
             return True
 
     def _look(self, frame: FrameType | None) -> None:
-        """Note where the main thread is."""
+        """Record the main thread's location for the log."""
         if self.inside and frame is not None:
             self.where = user_place(frame)
             self.in_collective = frame_in_collective(frame)
 
     def close(self) -> str | None:
-        """The main thread has left the function: refuse requests from now on. Returns the cause of an earlier one."""
+        """Refuse further requests, because the function has exited. Returns the cause of an earlier request, if any."""
         with self._lock:
             self.closed = True
             return self.wanted
@@ -186,6 +245,8 @@ class FunctionCall:
             if self.aborts_backends:  # even in an `except` or `finally` block, which might save those results
                 raise RoundInterrupted(self.wanted)
             check_collectives()
+        # Increment before checking. The runtime thread sets `wanted` and then reads `depth`, so either it sees the open
+        # block and postpones the abort, or this thread sees the request and does not enter.
         self.depth += 1
         if self.wanted is not None and self.depth == 1 and not self._cleans_up(currentframe()):
             self.depth = 0
@@ -199,7 +260,7 @@ class FunctionCall:
                 raise RoundInterrupted(self.wanted)
 
     def await_stop(self) -> None:
-        """Wait until the last step is agreed on, or an interrupt is wanted."""
+        """Wait until the ranks have agreed on the last step, or an interrupt is requested."""
         while self.stop.step is None and self.wanted is None:
             self.stop.sleep()
         self.stop.wake()  # another thread may wait, too
@@ -209,8 +270,12 @@ class FunctionCall:
             raise RoundInterrupted(self.wanted)
 
     def deliver(self, frame: FrameType | None) -> bool:
-        """In the signal handler: raise the interrupt in `frame` if that is safe. Else return whether the handler is to
-        be called again at once."""
+        """Raise the requested interrupt if `frame` is a safe point. Called by the signal handler.
+
+        Returns:
+            Whether the handler should re-arm itself, if the interrupt was not raised.
+        """
+        # `_looking` guards against reentry: another signal can run the handler inside this method.
         if self.wanted is None or not self.inside or self.depth or self._looking:
             return False
         self._looking = True
@@ -223,17 +288,19 @@ class FunctionCall:
             self._stack = spots(frame)
             raise RoundInterrupted(self.wanted)
         finally:
-            self._looking = False  # only now: a signal before the `raise` would take the interrupt for swallowed
+            # Reset only now: a signal just before the `raise` would conclude that the interrupt was swallowed.
+            self._looking = False
 
     def may_break(self, frame: FrameType | None) -> bool:
-        """Whether an error on purpose may come at `frame`: not where no error of the trainer's could come, as between
-        taking a lock and the block that gives it back."""
+        """Return whether an injected fault may be raised at `frame`. Real errors do not occur at unsafe points, such as
+        between acquiring a lock and the block that releases it, so injected ones must not either."""
         if not self.inside or self.depth or self._looking or self.wanted is not None:
             return False
         return hold(_past_ours(frame), FunctionCall.run.__code__, codes_of_handlers()) is None
 
     def _look_for_a_place(self, frame: FrameType | None) -> bool | None:
-        """None if the interrupt may be raised in `frame`; else what `deliver` is to return."""
+        """Return None if the interrupt may be raised in `frame`, or else whether the handler should re-arm itself."""
+        # True for a new signal from the runtime thread, False if the handler has re-armed itself.
         kicked = self._looked_kicks != self.kicks
         self._looked_kicks = self.kicks
         if not self.where:
@@ -247,8 +314,10 @@ class FunctionCall:
         if found is HoldReason.IMPORT:
             return self._waits(kicked) and self._import_goes_on(frame)
         if self._cleans_up(frame):
-            # A block that works on an exception mostly passes it on, and so leaves. Others are followed to their end.
+            # A block that handles an exception usually re-raises it, which ends the function anyway. Single-step only
+            # through a `finally` block that was entered without an exception.
             return self._waits(kicked) and sys.exception() is None and self._follows(kicked)
+        # The interrupt was raised before, yet the function is running normally, so some code has swallowed it.
         if self._raised_at and not self._cleaning_since:
             self._name_swallower(frame)
         if found is not None and not self._may_go(frame, kicked, found):
@@ -256,11 +325,13 @@ class FunctionCall:
         return None
 
     def _follows(self, kicked: bool) -> bool:
-        """Whether the handler is to be called again at once, so that it comes right after the unsafe code."""
+        """Return whether the handler may re-arm itself once more. Each new signal renews the budget."""
         self._steps_left = STEPS_FOLLOWED if kicked else self._steps_left - 1
         return self._steps_left > 0
 
     def _waits(self, kicked: bool) -> bool:
+        # Mark the interrupt as deferred, and wake the runtime thread so that it signals more often (`_look_due`).
+        # Always returns True, for use in `and` chains.
         if not self.waits_since:
             self.waits_since = monotonic()
         if kicked:
@@ -268,6 +339,7 @@ class FunctionCall:
         return True
 
     def _import_goes_on(self, frame: FrameType | None) -> bool:
+        # Warn once about a slow import. Always returns False, because imports are too long to single-step.
         if not self._import_told and monotonic() - self.waits_since > UNWIND_GRACE_S:
             self._import_told = True
             module, asked = imported(frame, FunctionCall.run.__code__)
@@ -278,7 +350,7 @@ class FunctionCall:
         return False
 
     def _cleans_up(self, frame: FrameType | None) -> bool:
-        """Whether `except`, `finally` or `__exit__` blocks are at work at `frame`, and still have time."""
+        """Return whether `frame` is in an `except`, `finally` or `__exit__` block that is within its grace period."""
         error = sys.exception()
         if (error is None or error is self._outer) and not finishes(frame, FunctionCall.run.__code__):
             self._cleaning_since = 0.0
@@ -289,6 +361,7 @@ class FunctionCall:
         elif step != self._cleaning_step:
             self._cleaning_step = step
             self._cleaning_steps += 1
+        # A trainer may retry its whole loop from inside an `except` block. That is training, not cleanup.
         if self._cleaning_steps >= STEPS_IN_AN_EXCEPT:
             if self._raised_at and (error is None or _is_interrupt(error)):
                 self._name_swallower(frame)
@@ -302,8 +375,12 @@ class FunctionCall:
         return False
 
     def _may_go(self, frame: FrameType | None, kicked: bool, found: HoldReason) -> bool:
-        """Whether to raise the interrupt in code that may have just taken a lock: it waits, or HOLD_LIMIT_S has
-        passed."""
+        """Return whether to raise the interrupt although the code may have just taken a lock.
+
+        A thread that stays at one instruction for long enough is taken to be blocked in a call. Such a call has not
+        acquired its lock yet and may never return, so the interrupt is raised. After HOLD_LIMIT_S it is raised in any
+        case.
+        """
         now = monotonic()
         spot = (id(frame), frame.f_lasti) if frame is not None else (0, 0)
         if spot != self._spot:
@@ -315,15 +392,14 @@ class FunctionCall:
         if not self._held_since:
             self._held_since = now
         blocked_s = BLOCKED_AT_A_LOCK_S if found is HoldReason.TAKES_LOCK else BLOCKED_S
-        # Without a new signal the handler was called by the interpreter, after the call: nothing waits there.
+        # Only a new signal can arrive inside a blocked call. A re-armed handler runs after the call has returned,
+        # possibly with the lock held.
         if kicked and self._still_looks >= BLOCKED_LOOKS and self._still_s >= blocked_s:
             return True
         if now - self._held_since < HOLD_LIMIT_S:
             return False
         waited = f"has waited {HOLD_LIMIT_S:g} s for {HoldReason.LOCK.value}"
-        self._remark(
-            f"the interrupt of round {self.index} {waited} and was raised all the same, at {user_place(frame)}"
-        )
+        self._remark(f"the interrupt of round {self.index} {waited} and was raised anyway, at {user_place(frame)}")
         return True
 
     def _remark(self, text: str) -> None:
@@ -337,8 +413,8 @@ class FunctionCall:
 
 
 def _frame_of_main_thread() -> FrameType | None:
-    # Not kept in a local variable: with this function's own frame in it there would be a circle, which would keep the
-    # main thread's objects alive until the next garbage collection.
+    # Do not store the dict in a local variable. It contains this frame, and the reference cycle would keep the main
+    # thread's objects alive until the next garbage collection.
     return sys._current_frames().get(threading.main_thread().ident or 0)  # pyright: ignore[reportPrivateUsage]
 
 
@@ -361,7 +437,7 @@ def _related(error: BaseException) -> Iterator[BaseException]:
 
 
 def _past_ours(frame: FrameType | None) -> FrameType | None:
-    """The frame that was interrupted first, if the signal came again while its handler ran."""
+    """Skip this module's frames, which are on top of the stack if a signal arrives while the handler is running."""
     while frame is not None and frame.f_code.co_filename == __file__ and frame.f_code is not FunctionCall.run.__code__:
         frame = frame.f_back
     return frame
@@ -369,22 +445,25 @@ def _past_ours(frame: FrameType | None) -> FrameType | None:
 
 _SET_INTERRUPT = ctypes.cast(ctypes.pythonapi.PyErr_SetInterruptEx, ctypes.c_void_p)
 _ADD_PENDING_CALL = ctypes.pythonapi.Py_AddPendingCall
-"""Not looked up in the handler: that runs Python code of ctypes, which a second signal would take for a safe place."""
+"""Resolved at import time. The lookup runs Python code in ctypes, which a nested signal would take for a safe point."""
 
 
 def signal_again(number: int) -> None:
-    """Have the handler of signal `number` called again at once. To be called at the end of that handler.
+    """Re-arm the handler of signal `number` for the interpreter's next signal check. Call this last in the handler.
 
-    The interpreter makes pending calls after it has looked for signals. So the signal that this call triggers is found
-    by the interrupted code, and not in the handler.
+    Sending the signal directly would not work: the handler is Python code, so it would notice the signal itself and
+    recurse without the interrupted code ever advancing. Instead this queues `PyErr_SetInterruptEx(number)` as a pending
+    call. At each check the interpreter handles signals first and pending calls second. So the simulated signal is set
+    just after one check and is found at the next, which is in the interrupted code.
     """
     _ADD_PENDING_CALL(_SET_INTERRUPT, ctypes.c_void_p(number))
 
 
 class Interrupter:
-    """Ends function calls by signals to the main thread.
+    """Ends calls of the training function by aborting communicators and signalling the main thread.
 
-    As a context manager, in the main thread, it has the signal. The methods from `begin` on are for the runtime thread.
+    The main thread uses it as a context manager, which installs the signal handler. The runtime thread calls `begin`
+    for each round, `request` to end the round, and `tick` whenever `due` has passed.
     """
 
     def __init__(self, wake: Callable[[], None], note: Callable[[str, str], None]) -> None:
@@ -398,14 +477,14 @@ class Interrupter:
         self._repeat_s = FIRST_REPEAT_S
         self._aborting: FunctionCall | None = None
         self._aborted: FunctionCall | None = None
-        """The last call whose abort has returned."""
+        """The latest call whose abort has returned."""
         self._told = 0
         self._remarks_told = 0
         self._kicked_at = 0.0
         self._breakdown: Callable[[], None] | None = None
-        """What a chaos plan wants the main thread to do."""
+        """The injected fault that the main thread is to execute."""
         self._lost: set[int] = set()
-        """Signals that have got another handler, which the log says once."""
+        """Signals whose handler the trainer has replaced. Each is logged once."""
 
     def __enter__(self) -> "Interrupter":
         self._take()
@@ -420,13 +499,13 @@ class Interrupter:
             signal.signal(number, signal.SIG_DFL)
 
     def ensure(self) -> None:
-        """Before a round, in the main thread: get the signal back if the trainer has taken or blocked it."""
+        """Reinstall the handler if the trainer has replaced it, and unblock the signal. Called before each round."""
         if signal.getsignal(self._signal) != self._on_signal:
             self._take()
         signal.pthread_sigmask(signal.SIG_UNBLOCK, {self._signal})
 
     def _take(self) -> None:
-        """Take the highest real-time signal without a handler."""
+        """Install the handler on the highest real-time signal that has none."""
         for number in range(signal.SIGRTMAX, signal.SIGRTMIN - 1, -1):
             if signal.getsignal(number) is signal.SIG_DFL:
                 signal.signal(number, self._on_signal)
@@ -436,7 +515,7 @@ class Interrupter:
         raise RuntimeError("every real-time signal has a handler already; leave one of SIGRTMIN..SIGRTMAX to perdure")
 
     def after_fork(self) -> None:
-        """In a forked child: give the signal up, and forget the interrupt."""
+        """Remove the handler and cancel a requested interrupt, in a forked child."""
         if self._signal and signal.getsignal(self._signal) == self._on_signal:
             signal.signal(self._signal, signal.SIG_DFL)
         self._signal = 0
@@ -453,7 +532,7 @@ class Interrupter:
             breakdown()
 
     def break_down(self, how: Callable[[], None]) -> None:
-        """Have the main thread call `how` in the training function, where it might fail by itself: see `may_break`."""
+        """Make the main thread call `how` at the next safe point in the training function, to inject a fault."""
         self._breakdown = how
         threading.Thread(target=self._press, args=(self.call, how), name="perdure-chaos", daemon=True).start()
 
@@ -464,7 +543,7 @@ class Interrupter:
         if self._breakdown is how:
             self._breakdown = None
             self._note(
-                "warning", "on purpose: nothing, since the training function was left before the fault could strike"
+                "warning", "fault injection skipped: the training function exited before a safe point was reached"
             )
 
     # ---- the runtime thread ---------------------------------------------------------------------------------
@@ -477,7 +556,7 @@ class Interrupter:
         self._told = self._remarks_told = 0
 
     def request(self, index: int | None, cause: str) -> bool:
-        """End the function call of round `index`, or the present one if that is None. False if it was left already."""
+        """Interrupt round `index`, or the current round if None. Returns False if its function has already exited."""
         call = self.call
         if call is None or (index is not None and call.index != index) or not call.request(cause):
             return False
@@ -488,13 +567,13 @@ class Interrupter:
 
     @property
     def due(self) -> float | None:
-        """When `tick` is to be called, on the monotonic clock."""
+        """The monotonic time at which to call `tick`, or None if nothing is pending."""
         look = self._look_due
         return self._next if self._next is None or look is None else min(self._next, look)
 
     @property
     def _look_due(self) -> float | None:
-        """When to signal again for an interrupt that waits for a safe place: the longer it waits, the less often."""
+        """When to send the next signal for a deferred interrupt. The interval grows with the time already waited."""
         call = self.call
         if call is None or not call.waits_since or self._aborting is not call:
             return None
@@ -502,7 +581,7 @@ class Interrupter:
         return self._kicked_at + min(max(pause_s, FIRST_LOOK_S), FIRST_REPEAT_S)
 
     def tick(self) -> None:
-        """Take the next step to end the function call, if it is due."""
+        """Advance a requested interrupt: wait for atomic blocks, start the abort, then repeat the signal."""
         call = self.call
         if self._next is None or call is None:
             return
@@ -520,11 +599,12 @@ class Interrupter:
                 self._abort(call)
                 return
             if backends():
+                # Signal before aborting, because an aborted NCCL collective looks like a successful one.
                 call.aborts_backends = True
                 self._kick(call)
                 self._repeat_s = FIRST_REPEAT_S
                 self._next = monotonic() + FIRST_REPEAT_S
-            # In a thread of its own, since the abort may take seconds and the runtime thread has to listen.
+            # The abort may take seconds, and the runtime thread must keep reading messages.
             threading.Thread(target=self._abort, args=(call,), name="perdure-abort", daemon=True).start()
 
     def _abort(self, call: FunctionCall) -> None:
@@ -544,15 +624,17 @@ class Interrupter:
                 self._kick(call)
             return
         if self._aborted is call:
+            # The main thread may have opened new connections since the abort.
             call.abort.again()
         self._kick(call)
         self._tell(call)
         if now - call.wanted_at > EAGER_S:
             self._repeat_s = min(self._repeat_s * 2, LAST_REPEAT_S)
-        self._next = monotonic() + self._repeat_s  # with thousands of sockets the abort takes longer than the pause
+        self._next = monotonic() + self._repeat_s  # not `now`: with many sockets the abort outlasts the interval
 
     def _kick(self, call: FunctionCall) -> None:
         with self._lock:
+            # The lock keeps `__exit__` from restoring the default action, which kills the process, before the send.
             if self._signal and not call.closed:
                 call.kicks += 1
                 self._kicked_at = monotonic()
@@ -561,7 +643,7 @@ class Interrupter:
     def _tell(self, call: FunctionCall) -> None:
         for place in call.swallowed[self._told :]:
             self._note(
-                "warning", f"{place} caught RoundInterrupted of round {call.index} and went on; re-raise it there"
+                "warning", f"{place} caught RoundInterrupted of round {call.index} and continued; re-raise it there"
             )
             self._told += 1
         for text in call.remarks[self._remarks_told :]:
@@ -573,6 +655,6 @@ class Interrupter:
                 self._lost.add(self._signal)
                 self._note(
                     "warning",
-                    f"signal {self._signal}, with which perdure interrupts the training function, has got another "
-                    f"handler, {handler!r}: this rank may not leave round {call.index}",
+                    f"signal {self._signal}, which perdure uses to interrupt the training function, now has the "
+                    f"handler {handler!r}: this rank may be unable to leave round {call.index}",
                 )

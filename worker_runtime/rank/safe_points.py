@@ -27,7 +27,7 @@ rely on three properties of CPython 3.11 and later:
 
 1. The interpreter checks for signals only after a call, at the start of a function and at a backward jump. A signal
    handler therefore runs only there, or inside a blocking call that the signal has woken.
-2. Entering a `try` or `with` block executes no instruction. Each code object has an *exception table*, which maps
+2. No opcode marks the start of a protected block. Instead, each code object has an *exception table*, which maps
    ranges of instructions to their handlers.
 3. Instructions are two bytes each, and some are followed by CACHE entries. Offsets in this module are in bytes.
 

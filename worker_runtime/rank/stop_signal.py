@@ -49,25 +49,25 @@ class StopSignal:
         self.restore_handler()
         # The agent starts ranks with the scheduler's warning signals ignored, so SIG_IGN means "no handler" there.
         if wanted and signal.getsignal(wanted) is (signal.SIG_IGN if wanted in WARNINGS else signal.SIG_DFL):
-            self._before = signal.signal(wanted, self._on_signal)
+            self._before = signal.signal(wanted, self._on_stop)
             self._number = wanted
         self.watch()
 
     def restore_handler(self) -> None:
         number, self._number = self._number, 0
-        if number and signal.getsignal(number) == self._on_signal:
+        if number and signal.getsignal(number) == self._on_stop:
             signal.signal(number, self._before)
         self.watch()
 
     def watch(self) -> None:
         """Record for the agent whether perdure still handles SIGTERM. The trainer may have replaced the handler."""
-        self._words[W_OUTLIVES] = self._number == signal.SIGTERM and signal.getsignal(signal.SIGTERM) == self._on_signal
+        self._words[W_OUTLIVES] = self._number == signal.SIGTERM and signal.getsignal(signal.SIGTERM) == self._on_stop
 
     def handled_by_trainer(self) -> int:
         """Return `exit_signal` or else SIGTERM if the trainer has its own handler for that signal, and 0 otherwise."""
         for number in (self._exit_signal, signal.SIGTERM):
             handler = signal.getsignal(number)
-            if callable(handler) and handler not in (self._on_signal, signal.default_int_handler):
+            if callable(handler) and handler not in (self._on_stop, signal.default_int_handler):
                 return number
         return 0
 
@@ -76,7 +76,7 @@ class StopSignal:
         self._forwarded = True
         os.kill(self._pid, number)
 
-    def _on_signal(self, number: int, frame: FrameType | None) -> None:
+    def _on_stop(self, number: int, frame: FrameType | None) -> None:
         if os.getpid() == self._pid:
             if not self._forwarded:  # a handler that calls the previous one must not turn a requeue into an end
                 self._report(number)

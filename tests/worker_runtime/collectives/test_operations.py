@@ -1,4 +1,4 @@
-"""In which operations a process is: from torch's Flight Recorder, and from the frames where that is off."""
+"""Tests finding a process's current operations, from the Flight Recorder or, without it, from the stack."""
 
 import json
 import os
@@ -111,8 +111,8 @@ def test_the_flight_recorder_numbers_the_collectives_of_each_group(tmp_path: Pat
     assert fifth == [[["", "", "init_process_group", 1, BOTH]], [["", 1]]]
 
 
-def test_without_the_flight_recorder_the_frames_tell_what_the_main_thread_has_called(tmp_path: Path) -> None:
-    # Nothing tells then of an operation that is begun in one place and awaited in another.
+def test_without_the_flight_recorder_the_stack_shows_the_current_call(tmp_path: Path) -> None:
+    # An operation that is started in one place and awaited in another is then invisible.
     first, second = told(tmp_path, 0, 2, TORCH_FR_BUFFER_SIZE="0")
     assert first == [[["1", "dp", "all_reduce", 4, BOTH]], [["", 2], ["1", 4]]]
     assert second == [[["0", "default", "recv", 0, [[1, 1, 1]]]], [["", 2], ["0", 1], ["1", 4]]]

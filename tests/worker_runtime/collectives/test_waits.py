@@ -1,4 +1,4 @@
-"""For how long a process waits: for another rank that comes late, for its data loader, and for nobody."""
+"""Tests the measurement of waits for late ranks, for the data loader and for the garbage collector."""
 
 import gc
 import sys
@@ -17,7 +17,7 @@ from perdure.worker_runtime.collectives.waits import Waits
 from perdure.worker_runtime.shared.beat_page import W_COLLECTING, W_LOADING, W_WAITED, BeatPage
 
 with warnings.catch_warnings():
-    warnings.simplefilter("ignore")  # torch tells of other packages when it is imported
+    warnings.simplefilter("ignore")  # torch warns about other packages on import
     import torch
     import torch.distributed as dist
     from torch._C._distributed_c10d import _register_work
@@ -70,8 +70,8 @@ def group(store: dist.Store, rank: int) -> dist.ProcessGroupGloo:
     return dist.ProcessGroupGloo(store, rank, 2, timedelta(seconds=30))
 
 
-def test_who_comes_late_does_not_wait(page: BeatPage, be_late: Callable[[], None]) -> None:
-    """The late rank is another thread, whose waiting is not the main thread's."""
+def test_the_late_rank_does_not_wait(page: BeatPage, be_late: Callable[[], None]) -> None:
+    """The late rank is another thread, whose waits must not count for the main thread."""
     store = dist.HashStore()
 
     def come_late() -> None:
@@ -97,7 +97,7 @@ def test_who_comes_late_does_not_wait(page: BeatPage, be_late: Callable[[], None
 
 
 def test_waits_within_torch_count_as_well(page: BeatPage, be_late: Callable[[], None]) -> None:
-    """Those of DistributedDataParallel for a model's buffers, and of DTensors at their first use."""
+    """Covers DistributedDataParallel's broadcast of buffers, and the first use of a DTensor result."""
     store = dist.HashStore()
 
     def come_late() -> None:
@@ -129,7 +129,7 @@ def _whole_group(store: dist.Store, rank: int) -> dist.ProcessGroup:
     return whole
 
 
-def test_what_autograd_waits_for_at_its_end_is_no_work(page: BeatPage) -> None:
+def test_autograds_final_callbacks_count_as_waiting(page: BeatPage) -> None:
     """As DistributedDataParallel does for its last buckets."""
 
     def work(gradient: torch.Tensor) -> None:
@@ -178,7 +178,7 @@ def test_a_collective_at_the_end_of_autograd_is_waited_for_once(page: BeatPage, 
     assert LATE_S < seconds(page, W_WAITED) <= took
 
 
-def test_without_other_ranks_autograd_waits_for_nobody(page: BeatPage) -> None:
+def test_autograd_does_not_wait_without_a_process_group(page: BeatPage) -> None:
     weight = torch.ones(1, requires_grad=True)
     (weight * 2).sum().backward()
     assert page.words[W_WAITED] == 0
@@ -189,7 +189,7 @@ def test_the_data_loader_is_waited_for(page: BeatPage) -> None:
     assert 2 * LATE_S <= seconds(page, W_LOADING) < 3 * LATE_S
 
 
-def test_garbage_takes_its_time(page: BeatPage) -> None:
+def test_garbage_collection_is_measured(page: BeatPage) -> None:
     gc.collect()
     assert 0 < seconds(page, W_COLLECTING) < 30
 

@@ -362,7 +362,7 @@ def test_a_replaced_signal_handler_is_logged_and_another_signal_is_used() -> Non
         rank.start()
         rank.wait_page(1)
         ready = rank.interrupt()
-        assert "has got another handler, <function theirs" in rank.notes[0].text
+        assert "now has the handler <function theirs" in rank.notes[0].text
         _again(rank, ready.port, 1)
         rank.expect(Raised)
         _again(rank, rank.expect_ready().port, 2)
