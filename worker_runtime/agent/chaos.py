@@ -8,6 +8,7 @@ import os
 import re
 import resource
 import signal
+from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
 
@@ -16,7 +17,11 @@ import trio
 from ...protocol.control.chaos import IN_THE_TRAINER, ChaosKind, PlannedFault
 from ...protocol.messages.agent_rank import BreakDown
 from ...protocol.messages.codec import encode_rank
+from ...protocol.messages.controller_agent import Harm, Unharmed
+from ...protocol.messages.log_line import LogLine
+from ...protocol.names import Slot
 from ...protocol.settings import Settings
+from .context import AgentContext
 from .processes.rank_process import RankProcess
 from .processes.tree import kill_all, marked, send
 
@@ -33,6 +38,26 @@ UNUSED = re.compile(r"\.(saving|bad)-")
 
 class CannotStrike(Exception):
     """The fault could not be injected. The message gives the reason."""
+
+
+async def inject(order: Harm, context: AgentContext, processes: Mapping[Slot, RankProcess], token: str) -> None:
+    """Inject a fault, or report to the controller why that is not possible. token: see `Agent`"""
+    fault, process = order.fault, processes.get(order.slot)
+    try:
+        if fault.kind is ChaosKind.NODE_LOSS:
+            lose_node(token)
+        elif fault.kind is ChaosKind.NETWORK_CUT:
+            context.link.cut(fault.lasts_s)
+        elif fault.kind is ChaosKind.BIT_FLIP:
+            where = (context.machine.job.settings, context.options.node, fault.draw)
+            what = await trio.to_thread.run_sync(flip_bit, *where, abandon_on_cancel=True)
+            context.log(LogLine("chaos", f"fault injection: flipped {what}", "warning"))
+        elif process is None or process.generation != order.generation or process.code is not None:
+            raise CannotStrike(f"the target process in {order.slot} has exited or been replaced")
+        else:
+            await strike_rank(fault, process)
+    except (CannotStrike, OSError) as error:
+        context.link.deliver(Unharmed(fault.number, str(error)))
 
 
 def lose_node(token: str) -> None:

@@ -57,7 +57,7 @@ NEEDED: Mapping[str, Callable[[], object]] = MappingProxyType(
 
 
 def too_few_files(slots: int) -> str:
-    """Raise the open file limit to what `slots` ranks need. Return an error message on failure, else an empty string."""
+    """Raise the open file limit to what `slots` ranks need. Return an error message, or "" on success."""
     needed = FILES + FILES_OF_A_RANK * slots
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     if resource.RLIM_INFINITY != soft < needed:

@@ -14,7 +14,7 @@ import trio.testing
 from perdure.protocol.messages.controller_agent import Directive, Phase
 from perdure.protocol.names import NO_ROUND, AgentName, Slot
 from perdure.protocol.settings import Settings
-from perdure.worker_runtime.agent import service
+from perdure.worker_runtime.agent import supervisor
 from perdure.worker_runtime.agent.options import AgentOptions
 from perdure.worker_runtime.agent.processes import oom
 from perdure.worker_runtime.agent.processes.oom import OomWatch
@@ -35,13 +35,13 @@ def test_an_oom_kill_that_a_rank_has_outlived_is_not_taken_for_its_own(
         AgentOptions("job", AgentName("n0"), "n0", "n0", 0, 1, "", tmp_path, ("true",), slots=1, settings=settings)
     )
     rank = SimpleNamespace(oom=OomWatch(os.getpid()))
-    agent._processes[Slot("n0/0")] = rank
+    agent._ranks.processes[Slot("n0/0")] = rank
     counts.write_text("oom_kill 1\n")
 
     async def main() -> None:
-        agent._interval_changed.set()
+        agent._heartbeats.interval_changed.set()
         with trio.move_on_after(0.2):
-            await agent._beats()
+            await agent._heartbeats.send_heartbeats()
 
     trio.run(main)
     assert not rank.oom.claim()
@@ -70,40 +70,40 @@ def test_an_agent_leaves_although_a_rank_outlives_sigkill(
 
     async def main() -> None:
         async with trio.open_nursery() as nursery:
-            agent._nursery = nursery
+            agent._context.nursery = nursery
             nursery.start_soon(agent._clock)
             agent._do(agent._machine.start(time.monotonic()))
             agent._do(agent._machine.welcomed(1, settings))
             agent._directed(1, Directive(NO_ROUND, Phase.HOLD))
-            await until(lambda: slot in agent._processes)
-            rank = agent._processes[slot]
+            await until(lambda: slot in agent._ranks.processes)
+            rank = agent._ranks.processes[slot]
             with monkeypatch.context() as patch:
-                patch.setattr(service, "kill", kill)
-                patch.setattr(service, "TEARDOWN_WAIT_S", 0.05)
+                patch.setattr(supervisor, "kill", kill)
+                patch.setattr(supervisor, "TEARDOWN_WAIT_S", 0.05)
                 if held == "while it closes its files":
                     rank.dying.set()
                 agent._directed(1, Directive(NO_ROUND, Phase.END, cause="done", code=7))
                 with trio.fail_after(10):
-                    await agent._left.wait()
-            assert agent._leave.code == 7
+                    await agent._leaving.wait()
+            assert agent._controllers.agent_code == 7
             rank.kill_at_once()
-            await until(lambda: not agent._processes)
+            await until(lambda: not agent._ranks.processes)
             nursery.cancel_scope.cancel()
 
     run(main)
 
 
-@pytest.mark.parametrize(("phase", "later_s"), [(Phase.RUN, service.GIVE_WAY_S), (Phase.ABORT, 0.0)])
+@pytest.mark.parametrize(("phase", "later_s"), [(Phase.RUN, supervisor.GIVE_WAY_S), (Phase.ABORT, 0.0)])
 def test_a_new_process_starts_later_only_if_a_round_has_begun_without_it(
     tmp_path: Path, phase: Phase, later_s: float
 ) -> None:
     agent: Any = Agent(
         AgentOptions("job", AgentName("n0"), "n0", "n0", 0, 1, "", tmp_path, ("true",), slots=1, settings=Settings())
     )
-    agent._machine.directive = Directive(1, phase)
+    agent._machine.job.directive = Directive(1, phase)
 
     async def main() -> float:
-        await agent._give_way()
+        await agent._ranks._give_way()
         return trio.current_time()
 
     assert trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0)) == later_s

@@ -8,7 +8,8 @@ per agent instead of one per rank. A report that may change a decision is never 
 from collections.abc import Iterable
 
 from ....protocol.messages.agent_rank import Entered, Raised, Ready
-from ....protocol.messages.controller_agent import Directive, Phase, Stage
+from ....protocol.messages.controller_agent import Directive, Phase, Report, Stage
+from .actions import Action
 from .slot import LocalSlot
 
 GATHER_FROM = 64
@@ -28,3 +29,39 @@ def may_wait(message: object, local: LocalSlot, slots: Iterable[LocalSlot], orde
     if order.phase is Phase.ABORT and isinstance(message, Raised | Ready):
         return any(slot.stage is Stage.RUNNING and slot.state.round == order.round for slot in living)
     return False
+
+
+class Outbox:
+    """Collects the actions that result from an event, and holds batched reports between events."""
+
+    def __init__(self) -> None:
+        self._actions: list[Action] = []
+        self.deadline: float | None = None
+        """When the batched reports have to be sent."""
+
+    @property
+    def is_empty(self) -> bool:
+        return not self._actions
+
+    def add(self, *actions: Action) -> None:
+        self._actions += actions
+
+    def report(self, local: LocalSlot) -> None:
+        self._actions.append(Report((local.state,)))
+
+    def flush_except_reports(self, now: float) -> list[Action]:
+        """Return the collected actions, but keep the reports for the next `flush`."""
+        if self.deadline is None:
+            self.deadline = now + GATHER_S
+        actions = self._actions
+        self._actions = [action for action in actions if isinstance(action, Report)]
+        return [action for action in actions if not isinstance(action, Report)]
+
+    def flush(self) -> list[Action]:
+        """Return the collected actions, with all reports merged into one."""
+        actions, self._actions, self.deadline = self._actions, [], None
+        reports = [action for action in actions if isinstance(action, Report)]
+        if len(reports) <= 1:
+            return actions
+        merged = Report(tuple(state for report in reports for state in report.slots))
+        return [action for action in actions if not isinstance(action, Report)] + [merged]

@@ -7,6 +7,7 @@ from typing import Any
 import msgspec
 
 from ....protocol.checkpoints import SaveId
+from ....protocol.faults import Fault, FaultKind
 from ....protocol.messages.agent_rank import HoldSteps, Recovering, StopAt
 from ....protocol.messages.controller_agent import ExitRecord, SlotState, Stage
 from ....protocol.names import NO_ROUND, Slot
@@ -113,6 +114,18 @@ class LocalSlot:
     def change(self, **fields: Any) -> None:
         """Update fields of `state` and increment its change counter."""
         self.state = msgspec.structs.replace(self.state, change=self.state.change + 1, **fields)
+
+    def new_fault(self, kind: FaultKind, message: str) -> Fault:
+        state = self.state
+        fault = Fault(state.slot, state.generation, state.round, kind, message, step=state.step)
+        return msgspec.structs.replace(fault, entered=state.round != NO_ROUND, reused=self.rounds > 1)
+
+    def exit_record(self, record: ExitRecord) -> ExitRecord:
+        """Add why the process was killed. A process that was killed for a slow exit keeps its intended exit code."""
+        lingers = self.lingers
+        if lingers is None or not lingers.overdue or lingers.code is None:
+            return msgspec.structs.replace(record, killed_by=self.killing)
+        return msgspec.structs.replace(record, code=lingers.code, killed_by="" if lingers.code else self.killing)
 
     def kill(self, why: str, *, hangs: bool = True, tells: bool = True, grace_s: float | None = None) -> list[Action]:
         """Return the action that kills the process, unless the process is already being killed.

@@ -13,34 +13,43 @@ LONGEST_PAUSE_S = 60.0
 """The maximum of the exponential backoff between one agent's attempts."""
 
 
-class Takeover:
-    """The schedule of one agent's failover attempts."""
+class ControllerWatch:
+    """Tracks how long an agent has had no controller, and schedules its failover attempts."""
 
     def __init__(self, order: int | None) -> None:
         """order: this agent's index in the job; None if the agent never starts a controller"""
         self._order = order
         self._pause_s = 0.0
-        self.at: float | None = None
-        """The time of the next attempt; None while there is a controller."""
+        self.absent_since: float | None = None
+        """When the agent started to wait for a controller; None if it has one or has given up."""
+        self.failover_at: float | None = None
+        """The time of the next failover attempt."""
+
+    @property
+    def is_connected(self) -> bool:
+        return self.absent_since is None
 
     def controller_lost(self, timeout_s: float, now: float) -> None:
+        self.absent_since = now
         if self._order is not None and timeout_s != inf:
             self._pause_s = timeout_s
-            self.at = now + timeout_s + self._order * TURN_S
+            self.failover_at = now + timeout_s + self._order * TURN_S
 
-    def over(self) -> None:
-        """Cancel further attempts, because there is a controller or the job is over."""
-        self.at = None
+    def stop_waiting(self) -> None:
+        """Cancel both timers, because there is a controller or the job is over."""
+        self.absent_since = self.failover_at = None
 
-    def excuse(self, gap_s: float) -> None:
-        """Postpone the next attempt by the time for which this agent, and perhaps the controller, was suspended."""
-        if self.at is not None:
-            self.at += gap_s
+    def discount_suspension(self, gap_s: float) -> None:
+        """Postpone both timers by the time for which this agent, and perhaps the controller, was suspended."""
+        if self.absent_since is not None:
+            self.absent_since += gap_s
+        if self.failover_at is not None:
+            self.failover_at += gap_s
 
-    def is_due(self, now: float) -> bool:
+    def is_failover_due(self, now: float) -> bool:
         """Return whether to start a controller now, and if so schedule the next attempt."""
-        if self.at is None or now < self.at:
+        if self.failover_at is None or now < self.failover_at:
             return False
         self._pause_s = min(self._pause_s * 2, max(LONGEST_PAUSE_S, self._pause_s))
-        self.at = now + self._pause_s
+        self.failover_at = now + self._pause_s
         return True

@@ -139,7 +139,7 @@ def test_learned_limits_count_for_agent_and_ranks_until_a_round_has_others() -> 
     assert fault is not None
     assert "rank_section_timeouts: step=70" in fault.message
     agent.directed(2, run_order(1), 100.0)
-    assert "step=180" in agent.settings.rank_section_timeouts
+    assert "step=180" in agent.job.settings.rank_section_timeouts
 
 
 @pytest.mark.parametrize(
@@ -359,7 +359,7 @@ def test_an_agent_without_a_controller_goes_on_until_controller_timeout() -> Non
     agent = running(msgspec.structs.replace(SETTINGS, soft_timeout=OFF, hard_timeout=OFF))
     agent.link_lost(10.0)
     assert agent.deadline() == 610.0
-    agent.welcomed(2, agent.settings)
+    agent.welcomed(2, agent.job.settings)
     agent.link_lost(20.0)
     actions = agent.tick({}, 620.0)
     [finish] = said(actions)

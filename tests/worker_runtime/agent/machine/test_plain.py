@@ -214,7 +214,7 @@ def test_a_process_that_is_done_and_hangs_in_its_exit_keeps_its_code() -> None:
     silent = RankProgress(auto=None, ping=None, pause_until=0.0, step=-1)
     for second in range(2, 4 + int(TERMS.settings.exit_timeout)):
         agent.tick(dict.fromkeys((S0, S1), silent), float(second))
-    assert agent.killing(S0, 1)
+    assert agent.table.kill_reason(S0, 1)
     assert [state.stage for state in told(exit_(agent, S0, -signal.SIGKILL))] == [Stage.RETURNED]
 
 

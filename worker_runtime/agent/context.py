@@ -1,0 +1,50 @@
+"""The objects that all tasks of an agent share."""
+
+from collections.abc import Callable
+from contextlib import suppress
+
+import trio
+
+from ...protocol.messages.log_line import LogLine
+from .controller_link import ControllerLink
+from .machine.actions import Action
+from .machine.machine import AgentMachine
+from .options import AgentOptions
+from .processes.output import AgentOutput
+
+
+class AgentContext:
+    """Gives the agent's tasks access to the machine, the controller link and the log."""
+
+    nursery: trio.Nursery
+    """Owns the agent's tasks. Set by `Agent.run`."""
+
+    def __init__(
+        self, options: AgentOptions, machine: AgentMachine, link: ControllerLink, do: Callable[[list[Action]], None]
+    ) -> None:
+        """do: executes the actions that the machine returns"""
+        self.options, self.machine, self.link, self.do = options, machine, link, do
+        self.output = AgentOutput(options.run_dir, options.agent, self._log_from_thread)
+        self.trio_token: trio.lowlevel.TrioToken | None = None
+        self.changed = trio.Event()
+        """Set after each step of the machine and each event of the link. The clock task then replaces it."""
+
+    def log(self, line: LogLine) -> None:
+        """Send a line to the job's log, or write it to this agent's stderr while there is no controller."""
+        if not self.link.log(line):
+            self.output.say(f"perdure agent {line.slot or self.options.agent}: {line.text}")
+
+    def warn(self, text: str) -> None:
+        self.log(LogLine("agent", text, "warning"))
+
+    def _log_from_thread(self, level: str, text: str) -> None:
+        if self.trio_token is not None:
+            with suppress(trio.RunFinishedError):
+                self.trio_token.run_sync_soon(self.log, LogLine("output", text, level))
+
+    async def close_output(self) -> None:
+        """Flush the ranks' remaining output while its reader makes progress, and log what could not be written."""
+        for text in self.output.held_up():  # before the wait, because the controller may be gone afterwards
+            self.log(LogLine("output", text, "warning"))
+        for text in await trio.to_thread.run_sync(self.output.close, abandon_on_cancel=True):
+            self.log(LogLine("output", text, "warning"))

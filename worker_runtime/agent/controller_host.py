@@ -1,0 +1,70 @@
+"""Runs the controllers that an agent starts: the job's own controller, or a failover controller."""
+
+import time
+from collections.abc import Callable, Sequence
+
+from ...protocol.exit_codes import ExitCode
+from .allocation import Allocation
+from .context import AgentContext
+from .controller_keeper import keep_controller
+from .machine.exit_policy import after_controller_exit, allocation_delay_s, controller_stop_signal
+
+
+class ControllerHost:
+    """Owns the agent's controller processes and its Slurm allocation."""
+
+    def __init__(self, context: AgentContext) -> None:
+        self._context = context
+        options = context.options
+        in_slurm = "SLURM_STEP_ID" in options.environ
+        self._allocation = Allocation(options.environ, options.node, context.warn) if in_slurm else None
+        self._failover_runs = False
+        self._ran_last_controller = False
+        """Whether the job was ended while this agent ran a failover controller."""
+        self.job_ended = False
+        """Whether a controller has ended the job."""
+        self.agent_code: int | None = None
+        """The agent's exit code, once the machine has decided to exit."""
+
+    async def run(self) -> None:
+        """Keep the job's own controller running."""
+        await self._keep(self._context.options.controller, self._controller_exited)
+
+    async def fail_over(self) -> None:
+        """Run a failover controller. It ends with this agent, and another agent then starts the next one."""
+        if self._failover_runs:
+            return
+        self._failover_runs = True
+        context = self._context
+        try:
+            over = await self._allocation.is_over() if self._allocation is not None else ""
+            if over:
+                context.do(context.machine.abandoned(int(ExitCode.CONTROLLER_LOST), over, time.monotonic()))
+            elif over is not None:
+                # This host may have several addresses, so advertise the one that the other hosts already use.
+                await self._keep((*context.options.deputy, "--advertise", context.link.address), lambda _: None)
+        finally:
+            # A failover controller that lost to another controller has exited before the end of the job.
+            self._ran_last_controller = self.job_ended
+            self._failover_runs = False
+
+    async def release_allocation(self, code: int) -> None:
+        """Release the Slurm allocation if that falls to this agent, which is about to exit with `code`."""
+        delay_s = allocation_delay_s(code, self._context.options.order, ran_last_controller=self._ran_last_controller)
+        if self._allocation is not None and delay_s is not None:
+            await self._allocation.end(code, delay_s)
+
+    async def _keep(self, command: Sequence[str], on_exit: Callable[[int], None]) -> None:
+        await keep_controller(command, self._context.warn, on_exit, lambda: self.job_ended, self._stop_signal)
+
+    def _controller_exited(self, code: int) -> None:
+        context = self._context
+        leave = after_controller_exit(code, agents=context.options.expected, connected=context.link.up)
+        if leave is not None and self.agent_code is None:
+            context.do(context.machine.abandoned(leave.code, leave.reason, time.monotonic()))
+
+    def _stop_signal(self) -> int | None:
+        if self.job_ended or self.agent_code is None:
+            return None
+        drained = self._context.machine.job.directive.drained
+        return controller_stop_signal(self.agent_code, drained=drained, is_failover=self._failover_runs)

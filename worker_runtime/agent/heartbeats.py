@@ -1,0 +1,103 @@
+"""Reads the ranks' heartbeat pages, for the machine's hang checks and for the heartbeats to the controller."""
+
+import time
+from collections.abc import Iterable, Iterator, Mapping
+
+import trio
+
+from ...protocol.host.process_id import is_stopped
+from ...protocol.messages.controller_agent import Heartbeat, RankBeat, Stage, abridged
+from ...protocol.names import NO_ROUND, Slot
+from ...protocol.reports.step_times import StepTimes
+from ...protocol.settings import OFF
+from ...protocol.transport.beat_times import until_next_beat_s
+from ..shared.step_times import step_times
+from .context import AgentContext
+from .machine.hang import RankProgress, progress_of
+from .machine.long_work import sample_interval_s
+from .machine.machine import LAG_LIMIT_S
+from .processes.rank_process import RankProcess
+
+WATCH_S = 0.01
+"""The interval between polls for the step at which a fault is to be injected."""
+
+
+class HeartbeatReader:
+    """Reads the pages of `processes`, which the `RankSupervisor` keeps up to date."""
+
+    def __init__(self, context: AgentContext, processes: Mapping[Slot, RankProcess]) -> None:
+        self._context, self._machine, self._processes = context, context.machine, processes
+        self.interval_changed = trio.Event()
+        self._watched = (NO_ROUND, -1)
+        """The round and the step that a chaos plan waits for."""
+
+    def progress(self, slots: Iterable[Slot]) -> dict[Slot, RankProgress]:
+        """Return the progress of those `slots` that have a process."""
+        pages: dict[Slot, RankProgress] = {}
+        for slot in slots:
+            if (process := self._processes.get(slot)) is not None and not process.finished:
+                beat = process.beats.read()
+                pages[slot] = progress_of(beat, stopped=not beat.ping_ns and is_stopped(process.pid))
+        return pages
+
+    async def sample_pages(self) -> None:
+        while True:
+            await trio.sleep(sample_interval_s(self._machine.job.limits))
+            if actions := self._machine.sampled(self.progress(self._processes), time.monotonic()):
+                self._context.do(actions)
+
+    async def send_heartbeats(self) -> None:
+        """Send heartbeats at the interval that the controller has set."""
+        interval, resumed_at = None, 0.0
+        while True:
+            pause_s = float("inf") if interval is None else until_next_beat_s(interval, time.time())
+            with trio.move_on_after(pause_s) as pause:
+                # A new interval applies immediately, because the old one may be longer than the new timeout.
+                await self.interval_changed.wait()
+                self.interval_changed = trio.Event()
+                interval = self._machine.job.settings.heartbeat_interval
+                continue
+            for process in self._processes.values():
+                process.oom.look()
+            if trio.current_time() > pause.deadline + LAG_LIMIT_S:  # suspended, so the ranks' output is still unread
+                resumed_at = time.monotonic()
+            quiet_s = min(self._quiet_s(), time.monotonic() - resumed_at)
+            self._context.link.beat(Heartbeat(abridged(self._rank_beats()), quiet_s, tuple(self._step_times())))
+
+    def watch_step(self, round: int, step: int) -> None:
+        """Send an extra heartbeat when a rank reaches `step`. This polls the pages, and only a chaos plan needs it."""
+        if self._watched != (round, step):
+            self._watched = round, step
+            self._context.nursery.start_soon(self._poll_step, round, step)
+
+    async def _poll_step(self, round: int, step: int) -> None:
+        link = self._context.link
+        while self._watched == (round, step) and self._machine.job.directive.round == round:
+            if link.up and any(beat.round == round and beat.step >= step for beat in self._rank_beats()):
+                link.tell(Heartbeat(abridged(self._rank_beats())))
+                return
+            await trio.sleep(WATCH_S)
+
+    def _quiet_s(self) -> float:
+        """Return the time since any rank last printed; 0 if that is unknown or `output_timeout` is off."""
+        if self._machine.job.settings.output_timeout == OFF:
+            return 0.0
+        printed = [process.printed_at() for process in self._processes.values()]
+        return max(time.monotonic() - max(printed), 0.0) if printed else 0.0
+
+    def _running(self) -> Iterator[tuple[int, RankProcess]]:
+        """Yield the local rank and the process of each slot that is in its training function."""
+        for slot, local in self._machine.slots.items():
+            process = self._processes.get(slot)
+            if local.stage is Stage.RUNNING and process is not None and not process.finished:
+                yield local.state.index, process
+
+    def _rank_beats(self) -> Iterator[RankBeat]:
+        for index, process in self._running():
+            page = process.beats.read()
+            yield RankBeat(index, page.round, page.step, page.saves)
+
+    def _step_times(self) -> Iterator[StepTimes]:
+        for index, process in self._running() if self._machine.job.settings.straggler_detection else ():
+            if (times := step_times(process.beats.words, index)) is not None:
+                yield times

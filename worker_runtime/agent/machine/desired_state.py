@@ -1,0 +1,59 @@
+"""The agent's view of the job: the latest desired state, the settings, and the timeouts that follow from both. Pure."""
+
+from ....protocol.checkpoints import NO_ORDERS, DepotOrders
+from ....protocol.config.section_limits import LearnedLimits
+from ....protocol.messages.controller_agent import Directive, Phase
+from ....protocol.names import NO_ROUND
+from ....protocol.settings import Settings
+from .actions import Action, OrderDepot
+from .converging import JobTerms
+from .hang import Limits
+
+
+class DesiredState:
+    """What the controller with the highest incarnation has sent to this agent."""
+
+    def __init__(self, terms: JobTerms) -> None:
+        self.incarnation = 0
+        self.directive = Directive(NO_ROUND, Phase.HOLD)
+        self.terms = terms
+        self.limits = Limits(terms.settings)
+        self._configured = terms.settings
+        self._learned: LearnedLimits | None = None
+        self._depot_orders = NO_ORDERS
+
+    @property
+    def settings(self) -> Settings:
+        """The job's settings, with learned timeouts in place of the configured ones."""
+        return self.terms.settings
+
+    @property
+    def is_over(self) -> bool:
+        return self.directive.phase is Phase.END
+
+    def accept_controller(self, incarnation: int, settings: Settings) -> list[Action]:
+        """Adopt a controller's settings. A new controller starts without orders for the checkpoint daemon."""
+        actions = self._order_depot(NO_ORDERS) if incarnation > self.incarnation else []
+        self.incarnation = max(self.incarnation, incarnation)
+        self._configured = settings
+        self.update_limits()
+        return actions
+
+    def replace(self, directive: Directive) -> list[Action]:
+        """Replace the desired state. Its timeouts take effect with `update_limits`."""
+        self.directive = directive
+        if directive.phase is Phase.RUN:
+            self._learned = directive.limits
+        return self._order_depot(directive.depot)
+
+    def update_limits(self) -> None:
+        configured, learned = self._configured, self._learned
+        self.terms.settings = configured if learned is None else learned.applied_to(configured)
+        outside, warm_up = self.directive.outside_is_set, self.directive.warm_up_is_set
+        self.limits = Limits(configured, learned, outside_is_set=outside, warm_up_is_set=warm_up)
+
+    def _order_depot(self, orders: DepotOrders) -> list[Action]:
+        if orders == self._depot_orders:
+            return []
+        self._depot_orders = orders
+        return [OrderDepot(orders)]

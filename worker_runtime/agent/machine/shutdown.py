@@ -1,0 +1,125 @@
+"""Decides how and when the agent stops: after a signal, at the end of the job, or without a controller. Pure."""
+
+from ....protocol.exit_codes import ExitCode
+from ....protocol.host.signals import ECHO_S
+from ....protocol.messages.controller_agent import Directive, Phase, StopRequest
+from ....protocol.messages.log_line import LogLine
+from ....protocol.names import NO_ROUND
+from .actions import Leave
+from .desired_state import DesiredState
+from .gathering import Outbox
+from .slot_table import SlotTable
+from .taking_over import ControllerWatch
+
+STOP_ANSWER_S = 5.0
+"""How long the controller may take to answer a stop request before the agent stops its ranks by itself.
+
+While the ranks train, the timeout is at least their time to checkpoint and exit, because they cannot agree on a last
+step without a controller.
+"""
+
+
+class Shutdown:
+    """Owns the agent's stop requests and its decision to exit. The methods add their actions to `outbox`."""
+
+    def __init__(self, job: DesiredState, table: SlotTable, controller: ControllerWatch, outbox: Outbox) -> None:
+        self._job, self._table, self._controller, self._outbox = job, table, controller, outbox
+        self.objection = ""
+        """Why this node cannot run the job with its settings; empty if it can."""
+        self.deadline: float | None = None
+        """When the agent stops its ranks by itself if the controller has not answered a stop request."""
+        self._deadline_code = int(ExitCode.TERMINATED)
+        self._is_requested = False
+        self._first_signal_at: float | None = None
+        self._requested_codes: set[int] = set()
+        self._drain_exit: tuple[int, str] | None = None
+        """The exit code and reason of a drained agent that got a signal. The job continues without this agent."""
+        self._has_left = False
+
+    def request(self, code: int, reason: str, now: float, *, warns: bool, forces: bool) -> None:
+        """Handle a signal; see `AgentMachine.stop`."""
+        job, table, since = self._job, self._table, self._first_signal_at
+        is_second = forces and since is not None and (now - since >= ECHO_S or code == ExitCode.INTERRUPTED)
+        if forces and not warns and since is None:
+            self._first_signal_at = now
+        self._is_requested = True
+        if is_second or job.is_over or (not self._controller.is_connected and not table.begun) or not table.slots:
+            self.stop_locally(code, reason, now)
+            if is_second:
+                table.kill_all_now("received a second stop signal")
+        elif job.directive.drained:
+            self._drain_exit = code, reason
+            self.leave_if_drained(now)
+        elif code not in self._requested_codes:  # the controller decides which of several codes wins
+            self._requested_codes.add(code)
+            if not warns and not job.directive.ends:
+                lead_s = job.settings.lead_s if job.directive.phase is Phase.RUN else 0.0
+                self._deadline_code, self.deadline = code, now + max(lead_s, STOP_ANSWER_S)
+            self._outbox.add(StopRequest(code, reason))
+
+    def refuse_job(self, now: float) -> None:
+        """Act on `objection`, once: end the job if no rank runs yet, and otherwise stop only this agent."""
+        if self._is_requested:
+            return
+        self._is_requested = True
+        code = int(ExitCode.USAGE)
+        if self._job.directive.round == NO_ROUND:
+            self._outbox.add(StopRequest(code, self.objection))
+            self._deadline_code, self.deadline = code, now + STOP_ANSWER_S
+        else:
+            self.stop_locally(code, self.objection, now)
+
+    def controller_connected(self, objection: str) -> None:
+        """Pass on a stop that this agent carried out while it had no controller."""
+        self.objection = objection
+        if self._job.is_over and self._is_requested and not objection:
+            self._outbox.add(StopRequest(self._job.directive.code, self._job.directive.cause))
+
+    def directive_changed(self) -> None:
+        job = self._job
+        if self._drain_exit is not None and not job.directive.drained and not job.is_over:
+            # Other agents were lost and the job needs this one after all, so the signal now stops the whole job.
+            self._outbox.add(StopRequest(*self._drain_exit))
+            self._drain_exit = None
+        if job.is_over or job.directive.ends:
+            self.deadline = None
+
+    def check_timeouts(self, now: float) -> None:
+        """Stop the ranks if the controller has been absent, or has not answered a stop request, for too long."""
+        since, timeout_s = self._controller.absent_since, self._job.settings.controller_timeout
+        if since is not None and now >= since + timeout_s:
+            reason = f"no controller for {timeout_s:g} s (controller_timeout)"
+            self.stop_locally(int(ExitCode.CONTROLLER_LOST), reason, now)
+        if self.deadline is not None and now >= self.deadline:
+            self.stop_locally(self._deadline_code, "no controller answered the stop request", now)
+
+    def stop_locally(self, code: int, reason: str, now: float) -> None:
+        """Stop the ranks without the controller. If they are already stopping, end their grace period."""
+        job = self._job
+        self.deadline = None
+        self._controller.stop_waiting()
+        if not job.is_over:
+            asked = code in (ExitCode.HANGUP, ExitCode.INTERRUPTED, ExitCode.TERMINATED, ExitCode.REQUEUE)
+            text = f"stopping this agent's ranks with exit code {code}: {reason}"
+            self._outbox.add(LogLine("ending", text, "warning" if asked else "error"))
+            last = job.directive
+            job.directive = Directive(last.round, Phase.END, cause=reason, code=code, drained=last.drained)
+        else:
+            self._table.kill_at = now
+        for local in self._table.slots.values():
+            self._table.reconcile(local, now)
+        self.leave_if_over()
+
+    def leave_if_drained(self, now: float) -> None:
+        """Exit a drained agent once its ranks are gone. Until then the job needs them for a last checkpoint."""
+        if self._drain_exit is not None and not self._job.is_over and self._table.all_gone:
+            self.stop_locally(*self._drain_exit, now)
+
+    def leave_if_over(self) -> None:
+        """Exit once the job is over and all processes are gone."""
+        if not self._job.is_over:
+            return
+        self._table.retire_unstarted()
+        if not self._has_left and self._table.all_gone:
+            self._has_left = True
+            self._outbox.add(Leave(self._job.directive.code, self._job.directive.cause))

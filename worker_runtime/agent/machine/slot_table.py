@@ -1,0 +1,166 @@
+"""The slots of one agent: starts, replaces and kills their processes to match the desired state. Pure."""
+
+import signal
+from math import inf
+
+from ....protocol.messages.controller_agent import ExitRecord, Phase, Stage
+from ....protocol.messages.log_line import LogLine
+from ....protocol.names import NO_ROUND, AgentName, Slot, slot_name
+from . import plain
+from .actions import HoldPort, KillProcess, Spawn
+from .converging import converge
+from .desired_state import DesiredState
+from .early_variables import EarlyVariables
+from .gathering import Outbox
+from .lingering import follow
+from .positions import tell_position
+from .slot import LocalSlot
+
+
+class SlotTable:
+    """Owns the slots. The methods add their actions to `outbox`."""
+
+    def __init__(self, job: DesiredState, outbox: Outbox, *, plain: bool) -> None:
+        self._job, self._outbox = job, outbox
+        self.slots: dict[Slot, LocalSlot] = {}
+        self.early = EarlyVariables()
+        self.plain = plain
+        """Whether the program is treated as an unmodified script; see `plain.py`."""
+        self._is_known_resilient = False
+        self.begun = False
+        """Whether the first processes have been started."""
+        self.kill_at: float | None = None
+        """When to kill the processes that are still alive after the end of the job."""
+
+    @property
+    def all_gone(self) -> bool:
+        return all(local.stage is Stage.GONE for local in self.slots.values())
+
+    def create(self, agent: AgentName, indices: range) -> None:
+        for index in indices:
+            slot = slot_name(agent, index)
+            self.slots[slot] = LocalSlot.new(slot, index, 1, inf, plain=self.plain)
+
+    def find(self, slot: Slot, generation: int) -> LocalSlot | None:
+        """Return the slot, unless it has moved on to another generation."""
+        local = self.slots.get(slot)
+        return local if local is not None and local.generation == generation else None
+
+    def kill_reason(self, slot: Slot, generation: int) -> str:
+        """Return why this process is being killed; empty if it is not."""
+        local = self.find(slot, generation)
+        return local.killing if local is not None else ""
+
+    def begin(self, now: float) -> None:
+        """Start the first process of each slot, unless their environment variables are still unknown."""
+        if self.early.are_awaited and not self.plain:
+            return
+        self.begun = True
+        for local in self.slots.values():
+            local.spawned = now
+            self._fill(local, spare=False)
+
+    def follow_program_kind(self, now: float) -> None:
+        """Follow `Directive.plain`. A program that has called a resilient function is never unmodified again."""
+        job = self._job
+        if job.directive.plain is None or self._is_known_resilient or job.is_over:
+            return
+        self.plain = job.directive.plain
+        for local in self.slots.values():
+            if not self.begun:
+                local.change(plain=self.plain)
+            elif self.plain:
+                self._outbox.add(*self.early.adopt(local, job.directive, now + job.limits.shortest_s))
+
+    def mark_resilient(self, local: LocalSlot, now: float) -> None:
+        """Handle a call of a resilient function by a process that was started as an unmodified script."""
+        self._outbox.add(*plain.enter(local, self._job.directive, self._job.terms))
+        self._is_known_resilient = True
+        if not self.plain:
+            return
+        self.plain = False
+        text = "the script calls a resilient function that was not detected at launch, so hot spares start only now"
+        self._outbox.add(LogLine("program", f"{text}; pass --no-plain to start them at launch"))
+        for other in list(self.slots.values()):
+            self.reconcile(other, now)
+
+    def reconcile(self, local: LocalSlot, now: float) -> None:
+        """Move one slot toward the desired state."""
+        job, directive, over = self._job, self._job.directive, self._job.is_over
+        generation = directive.generations.get(local.slot, 0)
+        # After the function has completed, the job also waits for every process that is not going to be replaced.
+        is_awaited = over or (directive.phase is Phase.RELEASE and generation <= local.generation)
+        if local.stage is Stage.GONE and generation > local.generation and not over:
+            self._replace(local, generation, now)
+        elif local.stuck and local.stage is not Stage.GONE and is_awaited:
+            self._leave_behind(local)
+        elif not self.plain and plain.waits(local) and not over:
+            self._outbox.add(*plain.make_room(local))
+            self._replace(local, local.generation + 1, now)
+        elif local.alive:
+            interrupted = local.interrupted
+            self._outbox.add(*tell_position(local, directive))
+            reconcile_process = plain.converge if local.state.plain else converge
+            self._outbox.add(*reconcile_process(local, directive, job.terms))
+            if local.interrupted != interrupted:
+                local.interrupted_at = now
+            follow(local, now)
+            if over and self.kill_at is None:
+                self.kill_at = now + job.settings.termination_grace_time
+
+    def kill_remaining(self, now: float) -> None:
+        """Kill all live processes if the grace period after the end of the job has expired."""
+        if self.kill_at is None or now < self.kill_at:
+            return
+        self.kill_at = None
+        for local in self.slots.values():
+            if not local.alive:
+                continue
+            self._outbox.add(*local.kill("the job is over", hangs=False))
+            if local.state.plain and local.stopped == local.state.round != NO_ROUND:
+                # The script already got SIGTERM for an orderly stop, whose longer grace period ends with the job.
+                self._outbox.add(KillProcess(local.slot, local.generation, local.killing, at_once=True, tells=False))
+
+    def kill_all_now(self, why: str) -> None:
+        self.kill_at = None
+        for local in self.slots.values():
+            if local.alive:
+                local.killing = local.killing or why
+                self._outbox.add(KillProcess(local.slot, local.generation, why, at_once=True))
+
+    def retire_unstarted(self) -> None:
+        """Report all slots as gone if their first processes were never started."""
+        if self.begun:
+            return
+        record = ExitRecord(0, killed_by="the job ended before this process was started")
+        for local in self.slots.values():
+            if local.stage is not Stage.GONE:
+                local.change(stage=Stage.GONE, exit=record)
+                self._outbox.report(local)
+
+    def _fill(self, local: LocalSlot, *, spare: bool) -> None:
+        """Prepare an empty slot for a rank assignment."""
+        if local.state.plain:
+            self._outbox.add(HoldPort(local.slot, local.generation))
+        else:
+            self._outbox.add(Spawn(local.slot, local.generation, spare))
+
+    def _replace(self, local: LocalSlot, generation: int, now: float) -> None:
+        new = self.slots[local.slot] = LocalSlot.new(local.slot, local.state.index, generation, now, plain=self.plain)
+        self._fill(new, spare=True)
+        self._outbox.report(new)
+
+    def _leave_behind(self, local: LocalSlot) -> None:
+        """Report an unkillable process as gone. If it had started to exit, it keeps its exit code."""
+        if local.lingers is not None:
+            local.lingers.overdue = True
+        text = f"pid {local.state.pid} cannot be killed and is left behind because the job is over"
+        self._outbox.add(LogLine("unkillable", text, "error", local.slot))
+        local.look_at = None
+        if not local.killing:  # the process started to die by itself, so its children are still alive
+            why = "the process does not exit"
+            self._outbox.add(KillProcess(local.slot, local.generation, why, at_once=True))
+            if local.lingers is None or local.lingers.code is None:
+                local.killing = why
+        local.change(stage=Stage.GONE, exit=local.exit_record(ExitRecord(-signal.SIGKILL)))
+        self._outbox.report(local)

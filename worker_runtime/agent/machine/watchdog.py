@@ -1,0 +1,109 @@
+"""Enforces the timeouts of an agent's processes: hangs, startup, in-process recovery and exit. Pure."""
+
+from collections.abc import Iterator, Mapping
+from dataclasses import replace
+
+import msgspec
+
+from ....protocol.faults import FaultKind
+from ....protocol.messages.controller_agent import Stage
+from ....protocol.messages.log_line import LogLine
+from ....protocol.names import Slot
+from .actions import Action
+from .desired_state import DesiredState
+from .gathering import Outbox
+from .hang import NEARLY, RankProgress, judge
+from .lingering import deadline, judge_lingering
+from .recovery import judge_step, step_deadline, step_limit_s
+from .slot import LocalSlot
+from .slot_table import SlotTable
+
+
+class SlotWatchdog:
+    """Checks the slots of `table`, and adds faults, kills and log lines to `outbox`."""
+
+    def __init__(self, job: DesiredState, table: SlotTable, outbox: Outbox) -> None:
+        self._job, self._table, self._outbox = job, table, outbox
+        self._resumed_at = 0.0
+        """When this agent last resumed after it was suspended."""
+
+    def deadlines(self) -> Iterator[float | None]:
+        """Yield the times at which `check` has to be called; None for a timeout that is not running."""
+        settings = self._job.settings
+        step_s = step_limit_s(settings, self._job.directive)
+        for local in self._table.slots.values():
+            yield local.look_at
+            yield self._startup_deadline(local) if self._table.begun else None
+            yield deadline(local, settings.exit_timeout) if local.alive else None
+            yield step_deadline(local, step_s)
+
+    def check(self, pages: Mapping[Slot, RankProgress], now: float) -> None:
+        """Act on all expired timeouts."""
+        settings = self._job.settings
+        self._check_hangs(pages, now)
+        for local in self._table.slots.values():
+            if (due := self._startup_deadline(local)) is not None and now >= due:
+                why = f"did not reach the resilient function within {settings.startup_timeout:g} s (startup_timeout)"
+                self._outbox.add(*local.kill(why))
+            self._outbox.add(*self.check_recovery(local, now))
+            self._outbox.add(*judge_lingering(local, now, settings.exit_timeout, observe_only=settings.observe_only))
+
+    def check_recovery(self, local: LocalSlot, now: float) -> list[Action]:
+        """Return the actions for a recovery step that has failed or is overdue."""
+        settings = self._job.settings
+        limit_s = step_limit_s(settings, self._job.directive)
+        return judge_step(local, now, limit_s, observe_only=settings.observe_only)
+
+    def discount_suspension(self, gap_s: float, now: float) -> None:
+        """Exclude from all timeouts the `gap_s` for which this agent, and perhaps its ranks, were suspended."""
+        self._resumed_at = now
+        for local in self._table.slots.values():
+            if local.stage is Stage.STARTING:
+                local.spawned += gap_s
+            if local.lingers is not None:
+                local.lingers.since += gap_s
+            local.recovering_since = now
+
+    def _startup_deadline(self, local: LocalSlot) -> float | None:
+        is_starting = local.stage is Stage.STARTING and not local.killing
+        return local.spawned + self._job.settings.startup_timeout if is_starting else None
+
+    def _check_hangs(self, pages: Mapping[Slot, RankProgress], now: float) -> None:
+        """Check the ranks that are due. If one is hung, also report those that are close to their timeout."""
+        watched = [s for s in self._table.slots.values() if s.look_at is not None and s.slot in pages]
+        found = [self._check_hang(s, pages[s.slot], now) for s in watched if s.look_at is not None and s.look_at <= now]
+        for local in watched if any(found) else ():
+            if local.state.fault is None:
+                self._check_hang(local, pages[local.slot], now, NEARLY)
+
+    def _check_hang(self, local: LocalSlot, progress: RankProgress, now: float, share: float = 1.0) -> bool:
+        """Check one rank, and return whether it is newly hung. share: the fraction of each interrupt timeout to use"""
+        fault, limits = local.state.fault, self._job.limits
+        is_hung = fault is not None and fault.kind is FaultKind.SOFT_HANG
+        is_interrupted = local.interrupted >= local.state.round
+        with_ping = is_hung or not is_interrupted
+        # A section may legitimately have run for long before the interrupt, so count the timeout from the interrupt.
+        start = local.interrupted_at if not with_ping and (progress.has_own_limits or progress.is_starting) else 0.0
+        progress = replace(progress, pause_until=max(progress.pause_until, self._resumed_at, start, local.waited_until))
+        since = local.hangs_since if is_hung and is_interrupted else None
+        result = judge(progress, now, limits, with_ping=with_ping, hangs_since=since, share=share)
+        # Check again by then at the latest, because the rank may start another activity or leave a pause early.
+        soonest = now + limits.shortest_s
+        local.look_at = None if local.killing else min(result.again_at, soonest)
+        if not result.soft and not result.hard:
+            return False
+        if self._job.settings.observe_only:
+            text = f"{result.text}; no action taken (observe_only)"
+            self._outbox.add(LogLine("observed", text, "warning", local.slot))
+            local.look_at = soonest
+            return False
+        if fault is None:
+            found = local.new_fault(FaultKind.SOFT_HANG if result.soft else FaultKind.HARD_HANG, result.text)
+            runs = progress.interpreter_runs(now, limits)
+            found = msgspec.structs.replace(found, stale_s=result.stale_s, step=progress.step, interpreter_runs=runs)
+            local.hangs_since = now
+            local.change(fault=found)
+            self._outbox.report(local)
+        if result.hard:
+            self._outbox.add(*local.kill(result.text))
+        return fault is None

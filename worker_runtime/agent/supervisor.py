@@ -1,0 +1,318 @@
+"""Starts, watches and kills an agent's rank processes, and passes their messages and exits to the machine."""
+
+import signal
+import time
+
+import msgspec
+import trio
+
+from ...protocol.control.chaos import StepStruck
+from ...protocol.messages.agent_rank import (
+    RANK_MESSAGE_LIMIT,
+    Enter,
+    FromRank,
+    Imported,
+    Importing,
+    Located,
+    Ready,
+    Returned,
+    Signalled,
+)
+from ...protocol.messages.codec import BadMessage, decode_from_rank, encode_rank
+from ...protocol.messages.controller_agent import ExitRecord, Phase
+from ...protocol.messages.log_line import LogLine
+from ...protocol.names import Slot
+from ...protocol.reports.model_hash import HashedParameters, ModelHash
+from ...protocol.reports.position import Position
+from ...protocol.settings import Settings
+from ..shared.beat_page import W_AUTO, W_GROUP_TIMEOUT
+from ..shared.section_times import seen_times
+from .context import AgentContext
+from .first_store import FirstStore
+from .machine.actions import HoldPort, KillProcess, LocateRank, Say, Spawn, TellLingering
+from .machine.exit_policy import SPAWN_CANCELLED, spawn_failed
+from .machine.slowest import SlowestTimes
+from .processes.forks import Forks
+from .processes.held_port import HeldPort
+from .processes.locating import locate
+from .processes.rank_process import (
+    TEARDOWN_WAIT_S,
+    UNKILLABLE,
+    RankProcess,
+    SpawnError,
+    finish,
+    kill,
+    kill_tree_now,
+    spawn,
+    wait_exit,
+)
+from .rank_environment import RankEnvironment
+
+GIVE_WAY_S = 0.05
+"""The delay before a new hot spare is started while a round is running."""
+
+
+class RankSupervisor:
+    """Owns the rank processes, their fork server and their reserved ports."""
+
+    def __init__(self, context: AgentContext, token: str) -> None:
+        self._context, self._machine = context, context.machine
+        self.environment = RankEnvironment(context.options, token)
+        self.forks = Forks(self.environment.base, context.options.command, context.warn)
+        self.processes: dict[Slot, RankProcess] = {}
+        self._spawning: dict[Slot, trio.CancelScope] = {}
+        self._ports: dict[Slot, HeldPort] = {}
+        """The ports that are reserved for slots without a process."""
+        self._first_store = FirstStore()
+        self._times = SlowestTimes()
+
+    def open_ports(self) -> None:
+        self._machine.table.early.ports = self._first_store.open()
+
+    def close_ports(self) -> None:
+        while self._ports:
+            self._ports.popitem()[1].close()
+        self._first_store.close()
+
+    def configure(self, settings: Settings) -> None:
+        """Apply the job's settings to the ranks' environment. Call this only before the first process starts."""
+        for line in self.environment.settle(settings):
+            self._context.log(line)
+        self.forks = Forks(self.environment.base, self._context.options.command, self._context.warn)
+
+    # ---- actions ----------------------------------------------------------------------------------------------
+
+    def do(self, action: Say | Spawn | HoldPort | KillProcess | LocateRank | TellLingering) -> None:
+        """Execute an action of the machine. An action that may block gets a task of its own."""
+        match action:
+            case Say():
+                self._send(action)
+            case TellLingering():
+                self._log_lingering(action)
+            case Spawn():
+                self._context.nursery.start_soon(self._spawn, action)
+            case HoldPort():
+                self._context.nursery.start_soon(self._hold_port, action)
+            case KillProcess():
+                self._context.nursery.start_soon(self._kill, action)
+            case LocateRank():
+                self._context.nursery.start_soon(self._locate, action)
+
+    async def _hold_port(self, action: HoldPort) -> None:
+        await trio.lowlevel.checkpoint()
+        context, now = self._context, time.monotonic()
+        if action.slot in self._ports:
+            self._ports.pop(action.slot).close()
+        try:
+            port = self._ports[action.slot] = HeldPort()
+        except OSError as error:
+            text = f"cannot reserve a port for {action.slot}: {error.strerror}; check this agent's ulimit -n"
+            context.warn(text)
+            context.do(self._machine.exited(action.slot, action.generation, spawn_failed(text), -1, now))
+        else:
+            context.do(self._machine.port_held(action.slot, action.generation, port.number, now))
+
+    async def _spawn(self, action: Spawn) -> None:
+        context, machine, early = self._context, self._machine, self._machine.table.early
+        server = self.forks.server_for(action.slot) if action.spare else None
+        process, record = None, SPAWN_CANCELLED
+        self._spawning[action.slot] = trio.CancelScope()
+        try:
+            with self._spawning[action.slot]:
+                while action.environ and action.slot in self.processes:
+                    await context.changed.wait()  # children of the previous process may still hold a device or a port
+                if action.spare and not action.environ:
+                    await self._give_way()
+                variables = early.for_process(machine.slots[action.slot], machine.job.terms, context.options.slots)
+                process = await spawn(
+                    context.options.command,
+                    action.slot,
+                    action.generation,
+                    {**self.environment.base, **(action.environ or variables)},
+                    outlets=context.output.outlets,
+                    fork_server=server,
+                    settings=machine.job.settings,
+                    world_size=machine.job.directive.world_size,
+                )
+        except (SpawnError, OSError) as error:
+            text = str(error)
+            if isinstance(error, OSError):  # the socket, the heartbeat page or the pipes could not be created
+                text = f"cannot start rank {action.slot}: {error.strerror}; check this agent's limits (ulimit -n, -u)"
+            context.warn(text)
+            record = spawn_failed(text)
+        finally:
+            del self._spawning[action.slot]
+        if process is None:
+            context.do(machine.exited(action.slot, action.generation, record, -1, time.monotonic()))
+        else:
+            self._supervise(process)
+            local = machine.slots[action.slot]
+            if await self._first_store.is_opened_while(lambda: early.may_open_store(local)):
+                context.do(early.opened_store(local))
+
+    async def _give_way(self) -> None:
+        """Briefly leave the CPUs to a round that has started without the new process, while its ranks connect."""
+        with trio.move_on_after(GIVE_WAY_S):
+            while self._machine.job.directive.phase is Phase.RUN:
+                await self._context.changed.wait()
+
+    def _send(self, action: Say) -> None:
+        process = self._find(action.slot, action.generation)
+        if process is None or process.finished:
+            return
+        message = action.message
+        if isinstance(message, Enter) and (missing := self.environment.missing(message.settings)):
+            message = msgspec.structs.replace(message, environ=missing)
+            for line in self.environment.announce(message.settings):
+                self._context.log(line)
+        try:
+            process.sock.send(encode_rank(message))
+        except BlockingIOError:
+            self._context.warn(f"dropped a message to {action.slot}: the rank is not reading and its socket is full")
+        except OSError:
+            pass  # the process is dead, which `_reap` reports
+
+    async def _kill(self, action: KillProcess) -> None:
+        if action.slot in self._spawning:
+            self._spawning[action.slot].cancel()  # the spawn may be waiting for the fork server's imports
+            return
+        context, process = self._context, self._find(action.slot, action.generation)
+        if process is None:
+            return
+        if action.tells:
+            context.log(LogLine("kill", f"killing pid {process.pid}: {action.why}", "warning", action.slot))
+        if action.hangs and (position := (await self._position_of(process))[0]).place:
+            text = f"main thread was blocked at {position.place} in {position.function}"
+            context.log(LogLine("stands", text, "warning", action.slot))
+        grace_s = self._machine.job.settings.termination_grace_time if action.grace_s is None else action.grace_s
+        outcome = await (kill_tree_now(process) if action.at_once else kill(process, grace_s))
+        # A process can be stuck although its main thread is dead: in another thread, or while its files are closed.
+        with trio.move_on_after(0.0 if outcome == UNKILLABLE else TEARDOWN_WAIT_S):
+            while process.code is None:
+                await context.changed.wait()
+        if process.code is None:
+            context.do(self._machine.outlived(process.slot, process.generation, time.monotonic()))
+        elif outcome == UNKILLABLE:
+            text = f"a child process of pid {process.pid} survived SIGKILL; this node may be faulty"
+            context.log(LogLine("unkillable", text, "error", action.slot))
+
+    async def _locate(self, action: LocateRank) -> None:
+        if (process := self._find(action.slot, action.generation)) is not None:
+            position, stacks = await self._position_of(process)
+            self._context.do(self._machine.located(action.slot, action.generation, action.round, position, stacks))
+
+    async def _position_of(self, process: RankProcess) -> tuple[Position, str]:
+        """Return where a process is blocked, and its stack traces. Both are empty if the process is dead."""
+        try:
+            return await locate(process, lambda message: self._send(Say(process.slot, process.generation, message)))
+        except OSError:
+            return Position(), ""
+
+    def _log_lingering(self, action: TellLingering) -> None:
+        process = self._find(action.slot, action.generation)
+        children = process.children() if process is not None else ""
+        text = f"{action.text}; {children}" if children else action.text
+        self._context.log(LogLine("lingers", text, action.level, action.slot))
+
+    def _find(self, slot: Slot, generation: int) -> RankProcess | None:
+        process = self.processes.get(slot)
+        return process if process is not None and process.generation == generation else None
+
+    # ---- the tasks of each process ----------------------------------------------------------------------------
+
+    def _supervise(self, process: RankProcess) -> None:
+        context = self._context
+        self.processes[process.slot] = process
+        context.do(self._machine.spawned(process.slot, process.generation, process.pid, time.monotonic()))
+        context.nursery.start_soon(self._listen, process)
+        context.nursery.start_soon(self._reap, process)
+        if why := self._machine.table.kill_reason(process.slot, process.generation):
+            self.do(KillProcess(process.slot, process.generation, why))
+
+    async def _listen(self, process: RankProcess) -> None:
+        """Receive a rank's messages until it closes its socket."""
+        while not process.finished:
+            try:
+                await trio.lowlevel.wait_readable(process.sock)
+            except (trio.ClosedResourceError, ValueError, OSError):
+                return
+            if not self._drain(process):
+                return
+
+    def _drain(self, process: RankProcess) -> bool:
+        """Handle all queued messages. Return False if no more can arrive."""
+        while not process.finished:
+            try:
+                packet = process.sock.recv(RANK_MESSAGE_LIMIT)
+            except BlockingIOError:
+                return True
+            except OSError:
+                return False
+            if not packet:
+                return False
+            try:
+                message = decode_from_rank(packet)
+            except BadMessage as error:
+                self._context.warn(f"ignored an invalid message from {process.slot}: {error}")
+                continue
+            self._handle_message(process, message)
+        return False
+
+    def _handle_message(self, process: RankProcess, message: FromRank) -> None:
+        context, machine = self._context, self._machine
+        match message:
+            case Located():
+                process.question.hear(message)
+            case Imported():
+                self.forks.told(process.slot, message)
+            case Importing():
+                self.forks.importing(process.slot, process.generation, message)
+            case ModelHash() | HashedParameters():
+                context.link.tell(msgspec.structs.replace(message, slot=process.slot))
+            case StepStruck():
+                context.link.deliver(message)
+            case Signalled():
+                if not machine.table.kill_reason(process.slot, process.generation):
+                    context.do(machine.signalled(message.number, process.slot, time.monotonic()))
+            case _:
+                if isinstance(message, Ready | Returned):
+                    self._report_section_times(process, returned=isinstance(message, Returned))
+                step = process.beats.read().step
+                context.do(machine.rank_said(process.slot, process.generation, message, step, time.monotonic()))
+
+    def _report_section_times(self, process: RankProcess, *, returned: bool) -> None:
+        """Report the section durations of a rank that has left its function. returned: it left without a fault"""
+        if self._machine.job.settings.calc_ft_timeouts:
+            world_size, seen = seen_times(process.beats, time.monotonic_ns() if returned else 0)
+            changed = self._times.add(world_size, seen, process.beats.words[W_GROUP_TIMEOUT] / 1e9)
+            if changed is not None:
+                self._context.link.deliver(changed)
+
+    async def _reap(self, process: RankProcess) -> None:
+        """Wait for a process to exit and report that. Then kill its descendants."""
+        async with trio.open_nursery() as watching:
+            watching.start_soon(self._watch_dying, process)
+            code = await wait_exit(process)
+            watching.cancel_scope.cancel()
+        self._drain(process)
+        # Without the runtime, the whole script counts as the function.
+        self._report_section_times(process, returned=code == 0 and not process.beats.words[W_AUTO])
+        record = ExitRecord(code, oom=code == -signal.SIGKILL and process.oom.claim(), stderr=process.stderr.text())
+        step = process.beats.read().step
+        self._context.do(self._machine.exited(process.slot, process.generation, record, step, time.monotonic()))
+        trio.lowlevel.notify_closing(process.sock)
+        await finish(process, self._machine.job.settings.termination_grace_time)
+        if self.processes.get(process.slot) is process:
+            del self.processes[process.slot]
+            self._context.changed.set()
+
+    async def _watch_dying(self, process: RankProcess) -> None:
+        """Report early that a process is dying, because its exit is visible only after the kernel frees its memory."""
+        await process.dying.wait()
+        self.report_if_dying(process)
+        await trio.sleep(TEARDOWN_WAIT_S)  # cancelled when the process exits
+        self._context.do(self._machine.outlived(process.slot, process.generation, time.monotonic()))
+
+    def report_if_dying(self, process: RankProcess) -> None:
+        if not process.finished and process.code is None and process.is_exiting():
+            self._context.do(self._machine.dying(process.slot, process.generation, process.beats.read().step))
