@@ -1,13 +1,10 @@
-"""The agent's connection to the controller: discovery, handshake, and reliable delivery in both directions.
+"""The agent's connection to the controller: the handshake and reliable delivery in both directions.
 
 The endpoint file in the run directory names the current controller. A new controller has a different port, so the file
 is polled with backoff while there is no connection. Each connection is a new session. A session starts with a Hello,
 which carries all unacknowledged reports and is resent until the controller answers.
 
 In a large job most reports go through a relay (`relaying.py`). Urgent reports and all retransmissions go directly.
-
-An agent belongs to one attempt of the job. It ignores the stale endpoint of an earlier attempt. The endpoint of a later
-attempt means that the agent's own attempt is over.
 """
 
 import secrets
@@ -50,9 +47,8 @@ from ...protocol.messages.controller_agent import (
 )
 from ...protocol.messages.log_line import LogLine
 from ...protocol.reports.model_hash import HashedParameters, ModelHash, TellParameters
-from ...protocol.run_files.endpoint import Endpoint, EndpointError
-from ...protocol.run_files.keys import ENVIRONMENT, JobKeys, KeysError, keys_from_environment, load_keys
-from ...protocol.run_files.verdict import JobEnd
+from ...protocol.run_files.endpoint import Endpoint
+from ...protocol.run_files.keys import JobKeys
 from ...protocol.transport.dealer import AgentEvent, AgentSocket
 from ...protocol.transport.delivery import LIMIT, LinkFull, ReceiveWindow, ReliableQueue
 from ...protocol.transport.relay import BODY_LIMIT, BeatRoute, is_urgent
@@ -64,7 +60,7 @@ from ...protocol.transport.wire import (
     local_address,
     resolve_address,
 )
-from .job_end import JobEndWatch
+from .discovery import ANOTHER_ATTEMPT_S, ControllerFinder
 from .relaying import Relaying
 
 RESEND_AFTER_S = 1.0
@@ -77,10 +73,6 @@ PATIENCE_S = 10.0
 """Advice is logged after this long without a controller or without a connection to it."""
 HELLO_SAVES_BYTES = 1 << 19
 """The space for checkpoint reports in a Hello, which is limited to 1 MiB. The oldest excess reports are sent later."""
-ANOTHER_ATTEMPT_S = 60.0
-"""How long an agent whose job has already ended waits for a controller to start another attempt."""
-READ_TIMEOUT_S = 5.0
-"""The timeout for reading the run directory."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -113,20 +105,17 @@ class ControllerLink:
         self, job: str, run_dir: Path, environ: dict[str, str], handlers: Handlers, *, starts_controller: bool = False
     ) -> None:
         """starts_controller: this agent starts the controller, so it never gives up waiting for a new attempt"""
-        self._job = job
-        self._guesses_until = float("inf") if starts_controller else time.monotonic() + ANOTHER_ATTEMPT_S
-        self._run_dir = run_dir
-        self._environ = environ
-        # Each Slurm requeue starts a new attempt.
-        restarts = environ.get("SLURM_RESTART_COUNT", "")
-        self._attempt = int(restarts) + 1 if restarts.isdigit() else 1
-        """This agent's attempt number. Only a lower bound until a controller has accepted the agent."""
-        self._joined = False
-        """Whether any controller has ever accepted this agent."""
-        self._over = False
-        """Whether the `refused` or `ended` callback has been called."""
-        self._foreign: Endpoint | None = None
-        """The endpoint of another job, if the last poll found one."""
+        self._job, self._run_dir = job, run_dir
+        self._finder = ControllerFinder(
+            job,
+            run_dir,
+            environ,
+            starts_controller=starts_controller,
+            is_connected=lambda: self.up,
+            refused=handlers.refused,
+            ended=handlers.ended,
+            warn=handlers.complain,
+        )
         self._unwanted = ""
         """Why the controller will never accept this agent's keys; empty if it may."""
         self.address = ""
@@ -134,9 +123,6 @@ class ControllerLink:
         self.keys: JobKeys | None = None
         """The keys of the current connection; None if it is not encrypted."""
         self._endpoint: Endpoint | None = None
-        self._ending = JobEndWatch(run_dir)
-        self._looks = trio.CapacityLimiter(1)
-        """A read from a hung file system blocks its thread, so such reads are limited to one thread."""
         self._on = handlers
         self._queue = ReliableQueue(RESEND_AFTER_S)
         self._orders = ReceiveWindow(ordered=False)
@@ -158,7 +144,6 @@ class ControllerLink:
         self._hello_at: float | None = None
         """When to resend the Hello; None if no Hello is awaiting an answer."""
         self._acknowledge_at: float | None = None
-        self._said = ""
         self.bell = trio.Event()
         """Set when `deadline` may have become earlier."""
 
@@ -237,7 +222,7 @@ class ControllerLink:
                 address = await resolve_address(endpoint.address)
                 self.address = local_address(endpoint.address, address)
             except WireError as error:
-                self._complain(str(error))
+                self._finder.warn(str(error))
                 await trio.sleep(LOOK_AGAIN_S[1])
                 continue
             async with trio.open_nursery() as nursery:
@@ -255,98 +240,18 @@ class ControllerLink:
         pause, longest = LOOK_AGAIN_S
         patient_until = time.monotonic() + PATIENCE_S
         while True:
-            found = await self._read()
+            found = await self._finder.read()
             if found is not None:
                 return found
             if time.monotonic() >= patient_until:
                 patient_until = float("inf")
-                self._complain(
+                self._finder.warn(
                     f"waiting for a controller: {self._run_dir} has no endpoint.json for this attempt. Start "
                     "`perdure controller` with this run directory, which all machines must share. On a single "
                     "machine, pass --agents 1 to start the controller automatically"
                 )
             await trio.sleep(pause)
             pause = min(pause * 2, longest)
-
-    async def _read(self) -> tuple[Endpoint, JobKeys | None] | None:
-        """Return the endpoint and keys of this attempt's controller; None if there is none or the read times out."""
-        try:
-            with trio.move_on_after(READ_TIMEOUT_S):
-                found, verdict, unfinished = await trio.to_thread.run_sync(
-                    self._read_files, abandon_on_cancel=True, limiter=self._looks
-                )
-                if found is not None and not self._is_ours(found[0], unfinished):
-                    return None
-                if verdict is not None and not self.up and not self._over:
-                    self._over = True
-                    self._on.ended(verdict.code, verdict.reason)
-                self._look_at_former(found[0] if found is not None else None)
-                return found
-            self._complain(f"the run directory {self._run_dir} is not responding")
-        except (EndpointError, KeysError, OSError) as error:
-            self._complain(str(error))
-        return None
-
-    def _look_at_former(self, endpoint: Endpoint | None) -> None:
-        """Give up if the job had ended before this agent started and no new attempt has begun in time."""
-        end = self._ending.former
-        if end is None or endpoint is None or self._joined or self._over or time.monotonic() < self._guesses_until:
-            return
-        self._over = True
-        self._on.ended(
-            end.code,
-            f"the job had ended before this agent was started ({end.reason}), and no controller restarted it "
-            f"within {ANOTHER_ATTEMPT_S:g} s",
-        )
-
-    def _read_files(self) -> tuple[tuple[Endpoint, JobKeys | None] | None, JobEnd | None, bool]:
-        """Return the endpoint with its keys, this attempt's exit status, and whether another job is unfinished here.
-
-        This method blocks, so call it in a thread.
-        """
-        verdict = self._ending.look()
-        ended = self._ending.is_there()
-        endpoint = Endpoint.read(self._run_dir / "endpoint.json")
-        if endpoint is None:
-            return None, verdict, False
-        if endpoint.job != self._job:
-            unfinished = not ended and not self._ending.is_there() and (self._run_dir / "journal").exists()
-            return (endpoint, None), verdict, unfinished
-        if not endpoint.server_public:
-            return (endpoint, None), verdict, False
-        # Read the keys after the endpoint, because a controller writes them in the opposite order.
-        keys = keys_from_environment(self._environ) or load_keys(self._run_dir / "keys.json")
-        return (endpoint, keys), verdict, False
-
-    def _is_ours(self, endpoint: Endpoint, unfinished: bool) -> bool:
-        if endpoint.job != self._job:
-            self._look_at_foreign(endpoint, unfinished)
-            return False
-        newer = endpoint.attempt > self._attempt
-        if newer and self._joined:
-            self._refuse(
-                f"attempt {endpoint.attempt} of the job has started, but this agent belongs to attempt {self._attempt}"
-            )
-        return endpoint.attempt == self._attempt or (newer and not self._joined)
-
-    def _look_at_foreign(self, endpoint: Endpoint, unfinished: bool) -> None:
-        """Handle a run directory that belongs to another job.
-
-        If that job has ended, this job's controller archives its files at startup, and the agent waits for that.
-        Otherwise the controller cannot start there either, and the agent gives up. It does so only at the second poll,
-        because a controller may be about to archive the files.
-        """
-        whose = f"{self._run_dir} belongs to job {endpoint.job!r}, but this agent belongs to {self._job!r}"
-        if not unfinished:
-            self._complain(f"{whose}; the other job has ended, so waiting for a new controller to archive its files")
-        elif self._foreign == endpoint:
-            self._refuse(f"{whose}; give every job its own run directory (--run-dir)")
-        self._foreign = endpoint if unfinished else None
-
-    def _refuse(self, reason: str) -> None:
-        if not self._over:
-            self._over = True
-            self._on.refused(reason)
 
     async def _stay(self, endpoint: Endpoint, keys: JobKeys | None, address: str) -> None:
         """Stay connected to `endpoint`. Return if the endpoint changes while no controller has accepted this agent."""
@@ -368,15 +273,15 @@ class ControllerLink:
                 if self.up:
                     pause, look_at = LOOK_AGAIN_S[0], trio.current_time()
                 elif trio.current_time() >= look_at:
-                    present = await self._read()
+                    present = await self._finder.read()
                     if present is not None and present[0] != endpoint:
                         return
                     if present == (endpoint, keys) and self._unwanted:
-                        self._refuse(self._unwanted)
+                        self._finder.refuse(self._unwanted)
                     if trio.current_time() >= patient_until and not self.greeting:
                         patient_until = float("inf")
                         said = f"the job has ended already; waiting {ANOTHER_ATTEMPT_S:g} s for another attempt of it"
-                        self._complain(said if self._ending.former else _unreached(endpoint.address, address))
+                        self._finder.warn(said if self._finder.had_ended else _unreached(endpoint.address, address))
                     pause, look_at = min(pause * 2, LOOK_AGAIN_S[1]), trio.current_time() + pause
 
     # ---- a session --------------------------------------------------------------------------------------------
@@ -388,24 +293,12 @@ class ControllerLink:
             case Disconnected():
                 self._gone()
             case HandshakeFailed():
-                self._complain(f"no connection to the controller: {event.reason}")
-                self._unwanted = self._unwanted or self._compare_keys(event.key_refused)
+                self._finder.warn(f"no connection to the controller: {event.reason}")
+                self._unwanted = self._unwanted or self._finder.compare_keys(
+                    self._endpoint, self.keys, event.key_refused
+                )
             case _:
                 self._received(event.frame)
-
-    def _compare_keys(self, client_refused: bool) -> str:
-        """Return why the controller will never accept this agent's keys; empty if that is not certain.
-
-        client_refused: the controller has the expected server key, but does not know this agent's client key
-        """
-        endpoint, keys = self._endpoint, self.keys
-        if endpoint is None or keys is None or (not client_refused and endpoint.server_public == keys.server_public):
-            return ""
-        theirs = "a different client key" if client_refused else f"the key {endpoint.server_public}"
-        ours = keys.client_public if client_refused else keys.server_public
-        source = ENVIRONMENT if self._environ.get(ENVIRONMENT) else str(self._run_dir / "keys.json")
-        fix = "copy the controller's keys.json"
-        return f"the controller at {endpoint.address} uses {theirs}, but {source} has {ours}; {fix}"
 
     def _begin_session(self) -> None:
         self._session = secrets.randbits(63)
@@ -420,7 +313,7 @@ class ControllerLink:
             elif len(self._other) < LIMIT:
                 self._other.append(body)
             else:
-                self._complain(f"dropping reports because {LIMIT} are already waiting for a controller")
+                self._finder.warn(f"dropping reports because {LIMIT} are already waiting for a controller")
         self._pending = tuple(states)
         while sum(size for _, size in self._saves) > HELLO_SAVES_BYTES and len(self._other) < LIMIT:
             self._other.append(encode_body(self._saves.pop(0)[0]))
@@ -447,16 +340,16 @@ class ControllerLink:
             message = decode_from_controller(envelope.body)
         except OtherVersion as error:
             self._hello_at = None
-            self._refuse(f"incompatible controller: {error}")
+            self._finder.refuse(f"incompatible controller: {error}")
             return
         except BadMessage as error:
-            self._complain(f"ignored an invalid message from the controller: {error}")
+            self._finder.warn(f"ignored an invalid message from the controller: {error}")
             return
         if envelope.job != self._job or envelope.session != self._session:
             return  # from an earlier session
         if isinstance(message, Refused):
             self._hello_at = None
-            self._refuse(f"refused by the controller: {message.reason}")
+            self._finder.refuse(f"refused by the controller: {message.reason}")
             return
         if isinstance(message, Unknown):
             self._gone()
@@ -490,8 +383,7 @@ class ControllerLink:
         if self.up:
             return
         self.up = True
-        self._joined = True
-        self._attempt = max(self._attempt, self._endpoint.attempt if self._endpoint else 0)
+        self._finder.mark_joined(self._endpoint.attempt if self._endpoint else 0)
         self._incarnation = message.incarnation
         self._beat_route = BeatRoute(message.settings.heartbeat_interval, message.settings.heartbeat_timeout)
         self._pending = ()
@@ -508,7 +400,7 @@ class ControllerLink:
         try:
             self._queue.push(body, time.monotonic())
         except LinkFull as error:
-            self._complain(f"dropped a report to the controller: {error}")
+            self._finder.warn(f"dropped a report to the controller: {error}")
         self.poke(by_relay=by_relay)
         self.bell.set()
 
@@ -528,12 +420,6 @@ class ControllerLink:
             return (relaying is not None and relaying.send(frame)) or self._wire.send(frame)
         except trio.ClosedResourceError:
             return False  # the connection is closing; the next session's Hello carries the full state
-
-    def _complain(self, text: str) -> None:
-        """Log `text`, unless it is the same as last time."""
-        if text != self._said:
-            self._said = text
-            self._on.complain(text)
 
 
 def _unreached(address: str, resolved: str) -> str:

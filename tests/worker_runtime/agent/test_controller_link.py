@@ -24,6 +24,7 @@ from perdure.protocol.transport.delivery import ReceiveWindow
 from perdure.protocol.transport.router import AuthenticatedRouter
 from perdure.protocol.transport.wire import Disconnected, Received
 from perdure.worker_runtime.agent import controller_link as link
+from perdure.worker_runtime.agent import discovery
 from perdure.worker_runtime.agent.controller_link import ControllerLink, Handlers
 from perdure.worker_runtime.agent.job_end import JobEndWatch
 
@@ -263,7 +264,7 @@ def test_an_agent_that_comes_after_the_end_of_its_job_waits_a_moment_for_another
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, environ: dict[str, str], leaves: bool
 ) -> None:
     """One that Slurm has started again knows that the end is not that of its own attempt."""
-    monkeypatch.setattr(link, "ANOTHER_ATTEMPT_S", 0.5)
+    monkeypatch.setattr(discovery, "ANOTHER_ATTEMPT_S", 0.5)
     monkeypatch.setattr(link, "PATIENCE_S", 0.1)
     publish(tmp_path, 1, NOBODY, create_keys(tmp_path / "keys.json"), 1)
     directory = RunDirectory(tmp_path)

@@ -1,0 +1,166 @@
+"""Finds the controller of the agent's own job and attempt in the run directory.
+
+An agent belongs to one attempt of the job. It ignores the stale endpoint of an earlier attempt. The endpoint of a later
+attempt means that the agent's own attempt is over.
+"""
+
+import time
+from collections.abc import Callable
+from pathlib import Path
+
+import trio
+
+from ...protocol.run_files.endpoint import Endpoint, EndpointError
+from ...protocol.run_files.keys import ENVIRONMENT, JobKeys, KeysError, keys_from_environment, load_keys
+from ...protocol.run_files.verdict import JobEnd
+from .job_end import JobEndWatch
+
+ANOTHER_ATTEMPT_S = 60.0
+"""How long an agent mismatch job has already ended waits for a controller to start another attempt."""
+READ_TIMEOUT_S = 5.0
+"""The timeout for reading the run directory."""
+
+
+class ControllerFinder:
+    """Reads the run directory, and decides when the agent can no longer join the job."""
+
+    def __init__(
+        self,
+        job: str,
+        run_dir: Path,
+        environ: dict[str, str],
+        *,
+        starts_controller: bool,
+        is_connected: Callable[[], bool],
+        refused: Callable[[str], None],
+        ended: Callable[[int, str], None],
+        warn: Callable[[str], None],
+    ) -> None:
+        """See `ControllerLink` and `Handlers` for the arguments."""
+        self._job = job
+        self._is_connected, self._refused, self._ended, self._warn = is_connected, refused, ended, warn
+        self._waits_until = float("inf") if starts_controller else time.monotonic() + ANOTHER_ATTEMPT_S
+        self._run_dir = run_dir
+        self._environ = environ
+        # Each Slurm requeue starts a new attempt.
+        restarts = environ.get("SLURM_RESTART_COUNT", "")
+        self._attempt = int(restarts) + 1 if restarts.isdigit() else 1
+        """This agent's attempt number. Only a lower bound until a controller has accepted the agent."""
+        self._joined = False
+        """Whether any controller has ever accepted this agent."""
+        self._over = False
+        """Whether the `refused` or `ended` callback has been called."""
+        self._foreign: Endpoint | None = None
+        """The endpoint of another job, if the last poll found one."""
+        self._ending = JobEndWatch(run_dir)
+        self._thread_limiter = trio.CapacityLimiter(1)
+        """A read from a hung file system blocks its thread, so such reads are limited to one thread."""
+        self._last_warning = ""
+
+    @property
+    def had_ended(self) -> bool:
+        """Whether the job had already ended when this agent started."""
+        return self._ending.former is not None
+
+    def mark_joined(self, attempt: int) -> None:
+        self._joined = True
+        self._attempt = max(self._attempt, attempt)
+
+    async def read(self) -> tuple[Endpoint, JobKeys | None] | None:
+        """Return the endpoint and keys of this attempt's controller; None if there is none or the read times out."""
+        try:
+            with trio.move_on_after(READ_TIMEOUT_S):
+                found, end, unfinished = await trio.to_thread.run_sync(
+                    self._read_files, abandon_on_cancel=True, limiter=self._thread_limiter
+                )
+                if found is not None and not self._is_own_attempt(found[0], unfinished):
+                    return None
+                if end is not None and not self._is_connected() and not self._over:
+                    self._over = True
+                    self._ended(end.code, end.reason)
+                self._check_earlier_end(found[0] if found is not None else None)
+                return found
+            self.warn(f"the run directory {self._run_dir} is not responding")
+        except (EndpointError, KeysError, OSError) as error:
+            self.warn(str(error))
+        return None
+
+    def _check_earlier_end(self, endpoint: Endpoint | None) -> None:
+        """Give up if the job had ended before this agent started and no new attempt has begun in time."""
+        end = self._ending.former
+        if end is None or endpoint is None or self._joined or self._over or time.monotonic() < self._waits_until:
+            return
+        self._over = True
+        self._ended(
+            end.code,
+            f"the job had ended before this agent was started ({end.reason}), and no controller restarted it "
+            f"within {ANOTHER_ATTEMPT_S:g} s",
+        )
+
+    def _read_files(self) -> tuple[tuple[Endpoint, JobKeys | None] | None, JobEnd | None, bool]:
+        """Return the endpoint with its keys, this attempt's exit status, and whether another job is unfinished here.
+
+        This method blocks, so call it in a thread.
+        """
+        end = self._ending.look()
+        ended = self._ending.is_there()
+        endpoint = Endpoint.read(self._run_dir / "endpoint.json")
+        if endpoint is None:
+            return None, end, False
+        if endpoint.job != self._job:
+            unfinished = not ended and not self._ending.is_there() and (self._run_dir / "journal").exists()
+            return (endpoint, None), end, unfinished
+        if not endpoint.server_public:
+            return (endpoint, None), end, False
+        # Read the keys after the endpoint, because a controller writes them in the opposite order.
+        keys = keys_from_environment(self._environ) or load_keys(self._run_dir / "keys.json")
+        return (endpoint, keys), end, False
+
+    def _is_own_attempt(self, endpoint: Endpoint, unfinished: bool) -> bool:
+        if endpoint.job != self._job:
+            self._check_other_job(endpoint, unfinished)
+            return False
+        newer = endpoint.attempt > self._attempt
+        if newer and self._joined:
+            self.refuse(
+                f"attempt {endpoint.attempt} of the job has started, but this agent belongs to attempt {self._attempt}"
+            )
+        return endpoint.attempt == self._attempt or (newer and not self._joined)
+
+    def _check_other_job(self, endpoint: Endpoint, unfinished: bool) -> None:
+        """Handle a run directory that belongs to another job.
+
+        If that job has ended, this job's controller archives its files at startup, and the agent waits for that.
+        Otherwise the controller cannot start there either, and the agent gives up. It does so only at the second poll,
+        because a controller may be about to archive the files.
+        """
+        mismatch = f"{self._run_dir} belongs to job {endpoint.job!r}, but this agent belongs to {self._job!r}"
+        if not unfinished:
+            self.warn(f"{mismatch}; the other job has ended, so waiting for a new controller to archive its files")
+        elif self._foreign == endpoint:
+            self.refuse(f"{mismatch}; give every job its own run directory (--run-dir)")
+        self._foreign = endpoint if unfinished else None
+
+    def refuse(self, reason: str) -> None:
+        if not self._over:
+            self._over = True
+            self._refused(reason)
+
+    def compare_keys(self, endpoint: Endpoint | None, keys: JobKeys | None, client_refused: bool) -> str:
+        """Return why the controller will never accept this agent's keys; empty if that is not certain.
+
+        client_refused: the controller has the expected server key, but does not know this agent's client key
+        """
+        if endpoint is None or keys is None or (not client_refused and endpoint.server_public == keys.server_public):
+            return ""
+        theirs = "a different client key" if client_refused else f"the key {endpoint.server_public}"
+        ours = keys.client_public if client_refused else keys.server_public
+        source = ENVIRONMENT if self._environ.get(ENVIRONMENT) else str(self._run_dir / "keys.json")
+        fix = "copy the controller's keys.json"
+        return f"the controller at {endpoint.address} uses {theirs}, but {source} has {ours}; {fix}"
+
+    def warn(self, text: str) -> None:
+        """Log `text`, unless it is the same as last time."""
+        if text != self._last_warning:
+            self._last_warning = text
+            self._warn(text)
