@@ -15,7 +15,7 @@ import trio
 
 from ...protocol.exit_codes import ExitCode
 
-ANSWER_S = 30.0
+COMMAND_TIMEOUT_S = 30.0
 """The timeout of a Slurm command."""
 CONNECT_S = 5.0
 """The timeout for connecting to srun."""
@@ -40,13 +40,13 @@ class Allocation:
     async def is_over(self) -> str | None:
         """Return why this attempt is over on this node; empty if it is running, None if Slurm does not respond."""
         where = (f"--jobs={self._job}", f"--nodelist={self._node}", "--states=RUNNING")
-        said, trouble = await _ask("squeue", "--noheader", *where, "--Format=RestartCnt,PreemptTime")
-        restarts, _, preempted = said.partition(" ")
+        stdout, stderr = await _run("squeue", "--noheader", *where, "--Format=RestartCnt,PreemptTime")
+        restarts, _, preempted = stdout.partition(" ")
         if restarts == self._restarts:
             self._preempted = preempted.strip().startswith("2")  # a timestamp starts with the year
             return ""
-        if trouble and UNKNOWN_JOB not in trouble:
-            self._log(f"cannot determine whether job {self._job} still runs here: {trouble}")
+        if stderr and UNKNOWN_JOB not in stderr:
+            self._log(f"cannot determine whether job {self._job} still runs here: {stderr}")
             return None
         return f"Slurm no longer runs attempt {int(self._restarts) + 1} of job {self._job} on {self._node}"
 
@@ -64,9 +64,9 @@ class Allocation:
         again = code == ExitCode.REQUEUE or (code == ExitCode.TERMINATED and self._preempted)
         command = ("scontrol", "requeue", self._job) if again else ("scancel", self._job)
         self._log(f"the job ended with code {code} and its batch script is gone; running {' '.join(command)}")
-        _, trouble = await _ask(*command)
-        if trouble:
-            self._log(f"{command[0]} failed, so the allocation remains until you cancel it: {trouble}")
+        _, stderr = await _run(*command)
+        if stderr:
+            self._log(f"{command[0]} failed, so the allocation remains until you cancel it: {stderr}")
 
     async def _srun_lives(self) -> bool:
         host, port = self._srun
@@ -76,15 +76,15 @@ class Allocation:
         return False
 
 
-async def _ask(*command: str) -> tuple[str, str]:
+async def _run(*command: str) -> tuple[str, str]:
     """Run a Slurm command and return its stdout and stderr.
 
     The exit code is ignored, because the agent's reaper may have collected it.
     """
     try:
-        with trio.move_on_after(ANSWER_S):
+        with trio.move_on_after(COMMAND_TIMEOUT_S):
             done = await trio.run_process(command, capture_stdout=True, capture_stderr=True, check=False)
             return done.stdout.decode(errors="replace").strip(), done.stderr.decode(errors="replace").strip()
     except OSError as error:
         return "", f"{command[0]}: {error.strerror}"
-    return "", f"{command[0]} did not respond within {ANSWER_S:g} s"
+    return "", f"{command[0]} did not respond within {COMMAND_TIMEOUT_S:g} s"

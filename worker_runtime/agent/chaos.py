@@ -36,7 +36,7 @@ UNUSED = re.compile(r"\.(saving|bad)-")
 """Matches incomplete and quarantined checkpoint directories, which are never resumed from."""
 
 
-class CannotStrike(Exception):
+class InjectionError(Exception):
     """The fault could not be injected. The message gives the reason."""
 
 
@@ -53,10 +53,10 @@ async def inject(order: Harm, context: AgentContext, processes: Mapping[Slot, Ra
             what = await trio.to_thread.run_sync(flip_bit, *where, abandon_on_cancel=True)
             context.log(LogLine("chaos", f"fault injection: flipped {what}", "warning"))
         elif process is None or process.generation != order.generation or process.code is not None:
-            raise CannotStrike(f"the target process in {order.slot} has exited or been replaced")
+            raise InjectionError(f"the target process in {order.slot} has exited or been replaced")
         else:
-            await strike_rank(fault, process)
-    except (CannotStrike, OSError) as error:
+            await inject_into_rank(fault, process)
+    except (InjectionError, OSError) as error:
         context.link.deliver(Unharmed(fault.number, str(error)))
 
 
@@ -66,13 +66,13 @@ def lose_node(token: str) -> None:
     os.kill(os.getpid(), signal.SIGKILL)
 
 
-async def strike_rank(fault: PlannedFault, process: RankProcess) -> None:
-    """Inject a fault into one rank or its checkpoint writer. Raises `CannotStrike`."""
+async def inject_into_rank(fault: PlannedFault, process: RankProcess) -> None:
+    """Inject a fault into one rank or its checkpoint writer. Raises `InjectionError`."""
     if fault.kind in IN_THE_TRAINER:
         try:
             process.sock.send(encode_rank(BreakDown(fault)))
         except OSError as error:
-            raise CannotStrike(f"cannot send the fault to {process.slot}: {error.strerror}") from None
+            raise InjectionError(f"cannot send the fault to {process.slot}: {error.strerror}") from None
         return
     match fault.kind:
         case ChaosKind.SIGKILL:
@@ -105,7 +105,7 @@ def _writer_of(process: RankProcess) -> tuple[int, int]:
         with suppress(OSError):
             if WRITER in Path(f"/proc/{entry.pid}/cmdline").read_text(errors="replace"):
                 return entry.key
-    raise CannotStrike(f"{process.slot} has no writer process yet because it has not saved a checkpoint")
+    raise InjectionError(f"{process.slot} has no writer process yet because it has not saved a checkpoint")
 
 
 async def _refuse_writes(pid: int, lasts_s: float) -> None:
@@ -114,7 +114,7 @@ async def _refuse_writes(pid: int, lasts_s: float) -> None:
         soft, hard = resource.prlimit(pid, resource.RLIMIT_FSIZE)
         resource.prlimit(pid, resource.RLIMIT_FSIZE, (0, hard))
     except OSError as error:
-        raise CannotStrike(f"cannot change the file size limit of pid {pid}: {error.strerror}") from None
+        raise InjectionError(f"cannot change the file size limit of pid {pid}: {error.strerror}") from None
     try:
         await trio.sleep(lasts_s)
     finally:
@@ -136,16 +136,18 @@ async def _freeze(key: tuple[int, int], lasts_s: float) -> None:
 def flip_bit(settings: Settings, node: str, draw: int) -> str:
     """Flip one bit of tensor data in the newest checkpoint that this node can find, and describe which one.
 
-    Call this in a thread, because the file system may hang. Raises `CannotStrike`.
+    Call this in a thread, because the file system may hang. Raises `InjectionError`.
     """
     local = settings.non_persistent_local_ckpt_dir
-    folders = [Path(folder) for folder in (settings.save, f"{local}/{node}" if local else None) if folder]
-    saves = [save for folder in folders for save in folder.glob("iter_*") if not UNUSED.search(save.name)]
-    for save in sorted(saves, key=lambda save: save.name, reverse=True):
+    directories = [Path(directory) for directory in (settings.save, f"{local}/{node}" if local else None) if directory]
+    checkpoints = [
+        save for directory in directories for save in directory.glob("iter_*") if not UNUSED.search(save.name)
+    ]
+    for save in sorted(checkpoints, key=lambda save: save.name, reverse=True):
         files = sorted(file for file in save.glob("__*_0.distcp") if file.stat().st_size)
         if files:
             return _flip(files[draw % len(files)], draw)
-    raise CannotStrike("there is no complete checkpoint yet")
+    raise InjectionError("there is no complete checkpoint yet")
 
 
 def _flip(file: Path, draw: int) -> str:

@@ -67,7 +67,7 @@ RESEND_AFTER_S = 1.0
 HELLO_AGAIN_S = 1.0
 ACKNOWLEDGE_WITHIN_S = 0.1
 """An acknowledgement normally rides on the next report. It is sent alone if there is no report within this time."""
-LOOK_AGAIN_S = (0.02, 1.0)
+POLL_INTERVAL_S = (0.02, 1.0)
 """The first and the longest interval between polls of the endpoint file."""
 PATIENCE_S = 10.0
 """Advice is logged after this long without a controller or without a connection to it."""
@@ -94,7 +94,7 @@ class Handlers:
     """Called when the connection to a controller that had accepted this agent is lost."""
     ended: Callable[[int, str], None]
     """Called with the exit code and the reason if the job ended while there was no connection."""
-    complain: Callable[[str], None]
+    warn: Callable[[str], None]
     """Called with a warning to log."""
 
 
@@ -114,9 +114,9 @@ class ControllerLink:
             is_connected=lambda: self.up,
             refused=handlers.refused,
             ended=handlers.ended,
-            warn=handlers.complain,
+            warn=handlers.warn,
         )
-        self._unwanted = ""
+        self._key_error = ""
         """Why the controller will never accept this agent's keys; empty if it may."""
         self.address = ""
         """This host's address, as the other hosts of the job reach it."""
@@ -144,13 +144,13 @@ class ControllerLink:
         self._hello_at: float | None = None
         """When to resend the Hello; None if no Hello is awaiting an answer."""
         self._acknowledge_at: float | None = None
-        self.bell = trio.Event()
+        self.wakeup = trio.Event()
         """Set when `deadline` may have become earlier."""
 
     # ---- agent interface --------------------------------------------------------------------------------------
 
     @property
-    def greeting(self) -> bool:
+    def awaits_welcome(self) -> bool:
         """Whether a Hello has been sent and not yet answered."""
         return self._hello_at is not None
 
@@ -177,7 +177,9 @@ class ControllerLink:
         """Send a log line to the controller. Return False if there is no connection."""
         return self.up and self._send(0, encode_body(line))
 
-    def tell(self, message: Heartbeat | ModelHash | HashedParameters | Relayed | RelayOpen | LogLine) -> None:
+    def send_unreliable(
+        self, message: Heartbeat | ModelHash | HashedParameters | Relayed | RelayOpen | LogLine
+    ) -> None:
         """Send `message` without retransmission; it may be lost."""
         if self.up:
             self._send(0, encode_body(message))
@@ -189,7 +191,7 @@ class ControllerLink:
             self._send(0, encode_body(message), by_relay=self._beat_route.may_be_relayed(message, time.monotonic()))
 
     def deadline(self) -> float | None:
-        """Return when `poke` has to be called."""
+        """Return when `send_due` has to be called."""
         if self._hello_at is not None:
             return self._hello_at
         wanted = [at for at in (self._queue.deadline(), self._acknowledge_at) if at is not None]
@@ -200,13 +202,13 @@ class ControllerLink:
         if self._acknowledge_at is not None and self.up:
             self._send(0, encode_body(Acknowledge()), by_relay=by_relay)
 
-    def poke(self, *, by_relay: bool = False) -> None:
+    def send_due(self, *, by_relay: bool = False) -> None:
         """Send all messages that are due. by_relay: use the relay, unless there are retransmissions"""
         now = time.monotonic()
         if self._acknowledge_at is not None and now >= self._acknowledge_at:
             self.acknowledge(by_relay=True)
         if self._hello_at is not None and now >= self._hello_at:
-            self._say_hello()
+            self._send_hello()
         if self.up:
             by_relay = by_relay and not self._queue.is_overdue(now)
             for seq, body in self._queue.due(now):
@@ -223,21 +225,26 @@ class ControllerLink:
                 self.address = local_address(endpoint.address, address)
             except WireError as error:
                 self._finder.warn(str(error))
-                await trio.sleep(LOOK_AGAIN_S[1])
+                await trio.sleep(POLL_INTERVAL_S[1])
                 continue
             async with trio.open_nursery() as nursery:
                 self._connection = nursery.cancel_scope
                 self._relaying = Relaying(
-                    nursery, endpoint, keys, tell=self.tell, received=self._received, rerouted=self._rerouted
+                    nursery,
+                    endpoint,
+                    keys,
+                    send_unreliable=self.send_unreliable,
+                    received=self._received,
+                    rerouted=self._rerouted,
                 )
-                await self._stay(endpoint, keys, address)
+                await self._stay_connected(endpoint, keys, address)
                 self._connection.cancel()
-            self._gone()
+            self._disconnected()
             await trio.sleep_until(max(self._cut_until, trio.current_time()))
 
     async def _find(self) -> tuple[Endpoint, JobKeys | None]:
         """Wait for this job's controller, and return its endpoint and keys."""
-        pause, longest = LOOK_AGAIN_S
+        pause, longest = POLL_INTERVAL_S
         patient_until = time.monotonic() + PATIENCE_S
         while True:
             found = await self._finder.read()
@@ -253,48 +260,50 @@ class ControllerLink:
             await trio.sleep(pause)
             pause = min(pause * 2, longest)
 
-    async def _stay(self, endpoint: Endpoint, keys: JobKeys | None, address: str) -> None:
+    async def _stay_connected(self, endpoint: Endpoint, keys: JobKeys | None, address: str) -> None:
         """Stay connected to `endpoint`. Return if the endpoint changes while no controller has accepted this agent."""
         wire = AgentSocket(keys, heartbeat_timeout_s=endpoint.heartbeat_timeout)
         async with wire.running():
             self._wire = wire
             await wire.connect(address)
-            pause = LOOK_AGAIN_S[0]
-            look_at = trio.current_time() + pause
+            pause = POLL_INTERVAL_S[0]
+            check_at = trio.current_time() + pause
             patient_until = trio.current_time() + PATIENCE_S
             while True:
                 batch: list[AgentEvent] = []
-                with trio.move_on_at(float("inf") if self.up else look_at):
+                with trio.move_on_at(float("inf") if self.up else check_at):
                     batch = await wire.events()
                 for event in batch:
-                    self._hear(event)
+                    self._handle_event(event)
                 if batch:
                     patient_until = trio.current_time() + PATIENCE_S
                 if self.up:
-                    pause, look_at = LOOK_AGAIN_S[0], trio.current_time()
-                elif trio.current_time() >= look_at:
+                    pause, check_at = POLL_INTERVAL_S[0], trio.current_time()
+                elif trio.current_time() >= check_at:
                     present = await self._finder.read()
                     if present is not None and present[0] != endpoint:
                         return
-                    if present == (endpoint, keys) and self._unwanted:
-                        self._finder.refuse(self._unwanted)
-                    if trio.current_time() >= patient_until and not self.greeting:
+                    if present == (endpoint, keys) and self._key_error:
+                        self._finder.refuse(self._key_error)
+                    if trio.current_time() >= patient_until and not self.awaits_welcome:
                         patient_until = float("inf")
-                        said = f"the job has ended already; waiting {ANOTHER_ATTEMPT_S:g} s for another attempt of it"
-                        self._finder.warn(said if self._finder.had_ended else _unreached(endpoint.address, address))
-                    pause, look_at = min(pause * 2, LOOK_AGAIN_S[1]), trio.current_time() + pause
+                        text = f"the job has ended already; waiting {ANOTHER_ATTEMPT_S:g} s for another attempt of it"
+                        self._finder.warn(
+                            text if self._finder.had_ended else _unreachable_message(endpoint.address, address)
+                        )
+                    pause, check_at = min(pause * 2, POLL_INTERVAL_S[1]), trio.current_time() + pause
 
     # ---- a session --------------------------------------------------------------------------------------------
 
-    def _hear(self, event: AgentEvent) -> None:
+    def _handle_event(self, event: AgentEvent) -> None:
         match event:
             case Connected():
                 self._begin_session()
             case Disconnected():
-                self._gone()
+                self._disconnected()
             case HandshakeFailed():
                 self._finder.warn(f"no connection to the controller: {event.reason}")
-                self._unwanted = self._unwanted or self._finder.compare_keys(
+                self._key_error = self._key_error or self._finder.compare_keys(
                     self._endpoint, self.keys, event.key_refused
                 )
             case _:
@@ -318,15 +327,15 @@ class ControllerLink:
         while sum(size for _, size in self._saves) > HELLO_SAVES_BYTES and len(self._other) < LIMIT:
             self._other.append(encode_body(self._saves.pop(0)[0]))
         self.up = False
-        self._say_hello()
+        self._send_hello()
 
-    def _say_hello(self) -> None:
+    def _send_hello(self) -> None:
         saves = tuple(report for message, _ in self._saves for report in message.reports)
         self._send(0, encode_body(self._on.hello(self.address, self._pending, saves)))
         self._hello_at = time.monotonic() + HELLO_AGAIN_S
-        self.bell.set()
+        self.wakeup.set()
 
-    def _gone(self) -> None:
+    def _disconnected(self) -> None:
         self._hello_at = None
         if self._relaying is not None:
             self._relaying.leave()
@@ -352,7 +361,7 @@ class ControllerLink:
             self._finder.refuse(f"refused by the controller: {message.reason}")
             return
         if isinstance(message, Unknown):
-            self._gone()
+            self._disconnected()
             self._begin_session()
             return
         if isinstance(message, Welcome):
@@ -360,17 +369,17 @@ class ControllerLink:
         elif not self.up:
             return
         self._queue.acknowledge(envelope.ack)
-        self._obey(envelope, message)
-        self.poke()
-        self.bell.set()
+        self._dispatch(envelope, message)
+        self.send_due()
+        self.wakeup.set()
 
-    def _obey(self, envelope: Envelope, message: FromController) -> None:
+    def _dispatch(self, envelope: Envelope, message: FromController) -> None:
         if isinstance(message, Harm):
             self._on.harm(message)
         elif isinstance(message, TellParameters):
             self._on.ask(message)
         elif isinstance(message, BeRelay | UseRelay | Forward) and self._relaying is not None:
-            self._relaying.obey(message, self.address)
+            self._relaying.handle(message, self.address)
         if envelope.seq:
             self._acknowledge_at = self._acknowledge_at or time.monotonic() + ACKNOWLEDGE_WITHIN_S
             if not self._orders.accept(envelope.seq):
@@ -401,8 +410,8 @@ class ControllerLink:
             self._queue.push(body, time.monotonic())
         except LinkFull as error:
             self._finder.warn(f"dropped a report to the controller: {error}")
-        self.poke(by_relay=by_relay)
-        self.bell.set()
+        self.send_due(by_relay=by_relay)
+        self.wakeup.set()
 
     def _rerouted(self) -> None:
         """Resend unacknowledged messages after a relay change. This also shows the controller the new route."""
@@ -422,7 +431,7 @@ class ControllerLink:
             return False  # the connection is closing; the next session's Hello carries the full state
 
 
-def _unreached(address: str, resolved: str) -> str:
+def _unreachable_message(address: str, resolved: str) -> str:
     here = f" (resolved to {resolved})" if resolved != address else ""
     return (
         f"cannot reach the controller at {address}{here} after {PATIENCE_S:g} s. If the controller is running, "

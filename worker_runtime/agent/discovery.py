@@ -102,7 +102,7 @@ class ControllerFinder:
 
         This method blocks, so call it in a thread.
         """
-        end = self._ending.look()
+        end = self._ending.poll()
         ended = self._ending.is_there()
         endpoint = Endpoint.read(self._run_dir / "endpoint.json")
         if endpoint is None:

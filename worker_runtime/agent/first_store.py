@@ -7,7 +7,7 @@ import trio
 from .machine.early_variables import EarlyPorts
 from .processes.held_port import HeldPort
 
-LOOK_S = 0.1
+POLL_S = 0.1
 """The interval between checks of the port. Linux has no notification for a new listener."""
 
 
@@ -29,7 +29,7 @@ class FirstStore:
             before, listened = listened, self._held[0].has_listener()
             if before and listened:
                 return True
-            await trio.sleep(LOOK_S)
+            await trio.sleep(POLL_S)
         return False
 
     def close(self) -> None:

@@ -74,7 +74,7 @@ class HeartbeatReader:
         link = self._context.link
         while self._watched == (round, step) and self._machine.job.directive.round == round:
             if link.up and any(beat.round == round and beat.step >= step for beat in self._rank_beats()):
-                link.tell(Heartbeat(abridged(self._rank_beats())))
+                link.send_unreliable(Heartbeat(abridged(self._rank_beats())))
                 return
             await trio.sleep(WATCH_S)
 

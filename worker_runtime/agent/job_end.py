@@ -1,4 +1,4 @@
-"""Detects from `verdict.json` in the run directory that the job ended while this agent was disconnected.
+"""Detects from `end.json` in the run directory that the job ended while this agent was disconnected.
 
 A file that exists when the agent starts may be left from the previous attempt, if the new controller has not archived
 it yet. The file belongs to this attempt if it was written after the agent started. Clocks differ between hosts, so both
@@ -27,32 +27,32 @@ class JobEndWatch:
         self._run_dir = run_dir
         self._path = run_dir / "verdict.json"
         self._began_ns: int | None = None
-        """When this process started; only set if `verdict.json` existed at the first poll."""
+        """When this process started; only set if `end.json` existed at the first poll."""
         self._was_there: bool | None = None
-        """Whether `verdict.json` has existed at every poll so far."""
+        """Whether `end.json` has existed at every poll so far."""
         self.former: JobEnd | None = None
-        """The exit status in `verdict.json`, if the file is older than this process."""
+        """The exit status in `end.json`, if the file is older than this process."""
 
-    def look(self) -> JobEnd | None:
+    def poll(self) -> JobEnd | None:
         """Return the exit status of this attempt; None if it has not ended."""
         try:
             written_ns = self._path.stat().st_mtime_ns
-            verdict = JobEnd.read(self._path)
+            end = JobEnd.read(self._path)
         except (OSError, msgspec.MsgspecError):
-            verdict, written_ns = None, 0  # the next controller reports what is wrong with the file
+            end, written_ns = None, 0  # the next controller reports what is wrong with the file
         if self._was_there is None:
-            self._was_there = verdict is not None
+            self._was_there = end is not None
             self._began_ns = self._begin() if self._was_there else None
         self.former = None
-        if verdict is None:
+        if end is None:
             self._was_there = False  # any file written from now on belongs to this attempt
         elif self._was_there and (self._began_ns is None or written_ns <= self._began_ns):
-            self.former = verdict
+            self.former = end
             return None
-        return verdict
+        return end
 
     def is_there(self) -> bool:
-        """Whether `verdict.json` exists, from any attempt or job."""
+        """Whether `end.json` exists, from any attempt or job."""
         return self._path.exists()
 
     def _begin(self) -> int | None:

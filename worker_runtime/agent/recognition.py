@@ -127,8 +127,8 @@ class _Search:
 
     def _relative(self, module: str, path: Path) -> list[Path]:
         name = module.lstrip(".")
-        folders = list(path.parents)[len(module) - len(name) - 1 :]  # may be empty: the match can be in a string
-        return list(_files_below(folders[0], name.split("."))) if name and folders else []
+        parents = list(path.parents)[len(module) - len(name) - 1 :]  # may be empty: the match can be in a string
+        return list(_files_below(parents[0], name.split("."))) if name and parents else []
 
     def files(self, *modules: str) -> list[Path]:
         """Return the user's own files that are executed when these modules are imported."""
@@ -141,10 +141,10 @@ class _Search:
         for root in self._roots:
             if found := list(_files_below(root, parts)):
                 return found
-        home = self._home_of(first)
+        home = self._directory_of(first)
         return list(_files_below(home, parts)) if home is not None else []
 
-    def _home_of(self, package: str) -> Path | None:
+    def _directory_of(self, package: str) -> Path | None:
         """Return the installation directory of `package` if that package requires perdure."""
         if self._dependents is None:
             self._dependents = {}

@@ -38,49 +38,49 @@ class Relaying:
         endpoint: Endpoint,
         keys: JobKeys | None,
         *,
-        tell: Callable[[Relayed | RelayOpen | LogLine], None],
+        send_unreliable: Callable[[Relayed | RelayOpen | LogLine], None],
         received: Callable[[bytes], None],
         rerouted: Callable[[], None],
     ) -> None:
         """
-        tell: sends a message directly to the controller
+        send_unreliable: sends a message directly to the controller
         received: called with each controller frame that arrives through the relay
         rerouted: called when the relay becomes available or unavailable
         """
         self._nursery, self._endpoint, self._keys = nursery, endpoint, keys
-        self._tell, self._received, self._rerouted = tell, received, rerouted
+        self._send_unreliable, self._received, self._rerouted = send_unreliable, received, rerouted
         self._scope = trio.CancelScope()
         self._serving: tuple[Relay, AuthenticatedRouter] | None = None
         self._to_relay: AgentSocket | None = None
         """The socket to the relay; None while it is not connected."""
 
-    def obey(self, order: BeRelay | UseRelay | Forward, host: str) -> None:
+    def handle(self, order: BeRelay | UseRelay | Forward, host: str) -> None:
         """Take the assigned role, or forward frames to members. host: this host's address for other agents"""
         if isinstance(order, Forward):
-            self._deal_out(order)
+            self._forward(order)
             return
         self.leave()
         self._rerouted()
         if isinstance(order, BeRelay):
-            self._nursery.start_soon(self._play, self._scope, partial(self._serve, order, host))
+            self._nursery.start_soon(self._run_role, self._scope, partial(self._serve, order, host))
         elif order.address:
-            self._nursery.start_soon(self._play, self._scope, partial(self._use, order.address))
+            self._nursery.start_soon(self._run_role, self._scope, partial(self._use, order.address))
 
     def leave(self) -> None:
         """Give up the current role."""
         self._scope.cancel()
         self._scope, self._serving, self._to_relay = trio.CancelScope(), None, None
 
-    async def _play(self, scope: trio.CancelScope, part: Callable[[], Awaitable[None]]) -> None:
+    async def _run_role(self, scope: trio.CancelScope, role: Callable[[], Awaitable[None]]) -> None:
         with scope:
             try:
-                await part()
+                await role()
             except (WireError, zmq.ZMQError, OSError) as error:
                 self._warn(f"a relay is unavailable, so its agents send to the controller directly: {error}")
 
     def _warn(self, text: str) -> None:
         """Log `text` once per job, because thousands of agents may have the same warning."""
-        self._tell(LogLine("relays", text, "warning", once=True))
+        self._send_unreliable(LogLine("relays", text, "warning", once=True))
 
     # ---- as the relay -----------------------------------------------------------------------------------------
 
@@ -91,13 +91,13 @@ class Relaying:
         async with wire.listening():
             await trio.lowlevel.checkpoint_if_cancelled()  # the role may have changed
             self._serving = relay, wire
-            self._tell(RelayOpen(wire.address))
+            self._send_unreliable(RelayOpen(wire.address))
             await self._gather(relay, wire)
 
     async def _gather(self, relay: Relay, wire: AuthenticatedRouter) -> None:
-        def tell_due() -> None:
+        def send_due() -> None:
             if (now := time.monotonic()) >= relay.deadline:
-                self._tell(relay.take(now))
+                self._send_unreliable(relay.take(now))
 
         while True:
             frames: list[Received] = []
@@ -108,10 +108,10 @@ class Relaying:
                     relay.gather(routing_id, frame, time.monotonic())
                 except BadMessage as error:
                     self._warn(f"a relay ignored an invalid message: {error}")
-                tell_due()
-            tell_due()
+                send_due()
+            send_due()
 
-    def _deal_out(self, forward: Forward) -> None:
+    def _forward(self, forward: Forward) -> None:
         if self._serving is not None:
             relay, wire = self._serving
             for routing_id, frame in relay.deal_out(forward):
@@ -141,11 +141,11 @@ class Relaying:
                     fix = "let agents reach each other's TCP ports, or set relay_min_agents=off"
                     self._warn(f"cannot reach a relay, which makes restarts slower: {fix}")
                 for event in batch:
-                    self._hear(wire, event)
+                    self._handle_event(wire, event)
                 if not batch or self.has_relay:
                     patient_until = inf
 
-    def _hear(self, wire: AgentSocket, event: AgentEvent) -> None:
+    def _handle_event(self, wire: AgentSocket, event: AgentEvent) -> None:
         if isinstance(event, Received):
             self._received(event.frame)
         elif isinstance(event, Connected | Disconnected):

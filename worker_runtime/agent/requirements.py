@@ -82,6 +82,6 @@ def missing() -> str:
             lacking[name] = errno.errorcode.get(error.errno or 0, str(error))
     if not lacking:
         return ""
-    said = ", ".join(f"{name} ({why})" for name, why in lacking.items())
+    names = ", ".join(f"{name} ({why})" for name, why in lacking.items())
     fix = f"Linux {LEAST_KERNEL} or newer, and a container whose seccomp profile allows these calls"
-    return f"cannot supervise ranks here: Linux {os.uname().release} lacks {said}; perdure requires {fix}"
+    return f"cannot supervise ranks here: Linux {os.uname().release} lacks {names}; perdure requires {fix}"

@@ -52,14 +52,14 @@ from .machine.actions import (
     KillProcess,
     Leave,
     LocateRank,
+    LogLingering,
     OrderDepot,
-    Say,
+    SendToRank,
     Spawn,
-    TakeOver,
-    TellLingering,
+    StartFailover,
 )
-from .machine.converging import JobTerms
 from .machine.machine import AgentMachine
+from .machine.reconcile import JobTerms
 from .options import AgentOptions
 from .processes.guarding import keep_guard
 from .processes.reaper import become_subreaper, reaper
@@ -91,7 +91,7 @@ class Agent:
             refused=lambda reason: self._do(machine.refused(reason, time.monotonic())),
             lost=lambda: self._do(machine.link_lost(time.monotonic())),
             ended=lambda code, reason: self._do(machine.abandoned(code, reason, time.monotonic())),
-            complain=lambda text: self._context.warn(text),  # the context does not exist yet
+            warn=lambda text: self._context.warn(text),  # the context does not exist yet
         )
         self._link = ControllerLink(
             options.job, options.run_dir, options.environ, handlers, starts_controller=bool(options.controller)
@@ -153,7 +153,7 @@ class Agent:
         without the agent.
         """
         self._link.acknowledge()
-        awaited = (self._controllers.job_ended or self._link.greeting) and not self._link.up
+        awaited = (self._controllers.job_ended or self._link.awaits_welcome) and not self._link.up
         with trio.move_on_after(DELIVERY_S):
             while not self._link.idle and (self._link.up or awaited):
                 await self._context.changed.wait()
@@ -163,7 +163,7 @@ class Agent:
         context = self._context
         for action in actions:
             match action:
-                case Say() | Spawn() | HoldPort() | KillProcess() | LocateRank() | TellLingering():
+                case SendToRank() | Spawn() | HoldPort() | KillProcess() | LocateRank() | LogLingering():
                     self._ranks.do(action)
                 case Report() | SaveReports() | StopRequest():
                     self._link.deliver(action)
@@ -171,7 +171,7 @@ class Agent:
                     self._depot.order(action.orders)
                 case LogLine():
                     context.log(action)
-                case TakeOver():
+                case StartFailover():
                     context.nursery.start_soon(self._controllers.fail_over)
                 case Leave():
                     self._controllers.agent_code = action.code
@@ -181,15 +181,15 @@ class Agent:
     async def _clock(self) -> None:
         """Call the machine and the link at their deadlines."""
         while True:
-            self._context.changed = self._link.bell = changed = trio.Event()
+            self._context.changed = self._link.wakeup = changed = trio.Event()
             deadlines = [at for at in (self._machine.deadline(), self._link.deadline()) if at is not None]
             wait_s = max(min(deadlines) - time.monotonic(), 0.0) if deadlines else float("inf")
             with trio.move_on_after(wait_s):
                 await changed.wait()
                 continue
             now = time.monotonic()
-            self._do(self._machine.tick(self._heartbeats.progress(self._machine.to_judge(now)), now))
-            self._link.poke()
+            self._do(self._machine.tick(self._heartbeats.progress(self._machine.slots_to_check(now)), now))
+            self._link.send_due()
 
     def _signalled(self, number: int) -> None:
         self._do(self._machine.signalled(number, None, time.monotonic()))
@@ -256,4 +256,4 @@ class Agent:
 
     def _forward_request(self, request: TellParameters) -> None:
         if (process := self._ranks.processes.get(Slot(request.slot))) is not None:
-            self._ranks.do(Say(process.slot, process.generation, request))
+            self._ranks.do(SendToRank(process.slot, process.generation, request))

@@ -29,7 +29,7 @@ from ..shared.beat_page import W_AUTO, W_GROUP_TIMEOUT
 from ..shared.section_times import seen_times
 from .context import AgentContext
 from .first_store import FirstStore
-from .machine.actions import HoldPort, KillProcess, LocateRank, Say, Spawn, TellLingering
+from .machine.actions import HoldPort, KillProcess, LocateRank, LogLingering, SendToRank, Spawn
 from .machine.exit_policy import SPAWN_CANCELLED, spawn_failed
 from .machine.slowest import SlowestTimes
 from .processes.forks import Forks
@@ -82,12 +82,12 @@ class RankSupervisor:
 
     # ---- actions ----------------------------------------------------------------------------------------------
 
-    def do(self, action: Say | Spawn | HoldPort | KillProcess | LocateRank | TellLingering) -> None:
+    def do(self, action: SendToRank | Spawn | HoldPort | KillProcess | LocateRank | LogLingering) -> None:
         """Execute an action of the machine. An action that may block gets a task of its own."""
         match action:
-            case Say():
+            case SendToRank():
                 self._send(action)
-            case TellLingering():
+            case LogLingering():
                 self._log_lingering(action)
             case Spawn():
                 self._context.nursery.start_soon(self._spawn, action)
@@ -156,7 +156,7 @@ class RankSupervisor:
             while self._machine.job.directive.phase is Phase.RUN:
                 await self._context.changed.wait()
 
-    def _send(self, action: Say) -> None:
+    def _send(self, action: SendToRank) -> None:
         process = self._find(action.slot, action.generation)
         if process is None or process.finished:
             return
@@ -179,7 +179,7 @@ class RankSupervisor:
         context, process = self._context, self._find(action.slot, action.generation)
         if process is None:
             return
-        if action.tells:
+        if action.logs:
             context.log(LogLine("kill", f"killing pid {process.pid}: {action.why}", "warning", action.slot))
         if action.hangs and (position := (await self._position_of(process))[0]).place:
             text = f"main thread was blocked at {position.place} in {position.function}"
@@ -204,11 +204,13 @@ class RankSupervisor:
     async def _position_of(self, process: RankProcess) -> tuple[Position, str]:
         """Return where a process is blocked, and its stack traces. Both are empty if the process is dead."""
         try:
-            return await locate(process, lambda message: self._send(Say(process.slot, process.generation, message)))
+            return await locate(
+                process, lambda message: self._send(SendToRank(process.slot, process.generation, message))
+            )
         except OSError:
             return Position(), ""
 
-    def _log_lingering(self, action: TellLingering) -> None:
+    def _log_lingering(self, action: LogLingering) -> None:
         process = self._find(action.slot, action.generation)
         children = process.children() if process is not None else ""
         text = f"{action.text}; {children}" if children else action.text
@@ -268,7 +270,7 @@ class RankSupervisor:
             case Importing():
                 self.forks.importing(process.slot, process.generation, message)
             case ModelHash() | HashedParameters():
-                context.link.tell(msgspec.structs.replace(message, slot=process.slot))
+                context.link.send_unreliable(msgspec.structs.replace(message, slot=process.slot))
             case StepStruck():
                 context.link.deliver(message)
             case Signalled():
@@ -278,7 +280,7 @@ class RankSupervisor:
                 if isinstance(message, Ready | Returned):
                     self._report_section_times(process, returned=isinstance(message, Returned))
                 step = process.beats.read().step
-                context.do(machine.rank_said(process.slot, process.generation, message, step, time.monotonic()))
+                context.do(machine.rank_message(process.slot, process.generation, message, step, time.monotonic()))
 
     def _report_section_times(self, process: RankProcess, *, returned: bool) -> None:
         """Report the section durations of a rank that has left its function. returned: it left without a fault"""

@@ -1,4 +1,4 @@
-"""What the tests of process supervision share. Each test must leave no child and no descriptor behind."""
+"""Fixtures for the tests of process supervision. Each test must leave no child and no descriptor behind."""
 
 import ctypes
 import os
@@ -21,7 +21,7 @@ from ...warm import end_templates
 
 @pytest.fixture(scope="module", autouse=True)
 def subreaper() -> Iterator[None]:
-    """For these tests only: whoever runs the others reaps no orphans."""
+    """Be a subreaper only during these tests, because other tests do not reap orphans."""
     end_templates()
     become_subreaper()
     yield
@@ -61,7 +61,7 @@ async def _until(condition: Callable[[], bool], within_s: float = 10.0) -> None:
 
 @pytest.fixture
 def line_from() -> Callable[[RankProcess], Awaitable[str]]:
-    """The next thing that a rank says."""
+    """Return the rank's next message."""
 
     async def line(process: RankProcess) -> str:
         await trio.lowlevel.wait_readable(process.sock)
@@ -72,7 +72,7 @@ def line_from() -> Callable[[RankProcess], Awaitable[str]]:
 
 @pytest.fixture
 def until() -> Callable[[Callable[[], bool]], Awaitable[None]]:
-    """Waits for what the kernel tells nobody."""
+    """Return a function that polls for a condition that has no notification."""
     return _until
 
 
@@ -97,7 +97,7 @@ def run() -> Iterator[Callable[[Callable[[], Awaitable[Any]]], Any]]:
 
         before = open_files()
         result = trio.run(main)
-        # The thread that watched for a death may still be reading in /proc; what has leaked stays.
+        # The thread that watched for a death may still be reading in /proc; a real leak persists.
         end = time.monotonic() + 10.0
         while (left := open_files() - before) and time.monotonic() < end:
             time.sleep(0.002)

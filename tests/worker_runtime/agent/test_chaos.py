@@ -1,4 +1,4 @@
-"""What an agent does to the processes of its host for a chaos plan: real ones, which it gives back as they were."""
+"""Fault injection into real processes, which are restored afterwards."""
 
 import resource
 import signal
@@ -12,7 +12,7 @@ import trio
 from perdure.protocol.control.chaos import ChaosKind, PlannedFault
 from perdure.protocol.names import Slot
 from perdure.protocol.settings import Settings
-from perdure.worker_runtime.agent.chaos import WRITER, CannotStrike, flip_bit, strike_rank
+from perdure.worker_runtime.agent.chaos import WRITER, InjectionError, flip_bit, inject_into_rank
 from perdure.worker_runtime.agent.processes.rank_process import RankProcess, finish, spawn, wait_exit
 
 Run = Callable[[Callable[[], Any]], Any]
@@ -38,7 +38,7 @@ def stands_still(pid: int) -> bool:
     [(ChaosKind.SLOW_RANK, SLEEPS), (ChaosKind.DISK_FROZEN, HAS_A_WRITER)],
     ids=lambda v: str(v)[:12],
 )
-def test_who_is_to_stand_still_does_so_and_goes_on(
+def test_a_stopped_process_is_continued_afterwards(
     run: Run, env: dict[str, str], python: Python, line_from: Line, until: Until, kind: ChaosKind, source: str
 ) -> None:
     async def main() -> None:
@@ -46,7 +46,7 @@ def test_who_is_to_stand_still_does_so_and_goes_on(
         said = await line_from(process)
         pid = int(said) if said.isdigit() else process.pid
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(strike_rank, PlannedFault(1, kind, lasts_s=2.0), process)
+            nursery.start_soon(inject_into_rank, PlannedFault(1, kind, lasts_s=2.0), process)
             await until(lambda: stands_still(pid))
         await until(lambda: not stands_still(pid))
         await finish(process, 0.1)
@@ -54,7 +54,7 @@ def test_who_is_to_stand_still_does_so_and_goes_on(
     run(main)
 
 
-def test_a_full_disk_is_a_limit_of_the_writer_that_is_lifted_again(
+def test_a_full_disk_is_a_temporary_file_size_limit_of_the_writer(
     run: Run, env: dict[str, str], python: Python, line_from: Line, until: Until
 ) -> None:
     async def main() -> None:
@@ -62,7 +62,7 @@ def test_a_full_disk_is_a_limit_of_the_writer_that_is_lifted_again(
         pid = int(await line_from(process))
         before = resource.prlimit(pid, resource.RLIMIT_FSIZE)
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(strike_rank, PlannedFault(1, ChaosKind.DISK_FULL, lasts_s=2.0), process)
+            nursery.start_soon(inject_into_rank, PlannedFault(1, ChaosKind.DISK_FULL, lasts_s=2.0), process)
             await until(lambda: resource.prlimit(pid, resource.RLIMIT_FSIZE)[0] == 0)
         assert resource.prlimit(pid, resource.RLIMIT_FSIZE) == before
         await finish(process, 0.1)
@@ -70,22 +70,24 @@ def test_a_full_disk_is_a_limit_of_the_writer_that_is_lifted_again(
     run(main)
 
 
-def test_a_rank_without_a_writer_says_so(run: Run, env: dict[str, str], python: Python, line_from: Line) -> None:
+def test_injection_fails_for_a_rank_without_a_writer(
+    run: Run, env: dict[str, str], python: Python, line_from: Line
+) -> None:
     async def main() -> None:
         process = await spawn(python(SLEEPS), Slot("n0/0"), 1, env)
         await line_from(process)
-        with pytest.raises(CannotStrike, match="n0/0 has no writer process yet"):
-            await strike_rank(PlannedFault(1, ChaosKind.DISK_FULL), process)
-        await strike_rank(PlannedFault(2, ChaosKind.SIGKILL), process)
+        with pytest.raises(InjectionError, match="n0/0 has no writer process yet"):
+            await inject_into_rank(PlannedFault(1, ChaosKind.DISK_FULL), process)
+        await inject_into_rank(PlannedFault(2, ChaosKind.SIGKILL), process)
         assert await wait_exit(process) == -signal.SIGKILL
         await finish(process, 0.1)
 
     run(main)
 
 
-def test_one_bit_of_the_newest_save_flips(tmp_path: Path) -> None:
+def test_one_bit_of_the_newest_checkpoint_is_flipped(tmp_path: Path) -> None:
     settings = Settings(save=str(tmp_path))
-    with pytest.raises(CannotStrike, match="no complete checkpoint"):
+    with pytest.raises(InjectionError, match="no complete checkpoint"):
         flip_bit(settings, "n0", 5)
     names = ("iter_0000010", "iter_0000020", "iter_0000030.saving-1-0", "iter_0000040.bad-1-0")
     for name in names:

@@ -34,16 +34,16 @@ NOBODY = "tcp://127.0.0.1:9"
 TWICE_THE_LONGEST_LOOK_S = 2.0
 
 
-class Heard:
-    """What a link said, and when."""
+class Recorder:
+    """Records the callbacks of a link."""
 
     def __init__(self) -> None:
         self.welcomes: list[int] = []
-        self.complaints: list[str] = []
+        self.warnings: list[str] = []
         self.refusals: list[str] = []
         self.ends: list[tuple[int, str]] = []
         self.at_hello: list[Callable[[], None]] = []
-        """What the agent does while it introduces itself, each once."""
+        """Functions that are each called once while the agent builds its Hello."""
         self._bell = trio.Event()
 
     def link(self, folder: Path, environ: dict[str, str]) -> ControllerLink:
@@ -66,7 +66,7 @@ class Heard:
             refused=lambda reason: note(self.refusals, reason),
             lost=lambda: None,
             ended=lambda code, reason: note(self.ends, (code, reason)),
-            complain=lambda text: note(self.complaints, text),
+            warn=lambda text: note(self.warnings, text),
         )
         return ControllerLink(JOB, folder, environ, handlers)
 
@@ -84,7 +84,7 @@ async def lead(
     number: int,
     task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED,
 ) -> None:
-    """A controller that publishes where it is and welcomes everybody with `number` as its incarnation."""
+    """Run a controller that publishes its endpoint and accepts every agent, with incarnation `number`."""
     wire = AuthenticatedRouter(keys, host="127.0.0.1", heartbeat_timeout_s=5.0, expected_agents=1)
     async with wire.listening():
         publish(folder, attempt, wire.address, keys, number)
@@ -118,14 +118,14 @@ def run(test: Callable[[trio.Nursery], Awaitable[None]]) -> None:
 
 
 def new_attempt(folder: Path) -> JobKeys:
-    """What a controller does with the last attempt's files before it listens."""
+    """Replace the previous attempt's files, as a starting controller does."""
     (folder / "endpoint.json").unlink()
     (folder / "keys.json").unlink()
     return create_keys(folder / "keys.json")
 
 
 def test_a_name_server_that_answers_once_is_enough(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """One that fails between two questions must not end the agent, and with it the ranks."""
+    """A name server that fails between two lookups must not end the agent and its ranks."""
     keys = create_keys(tmp_path / "keys.json")
     answers = [[(socket.AF_INET, socket.SOCK_STREAM, 0, "", ("127.0.0.1", 0))]]
 
@@ -137,13 +137,13 @@ def test_a_name_server_that_answers_once_is_enough(tmp_path: Path, monkeypatch: 
     monkeypatch.setattr(socket, "getaddrinfo", look_up)
 
     async def test(nursery: trio.Nursery) -> None:
-        heard = Heard()
+        recorder = Recorder()
         await nursery.start(lead, tmp_path, keys, 1, 1)
         endpoint = Endpoint.read(tmp_path / "endpoint.json")
         assert endpoint is not None
         publish(tmp_path, 1, endpoint.address.replace("127.0.0.1", "head-node"), keys)
-        nursery.start_soon(heard.link(tmp_path, {}).run)
-        await heard.until(lambda: heard.welcomes == [1], 5.0)
+        nursery.start_soon(recorder.link(tmp_path, {}).run)
+        await recorder.until(lambda: recorder.welcomes == [1], 5.0)
 
     run(test)
 
@@ -154,107 +154,111 @@ def test_the_address_and_keys_of_an_earlier_attempt_are_left_soon(tmp_path: Path
     publish(tmp_path, 1, NOBODY, create_keys(tmp_path / "keys.json"))
 
     async def test(nursery: trio.Nursery) -> None:
-        heard = Heard()
-        nursery.start_soon(heard.link(tmp_path, environ).run)
-        await trio.sleep(TWICE_THE_LONGEST_LOOK_S)  # the pauses between two looks have reached their longest
-        assert heard.welcomes == []
+        recorder = Recorder()
+        nursery.start_soon(recorder.link(tmp_path, environ).run)
+        await trio.sleep(TWICE_THE_LONGEST_LOOK_S)  # the poll interval has reached its maximum
+        assert recorder.welcomes == []
         nursery.start_soon(lead, tmp_path, new_attempt(tmp_path), 2, 1)
-        await heard.until(lambda: heard.welcomes == [1], TWICE_THE_LONGEST_LOOK_S)
-        assert heard.refusals == []
+        await recorder.until(lambda: recorder.welcomes == [1], TWICE_THE_LONGEST_LOOK_S)
+        assert recorder.refusals == []
 
     run(test)
 
 
 def test_a_living_controller_of_an_earlier_attempt_is_not_joined(tmp_path: Path) -> None:
-    """Its node was given up and is alive all the same."""
+    """The old controller's node was considered lost but is still alive."""
 
     async def test(nursery: trio.Nursery) -> None:
-        heard = Heard()
+        recorder = Recorder()
         await nursery.start(lead, tmp_path, create_keys(tmp_path / "keys.json"), 1, 7)
-        nursery.start_soon(heard.link(tmp_path, RESTARTED).run)
+        nursery.start_soon(recorder.link(tmp_path, RESTARTED).run)
         nursery.start_soon(lead, tmp_path, new_attempt(tmp_path), 2, 1)
-        await heard.until(lambda: len(heard.welcomes) > 0, 5.0)
-        assert heard.welcomes == [1]
+        await recorder.until(lambda: len(recorder.welcomes) > 0, 5.0)
+        assert recorder.welcomes == [1]
 
     run(test)
 
 
-def test_an_agent_whose_attempt_is_over_is_told_once(tmp_path: Path) -> None:
+def test_an_agent_of_an_earlier_attempt_is_refused_once(tmp_path: Path) -> None:
     async def test(nursery: trio.Nursery) -> None:
-        heard = Heard()
-        nursery.start_soon(heard.link(tmp_path, {}).run)
+        recorder = Recorder()
+        nursery.start_soon(recorder.link(tmp_path, {}).run)
         async with trio.open_nursery() as leading:
             leading.start_soon(lead, tmp_path, create_keys(tmp_path / "keys.json"), 1, 1)
-            await heard.until(lambda: heard.welcomes == [1], 5.0)
+            await recorder.until(lambda: recorder.welcomes == [1], 5.0)
             leading.cancel_scope.cancel()
         nursery.start_soon(lead, tmp_path, new_attempt(tmp_path), 2, 1)
-        await heard.until(lambda: len(heard.refusals) > 0, 5.0)
+        await recorder.until(lambda: len(recorder.refusals) > 0, 5.0)
         await trio.sleep(TWICE_THE_LONGEST_LOOK_S)
-        assert heard.welcomes == [1]
-        assert len(heard.refusals) == 1
-        assert "attempt 2 of the job has started" in heard.refusals[0]
+        assert recorder.welcomes == [1]
+        assert len(recorder.refusals) == 1
+        assert "attempt 2 of the job has started" in recorder.refusals[0]
 
     run(test)
 
 
-def test_a_controller_that_accepts_connections_but_not_us_is_left_for_the_next_one(tmp_path: Path) -> None:
+def test_a_controller_that_never_accepts_the_agent_is_left_for_the_next_one(tmp_path: Path) -> None:
     keys = create_keys(tmp_path / "keys.json")
 
     async def test(nursery: trio.Nursery) -> None:
         mute = AuthenticatedRouter(keys, host="127.0.0.1", heartbeat_timeout_s=5.0, expected_agents=1)
         async with mute.listening():
             publish(tmp_path, 1, mute.address, keys, 1)
-            heard = Heard()
-            nursery.start_soon(heard.link(tmp_path, {}).run)
+            recorder = Recorder()
+            nursery.start_soon(recorder.link(tmp_path, {}).run)
             await mute.events()
             nursery.start_soon(lead, tmp_path, keys, 1, 2)
-            await heard.until(lambda: heard.welcomes == [2], 5.0)
+            await recorder.until(lambda: recorder.welcomes == [2], 5.0)
 
     run(test)
 
 
-def test_no_controller_and_a_foreign_one_are_complained_of(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_missing_controller_and_another_jobs_controller_are_logged(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(link, "PATIENCE_S", 0.05)
 
     async def test(nursery: trio.Nursery) -> None:
-        heard = Heard()
-        nursery.start_soon(heard.link(tmp_path, {}).run)
-        await heard.until(lambda: len(heard.complaints) == 1, 5.0)
-        assert "has no endpoint.json" in heard.complaints[0]
+        recorder = Recorder()
+        nursery.start_soon(recorder.link(tmp_path, {}).run)
+        await recorder.until(lambda: len(recorder.warnings) == 1, 5.0)
+        assert "has no endpoint.json" in recorder.warnings[0]
         publish(tmp_path, 1, NOBODY, create_keys(tmp_path / "keys.json"), job="another")
-        await heard.until(lambda: len(heard.complaints) == 2, 5.0)
-        assert "belongs to job 'another'" in heard.complaints[1]
+        await recorder.until(lambda: len(recorder.warnings) == 2, 5.0)
+        assert "belongs to job 'another'" in recorder.warnings[1]
 
     run(test)
 
 
-def test_an_address_that_is_not_reached_is_named(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The controller's host may be reached at another one only, and nobody else knows that."""
+def test_an_unreachable_address_is_logged(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Only the agent can detect that the controller advertises an unreachable address."""
     monkeypatch.setattr(link, "PATIENCE_S", 0.05)
     found = [(socket.AF_INET, socket.SOCK_STREAM, 0, "", ("127.0.1.1", 0))]
     monkeypatch.setattr(socket, "getaddrinfo", lambda *_, **__: found)
 
     async def test(nursery: trio.Nursery) -> None:
-        heard = Heard()
+        recorder = Recorder()
         publish(tmp_path, 1, "tcp://head-node:9", create_keys(tmp_path / "keys.json"))
-        nursery.start_soon(heard.link(tmp_path, {}).run)
-        await heard.until(lambda: len(heard.complaints) > 0, 5.0)
-        assert "cannot reach the controller at tcp://head-node:9 (resolved to tcp://127.0.1.1:9)" in heard.complaints[0]
+        nursery.start_soon(recorder.link(tmp_path, {}).run)
+        await recorder.until(lambda: len(recorder.warnings) > 0, 5.0)
+        assert (
+            "cannot reach the controller at tcp://head-node:9 (resolved to tcp://127.0.1.1:9)" in recorder.warnings[0]
+        )
 
     run(test)
 
 
 def test_a_job_that_ends_while_an_agent_looks_for_its_controller(tmp_path: Path) -> None:
-    """Nobody is left who could tell it."""
+    """No controller is left to notify the agent."""
 
     async def test(nursery: trio.Nursery) -> None:
-        heard = Heard()
+        recorder = Recorder()
         publish(tmp_path, 1, NOBODY, create_keys(tmp_path / "keys.json"), 1)
-        nursery.start_soon(heard.link(tmp_path, {}).run)
+        nursery.start_soon(recorder.link(tmp_path, {}).run)
         await trio.sleep(TWICE_THE_LONGEST_LOOK_S)
-        assert heard.ends == []
+        assert recorder.ends == []
         RunDirectory(tmp_path).write_verdict(130, "SIGINT to agent n0")
-        await heard.until(lambda: heard.ends == [(130, "SIGINT to agent n0")], 5.0)
+        await recorder.until(lambda: recorder.ends == [(130, "SIGINT to agent n0")], 5.0)
 
     run(test)
 
@@ -263,7 +267,7 @@ def test_a_job_that_ends_while_an_agent_looks_for_its_controller(tmp_path: Path)
 def test_an_agent_that_comes_after_the_end_of_its_job_waits_a_moment_for_another_attempt(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, environ: dict[str, str], leaves: bool
 ) -> None:
-    """One that Slurm has started again knows that the end is not that of its own attempt."""
+    """An agent of a requeued job knows that the exit status belongs to an earlier attempt."""
     monkeypatch.setattr(discovery, "ANOTHER_ATTEMPT_S", 0.5)
     monkeypatch.setattr(link, "PATIENCE_S", 0.1)
     publish(tmp_path, 1, NOBODY, create_keys(tmp_path / "keys.json"), 1)
@@ -273,36 +277,36 @@ def test_an_agent_that_comes_after_the_end_of_its_job_waits_a_moment_for_another
     os.utime(directory.verdict, (an_hour_ago, an_hour_ago))
 
     async def test(nursery: trio.Nursery) -> None:
-        heard = Heard()
-        nursery.start_soon(heard.link(tmp_path, environ).run)
+        recorder = Recorder()
+        nursery.start_soon(recorder.link(tmp_path, environ).run)
         if not leaves:
             await trio.sleep(TWICE_THE_LONGEST_LOOK_S)
-            assert heard.ends == []
+            assert recorder.ends == []
             return
-        await heard.until(lambda: heard.ends != [], 10.0)
-        [(code, reason)] = heard.ends
+        await recorder.until(lambda: recorder.ends != [], 10.0)
+        [(code, reason)] = recorder.ends
         assert code == 3
         assert "ended before this agent was started (out of luck)" in reason
-        assert any("has ended already" in text for text in heard.complaints)
+        assert any("has ended already" in text for text in recorder.warnings)
 
     run(test)
 
 
-def test_whose_verdict_it_is(tmp_path: Path) -> None:
+def test_an_exit_status_counts_only_if_it_is_newer_than_the_agent(tmp_path: Path) -> None:
     directory = RunDirectory(tmp_path)
     directory.write_verdict(3, "before the agent started")
     an_hour_ago = time.time() - 3600
     os.utime(directory.verdict, (an_hour_ago, an_hour_ago))
     ending = JobEndWatch(tmp_path)
-    assert ending.look() is None
+    assert ending.poll() is None
     directory.write_verdict(4, "after it had looked")
-    verdict = ending.look()
+    verdict = ending.poll()
     assert verdict is not None
     assert verdict.code == 4
-    late = JobEndWatch(tmp_path).look()
-    assert late is not None, "this process is older than the verdict, though it looks for the first time"
+    late = JobEndWatch(tmp_path).poll()
+    assert late is not None, "this process is older than the file, even at its first poll"
     directory.verdict.unlink()
-    assert JobEndWatch(tmp_path).look() is None
+    assert JobEndWatch(tmp_path).poll() is None
     assert not list(tmp_path.glob(".agent-*"))
 
 
@@ -313,7 +317,7 @@ async def record(
     told: list[int],
     task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED,
 ) -> None:
-    """A controller that acknowledges nothing; the steps of which it is told, with the Hello and after it, each once."""
+    """Run a controller that acknowledges nothing, and collect the steps reported in and after the Hello."""
     wire = AuthenticatedRouter(keys, host="127.0.0.1", heartbeat_timeout_s=5.0, expected_agents=1)
     window = ReceiveWindow(ordered=True)
     async with wire.listening():
@@ -334,20 +338,20 @@ async def record(
 
 
 @pytest.mark.parametrize("in_hello", [True, False])
-def test_what_became_of_checkpoints_reaches_the_next_controller_in_order(
+def test_checkpoint_reports_reach_the_next_controller_in_order(
     tmp_path: Path,
     until: Callable[[Callable[[], bool]], Awaitable[None]],
     monkeypatch: pytest.MonkeyPatch,
     in_hello: bool,
 ) -> None:
-    """With its Hello, as long as there is room."""
+    """The reports are sent in the Hello if they fit."""
     if not in_hello:
         monkeypatch.setattr(link, "HELLO_SAVES_BYTES", 0)
     keys = create_keys(tmp_path / "keys.json")
 
     async def test(nursery: trio.Nursery) -> None:
-        heard = Heard()
-        agent = heard.link(tmp_path, {})
+        recorder = Recorder()
+        agent = recorder.link(tmp_path, {})
 
         def saved(step: int) -> None:
             agent.deliver(SaveReports((SaveReport(SaveId(step, 1, 1), SaveEvent.WRITTEN, Tier.LOCAL),)))
@@ -357,14 +361,14 @@ def test_what_became_of_checkpoints_reaches_the_next_controller_in_order(
         first: list[int] = []
         async with trio.open_nursery() as leading:
             await leading.start(record, tmp_path, keys, 1, first)
-            await heard.until(lambda: heard.welcomes == [1], 5.0)
+            await recorder.until(lambda: recorder.welcomes == [1], 5.0)
             saved(2)
             await until(lambda: first == [1, 2])
             leading.cancel_scope.cancel()
         await until(lambda: not agent.up)
         saved(3)
         second: list[int] = []
-        heard.at_hello.append(lambda: saved(4))  # between the new session's start and its welcome
+        recorder.at_hello.append(lambda: saved(4))  # between the new session's start and its welcome
         await nursery.start(record, tmp_path, keys, 2, second)
         # The Hello that the first one has answered is in its journal.
         left = [2, 3, 4] if in_hello else [1, 2, 3, 4]
@@ -377,42 +381,42 @@ def test_what_became_of_checkpoints_reaches_the_next_controller_in_order(
 
 @pytest.mark.parametrize("ended", [False, True])
 def test_the_run_directory_of_another_job(tmp_path: Path, ended: bool) -> None:
-    """If that job has not ended, no controller of ours will ever come there; if it has, one puts its files away."""
+    """The agent gives up if the other job is unfinished, and otherwise waits for its files to be archived."""
     publish(tmp_path, 1, NOBODY, create_keys(tmp_path / "keys.json"), job="another")
     (tmp_path / "journal").touch()
     if ended:
         RunDirectory(tmp_path).write_verdict(0, "completed")
 
     async def test(nursery: trio.Nursery) -> None:
-        heard = Heard()
-        nursery.start_soon(heard.link(tmp_path, {}).run)
-        said = heard.complaints if ended else heard.refusals
-        await heard.until(lambda: len(said) == 1, 5.0)
+        recorder = Recorder()
+        nursery.start_soon(recorder.link(tmp_path, {}).run)
+        said = recorder.warnings if ended else recorder.refusals
+        await recorder.until(lambda: len(said) == 1, 5.0)
         assert "'another'" in said[0]
         assert f"'{JOB}'" in said[0]
         await trio.sleep(0.5)
-        assert (len(heard.complaints), len(heard.refusals)) == ((1, 0) if ended else (0, 1))
+        assert (len(recorder.warnings), len(recorder.refusals)) == ((1, 0) if ended else (0, 1))
 
     run(test)
 
 
 @pytest.mark.parametrize("side", ["server", "client"])
 def test_keys_that_the_controller_does_not_have(tmp_path: Path, side: str) -> None:
-    """A dead controller of other keys may be followed by one of ours; a living one that refuses us will not."""
+    """The agent gives up only if a live controller refuses its keys, because a dead one may be replaced."""
     keys, others = create_keys(tmp_path / "keys.json"), new_keys()
     mixed = {name: getattr(others if name.startswith(side) else keys, name) for name in keys.__struct_fields__}
     environ = {"PERDURE_KEYS": JobKeys(**mixed).text()}
 
     async def test(nursery: trio.Nursery) -> None:
-        heard = Heard()
+        recorder = Recorder()
         publish(tmp_path, 1, NOBODY, keys)
-        nursery.start_soon(heard.link(tmp_path, environ).run)
+        nursery.start_soon(recorder.link(tmp_path, environ).run)
         await trio.sleep(0.5)
-        assert heard.refusals == []
+        assert recorder.refusals == []
         nursery.start_soon(lead, tmp_path, keys, 1, 1)
-        await heard.until(lambda: len(heard.refusals) == 1, 10.0)
-        assert (others.server_public if side == "server" else others.client_public) in heard.refusals[0]
-        assert "PERDURE_KEYS" in heard.refusals[0]
+        await recorder.until(lambda: len(recorder.refusals) == 1, 10.0)
+        assert (others.server_public if side == "server" else others.client_public) in recorder.refusals[0]
+        assert "PERDURE_KEYS" in recorder.refusals[0]
 
     run(test)
 
@@ -431,10 +435,10 @@ def test_a_controller_of_another_version_is_not_waited_for(tmp_path: Path) -> No
                         wire.send(event.peer, msgspec.msgpack.encode([PROTOCOL_VERSION + 1, {"all": "new"}]))
 
     async def test(nursery: trio.Nursery) -> None:
-        heard = Heard()
+        recorder = Recorder()
         nursery.start_soon(newer)
-        nursery.start_soon(heard.link(tmp_path, {}).run)
-        await heard.until(lambda: len(heard.refusals) == 1, 5.0)
-        assert f"version {PROTOCOL_VERSION + 1}, this side {PROTOCOL_VERSION}" in heard.refusals[0]
+        nursery.start_soon(recorder.link(tmp_path, {}).run)
+        await recorder.until(lambda: len(recorder.refusals) == 1, 5.0)
+        assert f"version {PROTOCOL_VERSION + 1}, this side {PROTOCOL_VERSION}" in recorder.refusals[0]
 
     run(test)

@@ -56,7 +56,7 @@ def folder(tmp_path: Path) -> Path:
 
 
 @pytest.mark.parametrize("command", COMMANDS)
-def test_the_source_says_it(folder: Path, command: str) -> None:
+def test_resilient_functions_are_detected_in_the_source(folder: Path, command: str) -> None:
     environ = {"PYTHONPATH": "elsewhere"}
     assert calls_resilient(command.split(), folder, environ) is COMMANDS[command]
     assert calls_resilient(["bash", "-c", f"ulimit -c 0; {command}"], folder, environ) is COMMANDS[command]
@@ -67,7 +67,7 @@ def test_source_on_the_command_line(folder: Path) -> None:
     assert not calls_resilient(["python", "-c", "import torch"], folder, {})
 
 
-def test_what_only_looks_like_an_import_or_a_file_does_no_harm(folder: Path) -> None:
+def test_text_that_resembles_an_import_or_a_file_is_harmless(folder: Path) -> None:
     deep, long = "." * 99, "x" * 300
     (folder / "texts.py").write_text(
         f'"""\nfrom {deep} import foo\nimport {deep}\nimport {long}\n"""\nimport decorated\n'

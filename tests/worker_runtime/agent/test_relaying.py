@@ -29,13 +29,15 @@ REPORT = pack("job", 1, 7, 3, 2, encode_body(Report(())))
 
 
 class Part:
-    """An agent that has obeyed `order`, and what it passes to its link from then on."""
+    """An agent with the role `order`, and the messages that it passes to its link."""
 
     def __init__(self, nursery: trio.Nursery, keys: JobKeys, order: BeRelay | UseRelay, host: str = HERE) -> None:
         saying, self._said = trio.open_memory_channel[object](math.inf)
         say, endpoint = saying.send_nowait, Endpoint("job", 1, 1, "", this_process(), keys.server_public)
-        self.relaying = Relaying(nursery, endpoint, keys, tell=say, received=say, rerouted=lambda: say("rerouted"))
-        self.relaying.obey(order, host)
+        self.relaying = Relaying(
+            nursery, endpoint, keys, send_unreliable=say, received=say, rerouted=lambda: say("rerouted")
+        )
+        self.relaying.handle(order, host)
         assert self._said.receive_nowait() == "rerouted"
 
     async def next(self) -> object:
@@ -55,7 +57,7 @@ def test_frames_go_both_ways_as_long_as_the_relay_is_there() -> None:
             assert await member.next() == "rerouted"
             assert member.relaying.send(REPORT)
             assert await relay.next() == Relayed((FromMember(7, 3, 2, Report(())),))
-            relay.relaying.obey(Forward((), (ToMember(8, 0, 1), ToMember(7, 0, 3))), HERE)
+            relay.relaying.handle(Forward((), (ToMember(8, 0, 1), ToMember(7, 0, 3))), HERE)
             assert await member.next() == pack("job", 1, 7, 0, 3, encode_body(Acknowledge()))
             relay.relaying.leave()
             assert await member.next() == "rerouted"
@@ -68,7 +70,7 @@ def test_frames_go_both_ways_as_long_as_the_relay_is_there() -> None:
 @pytest.mark.parametrize(
     ("order", "said"), [(BeRelay(1, 30.0), "no such address"), (UseRelay(f"tcp://{HERE}:9"), "relay_min_agents=off")]
 )
-def test_the_log_says_why_there_is_no_relay(
+def test_the_reason_for_a_missing_relay_is_logged(
     order: BeRelay | UseRelay, said: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def test() -> None:

@@ -1,4 +1,4 @@
-"""What the agent does beside its machine's actions."""
+"""The agent's IO shell: OOM attribution, unkillable ranks, and the start of hot spares."""
 
 import os
 import time
@@ -22,7 +22,7 @@ from perdure.worker_runtime.agent.processes.rank_process import TERMINATED, UNKI
 from perdure.worker_runtime.agent.service import Agent
 
 
-def test_an_oom_kill_that_a_rank_has_outlived_is_not_taken_for_its_own(
+def test_an_earlier_oom_kill_of_another_process_is_not_attributed_to_the_rank(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A data loader's worker was the victim. When the rank is killed much later, by hand, that is no OOM kill."""
@@ -55,7 +55,7 @@ def test_an_agent_leaves_although_a_rank_outlives_sigkill(
     until: Callable[[Callable[[], bool]], Awaitable[None]],
     held: str,
 ) -> None:
-    """No process here can withstand SIGKILL, so the signal is kept from it."""
+    """A test process cannot survive SIGKILL, so the test withholds the signal."""
     settings, slot = Settings(termination_grace_time=0.0), Slot("n0/0")
     agent: Any = Agent(
         AgentOptions(

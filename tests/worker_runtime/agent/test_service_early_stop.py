@@ -1,4 +1,4 @@
-"""An agent that is told to end while the controller is answering its Hello."""
+"""An agent that gets SIGTERM while the controller is answering its Hello."""
 
 import os
 import signal
@@ -20,8 +20,8 @@ from perdure.protocol.transport.wire import Received
 JOB = "early-stop"
 
 
-def test_the_controller_that_counted_it_in_is_asked_to_end_the_job(tmp_path: Path) -> None:
-    """Else the other agents would wait for it, and then train without it."""
+def test_the_controller_that_accepts_a_stopping_agent_gets_a_stop_request(tmp_path: Path) -> None:
+    """Otherwise the other agents would wait for this one, and then train without it."""
     keys = create_keys(tmp_path / "keys.json")
     said = tmp_path / "said"
 
@@ -32,7 +32,7 @@ def test_the_controller_that_counted_it_in_is_asked_to_end_the_job(tmp_path: Pat
             return subprocess.Popen([*command, "--", "true"], env={**environ, "PERDURE_JOB": JOB}, stderr=output)
 
     async def answer(wire: AuthenticatedRouter, event: Received, agent: subprocess.Popen[bytes]) -> int | None:
-        """Tell the agent to end when it has said Hello, and welcome it then; the code that it asks for."""
+        """On Hello, signal the agent and then accept it. Return the code of its stop request."""
         envelope = unpack(event.frame)
         message = decode_from_agent(envelope.body)
         if isinstance(message, Hello):
@@ -40,7 +40,7 @@ def test_the_controller_that_counted_it_in_is_asked_to_end_the_job(tmp_path: Pat
             while "stopping this agent's ranks" not in said.read_text():  # noqa: ASYNC110
                 await trio.sleep(0.005)
             wire.send(event.peer, pack(JOB, 1, envelope.session, 0, 0, encode_body(Welcome(1, Settings()))))
-        assert not isinstance(message, Report), "what has become of the ranks comes after the request that explains it"
+        assert not isinstance(message, Report), "the stop request must precede the ranks' reports"
         return message.code if isinstance(message, StopRequest) else None
 
     async def code_asked_for(agent: subprocess.Popen[bytes]) -> int:

@@ -34,12 +34,12 @@ class HoldPort:
 
 
 @dataclass(frozen=True, slots=True)
-class TakeOver:
+class StartFailover:
     """Start a failover controller, because the job has lost its controller."""
 
 
 @dataclass(frozen=True, slots=True)
-class Say:
+class SendToRank:
     """Send a message to the process in `slot`."""
 
     slot: Slot
@@ -58,7 +58,7 @@ class KillProcess:
     """Send SIGKILL immediately."""
     grace_s: float | None = None
     """Seconds before SIGKILL; None means `termination_grace_time`."""
-    tells: bool = True
+    logs: bool = True
     """Log the kill. False for routine kills."""
     hangs: bool = False
     """The process is hung in the training function, so first log where it is blocked."""
@@ -81,7 +81,7 @@ class OrderDepot:
 
 
 @dataclass(frozen=True, slots=True)
-class TellLingering:
+class LogLingering:
     """Log a reminder about a process that has not exited, and list its live children."""
 
     slot: Slot
@@ -101,7 +101,7 @@ class Leave:
 Action = (
     Spawn
     | HoldPort
-    | Say
+    | SendToRank
     | KillProcess
     | LocateRank
     | Report
@@ -109,7 +109,7 @@ Action = (
     | OrderDepot
     | StopRequest
     | LogLine
-    | TellLingering
-    | TakeOver
+    | LogLingering
+    | StartFailover
     | Leave
 )

@@ -6,8 +6,8 @@ from ....protocol.messages.controller_agent import Directive, Phase
 from ....protocol.names import NO_ROUND
 from ....protocol.settings import Settings
 from .actions import Action, OrderDepot
-from .converging import JobTerms
 from .hang import Limits
+from .reconcile import JobTerms
 
 
 class DesiredState:

@@ -15,7 +15,7 @@ from ....protocol.names import NO_ROUND, Slot
 from ...shared.torchrun_variables import FIRST_PORT, SPARE, torchrun_variables
 from . import plain
 from .actions import Action
-from .converging import JobTerms, enter_message, seat_of
+from .reconcile import JobTerms, assignment_of, enter_message
 from .slot import LocalSlot
 
 
@@ -35,7 +35,7 @@ class EarlyVariables:
     def __init__(self) -> None:
         self.ports: EarlyPorts | None = None
         """Set by the service. If None, processes are started immediately and without these variables."""
-        self._order: Directive | None = None
+        self._directive: Directive | None = None
         """The latest desired state that had rank assignments for this agent, or would have had them."""
         self._started_as: dict[Slot, tuple[int, int]] = {}
         """The rank and the world size with which the latest process of each slot was started."""
@@ -48,32 +48,36 @@ class EarlyVariables:
     @property
     def are_awaited(self) -> bool:
         """Whether the variables are still unknown, so that no process can be started yet."""
-        return self.ports is not None and self._order is None
+        return self.ports is not None and self._directive is None
 
-    def follow(self, order: Directive) -> None:
-        if order.world_size and (self._order is None or order.phase in (Phase.HOLD, Phase.RUN)):
-            self._order = order
+    def follow(self, directive: Directive) -> None:
+        if directive.world_size and (self._directive is None or directive.phase in (Phase.HOLD, Phase.RUN)):
+            self._directive = directive
 
     def for_process(self, local: LocalSlot, terms: JobTerms, slots: int) -> dict[str, str]:
         """Return the variables for the process that is being started in `local`. slots: how many the agent has."""
-        order = self._order
-        if order is None or self.ports is None:
+        directive = self._directive
+        if directive is None or self.ports is None:
             return {}
-        seat = next((seat for seat in order.seats if seat.slot == local.slot), None)
-        more = {FIRST_PORT: str(order.master_port)} if self._has_first_store(local) else {}
+        seat = next((seat for seat in directive.seats if seat.slot == local.slot), None)
+        more = {FIRST_PORT: str(directive.master_port)} if self._has_first_store(local) else {}
         if seat is None:
-            seat, more = Seat(local.slot, local.generation, order.world_size + local.state.index), {SPARE: "1"}
-            order = msgspec.structs.replace(order, master_addr="127.0.0.1", master_port=self.ports.unserved)
-        if not order.seats:
-            order = msgspec.structs.replace(order, local_world_size=slots, group_rank=order.group_world_size)
-        self._started_as[local.slot] = seat.rank, order.world_size
-        next_round = msgspec.structs.replace(order, round=order.round + 1)
+            seat, more = Seat(local.slot, local.generation, directive.world_size + local.state.index), {SPARE: "1"}
+            directive = msgspec.structs.replace(directive, master_addr="127.0.0.1", master_port=self.ports.unserved)
+        if not directive.seats:
+            directive = msgspec.structs.replace(
+                directive, local_world_size=slots, group_rank=directive.group_world_size
+            )
+        self._started_as[local.slot] = seat.rank, directive.world_size
+        next_round = msgspec.structs.replace(directive, round=directive.round + 1)
         return torchrun_variables(enter_message(local, seat, next_round, terms)) | more
 
     def _has_first_store(self, local: LocalSlot) -> bool:
-        order = self._order
-        is_preview = order is not None and order.round == NO_ROUND
-        return order is not None and is_preview and any((s.slot, s.rank) == (local.slot, 0) for s in order.seats)
+        directive = self._directive
+        is_preview = directive is not None and directive.round == NO_ROUND
+        return (
+            directive is not None and is_preview and any((s.slot, s.rank) == (local.slot, 0) for s in directive.seats)
+        )
 
     def may_open_store(self, local: LocalSlot) -> bool:
         """Return whether the process is the previewed rank 0, and has not reached a resilient function so far."""
@@ -84,10 +88,10 @@ class EarlyVariables:
         local.change(port=self.port)
         return [Report((local.state,))]
 
-    def adopt(self, local: LocalSlot, order: Directive, judge_at: float) -> list[Action]:
+    def adopt(self, local: LocalSlot, directive: Directive, check_at: float) -> list[Action]:
         """Treat a process that has not reached the restart barrier as an unmodified script from now on."""
         if local.stage is not Stage.STARTING or local.state.plain or local.killing:
             return []
-        seat = seat_of(local, order)
-        fits = seat is not None and self._started_as.get(local.slot) == (seat.rank, order.world_size)
-        return plain.adopt(local, order, judge_at, fits=fits)
+        seat = assignment_of(local, directive)
+        fits = seat is not None and self._started_as.get(local.slot) == (seat.rank, directive.world_size)
+        return plain.adopt(local, directive, check_at, fits=fits)

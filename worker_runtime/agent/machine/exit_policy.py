@@ -6,7 +6,7 @@ from ....protocol.exit_codes import ExitCode
 from ....protocol.host.signals import ENDING
 from ....protocol.messages.controller_agent import ExitRecord
 from .actions import Leave
-from .taking_over import TURN_S
+from .failover import TURN_S
 
 SPAWN_CANCELLED = ExitRecord(-signal.SIGTERM)
 """The exit status of a process that was killed before it was started."""

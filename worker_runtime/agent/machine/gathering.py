@@ -18,16 +18,16 @@ GATHER_S = 0.1
 """The longest delay of a report, so that one late rank does not make the others look late."""
 
 
-def may_wait(message: object, local: LocalSlot, slots: Iterable[LocalSlot], order: Directive) -> bool:
-    """Whether `message` only confirms `order` and another local rank has yet to confirm it."""
+def may_wait(message: object, local: LocalSlot, slots: Iterable[LocalSlot], directive: Directive) -> bool:
+    """Whether `message` only confirms `directive` and another local rank has yet to confirm it."""
     fault = local.state.fault
-    if order.world_size < GATHER_FROM or (fault is not None and not fault.peer_error):
+    if directive.world_size < GATHER_FROM or (fault is not None and not fault.peer_error):
         return False
     living = (slot for slot in slots if slot.alive and not slot.killing)
-    if order.phase is Phase.RUN and isinstance(message, Entered):
-        return any(slot.entering == order.round for slot in living)
-    if order.phase is Phase.ABORT and isinstance(message, Raised | Ready):
-        return any(slot.stage is Stage.RUNNING and slot.state.round == order.round for slot in living)
+    if directive.phase is Phase.RUN and isinstance(message, Entered):
+        return any(slot.entering == directive.round for slot in living)
+    if directive.phase is Phase.ABORT and isinstance(message, Raised | Ready):
+        return any(slot.stage is Stage.RUNNING and slot.state.round == directive.round for slot in living)
     return False
 
 

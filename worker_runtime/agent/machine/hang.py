@@ -96,8 +96,8 @@ class RankProgress:
     @property
     def has_own_limits(self) -> bool:
         """Whether timeouts other than `soft_timeout` and `hard_timeout` apply to the rank."""
-        signs = self.sections or self.uses_sections
-        return bool(signs) or self.watched is not None or self.auto is None
+        reports = self.sections or self.uses_sections
+        return bool(reports) or self.watched is not None or self.auto is None
 
     def last(self, *, with_ping: bool) -> float:
         """Return when the rank last made progress."""
@@ -108,7 +108,7 @@ class RankProgress:
         """Whether the main thread has executed Python recently, even if training does not advance."""
         return self.auto is not None and now - self.auto < limits.shortest_s / 2
 
-    def stuck_in(self, now: float, limits: "Limits") -> str:
+    def describe_thread(self, now: float, limits: "Limits") -> str:
         """Return a message suffix that describes the main thread; empty if the process has no runtime."""
         if self.auto is None:
             return ""
@@ -170,7 +170,7 @@ class Limits:
         self.shortest_s = shortest_timeout(settings)
         """No timeout of an activity that starts now can expire sooner than this."""
 
-    def rungs(self, limit_s: float) -> tuple[float, float]:
+    def escalation_s(self, limit_s: float) -> tuple[float, float]:
         """Return the seconds until the interrupt and until the kill, for an activity with the timeout `limit_s`."""
         if self.soft_s == OFF:
             return OFF, OFF if self.hard_s == OFF else limit_s
@@ -181,7 +181,7 @@ class Limits:
         return limit_s if section.before >= WARM_UP else max(limit_s, self.warm_up_s)
 
 
-class Wait(NamedTuple):
+class RunningTimeout(NamedTuple):
     """A running timeout of a rank.
 
     since: when the timeout started.
@@ -198,34 +198,43 @@ class Wait(NamedTuple):
     hard: str
 
 
-def waits_of(progress: RankProgress, limits: Limits, *, with_ping: bool, hangs_since: float | None) -> list[Wait]:
+def running_timeouts(
+    progress: RankProgress, limits: Limits, *, with_ping: bool, hangs_since: float | None
+) -> list[RunningTimeout]:
     """Return a rank's running timeouts. A process without the runtime has none until it first reports progress."""
     if hangs_since is not None and (progress.has_own_limits or progress.setup_since > -OFF):
         # The rank was interrupted as hung, so it must reach the restart barrier whatever its current activity is.
         hard = f"hard_timeout={limits.hard_s:g}"
-        return [Wait(hangs_since - limits.soft_s, limits.soft_s, limits.hard_s, "hung despite the interrupt", "", hard)]
+        return [
+            RunningTimeout(
+                hangs_since - limits.soft_s, limits.soft_s, limits.hard_s, "hung despite the interrupt", "", hard
+            )
+        ]
     if not with_ping:
-        return [_general(progress.last(with_ping=False), limits)]
+        return [_general_timeout(progress.last(with_ping=False), limits)]
     if progress.sections:
-        return [_wait_in(section, progress, limits) for section in progress.sections]
-    signs = _waits_for_a_sign(progress, limits) if progress.has_own_limits else _waits_for_progress(progress, limits)
-    if not signs:
+        return [_section_timeout(section, progress, limits) for section in progress.sections]
+    reports = _report_timeouts(progress, limits) if progress.has_own_limits else _progress_timeouts(progress, limits)
+    if not reports:
         return []
-    return [max(signs, key=lambda wait: wait.since + min(wait.soft_s, wait.hard_s)), *_unopened(progress, limits)]
+    return [
+        max(reports, key=lambda timeout: timeout.since + min(timeout.soft_s, timeout.hard_s)),
+        *_before_first_section(progress, limits),
+    ]
 
 
-def _waits_for_progress(progress: RankProgress, limits: Limits) -> list[Wait]:
+def _progress_timeouts(progress: RankProgress, limits: Limits) -> list[RunningTimeout]:
     """Return the timeouts of a rank that uses neither sections nor heartbeats. The rank hangs when all have expired."""
-    general, since = _general(progress.last(with_ping=True), limits), progress.setup_since
+    general, since = _general_timeout(progress.last(with_ping=True), limits), progress.setup_since
     if since == -OFF:
         return [general]
-    knob = f"rank_section_timeouts: setup={limits.setup_s:g}"
-    what, also = "in setup, before the first ping,", f"; no first ping within {knob}"
-    setup = Wait(since, *limits.rungs(limits.setup_s), what, knob, _with_hard(knob, limits))
+    setting = f"rank_section_timeouts: setup={limits.setup_s:g}"
+    what, also = "in setup, before the first ping,", f"; no first ping within {setting}"
+    setup = RunningTimeout(since, *limits.escalation_s(limits.setup_s), what, setting, _with_hard(setting, limits))
     return [setup, general._replace(soft=general.soft + also, hard=general.hard + also)]
 
 
-def _unopened(progress: RankProgress, limits: Limits) -> list[Wait]:
+def _before_first_section(progress: RankProgress, limits: Limits) -> list[RunningTimeout]:
     """Return the out-of-section timeout of a rank that has not opened a section, if the user has set that timeout."""
     if not limits.outside_is_set or progress.uses_sections:
         return []
@@ -235,56 +244,60 @@ def _unopened(progress: RankProgress, limits: Limits) -> list[Wait]:
         return []  # the user has also set a timeout for setup, which is more specific
     else:
         last = progress.last(with_ping=True)
-    return [_wait(last, limits.outside_s, limits, "outside of sections", "rank_out_of_section_timeout")]
+    return [_timeout(last, limits.outside_s, limits, "outside of sections", "rank_out_of_section_timeout")]
 
 
-def _with_hard(knob: str, limits: Limits) -> str:
-    return f"{knob}, hard_timeout={limits.hard_s:g}"
+def _with_hard(setting: str, limits: Limits) -> str:
+    return f"{setting}, hard_timeout={limits.hard_s:g}"
 
 
-def _general(last: float, limits: Limits) -> Wait:
+def _general_timeout(last: float, limits: Limits) -> RunningTimeout:
     soft, hard = f"soft_timeout={limits.soft_s:g}", f"hard_timeout={limits.hard_s:g}"
-    return Wait(last, limits.soft_s, limits.hard_s, "no progress", soft, hard)
+    return RunningTimeout(last, limits.soft_s, limits.hard_s, "no progress", soft, hard)
 
 
-def _waits_for_a_sign(progress: RankProgress, limits: Limits) -> list[Wait]:
+def _report_timeouts(progress: RankProgress, limits: Limits) -> list[RunningTimeout]:
     """Return a timeout for each kind of progress report that the trainer uses. The rank is not in a section."""
-    waits: list[Wait] = []
+    timeouts: list[RunningTimeout] = []
     left = max(progress.left, progress.pause_until)
     last = max(left, progress.ping or 0.0, progress.heartbeat or 0.0)
     if progress.uses_sections:
-        knob, limit_s = "rank_out_of_section_timeout", limits.outside_s
+        setting, limit_s = "rank_out_of_section_timeout", limits.outside_s
         if progress.completed <= WARM_UP and limits.warm_up_outside_s > limit_s:
-            knob, limit_s = limits.warm_up_outside, limits.warm_up_outside_s
-        waits.append(_wait(last, limit_s, limits, "outside of sections", knob))
+            setting, limit_s = limits.warm_up_outside, limits.warm_up_outside_s
+        timeouts.append(_timeout(last, limit_s, limits, "outside of sections", setting))
     if progress.heartbeat is not None:
         last = max(left, progress.heartbeat)
-        waits.append(_wait(last, limits.heartbeat_s, limits, "no heartbeat", "rank_heartbeat_timeout"))
-    if progress.auto is not None and (waits or progress.ping is not None):
-        waits.append(_general(max(left, progress.ping or 0.0), limits))
-    if not waits and progress.watched is not None:
-        last, knob = max(left, progress.watched), "initial_rank_heartbeat_timeout"
-        waits.append(_wait(last, limits.first_heartbeat_s, limits, "no first heartbeat or section", knob))
-    return waits
+        timeouts.append(_timeout(last, limits.heartbeat_s, limits, "no heartbeat", "rank_heartbeat_timeout"))
+    if progress.auto is not None and (timeouts or progress.ping is not None):
+        timeouts.append(_general_timeout(max(left, progress.ping or 0.0), limits))
+    if not timeouts and progress.watched is not None:
+        last, setting = max(left, progress.watched), "initial_rank_heartbeat_timeout"
+        timeouts.append(_timeout(last, limits.first_heartbeat_s, limits, "no first heartbeat or section", setting))
+    return timeouts
 
 
-def _wait(since: float, limit_s: float, limits: Limits, what: str, knob: str) -> Wait:
-    knob = f"{knob}={limit_s:g}"
-    return Wait(since, *limits.rungs(limit_s), what, knob, _with_hard(knob, limits))
+def _timeout(since: float, limit_s: float, limits: Limits, what: str, setting: str) -> RunningTimeout:
+    setting = f"{setting}={limit_s:g}"
+    return RunningTimeout(since, *limits.escalation_s(limit_s), what, setting, _with_hard(setting, limits))
 
 
-def _wait_in(section: RankSection, progress: RankProgress, limits: Limits) -> Wait:
+def _section_timeout(section: RankSection, progress: RankProgress, limits: Limits) -> RunningTimeout:
     limit_s = limits.of_section(section)
     is_warm = limit_s == limits.sections.get(section.name, OFF)
-    knob = f"rank_section_timeouts: {section.name}={limit_s:g}" if is_warm else f"section_warmup_timeout={limit_s:g}"
+    setting = f"rank_section_timeouts: {section.name}={limit_s:g}" if is_warm else f"section_warmup_timeout={limit_s:g}"
     what = f"in section {section.name!r}"
-    return Wait(
-        max(section.entered, progress.pause_until), *limits.rungs(limit_s), what, knob, _with_hard(knob, limits)
+    return RunningTimeout(
+        max(section.entered, progress.pause_until),
+        *limits.escalation_s(limit_s),
+        what,
+        setting,
+        _with_hard(setting, limits),
     )
 
 
 @dataclass(frozen=True, slots=True)
-class Judgement:
+class HangCheck:
     """The result of a hang check."""
 
     soft: bool
@@ -307,27 +320,29 @@ def judge(
     with_ping: bool,
     hangs_since: float | None = None,
     share: float = 1.0,
-) -> Judgement:
+) -> HangCheck:
     """Check all running timeouts of a rank.
 
     with_ping: False for an interrupted rank, which cannot ping and must leave its sections
     hangs_since: when the rank was found to be hung; None if it was not
     share: the fraction of each interrupt timeout to apply
     """
-    waits = waits_of(progress, limits, with_ping=with_ping, hangs_since=hangs_since)
-    if not waits:
-        return Judgement(soft=False, hard=False, stale_s=0.0, again_at=now + limits.shortest_s, text="")
+    timeouts = running_timeouts(progress, limits, with_ping=with_ping, hangs_since=hangs_since)
+    if not timeouts:
+        return HangCheck(soft=False, hard=False, stale_s=0.0, again_at=now + limits.shortest_s, text="")
     # Use identical sums throughout. Otherwise rounding could make the check at `again_at` come too early.
-    soft = [now >= wait.since + wait.soft_s * share for wait in waits]
-    hard = [now >= wait.since + wait.hard_s for wait in waits]
-    ends = [end for wait in waits for end in (wait.since + wait.soft_s * share, wait.since + wait.hard_s)]
-    worst = max(waits, key=lambda wait: now - wait.since - min(wait.soft_s, wait.hard_s))
+    soft = [now >= timeout.since + timeout.soft_s * share for timeout in timeouts]
+    hard = [now >= timeout.since + timeout.hard_s for timeout in timeouts]
+    ends = [
+        end for timeout in timeouts for end in (timeout.since + timeout.soft_s * share, timeout.since + timeout.hard_s)
+    ]
+    worst = max(timeouts, key=lambda timeout: now - timeout.since - min(timeout.soft_s, timeout.hard_s))
     limit = worst.hard if any(hard) else worst.soft
     paused = f" after round.pause(max={progress.pause_max_s:g}) expired" if progress.pause_max_s and with_ping else ""
-    return Judgement(
+    return HangCheck(
         soft=any(soft),
         hard=any(hard),
         stale_s=max(now - progress.last(with_ping=with_ping), 0.0),
         again_at=min((end for end in ends if end > now), default=now + limits.shortest_s),
-        text=f"{worst.what} for {now - worst.since:.2f} s{paused}{progress.stuck_in(now, limits)} ({limit})",
+        text=f"{worst.what} for {now - worst.since:.2f} s{paused}{progress.describe_thread(now, limits)} ({limit})",
     )

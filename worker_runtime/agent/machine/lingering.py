@@ -7,7 +7,7 @@ the job is waiting for. An interpreter that has started to exit must finish with
 from ....protocol.messages.agent_rank import Exiting, Lingers
 from ....protocol.messages.controller_agent import Stage
 from ....protocol.messages.log_line import LogLine
-from .actions import Action, TellLingering
+from .actions import Action, LogLingering
 from .slot import Lingering, LocalSlot
 
 AFTER_S = 30.0
@@ -21,23 +21,23 @@ LONGEST_S = 1800.0
 """The longest interval between reminders. The interval doubles each time."""
 
 
-def follow(local: LocalSlot, now: float) -> None:
+def track_lingering(local: LocalSlot, now: float) -> None:
     """Start or stop timing the process when it leaves or re-enters a resilient function."""
-    if local.lingers is not None and local.lingers.exits:
+    if local.after_function is not None and local.after_function.exits:
         return
     if local.stage is not Stage.OUTSIDE:
-        local.lingers = None
-    elif local.lingers is None:
-        local.lingers = Lingering(now, now + AFTER_S)
+        local.after_function = None
+    elif local.after_function is None:
+        local.after_function = Lingering(now, now + AFTER_S)
 
 
-def hear_lingering(local: LocalSlot, message: Exiting | Lingers, now: float, limit_s: float) -> None:
+def record_lingering(local: LocalSlot, message: Exiting | Lingers, now: float, limit_s: float) -> None:
     """Record that the interpreter has started to exit, or where its main thread is."""
     if isinstance(message, Lingers):
-        if local.lingers is not None:
-            local.lingers.where = message.where
-    elif local.lingers is None or not local.lingers.exits:
-        local.lingers = Lingering(now, now + _first_pause(limit_s), message.code)
+        if local.after_function is not None:
+            local.after_function.where = message.where
+    elif local.after_function is None or not local.after_function.exits:
+        local.after_function = Lingering(now, now + _first_pause(limit_s), message.code)
 
 
 def _first_pause(limit_s: float) -> float:
@@ -45,16 +45,16 @@ def _first_pause(limit_s: float) -> float:
 
 
 def deadline(local: LocalSlot, limit_s: float) -> float | None:
-    """Return when `judge_lingering` has to be called."""
-    if local.lingers is None or local.killing:
+    """Return when `check_lingering` has to be called."""
+    if local.after_function is None or local.killing:
         return None
-    end = local.lingers.since + limit_s if local.lingers.exits else float("inf")
-    return min(local.lingers.remind_at, end)
+    end = local.after_function.since + limit_s if local.after_function.exits else float("inf")
+    return min(local.after_function.remind_at, end)
 
 
-def judge_lingering(local: LocalSlot, now: float, limit_s: float, *, observe_only: bool) -> list[Action]:
+def check_lingering(local: LocalSlot, now: float, limit_s: float, *, observe_only: bool) -> list[Action]:
     """Log a reminder if one is due, or kill the process if its exit has timed out."""
-    state = local.lingers
+    state = local.after_function
     if state is None or local.killing or not local.alive:
         return []
     elapsed = now - state.since
@@ -72,6 +72,6 @@ def judge_lingering(local: LocalSlot, now: float, limit_s: float, *, observe_onl
     state.remind_at = now + min(max(elapsed, 1e-3), LONGEST_S)
     if state.exits:
         text = f"still exiting after {elapsed:.0f} of {limit_s:g} s (exit_timeout){where}"
-        return [TellLingering(local.slot, local.generation, text, "warning")]
+        return [LogLingering(local.slot, local.generation, text, "warning")]
     text = f"still running {elapsed:.0f} s after its resilient function returned{where}"
-    return [TellLingering(local.slot, local.generation, text, "info")]
+    return [LogLingering(local.slot, local.generation, text, "info")]

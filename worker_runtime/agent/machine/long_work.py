@@ -34,7 +34,7 @@ def sample_interval_s(limits: Limits) -> float:
 def sample(
     slots: Iterable[LocalSlot],
     pages: Mapping[Slot, RankProgress],
-    order: Directive,
+    directive: Directive,
     limits: Limits,
     now: float,
     *,
@@ -44,17 +44,19 @@ def sample(
 
     connected: whether the agent has a controller
     """
-    if order.phase is not Phase.RUN:
+    if directive.phase is not Phase.RUN:
         return []
     inside = [
         local
         for local in slots
-        if local.slot in pages and local.state.round == order.round and local.stage in (Stage.RUNNING, Stage.RETURNED)
+        if local.slot in pages
+        and local.state.round == directive.round
+        and local.stage in (Stage.RUNNING, Stage.RETURNED)
     ]
     found = {local.slot: _activity(local, pages[local.slot], limits, now) for local in inside}
     # Without a controller, work on other nodes cannot be ruled out, and no hang could be recovered from anyway.
-    unknown = not connected and order.world_size > len(order.seats)
-    work = max([Activity.DECLARED if unknown else order.work, *found.values()])
+    unknown = not connected and directive.world_size > len(directive.seats)
+    work = max([Activity.DECLARED if unknown else directive.work, *found.values()])
     changed: list[LocalSlot] = []
     for local in inside:
         activity = found[local.slot]
@@ -64,7 +66,7 @@ def sample(
         if covered or local.covered:  # once more at the end: the wait may have lasted until just now
             local.waited_until = now
         local.covered = covered
-        reported = activity if order.waiting or activity is Activity.WAITING else Activity.NONE
+        reported = activity if directive.waiting or activity is Activity.WAITING else Activity.NONE
         if reported is not local.state.activity:
             local.change(activity=reported)
             changed.append(local)
@@ -94,8 +96,8 @@ def _long_work(progress: RankProgress, limits: Limits, now: float) -> Activity:
     """Return the kind of long work that a rank is doing within its timeout, or NONE."""
     if progress.pause_until > now:
         return Activity.DECLARED
-    verdict = judge(progress, now, limits, with_ping=True)
-    if verdict.soft or verdict.hard:
+    result = judge(progress, now, limits, with_ping=True)
+    if result.soft or result.hard:
         return Activity.NONE
     # A pause may end before the waiting ranks are reported, so the pause counts until the step after it is complete.
     has_just_paused = progress.pause_until > max(now - limits.shortest_s, progress.ping or 0.0, progress.left)

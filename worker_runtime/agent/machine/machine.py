@@ -4,7 +4,7 @@
    it. A directive may therefore arrive twice, late, or after others were lost.
 2. A rank whose round is over, or that has no rank assignment in the current round, is interrupted, not killed.
 3. Without a controller the ranks keep training: hangs are detected, and exits are kept for the next controller. If none
-   appears, the agent starts one (`taking_over.py`). It stops its ranks only after `controller_timeout`.
+   appears, the agent starts one (`failover.py`). It stops its ranks only after `controller_timeout`.
 4. No process is started before a controller has sent the job's settings and a directive.
 5. An unkillable process delays neither the end of the job nor the agent's exit: it is logged and left behind.
 
@@ -28,17 +28,17 @@ from ....protocol.names import AgentName, Slot
 from ....protocol.reports.position import Position
 from ....protocol.settings import Settings
 from . import long_work, plain
-from .actions import Action, TakeOver
-from .converging import JobTerms
+from .actions import Action, StartFailover
 from .desired_state import DesiredState
+from .failover import ControllerWatch
 from .gathering import Outbox, may_wait
 from .hang import RankProgress
-from .lingering import hear_lingering
-from .listening import FromLiving, hear
-from .recovery import end_steps, hear_step
+from .lingering import record_lingering
+from .rank_messages import LiveMessage, apply_message
+from .reconcile import JobTerms
+from .recovery import end_steps, record_step
 from .shutdown import Shutdown
 from .slot_table import SlotTable
-from .taking_over import ControllerWatch
 from .watchdog import SlotWatchdog
 
 LAG_LIMIT_S = 2.0
@@ -111,11 +111,11 @@ class AgentMachine:
             self.table.reconcile(local, now)
         return self._outbox.flush()
 
-    def rank_said(
+    def rank_message(
         self,
         slot: Slot,
         generation: int,
-        message: FromLiving | Exiting | Lingers | Recovering | SaveReports,
+        message: LiveMessage | Exiting | Lingers | Recovering | SaveReports,
         step: int,
         now: float,
     ) -> list[Action]:
@@ -126,10 +126,10 @@ class AgentMachine:
         if local is None or not local.alive:
             return []
         if isinstance(message, Exiting | Lingers):
-            hear_lingering(local, message, now, self.job.settings.exit_timeout)
+            record_lingering(local, message, now, self.job.settings.exit_timeout)
             return []
         if isinstance(message, Recovering):
-            hear_step(local, message, now)
+            record_step(local, message, now)
             return self._watchdog.check_recovery(local, now)
         if isinstance(message, Ready | Entered):
             end_steps(local, message, now)
@@ -138,7 +138,7 @@ class AgentMachine:
         if local.state.plain and isinstance(message, Ready):
             self.table.mark_resilient(local, now)
             return self._outbox.flush()
-        self._outbox.add(*hear(local, message, step, now + self.job.limits.shortest_s))
+        self._outbox.add(*apply_message(local, message, step, now + self.job.limits.shortest_s))
         self.table.reconcile(local, now)
         if may_wait(message, local, self.slots.values(), self.job.directive):
             return self._outbox.flush_except_reports(now)
@@ -151,7 +151,7 @@ class AgentMachine:
         """
         local = self.table.find(slot, generation)
         if local is not None and local.alive:
-            local.look_at = None
+            local.check_at = None
             if local.state.plain:
                 return self._outbox.flush()
             outside = local.stage is Stage.OUTSIDE
@@ -165,7 +165,7 @@ class AgentMachine:
         """Handle a process that has exited or could not be started."""
         local = self.table.find(slot, generation)
         if local is not None and local.stage is not Stage.GONE:
-            local.look_at = None
+            local.check_at = None
             if local.state.plain:
                 self._outbox.add(*plain.exited(local, record, self.job.directive))
             else:
@@ -286,13 +286,13 @@ class AgentMachine:
             times.append(self._controller.absent_since + self.job.settings.controller_timeout)
         return min((at for at in times if at is not None), default=None)
 
-    def to_judge(self, now: float) -> list[Slot]:
+    def slots_to_check(self, now: float) -> list[Slot]:
         """Return the slots whose progress `tick(now)` needs: all watched slots if any hang check is due."""
-        watched = {s.slot: s.look_at for s in self.slots.values() if s.look_at is not None}
+        watched = {s.slot: s.check_at for s in self.slots.values() if s.check_at is not None}
         return list(watched) if min(watched.values(), default=now + 1) <= now else []
 
     def tick(self, pages: Mapping[Slot, RankProgress], now: float) -> list[Action]:
-        """Act on all expired deadlines. pages: the progress of at least the slots that `to_judge` returns"""
+        """Act on all expired deadlines. pages: the progress of at least the slots that `slots_to_check` returns"""
         due = self.deadline()
         if due is not None and (gap_s := now - due) > LAG_LIMIT_S:
             self._watchdog.discount_suspension(gap_s, now)
@@ -301,7 +301,7 @@ class AgentMachine:
             self._outbox.add(LogLine("frozen", text, "warning"))
         self._watchdog.check(pages, now)
         if self._controller.is_failover_due(now):
-            self._outbox.add(TakeOver())
+            self._outbox.add(StartFailover())
         self._shutdown.check_timeouts(now)
         self.table.kill_remaining(now)
         return self._outbox.flush()

@@ -13,9 +13,9 @@ from ....protocol.faults import Fault, FaultKind
 from ....protocol.messages.controller_agent import Directive, ExitRecord, Phase, Report, Stage
 from ....protocol.names import NO_ROUND
 from ...shared.torchrun_variables import round_variables
-from .actions import Action, HoldPort, Say, Spawn
-from .converging import JobTerms, enter_message, seat_of
+from .actions import Action, HoldPort, SendToRank, Spawn
 from .last_words import exception_of
+from .reconcile import JobTerms, assignment_of, enter_message
 from .slot import LocalSlot
 
 OVER = "the job is over"
@@ -26,23 +26,23 @@ are ignored.
 """
 
 
-def converge(local: LocalSlot, order: Directive, terms: JobTerms) -> list[Action]:
-    """Return the actions that move `local`, which is not GONE, toward the desired state `order`."""
-    for kill in order.kill:
+def reconcile_slot(local: LocalSlot, directive: Directive, terms: JobTerms) -> list[Action]:
+    """Return the actions that move `local`, which is not GONE, toward the desired state `directive`."""
+    for kill in directive.kill:
         if kill.slot == local.slot and kill.generation == local.generation:
-            return _end(local, kill.why)
-    if order.phase is Phase.END:
-        return _end(local, OVER, tells=False)
-    current, last = _round_of(local), order.round if order.phase is Phase.ABORT else order.round - 1
+            return _retire(local, kill.why)
+    if directive.phase is Phase.END:
+        return _retire(local, OVER, logs=False)
+    current, last = _round_of(local), directive.round if directive.phase is Phase.ABORT else directive.round - 1
     if current is not None and current <= last:
-        return _leave_round(local, current, order.cause)
-    match order.phase:
+        return _leave_round(local, current, directive.cause)
+    match directive.phase:
         case Phase.RUN:
-            return _take_seat(local, order, terms) if current is None else _stop(local, order, terms)
+            return _enter_round(local, directive, terms) if current is None else _stop(local, directive, terms)
         case Phase.ABORT:
-            return _skip_round(local, order.round)
+            return _skip_round(local, directive.round)
         case Phase.RELEASE:
-            return _let_go(local)
+            return _release(local)
         case Phase.HOLD:
             return []
 
@@ -59,21 +59,21 @@ def _has_process(local: LocalSlot) -> bool:
     return local.entering is not None or local.stage is Stage.RUNNING
 
 
-def _take_seat(local: LocalSlot, order: Directive, terms: JobTerms) -> list[Action]:
-    seat = seat_of(local, order)
-    if seat is None or local.stage is not Stage.GATE or local.state.round >= order.round:
+def _enter_round(local: LocalSlot, directive: Directive, terms: JobTerms) -> list[Action]:
+    seat = assignment_of(local, directive)
+    if seat is None or local.stage is not Stage.GATE or local.state.round >= directive.round:
         return []
-    local.entering = order.round
+    local.entering = directive.round
     # The first process is started by exec, because the fork server learns from it which modules to preload.
-    environ = round_variables(enter_message(local, seat, order, terms))
+    environ = round_variables(enter_message(local, seat, directive, terms))
     return [Spawn(local.slot, local.generation, local.generation > 1, environ)]
 
 
 def _leave_round(local: LocalSlot, current: int, cause: str) -> list[Action]:
     if not _has_process(local):
-        return renew(local, current)
+        return _reset(local, current)
     local.interrupted = current
-    return local.kill(cause or "the round is over", hangs=local.state.fault is not None, tells=False)
+    return local.kill(cause or "the round is over", hangs=local.state.fault is not None, logs=False)
 
 
 def _skip_round(local: LocalSlot, round: int) -> list[Action]:
@@ -84,23 +84,23 @@ def _skip_round(local: LocalSlot, round: int) -> list[Action]:
     return [Report((local.state,))]
 
 
-def _stop(local: LocalSlot, order: Directive, terms: JobTerms) -> list[Action]:
+def _stop(local: LocalSlot, directive: Directive, terms: JobTerms) -> list[Action]:
     """Start an orderly stop: send SIGTERM and let the script exit in its own way."""
-    if not order.hold or not _has_process(local):
+    if not directive.hold or not _has_process(local):
         return []
-    local.stopped = order.round
-    return local.kill("the job is stopping", hangs=False, tells=False, grace_s=terms.settings.lead_s)
+    local.stopped = directive.round
+    return local.kill("the job is stopping", hangs=False, logs=False, grace_s=terms.settings.lead_s)
 
 
-def _end(local: LocalSlot, why: str, *, tells: bool = True) -> list[Action]:
+def _retire(local: LocalSlot, why: str, *, logs: bool = True) -> list[Action]:
     """Retire the slot: kill its process, or report the slot as gone if it has none."""
     if _has_process(local):
-        return local.kill(why, hangs=False, tells=tells)
+        return local.kill(why, hangs=False, logs=logs)
     local.change(stage=Stage.GONE, exit=ExitRecord(0, killed_by=why))
     return [Report((local.state,))]
 
 
-def _let_go(local: LocalSlot) -> list[Action]:
+def _release(local: LocalSlot) -> list[Action]:
     """Report that the slot has completed the job, with the exit status of its script."""
     local.change(stage=Stage.OUTSIDE, functions=local.state.functions + 1)
     outside = local.state
@@ -108,7 +108,7 @@ def _let_go(local: LocalSlot) -> list[Action]:
     return [Report((outside, local.state))]
 
 
-def renew(local: LocalSlot, round: int) -> list[Action]:
+def _reset(local: LocalSlot, round: int) -> list[Action]:
     """Reset the slot to wait for a rank assignment after `round`, under the next generation."""
     fresh = LocalSlot.new(local.slot, local.state.index, local.generation + 1, local.spawned, plain=True)
     for name in LocalSlot.__slots__:
@@ -117,7 +117,7 @@ def renew(local: LocalSlot, round: int) -> list[Action]:
     return [HoldPort(local.slot, local.generation)]
 
 
-def waits(local: LocalSlot) -> bool:
+def is_idle(local: LocalSlot) -> bool:
     """Whether the slot is idle and has no process."""
     return local.state.plain and local.stage is Stage.GATE and local.entering is None
 
@@ -136,60 +136,62 @@ def port_held(local: LocalSlot, port: int) -> list[Action]:
     return [Report((local.state,))]
 
 
-def spawned(local: LocalSlot, pid: int, judge_at: float) -> list[Action]:
-    """Record that the script has started. judge_at: the time of the first hang check"""
-    local.look_at = None if local.killing else judge_at
+def spawned(local: LocalSlot, pid: int, check_at: float) -> list[Action]:
+    """Record that the script has started. check_at: the time of the first hang check"""
+    local.check_at = None if local.killing else check_at
     round, local.entering = local.entering, None
     local.change(stage=Stage.RUNNING, pid=pid, round=local.state.round if round is None else round, port=0)
     return [Report((local.state,))]
 
 
-def adopt(local: LocalSlot, order: Directive, judge_at: float, *, fits: bool) -> list[Action]:
+def adopt(local: LocalSlot, directive: Directive, check_at: float, *, fits: bool) -> list[Action]:
     """Treat a process that was started for a resilient function as an unmodified script from now on.
 
     fits: it has a rank in this round and was started with that rank's variables. Otherwise it is replaced.
     """
     local.change(plain=True)
-    local.entering = order.round
+    local.entering = directive.round
     if fits and local.state.pid:
-        return spawned(local, local.state.pid, judge_at)
+        return spawned(local, local.state.pid, check_at)
     if fits:
         return []  # the process is being started
-    if seat_of(local, order) is None:  # a hot spare; with a rank, its end is a fault and all ranks are restarted
-        local.interrupted = order.round
-    return local.kill("the script trains without a resilient function", hangs=False, tells=False)
+    if (
+        assignment_of(local, directive) is None
+    ):  # a hot spare; with a rank, its end is a fault and all ranks are restarted
+        local.interrupted = directive.round
+    return local.kill("the script trains without a resilient function", hangs=False, logs=False)
 
 
-def enter(local: LocalSlot, order: Directive, terms: JobTerms) -> list[Action]:
+def enter(local: LocalSlot, directive: Directive, terms: JobTerms) -> list[Action]:
     """Let a script that called a resilient function after all enter it, in the round that the script is running."""
     local.change(plain=False)
-    seat = seat_of(local, order)
-    if local.killing or order.phase is not Phase.RUN or seat is None or local.state.round != order.round:
+    seat = assignment_of(local, directive)
+    if local.killing or directive.phase is not Phase.RUN or seat is None or local.state.round != directive.round:
         return []  # the process is about to be killed
-    local.entering = order.round
-    return [Say(local.slot, local.generation, enter_message(local, seat, order, terms))]
+    local.entering = directive.round
+    return [SendToRank(local.slot, local.generation, enter_message(local, seat, directive, terms))]
 
 
-def exited(local: LocalSlot, record: ExitRecord, order: Directive) -> list[Action]:
+def exited(local: LocalSlot, record: ExitRecord, directive: Directive) -> list[Action]:
     """Record that the process has exited or could not be started."""
     round = _round_of(local)
     current = NO_ROUND if round is None else round
-    lingers = local.lingers
-    chosen = lingers.code if lingers is not None and lingers.overdue else None
+    after = local.after_function
+    chosen = after.code if after is not None and after.overdue else None
     if chosen is not None:  # the script had finished, and was killed because its exit took too long
         record = msgspec.structs.replace(record, code=chosen)
     raised = exception_of(record.stderr) if record.code == _UNCAUGHT else None
-    own_error = raised is not None and not raised.peer_error and not raised.tells_of_signal
+    own_error = raised is not None and not raised.peer_error and not raised.is_from_signal
     by_itself = chosen is not None or not local.killing or own_error
     local.entering = None
-    if order.phase is not Phase.END and round is not None:
+    if directive.phase is not Phase.END and round is not None:
         if local.stopped == current or (by_itself and record.code == 0):
             local.left = record if record.code >= 0 else msgspec.structs.replace(record, killed_by=local.killing)
             signalled = record.code < 0 or record.code == ExitCode.TERMINATED  # a shell reports SIGTERM as 143
             local.change(stage=Stage.RETURNED, round=current, pid=0, exit_code=record.code if signalled else None)
             return [Report((local.state,))]
         if local.interrupted == current and not by_itself:
-            return renew(local, current)
+            return _reset(local, current)
     if raised is not None and by_itself:
         state = local.state
         fault = Fault(

@@ -7,13 +7,13 @@ from .actions import Action, LocateRank
 from .slot import LocalSlot
 
 
-def tell_position(local: LocalSlot, order: Directive) -> list[Action]:
-    """Return the actions for the position requests in `order` that `local` has not answered yet."""
+def position_actions(local: LocalSlot, directive: Directive) -> list[Action]:
+    """Return the actions for the position requests in `directive` that `local` has not answered yet."""
     position = local.state.position
-    if order.locate and local.stage is Stage.RUNNING and local.state.round == order.round > local.located:
-        local.located = order.round
-        return [LocateRank(local.slot, local.generation, order.round)]
-    if local.slot in order.show and position is not None and not position.stacks and local.stacks:
+    if directive.locate and local.stage is Stage.RUNNING and local.state.round == directive.round > local.located:
+        local.located = directive.round
+        return [LocateRank(local.slot, local.generation, directive.round)]
+    if local.slot in directive.show and position is not None and not position.stacks and local.stacks:
         local.change(position=msgspec.structs.replace(position, stacks=local.stacks))
         return [Report((local.state,))]
     return []

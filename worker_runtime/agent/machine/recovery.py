@@ -24,7 +24,7 @@ def step_limit_s(settings: Settings, directive: Directive) -> float:
     return min(limit, BEFORE_RESTART_S) if directive.restarts_processes else limit
 
 
-def hear_step(local: LocalSlot, message: Recovering, now: float) -> None:
+def record_step(local: LocalSlot, message: Recovering, now: float) -> None:
     """Record the step that the process is in. A report that comes after the process has left its round is stale."""
     if message.failed or local.stage is not Stage.GATE or local.entering is not None:
         local.recovering = message if message.step else None
@@ -40,13 +40,13 @@ def end_steps(local: LocalSlot, message: Ready | Entered, now: float) -> None:
 
 
 def step_deadline(local: LocalSlot, limit: float) -> float | None:
-    """Return when `judge_step` has to be called."""
+    """Return when `check_step` has to be called."""
     if local.recovering is None or local.killing or not local.alive:
         return None
     return local.recovering_since + (0.0 if local.recovering.failed else limit)
 
 
-def judge_step(local: LocalSlot, now: float, limit: float, *, observe_only: bool) -> list[Action]:
+def check_step(local: LocalSlot, now: float, limit: float, *, observe_only: bool) -> list[Action]:
     """Kill the process if its step has failed or is overdue."""
     step, due = local.recovering, step_deadline(local, limit)
     if step is None or due is None or now < due:
@@ -61,4 +61,4 @@ def judge_step(local: LocalSlot, now: float, limit: float, *, observe_only: bool
     message = f"cannot recover in process and is replaced: {why}"
     fault = Fault(state.slot, state.generation, state.round, FaultKind.BARRIER_LATE, message, step=state.step)
     local.change(fault=msgspec.structs.replace(fault, error=RECOVERY_FAILED, in_collective=True))
-    return [Report((local.state,)), *local.kill(why, tells=False)]
+    return [Report((local.state,)), *local.kill(why, logs=False)]

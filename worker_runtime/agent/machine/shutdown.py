@@ -7,9 +7,9 @@ from ....protocol.messages.log_line import LogLine
 from ....protocol.names import NO_ROUND
 from .actions import Leave
 from .desired_state import DesiredState
+from .failover import ControllerWatch
 from .gathering import Outbox
 from .slot_table import SlotTable
-from .taking_over import ControllerWatch
 
 STOP_ANSWER_S = 5.0
 """How long the controller may take to answer a stop request before the agent stops its ranks by itself.

@@ -69,7 +69,7 @@ class LocalSlot:
     """The stack traces collected for that request."""
     cancelled: tuple[SaveId, ...] = ()
     """The checkpoints of this round that the process was ordered to cancel."""
-    finish_told: bool = False
+    finish_sent: bool = False
     """Whether the process was notified that the job is over."""
     killing: str = ""
     """Why the process is being killed; empty if it is not."""
@@ -77,9 +77,9 @@ class LocalSlot:
     """Whether the process cannot be killed because it is blocked in the kernel (a driver, a dead file server)."""
     spawned: float = 0.0
     """When the process was started."""
-    look_at: float | None = None
+    check_at: float | None = None
     """The time of the next hang check; None while the process is not checked."""
-    lingers: Lingering | None = None
+    after_function: Lingering | None = None
     """Set while the process is past its resilient function."""
 
     recovering: Recovering | None = None
@@ -122,24 +122,24 @@ class LocalSlot:
 
     def exit_record(self, record: ExitRecord) -> ExitRecord:
         """Add why the process was killed. A process that was killed for a slow exit keeps its intended exit code."""
-        lingers = self.lingers
-        if lingers is None or not lingers.overdue or lingers.code is None:
+        after = self.after_function
+        if after is None or not after.overdue or after.code is None:
             return msgspec.structs.replace(record, killed_by=self.killing)
-        return msgspec.structs.replace(record, code=lingers.code, killed_by="" if lingers.code else self.killing)
+        return msgspec.structs.replace(record, code=after.code, killed_by="" if after.code else self.killing)
 
-    def kill(self, why: str, *, hangs: bool = True, tells: bool = True, grace_s: float | None = None) -> list[Action]:
+    def kill(self, why: str, *, hangs: bool = True, logs: bool = True, grace_s: float | None = None) -> list[Action]:
         """Return the action that kills the process, unless the process is already being killed.
 
         hangs: treat a process that is still in the training function as hung, and log where it is blocked
-        tells: log the kill
+        logs: log the kill
         grace_s: see `KillProcess`
         """
         if self.killing:
             return []
         self.killing = why
-        self.look_at = None
+        self.check_at = None
         inside = self.stage in (Stage.RUNNING, Stage.RETURNED)
-        return [KillProcess(self.slot, self.generation, why, tells=tells, hangs=hangs and inside, grace_s=grace_s)]
+        return [KillProcess(self.slot, self.generation, why, logs=logs, hangs=hangs and inside, grace_s=grace_s)]
 
 
 def slow_phases(timings: Mapping[str, float]) -> str:

@@ -8,12 +8,12 @@ from ....protocol.messages.log_line import LogLine
 from ....protocol.names import NO_ROUND, AgentName, Slot, slot_name
 from . import plain
 from .actions import HoldPort, KillProcess, Spawn
-from .converging import converge
 from .desired_state import DesiredState
 from .early_variables import EarlyVariables
 from .gathering import Outbox
-from .lingering import follow
-from .positions import tell_position
+from .lingering import track_lingering
+from .positions import position_actions
+from .reconcile import reconcile_slot
 from .slot import LocalSlot
 
 
@@ -94,17 +94,17 @@ class SlotTable:
             self._replace(local, generation, now)
         elif local.stuck and local.stage is not Stage.GONE and is_awaited:
             self._leave_behind(local)
-        elif not self.plain and plain.waits(local) and not over:
+        elif not self.plain and plain.is_idle(local) and not over:
             self._outbox.add(*plain.make_room(local))
             self._replace(local, local.generation + 1, now)
         elif local.alive:
             interrupted = local.interrupted
-            self._outbox.add(*tell_position(local, directive))
-            reconcile_process = plain.converge if local.state.plain else converge
+            self._outbox.add(*position_actions(local, directive))
+            reconcile_process = plain.reconcile_slot if local.state.plain else reconcile_slot
             self._outbox.add(*reconcile_process(local, directive, job.terms))
             if local.interrupted != interrupted:
                 local.interrupted_at = now
-            follow(local, now)
+            track_lingering(local, now)
             if over and self.kill_at is None:
                 self.kill_at = now + job.settings.termination_grace_time
 
@@ -119,7 +119,7 @@ class SlotTable:
             self._outbox.add(*local.kill("the job is over", hangs=False))
             if local.state.plain and local.stopped == local.state.round != NO_ROUND:
                 # The script already got SIGTERM for an orderly stop, whose longer grace period ends with the job.
-                self._outbox.add(KillProcess(local.slot, local.generation, local.killing, at_once=True, tells=False))
+                self._outbox.add(KillProcess(local.slot, local.generation, local.killing, at_once=True, logs=False))
 
     def kill_all_now(self, why: str) -> None:
         self.kill_at = None
@@ -152,15 +152,15 @@ class SlotTable:
 
     def _leave_behind(self, local: LocalSlot) -> None:
         """Report an unkillable process as gone. If it had started to exit, it keeps its exit code."""
-        if local.lingers is not None:
-            local.lingers.overdue = True
+        if local.after_function is not None:
+            local.after_function.overdue = True
         text = f"pid {local.state.pid} cannot be killed and is left behind because the job is over"
         self._outbox.add(LogLine("unkillable", text, "error", local.slot))
-        local.look_at = None
+        local.check_at = None
         if not local.killing:  # the process started to die by itself, so its children are still alive
             why = "the process does not exit"
             self._outbox.add(KillProcess(local.slot, local.generation, why, at_once=True))
-            if local.lingers is None or local.lingers.code is None:
+            if local.after_function is None or local.after_function.code is None:
                 local.killing = why
         local.change(stage=Stage.GONE, exit=local.exit_record(ExitRecord(-signal.SIGKILL)))
         self._outbox.report(local)

@@ -19,8 +19,8 @@ class SlowestTimes:
         for each in seen:
             times[each.name] = each.with_other(times.get(each.name, each))
         timeouts = [timeout for timeout in (known.group_timeout_s, group_timeout_s) if timeout > 0]
-        news = SectionTimes(world_size, tuple(times.values()), min(timeouts, default=0.0))
-        if news == known:
+        merged = SectionTimes(world_size, tuple(times.values()), min(timeouts, default=0.0))
+        if merged == known:
             return None
-        self._known[world_size] = news
-        return news
+        self._known[world_size] = merged
+        return merged

@@ -13,8 +13,8 @@ from .actions import Action
 from .desired_state import DesiredState
 from .gathering import Outbox
 from .hang import NEARLY, RankProgress, judge
-from .lingering import deadline, judge_lingering
-from .recovery import judge_step, step_deadline, step_limit_s
+from .lingering import check_lingering, deadline
+from .recovery import check_step, step_deadline, step_limit_s
 from .slot import LocalSlot
 from .slot_table import SlotTable
 
@@ -32,7 +32,7 @@ class SlotWatchdog:
         settings = self._job.settings
         step_s = step_limit_s(settings, self._job.directive)
         for local in self._table.slots.values():
-            yield local.look_at
+            yield local.check_at
             yield self._startup_deadline(local) if self._table.begun else None
             yield deadline(local, settings.exit_timeout) if local.alive else None
             yield step_deadline(local, step_s)
@@ -46,13 +46,13 @@ class SlotWatchdog:
                 why = f"did not reach the resilient function within {settings.startup_timeout:g} s (startup_timeout)"
                 self._outbox.add(*local.kill(why))
             self._outbox.add(*self.check_recovery(local, now))
-            self._outbox.add(*judge_lingering(local, now, settings.exit_timeout, observe_only=settings.observe_only))
+            self._outbox.add(*check_lingering(local, now, settings.exit_timeout, observe_only=settings.observe_only))
 
     def check_recovery(self, local: LocalSlot, now: float) -> list[Action]:
         """Return the actions for a recovery step that has failed or is overdue."""
         settings = self._job.settings
         limit_s = step_limit_s(settings, self._job.directive)
-        return judge_step(local, now, limit_s, observe_only=settings.observe_only)
+        return check_step(local, now, limit_s, observe_only=settings.observe_only)
 
     def discount_suspension(self, gap_s: float, now: float) -> None:
         """Exclude from all timeouts the `gap_s` for which this agent, and perhaps its ranks, were suspended."""
@@ -60,8 +60,8 @@ class SlotWatchdog:
         for local in self._table.slots.values():
             if local.stage is Stage.STARTING:
                 local.spawned += gap_s
-            if local.lingers is not None:
-                local.lingers.since += gap_s
+            if local.after_function is not None:
+                local.after_function.since += gap_s
             local.recovering_since = now
 
     def _startup_deadline(self, local: LocalSlot) -> float | None:
@@ -70,8 +70,10 @@ class SlotWatchdog:
 
     def _check_hangs(self, pages: Mapping[Slot, RankProgress], now: float) -> None:
         """Check the ranks that are due. If one is hung, also report those that are close to their timeout."""
-        watched = [s for s in self._table.slots.values() if s.look_at is not None and s.slot in pages]
-        found = [self._check_hang(s, pages[s.slot], now) for s in watched if s.look_at is not None and s.look_at <= now]
+        watched = [s for s in self._table.slots.values() if s.check_at is not None and s.slot in pages]
+        found = [
+            self._check_hang(s, pages[s.slot], now) for s in watched if s.check_at is not None and s.check_at <= now
+        ]
         for local in watched if any(found) else ():
             if local.state.fault is None:
                 self._check_hang(local, pages[local.slot], now, NEARLY)
@@ -89,13 +91,13 @@ class SlotWatchdog:
         result = judge(progress, now, limits, with_ping=with_ping, hangs_since=since, share=share)
         # Check again by then at the latest, because the rank may start another activity or leave a pause early.
         soonest = now + limits.shortest_s
-        local.look_at = None if local.killing else min(result.again_at, soonest)
+        local.check_at = None if local.killing else min(result.again_at, soonest)
         if not result.soft and not result.hard:
             return False
         if self._job.settings.observe_only:
             text = f"{result.text}; no action taken (observe_only)"
             self._outbox.add(LogLine("observed", text, "warning", local.slot))
-            local.look_at = soonest
+            local.check_at = soonest
             return False
         if fault is None:
             found = local.new_fault(FaultKind.SOFT_HANG if result.soft else FaultKind.HARD_HANG, result.text)

@@ -10,7 +10,7 @@ from perdure.worker_runtime.agent.machine.exit_policy import (
     allocation_delay_s,
     controller_stop_signal,
 )
-from perdure.worker_runtime.agent.machine.taking_over import TURN_S
+from perdure.worker_runtime.agent.machine.failover import TURN_S
 
 
 @pytest.mark.parametrize(

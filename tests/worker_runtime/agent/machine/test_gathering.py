@@ -1,4 +1,4 @@
-"""In a large job the ranks of an agent are told of together, and nothing waits that may change a decision."""
+"""A large job batches the reports of an agent's ranks, but never delays one that may change a decision."""
 
 import pytest
 
@@ -25,39 +25,39 @@ def aborting(world_size: int = GATHER_FROM, kill: tuple[Kill, ...] = ()) -> Agen
     return agent
 
 
-def test_ranks_that_enter_are_told_of_with_the_last() -> None:
+def test_entry_reports_are_batched_until_the_last_rank_enters() -> None:
     agent = machine()
     agent.directed(1, Directive(0, Phase.RUN, (Seat(S0, 1, 0), Seat(S1, 1, 1)), GATHER_FROM), 2.0)
-    assert not agent.rank_said(S0, 1, Entered(0), -1, 2.0)
-    assert reports(agent.rank_said(S1, 1, Entered(0), -1, 2.0)) == [[(S0, Stage.RUNNING), (S1, Stage.RUNNING)]]
+    assert not agent.rank_message(S0, 1, Entered(0), -1, 2.0)
+    assert reports(agent.rank_message(S1, 1, Entered(0), -1, 2.0)) == [[(S0, Stage.RUNNING), (S1, Stage.RUNNING)]]
 
 
-def test_ranks_that_leave_are_told_of_with_the_last() -> None:
+def test_exit_reports_are_batched_until_the_last_rank_leaves() -> None:
     agent = aborting()
-    assert not agent.rank_said(S0, 1, BACK, 5, 3.0)
-    assert reports(agent.rank_said(S1, 1, BACK, 5, 3.0)) == [[(S0, Stage.GATE), (S1, Stage.GATE)]]
+    assert not agent.rank_message(S0, 1, BACK, 5, 3.0)
+    assert reports(agent.rank_message(S1, 1, BACK, 5, 3.0)) == [[(S0, Stage.GATE), (S1, Stage.GATE)]]
     assert agent.deadline() is None
 
 
-def test_a_late_rank_holds_up_the_others_only_for_a_moment() -> None:
+def test_a_late_rank_delays_the_batch_only_briefly() -> None:
     agent = aborting()
-    agent.rank_said(S0, 1, BACK, 5, 3.0)
+    agent.rank_message(S0, 1, BACK, 5, 3.0)
     assert agent.deadline() == 3.0 + GATHER_S
     assert reports(agent.tick({}, 3.0 + GATHER_S)) == [[(S0, Stage.GATE)]]
 
 
-def test_a_death_takes_along_what_has_waited() -> None:
+def test_a_death_flushes_the_batch() -> None:
     agent = aborting()
-    agent.rank_said(S0, 1, BACK, 5, 3.0)
+    agent.rank_message(S0, 1, BACK, 5, 3.0)
     assert reports(agent.dying(S1, 1, 5)) == [[(S0, Stage.GATE), (S1, Stage.DYING)]]
 
 
 @pytest.mark.parametrize("is_victim", [False, True])
-def test_of_faults_only_those_of_victims_wait(is_victim: bool) -> None:
+def test_only_faults_caused_by_peers_are_batched(is_victim: bool) -> None:
     fault = Fault(S0, 1, 0, FaultKind.EXCEPTION, "failed", peer_error=is_victim)
-    assert bool(reports(aborting().rank_said(S0, 1, Raised(fault), 5, 3.0))) != is_victim
+    assert bool(reports(aborting().rank_message(S0, 1, Raised(fault), 5, 3.0))) != is_victim
 
 
-def test_nothing_waits_in_a_small_job_or_for_a_rank_that_was_given_up() -> None:
+def test_no_batching_in_a_small_job_or_for_a_rank_that_is_being_killed() -> None:
     for agent in (aborting(GATHER_FROM - 1), aborting(kill=(Kill(S1, 1, "late"),))):
-        assert reports(agent.rank_said(S0, 1, BACK, 5, 3.0)) == [[(S0, Stage.GATE)]]
+        assert reports(agent.rank_message(S0, 1, BACK, 5, 3.0)) == [[(S0, Stage.GATE)]]

@@ -17,7 +17,7 @@ def found(progress: RankProgress, now: float, limits: Limits = LIMITS, *, works:
 
 
 def limit(progress: RankProgress, limits: Limits = LIMITS, *, works: bool = True) -> tuple[float, float]:
-    """When it is interrupted and killed, to the second, if it goes on like that."""
+    """Return the seconds at which a rank without further progress is interrupted and killed."""
     verdicts = [found(progress, float(now), limits, works=works) for now in range(2000)]
     first = next((now for now, verdict in enumerate(verdicts) if verdict), OFF)
     return first, next((now for now, verdict in enumerate(verdicts) if verdict == "kill"), OFF)
@@ -27,14 +27,14 @@ def sections(*names: str, entered: float = 0.0) -> tuple[RankSection, ...]:
     return tuple(RankSection(name, entered) for name in names)
 
 
-def test_without_sections_the_older_stamp_counts() -> None:
+def test_without_sections_the_older_timestamp_counts() -> None:
     assert limit(RankProgress(auto=100, ping=None, pause_until=0)) == (160, 190)
     assert limit(RankProgress(auto=100, ping=70, pause_until=0)) == (130, 160)
     assert limit(RankProgress(auto=100, ping=70, pause_until=200)) == (260, 290)
     assert limit(RankProgress(auto=1e9, ping=None, pause_until=0)) == (OFF, OFF), "an endless loop without a ping"
 
 
-def test_a_section_has_its_own_limit_whatever_the_stamps_say() -> None:
+def test_a_section_has_its_own_timeout_regardless_of_the_timestamps() -> None:
     silent = RankProgress(auto=0, ping=0, pause_until=0, sections=sections("step", entered=10))
     assert limit(silent) == (190, 220)
     assert limit(RankProgress(1e9, 1e9, 0, sections=sections("step", entered=10))) == (190, 220)
@@ -44,7 +44,7 @@ def test_a_section_has_its_own_limit_whatever_the_stamps_say() -> None:
 
 
 @pytest.mark.parametrize("names", [("setup", "step"), ("step", "setup"), ("checkpointing", "step", "eval")])
-def test_every_open_section_is_judged_and_the_most_overdue_is_named(names: tuple[str, ...]) -> None:
+def test_every_open_section_is_checked_and_the_most_overdue_is_named(names: tuple[str, ...]) -> None:
     progress = RankProgress(0, 0, 0, step=7, sections=sections(*names))
     assert limit(progress) == (180, 210)
     text = judge(progress, 181.5, LIMITS, with_ping=True).text
@@ -59,8 +59,8 @@ def test_the_first_sections_of_a_process_may_take_longer() -> None:
     assert limit(RankProgress(0, 0, 0, sections=(RankSection("step", 0.0, 0),)), slow) == (180, 210)
 
 
-def test_a_trainer_with_sections_may_take_its_time_outside_of_them() -> None:
-    """Whatever else it has told before: a stray ping, say."""
+def test_a_trainer_with_sections_has_the_out_of_section_timeout() -> None:
+    """An earlier stray ping does not change the timeout."""
     for ping in (None, 5.0, 100.0):
         progress = RankProgress(auto=0, ping=ping, pause_until=0, left=100, uses_sections=True)
         assert limit(progress) == (400, 430)
@@ -69,8 +69,8 @@ def test_a_trainer_with_sections_may_take_its_time_outside_of_them() -> None:
     assert "outside of sections" in judge(later, 451, LIMITS, with_ping=True).text
 
 
-def test_a_save_of_perdure_s_own_changes_no_limit_for_what_follows() -> None:
-    """It is a section, too, and its time does not count as a lack of pings."""
+def test_a_perdure_checkpoint_does_not_change_later_timeouts() -> None:
+    """The checkpoint is a section, and its duration does not count as time without pings."""
     after = RankProgress(auto=1e9, ping=100, pause_until=0, left=300, uses_sections=False)
     assert limit(after) == (360, 390)
 
@@ -81,7 +81,7 @@ def test_the_first_times_between_sections_may_be_longer() -> None:
         assert limit(RankProgress(0, None, 0, left=100, uses_sections=True, completed=completed)) == ends
 
 
-def test_heartbeats_have_limits_of_their_own() -> None:
+def test_heartbeats_have_their_own_timeouts() -> None:
     """With and without the runtime."""
     for auto in (None, 1e9, 0.0):
         assert limit(RankProgress(auto, None, 0, watched=10)) == (1810, 1840), "until the first one"
@@ -92,8 +92,8 @@ def test_heartbeats_have_limits_of_their_own() -> None:
     assert text.endswith("(initial_rank_heartbeat_timeout=1800)")
 
 
-def test_a_trainer_with_several_signs_hangs_when_all_are_overdue() -> None:
-    """No kind alone ends a trainer that goes on with another one."""
+def test_a_trainer_is_hung_only_when_all_kinds_of_progress_are_overdue() -> None:
+    """One overdue kind of report does not interrupt a trainer that still sends another kind."""
     for auto in (None, 0.0):
         only_sections = RankProgress(auto, None, 0, left=5000, uses_sections=True, watched=10)
         assert limit(only_sections)[0] == OFF, "far beyond initial_rank_heartbeat_timeout"
@@ -103,21 +103,21 @@ def test_a_trainer_with_several_signs_hangs_when_all_are_overdue() -> None:
         assert limit(one_heartbeat) == (1300, 1330)
         in_section = RankProgress(auto, None, 0, sections=sections("step", entered=1000), watched=10, heartbeat=20)
         assert limit(in_section) == (1180, 1210)
-    assert limit(RankProgress(1000, 1000, 0, watched=10, heartbeat=20)) == (1060, 1090), "it goes on with pings"
+    assert limit(RankProgress(1000, 1000, 0, watched=10, heartbeat=20)) == (1060, 1090), "the trainer still pings"
     assert limit(RankProgress(1e9, 20, 0, watched=10, heartbeat=1000)) == (1300, 1330), "one stray ping"
 
 
-def test_a_process_without_the_runtime_is_judged_from_its_first_sign_on() -> None:
+def test_a_process_without_the_runtime_is_checked_after_its_first_report() -> None:
     assert limit(RankProgress(None, None, 0)) == (OFF, OFF)
     assert judge(RankProgress(None, None, 0), 5.0, LIMITS, with_ping=True).again_at == 65, "a hang may begin at once"
 
 
-def test_an_interrupted_rank_is_to_leave_its_sections() -> None:
+def test_an_interrupted_rank_must_leave_its_sections() -> None:
     assert limit(RankProgress(auto=0, ping=0, pause_until=0, sections=sections("setup")), works=False) == (60, 90)
 
 
-def test_an_interrupted_rank_that_hangs_is_killed_whatever_it_was_at() -> None:
-    """In a section that may take long, or on its way out of one."""
+def test_a_rank_that_stays_hung_after_the_interrupt_is_killed() -> None:
+    """This holds in a section with a long timeout, and just after one."""
     for progress in (
         RankProgress(auto=0, ping=0, pause_until=0, sections=sections("setup")),
         RankProgress(auto=0, ping=0, pause_until=0, left=95, uses_sections=True),
@@ -126,14 +126,14 @@ def test_an_interrupted_rank_that_hangs_is_killed_whatever_it_was_at() -> None:
         assert [verdict.hard for verdict in verdicts].index(True) == 30, "hard_timeout - soft_timeout"
 
 
-def test_who_runs_python_is_told_from_who_waits_by_the_shortest_limit() -> None:
-    """Else the one that waits for it would seem to run, too, and be blamed since it was silent for longer."""
+def test_the_shortest_timeout_separates_running_from_blocked_ranks() -> None:
+    """Otherwise a waiting rank would also seem to be running, and be taken for the root cause."""
     quick = Limits(msgspec.structs.replace(SETTINGS, rank_section_timeouts="setup=600,step=20,checkpointing=420"))
     assert RankProgress(99.9, None, 0).interpreter_runs(100.0, quick)
     assert not RankProgress(80.1, None, 0).interpreter_runs(100.0, quick)
 
 
-def test_limits_that_are_off() -> None:
+def test_disabled_timeouts() -> None:
     outside = RankProgress(auto=1e9, ping=5, pause_until=0, left=100, uses_sections=True)
     assert limit(outside, Limits(msgspec.structs.replace(SETTINGS, soft_timeout=OFF))) == (400, 400)
     step = RankProgress(0, 0, 0, sections=sections("step"))
@@ -144,8 +144,8 @@ def test_limits_that_are_off() -> None:
     assert none.shortest_s == OFF
 
 
-def test_the_next_look_is_never_later_than_a_limit() -> None:
-    """With looks only when they are asked for, each limit is found to the moment."""
+def test_the_next_check_is_never_later_than_a_timeout() -> None:
+    """Checking only at `again_at` detects each timeout exactly."""
     for progress in (
         RankProgress(0, 0, 0, sections=sections("setup", "step")),
         RankProgress(0, 30, 0, left=40, uses_sections=True),

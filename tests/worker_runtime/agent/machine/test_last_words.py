@@ -1,4 +1,4 @@
-"""What a program has died of, as real interpreters say it."""
+"""Parsing the uncaught exception from the stderr of real interpreters."""
 
 import subprocess
 import sys
@@ -30,7 +30,7 @@ def test_an_uncaught_exception(source: str, tmp_path: Path) -> None:
     assert message in (None, found.message)
 
 
-def test_a_module_that_is_not_there() -> None:
+def test_a_missing_module() -> None:
     command = [sys.executable, "-S", "-m", "no_such"]
     ended = subprocess.run(command, stderr=subprocess.PIPE, text=True, check=False)
     found = exception_of(ended.stderr.strip())
@@ -38,7 +38,7 @@ def test_a_module_that_is_not_there() -> None:
     assert found.message == "ModuleNotFoundError: No module named no_such"
 
 
-def test_an_error_that_followed_from_a_lost_peer_is_a_victims() -> None:
+def test_an_error_that_follows_a_lost_peer_is_a_peer_error() -> None:
     text = """[rank1]: Traceback (most recent call last):
 [rank1]:   File "/home/me/train.py", line 7, in step
 [rank1]: RuntimeError: Connection reset by peer

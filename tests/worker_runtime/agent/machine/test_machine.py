@@ -1,4 +1,4 @@
-"""The agent's decisions, by hand: fences, late and doubled messages, hangs, the controller away, the end."""
+"""The agent machine: fencing, late and duplicate messages, hangs, a lost controller, and shutdown."""
 
 from collections.abc import Iterable
 
@@ -49,16 +49,16 @@ from perdure.worker_runtime.agent.machine.actions import (
     Action,
     KillProcess,
     Leave,
+    LogLingering,
     OrderDepot,
-    Say,
+    SendToRank,
     Spawn,
-    TakeOver,
-    TellLingering,
+    StartFailover,
 )
-from perdure.worker_runtime.agent.machine.converging import JobTerms
+from perdure.worker_runtime.agent.machine.failover import TURN_S
 from perdure.worker_runtime.agent.machine.hang import RankProgress, RankSection
 from perdure.worker_runtime.agent.machine.machine import AgentMachine
-from perdure.worker_runtime.agent.machine.taking_over import TURN_S
+from perdure.worker_runtime.agent.machine.reconcile import JobTerms
 
 S0, S1 = Slot("n0/0"), Slot("n0/1")
 HOLD = Directive(NO_ROUND, Phase.HOLD)
@@ -66,14 +66,14 @@ SETTINGS = Settings(soft_timeout=60.0, hard_timeout=90.0, controller_timeout=600
 
 
 def machine(settings: Settings = SETTINGS, order: int | None = None) -> AgentMachine:
-    """Two processes at the gate, and a controller that has welcomed the agent."""
+    """Return a machine with two idle processes and a connected controller."""
     agent = AgentMachine(AgentName("n0"), JobTerms("job", SETTINGS), 2, order=order)
     agent.start(0.0)
     agent.welcomed(1, settings)
     agent.directed(1, HOLD, 0.0)
     for slot in (S0, S1):
         agent.spawned(slot, 1, 1000, 0.0)
-        agent.rank_said(slot, 1, Ready(port=9000), -1, 1.0)
+        agent.rank_message(slot, 1, Ready(port=9000), -1, 1.0)
     return agent
 
 
@@ -86,12 +86,12 @@ def running(settings: Settings = SETTINGS, order: int | None = None) -> AgentMac
     agent = machine(settings, order)
     agent.directed(1, run_order(0), 2.0)
     for slot in (S0, S1):
-        agent.rank_said(slot, 1, Entered(0), -1, 2.0)
+        agent.rank_message(slot, 1, Entered(0), -1, 2.0)
     return agent
 
 
-def said(actions: Iterable[Action], slot: Slot = S0) -> list[object]:
-    return [action.message for action in actions if isinstance(action, Say) and action.slot == slot]
+def sent(actions: Iterable[Action], slot: Slot = S0) -> list[object]:
+    return [action.message for action in actions if isinstance(action, SendToRank) and action.slot == slot]
 
 
 def kinds(actions: Iterable[Action]) -> list[type[Action]]:
@@ -106,10 +106,10 @@ def stage(agent: AgentMachine, slot: Slot = S0) -> Stage:
     return agent.slots[slot].stage
 
 
-def test_a_directive_that_comes_twice_is_obeyed_once() -> None:
+def test_a_duplicate_directive_is_applied_once() -> None:
     agent = machine()
-    assert isinstance(said(agent.directed(1, run_order(0), 2.0))[0], Enter)
-    assert said(agent.directed(1, run_order(0), 2.0)) == []
+    assert isinstance(sent(agent.directed(1, run_order(0), 2.0))[0], Enter)
+    assert sent(agent.directed(1, run_order(0), 2.0)) == []
 
 
 def test_a_directive_of_an_older_controller_is_refused() -> None:
@@ -120,14 +120,14 @@ def test_a_directive_of_an_older_controller_is_refused() -> None:
     assert agent.directive.phase is Phase.RUN
 
 
-def test_learned_limits_count_for_agent_and_ranks_until_a_round_has_others() -> None:
+def test_learned_timeouts_apply_to_agent_and_ranks_until_a_round_replaces_them() -> None:
     agent = machine()
     learned = LearnedLimits("train.py", 2, "", limits={"step": 70.0})
     order = msgspec.structs.replace(run_order(0), limits=learned)
-    (enter,) = said(agent.directed(1, order, 2.0))
+    (enter,) = sent(agent.directed(1, order, 2.0))
     assert isinstance(enter, Enter)
     assert "step=70" in enter.settings.rank_section_timeouts
-    agent.rank_said(S0, 1, Entered(0), -1, 2.0)
+    agent.rank_message(S0, 1, Entered(0), -1, 2.0)
     agent.welcomed(2, SETTINGS)
     agent.directed(2, Directive(0, Phase.HOLD), 3.0)
     page = RankProgress(1e9, 1e9, 0.0, sections=(RankSection("step", 10.0),))
@@ -164,89 +164,89 @@ def test_the_default_warm_up_timeout_does_not_override_the_users_out_of_section_
     assert fault.message.endswith(f"({expected})")
 
 
-def test_a_seat_is_for_one_process_only() -> None:
+def test_a_rank_assignment_is_for_one_generation_only() -> None:
     agent = machine()
-    assert said(agent.directed(1, run_order(0, Seat(S0, 2, 0)), 2.0)) == []
+    assert sent(agent.directed(1, run_order(0, Seat(S0, 2, 0)), 2.0)) == []
 
 
-def test_an_abort_reaches_a_process_that_is_on_its_way_in() -> None:
+def test_an_abort_reaches_a_process_that_is_still_entering() -> None:
     agent = machine()
     agent.directed(1, run_order(0), 2.0)
     abort = Directive(0, Phase.ABORT, cause="x")
-    assert said(agent.directed(1, abort, 2.1)) == [Interrupt(0, "x")]
-    assert said(agent.directed(1, abort, 2.2)) == []
-    agent.rank_said(S0, 1, Ready(round=NO_ROUND, port=9000), -1, 2.3)
-    assert agent.slots[S0].entering == 0, "that was said before it was told to enter"
-    agent.rank_said(S0, 1, Entered(0), -1, 2.4)
-    agent.rank_said(S0, 1, Ready(round=0, port=9001), -1, 2.5)
+    assert sent(agent.directed(1, abort, 2.1)) == [Interrupt(0, "x")]
+    assert sent(agent.directed(1, abort, 2.2)) == []
+    agent.rank_message(S0, 1, Ready(round=NO_ROUND, port=9000), -1, 2.3)
+    assert agent.slots[S0].entering == 0, "the message predates Enter"
+    agent.rank_message(S0, 1, Entered(0), -1, 2.4)
+    agent.rank_message(S0, 1, Ready(round=0, port=9001), -1, 2.5)
     assert agent.slots[S0].state.round == 0
     assert stage(agent) is Stage.GATE
 
 
-def test_a_process_that_never_heard_of_a_round_is_past_it_when_it_is_over() -> None:
+def test_an_idle_process_skips_an_aborted_round() -> None:
     agent = machine()
     actions = agent.directed(1, Directive(0, Phase.ABORT), 2.0)
     assert [state.round for action in actions if isinstance(action, Report) for state in action.slots] == [0, 0]
-    assert said(agent.directed(1, run_order(0), 2.1)) == [], "it will not enter it either"
+    assert sent(agent.directed(1, run_order(0), 2.1)) == [], "it will not enter it either"
 
 
-def test_only_who_returned_in_the_completed_round_is_let_go_with_its_value() -> None:
+def test_only_ranks_that_returned_in_the_completed_round_are_released() -> None:
     """A rank that was cut off has returned from a round that was then aborted."""
     agent = running()
-    agent.rank_said(S0, 1, Returned(0), 5, 3.0)
+    agent.rank_message(S0, 1, Returned(0), 5, 3.0)
     actions = agent.directed(1, Directive(1, Phase.RELEASE, completed=1), 4.0)
-    assert said(actions) == [Interrupt(0, "the job's round is complete")]
-    actions = agent.rank_said(S0, 1, Ready(round=0, port=9000), 5, 4.1)
-    assert said(actions) == [Finish(0, "complete")]
+    assert sent(actions) == [Interrupt(0, "the job's round is complete")]
+    actions = agent.rank_message(S0, 1, Ready(round=0, port=9000), 5, 4.1)
+    assert sent(actions) == [Finish(0, "complete")]
     assert stage(agent) is Stage.OUTSIDE
 
 
-def test_a_late_process_is_let_through_completed_functions_and_then_waits() -> None:
+def test_a_late_process_skips_completed_functions_and_then_waits() -> None:
     agent = machine()
     actions = agent.directed(1, run_order(5, Seat(Slot("n9/0"), 1, 0), completed=2), 2.0)
-    assert said(actions) == [Finish(0, "complete")]
-    assert said(agent.rank_said(S0, 1, Ready(port=9000), -1, 2.1)) == [Finish(0, "complete")]
-    assert said(agent.rank_said(S0, 1, Ready(port=9000), -1, 2.2)) == []
+    assert sent(actions) == [Finish(0, "complete")]
+    assert sent(agent.rank_message(S0, 1, Ready(port=9000), -1, 2.1)) == [Finish(0, "complete")]
+    assert sent(agent.rank_message(S0, 1, Ready(port=9000), -1, 2.2)) == []
     assert agent.slots[S0].state.functions == 2
 
 
-def test_states_carry_a_growing_number() -> None:
+def test_states_have_an_increasing_change_counter() -> None:
     agent = running()
     before = agent.slots[S0].state.change
-    agent.rank_said(S0, 1, Returned(0), 5, 3.0)
+    agent.rank_message(S0, 1, Returned(0), 5, 3.0)
     assert agent.slots[S0].state.change > before
 
 
-def test_the_first_fault_of_a_round_stays_but_unfitness_comes_to_the_top() -> None:
+def test_only_a_failed_health_check_replaces_the_first_fault_of_a_round() -> None:
     agent = running()
     first = Fault(S0, 1, 0, FaultKind.EXCEPTION, "ValueError")
-    agent.rank_said(S0, 1, Raised(first), 5, 3.0)
-    agent.rank_said(S0, 1, Raised(msgspec.structs.replace(first, message="another")), 5, 3.1)
+    agent.rank_message(S0, 1, Raised(first), 5, 3.0)
+    agent.rank_message(S0, 1, Raised(msgspec.structs.replace(first, message="another")), 5, 3.1)
     assert agent.slots[S0].state.fault == first
     unfit = Fault(S0, 1, 0, FaultKind.HEALTH_CHECK, "finalize failed")
-    agent.rank_said(S0, 1, Ready(round=0, fault=unfit), 5, 3.2)
+    agent.rank_message(S0, 1, Ready(round=0, fault=unfit), 5, 3.2)
     assert agent.slots[S0].state.fault == unfit
 
 
-def test_a_failure_on_the_way_into_a_round_is_told_though_the_round_before_had_one() -> None:
+def test_a_fault_on_entry_replaces_the_fault_of_the_previous_round() -> None:
     agent = running()
     first, second = (Fault(S0, 1, index, FaultKind.EXCEPTION, "ValueError") for index in (0, 1))
-    agent.rank_said(S0, 1, Raised(first), 5, 3.0)
-    agent.rank_said(S0, 1, Ready(round=0, fault=first), 5, 3.1)
+    agent.rank_message(S0, 1, Raised(first), 5, 3.0)
+    agent.rank_message(S0, 1, Ready(round=0, fault=first), 5, 3.1)
     agent.directed(1, run_order(1), 3.2)
-    [told] = agent.rank_said(S0, 1, Raised(second), -1, 3.3)
+    [told] = agent.rank_message(S0, 1, Raised(second), -1, 3.3)
     assert isinstance(told, Report)
     assert told.slots[0].fault == second
 
 
-def test_the_next_function_counts_its_steps_anew() -> None:
-    """What a slot has reached in the first one would pass for progress of the second."""
+def test_the_next_function_restarts_the_step_count() -> None:
+    """Otherwise the steps of the first function would count as progress of the second."""
     agent = released()
     for slot in (S0, S1):
-        agent.rank_said(slot, 1, Ready(port=9000), 7, 5.0)
+        agent.rank_message(slot, 1, Ready(port=9000), 7, 5.0)
         assert agent.slots[slot].state.step == -1
     agent.directed(1, run_order(1, completed=1), 6.0)
-    agent.rank_said(S0, 1, Entered(1), -1, 6.0)
+    agent.rank_message(S0, 1, Entered(1), -1, 6.0)
     assert agent.slots[S0].state.step == -1
 
 
@@ -254,21 +254,21 @@ def stuck(at: float) -> dict[Slot, RankProgress]:
     return {S0: RankProgress(at, at, 0.0, 7), S1: RankProgress(1e9, 1e9, 0.0, 7)}
 
 
-def test_a_hang_is_judged_at_its_limits_and_not_before() -> None:
+def test_a_hang_is_detected_at_its_timeouts_and_not_before() -> None:
     agent = running()
     assert agent.deadline() == 62.0
     assert agent.tick(stuck(10.0), 62.0) == []
-    assert agent.slots[S0].look_at == 70.0
+    assert agent.slots[S0].check_at == 70.0
     agent.tick(stuck(10.0), 70.0)
     fault = agent.slots[S0].state.fault
     assert fault is not None
     assert (fault.kind, fault.stale_s, fault.step) == (FaultKind.SOFT_HANG, 60.0, 7)
-    assert agent.slots[S0].look_at == 100.0
+    assert agent.slots[S0].check_at == 100.0
     assert KillProcess in kinds(agent.tick(stuck(10.0), 100.0))
-    assert agent.slots[S0].look_at is None
+    assert agent.slots[S0].check_at is None
 
 
-def test_without_a_soft_limit_the_hard_one_still_counts() -> None:
+def test_the_hard_timeout_applies_without_a_soft_timeout() -> None:
     agent = running(msgspec.structs.replace(SETTINGS, soft_timeout=OFF))
     assert agent.deadline() == 92.0
     assert KillProcess in kinds(agent.tick(stuck(2.0), 92.0))
@@ -277,28 +277,28 @@ def test_without_a_soft_limit_the_hard_one_still_counts() -> None:
     assert fault.kind is FaultKind.HARD_HANG
 
 
-def test_without_limits_nobody_looks() -> None:
+def test_no_hang_check_is_scheduled_without_timeouts() -> None:
     agent = running(msgspec.structs.replace(SETTINGS, soft_timeout=OFF, hard_timeout=OFF))
     assert agent.deadline() == OFF
 
 
-def test_observe_only_tells_and_does_nothing() -> None:
+def test_observe_only_logs_and_takes_no_action() -> None:
     agent = running(msgspec.structs.replace(SETTINGS, observe_only=True))
     actions = agent.tick(stuck(2.0), 100.0)
     assert kinds(actions) == [LogLine]
     assert agent.slots[S0].state.fault is None
 
 
-def test_who_comes_out_while_it_is_killed_gets_no_seat() -> None:
+def test_a_process_that_recovers_while_being_killed_gets_no_rank() -> None:
     """The signal for its stacks may have ended the call that it hung in."""
     agent = running()
     agent.tick(stuck(2.0), 62.0)
     assert KillProcess in kinds(agent.tick(stuck(2.0), 92.0))
-    assert agent.rank_said(S0, 1, Ready(round=0, port=9000), 7, 92.1) == []
+    assert agent.rank_message(S0, 1, Ready(round=0, port=9000), 7, 92.1) == []
     assert stage(agent) is Stage.RUNNING
 
 
-def test_a_process_that_never_reaches_the_gate_is_killed() -> None:
+def test_a_process_that_never_reaches_the_restart_barrier_is_killed() -> None:
     agent = AgentMachine(AgentName("n0"), JobTerms("job", SETTINGS), 1)
     agent.start(0.0)
     settings = msgspec.structs.replace(SETTINGS, startup_timeout=7.0)
@@ -320,18 +320,18 @@ def test_a_kill_is_for_one_process_only_and_the_next_one_is_spawned_when_it_is_g
     [told] = [action for action in actions if isinstance(action, Report)]
     assert [(state.generation, state.stage) for state in told.slots] == [(1, Stage.GONE), (2, Stage.STARTING)]
     assert told.slots[0].exit == ExitRecord(-9, killed_by="late")
-    assert agent.rank_said(S0, 1, Returned(0), 5, 4.1) == [], "the dead say nothing"
+    assert agent.rank_message(S0, 1, Returned(0), 5, 4.1) == [], "messages of a dead process are ignored"
 
 
-def test_the_log_tells_nothing_of_a_process_that_makes_room_for_another() -> None:
+def test_a_planned_kill_is_not_logged() -> None:
     agent = running()
-    agent.rank_said(S0, 1, Returned(0, left=True), 5, 3.0)
+    agent.rank_message(S0, 1, Returned(0, left=True), 5, 3.0)
     order = Directive(0, Phase.ABORT, kill=(Kill(S0, 1, "reload", planned=True), Kill(S1, 1, "late")))
     kills = [action for action in agent.directed(1, order, 3.1) if isinstance(action, KillProcess)]
-    assert [(kill.slot, kill.tells, kill.hangs) for kill in kills] == [(S0, False, False), (S1, True, True)]
+    assert [(kill.slot, kill.logs, kill.hangs) for kill in kills] == [(S0, False, False), (S1, True, True)]
 
 
-def test_a_drained_agent_leaves_alone_when_its_last_process_has_ended() -> None:
+def test_a_drained_agent_exits_after_its_last_process() -> None:
     agent = running()
     agent.directed(1, msgspec.structs.replace(run_order(0), hold=True, drained=True), 3.0)
     assert agent.stop(143, "SIGTERM", 3.1) == [], "its ranks have a step to save, and the job does not end"
@@ -347,31 +347,31 @@ def test_an_agent_that_is_not_drained_after_all_asks_for_the_end_of_the_job() ->
     assert StopRequest(143, "SIGTERM") not in agent.directed(1, run_order(0), 3.3)
 
 
-def test_a_process_outside_that_ends_is_no_fault() -> None:
+def test_an_exit_after_the_function_is_not_a_fault() -> None:
     agent = running()
-    agent.rank_said(S0, 1, Returned(0), 5, 3.0)
+    agent.rank_message(S0, 1, Returned(0), 5, 3.0)
     agent.directed(1, Directive(0, Phase.RELEASE, completed=1), 3.1)
     agent.dying(S0, 1, 5)
     assert agent.slots[S0].state.fault is None
 
 
-def test_an_agent_without_a_controller_goes_on_until_controller_timeout() -> None:
+def test_an_agent_without_a_controller_continues_until_controller_timeout() -> None:
     agent = running(msgspec.structs.replace(SETTINGS, soft_timeout=OFF, hard_timeout=OFF))
     agent.link_lost(10.0)
     assert agent.deadline() == 610.0
     agent.welcomed(2, agent.job.settings)
     agent.link_lost(20.0)
     actions = agent.tick({}, 620.0)
-    [finish] = said(actions)
+    [finish] = sent(actions)
     assert isinstance(finish, Finish)
     assert finish.code == 94
-    assert said(agent.directed(3, run_order(4), 621.0)) == [], "there is no way back"
+    assert sent(agent.directed(3, run_order(4), 621.0)) == [], "a local stop cannot be undone"
 
 
-def takes_over(agent: AgentMachine, at: float) -> bool:
-    """Whether its next deadline is `at`, and it starts a controller then."""
+def starts_failover(agent: AgentMachine, at: float) -> bool:
+    """Whether the agent's next deadline is `at` and it starts a controller then."""
     assert agent.deadline() == at
-    return TakeOver() in agent.tick({}, at)
+    return StartFailover() in agent.tick({}, at)
 
 
 def test_agents_without_a_controller_take_turns_to_start_one() -> None:
@@ -379,17 +379,17 @@ def test_agents_without_a_controller_take_turns_to_start_one() -> None:
     first, third, never = running(settings, order=0), running(settings, order=2), running(settings)
     for agent in (first, third, never):
         agent.link_lost(100.0)
-    assert takes_over(first, 110.0)
-    assert takes_over(third, 110.0 + 2 * TURN_S)
-    assert never.deadline() == 700.0, "it has no command for that: controller_timeout"
-    assert takes_over(first, 130.0), "the first attempt was in vain"
+    assert starts_failover(first, 110.0)
+    assert starts_failover(third, 110.0 + 2 * TURN_S)
+    assert never.deadline() == 700.0, "without a failover command, controller_timeout applies"
+    assert starts_failover(first, 130.0), "the first attempt failed"
     first.welcomed(2, settings)
     assert first.deadline() == OFF
     first.link_lost(200.0)
-    assert takes_over(first, 210.0), "it begins anew"
+    assert starts_failover(first, 210.0), "the backoff is reset"
 
 
-def test_no_agent_takes_over_before_there_was_a_controller_or_when_that_is_off() -> None:
+def test_no_failover_before_the_first_controller_or_when_disabled() -> None:
     early = AgentMachine(AgentName("n0"), JobTerms("job", SETTINGS), 1, order=0)
     early.start(0.0)
     assert early.deadline() == 600.0
@@ -400,22 +400,22 @@ def test_no_agent_takes_over_before_there_was_a_controller_or_when_that_is_off()
     assert agent.deadline() == 700.0
 
 
-def test_the_first_stop_asks_and_the_second_ends() -> None:
+def test_the_first_signal_requests_a_stop_and_the_second_kills() -> None:
     agent = running()
     assert kinds(agent.stop(143, "SIGTERM", 3.0)) == [StopRequest]
     assert agent.stop(143, "SIGTERM", 3.5) == [], "schedulers repeat a signal within moments"
     actions = agent.stop(143, "SIGTERM", 4.5)
-    assert [message.code for message in said(actions) if isinstance(message, Finish)] == [143]
+    assert [message.code for message in sent(actions) if isinstance(message, Finish)] == [143]
 
 
-def test_whoever_presses_ctrl_c_twice_does_not_wait() -> None:
+def test_a_second_ctrl_c_kills_immediately() -> None:
     agent = running()
     agent.stop(130, "SIGINT", 3.0)
     assert KillProcess in kinds(agent.stop(130, "SIGINT", 3.1))
 
 
-def test_ranks_pass_a_signal_on_and_force_nothing() -> None:
-    """A scheduler sends it to every process: that is one request of each agent, for each code."""
+def test_signals_to_ranks_request_a_stop_but_never_force_it() -> None:
+    """A scheduler signals every process, which results in one request per agent and exit code."""
     agent = running()
     assert kinds(agent.stop(143, "SIGTERM to rank n0/0", 3.0, forces=False)) == [StopRequest]
     assert agent.stop(143, "SIGTERM to rank n0/1", 9.0, forces=False) == []
@@ -426,7 +426,7 @@ def test_ranks_pass_a_signal_on_and_force_nothing() -> None:
 PATIENT = msgspec.structs.replace(SETTINGS, soft_timeout=OFF, hard_timeout=OFF, preempt_time=60.0)
 
 
-def test_a_warning_waits_for_the_next_controller_or_is_only_told() -> None:
+def test_a_warning_signal_waits_for_the_next_controller_or_is_only_logged() -> None:
     agent = running(PATIENT)
     agent.link_lost(3.0)
     assert kinds(agent.stop(75, "SIGUSR1", 3.1, warns=True)) == [StopRequest]
@@ -440,15 +440,15 @@ def test_a_stop_without_a_controller_waits_for_the_next_one_as_long_as_ranks_cou
     agent.link_lost(3.0)
     assert kinds(agent.stop(130, "SIGINT", 4.0)) == [StopRequest]
     assert agent.deadline() == 58.0
-    assert [message.code for message in said(agent.tick({}, 58.0)) if isinstance(message, Finish)] == [130]
+    assert [message.code for message in sent(agent.tick({}, 58.0)) if isinstance(message, Finish)] == [130]
 
 
-def test_the_next_controller_has_the_ranks_leave_in_order() -> None:
+def test_the_next_controller_completes_an_orderly_stop() -> None:
     agent = running(PATIENT)
     agent.link_lost(3.0)
     agent.stop(143, "SIGTERM", 4.0)
     agent.welcomed(2, PATIENT)
-    assert said(agent.directed(2, held_order(), 14.0)) == [HoldSteps(0)]
+    assert sent(agent.directed(2, held_order(), 14.0)) == [HoldSteps(0)]
     assert agent.deadline() == OFF
 
 
@@ -464,56 +464,56 @@ def held_order(stop_step: int = -1) -> Directive:
     return msgspec.structs.replace(run_order(0), hold=True, ends=True, stop_step=stop_step)
 
 
-def test_a_held_round_is_told_once_and_answered_once() -> None:
+def test_a_hold_is_sent_once_and_answered_once() -> None:
     agent = running()
-    assert said(agent.directed(1, held_order(), 3.0)) == [HoldSteps(0)]
-    assert said(agent.directed(1, held_order(), 3.1)) == []
-    agent.rank_said(S0, 1, Passed(7, 1), -1, 3.2)
-    assert agent.slots[S0].state.passed is None, "that was of another round"
-    assert kinds(agent.rank_said(S0, 1, Passed(0, 12), -1, 3.3)) == [Report]
-    assert agent.rank_said(S0, 1, Passed(0, 13), -1, 3.4) == []
+    assert sent(agent.directed(1, held_order(), 3.0)) == [HoldSteps(0)]
+    assert sent(agent.directed(1, held_order(), 3.1)) == []
+    agent.rank_message(S0, 1, Passed(7, 1), -1, 3.2)
+    assert agent.slots[S0].state.passed is None, "the answer was for another round"
+    assert kinds(agent.rank_message(S0, 1, Passed(0, 12), -1, 3.3)) == [Report]
+    assert agent.rank_message(S0, 1, Passed(0, 13), -1, 3.4) == []
     assert agent.slots[S0].state.passed == 12
-    assert said(agent.directed(2, held_order(14), 3.5)) == [StopAt(0, 14)]
-    assert said(agent.directed(2, held_order(14), 3.6)) == []
+    assert sent(agent.directed(2, held_order(14), 3.5)) == [StopAt(0, 14)]
+    assert sent(agent.directed(2, held_order(14), 3.6)) == []
 
 
-def test_who_has_returned_is_asked_too_and_whoever_is_out_is_not() -> None:
+def test_a_hold_goes_to_returned_ranks_but_not_to_ranks_outside_the_round() -> None:
     agent = running()
-    agent.rank_said(S0, 1, Returned(0), -1, 2.5)
+    agent.rank_message(S0, 1, Returned(0), -1, 2.5)
     agent.exited(S1, 1, ExitRecord(-9), 5, 2.6)
     actions = agent.directed(1, held_order(9), 3.0)
-    assert said(actions, S0) == [HoldSteps(0), StopAt(0, 9)]
-    assert said(actions, S1) == []
+    assert sent(actions, S0) == [HoldSteps(0), StopAt(0, 9)]
+    assert sent(actions, S1) == []
 
 
-def test_an_answer_is_forgotten_with_its_round() -> None:
+def test_the_answer_to_a_hold_is_reset_with_its_round() -> None:
     agent = running()
     agent.directed(1, held_order(), 3.0)
-    agent.rank_said(S0, 1, Passed(0, 12), -1, 3.1)
+    agent.rank_message(S0, 1, Passed(0, 12), -1, 3.1)
     agent.directed(1, Directive(0, Phase.ABORT, cause="x"), 3.2)
-    agent.rank_said(S0, 1, Ready(round=0, port=9000), -1, 3.3)
+    agent.rank_message(S0, 1, Ready(round=0, port=9000), -1, 3.3)
     agent.directed(1, run_order(1), 3.4)
-    agent.rank_said(S0, 1, Entered(1), -1, 3.5)
+    agent.rank_message(S0, 1, Entered(1), -1, 3.5)
     assert agent.slots[S0].state.passed is None
 
 
-def test_a_held_round_is_an_answer_to_a_stop() -> None:
+def test_a_hold_answers_a_stop_request() -> None:
     agent = running()
     agent.stop(143, "SIGTERM", 3.0)
     agent.directed(1, held_order(), 3.1)
     assert all(not isinstance(a, Leave | LogLine) for a in agent.tick({}, 20.0))
     assert agent.directive.phase is Phase.RUN
     actions = agent.stop(143, "SIGTERM", 21.0)
-    assert [message.code for message in said(actions) if isinstance(message, Finish)] == [143]
+    assert [message.code for message in sent(actions) if isinstance(message, Finish)] == [143]
 
 
-def test_a_first_stop_of_a_job_that_ends_already_awaits_no_answer() -> None:
+def test_a_stop_request_has_no_deadline_if_the_job_is_already_ending() -> None:
     agent = running(msgspec.structs.replace(SETTINGS, soft_timeout=OFF, hard_timeout=OFF))
     agent.directed(1, held_order(), 3.0)
-    assert kinds(agent.stop(143, "SIGTERM", 3.1)) == [StopRequest], "perhaps it is not to be queued again"
+    assert kinds(agent.stop(143, "SIGTERM", 3.1)) == [StopRequest], "the signal may prevent a requeue"
     assert all(not isinstance(a, Leave) for a in agent.tick({}, 20.0))
     assert agent.directive.phase is Phase.RUN
-    assert Finish in [type(message) for message in said(agent.stop(143, "SIGTERM", 21.0))]
+    assert Finish in [type(message) for message in sent(agent.stop(143, "SIGTERM", 21.0))]
 
 
 def test_an_agent_leaves_when_all_its_processes_are_gone() -> None:
@@ -525,17 +525,17 @@ def test_an_agent_leaves_when_all_its_processes_are_gone() -> None:
 
 
 @pytest.mark.parametrize("known_before", [True, False])
-def test_a_process_that_does_not_die_is_left_behind_at_the_end(known_before: bool) -> None:
-    """The kernel holds it. As long as the job runs its slot is not free: it may still have its GPU."""
+def test_an_unkillable_process_is_left_behind_at_the_end(known_before: bool) -> None:
+    """The slot stays occupied while the job runs, because the process may still hold its GPU."""
     agent = running()
     end = Directive(0, Phase.END, cause="done", code=7)
     if known_before:
         wanted = msgspec.structs.replace(run_order(0), kill=(Kill(S0, 1, "late"),), generations={S0: 2})
         agent.directed(1, wanted, 3.0)
         assert kinds(agent.outlived(S0, 1, 3.1)) == [LogLine]
-        assert agent.outlived(S0, 1, 3.2) == [], "told once"
+        assert agent.outlived(S0, 1, 3.2) == [], "logged once"
         agent.directed(1, msgspec.structs.replace(wanted, phase=Phase.RELEASE), 3.3)
-        assert stage(agent) is Stage.RUNNING, "nobody waits for it, and no other process is to be started there"
+        assert stage(agent) is Stage.RUNNING, "the slot stays occupied"
     agent.exited(S1, 1, ExitRecord(7), 5, 3.4)
     actions = agent.directed(1, end, 3.5)
     if not known_before:
@@ -546,29 +546,29 @@ def test_a_process_that_does_not_die_is_left_behind_at_the_end(known_before: boo
     assert agent.exited(S0, 1, ExitRecord(-9), 5, 30.0) == [], "it was counted already"
 
 
-def test_a_script_that_is_done_and_does_not_die_keeps_its_exit_code() -> None:
-    """A driver holds it while it closes its files. The controller waits for the exit codes of all scripts."""
+def test_a_finished_but_unkillable_script_keeps_its_exit_code() -> None:
+    """The process is blocked in a driver while closing its files. The controller needs every exit code."""
     agent = released()
-    agent.rank_said(S0, 1, Exiting(0), 7, 10.0)
+    agent.rank_message(S0, 1, Exiting(0), 7, 10.0)
     agent.dying(S0, 1, 7)
     agent.outlived(S0, 1, 70.0)
     assert stage(agent) is Stage.GONE
     assert agent.slots[S0].state.exit == ExitRecord(0)
 
 
-def test_a_slow_way_back_to_the_gate_is_told() -> None:
+def test_a_slow_return_to_the_restart_barrier_is_logged() -> None:
     agent = machine()
-    actions = agent.rank_said(S0, 1, Ready(port=9001, timings={"abort": 0.01, "finalize": 7.25}), -1, 2.0)
+    actions = agent.rank_message(S0, 1, Ready(port=9001, timings={"abort": 0.01, "finalize": 7.25}), -1, 2.0)
     assert [a.text for a in actions if isinstance(a, LogLine)] == ["slow return to the restart barrier: finalize 7.2 s"]
 
 
-def test_who_has_stood_nearly_as_long_is_found_to_hang_with_the_first() -> None:
-    """The other comes to the gate when the round ends, and would then have nothing to be blamed for."""
+def test_ranks_close_to_their_timeout_are_reported_with_the_first_hung_rank() -> None:
+    """The other rank is unblocked when the round ends, and could then not be identified as the root cause."""
     agent = running()
     waits = RankProgress(auto=10.0, ping=10.0, pause_until=0.0, step=5)
     spins = RankProgress(auto=70.0, ping=12.0, pause_until=0.0, step=5)
     agent.tick({S0: waits, S1: spins}, 62.0)
-    assert set(agent.to_judge(70.0)) == {S0, S1}
+    assert set(agent.slots_to_check(70.0)) == {S0, S1}
     agent.tick({S0: waits, S1: spins}, 70.0)
     found = {slot: local.state.fault for slot, local in agent.slots.items()}
     assert {slot: fault.interpreter_runs for slot, fault in found.items() if fault} == {S0: False, S1: True}
@@ -578,26 +578,26 @@ SAVE = SaveId(5, 0xAB, 0)
 ORDERS = DepotOrders(publish=(Publish(SAVE, 2, b"x"),))
 
 
-def test_what_became_of_a_rank_s_shard_is_told_even_if_the_rank_is_gone_meanwhile() -> None:
+def test_checkpoint_reports_of_a_dead_rank_are_forwarded() -> None:
     agent = running()
     reports = (SaveReport(SAVE, SaveEvent.WRITTEN, Tier.DURABLE, 0),)
-    assert agent.rank_said(S0, 1, SaveReports(reports), 5, 3.0) == [SaveReports(reports)]
+    assert agent.rank_message(S0, 1, SaveReports(reports), 5, 3.0) == [SaveReports(reports)]
     agent.dying(S0, 1, 5)
-    assert agent.rank_said(S0, 1, SaveReports(reports), 5, 3.1) == [SaveReports(reports)]
+    assert agent.rank_message(S0, 1, SaveReports(reports), 5, 3.1) == [SaveReports(reports)]
     agent.exited(S0, 1, ExitRecord(-9), 5, 3.2)
-    assert agent.rank_said(S0, 1, SaveReports(reports), 5, 3.3) == [SaveReports(reports)]
+    assert agent.rank_message(S0, 1, SaveReports(reports), 5, 3.3) == [SaveReports(reports)]
 
 
-def test_a_seat_comes_with_where_to_resume_from() -> None:
+def test_a_rank_assignment_includes_the_checkpoint_to_resume_from() -> None:
     agent = machine()
     resume = Resume(SAVE, 2, durable=True)
     order = msgspec.structs.replace(run_order(0), epoch=0xAB, resume=resume)
-    (enter,) = said(agent.directed(1, order, 2.0))
+    (enter,) = sent(agent.directed(1, order, 2.0))
     assert isinstance(enter, Enter)
     assert (enter.epoch, enter.resume) == (0xAB, resume)
 
 
-def test_the_depot_is_told_when_its_orders_change() -> None:
+def test_the_checkpoint_daemon_gets_only_changed_orders() -> None:
     agent = running()
     order = msgspec.structs.replace(run_order(0), depot=ORDERS)
     assert OrderDepot(ORDERS) in agent.directed(1, order, 3.0)
@@ -605,55 +605,55 @@ def test_the_depot_is_told_when_its_orders_change() -> None:
     assert OrderDepot(NO_ORDERS) in agent.directed(1, run_order(0), 3.2)
 
 
-def test_a_new_controller_has_ordered_nothing_yet() -> None:
+def test_a_new_controller_clears_the_checkpoint_daemons_orders() -> None:
     agent = running()
     order = msgspec.structs.replace(run_order(0), depot=ORDERS)
     agent.directed(1, order, 3.0)
-    assert agent.welcomed(1, SETTINGS) == [], "the same controller, after a cut"
+    assert agent.welcomed(1, SETTINGS) == [], "the same controller, after a reconnect"
     assert agent.welcomed(2, SETTINGS) == [OrderDepot(NO_ORDERS)]
     assert OrderDepot(ORDERS) in agent.directed(2, order, 3.1)
 
 
-def test_an_agent_that_ends_by_itself_lets_its_depot_finish_what_is_ordered() -> None:
+def test_a_local_stop_keeps_the_checkpoint_daemons_orders() -> None:
     agent = running()
     agent.directed(1, msgspec.structs.replace(run_order(0), depot=ORDERS), 3.0)
     assert OrderDepot not in kinds(agent.refused("no", 3.1))
 
 
 def released(settings: Settings = SETTINGS) -> AgentMachine:
-    """Both functions have returned; the scripts go on."""
+    """Return a machine whose two scripts keep running after their functions."""
     agent = running(settings)
     for slot in (S0, S1):
-        agent.rank_said(slot, 1, Returned(0), 7, 3.0)
+        agent.rank_message(slot, 1, Returned(0), 7, 3.0)
     agent.directed(1, Directive(0, Phase.RELEASE, completed=1), 4.0)
     assert stage(agent) is Stage.OUTSIDE
     return agent
 
 
 def lines(agent: AgentMachine, until: float) -> list[tuple[float, Action]]:
-    """What comes of every deadline up to `until`."""
+    """Tick at every deadline up to `until`, and return the results."""
     found: list[tuple[float, Action]] = []
     while (at := agent.deadline()) is not None and at <= until:
         found += [(at, action) for action in agent.tick({}, at)]
     return found
 
 
-def test_a_script_that_goes_on_after_its_function_is_named_ever_more_seldom() -> None:
+def test_a_script_that_runs_after_its_function_is_logged_with_backoff() -> None:
     agent = released()
-    agent.rank_said(S0, 1, Lingers("train.py:30"), 7, 5.0)
-    told = [(at, each) for at, each in lines(agent, 250.0) if isinstance(each, TellLingering) and each.slot == S0]
+    agent.rank_message(S0, 1, Lingers("train.py:30"), 7, 5.0)
+    told = [(at, each) for at, each in lines(agent, 250.0) if isinstance(each, LogLingering) and each.slot == S0]
     assert [at for at, _ in told] == [34.0, 64.0, 124.0, 244.0]
     assert all(each.level == "info" and "train.py:30" in each.text for _, each in told)
-    agent.rank_said(S0, 1, Ready(round=0, port=9000), 7, 251.0)
-    assert not [each for _, each in lines(agent, 9000.0) if isinstance(each, TellLingering) and each.slot == S0]
+    agent.rank_message(S0, 1, Ready(round=0, port=9000), 7, 251.0)
+    assert not [each for _, each in lines(agent, 9000.0) if isinstance(each, LogLingering) and each.slot == S0]
 
 
 @pytest.mark.parametrize("code", [0, 5])
-def test_an_exit_has_its_limit_and_keeps_its_code(code: int) -> None:
+def test_a_slow_exit_is_killed_and_keeps_its_code(code: int) -> None:
     agent = released(msgspec.structs.replace(SETTINGS, exit_timeout=60.0))
-    agent.rank_said(S0, 1, Exiting(code), 7, 10.0)
-    agent.rank_said(S0, 1, Exiting(9), 7, 11.0)
-    agent.rank_said(S0, 1, Lingers("popen_fork.py:27"), 7, 12.0)
+    agent.rank_message(S0, 1, Exiting(code), 7, 10.0)
+    agent.rank_message(S0, 1, Exiting(9), 7, 11.0)
+    agent.rank_message(S0, 1, Lingers("popen_fork.py:27"), 7, 12.0)
     mine = [(at, each) for at, each in lines(agent, 300.0) if getattr(each, "slot", "") == S0]
     assert [at for at, _ in mine] == [20.0, 30.0, 50.0, 70.0]
     last = mine[-1][1]
@@ -665,13 +665,13 @@ def test_an_exit_has_its_limit_and_keeps_its_code(code: int) -> None:
     assert (record.code, bool(record.killed_by)) == (code, code == 0)
 
 
-def test_an_exit_that_is_only_observed_and_one_while_this_agent_stood_still() -> None:
+def test_exit_timeout_with_observe_only_and_after_a_suspension() -> None:
     observing = released(msgspec.structs.replace(SETTINGS, exit_timeout=60.0, observe_only=True))
-    observing.rank_said(S0, 1, Exiting(0), 7, 10.0)
+    observing.rank_message(S0, 1, Exiting(0), 7, 10.0)
     mine = [each for _, each in lines(observing, 400.0) if getattr(each, "slot", "") == S0]
     assert not [each for each in mine if isinstance(each, KillProcess)]
-    assert len(mine) == 6 * 4 + 2, "three reminders and a line at each limit"
+    assert len(mine) == 6 * 4 + 2, "three reminders and a line at each timeout"
     frozen = released(msgspec.structs.replace(SETTINGS, exit_timeout=60.0))
-    frozen.rank_said(S0, 1, Exiting(0), 7, 10.0)
+    frozen.rank_message(S0, 1, Exiting(0), 7, 10.0)
     assert not [each for each in frozen.tick({}, 500.0) if isinstance(each, KillProcess)]
     assert [at for at, each in lines(frozen, 900.0) if isinstance(each, KillProcess)] == [550.0]

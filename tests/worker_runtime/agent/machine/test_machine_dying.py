@@ -1,4 +1,4 @@
-"""A rank that begins to die is known long before it is dead."""
+"""A dying rank is detected long before its exit is visible."""
 
 import os
 import select

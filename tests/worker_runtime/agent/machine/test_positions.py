@@ -1,4 +1,4 @@
-"""Ranks of a round that hangs are located once, and show their stacks only if they are asked for them."""
+"""The ranks of a hung round are located once, and their stacks are reported only on request."""
 
 import msgspec
 
@@ -28,7 +28,7 @@ def test_an_answer_about_another_process_or_round_is_dropped() -> None:
     assert agent.located(S0, 1, 1, HERE, "stacks") == []
 
 
-def test_the_fault_of_a_rank_that_waits_says_so() -> None:
+def test_the_fault_records_that_a_rank_is_in_a_collective() -> None:
     agent = running()
     agent.tick(stuck(2.0), 62.0)
     agent.located(S0, 1, 0, HERE, "stacks")
@@ -37,7 +37,7 @@ def test_the_fault_of_a_rank_that_waits_says_so() -> None:
     assert (fault.place, fault.in_collective) == ("train.py:7", True)
 
 
-def test_stacks_are_told_when_they_are_wanted_and_forgotten_with_the_round() -> None:
+def test_stacks_are_reported_on_request_and_reset_with_the_round() -> None:
     agent = running()
     for slot in (S0, S1):
         agent.located(slot, 1, 0, HERE, f"stacks of {slot}")
@@ -48,5 +48,5 @@ def test_stacks_are_told_when_they_are_wanted_and_forgotten_with_the_round() -> 
     assert state.position == msgspec.structs.replace(HERE, stacks=f"stacks of {S1}")
     assert Report not in kinds(agent.directed(1, order, 3.1))
     agent.slots[S1].entering = 1
-    agent.rank_said(S1, 1, Entered(1), -1, 4.0)
+    agent.rank_message(S1, 1, Entered(1), -1, 4.0)
     assert agent.slots[S1].state.position is None

@@ -16,7 +16,7 @@ def aborting(**settings):
     """An agent whose first rank has been in a step since 9 s."""
     agent = running(Settings(**settings))
     agent.directed(1, Directive(0, Phase.ABORT), 9.0)
-    agent.rank_said(S0, 1, STEP, 5, 10.0)
+    agent.rank_message(S0, 1, STEP, 5, 10.0)
     return agent
 
 
@@ -25,7 +25,7 @@ def test_an_overdue_step_kills_the_process():
     assert agent.deadline() == 19.0
     assert KillProcess not in kinds(agent.tick({}, 18.9))
     assert KillProcess in kinds(agent.tick({}, 19.0))
-    assert agent.rank_said(S0, 1, Ready(0, port=9000), 5, 19.1) == []
+    assert agent.rank_message(S0, 1, Ready(0, port=9000), 5, 19.1) == []
 
 
 @pytest.mark.parametrize(
@@ -35,16 +35,16 @@ def test_a_rank_that_has_recovered_has_no_deadline(messages):
     """The rank looks at its main thread only a few times a second, so its last report can be out of date."""
     agent = aborting()
     for message in messages:
-        agent.rank_said(S0, 1, message, 5, 11.0)
+        agent.rank_message(S0, 1, message, 5, 11.0)
     assert KillProcess not in kinds(agent.tick({}, 21.0))
 
 
 def test_a_step_does_not_outlive_its_round():
     agent = aborting()
-    agent.rank_said(S0, 1, Ready(0, port=9000), 5, 11.0)
+    agent.rank_message(S0, 1, Ready(0, port=9000), 5, 11.0)
     agent.directed(1, run_order(1), 11.0)
-    agent.rank_said(S0, 1, STEP, 5, 11.0)
-    agent.rank_said(S0, 1, Entered(1), -1, 11.0)
+    agent.rank_message(S0, 1, STEP, 5, 11.0)
+    agent.rank_message(S0, 1, Entered(1), -1, 11.0)
     assert KillProcess not in kinds(agent.tick({}, 21.0))
 
 
@@ -61,4 +61,4 @@ def test_observe_only_logs_a_slow_step_but_does_not_keep_a_process_whose_abort_f
     agent = aborting(observe_only=True)
     actions = agent.tick({}, 19.0)
     assert (KillProcess in kinds(actions), lines_of(actions)[0].event) == (False, "observed")
-    assert KillProcess in kinds(agent.rank_said(S0, 1, Recovering("the abort failed", failed=True), 5, 20.0))
+    assert KillProcess in kinds(agent.rank_message(S0, 1, Recovering("the abort failed", failed=True), 5, 20.0))

@@ -1,11 +1,11 @@
-"""What an agent tells of the times that its ranks took."""
+"""The section durations that an agent reports."""
 
 from perdure.protocol.config.section_limits import SeenTime
 from perdure.protocol.messages.controller_agent import SectionTimes
 from perdure.worker_runtime.agent.machine.slowest import SlowestTimes
 
 
-def test_only_news_are_told_and_they_say_all() -> None:
+def test_only_changes_are_reported_and_each_report_is_complete() -> None:
     times = SlowestTimes()
     step, save = SeenTime("step", 16, 2.0, 9.0), SeenTime("checkpointing", 3, 5.0, 5.0)
     assert times.add(8, (step,), 0.0) == SectionTimes(8, (step,))

@@ -11,25 +11,25 @@ from ....protocol.reports.checked_step import CheckedStep
 from .actions import Action
 from .slot import LocalSlot, slow_phases
 
-FromLiving = Ready | Entered | Raised | Returned | Passed | Parked | CheckedStep | Leaving | LogLine
+LiveMessage = Ready | Entered | Raised | Returned | Passed | Parked | CheckedStep | Leaving | LogLine
 """Messages that are ignored once their process has died. Checkpoint reports are always forwarded."""
 
 
-def hear(local: LocalSlot, message: FromLiving, step: int, judge_at: float) -> list[Action]:
+def apply_message(local: LocalSlot, message: LiveMessage, step: int, check_at: float) -> list[Action]:
     """Apply a message from the live process in `local`.
 
     step: the last step that the rank has pinged
-    judge_at: the time of the first hang check, if the rank has just entered a round
+    check_at: the time of the first hang check, if the rank has just entered a round
     """
     match message:
         case Ready():
             return _ready(local, message, step)
         case Entered():
-            return _entered(local, message, step, judge_at)
+            return _entered(local, message, step, check_at)
         case Raised() | Leaving():
             return _failed(local, message.fault, step)
         case Returned():
-            local.look_at = None
+            local.check_at = None
             local.change(
                 stage=Stage.RETURNED, round=message.round, step=step, left=message.left, exit_code=message.exit_code
             )
@@ -51,7 +51,7 @@ def _ready(local: LocalSlot, message: Ready, step: int) -> list[Action]:
         return []  # sent before the process received `Enter`
     actions: list[Action] = []
     local.entering = None
-    local.look_at = None
+    local.check_at = None
     fault = local.state.fault
     if fault is None or (message.fault is not None and message.fault.kind is FaultKind.HEALTH_CHECK):
         fault = message.fault  # a failed health check replaces the fault that ended the round, which was reported
@@ -74,12 +74,12 @@ def _ready(local: LocalSlot, message: Ready, step: int) -> list[Action]:
     return [*actions, Report((local.state,))]
 
 
-def _entered(local: LocalSlot, message: Entered, step: int, judge_at: float) -> list[Action]:
+def _entered(local: LocalSlot, message: Entered, step: int, check_at: float) -> list[Action]:
     if local.entering != message.round:
         return []
     local.entering = None
     local.rounds += 1
-    local.look_at = judge_at
+    local.check_at = check_at
     local.cancelled = ()
     local.covered, local.returned_at = False, 0.0
     # Overwrite the step, because another resilient function may count its steps from the start.

@@ -1,0 +1,161 @@
+"""Reconciles one slot with the desired state (`Directive`). Pure.
+
+The slot records what has been done, so `reconcile_slot` is idempotent and can be called after every event.
+"""
+
+from dataclasses import dataclass
+
+from ....protocol.messages.agent_rank import CancelSaves, Enter, Finish, HoldSteps, Interrupt, StopAt
+from ....protocol.messages.controller_agent import Directive, Phase, Report, Seat, Stage
+from ....protocol.settings import Settings
+from .actions import Action, SendToRank
+from .slot import LocalSlot
+
+
+@dataclass(slots=True)
+class JobTerms:
+    """The fields that are the same in every `Enter` message of this agent."""
+
+    job: str
+    settings: Settings
+    node: str = ""
+    keys: str = ""
+
+
+def reconcile_slot(local: LocalSlot, directive: Directive, terms: JobTerms) -> list[Action]:
+    """Return the actions that move the live process in `local` toward the desired state `directive`."""
+    actions: list[Action] = []
+    for kill in directive.kill:
+        if kill.slot == local.slot and kill.generation == local.generation:
+            actions += local.kill(kill.why, hangs=not kill.planned, logs=not kill.planned)
+    if directive.phase is Phase.END:
+        return [*actions, *_finish(local, directive)]
+    if _may_leave_function(local, directive):
+        return [*actions, *_release(local, directive)]
+    match directive.phase:
+        case Phase.RUN:
+            actions += _leave_round(
+                local, directive.round - 1, "the round is over and this process has no rank in the next one"
+            )
+            actions += _enter_round(local, directive, terms)
+            actions += _stop_round(local, directive)
+            actions += _cancel_checkpoints(local, directive)
+        case Phase.ABORT:
+            actions += _leave_round(local, directive.round, directive.cause)
+            actions += _skip_round(local, directive.round)
+        case Phase.RELEASE:
+            actions += _leave_round(local, directive.round - 1, "the job's round is complete")
+        case Phase.HOLD:
+            pass
+    return actions
+
+
+def _may_leave_function(local: LocalSlot, directive: Directive) -> bool:
+    """Whether the process may leave its resilient function because the job has completed that function."""
+    if local.state.functions >= directive.completed:
+        return False
+    if local.stage is Stage.RETURNED:
+        return directive.phase is Phase.RELEASE and local.state.round == directive.round
+    return local.stage is Stage.GATE and local.entering is None
+
+
+def _release(local: LocalSlot, directive: Directive) -> list[Action]:
+    local.check_at = None
+    local.change(stage=Stage.OUTSIDE, functions=local.state.functions + 1)
+    return [SendToRank(local.slot, local.generation, Finish(0, "complete", directive.exits)), Report((local.state,))]
+
+
+def _leave_round(local: LocalSlot, last: int, cause: str) -> list[Action]:
+    """Interrupt a process that is in round `last` or an earlier one, or about to enter it."""
+    current = local.entering
+    if current is None and local.stage in (Stage.RUNNING, Stage.RETURNED):
+        current = local.state.round
+    if current is None or current > last or local.interrupted >= current:
+        return []
+    local.interrupted = current
+    return [SendToRank(local.slot, local.generation, Interrupt(current, cause))]
+
+
+def _skip_round(local: LocalSlot, round: int) -> list[Action]:
+    """Report that an idle process is past a round that ended without it. The controller waits for this report."""
+    if local.stage is not Stage.GATE or local.entering is not None or local.state.round >= round:
+        return []
+    local.change(round=round)
+    return [Report((local.state,))]
+
+
+def _enter_round(local: LocalSlot, directive: Directive, terms: JobTerms) -> list[Action]:
+    seat = assignment_of(local, directive)
+    if (
+        seat is None
+        or local.stage is not Stage.GATE
+        or local.entering is not None
+        or local.state.round >= directive.round
+    ):
+        return []
+    local.entering = directive.round
+    return [SendToRank(local.slot, local.generation, enter_message(local, seat, directive, terms))]
+
+
+def _stop_round(local: LocalSlot, directive: Directive) -> list[Action]:
+    """An orderly stop: have the rank hold and report its last step, then send it the step after which to leave."""
+    if not _runs(local, directive):
+        return []
+    actions: list[Action] = []
+    if directive.hold and local.held != (hold := HoldSteps(directive.round, not directive.ends)):
+        local.held = hold
+        actions.append(SendToRank(local.slot, local.generation, hold))
+    if directive.stop_step >= 0 and local.stop_at != (
+        stop := StopAt(directive.round, directive.stop_step, directive.stop_repeats)
+    ):
+        local.stop_at = stop
+        actions.append(SendToRank(local.slot, local.generation, stop))
+    return actions
+
+
+def _cancel_checkpoints(local: LocalSlot, directive: Directive) -> list[Action]:
+    if directive.cancelled == local.cancelled or not _runs(local, directive):
+        return []
+    added = tuple(save for save in directive.cancelled if save not in local.cancelled)
+    local.cancelled = directive.cancelled
+    return [SendToRank(local.slot, local.generation, CancelSaves(added))] if added else []
+
+
+def _runs(local: LocalSlot, directive: Directive) -> bool:
+    return local.stage in (Stage.RUNNING, Stage.RETURNED) and local.state.round == directive.round
+
+
+def assignment_of(local: LocalSlot, directive: Directive) -> Seat | None:
+    return next((s for s in directive.seats if s.slot == local.slot and s.generation == local.generation), None)
+
+
+def enter_message(local: LocalSlot, seat: Seat, directive: Directive, terms: JobTerms) -> Enter:
+    return Enter(
+        round=directive.round,
+        rank=seat.rank,
+        world_size=directive.world_size,
+        local_rank=local.state.index,
+        local_world_size=directive.local_world_size,
+        master_addr=directive.master_addr,
+        master_port=directive.master_port,
+        job=terms.job,
+        epoch=directive.epoch,
+        resume=directive.resume,
+        settings=terms.settings,
+        node=terms.node,
+        keys=terms.keys,
+        function=directive.completed,
+        doubted=directive.doubted,
+        chaos=tuple(fault for fault in directive.chaos if fault.rank_in(directive.world_size) == seat.rank),
+        faults=directive.faults,
+        group_rank=directive.group_rank,
+        group_world_size=directive.group_world_size or 1,
+    )
+
+
+def _finish(local: LocalSlot, directive: Directive) -> list[Action]:
+    if local.finish_sent or not local.state.pid:
+        return []  # a process that is still being spawned is notified later
+    local.finish_sent = True
+    local.check_at = None
+    return [SendToRank(local.slot, local.generation, Finish(directive.code, directive.cause))]
