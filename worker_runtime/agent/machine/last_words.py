@@ -33,7 +33,7 @@ class LastException(NamedTuple):
 
     @property
     def is_from_signal(self) -> bool:
-        """Whether a SIGTERM handler raised the exception, as Lightning's does, so the process was stopped externally."""
+        """Whether a SIGTERM handler raised the exception (as in Lightning), so the process was stopped externally."""
         return _SIGNAL.search(self.message) is not None
 
 
