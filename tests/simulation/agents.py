@@ -33,11 +33,11 @@ from perdure.worker_runtime.agent.machine.actions import (
     Leave,
     LocateRank,
     OrderDepot,
-    Say,
+    SendToRank,
     Spawn,
 )
-from perdure.worker_runtime.agent.machine.converging import JobTerms
 from perdure.worker_runtime.agent.machine.machine import AgentMachine
+from perdure.worker_runtime.agent.machine.reconcile import JobTerms
 
 from .clockwork import Alarm
 from .invariants import may_be_killed
@@ -94,7 +94,7 @@ class SimAgent:
             match action:
                 case Spawn() | HoldPort():
                     self._fill(action)
-                case Say():
+                case SendToRank():
                     rank = self.ranks[action.slot]
                     if rank.generation == action.generation:
                         self.clock.say(self, f"to {rank}: {action.message}")
@@ -174,7 +174,7 @@ class SimAgent:
     def rank_said(self, rank: SimRank, message: FromRank, step: int) -> None:
         if self.alive:
             self.clock.say(rank, str(message))
-            self._do(self.machine.rank_said(rank.slot, rank.generation, message, step, self.clock.now))
+            self._do(self.machine.rank_message(rank.slot, rank.generation, message, step, self.clock.now))
 
     def rank_died(self, rank: SimRank, code: int) -> None:
         if not self.alive:
@@ -197,7 +197,7 @@ class SimAgent:
         now = self.clock.now
         for rank in self.ranks.values():
             rank.walk()
-        pages = {slot: self.ranks[slot].progress() for slot in self.machine.to_judge(now)}
+        pages = {slot: self.ranks[slot].progress() for slot in self.machine.slots_to_check(now)}
         self._do(self.machine.tick(pages, now))
         deadline = self.machine.deadline()
         assert deadline is None or deadline > now, f"{self} wants to be woken in the past: {deadline} at {now}"

@@ -18,10 +18,10 @@ HOPS = {
         "ReplayedJob.take": "decides",
         "ReplayedJob.make_safe": "syncs the journal",
     },
-    "perdure.worker_runtime.agent.service": {
-        "Agent._hear": "hears a rank",
-        "Agent._directed": "obeys a directive",
-        "Agent._spawn": "starts a process",
+    "perdure.worker_runtime.agent.service": {"Agent._directed": "obeys a directive"},
+    "perdure.worker_runtime.agent.supervisor": {
+        "RankSupervisor._handle_message": "hears a rank",
+        "RankSupervisor._spawn": "starts a process",
     },
     "perdure.worker_runtime.agent.machine.machine": {
         "AgentMachine.dying": "sees the death begin",
