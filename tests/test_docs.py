@@ -1,28 +1,41 @@
-"""The pages for users say what the code does: tables are compared with it, paths exist, and the example runs."""
+"""The manual matches the code: generated pages are current, links resolve, and the examples run.
 
+`bin/test tests/test_docs.py --rewrite-docs` regenerates the parts of the pages between `<!-- NAME -->` markers.
+"""
+
+import argparse
+import ast
+import contextlib
 import inspect
 import itertools
+import os
 import re
+import signal
 import subprocess
 import sys
+import textwrap
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
 import perdure
+from perdure import checkpoint_io
+from perdure.bin.main import COMMANDS, build_parsers
+from perdure.checkpoint_io.api.checkpointer import Checkpointer
+from perdure.checkpoint_io.saving.handle import Saving
 from perdure.protocol.config.knobs import show
 from perdure.protocol.exit_codes import ExitCode
 from perdure.protocol.settings import KNOBS, REFUSED
 
 ROOT = Path(__file__).resolve().parent.parent
-PAGES = sorted([*ROOT.glob("*.md"), *ROOT.glob("docs/*.md")])
-TRAINER = (ROOT / "docs" / "trainer.md").read_text()
-CONFIGURATION = (ROOT / "docs" / "configuration.md").read_text()
+DOCS = ROOT / "docs"
+PAGES = sorted([*ROOT.glob("*.md"), *DOCS.glob("*.md")])
+TRAINER = (DOCS / "trainer.md").read_text()
 
 
 def rows(page: str, columns: int) -> list[list[str]]:
-    """The cells of every row of every table with so many columns, heads excepted."""
+    """Return the cells of each table row that has `columns` columns and starts with code."""
     split = [[cell.strip() for cell in line.strip("|").split("|")] for line in page.splitlines() if line[:1] == "|"]
     return [cells for cells in split if len(cells) == columns and cells[0].startswith("`")]
 
@@ -31,17 +44,27 @@ def code(text: str) -> list[str]:
     return re.findall(r"`([^`]+)`", text)
 
 
+def blocks(page: str, language: str) -> list[str]:
+    return re.findall(rf"^```{language}\n(.*?)^```", page, re.DOTALL | re.MULTILINE)
+
+
 def table(*rows: tuple[str, ...]) -> Iterator[str]:
-    """Lines of a table; the first row is its head."""
-    head, *rest = (re.sub(" +", " ", f"| {' | '.join(row)} |") for row in rows)
+    """Yield the lines of a Markdown table whose first row is the header."""
+    head, *rest = (
+        re.sub(" +", " ", "| " + " | ".join(cell.replace("|", r"\|") for cell in row) + " |") for row in rows
+    )
     yield from (head, "|" + "---|" * len(rows[0]), *rest)
 
 
-def knobs() -> Iterator[str]:
+def sentence(text: str) -> str:
+    return text[:1].upper() + text[1:]
+
+
+def settings() -> Iterator[str]:
     for group, members in itertools.groupby(KNOBS.values(), lambda knob: knob.group):
-        yield from (f"### {group[0].upper()}{group[1:]}", "")
+        yield from (f"### {sentence(group)}", "")
         rows = [(f"`{knob.name}`", f"`{show(knob.default)}`", knob.off, knob.meaning) for knob in members]
-        yield from (*table(("knob", "default", "`off`", "meaning"), *rows), "")
+        yield from (*table(("Setting", "Default", "`off` means", "Description"), *rows), "")
 
 
 def rules() -> Iterator[str]:
@@ -57,59 +80,240 @@ def refused() -> Iterator[str]:
     names: dict[str, list[str]] = {}
     for name, why in REFUSED.items():
         names.setdefault(why, []).append(f"`{name}`")
-    yield from table(("field", "why"), *((", ".join(fields), why) for why, fields in names.items()))
+    yield from table(("Field", "Reason"), *((", ".join(fields), why) for why, fields in names.items()))
 
 
-def test_what_the_page_lists_of_the_configuration_is_what_is_declared(request: pytest.FixtureRequest) -> None:
-    page = CONFIGURATION
-    for part in (knobs, rules, refused):
+def commands() -> Iterator[str]:
+    yield from table(
+        ("Command", "Purpose"), *((f"[`{name}`](#perdure-{name})", sentence(text)) for name, text in COMMANDS.items())
+    )
+    for name in COMMANDS:
+        yield from describe_parser(build_parsers(name)[1][name], f"perdure {name}", "##")
+
+
+def describe_parser(parser: argparse.ArgumentParser, name: str, level: str) -> Iterator[str]:
+    """Describe a command without argparse's formatter, whose output varies by terminal width and Python version."""
+    yield from ("", f"{level} {name}", "", parser.description or "")
+    has_all_settings = KNOBS.keys() <= {action.dest for action in parser._actions}
+    for group in parser._action_groups:
+        shown = [
+            action
+            for action in group._group_actions
+            if action.help != argparse.SUPPRESS
+            and not isinstance(action, argparse._HelpAction | argparse._SubParsersAction)
+            and not (has_all_settings and action.dest in {*KNOBS, "config"})
+        ]
+        if not shown:
+            continue
+        if group not in (parser._positionals, parser._optionals):
+            yield from ("", f"**{sentence(group.title)}.** {group.description or ''}".strip())
+        head = "Argument" if group is parser._positionals else "Option"
+        yield from ("", *table((head, "Description"), *map(describe_option, shown)))
+    if has_all_settings:
+        yield from ("", "Also accepts `--config FILE`, and an option for every [setting](configuration.md).")
+    if parser.epilog:
+        yield from ("", parser.epilog)
+    for action in parser._actions:
+        if isinstance(action, argparse._SubParsersAction):
+            for word, child in action.choices.items():
+                yield from describe_parser(child, f"{name} {word}", level + "#")
+
+
+def describe_option(action: argparse.Action) -> tuple[str, str]:
+    value = action.metavar or (
+        "{" + ",".join(map(str, action.choices)) + "}" if action.choices else action.dest.upper()
+    )
+    words = [", ".join(action.option_strings), "" if action.nargs == 0 else value]
+    return f"`{' '.join(filter(None, words))}`", (action.help or "") % vars(action)
+
+
+FIRST = ("Round", "PerdureError")
+"""The classes that lead their sections of the API reference."""
+
+
+def api() -> Iterator[str]:
+    exported = {
+        f"{module.__name__}.{name}": getattr(module, name)
+        for module in (perdure, checkpoint_io)
+        for name in sorted(module.__all__, key=lambda name: (name != "resilient", name not in FIRST, name.lower()))
+        if name != "__version__"
+    }
+    errors = {
+        name: each for name, each in exported.items() if inspect.isclass(each) and issubclass(each, BaseException)
+    }
+    others = {name: each for name, each in exported.items() if name not in errors}
+    standalone = {name: each for name, each in others.items() if name.startswith("perdure.checkpoint_io.")}
+    sections = {
+        "Training": {name: each for name, each in others.items() if name not in standalone},
+        "Checkpoints in a job": {"Checkpointer": Checkpointer, "Saving": Saving},
+        "Checkpoints without a job": standalone,
+        "Exceptions": errors,
+    }
+    described = {}
+    for title, members in sections.items():
+        yield from (f"## {title}", "")
+        for name, each in members.items():
+            if described.setdefault(each, name) == name:
+                yield from describe_definition(each, name, "###", is_error=name in errors)
+    aliases = [f"`{name}`" for name, each in errors.items() if described[each] != name]
+    if aliases:
+        yield f"The same classes are also exported as {', '.join(aliases)}."
+
+
+USER_METHODS = {Checkpointer: ("restore", "due", "save", "prepare"), Saving: ("step", "done", "failures", "wait")}
+"""The members that users call, for classes whose other public members are for perdure's runtime."""
+
+
+def describe_definition(target: object, name: str, level: str, *, is_error: bool = False) -> Iterator[str]:
+    """Describe a function or class from its source, because the repr of a signature varies by Python version."""
+    (node,) = ast.parse(textwrap.dedent(inspect.getsource(getattr(target, "fget", target)))).body
+    yield from (f"{level} {name}", "")
+    if isinstance(node, ast.FunctionDef):
+        returns = f" -> {ast.unparse(node.returns)}" if node.returns else ""
+        if isinstance(target, property):
+            yield from (f"`{node.name}{returns.replace(' ->', ':', 1)}`", "")
+        else:
+            parameters = re.sub("^self(, )?", "", ast.unparse(node.args)).replace("=", " = ")
+            yield from (f"`{node.name}({parameters}){returns}`", "")
+    elif is_error:
+        yield from (f"Bases: {', '.join(f'`{ast.unparse(base)}`' for base in node.bases)}", "")
+    if docstring := ast.get_docstring(node):
+        yield from (*render_docstring(docstring), "")
+    if isinstance(node, ast.ClassDef) and not is_error:
+        public = [each.name for each in node.body if isinstance(each, ast.FunctionDef) and each.name[0] != "_"]
+        for member in USER_METHODS.get(target, public):
+            yield from describe_definition(getattr(target, member), f"{node.name}.{member}", level + "#")
+
+
+def render_docstring(docstring: str) -> Iterator[str]:
+    """Convert a docstring with Google-style sections to Markdown."""
+    pieces = re.split(
+        r"^(Args|Attributes|Returns|Yields|Raises|Examples?)::?\n((?:(?: +.*)?(?:\n|\Z))+)", docstring, flags=re.M
+    )
+    lines = pieces[0].splitlines()
+    for title, indented, after in zip(pieces[1::3], pieces[2::3], pieces[3::3], strict=True):
+        body = textwrap.dedent(indented).strip("\n")
+        if title.startswith("Example"):
+            lines += [f"**{title}:**", "", *(body if "```" in body else f"```\n{body}\n```").splitlines()]
+        elif title in ("Returns", "Yields"):
+            lines += f"**{title}:** {body}".splitlines()
+        else:
+            lines += [f"**{title}:**", "", *re.sub(r"^(\S[^:\n]*):", r"- `\1`:", body, flags=re.M).splitlines()]
+        lines += ["", *after.splitlines()]
+    yield from "\n".join(lines).strip().splitlines()
+
+
+GENERATED = {"configuration.md": (settings, rules, refused), "commands.md": (commands,), "api.md": (api,)}
+
+
+@pytest.mark.parametrize("name", GENERATED)
+def test_generated_pages_are_current(name: str, request: pytest.FixtureRequest) -> None:
+    page = stored = (DOCS / name).read_text()
+    for part in GENERATED[name]:
         before, begin, rest = page.partition(f"<!-- {part.__name__} -->\n")
         _, end, after = rest.partition(f"<!-- end of {part.__name__} -->\n")
-        assert end, f"the page has a place for {part.__name__}"
+        assert end, f"{name} has no markers for {part.__name__}"
         page = before + begin + "\n".join(part()).strip() + "\n" + end + after
     if request.config.getoption("--rewrite-docs"):
-        (ROOT / "docs" / "configuration.md").write_text(page)
+        (DOCS / name).write_text(page)
     else:
-        assert page == CONFIGURATION, "the declarations say otherwise now: bin/test tests/test_docs.py --rewrite-docs"
+        assert page == stored, f"{name} is out of date: run bin/test tests/test_docs.py --rewrite-docs"
 
 
-def test_the_table_of_exit_codes_is_the_enum() -> None:
-    table = [(int(number), name) for number, name in re.findall(r"^\| (\d+) \| `(\w+)` \|", TRAINER, re.MULTILINE)]
-    assert table == [(code.value, code.name) for code in ExitCode]
+def test_the_exit_code_table_matches_the_enum() -> None:
+    listed = re.findall(r"^\| (\d+) \| `(\w+)` \|", (DOCS / "exit-codes.md").read_text(), re.MULTILINE)
+    assert [(int(number), name) for number, name in listed] == [(code.value, code.name) for code in ExitCode]
 
 
-def test_the_table_of_round_has_all_that_it_offers() -> None:
-    told = {name for cell in rows(TRAINER, 2) for name in (part.partition("(")[0] for part in code(cell[0]))}
-    assert told == {name for name in dir(perdure.Round) if name[0] != "_"}
+def test_the_round_table_lists_every_public_member() -> None:
+    listed = {name for cell in rows(TRAINER, 2) for name in (part.partition("(")[0] for part in code(cell[0]))}
+    assert listed == {name for name in dir(perdure.Round) if name[0] != "_"}
 
 
-def test_the_table_of_hooks_has_all_that_resilient_takes() -> None:
+def test_the_hook_table_lists_every_hook() -> None:
     hooks = {
         name for name, each in inspect.signature(perdure.resilient).parameters.items() if each.kind.name[:2] == "KE"
     }
     assert {code(row[0])[0] for row in rows(TRAINER, 4)} == hooks
 
 
+def anchors(page: Path) -> set[str]:
+    """Return a page's explicit anchors, and those that GitHub derives from its headings."""
+    prose = re.sub(r"^```.*?^```", "", page.read_text(), flags=re.DOTALL | re.MULTILINE)
+    headings = re.findall(r"^#+ (.+)", prose, re.MULTILINE)
+    derived = {re.sub(r"[^\w -]", "", heading.lower()).replace(" ", "-") for heading in headings}
+    return derived | set(re.findall(r'<a id="([^"]+)">', prose))
+
+
 @pytest.mark.parametrize("page", PAGES, ids=[page.name for page in PAGES])
-def test_links_and_paths_lead_somewhere(page: Path) -> None:
+def test_links_anchors_and_paths_exist(page: Path) -> None:
     text = page.read_text()
-    links = [link.partition("#")[0] for link in re.findall(r"\]\(([^)]+)\)", text) if "://" not in link]
-    missing = [link for link in links if link and not (page.parent / link).exists()]
+    missing = []
+    for link in re.findall(r"\]\(([^)]+)\)", text):
+        file, _, anchor = link.partition("#")
+        target = page.parent / file if file else page
+        if "://" not in link and not (target.exists() and (not anchor or anchor in anchors(target))):
+            missing.append(link)
     paths = [word for word in code(text) if re.fullmatch(r"[\w./-]+/[\w.-]+\.py|[\w-]+/[\w/-]*/?", word)]
     known = [path for path in paths if path.split("/")[0] in {each.name for each in ROOT.iterdir()}]
     assert missing + [path for path in known if not (ROOT / path).exists()] == []
 
 
-def test_the_batch_script_is_shown_as_it_is() -> None:
+def test_the_readme_links_to_every_page() -> None:
+    readme = (ROOT / "README.md").read_text()
+    assert [page.name for page in DOCS.glob("*.md") if f"(docs/{page.name})" not in readme] == []
+
+
+def test_the_batch_script_is_shown_unchanged() -> None:
     script = (ROOT / "examples" / "slurm" / "job.sbatch").read_text()
-    assert f"```bash\n{script}```\n" in (ROOT / "docs" / "slurm.md").read_text()
+    assert f"```bash\n{script}```\n" in (DOCS / "slurm.md").read_text()
 
 
 @pytest.mark.fault
-def test_the_example_of_the_readme_runs(tmp_path: Path) -> None:
-    (example,) = re.findall(r"```python\n(.*?)```", (ROOT / "README.md").read_text(), re.DOTALL)
+def test_the_readme_example_runs(tmp_path: Path) -> None:
+    (example,) = blocks((ROOT / "README.md").read_text(), "python")
     (tmp_path / "train.py").write_text(example.replace("train(200)", "print(train(3))"))
     command = [Path(sys.executable).with_name("perdure"), "run", "--nproc", "2", "--", sys.executable, "train.py"]
     done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=300, check=False)
     assert done.returncode == 0, done.stderr
     assert done.stdout.count("tensor([-0.3000") == 2
+
+
+def run_shell(script: str, directory: Path) -> str:
+    """Run `script` as in an activated virtual environment, and return its stdout and stderr together."""
+    environment = os.environ | {"PATH": f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"}
+    with subprocess.Popen(
+        ["bash", "-ec", script],
+        cwd=directory,
+        env=environment,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.STDOUT,
+        text=True,
+        start_new_session=True,
+    ) as shell:
+        try:
+            output, _ = shell.communicate(timeout=300)
+        finally:
+            with contextlib.suppress(ProcessLookupError):
+                os.killpg(shell.pid, signal.SIGKILL)
+    assert shell.returncode == 0, output
+    return output
+
+
+@pytest.mark.fault
+def test_the_tutorial_runs_as_written(tmp_path: Path) -> None:
+    page = (DOCS / "tutorial.md").read_text()
+    for name, content in re.findall(r"as `([\w.]+)`:\n\n```\w+\n(.*?)```", page, re.DOTALL):
+        (tmp_path / name).write_text(content)
+    _installation, *steps = blocks(page, "bash")
+    healthy, faulty, history, checkpoints = (run_shell(step, tmp_path) for step in steps)
+    assert healthy.count("ends with weight 1830") == faulty.count("ends with weight 1830") == 2
+    assert "FAULT" not in healthy
+    assert re.search(r"rank 1 .* FAULT +killed by SIGKILL", faulty)
+    assert "RECOVERED" in faulty
+    assert "1 fault injected, 1 detected, 1 of 1 diagnosed correctly" in faulty
+    # On a loaded machine the signal may arrive some steps late, so the step of the checkpoint is not fixed.
+    assert len(re.findall(r"starts round 1 after step [1-6]0", faulty)) == 2
+    assert re.search(r"root cause .* signal of rank 1", history)
+    assert "code 0 (COMPLETED)" in history
+    assert re.search(r"^ *\d+ +durable .* yes +yes ", checkpoints, re.MULTILINE)
