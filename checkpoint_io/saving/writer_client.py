@@ -253,15 +253,17 @@ os.register_at_fork(after_in_child=_after_fork)
 class Writer:
     """Manages this rank's writer process, and its predecessors that have not exited yet."""
 
-    def __init__(self, on_fact: Callable[[Outcome], None], note: Callable[[str, str], None], agent: int = -1) -> None:
+    def __init__(
+        self, on_outcome: Callable[[Outcome], None], note: Callable[[str, str], None], agent: int = -1
+    ) -> None:
         """
         Args:
-            on_fact: Called with each outcome.
+            on_outcome: Called with each outcome.
             note: Logs a message, given its level and text.
             agent: The descriptor of the rank's socket to its agent, on which the process reports written shards, or -1.
         """
         self._agent = agent
-        self._on_fact = on_fact
+        self._on_outcome = on_outcome
         self._log = note
         self._lock = threading.Lock()
         """Protects the attributes below."""
@@ -559,7 +561,7 @@ class Writer:
                 self._log(report.level, report.text)
                 continue
             try:
-                self._on_fact(report)
+                self._on_outcome(report)
             except Exception:
                 self._log("error", f"checkpoints: error while handling {report}: {traceback.format_exc()}")
 

@@ -76,7 +76,7 @@ def _without(who: str, text: str) -> str:
 
 
 def _who(line: LogRecord, own_host: str) -> str:
-    rank = "" if line.rank is None else ("reserve" if line.rank < 0 else f"rank {line.rank}")
+    rank = "" if line.rank is None else ("spare" if line.rank < 0 else f"rank {line.rank}")
     if line.slot is not None:
         return f"{rank} ({line.slot})" if rank else line.slot
     if line.host != own_host:

@@ -128,18 +128,18 @@ def judge(
         settings: The job's settings, or None before the controller has sent them.
         plain: Whether the program is an unmodified script.
     """
-    found = judge_slurm(environ)
+    found = check_slurm(environ)
     if plain or not stack.cuda:
         return found
     effective = {**nccl_defaults(environ, stack, settings or Settings()), **environ}
-    found += judge_error_handling(effective)
+    found += check_error_handling(effective)
     if not nccl2(environ, stack.torch):
-        found += judge_legacy(effective, settings)
+        found += check_legacy(effective, settings)
     if settings is not None and settings.restart_mode != "process":
         rule = f"{NVLS} must be 0: NVLink SHARP memory is not released when a communicator is aborted"
         fix = f"unset {NVLS}, or keep it and set restart_mode=process"
         found += _variable(effective, NVLS, effective[NVLS] == "0", rule, fix)
-    return found + judge_versions(stack)
+    return found + check_versions(stack)
 
 
 def nccl2(environ: Mapping[str, str], torch: str | None) -> bool:
@@ -153,7 +153,7 @@ def _variable(environ: Mapping[str, str], name: str, is_right: bool, rule: str, 
     return [] if is_right else [Violation((), rule, fix, given(environ, name))]
 
 
-def judge_error_handling(environ: Mapping[str, str]) -> list[Violation]:
+def check_error_handling(environ: Mapping[str, str]) -> list[Violation]:
     """Check the mode of the NCCL watchdog. Modes 1 and 2 abort communicators, and modes 1 and 3 end the process."""
     rule = (
         f"{ERROR_HANDLING} must be 0 in a resilient job: in other modes torch's watchdog ends healthy processes, or "
@@ -163,15 +163,15 @@ def judge_error_handling(environ: Mapping[str, str]) -> list[Violation]:
     return _variable(environ, ERROR_HANDLING, environ.get(ERROR_HANDLING) == "0", rule, fix)
 
 
-def judge_legacy(environ: Mapping[str, str], settings: Settings | None) -> list[Violation]:
+def check_legacy(environ: Mapping[str, str], settings: Settings | None) -> list[Violation]:
     """Check the variables that only ProcessGroupNCCL reads, and not ProcessGroupNCCL2."""
     is_right = environ.get(RETHROW, "1").lower() in FALSE_WORDS
     rule = f"{RETHROW} must be 0: otherwise torch's watchdog rethrows CUDA errors and ends the process"
     found = _variable(environ, RETHROW, is_right, rule, f"export {RETHROW}=0")
-    return found if settings is None else [*found, *judge_nccl_monitor(environ, settings)]
+    return found if settings is None else [*found, *check_nccl_monitor(environ, settings)]
 
 
-def judge_nccl_monitor(environ: Mapping[str, str], settings: Settings) -> list[Violation]:
+def check_nccl_monitor(environ: Mapping[str, str], settings: Settings) -> list[Violation]:
     """Check that `hard_timeout` expires before torch's heartbeat monitor kills the process."""
     name = MONITOR_TIMEOUT
     if environ.get("TORCH_NCCL_ENABLE_MONITORING", "1").lower() in FALSE_WORDS or settings.hard_timeout == OFF:
@@ -195,13 +195,13 @@ def judge_process_group(
 ) -> list[Violation]:
     """Check a new process group, given its backend's `name()` and the timeout of its collectives."""
     if backend in NCCL2_BACKENDS:
-        return judge_error_handling(environ)
+        return check_error_handling(environ)
     if backend not in LEGACY_BACKENDS:
         return []
-    return [*judge_error_handling(environ), *judge_legacy(environ, settings), *judge_timeout(timeout_s, settings)]
+    return [*check_error_handling(environ), *check_legacy(environ, settings), *check_timeout(timeout_s, settings)]
 
 
-def judge_timeout(timeout_s: float, settings: Settings) -> list[Violation]:
+def check_timeout(timeout_s: float, settings: Settings) -> list[Violation]:
     """Check that `hard_timeout` expires before the group's timeout, at which torch's watchdog kills the process."""
     if settings.hard_timeout == OFF or timeout_s > settings.hard_timeout:
         return []
@@ -216,7 +216,7 @@ def judge_timeout(timeout_s: float, settings: Settings) -> list[Violation]:
     ]
 
 
-def judge_versions(stack: Stack) -> list[Violation]:
+def check_versions(stack: Stack) -> list[Violation]:
     found: list[Violation] = []
     for name, text, least in (("torch", stack.torch, MIN_TORCH), ("NCCL", stack.nccl, MIN_NCCL)):
         if text is not None and numbers(text) < least:
@@ -239,7 +239,7 @@ def too_few_gpus(slots: int, gpus: int) -> str:
     )
 
 
-def judge_slurm(environ: Mapping[str, str]) -> list[Violation]:
+def check_slurm(environ: Mapping[str, str]) -> list[Violation]:
     """Inside a Slurm step, check that srun will not kill the other tasks when one exits."""
     if "SLURM_STEP_ID" not in environ:
         return []

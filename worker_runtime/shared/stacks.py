@@ -62,7 +62,7 @@ def print_now(file: int) -> None:
         faulthandler.dump_traceback(file, all_threads=True)
 
 
-def for_people(printed: str) -> str:
+def format_stacks(printed: str) -> str:
     """Reorder a dump with the main thread first, and omit the thread that wrote it."""
     begins = [match.start() for match in _THREAD.finditer(printed)]
     threads = [printed[begin:end].strip() for begin, end in pairwise([*begins, len(printed)])]

@@ -47,7 +47,7 @@ def test_readable_and_json_formats(tmp_path: Path) -> None:
         "                                START      controller 1 leads job llama: 4 agents expected",
         "      round 7   rank 3 (n2/1)   FAULT      exit: killed by SIGKILL",
         "ERROR round 12  n7              NODE_LOST  no sign of life for 60 s",
-        "WARN            reserve (n2/1)  LATE       has not quiesced",
+        "WARN            spare (n2/1)    LATE       has not quiesced",
     ]
     assert stream.getvalue().splitlines() == lines
     fault = records(tmp_path)[1]

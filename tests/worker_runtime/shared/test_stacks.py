@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from perdure.worker_runtime.shared.stacks import for_people, main_thread_of
+from perdure.worker_runtime.shared.stacks import format_stacks, main_thread_of
 
 LIBRARY = sysconfig.get_path("stdlib")
 OTHER = f"""Thread 0x00007f1 (most recent call first):
@@ -37,5 +37,5 @@ def test_the_innermost_frame_of_the_program_is_named(printed: str, place: tuple[
 
 def test_the_main_thread_comes_first_and_the_dumping_thread_is_omitted() -> None:
     ours = 'Current thread 0x3 (most recent call first):\n  File "/x/stacks.py", line 1 in print_now\n'
-    assert for_people(f"{ours}\n{OTHER}\nThread 0x2 {MAIN}") == f"Thread 0x2 {MAIN}\n{OTHER}".strip()
-    assert for_people("") == ""
+    assert format_stacks(f"{ours}\n{OTHER}\nThread 0x2 {MAIN}") == f"Thread 0x2 {MAIN}\n{OTHER}".strip()
+    assert format_stacks("") == ""

@@ -9,7 +9,7 @@ from ....protocol.messages.agent_rank import Imported, Importing
 from ....protocol.names import Slot
 from .fork_child import target_of
 from .fork_server import ForkServer
-from .preload import Preload, disagreement, most_alike, with_next
+from .preload import Preload, best_preload, disagreement, with_next
 
 SETTLED_S = 2.0
 """An unmodified script that has imported nothing for this long is assumed to have finished importing."""
@@ -68,7 +68,7 @@ class Forks:
                 known = self._reported.get(slot)
                 if known is None or len(imported.steps) >= len(known.steps):  # otherwise it died while importing
                     self._reported[slot] = imported
-            if most_alike([*self._reported.values()], self._wanted) != self._preload:
+            if best_preload([*self._reported.values()], self._wanted) != self._preload:
                 former = self._scope
                 self._begin()
                 assert self._nursery is not None
@@ -84,7 +84,7 @@ class Forks:
             self._begin()
 
     def _begin(self) -> None:
-        preload = most_alike([*self._reported.values()], self._wanted)
+        preload = best_preload([*self._reported.values()], self._wanted)
         if preload is None or self._nursery is None:
             return
         if preload.cut:

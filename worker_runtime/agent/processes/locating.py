@@ -23,7 +23,7 @@ from ....protocol.host.text import clean, clip
 from ....protocol.messages.agent_rank import Locate, Located
 from ....protocol.reports.position import NAME_LIMIT, PLACE_LIMIT, STACKS_LIMIT, Position
 from ...shared.beat_page import W_LISTENS, W_STACKS, W_STACKS_FILE
-from ...shared.stacks import for_people, is_for_stacks, main_thread_of
+from ...shared.stacks import format_stacks, is_for_stacks, main_thread_of
 from .rank_process import Question, RankProcess
 from .tree import send
 
@@ -63,7 +63,7 @@ async def locate(process: RankProcess, send_request: Callable[[Locate], None]) -
         begun=reply.begun if reply else (),
         entered=reply.entered if reply else (),
     )
-    return position, clip(for_people(clean(stacks)), STACKS_LIMIT)
+    return position, clip(format_stacks(clean(stacks)), STACKS_LIMIT)
 
 
 async def _query_runtime(process: RankProcess, send_request: Callable[[Locate], None]) -> Located | None:

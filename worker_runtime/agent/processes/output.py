@@ -2,7 +2,7 @@
 
 Forwarding can block or fail (a stalled reader, a full disk, a dead file server) and must not affect the agent's event
 loop or the ranks. Each destination therefore has a bounded queue and its own threads: a `Screen` for the agent's stdout
-or stderr, and a `LogFolder` for per-rank output files.
+or stderr, and `OutputFiles` for per-rank output files.
 
 A rank's streams are pipes. If the agent's stdout is a terminal, each rank gets a pseudo-terminal as stdout, because
 Python block-buffers a pipe and libraries turn off colours and progress bars on one.
@@ -38,9 +38,9 @@ PARTIAL_S = 0.2
 PARTIAL_BYTES = 65_536
 """An unfinished line is forwarded after this time or at this length."""
 QUEUE_BYTES = 4 << 20
-"""The capacity of a `LogFolder`'s queue."""
+"""The capacity of the queue of `OutputFiles`."""
 OPEN_FILES = 64
-"""The maximum number of files that a `LogFolder` keeps open."""
+"""The maximum number of files that `OutputFiles` keeps open."""
 
 
 class Outlet(Protocol):
@@ -73,8 +73,8 @@ class AgentOutput:
             if _is_read(descriptor):
                 state = state_path() if _is_read(2) and os.path.sameopenfile(descriptor, 2) else ""
                 self._screens[descriptor] = Screen(name, descriptor, run_dir, prefix, log, state)
-        self._folder: LogFolder | None = None
-        self._old_folders: list[LogFolder] = []
+        self._folder: OutputFiles | None = None
+        self._old_folders: list[OutputFiles] = []
 
     def copy_to(self, folder: str | None) -> None:
         """Copy the output of ranks started from now on to files in `folder`. None turns copying off."""
@@ -82,7 +82,7 @@ class AgentOutput:
             return
         if self._folder is not None:
             self._old_folders.append(self._folder)
-        self._folder = None if folder is None else LogFolder(folder, self._log)
+        self._folder = None if folder is None else OutputFiles(folder, self._log)
 
     @property
     def outlets(self) -> Outlets:
@@ -127,7 +127,7 @@ def _is_read(descriptor: int) -> bool:
     return not stat.S_ISCHR(mode) or os.isatty(descriptor)
 
 
-class LogFolder:
+class OutputFiles:
     """Appends to files in one directory from a daemon thread.
 
     Output that does not fit in the queue or cannot be written is dropped and counted.

@@ -172,7 +172,7 @@ def _at_import(steps: Any) -> dict[str, Environment]:
     return found
 
 
-def most_alike(reported: Sequence[Imported], wanted: str | None) -> Preload | None:
+def best_preload(reported: Sequence[Imported], wanted: str | None) -> Preload | None:
     """Return the preload that is compatible with the most reports, or None if there are no reports."""
     best, most = None, 0
     for each in reported:

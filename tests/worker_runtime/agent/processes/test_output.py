@@ -19,8 +19,8 @@ from perdure.worker_runtime.agent.processes import screen as screen_module
 from perdure.worker_runtime.agent.processes.output import (
     KEEP_BYTES,
     KEEP_LINES,
-    LogFolder,
     Outlets,
+    OutputFiles,
     RankStream,
     StderrTail,
 )
@@ -46,7 +46,7 @@ def test_stderr_without_newlines_is_bounded_and_passed_on(
     )
 
     async def main() -> None:
-        outlet = LogFolder(str(tmp_path))
+        outlet = OutputFiles(str(tmp_path))
         process = await spawn(python(source), SLOT, 1, env, outlets=Outlets(stderr=(outlet,)))
         assert await wait_exit(process) == 3
         await finish(process, 0)
@@ -78,14 +78,14 @@ def test_only_the_last_lines_and_the_last_state_of_a_progress_bar_are_kept(run: 
 
 def test_a_full_disk_or_a_missing_directory_loses_only_the_file_copy(tmp_path: Path) -> None:
     (tmp_path / "full").symlink_to("/dev/full")
-    outlet = LogFolder(str(tmp_path))
+    outlet = OutputFiles(str(tmp_path))
     outlet.put("full", b"12345")
     outlet.put("good", b"123")
     outlet.close(5.0)
     assert outlet.dropped == 5
     assert "No space left" in outlet.error
     assert (tmp_path / "good").read_bytes() == b"123"
-    gone = LogFolder(str(tmp_path / "good" / "nowhere"))
+    gone = OutputFiles(str(tmp_path / "good" / "nowhere"))
     gone.put("a", b"12")
     gone.close(5.0)
     assert gone.dropped == 2
@@ -93,7 +93,7 @@ def test_a_full_disk_or_a_missing_directory_loses_only_the_file_copy(tmp_path: P
 
 def test_a_stalled_reader_does_not_block_the_writer(tmp_path: Path) -> None:
     os.mkfifo(tmp_path / "stuck")
-    outlet = LogFolder(str(tmp_path))
+    outlet = OutputFiles(str(tmp_path))
     started = time.monotonic()
     for _ in range(100):
         outlet.put("stuck", bytes(100_000))

@@ -25,8 +25,8 @@ from perdure.worker_runtime.agent.processes.preload import (
     AUTO,
     Preload,
     PreloadStep,
+    best_preload,
     disagreement,
-    most_alike,
     preload_of,
 )
 from perdure.worker_runtime.agent.processes.rank_process import RankProcess, finish, spawn, wait_exit
@@ -230,9 +230,9 @@ def test_an_environment_mismatch_names_variables_without_values() -> None:
     assert "sys.path" in disagreement(
         preload, imported(*[("torch", {b"A": b"1", b"OMP_NUM_THREADS": b"2"})], paths=("x",))
     )
-    chosen = most_alike([other, TOLD, TOLD], AUTO)
+    chosen = best_preload([other, TOLD, TOLD], AUTO)
     assert chosen == preload
-    assert most_alike([], AUTO) is None
+    assert best_preload([], AUTO) is None
 
 
 def test_a_differing_slot_uses_exec_until_the_server_matches_no_slot(
