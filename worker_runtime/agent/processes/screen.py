@@ -322,10 +322,12 @@ class _SpillFile:
         return True
 
     def read(self, size: int) -> bytes:
+        """Read up to `size` bytes. Stop at the end of a line if possible, so that no log line can land inside one."""
         try:
             data = os.pread(self._fd, min(size, self.size), self._read)
         except OSError:
             data = b""
+        data = data[: data.rfind(b"\n") + 1] or data
         self._read += len(data) or self.size  # skip the contents of an unreadable file
         return data
 

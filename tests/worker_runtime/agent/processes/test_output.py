@@ -192,6 +192,13 @@ def test_unread_output_is_spilled_to_a_file_and_shown_in_order(shown: ScreenRead
     assert shown.screen.lost == 0
 
 
+def test_the_spill_file_is_read_in_whole_lines(tmp_path):
+    file = screen_module._SpillFile(tmp_path / "spill")
+    assert file.append([b"one\ntwo\n", b"a long line\nno end"])
+    assert [file.read(10) for _ in range(4)] == [b"one\ntwo\n", b"a long lin", b"e\n", b"no end"]
+    file.remove()
+
+
 def test_dropped_output_is_replaced_by_its_size(shown: ScreenReader) -> None:
     printed = lines_of(0, 300_000)
     shown.put(printed)
