@@ -28,7 +28,8 @@ import msgspec
 from ...protocol.checkpoints import SaveId
 from ...protocol.control.chaos import OF_STEPS, PlannedFault
 from ...protocol.exit_codes import ExitCode
-from ...protocol.host.text import clean
+from ...protocol.faults import DETAIL_LIMIT
+from ...protocol.host.text import clean, clip
 from ...protocol.messages.agent_rank import (
     RANK_MESSAGE_LIMIT,
     BreakDown,
@@ -63,8 +64,6 @@ SEND_LIMIT_S = 60.0
 """The timeout for the agent to read a message."""
 FLUSH_LIMIT_S = 0.5
 """The timeout for flushing stdout and stderr before the process exits."""
-NOTE_LIMIT = 2_000
-"""The maximum length of a log message, in characters."""
 
 
 class _RoundToRun(Protocol):
@@ -179,7 +178,7 @@ class AgentLink(Generic[RunT]):
     def note(self, level: str, text: str) -> None:
         """Send a line to the job's log, or print it to stderr if the socket is full or closed. Lines of level `info`
         are the same on all ranks and are logged once."""
-        text = clean(text)[:NOTE_LIMIT]
+        text = clip(clean(text), DETAIL_LIMIT)
         try:
             self._socket.send(self._encoder.encode(LogLine("rank", text, level, once=level == "info")))
         except OSError:
@@ -187,7 +186,7 @@ class AgentLink(Generic[RunT]):
 
     def warn_once(self, text: str) -> None:
         """Send a warning that the job's log shows once, however many ranks send it."""
-        self.send(LogLine("compatibility", clean(text)[:NOTE_LIMIT], "warning", once=True))
+        self.send(LogLine("compatibility", clip(clean(text), DETAIL_LIMIT), "warning", once=True))
 
     # ---- the runtime thread ---------------------------------------------------------------------------------
 
