@@ -1,4 +1,4 @@
-"""What a trainer computes is checked, and a step whose result is rejected runs again.
+"""Detection of silent data corruption: checks a step's results, and reruns the step if one is rejected.
 
-Imports torch: only ranks use it, and only if their trainers do.
+These modules import torch, so a rank loads them only if its trainer validates results.
 """

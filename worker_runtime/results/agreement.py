@@ -1,4 +1,4 @@
-"""What the ranks of a round agree on after a run of a step, by one small collective."""
+"""Small collectives with which the ranks of a round reach the same decision after each run of a step."""
 
 from collections import Counter
 from dataclasses import dataclass
@@ -12,41 +12,51 @@ from ...protocol.errors import PerdureError
 from ...protocol.host.text import counted
 from .device import collective_device
 
-TOLD_BYTES = 200
-"""Of the values of a rank, in an error about them."""
+MAX_VALUE_BYTES = 200
+"""Maximum length of the other ranks' values in the message of `ValuesDiffer`."""
 
 
 @dataclass(frozen=True, slots=True)
-class Greatest:
-    """The greatest number that any rank has given, and the first and the last rank that gave it."""
+class RankMaximum:
+    """The maximum of a number over all ranks, with the lowest and the highest rank that has this maximum."""
 
     number: int
     first: int
     last: int
 
     @property
-    def is_of_one(self) -> bool:
+    def is_single_rank(self) -> bool:
         return self.first == self.last
 
 
 class StepsDiffer(PerdureError, RuntimeError):
-    """This rank runs another step than most ranks of its round."""
+    """This rank passed a different step number to `round.replayable` than most ranks of its round.
+
+    All ranks must continue from the same step, such as the one that `round.checkpointer.restore` returns.
+    """
 
 
 class ValuesDiffer(PerdureError, RuntimeError):
-    """What has to be the same on all ranks is something else on this one than on most."""
+    """A value checked with `round.validate(..., same=True)` differs between this rank and most other ranks.
+
+    A typical cause is a learning rate scheduler that was not restored on every rank.
+    """
 
 
 class PeerResultRejected(PerdureError, RuntimeError):
-    """Another rank cannot go on with a result, so this one cannot either."""
+    """Another rank failed a check, so this rank cannot finish the step either.
+
+    The root cause is on the rank that raised `ResultRejected`, `StepsDiffer` or `ValuesDiffer`. Let this exception
+    propagate out of the training function.
+    """
 
 
-def greatest(number: int, device: torch.device) -> Greatest:
+def greatest(number: int, device: torch.device) -> RankMaximum:
     """Return the greatest `number` of all ranks. `device` is the device on which this rank computes."""
     rank, world_size = place()
     last_first = [number * world_size + rank, number * world_size + world_size - 1 - rank]
     last, first = _reduce(last_first, device)
-    return Greatest(last // world_size, world_size - 1 - first % world_size, last % world_size)
+    return RankMaximum(last // world_size, world_size - 1 - first % world_size, last % world_size)
 
 
 def any_rank(flags: list[bool], device: torch.device) -> list[bool]:
@@ -55,44 +65,44 @@ def any_rank(flags: list[bool], device: torch.device) -> list[bool]:
 
 
 def any_rank_in(step: int, here: bool, device: torch.device, same: str = "") -> bool:
-    """Whether something is so on any rank, once all have run `step`.
+    """Return whether `here` is true on any rank, and verify that all ranks have just run `step`.
 
-    same: values in words, which all ranks must have alike unless the answer is True
-    Ranks that differ from most raise StepsDiffer or ValuesDiffer, and the others then PeerResultRejected.
+    `same` is a text that must be equal on all ranks, unless the result is True. On a mismatch, the ranks in the
+    minority raise StepsDiffer or ValuesDiffer, and the others raise PeerResultRejected.
     """
     digest = xxh3_64_intdigest(same.encode()) >> 1
     found, last, first, highest, lowest = _reduce([int(here), step, -step, digest, -digest], device)
     if last != -first:
-        text = f"ranks run different steps at the same time, from {-first} to {last}; this one is in step {step}"
+        text = f"the ranks are at different steps, from {-first} to {last}; this rank is at step {step}"
         error = PeerResultRejected if step == _most_common(step, device)[0] else StepsDiffer
-        raise error(f"{text}: all must begin after the same one, such as round.resume.step")
+        raise error(f"{text}: all ranks must resume from the same step, such as round.resume.step")
     if not found and highest != -lowest:
         raise _difference(step, same, digest, device)
     return bool(found)
 
 
 def _difference(step: int, same: str, digest: int, device: torch.device) -> ValuesDiffer | PeerResultRejected:
-    """Ask all ranks what they have."""
+    """Return this rank's exception for a mismatch of `same`. This is a collective call."""
     usual, count = _most_common(digest, device)
-    told = same.encode()[:TOLD_BYTES] if digest == usual else b""
-    theirs = bytes(_reduce(list(told.ljust(TOLD_BYTES, b"\0")), device)).rstrip(b"\0").decode(errors="ignore")
+    encoded = same.encode()[:MAX_VALUE_BYTES] if digest == usual else b""
+    theirs = bytes(_reduce(list(encoded.ljust(MAX_VALUE_BYTES, b"\0")), device)).rstrip(b"\0").decode(errors="ignore")
     if digest == usual:
-        return PeerResultRejected(f"another rank has other values in step {step}")
+        return PeerResultRejected(f"a value checked with same=True differs on another rank in step {step}")
     text = f"step {step} has {same or 'nothing'} here, but {theirs or 'nothing'} on {counted(count, 'rank')}"
-    return ValuesDiffer(f"{text}: what is checked with same=True must be the same on all")
+    return ValuesDiffer(f"{text}: values checked with same=True must be equal on all ranks")
 
 
 def _most_common(number: int, device: torch.device) -> tuple[int, int]:
-    """The number that most ranks have, and how many have it. In a tie that of the lowest rank counts."""
+    """Return the number that most ranks have, and its count. In a tie, the lowest rank's number wins."""
     return Counter(each for (each,) in _gather([number], device)).most_common(1)[0]
 
 
 def _reduce(numbers: list[int], device: torch.device) -> list[int]:
-    """The greatest of all ranks, for each."""
+    """Return the element-wise maximum of `numbers` over all ranks."""
     if place()[1] == 1:
         return numbers
     device = collective_device(device)
-    if device.type == "cpu":  # gloo goes round the ranks once to gather, and twice to reduce
+    if device.type == "cpu":  # gloo's all_gather takes one pass around the ring, its all_reduce takes two
         return [max(column) for column in zip(*_gather(numbers, device), strict=True)]
     tensor = torch.tensor(numbers, device=device)
     dist.all_reduce(tensor, op=dist.ReduceOp.MAX)  # pyright: ignore[reportUnknownMemberType]
@@ -108,7 +118,7 @@ def _gather(numbers: list[int], device: torch.device) -> list[list[int]]:
 
 
 def place() -> tuple[int, int]:
-    """This rank, and how many there are."""
+    """Return the rank and the world size, or (0, 1) without a process group."""
     if not dist.is_available() or not dist.is_initialized():
         return 0, 1
     return dist.get_rank(), dist.get_world_size()

@@ -1,6 +1,6 @@
-"""What a result usually is, from the last ones that were accepted: by this a sudden great value is known. Pure.
+"""Spike detection from the recently accepted values of a check. No IO.
 
-Median and median deviation follow a loss that falls, and one spike among the values does not move them.
+The median and the median absolute deviation follow a falling loss, and a single spike does not move them.
 """
 
 from collections import deque
@@ -9,15 +9,15 @@ from math import inf, isfinite
 from statistics import median
 
 KEPT = 64
-"""Values that count."""
-LEAST = 16
-"""With fewer, nothing is known yet."""
+"""Number of recent values in the baseline."""
+MIN_VALUES = 16
+"""Number of values needed before spikes are detected."""
 SPREADS = 10.0
-"""A value that is so many spreads above the median is a spike."""
-LEAST_SPREAD = 0.05
-"""Of the median: values that hardly differ are no reason to call the next one a spike."""
+"""A value more than this many spreads above the median is a spike."""
+MIN_SPREAD = 0.05
+"""Minimum spread as a fraction of the median, so that nearly constant values do not cause false spikes."""
 DEVIATION_TO_SPREAD = 1.4826
-"""Makes a standard deviation of the median deviation of normally distributed values."""
+"""Converts the median absolute deviation of normally distributed values to their standard deviation."""
 
 
 class Baseline:
@@ -32,9 +32,9 @@ class Baseline:
 
     @property
     def limit(self) -> float:
-        """A greater absolute value is a spike; infinite as long as nothing is known."""
+        """The absolute value above which a result is a spike; infinite until there are enough values."""
         if self._limit is None:
-            self._limit = self._find_limit() if len(self._values) >= LEAST else inf
+            self._limit = self._find_limit() if len(self._values) >= MIN_VALUES else inf
         return self._limit
 
     def limit_at(self, scale: float) -> float:
@@ -58,4 +58,4 @@ class Baseline:
     def _find_limit(self) -> float:
         middle = median(self._values)
         spread = DEVIATION_TO_SPREAD * median(abs(each - middle) for each in self._values)
-        return middle + SPREADS * max(spread, LEAST_SPREAD * middle)
+        return middle + SPREADS * max(spread, MIN_SPREAD * middle)

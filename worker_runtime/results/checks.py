@@ -1,7 +1,7 @@
-"""The results of one run of a step: kept by value when the trainer names them, read and judged all at once.
+"""Collects the values that the trainer checks during one run of a step, and evaluates them together.
 
-Reading a value makes the processor wait for the device. So that is done once, when the step is over, however many
-microbatches it has.
+Reading a GPU value blocks the CPU until the device is done. Values are therefore copied when they are checked, and read
+once at the end of the step, however many microbatches it has.
 """
 
 from collections import Counter
@@ -19,15 +19,15 @@ from .reading import read
 
 @dataclass(frozen=True, slots=True)
 class Result:
-    """One value, judged.
+    """One checked value and its evaluation.
 
-    name: of the check, without the number of the call.
-    why: it is rejected; empty if it is not.
-    harmless: training may go on with it, if it comes again.
-    let_pass: the same, since an earlier round has ended for it.
-    same: all ranks must have it alike.
-    may_be_overflow: the value is not finite, and an overflow of scaled gradients would explain that.
-    scale: the loss scale by which the value may have been multiplied.
+    name: The name of the check, without the call number.
+    why: The reason for the rejection; empty if the value is accepted.
+    harmless: Training continues even if the rerun is rejected too.
+    let_pass: Training continues because an earlier round was already restarted for this result.
+    same: The value must be equal on all ranks.
+    may_be_overflow: The value is not finite, and an overflow of scaled gradients would explain that.
+    scale: The loss scale by which the value may have been multiplied.
     """
 
     name: str
@@ -42,14 +42,14 @@ class Result:
 
 @dataclass(frozen=True, slots=True)
 class Rule:
-    """Which values are rejected.
+    """The conditions under which a checked value is rejected.
 
-    finite: those that are not.
-    rejects: those for which it returns True.
-    harmless: training goes on with these, if they come again.
-    let_pass: the same, since an earlier round has ended for them.
-    spikes: those far above the usual ones; they are harmless.
-    same: those that other ranks do not have; no second run mends them.
+    finite: Reject NaN and infinity.
+    rejects: Reject values for which this function returns True.
+    harmless: Training continues even if `rejects` rejects the rerun too.
+    let_pass: Training continues because an earlier round was already restarted for a rejection by `rejects`.
+    spikes: Reject values far above the baseline. Spikes are always harmless.
+    same: Require the value to be equal on all ranks. A mismatch is an error, and the step is not rerun.
     """
 
     finite: bool = True
@@ -70,7 +70,7 @@ class _Named:
 
 
 class Checks:
-    """Of one run of a step."""
+    """The values checked during one run of a step."""
 
     def __init__(self) -> None:
         self._named: list[_Named] = []
@@ -81,7 +81,7 @@ class Checks:
         if isinstance(value, Tensor):
             if value.numel() != 1:
                 shape = tuple(value.shape)
-                raise ValueError(f"round.validate({name!r}) takes one number, not a tensor of {shape}: give its norm()")
+                raise ValueError(f"round.validate({name!r}) takes one number, not a tensor of {shape}: pass its norm()")
             value = _kept(value.detach())
         else:
             try:
@@ -90,7 +90,7 @@ class Checks:
                 raise ValueError(f"round.validate({name!r}) takes one number, not {value!r:.80}") from None
         self._named.append(_Named(name, value, rule, is_forward))
 
-    def judge(
+    def evaluate(
         self,
         baselines: Mapping[str, Baseline],
         change: Callable[[str, float], float] = lambda check, value: value,
@@ -100,7 +100,7 @@ class Checks:
 
         Args:
             baselines: The recent values, by the name of the check.
-            change: Fault injection. Gets the check and its value, and returns the value to judge.
+            change: Fault injection. Gets the check and its value, and returns the value to evaluate.
             scale: The loss scale of this step.
         """
         found: dict[str, Result] = {}
@@ -109,7 +109,7 @@ class Checks:
             calls[named.name] += 1
             number = calls[named.name]
             check = named.name if number == 1 else f"{named.name} {number}"
-            found[check] = _judge(named, change(check, value), baselines[named.name], scale, isfinite(value))
+            found[check] = _evaluate(named, change(check, value), baselines[named.name], scale, isfinite(value))
         return found
 
     def _read(self) -> list[float]:
@@ -118,13 +118,13 @@ class Checks:
 
 
 def _kept(number: Tensor) -> Tensor | float:
-    """A copy on its device; what a processor has can be read without a wait."""
+    """Return a copy of `number` on its GPU, or a float if it is on the CPU, where reading does not block."""
     if hasattr(number, "full_tensor"):  # the norm of sharded gradients is a distributed tensor
         number = cast(Any, number).full_tensor()
     return float(number) if number.is_cpu else number.reshape(()).to(torch.double, copy=True)
 
 
-def _judge(named: _Named, value: float, usual: Baseline, scale: float, was_finite: bool) -> Result:
+def _evaluate(named: _Named, value: float, usual: Baseline, scale: float, was_finite: bool) -> Result:
     rule = named.rule
     scale = 1.0 if named.is_forward else scale
     why, harmless, let_pass = "", False, False

@@ -1,10 +1,10 @@
-"""How far the results of a step differ when it runs again. Pure."""
+"""Statistics on how much a step's results differ when the step is rerun. No IO."""
 
 from collections.abc import Mapping
 
 
 def relative_difference(first: float, second: float) -> float:
-    """0 for the same value, also for NaN twice; infinite if only one of them is finite, or both are other ones."""
+    """Return the relative difference: 0 for equal values or two NaNs, infinity if unequal and not both finite."""
     if first == second or (first != first and second != second):
         return 0.0
     difference = abs(first - second) / max(abs(first), abs(second))
@@ -12,7 +12,7 @@ def relative_difference(first: float, second: float) -> float:
 
 
 class Determinism:
-    """Counts of one round, or one probe, by the name of the check."""
+    """The number and size of differences for each check, over one round or one probe."""
 
     def __init__(self) -> None:
         self.steps = 0
@@ -20,7 +20,7 @@ class Determinism:
         self._greatest: dict[str, float] = {}
 
     def add(self, first: Mapping[str, float], second: Mapping[str, float]) -> bool:
-        """Count one step. Returns whether it is time to say how it stands: after 1, 10, 100 ... steps."""
+        """Record both runs of a step. Return whether to log the statistics now: after 1, 10, 100 ... steps."""
         self.count({check: relative_difference(first[check], second[check]) for check in first.keys() & second.keys()})
         return str(self.steps).strip("0") == "1"
 
@@ -32,14 +32,14 @@ class Determinism:
 
     @property
     def differing(self) -> dict[str, float]:
-        """By how much those did that ever differed."""
+        """The largest relative difference of each check that has differed."""
         return {check: greatest for check, greatest in self._greatest.items() if greatest}
 
     def __str__(self) -> str:
-        said = [
-            f"{check} in {count} (by {self._greatest[check]:.2g} at most)" if count else f"{check} never"
+        parts = [
+            f"{check} differed in {count} (relative difference up to {self._greatest[check]:.2g})"
+            if count
+            else f"{check} never differed"
             for check, count in sorted(self._differing.items())
         ]
-        return (
-            f"of {self.steps} steps that ran twice, these gave other results: {', '.join(said) or 'none checked any'}"
-        )
+        return f"steps run twice: {self.steps}; {', '.join(parts) or 'no values were checked'}"

@@ -43,7 +43,7 @@ def collective_device(preferred: torch.device) -> torch.device:
 
 
 def name_of(device: torch.device) -> str:
-    """The UUID of a GPU; for processors this start of the machine, and the cores that this process may use."""
+    """Return a stable device name: the UUID of a GPU, or the boot ID and this process's CPU affinity."""
     if device.type == "cuda":
         cuda: Any = torch.cuda
         return f"GPU-{cuda.get_device_properties(device).uuid}"
@@ -53,7 +53,7 @@ def name_of(device: torch.device) -> str:
 
 
 def kind_of(device: torch.device) -> str:
-    """What devices that compute the same to the last bit have in common."""
+    """Return the GPU model or CPU instruction set. Devices of one kind compute bitwise identical results."""
     if device.type == "cuda":
         return torch.cuda.get_device_name(device)
     return torch.backends.cpu.get_cpu_capability()

@@ -1,4 +1,4 @@
-"""A step cannot run again once an optimizer has used its gradients, so that one has to wait for the checks."""
+"""Forbids `optimizer.step()` before a step's results are checked, because the step could not be rerun afterwards."""
 
 from collections.abc import Generator, Iterable
 from contextlib import contextmanager
@@ -12,8 +12,10 @@ from .step_snapshot import CannotReplay
 
 @contextmanager
 def refused(step: int, modules: Iterable[nn.Module]) -> Generator[None]:
-    """In this context no optimizer of torch may change parameters of `modules`. Others may work: a forward pass can
-    have an optimizer of its own."""
+    """Raise CannotReplay if a torch optimizer is about to update parameters of `modules` inside this context.
+
+    Optimizers of other parameters are allowed, because a forward pass may run an optimizer of its own.
+    """
 
     def refuse(optimizer: Optimizer, arguments: object, keywords: object) -> None:
         changed = {id(each) for group in optimizer.param_groups for each in group["params"]}

@@ -1,7 +1,8 @@
-"""What one run of a step leaves: signatures of gradients, checked values, buffers and random numbers, by name.
+"""Records the outcome of one run of a step: signatures of gradients, checked values, buffers and RNG state, by name.
 
-A wrong gradient of one rank is in the gradients of all once they are summed. So those that a rank computes itself are
-looked at first, on their way to the parameter. Trainers that shard parameters (FSDP) have none of these.
+After the all-reduce, one rank's corrupted gradient is part of every rank's gradients. To identify that rank, its local
+gradients are recorded before they are accumulated, and are compared first. FSDP parameters have no such local
+gradients.
 """
 
 from collections.abc import Iterable, Mapping
@@ -18,28 +19,28 @@ from .device import gpus_of
 from .fsdp import managed_by_fsdp
 from .reading import read
 from .signature import signature
-from .step_snapshot import SUMMED, RandomNumbers
+from .step_snapshot import MAIN_GRAD, RandomNumbers
 
 MIXER = 0x9E3779B97F4A7C15 - (1 << 64)
-"""Odd: makes one signature of those of several microbatches, in order."""
+"""An odd multiplier that combines the signatures of several microbatches in an order-dependent way."""
 
 Outcome = Mapping[str, str]
-"""In the order in which differences are told."""
+"""Signatures by name. The first entry that differs between two runs is the one reported."""
 
-OWN = "gradient of "
-"""How the names of those begin that this rank has computed itself."""
+LOCAL_GRADIENT = "gradient of "
+"""Name prefix of the local gradients, which this rank computed without input from other ranks."""
 
 
 @dataclass(frozen=True, slots=True)
 class Run:
-    """What one run of a step gave. outcome: only of steps that are replayed"""
+    """The results of one run of a step. `outcome` is empty unless `replay_every` selected the step."""
 
     results: Mapping[str, Result]
     outcome: Outcome
 
 
 class Recorder:
-    """A context for one run of a step."""
+    """A context manager that records the local gradients of one run of a step."""
 
     def __init__(self, modules: Iterable[nn.Module]) -> None:
         self._modules = dict(enumerate(modules))
@@ -48,13 +49,15 @@ class Recorder:
 
     def __enter__(self) -> "Recorder":
         self._own.clear()
-        # Hooks would be called for the whole parameters that an evaluation has left: in the first run, and in no other.
+        # Skip FSDP parameters: after an evaluation they are unsharded, so hooks would fire in the first run only.
         sharded = managed_by_fsdp(self._modules.values())
         for name, parameter in self._named(nn.Module.named_parameters):
             if parameter.requires_grad and parameter not in sharded:
-                # A hook of the parameter itself would have torch.compile compile anew.
+                # A hook on the parameter itself would make torch.compile recompile.
                 node = get_gradient_edge(parameter).node
-                self._hooks.append((node, node.register_prehook(partial(self._note, f"{OWN}{name}"))))
+                self._hooks.append(
+                    (node, node.register_prehook(partial(self._record_gradient, f"{LOCAL_GRADIENT}{name}")))
+                )
         return self
 
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, at: TracebackType | None) -> None:
@@ -63,7 +66,7 @@ class Recorder:
         self._hooks.clear()
 
     def outcome(self, results: Mapping[str, Result]) -> Outcome:
-        """Of the run, which has just ended. results: of its checks"""
+        """Return the outcome of the run that has just ended, including the `results` of its checks."""
         summed = {
             f"summed gradient of {name}": signature(gradient)
             for name, parameter in self._named(nn.Module.named_parameters)
@@ -84,7 +87,7 @@ class Recorder:
             for name, member in members(module):
                 yield f"{name} in module {number + 1}" if len(self._modules) > 1 else name, member
 
-    def _note(self, name: str, gradients: tuple[Tensor | None, ...]) -> None:
+    def _record_gradient(self, name: str, gradients: tuple[Tensor | None, ...]) -> None:
         if gradients[0] is not None:
             before = self._own.get(name)
             new = signature(gradients[0])
@@ -92,13 +95,13 @@ class Recorder:
 
 
 def first_difference(one: Outcome, other: Outcome) -> str:
-    """The name of what differs first; empty if nothing does."""
+    """Return the name of the first entry that differs, or an empty string."""
     return next((name for name in {**one, **other} if one.get(name) != other.get(name)), "")
 
 
 def summed_gradient(parameter: Tensor) -> Tensor | None:
-    """Wherever the trainer has it."""
-    summed = getattr(parameter, SUMMED, None)
+    """Return the accumulated gradient: `main_grad` if the parameter has one, otherwise `grad`."""
+    summed = getattr(parameter, MAIN_GRAD, None)
     return summed if isinstance(summed, Tensor) else parameter.grad
 
 

@@ -1,7 +1,7 @@
-"""The model's parameters in 64 bits, which the controller compares with those of the ranks that hold the same ones.
+"""Hashes the model's parameters to 64 bits, so that the controller can detect a replica mismatch between ranks.
 
-They are read when a step has run, before the optimizer changes them: when it begins, FSDP may have whole parameters in
-their place, but it always has shards after a backward pass.
+Parameters are hashed after the backward pass and before the optimizer step. At that point FSDP always holds shards,
+whereas at the start of a step it may hold unsharded parameters.
 """
 
 from collections.abc import Iterable
@@ -17,15 +17,15 @@ from .reading import read
 from .signature import signature
 
 KEPT = 4
-"""Comparisons that a rank remembers parameter by parameter, until the controller asks."""
+"""Number of recent comparisons whose per-parameter hashes are kept, in case the controller requests them."""
 
-TOLD_MOST = 512
-"""Entries of an answer, which has to fit into one message."""
+MAX_REPLY_ENTRIES = 512
+"""Maximum number of entries in a reply, which must fit into one message."""
 NAME_WIDTH = 160
 
 
-class Known(NamedTuple):
-    """The parameters with which `step` begins."""
+class _StepHashes(NamedTuple):
+    """The hash of each parameter at the start of `step`."""
 
     step: int
     device: str
@@ -34,20 +34,22 @@ class Known(NamedTuple):
 
 
 class ParameterHashes:
-    """Of one round of one rank. every: steps between two comparisons"""
+    """One rank's parameter hashes during one round. `every` is the number of steps between comparisons."""
 
     def __init__(self, round: int, every: int) -> None:
         self._round = round
         self._every = every
         self._first: int | None = None
         self.last = -1
-        """The step that was looked at last."""
-        self._known: tuple[Known, ...] = ()
+        """The latest step that was passed to `is_due`."""
+        self._known: tuple[_StepHashes, ...] = ()
 
     def is_due(self, step: int) -> bool:
-        """Whether the parameters with which `step` begins are to be compared. The first two times are close to each
-        other: they show which ranks train the same model. Of several models that have their turn in one step, only the
-        first is compared."""
+        """Return whether to compare the parameters with which `step` began.
+
+        The first two steps of a round are always compared, because they show which ranks train the same model. If
+        several models run with the same step number, only the first is compared.
+        """
         if self._first is None:
             self._first = step
         if step <= self.last:
@@ -59,17 +61,17 @@ class ParameterHashes:
         named = [each for module in modules for each in module.named_parameters()]
         device = compute_device(each for _, each in named)
         values = read([signature(each) for _, each in named])
-        self._known = (*self._known, Known(step, name_of(device), [name for name, _ in named], values))[-KEPT:]
+        self._known = (*self._known, _StepHashes(step, name_of(device), [name for name, _ in named], values))[-KEPT:]
         # Only ranks with the same layout hold the same parameters.
         layout = [f"{name} {each.dtype} {tuple(each.shape)}" for name, each in named]
         return ModelHash(self._round, step, _hash(f"{layout} {values}"), kind=kind_of(device))
 
     def answer(self, question: TellParameters) -> HashedParameters:
-        """In any thread."""
+        """Return the per-parameter hashes that the controller requests. Safe to call from any thread."""
         known = next((each for each in self._known if each.step == question.step), None)
         if known is None or question.round != self._round:
             return HashedParameters(question.round, question.step, "")
-        many = -(-len(known.values) // TOLD_MOST)
+        many = -(-len(known.values) // MAX_REPLY_ENTRIES)
         starts = range(0, len(known.values), many or 1)
         names = tuple(shortened(known.names[start], NAME_WIDTH) for start in starts)
         values = tuple(_hash(str(known.values[start : start + many])) for start in starts)

@@ -1,4 +1,4 @@
-"""Numbers are read from devices all at once: reading one makes the processor wait until the device is done."""
+"""Reads many scalar tensors with one transfer per device, because each transfer blocks until the device is done."""
 
 from collections.abc import Iterator, Sequence
 from typing import Any, cast
@@ -8,7 +8,7 @@ from torch import Tensor
 
 
 def read(numbers: Sequence[Tensor]) -> list[Any]:
-    """Their values, in order. They have no dimension; those of one device are of one type."""
+    """Return the values of the 0-dimensional tensors `numbers`, in order. Tensors on one device must share a dtype."""
     by_device: dict[torch.device, list[Tensor]] = {}
     for each in numbers:
         by_device.setdefault(each.device, []).append(each)

@@ -1,10 +1,10 @@
-"""Finds a data loader that was not restored with the model, and gives samples again that were trained on.
+"""Detects a data loader that was not restored with the model, and so repeats samples that were already trained on.
 
-Such a loader begins its epoch anew, or goes on from a place shortly before the right one. So the first and the last
-samples of the epoch are enough to know it, however many there are between them.
+Such a loader either restarts its epoch or resumes shortly before the correct position. The first and the last samples
+seen in the epoch are therefore enough to detect it.
 
-A sound sampler repeats samples, too: it fills up the last batches of an epoch with the first samples. So the first
-batch of the epoch counts only as the very beginning of what comes after a restore.
+A correct sampler also repeats samples: it pads the last batches of an epoch with the first samples. So a sample of the
+epoch's first batch counts as a repeat only if the first batch after a restore starts with a repeated sample.
 """
 
 from array import array
@@ -16,25 +16,33 @@ from typing import Any, SupportsIndex, cast
 from ...protocol.errors import PerdureError
 
 KEPT = 1024
-"""Samples at each end of what a rank has seen in an epoch."""
+"""Number of sample IDs kept from the start of the epoch, and number of most recent IDs kept."""
 
-MEND = "save and restore the state of the data loader with the model"
+FIX = "save and restore the state of the data loader with the model"
 
 
 class RepeatedSample(PerdureError, RuntimeError):
-    """The data do not go on where the checkpoint was saved. No retry helps: the program is to be changed."""
+    """The data loader did not resume where the checkpoint was saved. Raised by `SeenSamples.add`.
+
+    A restart cannot fix this, so the job ends. Save and restore the data loader's state with the model.
+    """
 
 
 class SeenSamples:
-    """The samples that this rank has trained on in the present epoch. It belongs into the state that is saved.
+    """Detects a data loader that repeats samples after a restore. Include this object in the checkpointed state.
+
+    It records the first and the last 1,024 sample IDs that this rank has trained on in the current epoch. New IDs are
+    compared only with those from the checkpoint, so a step may be rerun. Do not use it if samples are drawn with
+    replacement.
+
+    Example::
 
         seen = perdure.SeenSamples()
-        round.checkpointer.restore({"model": model, "loader": loader, "seen": seen})
-        ...
-        seen.add(batch["id"], epoch=epoch)
-
-    Only what came before the restore is compared, so a step may run twice. Not for data that are drawn with
-    replacement.
+        state = {"model": model, "loader": loader, "seen": seen}
+        round.checkpointer.restore(state)
+        for batch in loader:
+            seen.add(batch["id"], epoch=epoch)
+            ...
     """
 
     def __init__(self) -> None:
@@ -49,36 +57,42 @@ class SeenSamples:
         self._just_restored = False
 
     def add(self, ids: Iterable[SupportsIndex], *, epoch: int = 0) -> None:
-        """Note the samples of a batch.
+        """Record the samples of a batch, and check them against the restored checkpoint.
 
-        ids: a whole number of 64 bits for each, as a list or a tensor with one dimension
-        epoch: from 0; in a later one each sample may come again
-        Raises RepeatedSample if the checkpoint had one of them, or a later epoch; TypeError for other ids.
+        Args:
+            ids: One signed 64-bit integer per sample, as a list or a one-dimensional tensor.
+            epoch: The current epoch, counted from 0. Samples may repeat in a later epoch.
+
+        Raises:
+            RepeatedSample: If the checkpoint recorded one of `ids` in this epoch, or was saved in a later epoch.
+            TypeError: If `ids` is not a flat sequence of 64-bit integers.
         """
         try:
-            # A tensor is read at once: each single element would wait for its device.
+            # Read a tensor in one call, because reading each element would synchronize with its device.
             numbers = array("q", cast(Any, ids).tolist() if hasattr(ids, "tolist") else map(index, ids))
         except (TypeError, OverflowError):
-            raise TypeError(f"SeenSamples.add takes a row of whole numbers of 64 bits, not {ids!r:.80}") from None
+            raise TypeError(f"SeenSamples.add takes a flat sequence of 64-bit integers, not {ids!r:.80}") from None
         if epoch < self._epoch and self._restored:
-            raise RepeatedSample(f"the data are in epoch {epoch}, the checkpoint in epoch {self._epoch}: {MEND}")
+            raise RepeatedSample(f"the loader is in epoch {epoch}, the checkpoint in epoch {self._epoch}: {FIX}")
         if epoch != self._epoch:
             self._begin(index(epoch))
         repeated = self._restored.intersection(numbers)
         if repeated and not (self._just_restored and numbers[0] in repeated):
             repeated = repeated.difference(self._first[: self._first_batch_size])
         if repeated:
-            raise RepeatedSample(f"sample {min(repeated)} of epoch {epoch} comes again after the restore: {MEND}")
+            raise RepeatedSample(f"sample {min(repeated)} of epoch {epoch} is repeated after the restore: {FIX}")
         self._just_restored = False
         self._first_batch_size = self._first_batch_size or len(numbers)
         self._first.extend(numbers[: KEPT - len(self._first)])
         self._last.extend(numbers)
 
     def state_dict(self) -> dict[str, Any]:
+        """Return the epoch and the recorded sample IDs, for a checkpoint."""
         first, last = self._first.tobytes(), array("q", self._last).tobytes()
         return {"epoch": self._epoch, "first": first, "last": last, "first_batch_size": self._first_batch_size}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        """Restore the result of `state_dict`. Later calls of `add` are checked against these samples."""
         self._begin(state["epoch"])
         self._first.frombytes(state["first"])
         self._last.extend(array("q", state["last"]))

@@ -1,5 +1,7 @@
-"""64 bits that stand for all bits of a tensor. Equal tensors have equal ones; one changed element changes them always,
-and any other difference nearly always. Floats that differ in their bits differ here, too: 0.0 and -0.0, and two NaNs.
+"""Computes a tensor's signature: a 64-bit hash of all its bits.
+
+Equal tensors have equal signatures. Changing one element always changes the signature, and any other change nearly
+always does. The comparison is bitwise, so 0.0 differs from -0.0, and NaNs with different bits differ.
 """
 
 from ctypes import c_char
@@ -10,24 +12,24 @@ import xxhash
 from torch import Tensor
 
 COLUMNS = 1024
-"""Of the table into which a device that is no processor puts a tensor."""
+"""Width of the matrix as which `weighted_sum` views a tensor."""
 PIECE_ROWS = 2048
 """Rows that are summed at once. torch sums an int64 copy of its input, which takes 16 MiB for this many rows."""
 INTEGERS = {1: torch.uint8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
-"""By their bytes."""
+"""Integer types by size in bytes."""
 
 
 def local_part(tensor: Tensor) -> Tensor:
-    """What this rank holds of a distributed tensor, and all of another one, in the same memory."""
+    """Return this rank's shard of a DTensor, or all of any other tensor, detached and without a copy."""
     local: Any = tensor.detach()
     if hasattr(local, "to_local"):
         local = local.to_local()
-    # What a functional collective returns only stands for its result.
+    # A functional collective returns a placeholder for its result.
     return local.trigger_wait() if hasattr(local, "trigger_wait") else local
 
 
 def signature(tensor: Tensor) -> Tensor:
-    """One int64 on the device of `tensor`, for which nobody has to wait. Of a distributed tensor: this rank's part"""
+    """Return the signature as one int64 on the tensor's device, without synchronizing. Uses a DTensor's local shard."""
     tensor = local_part(tensor)
     if tensor.layout is not torch.strided:
         tensor = tensor.to_dense()
@@ -36,17 +38,17 @@ def signature(tensor: Tensor) -> Tensor:
     flat = tensor.resolve_neg().reshape(-1)
     if tensor.device.type != "cpu" or type(flat) is not Tensor:  # a subclass may have no memory of its own
         return weighted_sum(flat.view(INTEGERS[flat.element_size()]))
-    flat = flat.contiguous()  # an expanded gradient has one number in memory for many
-    # Not by numpy(): what that has seen can never be resized again, as FSDP does. And a sum takes a processor some 50
-    # times as long, unless the integers have 8 bytes.
+    flat = flat.contiguous()  # an expanded gradient stores one value for many elements
+    # Avoid numpy(): it makes the storage non-resizable, and FSDP resizes storage. Avoid weighted_sum: on a CPU it is
+    # about 50 times slower, except for 8-byte integers.
     digest = xxhash.xxh3_64_intdigest((c_char * flat.nbytes).from_address(flat.data_ptr()))
     return torch.tensor(digest - (1 << 63))
 
 
 def weighted_sum(integers: Tensor) -> Tensor:
-    """Of all elements, modulo 2 ** 64. Each has an odd weight of its own, so that an exchange of two is seen.
+    """Return a weighted sum of all elements, modulo 2 ** 64. Distinct odd weights make it detect swapped elements.
 
-    The sums of rows and columns are weighted in place of the elements: weights for all would need several times the
+    The weights are applied to the row and column sums, because a weight for each element would take several times the
     memory of the tensor.
     """
     rows = integers.numel() // COLUMNS

@@ -1,4 +1,4 @@
-"""Which steps of this rank are to be wrong on purpose, and what the controller is told of that. Without torch."""
+"""Tracks the step faults to inject on this rank, and reports their outcome to the controller. Does not import torch."""
 
 from collections.abc import Callable
 
@@ -8,39 +8,39 @@ from ...protocol.control.chaos import PlannedFault, Recurrence, StepStruck
 
 
 class StepFaults:
-    """Of the present round. The runtime thread may add one while the main thread looks."""
+    """The pending step faults of the current round. The runtime thread may add one while the main thread reads them."""
 
-    def __init__(self, tell: Callable[[StepStruck], None] = lambda struck: None) -> None:
-        self._tell = tell
+    def __init__(self, report: Callable[[StepStruck], None] = lambda outcome: None) -> None:
+        self._report = report
         self._faults: list[PlannedFault] = []
 
     def begin(self, faults: tuple[PlannedFault, ...]) -> None:
-        """A round begins."""
+        """Start a round with these faults."""
         self._faults = list(faults)
 
     def add(self, fault: PlannedFault) -> None:
         self._faults.append(fault)
 
     def of(self, step: int) -> list[PlannedFault]:
-        """Those of `step`, which begins."""
+        """Return the faults for `step`, which is starting, and report those for earlier steps as missed."""
         for fault in list(self._faults):
             if fault.step < step:
-                self.miss(fault, f"step {fault.step} is past, as the rank is in step {step}: name a later one")
+                self.miss(fault, f"step {fault.step} has passed and the rank is at step {step}: choose a later step")
         return [fault for fault in self._faults if fault.step == step]
 
-    def strike(self, fault: PlannedFault, device: str) -> None:
-        """To be called before anything is changed: if this process dies of it, it is known all the same."""
+    def mark_injected(self, fault: PlannedFault, device: str) -> None:
+        """Report `fault` as injected. Call this before corrupting anything, because the fault may kill the process."""
         self._faults.remove(fault)
         if fault.verdict is not Recurrence.TRANSIENT:
             self._faults.append(msgspec.structs.replace(fault, device=fault.device or device))
         if not fault.device:
-            self._tell(StepStruck(fault.number, device))
+            self._report(StepStruck(fault.number, device))
 
     def miss(self, fault: PlannedFault, why: str) -> None:
-        """It cannot strike."""
+        """Drop `fault`, and report why it cannot be injected."""
         self._faults.remove(fault)
         if not fault.device:
-            self._tell(StepStruck(fault.number, missed=why))
+            self._report(StepStruck(fault.number, missed=why))
 
     def miss_all(self, why: str) -> None:
         for fault in list(self._faults):

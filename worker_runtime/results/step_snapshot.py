@@ -1,4 +1,4 @@
-"""What a step begins with, kept so that it can run again from the same: its batches, random numbers and buffers."""
+"""Snapshots of the state that a rerun of a step must start from: its batches, RNG state and module buffers."""
 
 import pickle
 import random
@@ -20,34 +20,36 @@ from .signature import signature
 T = TypeVar("T")
 
 MEGATRON = "megatron.core.tensor_parallel.random"
-"""Has random numbers of its own, for what the ranks of a tensor-parallel group draw alike or each for itself."""
+"""The module with Megatron's own RNG states, which are either shared within a tensor-parallel group or per rank."""
 
 
-SUMMED = "main_grad"
-"""Where Megatron-LM and Transformer Engine add up the gradients of a parameter."""
+MAIN_GRAD = "main_grad"
+"""The attribute in which Megatron-LM and Transformer Engine accumulate a parameter's gradients."""
 
 
 class CannotReplay(PerdureError, TypeError):
-    """The step cannot run again from the same: the program is to be changed. The text says how."""
+    """The step cannot be rerun from the same state. The message explains how to change the training script.
+
+    For example, the script modified a batch in place, left gradients from the previous step, or called
+    `optimizer.step()` inside the loop over `round.replayable`.
+    """
 
 
 def check_modules(call: str, modules: Sequence[object]) -> None:
-    """Raise CannotReplay if `call` was not given the model: its gradients would count twice."""
+    """Raise CannotReplay unless `call` received the model. Without the model, a rerun would add its gradients twice."""
     given = [type(each).__name__ for each in modules if not isinstance(each, nn.Module)]
     if given or not modules:
-        raise CannotReplay(
-            f"{call} takes the model itself, as a module of torch, not {given[0] if given else 'nothing'}"
-        )
+        raise CannotReplay(f"{call} takes the model as a torch.nn.Module, not {given[0] if given else 'nothing'}")
 
 
 class Batches(Generic[T]):
-    """Gives the batches of one step, and after `rewind` the same ones again."""
+    """An iterator over the batches of one step, which yields the same batches again after `rewind`."""
 
     def __init__(self, data: Iterator[T], gpus: Sequence[torch.device] | None = None) -> None:
         """See `RandomNumbers` for `gpus`."""
         if not hasattr(data, "__next__"):
             what = type(data).__name__
-            raise CannotReplay(f"round.replayable takes an iterator, not a {what}: make one before the loop, by iter()")
+            raise CannotReplay(f"round.replayable takes an iterator, not a {what}: call iter() before the loop")
         self._data = data
         self._gpus = gpus
         self._kept: list[tuple[T, list[tuple[Tensor, int]], RandomNumbers]] = []
@@ -65,14 +67,14 @@ class Batches(Generic[T]):
             batch, _, drawn = self._kept[self._at]
             drawn.restore()
         self._at += 1
-        # The trainer may take things out of a dictionary or list. Hugging Face's batches are a UserDict.
+        # Copy the container, because the trainer may pop entries from it. Hugging Face's batches are a UserDict.
         return copy(batch) if type(batch) in (dict, list) or issubclass(type(batch), UserDict) else batch
 
     def check(self) -> None:
-        """Raise CannotReplay if a batch is no longer what it was."""
+        """Raise CannotReplay if a tensor of a batch was modified in place."""
         if any(tensor._version != version for _, tensors, _ in self._kept for tensor, version in tensors):
-            text = "a tensor of a batch was changed in place, so this step could not run again from the same"
-            raise CannotReplay(f"{text}: change a copy of it, such as tensor.clone()")
+            text = "a tensor of a batch was changed in place, so this step cannot be rerun with the same input"
+            raise CannotReplay(f"{text}: modify a copy instead, such as tensor.clone()")
 
     def rewind(self) -> None:
         self._at = 0
@@ -90,7 +92,7 @@ def _tensors(batch: object) -> Iterator[Tensor]:
 
 
 class _MegatronStates:
-    """The states of Megatron's random numbers, by name. With CUDA graphs they are generators, which change in place."""
+    """A snapshot of Megatron's RNG states, by name. With CUDA graphs they are generators, which change in place."""
 
     def __init__(self) -> None:
         self._tracker: Any = getattr(sys.modules.get(MEGATRON), "_CUDA_RNG_STATE_TRACKER", None)
@@ -134,22 +136,22 @@ class RandomNumbers:
         self._megatron.restore()
 
     def digest(self) -> str:
-        """Stands for them all."""
+        """Return a hash of all RNG states in the snapshot."""
         states = [self._torch, *self._cuda.values(), *self._megatron.states()]
         numbers = (self._python, self._of_numpy, [int(signature(state)) for state in states])
         return xxhash.xxh3_64_hexdigest(pickle.dumps(numbers))
 
 
 MERSENNE_BYTES = 624 * 4 + 4
-"""What numpy's usual generator has in memory."""
+"""Size of the state of numpy's default generator, MT19937."""
 HAS_SECOND_NORMAL = 3
-"""Where in numpy's state it says whether there is one: two are drawn at once, and the second is kept elsewhere."""
+"""Index of `has_gauss` in numpy's state. Normal values are drawn in pairs; the second is cached outside the generator.
+"""
 _last_of_numpy: tuple[bytes, Any] = (b"", None)
 
 
 def _numpy_state(numpy: Any) -> Any:
-    """As `numpy.random.get_state()`, which takes far longer than all the others: the last one is given again as long as
-    the generator's memory is the same."""
+    """Return `numpy.random.get_state()`. That call is slow, so its result is cached until the generator changes."""
     global _last_of_numpy
     generator = numpy.random.get_bit_generator()
     if type(generator) is not numpy.random.MT19937:
@@ -163,10 +165,10 @@ def _numpy_state(numpy: Any) -> Any:
 
 
 class Conditions:
-    """Random numbers, and the buffers of `modules`, as they are now."""
+    """A snapshot of the RNG state and of the buffers of `modules`."""
 
     def __init__(self, modules: Iterable[nn.Module]) -> None:
-        # In each step, so without `buffers()` and `parameters()`: they take milliseconds for a large model.
+        # This runs in every step, so avoid `buffers()` and `parameters()`, which take milliseconds for a large model.
         self._modules = _all_modules(modules)
         self._buffers = [
             (module, name, buffer, buffer.detach().clone())
@@ -179,17 +181,17 @@ class Conditions:
         self._random = RandomNumbers(self.gpus)
 
     def refuse_gradients(self) -> None:
-        """Raise CannotReplay if there are any."""
+        """Raise CannotReplay if any parameter has a gradient."""
         if any(each.grad is not None for each in self._parameters()):
-            text = "there are gradients already, which a step that runs again would add to"
+            text = "the parameters already have gradients, which a rerun of the step could not restore"
             raise CannotReplay(f"{text}: call optimizer.zero_grad() before round.replayable, with set_to_none")
 
     def restore(self) -> None:
-        """Make everything what it was; there are no gradients then."""
+        """Restore the buffers and the RNG state, and clear the gradients."""
         with torch.no_grad():
             for parameter in self._parameters():
                 parameter.grad = None
-                summed = getattr(parameter, SUMMED, None)
+                summed = getattr(parameter, MAIN_GRAD, None)
                 if isinstance(summed, Tensor):
                     summed.zero_()
             for owner, name, buffer, value in self._buffers:
@@ -198,8 +200,11 @@ class Conditions:
         self._random.restore()
 
     def _parameters(self) -> Iterator[nn.Parameter]:
-        """Those that the modules have now. FSDP puts others in their place: whole ones for a forward pass, which stay
-        after an evaluation, and shards after a backward pass."""
+        """Yield the modules' current parameters.
+
+        These cannot be cached, because FSDP swaps them: unsharded ones for a forward pass, which remain after an
+        evaluation, and shards after a backward pass.
+        """
         for module in self._modules:
             for parameter in module._parameters.values():  # pyright: ignore[reportPrivateUsage]
                 if parameter is not None:
@@ -207,10 +212,10 @@ class Conditions:
 
 
 def _all_modules(roots: Iterable[nn.Module]) -> list[nn.Module]:
-    """`roots` and all in them, each once."""
+    """Return `roots` and all their submodules, without duplicates."""
     found = list(dict.fromkeys(roots))
     known = set(found)
-    for module in found:  # it grows meanwhile
+    for module in found:  # the list grows during the loop
         for each in module._modules.values():  # pyright: ignore[reportPrivateUsage]
             if each is not None and each not in known:
                 known.add(each)

@@ -1,13 +1,12 @@
-"""Steps that can run again in place, and who decides that one does.
+"""Runs checked steps, and reruns a step in place when a result is rejected.
 
-All ranks of a round go through the same steps, and a step is full of collectives. So after each run of a step they
-agree by one collective whether any of them has rejected a result, before an optimizer uses it. If so, all run the step
-again from the same batches, random numbers and buffers, and everything is checked again, also where it was accepted.
-What is rejected both times ends the round; the controller decides what follows (`controller/core/policies/
-rerun_elsewhere.py`).
+A step contains collectives, so all ranks must rerun it together. After each run, and before the optimizer step, one
+collective determines whether any rank rejected a result. If so, all ranks rerun the step with the same batches, RNG
+state and buffers, and repeat every check, including those that passed. A result that is rejected in both runs ends the
+round, and the controller decides what follows (`controller/core/policies/rerun_elsewhere.py`).
 
-With `replay_every` some steps run again though nothing was rejected, and a third time if they do not give the same
-(`replayed_steps.py`). What the last run gave counts.
+With `replay_every`, some steps are rerun although nothing was rejected, and run a third time if the two runs differ
+(`rerun_comparison.py`). Training continues with the gradients of the last run.
 
 Values that are not finite because gradients overflowed under a `GradScaler` are accepted (`loss_scaling.py`).
 """
@@ -35,7 +34,7 @@ from .device import compute_device, name_of
 from .injection import Injection
 from .loss_scaling import LossScaling
 from .outcome import Recorder, Run
-from .rerun_comparison import ReplayedSteps
+from .rerun_comparison import PeriodicReruns
 from .signature import local_part
 from .step_faults import StepFaults
 from .step_snapshot import Batches, Conditions
@@ -43,71 +42,82 @@ from .step_snapshot import Batches, Conditions
 T = TypeVar("T")
 
 FIRST_STEPS = 3
-"""Of a round: in these a trainer is found out that leaves gradients from one step to the next."""
+"""Number of steps at the start of a round that are checked for gradients left over from the previous step."""
 
 PARAMETER = "one parameter"
-"""Is checked, too, where a result was rejected: a wrong shard makes those of all ranks wrong, and one rank has it."""
+"""The name of an extra check, made after a rejection, that the parameters are finite. One corrupted shard spoils the
+results of all ranks, and this check identifies the rank that holds it.
+"""
 
 
 class Inputs(Protocol):
-    """What a step reads: see `Batches`."""
+    """The data that a step reads; see `Batches`."""
 
     def check(self) -> None: ...
     def rewind(self) -> None: ...
 
 
 class Restorable(Protocol):
-    """What else it depends on: see `Conditions`."""
+    """A snapshot of the other state that a step depends on; see `Conditions`."""
 
     def restore(self) -> None: ...
 
 
 class ResultRejected(PerdureError, RuntimeError):
-    """A result of this rank was rejected, and again when its step ran again."""
+    """A result of this rank failed its check, and failed again when the step was rerun on the same device.
+
+    Raised by the loop over `round.replayable`, before the optimizer step. Let it propagate out of the training
+    function: the controller then has the step rerun on another device, if possible, to distinguish silent data
+    corruption from a reproducible result.
+    """
 
 
 class CheckedSteps:
-    """The steps of one round."""
+    """Runs and checks the steps of one round."""
 
     def __init__(
         self,
         round: int,
         doubted: tuple[int, ...],
         baselines: defaultdict[str, Baseline],
-        tell: Callable[[CheckedStep], None],
+        report: Callable[[CheckedStep], None],
         *,
         replay_every: int | None = None,
         determinism: Determinism | None = None,
         note: Callable[[str, str], None],
         faults: StepFaults | None = None,
     ) -> None:
-        """
-        doubted: steps of which the controller is told when their results are accepted
-        baselines: by the name of the check
-        replay_every: so many steps
-        determinism: if steps are to run twice for that alone, gets what that shows
-        note: gets level and text of a line for the log
-        faults: that steps of this rank are to have on purpose
+        """Set up the checks for `round`.
+
+        Args:
+            round: The round number.
+            doubted: Steps that were rejected in an earlier round. They are reported even if they are accepted.
+            baselines: The recent values, by the name of the check.
+            report: Receives the report on a checked step, for the controller.
+            replay_every: The number of steps between periodic reruns.
+            determinism: If given, steps are rerun only to measure determinism, and this collects the statistics.
+            note: Receives the level and text of a log line.
+            faults: The faults to inject on this rank.
         """
         self.round = round
         self._doubted = doubted
         self._baselines = baselines
-        self._tell = tell
-        self._replayed = ReplayedSteps(replay_every if determinism is None else None, doubted, note)
+        self._report = report
+        self._replayed = PeriodicReruns(replay_every if determinism is None else None, doubted, note)
         self._sampled_every = replay_every or 1
         self._determinism = determinism
         self._note = note
         self._faults = faults or StepFaults()
         self._begun = 0
         self._checks: Checks | None = None
-        """Of the run that is under way."""
+        """The checks of the current run; None between runs."""
         self._unchecked = 0
-        """Steps that the trainer has left before their results were checked."""
+        """Nonzero once the trainer has left a step before its results were checked."""
         self.in_doubt = False
-        """A result of the present step could not be accepted in an earlier round."""
+        """Whether a result of the current step was rejected in an earlier round."""
 
     def replay(self, step: int, data: Iterator[T], modules: tuple[nn.Module, ...]) -> Generator[Iterator[T]]:
-        """Give the batches of `step` once, and again if it has to run again."""
+        """Yield the batches of `step` once for each run of the step."""
         conditions = Conditions(modules)
         batches = Batches(data, conditions.gpus)
         if self._begun < FIRST_STEPS:
@@ -125,17 +135,17 @@ class CheckedSteps:
         device: torch.device,
         modules: tuple[nn.Module, ...] = (),
     ) -> Generator[None]:
-        """Stop once for each run of `step`.
+        """Yield once for each run of `step`. The caller runs the forward and backward pass at each yield.
 
-        device: on which this rank computes
-        modules: whose gradients are compared, and may be made wrong on purpose
+        `device` is the device on which this rank computes. The gradients of `modules` are compared between runs, and
+        are the target of fault injection.
         """
         if self._checks is not None:
-            raise RuntimeError(f"step {step} begins inside of another one: leave the loop over round.replayable first")
+            raise RuntimeError(f"step {step} started inside another step: finish the loop over round.replayable first")
         if self._unchecked == 1:
-            self._unchecked += 1  # said once
-            text = f"the results of the step before {step} were not checked: it was left by break or an exception"
-            self._note("warning", f"{text}, but the loop over round.replayable has to end by itself, on all ranks")
+            self._unchecked += 1  # warn only once
+            text = f"the results of the step before {step} were not checked: a break or an exception ended it"
+            self._note("warning", f"{text}; the loop over round.replayable must run to completion on all ranks")
         self.in_doubt = step in self._doubted
         recorder = Recorder(modules) if modules and self._replayed.begin(step) else None
         scaling = LossScaling()
@@ -144,8 +154,8 @@ class CheckedSteps:
         for each in inputs:
             each.check()
         was_rejected = _any_rank_rejects(step, first, device)
-        if was_rejected and (excused := _without_overflow(first, scaling, modules, device)):
-            first, was_rejected = excused, _any_rank_rejects(step, excused, device)
+        if was_rejected and (accepted := _without_overflow(first, scaling, modules, device)):
+            first, was_rejected = accepted, _any_rank_rejects(step, accepted, device)
         is_sampled = self._determinism is not None and step % self._sampled_every == 0
         if not was_rejected and not is_sampled and recorder is None:
             self._accept(step, first.results, device)
@@ -156,28 +166,28 @@ class CheckedSteps:
             last, found = yield from self._replayed.compare(step, first, last, again, device)
         last = _without_overflow(last, scaling, modules, device) or last
         rejected = (*_rejections(first.results, last.results), *([] if found is None else [found]))
-        self._settle(step, last.results, rejected, device)
+        self._report_rejections(step, last.results, rejected, device)
         if self._determinism is not None and self._determinism.add(_values(first.results), _values(last.results)):
             self._note("info", str(self._determinism))
-        self._accept(step, last.results, device, told=bool(rejected))
+        self._accept(step, last.results, device, reported=bool(rejected))
 
-    def _settle(
+    def _report_rejections(
         self, step: int, results: Mapping[str, Result], rejected: tuple[Rejection, ...], device: torch.device
     ) -> None:
-        """Tell what was rejected. Raises ResultRejected or PeerResultRejected if any rank cannot go on with it."""
+        """Report the rejections. Raise ResultRejected or PeerResultRejected if one on any rank ends the round."""
         if rejected:
-            self._tell(self._checked(step, results, device, rejected))
+            self._report(self._checked(step, results, device, rejected))
         final = [each for each in rejected if each.ends_round]
         if any_rank_in(step, bool(final), device, _same(results)):
             if not final:
                 raise PeerResultRejected(f"another rank has rejected a result of step {step} twice")
-            said = ", ".join(f"{each.check} is {each.why}" for each in final)
-            raise ResultRejected(f"{said} in step {step}, also when it ran again")
+            reasons = ", ".join(f"{each.check} is {each.why}" for each in final)
+            raise ResultRejected(f"{reasons} in step {step}, and the rerun was rejected too")
 
     def validate(self, check: str, value: Tensor | float, rule: Rule) -> None:
         if self._checks is None:
-            where = "`for batches in round.replayable(...)`, or of the loop over should_run_forward_backward"
-            raise RuntimeError(f"{check!r} is checked outside of a step: do it inside of {where}")
+            where = "`for batches in round.replayable(...)`, or the loop over should_run_forward_backward"
+            raise RuntimeError(f"{check!r} was checked outside a step: move the check inside {where}")
         self._checks.add(check, value, rule)
 
     def _once(
@@ -193,7 +203,7 @@ class CheckedSteps:
         try:
             with injection, scaling, recorder or nullcontext(), early_optimizer.refused(step, modules):
                 yield
-                results = self._checks.judge(self._baselines, injection.value, scaling.scale())
+                results = self._checks.evaluate(self._baselines, injection.value, scaling.scale())
                 if any(result.why for result in results.values()) and not _are_finite(modules):
                     results[PARAMETER] = Result(PARAMETER, nan, "nan", harmless=False)
             injection.finish(results)
@@ -213,11 +223,13 @@ class CheckedSteps:
         conditions.restore()
         return (yield from once())
 
-    def _accept(self, step: int, results: Mapping[str, Result], device: torch.device, *, told: bool = False) -> None:
+    def _accept(
+        self, step: int, results: Mapping[str, Result], device: torch.device, *, reported: bool = False
+    ) -> None:
         for result in results.values():
             self._baselines[result.name].add(result.value, result.scale)
-        if step in self._doubted and not told:
-            self._tell(self._checked(step, results, device))
+        if step in self._doubted and not reported:
+            self._report(self._checked(step, results, device))
 
     def _checked(
         self, step: int, results: Mapping[str, Result], device: torch.device, rejected: tuple[Rejection, ...] = ()
@@ -238,13 +250,13 @@ def _without_overflow(run: Run, scaling: LossScaling, modules: Iterable[nn.Modul
 
 
 def _are_finite(modules: Iterable[nn.Module]) -> bool:
-    """What this rank holds of the parameters that are trained."""
+    """Return whether this rank's shards of all trainable parameters are finite."""
     trained = (each for module in modules for each in module.parameters() if each.requires_grad)
     return all(bool(local_part(each).isfinite().all()) for each in trained)
 
 
 def _same(results: Mapping[str, Result]) -> str:
-    """Those that all ranks must have alike, in words that have every bit."""
+    """Return the values that must be equal on all ranks, as text with full precision."""
     return ", ".join(sorted(f"{check} {result.value!r}" for check, result in results.items() if result.same))
 
 

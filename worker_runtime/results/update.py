@@ -1,10 +1,10 @@
-"""How large the next update of the parameters will be, known before the optimizer makes it.
+"""`update_rms`: the size of the next parameter update, computed before the optimizer applies it.
 
-Adam divides each gradient by the usual size of its own element. So wrong gradients in a layer whose gradients are small
-move its parameters far, and hardly change the norm of all gradients.
+Adam divides each gradient element by its own typical magnitude. Corrupted gradients in a layer with small gradients
+therefore move its parameters far, while barely changing the global gradient norm.
 
-Momentum is left out, as in the update's RMS of Adafactor and StableAdamW: it spreads a wrong gradient over many steps,
-so that none of them stands out.
+Momentum is left out, as in the update RMS of Adafactor and StableAdamW, because it spreads a corrupted gradient over
+many steps, so that no single step stands out.
 """
 
 from typing import Any
@@ -18,19 +18,33 @@ from .signature import local_part
 
 @torch.no_grad()  # pyright: ignore[reportUntypedFunctionDecorator]
 def update_rms(optimizer: Optimizer) -> Tensor:
-    """The root mean square of what `optimizer.step()` would add to the parameters that this rank holds.
+    """Return the root mean square of the update that `optimizer.step()` would apply to this rank's parameters.
 
-    It is in units of the learning rate, without momentum and weight decay: about 1 in a sound training, and at most
-    1 / sqrt(1 - beta2). Nothing is changed, and the device is not waited for. Gradients that are not yet summed over
-    their ranks, as with SequenceParallel, take a collective: call it on all ranks then.
+    Validate this value to detect corrupted gradients that the gradient norm hides. It is in units of the learning rate,
+    without momentum and weight decay: about 1 in healthy training, and at most 1 / sqrt(1 - beta2).
 
-    optimizer: torch's Adam or AdamW, after the backward pass, with gradients that are not scaled
-    Returns a float32 tensor without dimensions; 0 if this rank has no gradients.
-    Raises TypeError for another optimizer.
+    The call changes nothing and does not synchronize with the device. If gradients are not yet reduced across ranks, as
+    with SequenceParallel, it runs a collective and must be made on all ranks.
+
+    Args:
+        optimizer: A `torch.optim.Adam` or `AdamW`, after the backward pass, with unscaled gradients.
+
+    Returns:
+        A 0-dimensional float32 tensor, which is 0 if this rank has no gradients.
+
+    Raises:
+        TypeError: If `optimizer` is of another type.
+
+    Example::
+
+        for batches in round.replayable(step, data, model):
+            model(next(batches)).square().mean().backward()
+            round.validate("update", perdure.update_rms(optimizer), spikes=True)
+        optimizer.step()
     """
     if not isinstance(optimizer, Adam):
         kind = type(optimizer).__name__
-        raise TypeError(f"update_rms knows torch's Adam and AdamW, not {kind}: check the norm of the gradients instead")
+        raise TypeError(f"update_rms supports only Adam and AdamW, not {kind}: check the norm of the gradients instead")
     squares, elements = torch.zeros((), dtype=torch.float32), 0
     for group in optimizer.param_groups:
         for parameter in group["params"]:
@@ -42,7 +56,7 @@ def update_rms(optimizer: Optimizer) -> Tensor:
 
 
 def _gradient(parameter: Any) -> Tensor:
-    """Spread over the ranks as the parameter and the optimizer's state are."""
+    """Return the gradient with the same DTensor placements as the parameter and the optimizer state."""
     gradient = parameter.grad
     if hasattr(gradient, "placements") and gradient.placements != parameter.placements:
         return gradient.redistribute(placements=parameter.placements)
@@ -50,7 +64,7 @@ def _gradient(parameter: Any) -> Tensor:
 
 
 def _update(gradient: Tensor, state: dict[str, Tensor], group: dict[str, Any]) -> Tensor:
-    """Adam's with a beta1 of 0, for one parameter. state: empty before its first step"""
+    """Return Adam's update for one parameter, with beta1 = 0. `state` is empty before the first optimizer step."""
     beta2, step = group["betas"][1], state.get("step", 0) + 1
     variance: Tensor = gradient.square() * (1 - beta2)
     if state:

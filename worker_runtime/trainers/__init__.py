@@ -1,1 +1,1 @@
-"""What trainers and frameworks expect that were written for other packages."""
+"""Drop-in replacements for the fault tolerance APIs of nvidia-resiliency-ext and Megatron."""

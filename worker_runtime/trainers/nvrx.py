@@ -1,10 +1,11 @@
-"""`RankMonitorClient` for trainers written for nvidia-resiliency-ext's, as Megatron-LM's and Megatron Bridge's are.
+"""A drop-in for nvidia-resiliency-ext's `RankMonitorClient`, which Megatron-LM and Megatron Bridge use.
 
-Heartbeats and sections go into the beat page, where the agent judges them (`agent/machine/hang.py`): no message, no
-monitor process, and no collective. It works in a script that `perdure run` has started, and in a resilient function.
+Heartbeats and sections are written to the shared-memory heartbeat page, where the agent checks them for hangs
+(`agent/machine/hang.py`). This needs no message, monitor process or collective. The client works in a script started by
+`perdure run`, and in a resilient function.
 
-All limits are the job's, the same for every rank. How long things take is seen from the page, and the job learns its
-limits from that if `calc_ft_timeouts` says so; they count from the next run on, whatever state a trainer loads.
+Timeouts come from the job's settings and are the same for every rank. With `calc_ft_timeouts`, the job learns them from
+the durations recorded in the page. Learned timeouts apply from the next run on, whatever state a trainer loads.
 """
 
 import logging
@@ -42,21 +43,27 @@ from ..shared.beat_page import (
 from ..shared.section_times import note_heartbeat, note_outside, note_section
 
 TIMEOUTS = "current_timeouts"
-"""The key of `state_dict`."""
+"""The only key in the result of `state_dict`."""
 
 NO_PAGE = -2
-"""No page has this number for its round."""
+"""A round number that no heartbeat page ever holds."""
 
 _logger = logging.getLogger("RankMonitorClient")
 
 
 class RankMonitorClientError(PerdureError):
-    """A call that cannot be obeyed. The text says why."""
+    """`RankMonitorClient` was used incorrectly, for example before initialization or with an unknown section."""
 
 
 @dataclass(frozen=True)
 class HeartbeatTimeouts:
-    """Limits of heartbeats, in seconds; None where there is none."""
+    """The heartbeat timeouts in seconds. None means no timeout.
+
+    Attributes:
+        initial: The timeout for the first heartbeat.
+        subsequent: The timeout between two heartbeats.
+        were_calculated: Whether the last call of `calculate_and_set_hb_timeouts` returned True.
+    """
 
     initial: float | None = None
     subsequent: float | None = None
@@ -65,7 +72,14 @@ class HeartbeatTimeouts:
 
 @dataclass(frozen=True)
 class SectionTimeouts:
-    """Limits of sections by name, and of the time between them, in seconds; None where there is none."""
+    """The section timeouts in seconds. None means no timeout.
+
+    Attributes:
+        section: The timeout of each section, by name.
+        out_of_section: The timeout for the time between sections.
+        calculated_sections: The sections for which `calculate_and_set_section_timeouts` has returned True.
+        is_out_of_section_calculated: Whether it has returned True for the time between sections.
+    """
 
     section: Mapping[str, float | None] = field(default_factory=dict[str, float | None])
     out_of_section: float | None = None
@@ -74,28 +88,43 @@ class SectionTimeouts:
 
 
 class RankMonitorClient:
-    """Says what this rank does: by sections, by heartbeats, or both; whoever gives a sign of one kind is alive.
+    """Reports this rank's progress for hang detection, with sections, heartbeats or both.
 
-    Every method but `load_state_dict` and `state_dict` raises RankMonitorClientError before `init_workload_monitoring`.
+    If a trainer uses both, either kind of activity shows that the rank is alive. The methods that send heartbeats, open
+    or close sections, or calculate timeouts raise RankMonitorClientError before `init_workload_monitoring`. In a
+    resilient function, they also raise it outside the main thread.
+
+    Example::
+
+        from perdure.worker_runtime.trainers.nvrx import RankMonitorClient
+
+        client = RankMonitorClient()
+        client.init_workload_monitoring()
+        for batch in loader:
+            client.start_section("step")
+            train_step(batch)
+            client.end_section("step")
+        client.shutdown_workload_monitoring()
     """
 
     def __init__(self) -> None:
         self._page: BeatPage | None = None
         self._probe: WaitProbe | None = None
-        """Only outside of a resilient function, where no runtime thread probes the main thread."""
+        """Probes the main thread outside a resilient function, where there is no runtime thread to do so."""
         self._round = NO_PAGE
         """The round in which this client was last called."""
         self._names: tuple[str, ...] = ()
-        """Of sections that have a limit in that round, as they are numbered in the page."""
+        """The sections that have a timeout in that round, in the order of their numbers in the heartbeat page."""
         self._open: set[str] = set()
-        self._gone: set[str] = set()
-        """Those that were open when a round was ended, and that the trainer may still close."""
+        self._interrupted: set[str] = set()
+        """Sections that were open when a round ended. The trainer may still close them."""
         self._has_loaded = False
         self._calculated: frozenset[str] = frozenset()
         self._calculated_outside = self._calculated_heartbeats = False
 
     @property
     def is_initialized(self) -> bool:
+        """Whether monitoring has been started and not shut down."""
         return self._page is not None
 
     def init_workload_monitoring(self, num_warmup_iters: int | None = None) -> None:
@@ -115,49 +144,66 @@ class RankMonitorClient:
         try:
             page = supervision().page
         except NotSupervised as error:
-            raise RankMonitorClientError(f"nobody watches this process: {error}") from None
+            raise RankMonitorClientError(f"cannot start monitoring: {error}") from None
         self._page = page
         if not self._words()[W_AUTO]:
             self._probe = WaitProbe(page)
             self._probe.start()
-        self._tell_loaded()
+        self._warn_if_state_ignored()
 
     def shutdown_workload_monitoring(self) -> None:
-        """End: neither heartbeats nor sections are expected any more."""
+        """Close all sections, and stop expecting heartbeats and sections. Does nothing if not initialized."""
         if self._page is None:
             return
         self.end_all_sections()
         words = self._page.words
-        words[W_LEFT] = monotonic_ns()  # first: from now on the time counts for what else may be judged
+        words[W_LEFT] = monotonic_ns()  # write this first, because the remaining timeouts count from it
         words[W_USED] = words[W_HEARTBEAT] = words[W_WATCHED] = 0
         if self._probe is not None:
             self._probe.stop()
         self._page, self._probe, self._round = None, None, NO_PAGE
 
-    # ---- signs ------------------------------------------------------------------------------------------------
+    # ---- heartbeats and sections ------------------------------------------------------------------------------
 
     def send_heartbeat(self) -> None:
-        """The next one has `rank_heartbeat_timeout`, unless the trainer uses sections meanwhile."""
+        """Report that this rank is alive.
+
+        The next heartbeat is due within `rank_heartbeat_timeout`, unless the trainer uses sections in the meantime.
+        """
         words = self._words()
         note_heartbeat(words, words[W_WATCHED], monotonic_ns())
 
     def start_section(self, section: str) -> None:
-        """Open a section, which has a limit in `rank_section_timeouts`. Sections may overlap in any way."""
+        """Open a section, which must be closed within its timeout. Sections may overlap in any order.
+
+        Args:
+            section: A name from the setting `rank_section_timeouts`.
+
+        Raises:
+            RankMonitorClientError: If the section is unknown or already open.
+        """
         words, number = self._words(), self._number(section)
         if section in self._open:
-            raise RankMonitorClientError(f"section {section!r} is open already; close it before it is opened again")
+            raise RankMonitorClientError(f"section {section!r} is already open: call end_section first")
         now = monotonic_ns()
         if not words[W_DEPTH]:
             note_outside(words, now)
         open_outermost(words, number, now)
         self._open.add(section)
-        self._gone.discard(section)
+        self._interrupted.discard(section)
 
     def end_section(self, section: str) -> None:
-        """Close an open section."""
+        """Close a section.
+
+        Args:
+            section: The name that was passed to `start_section`.
+
+        Raises:
+            RankMonitorClientError: If the section is unknown or not open.
+        """
         words, number = self._words(), self._number(section)
-        if section in self._gone:  # with the round in which it was opened
-            self._gone.remove(section)
+        if section in self._interrupted:  # already closed by the end of its round
+            self._interrupted.remove(section)
             return
         if section not in self._open:
             raise RankMonitorClientError(f"section {section!r} is not open")
@@ -171,39 +217,39 @@ class RankMonitorClient:
             note_section(words, number, entered, now)
 
     def end_all_sections(self) -> None:
-        """Close whatever is open."""
+        """Close all open sections."""
         self._words()
-        self._gone.clear()
+        self._interrupted.clear()
         for section in tuple(self._open):
             self.end_section(section)
 
     def _number(self, section: str) -> int:
-        """Of this name in the page."""
+        """Return the section's index in the heartbeat page."""
         if section not in self._names:
-            known, fix = ", ".join(self._names), f"give it one in rank_section_timeouts ({section}=90, say)"
-            raise RankMonitorClientError(f"section {section!r} has no limit; {known} have one: {fix}")
+            known, fix = ", ".join(self._names), f"add it to rank_section_timeouts, as in {section}=90"
+            raise RankMonitorClientError(f"section {section!r} has no timeout (known sections: {known}): {fix}")
         return self._names.index(section)
 
     def _words(self) -> "memoryview[int]":
-        """The beat page, as it is in the present round: a resilient function begins each with an empty one."""
+        """Return the words of the heartbeat page. Resynchronize after a restart, because each round clears the page."""
         if self._page is None:
             raise RankMonitorClientError("RankMonitorClient is not initialized: call init_workload_monitoring() first")
         words = self._page.words
         if words[W_AUTO] and get_ident() != main_thread().ident:
-            raise RankMonitorClientError("in a resilient function only the main thread is judged: call it there")
+            raise RankMonitorClientError("in a resilient function, call RankMonitorClient from the main thread only")
         if words[W_ROUND] != self._round:
             names = (self._page.section_name(number) for number in range(LIMITS_MOST))
             self._names = tuple(name for name in names if name)
-            self._gone, self._open = self._gone | self._open, set()
+            self._interrupted, self._open = self._interrupted | self._open, set()
             self._round = words[W_ROUND]
             words[W_WATCHED] = monotonic_ns()
         return words
 
-    # ---- limits -----------------------------------------------------------------------------------------------
+    # ---- timeouts ---------------------------------------------------------------------------------------------
 
     @property
     def section_timeouts(self) -> SectionTimeouts:
-        """Those that count for this rank."""
+        """The section timeouts in effect for this rank; empty if the client is not initialized."""
         if self._page is None:
             return SectionTimeouts()
         words = self._page.words
@@ -213,7 +259,7 @@ class RankMonitorClient:
 
     @property
     def hb_timeouts(self) -> HeartbeatTimeouts:
-        """Those that count for this rank."""
+        """The heartbeat timeouts in effect for this rank; empty if the client is not initialized."""
         if self._page is None:
             return HeartbeatTimeouts()
         words = self._page.words
@@ -221,7 +267,17 @@ class RankMonitorClient:
         return HeartbeatTimeouts(first, further, self._calculated_heartbeats)
 
     def calculate_and_set_hb_timeouts(self, skip_if_not_ready: bool = False) -> bool:
-        """See `calculate_and_set_section_timeouts`."""
+        """Check whether the job can learn heartbeat timeouts. This is not a collective call, and it is optional.
+
+        Args:
+            skip_if_not_ready: Return False instead of raising if fewer than two heartbeats were sent.
+
+        Returns:
+            True if two heartbeats were sent and `calc_ft_timeouts` is on. Learned timeouts apply from the next run on.
+
+        Raises:
+            RankMonitorClientError: If fewer than two heartbeats were sent and `skip_if_not_ready` is False.
+        """
         ready = self._words()[W_HEARTBEATS] > 1
         self._calculated_heartbeats = self._learns(ready, "two heartbeats", skip_if_not_ready)
         return self._calculated_heartbeats
@@ -232,11 +288,19 @@ class RankMonitorClient:
         calc_out_of_section: bool = True,
         skip_if_not_ready: bool = False,
     ) -> bool:
-        """Whether the job learns limits from what was seen so far. Not collective: any rank may call it, or none.
+        """Check whether the job can learn section timeouts. This is not a collective call, and it is optional.
 
-        selected_sections: all of these must have been seen, or all that there are; with `calc_out_of_section` also the
-            time between two
-        skip_if_not_ready: return False if something was not seen yet; else that raises RankMonitorClientError
+        Args:
+            selected_sections: The sections that must have completed at least once. Defaults to all sections.
+            calc_out_of_section: Also require a measurement of the time between two sections.
+            skip_if_not_ready: Return False instead of raising if a measurement is missing.
+
+        Returns:
+            True if all were measured and `calc_ft_timeouts` is on. Learned timeouts apply from the next run on.
+
+        Raises:
+            RankMonitorClientError: If a section is unknown, or a measurement is missing and `skip_if_not_ready` is
+                False.
         """
         words = self._words()
         wanted = tuple(self._names if selected_sections is None else selected_sections)
@@ -251,14 +315,17 @@ class RankMonitorClient:
 
     def _learns(self, ready: bool, unseen: str, skip: bool) -> bool:
         if not ready and not skip:
-            raise RankMonitorClientError(f"not enough was seen to learn limits from: {unseen}")
+            raise RankMonitorClientError(f"cannot calculate timeouts yet; not measured so far: {unseen}")
         learns = bool(self._words()[W_LEARNS])
         if ready and not learns:
-            _tell_once("the limits stay as they are: perdure learns them with calc_ft_timeouts = true")
+            _warn_on_rank_0("timeouts are unchanged: set calc_ft_timeouts = true to let perdure learn them")
         return ready and learns
 
     def state_dict(self) -> dict[str, Any]:
-        """The limits that count now, the same on all ranks; those which are learned from nothing are left out."""
+        """Return the timeouts in effect, which are the same on all ranks.
+
+        Heartbeat and section timeouts are each included only after their `calculate_and_set_*` method returned True.
+        """
         state: dict[str, Any] = {}
         if self._calculated_heartbeats:
             state["heartbeat"] = asdict(self.hb_timeouts)
@@ -268,17 +335,23 @@ class RankMonitorClient:
         return {TIMEOUTS: state}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        """Changes no limit: the job has its own, in perdure's ft_state.json or as they were set."""
+        """Accept a saved state for compatibility, without changing any timeout.
+
+        Timeouts come from the job's settings, or from perdure's ft_state.json if they were learned.
+
+        Args:
+            state: A result of `state_dict`. If it has timeouts and `calc_ft_timeouts` is off, a warning is logged.
+        """
         self._has_loaded = bool(state.get(TIMEOUTS))
-        self._tell_loaded()
+        self._warn_if_state_ignored()
 
-    def _tell_loaded(self) -> None:
+    def _warn_if_state_ignored(self) -> None:
         if self._has_loaded and self._page is not None and not self._page.words[W_LEARNS]:
-            _tell_once("limits of an earlier run were loaded, and do not count: the job's configuration does")
+            _warn_on_rank_0("ignoring the timeouts loaded from an earlier run: the job's settings apply")
 
 
-def _tell_once(text: str) -> None:
-    """All ranks know the same: one says it."""
+def _warn_on_rank_0(text: str) -> None:
+    """Log a warning on rank 0 only, because it would be the same on every rank."""
     if os.environ.get("RANK", "0") == "0":
         _logger.warning(text)
 

@@ -1,10 +1,10 @@
-"""What Megatron's training loop expects of `megatron.core.rerun_state_machine`, with perdure's replay and verdicts.
+"""A drop-in for `megatron.core.rerun_state_machine`, built on perdure's reruns and corruption diagnosis.
 
-In a resilient function the job decides on a result that is rejected twice, and the trainer never has to exit for it. In
-any other program there is nobody to ask for another device: it exits with code 17.
+In a resilient function, the controller handles a result that is rejected twice, and the trainer never has to exit. In
+any other script, the step cannot be rerun on another device, so the trainer is asked to exit with code 17.
 
-A result counts as wrong again if the trainer's own function rejects it again, so `comparison_func` and `tolerance`
-decide nothing. Cases are in the job's journal, and nothing of them is in checkpoints.
+A rerun fails if the trainer's `rejection_func` rejects it too, so `comparison_func` and `tolerance` have no effect.
+Open diagnoses are stored in the job's journal, not in checkpoints.
 """
 
 import logging
@@ -31,6 +31,8 @@ ORIGINAL = "megatron.core.rerun_state_machine"
 
 
 class RerunMode(str, Enum):
+    """When steps are rerun: never, after a rejected result, or routinely to measure determinism."""
+
     __module__ = ORIGINAL
 
     DISABLED = "disabled"
@@ -39,11 +41,11 @@ class RerunMode(str, Enum):
 
 
 _RUNS_TWICE = {RerunMode.VALIDATE_RESULTS: False, RerunMode.REPORT_DETERMINISM_STATS: True}
-"""Each step, whatever it gives."""
+"""Whether a mode reruns steps whose results were accepted."""
 
 
 class RerunDiagnostic(str, Enum):
-    """What a rejected result comes from."""
+    """The cause of a rejected result: a reproducible value, a transient error, or a faulty device."""
 
     __module__ = ORIGINAL
 
@@ -53,20 +55,25 @@ class RerunDiagnostic(str, Enum):
 
 
 class RerunState(int):
-    """A state of Megatron's machine. With the two above it stands in checkpoints that this has saved.
+    """A placeholder for the state enum of Megatron's state machine.
 
-    torch.load accepts all three by the name of their module.
+    Megatron's checkpoints contain this class, `RerunMode` and `RerunDiagnostic`. torch.load accepts all three by their
+    module name, so they carry the name of Megatron's module.
     """
 
     __module__ = ORIGINAL
 
 
 class RerunErrorInjector:
-    """Has sound results rejected, to see what becomes of them.
+    """Fault injection: rejects correct results, to test how the job handles them.
 
-    Each `error_injection_rate`-th step is hit, on one rank after the other. Megatron draws the steps; here they are the
-    same after a restart, since a correct result is one that comes again on any device. A persistent error is one of a
-    device that the first round has: later ones have no such device.
+    Megatron picks the steps at random. Here they are fixed, because a `CORRECT_RESULT` must recur on any device after a
+    restart.
+
+    Args:
+        error_injection_rate: Reject a result in every Nth step, on each rank in turn. 0 disables injection.
+        error_injection_type: `TRANSIENT_ERROR` rejects only the first run of the step. `PERSISTENT_ERROR` rejects every
+            run in the first round, as a faulty device would. `CORRECT_RESULT` rejects every run.
     """
 
     def __init__(
@@ -76,7 +83,7 @@ class RerunErrorInjector:
         self.error_injection_type = RerunDiagnostic(error_injection_type)
 
     def hits(self, round: int, step: int, run: int, rank: int, world_size: int) -> bool:
-        """Whether a result is to be rejected. run: of the step in this round, from 1"""
+        """Return whether to reject a result on `rank`. `run` counts the runs of `step` in this round, from 1."""
         if not self.error_injection_rate or step % self.error_injection_rate:
             return False
         if step // self.error_injection_rate % world_size != rank:
@@ -91,12 +98,16 @@ class RerunErrorInjector:
 
 
 class RerunDataIterator:
-    """Gives the microbatches of a step again when that runs again."""
+    """Wraps a data iterator so that a rerun of a step receives the same microbatches.
+
+    Args:
+        iterable: The iterator over the microbatches.
+    """
 
     def __init__(self, iterable: Iterator[Any]) -> None:
         self.iterable = iterable
         self._batches: Batches[Any] | None = None
-        """Of the step that is under way; None outside of steps that may run again."""
+        """The microbatches of the current step; None outside a step that can be rerun."""
 
     def __iter__(self) -> Iterator[Any]:
         return self
@@ -105,7 +116,7 @@ class RerunDataIterator:
         return next(self.iterable if self._batches is None else self._batches)
 
     def advance(self) -> None:
-        """A step begins that may run again."""
+        """Start recording the microbatches of a new step."""
         self._batches = Batches(self.iterable)
 
     def check(self) -> None:
@@ -114,11 +125,12 @@ class RerunDataIterator:
             self._batches.check()
 
     def rewind(self) -> None:
+        """Go back to the first microbatch of the current step."""
         if self._batches is not None:
             self._batches.rewind()
 
     def release(self) -> None:
-        """The step is over."""
+        """Drop the recorded microbatches at the end of the step."""
         self._batches = None
 
 
@@ -126,13 +138,43 @@ DataIterators = RerunDataIterator | Sequence[RerunDataIterator | None] | None
 
 
 class RerunStateMachine:
-    """The arguments are those of Megatron's, and one more.
+    """Validates the results of each step, and reruns the step if one is rejected.
 
-    spike_baseline: what `is_unexpectedly_large` compares with: the `last` steps, or the `first` values as Megatron does
+    The arguments are Megatron's, plus `spike_baseline`.
+
+    Args:
+        state_save_func: Returns additional trainer state at the start of each step. RNG state is saved anyway.
+        state_restore_func: Receives that state before a rerun.
+        mode: When steps are rerun.
+        error_injector: Rejects correct results, for testing.
+        result_rejected_tracker_filename: Not supported; must be None. Rejected results are in the job's log.
+        spike_baseline: Whether `is_unexpectedly_large` compares with the `last` steps, or with the `first` values as
+            Megatron does.
+
+    Raises:
+        ValueError: If `mode` or `spike_baseline` is invalid, a tracker file is given, or errors are to be injected in
+            the mode `DISABLED`.
+
+    Example::
+
+        initialize_rerun_state_machine(mode=RerunMode.VALIDATE_RESULTS)
+        machine = get_rerun_state_machine()
+        machine.current_iteration = completed_steps
+        data = RerunDataIterator(iter(loader))
+        for _ in range(completed_steps, total_steps):
+            while machine.should_run_forward_backward(data):
+                optimizer.zero_grad()
+                loss = model(next(data)).square().mean()
+                machine.validate_result(loss, torch.isnan, "loss is NaN")
+                loss.backward()
+            _, should_exit, exit_code = machine.should_checkpoint_and_exit()
+            if should_exit:
+                sys.exit(exit_code)
+            optimizer.step()
     """
 
     spiky_loss_factor = 10.0
-    """Megatron Bridge keeps its setting here, and its loss function gives it to `is_unexpectedly_large`."""
+    """Megatron Bridge stores its spike threshold here, and passes it to `is_unexpectedly_large`."""
 
     def __init__(
         self,
@@ -144,7 +186,7 @@ class RerunStateMachine:
         spike_baseline: Literal["last", "first"] = "last",
     ) -> None:
         if spike_baseline not in ("last", "first"):
-            raise ValueError(f"spike_baseline={spike_baseline!r}: it is 'last' or 'first'")
+            raise ValueError(f"spike_baseline={spike_baseline!r}: must be 'last' or 'first'")
         if result_rejected_tracker_filename is not None:
             self.get_skipped_iterations_from_tracker_file(result_rejected_tracker_filename)
         self.mode = RerunMode(mode)
@@ -153,42 +195,51 @@ class RerunStateMachine:
             rate = self._injector.error_injection_rate
             raise ValueError(f"error_injection_rate={rate} has no effect with mode={self.mode.value}: set another mode")
         self.current_iteration = -1
-        """Set by the trainer to the steps that are done; while one runs, its number."""
+        """The number of the current step. The trainer initializes it to the number of completed steps."""
         self._save, self._restore = state_save_func, state_restore_func
         self._spike_baseline = spike_baseline
         self._modules: tuple[torch.nn.Module, ...] = ()
-        self._outside = Results(_say_passing, lambda level, text: say(text))
+        self._outside = Results(_log_nonfatal_rejections, lambda level, text: say(text))
         self._run: Iterator[None] | None = None
         self._iterators: list[RerunDataIterator] = []
         self._has_failed = False
         self._runs = 0
-        """Of the step that is under way."""
-        self._is_hit = False
-        """Its next result is rejected on purpose."""
+        """Number of runs of the current step so far."""
+        self._inject_next = False
+        """Whether fault injection rejects the next result of this run."""
 
     def watch(self, *modules: torch.nn.Module) -> None:
-        """Name the model, or its chunks, on all ranks. Megatron's machine has no such call.
+        """Register the model. Call this on all ranks. Megatron's state machine has no such method.
 
-        From then on its buffers are set back when a step runs again, its replicas are compared, and `replay_every`
-        counts, as in `round.replayable`.
+        As with `round.replayable`, the model's buffers are then restored before a rerun, its parameters are checked for
+        a replica mismatch, and `replay_every` takes effect.
+
+        Args:
+            *modules: The model, or its chunks.
+
+        Raises:
+            CannotReplay: If `modules` is empty or contains anything but `torch.nn.Module` objects.
         """
         check_modules("watch(*model)", modules)
         self._modules = modules
 
     def set_mode(self, mode: RerunMode) -> None:
+        """Change the rerun mode. Call this between steps, on all ranks."""
         self.mode = RerunMode(mode)
 
     def get_mode(self) -> RerunMode:
+        """Return the current rerun mode."""
         return self.mode
 
     @classmethod
     def get_skipped_iterations_from_tracker_file(cls, tracker_file_name: str) -> NoReturn:
-        text = f"result_rejected_tracker_filename={tracker_file_name}: no such file is written or read"
-        raise ValueError(f"{text}; the job's log has a line `result` for each result that was rejected")
+        """Raise ValueError, because tracker files are not supported."""
+        text = f"result_rejected_tracker_filename={tracker_file_name}: tracker files are not supported"
+        raise ValueError(f"{text}; the job's log has a `result` event for each rejected result")
 
     @property
     def _results(self) -> Results:
-        """Of the round that this process is in."""
+        """The validation state of the current round, or this object's own outside a resilient function."""
         return Results.present or self._outside
 
     @property
@@ -198,24 +249,37 @@ class RerunStateMachine:
     # ---- steps ------------------------------------------------------------------------------------------------
 
     def should_run_forward_backward(self, data_iterator: DataIterators) -> bool:
-        """Whether the forward and backward pass is to run, or to run again: for a `while` loop around it."""
+        """Return whether to run, or rerun, the forward and backward pass. Use it as a `while` condition on all ranks.
+
+        Args:
+            data_iterator: The step's `RerunDataIterator`, a list of them, or None if this rank reads no data.
+
+        Returns:
+            True before each run of the step, and False once the step is finished.
+
+        Raises:
+            ResultRejected: In a resilient function, if a fatal result of this rank was also rejected in the rerun.
+            PeerResultRejected: In a resilient function, if that happened on another rank.
+            CannotReplay: If a microbatch was modified in place.
+            TypeError: If an iterator is not a `RerunDataIterator`.
+        """
         if self._run is None:
             self.current_iteration += 1
             self._run = self._results.compared(self.current_iteration, self._modules, self._begin(data_iterator))
-        goes_on = False
+        should_run = False
         try:
-            goes_on = next(self._run, False) is None
+            should_run = next(self._run, False) is None
         except (ResultRejected, PeerResultRejected) as error:
             if Results.present is not None:
                 raise
             say(str(error))
             self._has_failed = True
         finally:
-            if not goes_on:
+            if not should_run:
                 self._end()
-        self._runs += goes_on
-        self._is_hit = goes_on and self.mode is not RerunMode.DISABLED and self._injects()
-        return goes_on
+        self._runs += should_run
+        self._inject_next = should_run and self.mode is not RerunMode.DISABLED and self._injects()
+        return should_run
 
     def _begin(self, data_iterator: DataIterators) -> Iterator[None]:
         if self.mode is RerunMode.DISABLED:
@@ -237,7 +301,12 @@ class RerunStateMachine:
         self._iterators = []
 
     def should_checkpoint_and_exit(self) -> tuple[bool, bool, int]:
-        """Whether to save, whether to exit, and with which code."""
+        """Return how the trainer must continue after a step.
+
+        Returns:
+            A tuple `(should_checkpoint, should_exit, exit_code)`. It is `(False, True, 17)` after a fatal result was
+            rejected twice outside a resilient function, and `(False, False, 0)` otherwise.
+        """
         return False, self._has_failed, int(ExitCode.FAILED_VALIDATION) if self._has_failed else 0
 
     # ---- checks -----------------------------------------------------------------------------------------------
@@ -251,11 +320,27 @@ class RerunStateMachine:
         tolerance: float = 0.0,
         fatal: bool = True,
     ) -> None:
-        """Have `result` checked when the step is over. Without reruns it is checked at once, as Megatron does."""
+        """Check `result` at the end of the current run. In the mode `DISABLED`, check it immediately, as Megatron does.
+
+        Args:
+            result: A tensor with one element, such as the loss.
+            rejection_func: Receives the value as a tensor, and returns true to reject it.
+            message: The name of the check in logs and errors.
+            comparison_func: Accepted for compatibility and ignored.
+            tolerance: Accepted for compatibility and ignored.
+            fatal: If False, training continues even if the rerun is rejected too.
+
+        Raises:
+            RuntimeError: In the mode `DISABLED`, if a fatal result is rejected. In other modes, if called outside the
+                loop over `should_run_forward_backward`.
+            ValueError: If reruns are enabled and `result` has more than one element.
+        """
         if self.mode is not RerunMode.DISABLED:
-            is_hit, self._is_hit = self._is_hit, False
+            is_hit, self._inject_next = self._inject_next, False
             if is_hit:
-                _logger.warning("step %d: on purpose, this is rejected: %s", self.current_iteration, message)
+                _logger.warning(
+                    "step %d: fault injection rejects the result of this check: %s", self.current_iteration, message
+                )
 
             def rejects(value: float) -> bool:
                 return is_hit or bool(rejection_func(torch.tensor(value, dtype=torch.double)))
@@ -270,10 +355,21 @@ class RerunStateMachine:
     def is_unexpectedly_large(
         self, result: torch.Tensor, threshold: float, context: str, num_samples: int = 100, resample: bool = False
     ) -> bool:
-        """Whether `result` is more than `threshold` times what is usual.
+        """Record `result`, and return whether it is a spike. Use this as a `rejection_func`.
 
-        That is the median of the greatest values of the last `num_samples` steps. With `spike_baseline="first"` it is
-        the greatest of the first values, as with Megatron: later in a training hardly anything is as great as these.
+        The baseline is the median of the per-step maxima of the last `num_samples` steps. With `spike_baseline="first"`
+        it is the maximum of the first `num_samples` values, as in Megatron, which misses most spikes once the loss has
+        fallen.
+
+        Args:
+            result: A tensor with one element. Its absolute value is used.
+            threshold: The multiple of the baseline above which a value is a spike.
+            context: The name under which the baseline is kept, such as "loss".
+            num_samples: The number of steps, or values, in the baseline.
+            resample: Discard the baseline and start a new one.
+
+        Returns:
+            Whether `result` is a spike. False while the baseline is incomplete, and for NaN and infinity.
         """
         value = abs(float(result))
         if resample or context not in _greatest:
@@ -295,30 +391,31 @@ class RerunStateMachine:
     # ---- checkpoints ------------------------------------------------------------------------------------------
 
     def state_dict(self, data_iterator: DataIterators, ckpt_format: str, force: bool = False) -> None:
-        """Nothing is to be saved."""
+        """Return None, because this state machine stores nothing in checkpoints."""
 
     def validate_state_dict(self, state_dict: object) -> bool:
-        """Whether it is to be loaded: Megatron's own state says nothing here."""
+        """Return False, so that Megatron does not load the saved state of its own state machine."""
         return False
 
     def load_state_dict(self, state_dict: object) -> None:
-        _logger.info("the state of Megatron's rerun state machine is left alone: perdure has its cases in the journal")
+        """Ignore the saved state of Megatron's own state machine, and log that it was ignored."""
+        _logger.info("ignoring the saved state of Megatron's rerun state machine: perdure uses its journal instead")
 
 
 def _listed(data_iterator: DataIterators) -> list[RerunDataIterator]:
-    """Raises TypeError for what cannot be read again."""
+    """Return the iterators as a list without None. Raise TypeError for one that cannot be rewound."""
     if data_iterator is None:
         return []
     given = list(data_iterator) if isinstance(data_iterator, list | tuple) else [data_iterator]
     iterators = [each for each in given if isinstance(each, RerunDataIterator)]
     for each in given:
         if each is not None and each not in iterators:
-            raise TypeError(f"a {type(each).__name__} cannot be read again: wrap it with RerunDataIterator")
+            raise TypeError(f"a {type(each).__name__} cannot be rewound for a rerun: wrap it with RerunDataIterator")
     return iterators
 
 
 class _TrainerConditions:
-    """Random numbers, buffers, and what the trainer keeps by functions of its own."""
+    """A snapshot of the RNG state, the buffers, and the state that the trainer's own callbacks save and restore."""
 
     def __init__(
         self, modules: Sequence[torch.nn.Module], save: Callable[[], Any] | None, restore: Callable[[Any], None] | None
@@ -333,26 +430,31 @@ class _TrainerConditions:
             self._restore(self._kept)
 
 
-def _say_passing(checked: CheckedStep) -> None:
-    """Outside of a job there is no log for results that end nothing."""
+def _log_nonfatal_rejections(checked: CheckedStep) -> None:
+    """Print the non-fatal rejections to stderr, because there is no job log outside a resilient function."""
     for each in checked.rejected:
         if each.harmless or not each.again:
-            again = "also" if each.again else "but not"
-            say(f"{each.check} is {each.why} in step {checked.step}, {again} when it ran again")
+            again = "and the rerun was rejected too" if each.again else "but the rerun was accepted"
+            say(f"{each.check} is {each.why} in step {checked.step}, {again}")
 
 
 _greatest: dict[str, dict[int, float]] = {}
-"""By context, and by step or by the number of the value. They last for all rounds."""
+"""The spike baselines: by context, then by step or by the index of the value. They persist across rounds."""
 _machine: RerunStateMachine | None = None
 
 
 def initialize_rerun_state_machine(**arguments: Any) -> None:
-    """Make the machine of this process; see `RerunStateMachine`. In each round, since that is another training."""
+    """Create this process's state machine, replacing any earlier one. Call this at the start of every round.
+
+    Args:
+        **arguments: The arguments of `RerunStateMachine`.
+    """
     global _machine
     _machine = RerunStateMachine(**arguments)
 
 
 def get_rerun_state_machine() -> RerunStateMachine:
+    """Return this process's state machine. If there is none, create one in the mode `DISABLED`."""
     if _machine is None:
         initialize_rerun_state_machine()
     assert _machine is not None
@@ -360,5 +462,6 @@ def get_rerun_state_machine() -> RerunStateMachine:
 
 
 def destroy_rerun_state_machine() -> None:
+    """Discard this process's state machine."""
     global _machine
     _machine = None

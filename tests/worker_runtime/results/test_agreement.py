@@ -1,4 +1,4 @@
-"""Three real ranks: who has said the greatest number, who is in another step, and who has other values."""
+"""Three real ranks find the maximum of a number, a rank at another step, and a rank with different values."""
 
 import pytest
 
@@ -29,7 +29,9 @@ def test_ranks_agree() -> None:
     assert [rank.code for rank in ranks] == [0, 0, 0], ranks
     steps, values, missing = zip(*(rank.stdout.splitlines() for rank in ranks), strict=True)
     for number, text in enumerate(steps):
-        assert f"from 9 to 10; this one is in step {9 + (number == 1)}: all must begin after the same one" in text
+        assert (
+            f"from 9 to 10; this rank is at step {9 + (number == 1)}: all ranks must resume from the same step" in text
+        )
     assert values[0].startswith("ValuesDiffer: step 11 has lr 0.25 here, but lr 0.1 on 2 ranks")
     assert missing[2].startswith("ValuesDiffer: step 12 has lr 1 here, but nothing on 2 ranks")
     assert all(text.startswith("PeerResultRejected") for text in (*values[1:], *missing[:2]))

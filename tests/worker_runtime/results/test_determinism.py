@@ -1,4 +1,4 @@
-"""How far two runs of a step differ, and when that is told."""
+"""The relative difference between two runs of a step, and when the statistics are logged."""
 
 import pytest
 
@@ -19,10 +19,10 @@ def test_difference(first: float, second: float, difference: float) -> None:
     assert relative_difference(second, first) == difference
 
 
-def test_it_is_told_ever_more_seldom() -> None:
+def test_statistics_are_logged_at_growing_intervals() -> None:
     stats = Determinism()
-    told = [step for step in range(1, 1001) if stats.add({"loss": 1.0, "norm": 4.0}, {"loss": 1.0, "norm": 3.0})]
-    assert told == [1, 10, 100, 1000]
+    reports = [step for step in range(1, 1001) if stats.add({"loss": 1.0, "norm": 4.0}, {"loss": 1.0, "norm": 3.0})]
+    assert reports == [1, 10, 100, 1000]
     assert str(stats) == (
-        "of 1000 steps that ran twice, these gave other results: loss never, norm in 1000 (by 0.25 at most)"
+        "steps run twice: 1000; loss never differed, norm differed in 1000 (relative difference up to 0.25)"
     )

@@ -1,4 +1,4 @@
-"""A device has the same name wherever the job finds it, and another device never has it."""
+"""Device names are unique, and stable across restarts."""
 
 import os
 from types import SimpleNamespace
@@ -9,8 +9,8 @@ import torch
 from perdure.worker_runtime.results.device import name_of
 
 
-def test_a_gpu_is_known_by_its_uuid_whatever_its_number(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Without a GPU torch knows no properties: these are as it would give them."""
+def test_a_gpu_is_named_by_its_uuid_whatever_its_index(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The device properties are mocked, because torch has none without a GPU."""
     uuids = {0: "aaaa", 1: "bbbb"}
     monkeypatch.setattr(torch.cuda, "get_device_properties", lambda device: SimpleNamespace(uuid=uuids[device.index]))
     first, second = (name_of(torch.device("cuda", number)) for number in (0, 1))
@@ -19,7 +19,7 @@ def test_a_gpu_is_known_by_its_uuid_whatever_its_number(monkeypatch: pytest.Monk
     assert (name_of(torch.device("cuda", 1)), name_of(torch.device("cuda", 0))) == (first, second)
 
 
-def test_processors_are_known_by_the_cores_of_a_running_machine() -> None:
+def test_a_cpu_is_named_by_boot_id_and_affinity() -> None:
     cores = os.sched_getaffinity(0)
     everywhere = name_of(torch.device("cpu"))
     assert everywhere == name_of(torch.device("cpu"))

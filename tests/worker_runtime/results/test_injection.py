@@ -1,4 +1,4 @@
-"""A step is made wrong on purpose: in what, how often, and what is told of it."""
+"""Fault injection into a step: what is corrupted, how often, and what is reported."""
 
 from collections import defaultdict
 
@@ -32,20 +32,20 @@ def fault(
 
 class Trainer:
     def __init__(self, *faults: PlannedFault) -> None:
-        self.struck: list[StepStruck] = []
-        self.told: list[CheckedStep] = []
-        self.faults = StepFaults(self.struck.append)
+        self.fault_reports: list[StepStruck] = []
+        self.reports: list[CheckedStep] = []
+        self.faults = StepFaults(self.fault_reports.append)
         self.faults.begin(faults)
         self.steps = CheckedSteps(
-            0, (), defaultdict(Baseline), self.told.append, note=lambda *_: None, faults=self.faults
+            0, (), defaultdict(Baseline), self.reports.append, note=lambda *_: None, faults=self.faults
         )
         torch.manual_seed(0)
         self.model = nn.Linear(3, 1)
         self.gradients: list[Tensor] = []
-        """Of the weights, after each step."""
+        """The gradients of the weights after each step."""
 
     def train(self) -> "Trainer":
-        """Three steps. They raise ResultRejected if one is wrong twice."""
+        """Run three steps. Raise ResultRejected if a step is rejected twice."""
         data = iter(torch.ones(3, 4, 3))
         for step in (1, 2, 3):
             for batches in self.steps.replay(step, data, (self.model,)):
@@ -59,27 +59,27 @@ class Trainer:
 
 
 @pytest.mark.parametrize("kind", [VALUE, PARAMETER])
-def test_a_transient_fault_strikes_once_and_leaves_no_trace(kind: ChaosKind) -> None:
+def test_a_transient_fault_is_injected_once_and_leaves_no_trace(kind: ChaosKind) -> None:
     clean, wrong = Trainer().train(), Trainer(fault(kind)).train()
-    assert [(each.step, each.rejected[0].value, each.rejected[0].again) for each in wrong.told] == [(2, "nan", "")]
+    assert [(each.step, each.rejected[0].value, each.rejected[0].again) for each in wrong.reports] == [(2, "nan", "")]
     checks = ["loss", "one parameter"] if kind is PARAMETER else ["loss"]
-    assert [each.check for each in wrong.told[0].rejected] == checks, "so it is known which rank has a wrong shard"
-    assert [each.missed for each in wrong.struck] == [""]
+    assert [each.check for each in wrong.reports[0].rejected] == checks, "this identifies the rank with a bad shard"
+    assert [each.missed for each in wrong.fault_reports] == [""]
     assert torch.equal(clean.model.weight, wrong.model.weight)
     assert all(map(torch.equal, clean.gradients, wrong.gradients))
 
 
 @pytest.mark.parametrize("kind", [VALUE, PARAMETER])
 @pytest.mark.parametrize("verdict", [Recurrence.PERSISTENT, Recurrence.CORRECT])
-def test_others_strike_each_time_and_are_told_once(kind: ChaosKind, verdict: Recurrence) -> None:
+def test_lasting_faults_are_injected_in_each_run_and_reported_once(kind: ChaosKind, verdict: Recurrence) -> None:
     wrong = Trainer(fault(kind, verdict=verdict))
     with pytest.raises(ResultRejected):
         wrong.train()
-    assert len(wrong.struck) == 1
+    assert len(wrong.fault_reports) == 1
 
 
-def test_on_another_device_only_a_correct_result_is_the_same() -> None:
-    assert Trainer(fault(VALUE, verdict=Recurrence.PERSISTENT, device="gpu-a")).train().told == []
+def test_only_a_reproducible_fault_recurs_on_another_device() -> None:
+    assert Trainer(fault(VALUE, verdict=Recurrence.PERSISTENT, device="gpu-a")).train().reports == []
     with pytest.raises(ResultRejected):
         Trainer(fault(VALUE, verdict=Recurrence.CORRECT, device="gpu-a")).train()
 
@@ -88,11 +88,11 @@ def test_gradients_of_one_step_are_scaled() -> None:
     clean, wrong = Trainer().train(), Trainer(fault(GRADIENTS, 8.0)).train()
     factors = [(b / a).mean().item() for a, b in zip(clean.gradients, wrong.gradients, strict=True)]
     assert factors == [1.0, 8.0, 1.0]
-    assert len(wrong.struck) == 1
+    assert len(wrong.fault_reports) == 1
 
 
-def test_of_a_sharded_model_the_ranks_own_part_is_wrong() -> None:
-    import torch.distributed as dist  # it takes long
+def test_only_the_local_shard_of_a_sharded_model_is_corrupted() -> None:
+    import torch.distributed as dist  # slow to import
     from torch.distributed.tensor import DTensor, Shard, init_device_mesh
     from torch.testing._internal.distributed.fake_pg import FakeStore
 
@@ -115,7 +115,7 @@ def test_of_a_sharded_model_the_ranks_own_part_is_wrong() -> None:
 
 
 @pytest.mark.parametrize("kind", [torch.float32, torch.bfloat16, torch.float64])
-def test_what_becomes_of_a_value(kind: torch.dtype) -> None:
+def test_each_kind_of_corruption(kind: torch.dtype) -> None:
     value = torch.tensor(0.5, dtype=kind)
     became = {change: changed(value, fault(VALUE, change)).item() for change in (*Change, 3.0)}
     assert became[Change.NAN] != became[Change.NAN]
@@ -128,8 +128,8 @@ def test_what_becomes_of_a_value(kind: torch.dtype) -> None:
     ("wrong", "why"),
     [
         (fault(VALUE, check="los"), "step 2 has no check 'los': it has loss"),
-        (fault(VALUE, step=0), "step 0 is past, as the rank is in step 1: name a later one"),
+        (fault(VALUE, step=0), "step 0 has passed and the rank is at step 1: choose a later step"),
     ],
 )
-def test_what_cannot_be_is_told(wrong: PlannedFault, why: str) -> None:
-    assert [each.missed for each in Trainer(wrong).train().struck] == [why]
+def test_a_fault_that_cannot_be_injected_is_reported(wrong: PlannedFault, why: str) -> None:
+    assert [each.missed for each in Trainer(wrong).train().fault_reports] == [why]

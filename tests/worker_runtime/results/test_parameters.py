@@ -18,7 +18,7 @@ def hash_of(*modules: nn.Module) -> int:
     return ParameterHashes(0, 10).read(1, modules).value
 
 
-def test_one_bit_of_a_parameter_counts_and_no_buffer_does() -> None:
+def test_the_hash_covers_every_parameter_bit_but_no_buffers() -> None:
     trained = model()
     known = hash_of(trained)
     trained(torch.randn(4, 3))  # its running mean moves
@@ -28,25 +28,25 @@ def test_one_bit_of_a_parameter_counts_and_no_buffer_does() -> None:
     assert hash_of(trained) != known
 
 
-def test_ranks_with_another_layout_are_no_replicas() -> None:
+def test_ranks_with_different_layouts_are_not_replicas() -> None:
     wide, high = nn.Linear(2, 3, bias=False), nn.Linear(3, 2, bias=False)
     for each in (wide, high):
         nn.init.zeros_(each.weight)
     assert hash_of(wide) != hash_of(high)
 
 
-def test_compared_are_the_first_two_steps_of_a_round_and_then_one_in_ten() -> None:
+def test_the_first_two_steps_and_then_every_tenth_are_compared() -> None:
     hashes = ParameterHashes(0, 10)
     assert [step for step in range(15, 45) if hashes.is_due(step)] == [15, 16, 21, 31, 41]
 
 
-def test_of_two_models_with_steps_of_their_own_only_one_is_compared() -> None:
-    """Where ranks are not at the same point, one model would be compared with the other."""
+def test_only_one_of_two_models_that_share_step_numbers_is_compared() -> None:
+    """Otherwise, ranks at different points of a step would compare different models."""
     hashes = ParameterHashes(0, 10)
     assert [hashes.is_due(step) for step in (1, 1, 2, 2, 11, 11)] == [True, False] * 3
 
 
-def test_the_parameter_that_differs_is_found_in_an_answer_that_fits_into_a_message() -> None:
+def test_the_reply_fits_into_a_message_and_identifies_the_differing_parameter() -> None:
     layers = nn.ModuleDict({f"{number:04}{'x' * 200}": nn.Linear(1, 1) for number in range(1500)})
     hashes = ParameterHashes(2, 10)
     answers: list[HashedParameters] = []
@@ -60,4 +60,4 @@ def test_the_parameter_that_differs_is_found_in_an_answer_that_fits_into_a_messa
     differing = [name for name, one, other in each if one != other]
     assert [name[:4] for name in differing] == ["0999"]
     assert len(msgspec.msgpack.encode(answers[0])) < RANK_MESSAGE_LIMIT
-    assert hashes.answer(TellParameters("n0/0", 1, 1)).values == (), "of another round"
+    assert hashes.answer(TellParameters("n0/0", 1, 1)).values == (), "the request is for another round"

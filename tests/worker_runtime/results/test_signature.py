@@ -1,4 +1,4 @@
-"""Signatures differ where bits do. The sum that devices other than processors use runs on any."""
+"""Signatures differ whenever bits differ. The weighted sum for GPUs is tested on the CPU."""
 
 from collections.abc import Callable
 
@@ -31,7 +31,7 @@ def test_each_change_is_seen(sign: Callable[[Tensor], Tensor], size: int) -> Non
         assert sign(values.flip(0)) != before
 
 
-def test_whatever_a_model_may_hold_has_one() -> None:
+def test_every_kind_of_tensor_has_a_signature() -> None:
     kinds = [torch.bfloat16, torch.float64, torch.complex64, torch.int64, torch.bool, torch.float8_e4m3fn]
     for kind in kinds:
         value = torch.ones(3, 5).to(kind)
@@ -42,8 +42,8 @@ def test_whatever_a_model_may_hold_has_one() -> None:
     assert signature(torch.tensor(0.0)) != signature(torch.tensor(-0.0))
 
 
-def test_it_is_of_the_values_and_leaves_the_tensor_as_it_was() -> None:
-    """The gradient of a sum is one number that counts for many; and FSDP frees what has had its signature."""
+def test_a_signature_depends_only_on_values_and_leaves_the_tensor_unchanged() -> None:
+    """The gradient of a sum is an expanded tensor, and FSDP frees storage after its signature was computed."""
     for value in (torch.ones(1).expand(5), torch.arange(10.0)[::2], torch.ones(3, dtype=torch.complex64).conj().imag):
         assert signature(value) == signature(value.clone(memory_format=torch.contiguous_format).resolve_neg())
     values = torch.ones(5)

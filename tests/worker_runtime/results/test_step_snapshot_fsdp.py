@@ -1,4 +1,4 @@
-"""FSDP puts other parameters into a model for a forward pass, and leaves them there after an evaluation."""
+"""FSDP swaps in unsharded parameters for a forward pass, and leaves them in place after an evaluation."""
 
 from collections import defaultdict
 from collections.abc import Iterator
@@ -25,7 +25,7 @@ from perdure.worker_runtime.results.steps import CPU, CheckedSteps
 
 @pytest.fixture
 def _first_of_two() -> Iterator[None]:
-    """torch's own stand-in for a network: everybody else has what this rank has."""
+    """Use torch's fake process group, in which every other rank has this rank's values."""
     from torch.testing._internal.distributed.fake_pg import FakeStore
 
     dist.init_process_group("fake", store=FakeStore(), rank=0, world_size=2)
@@ -33,12 +33,12 @@ def _first_of_two() -> Iterator[None]:
     dist.destroy_process_group()
 
 
-def gradients(*, spoilt: bool) -> tuple[list[Tensor], list[ModelHash]]:
+def gradients(*, corrupted: bool) -> tuple[list[Tensor], list[ModelHash]]:
     from torch.distributed.fsdp import fully_shard
 
-    told: list[CheckedStep] = []
+    reports: list[CheckedStep] = []
     hashes: list[ModelHash] = []
-    results = Results(told.append, lambda level, text: pytest.fail(text))
+    results = Results(reports.append, lambda level, text: pytest.fail(text))
     results.begin(Enter(0, 0, 2, 0, 2, "", 0, "job"), hashes.append)
     torch.manual_seed(0)
     model = nn.Linear(2, 2)
@@ -51,9 +51,9 @@ def gradients(*, spoilt: bool) -> tuple[list[Tensor], list[ModelHash]]:
         for run, _ in enumerate(results.run(step, iter(()), (model,))):
             model(torch.ones(1, 2)).sum().backward()
             results.validate(
-                "loss", float("nan") if spoilt and not run else 1.0, spikes=False, rejects=None, fatal=True
+                "loss", float("nan") if corrupted and not run else 1.0, spikes=False, rejects=None, fatal=True
             )
-    assert len(told) == 2 * spoilt
+    assert len(reports) == 2 * corrupted
     results.end_round()
     found = [each.grad for each in model.parameters()]
     return [each.to_local() for each in found if isinstance(each, DTensor)], hashes
@@ -62,8 +62,8 @@ def gradients(*, spoilt: bool) -> tuple[list[Tensor], list[ModelHash]]:
 @pytest.mark.slow
 @pytest.mark.usefixtures("_first_of_two")
 def test_a_step_after_an_evaluation_is_like_any_other() -> None:
-    clean, spoilt = gradients(spoilt=False), gradients(spoilt=True)
-    assert all(torch.equal(*each) for each in zip(clean[0], spoilt[0], strict=True)), "gradients count once"
+    clean, corrupted = gradients(corrupted=False), gradients(corrupted=True)
+    assert all(torch.equal(*each) for each in zip(clean[0], corrupted[0], strict=True)), "gradients count once"
     first, second = clean[1]
     assert first.value == second.value, "shards are compared with shards"
 
@@ -81,7 +81,7 @@ def test_the_norm_and_the_update_of_sharded_gradients_can_be_checked() -> None:
     assert isinstance(norm, DTensor)
     checks.add("norm", norm, Rule())
     checks.add("update", update_rms(torch.optim.AdamW(model.parameters())), Rule())
-    found = [each.value for each in checks.judge(defaultdict(Baseline)).values()]
+    found = [each.value for each in checks.evaluate(defaultdict(Baseline)).values()]
     assert found == pytest.approx([norm.full_tensor().item(), 1.0])
 
 
@@ -104,20 +104,20 @@ def injected(kind: ChaosKind, model: nn.Module) -> Injection:
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("_first_of_two")
-def test_a_step_after_an_evaluation_gives_the_same_twice() -> None:
+def test_a_step_after_an_evaluation_is_reproducible() -> None:
     model, runs = sharded(evaluated=True), 0
     steps = CheckedSteps(0, (), defaultdict(Baseline), print, replay_every=1, note=print)
     for _ in steps.replay(1, iter(()), (model,)):
         model(torch.ones(1, 2)).sum().backward()
         runs += 1
-    assert runs == 2, "a third one follows a difference"
+    assert runs == 2, "a difference would trigger a third run"
 
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("_first_of_two")
 @pytest.mark.parametrize("evaluated", [False, True])
 @pytest.mark.parametrize("kind", [ChaosKind.WRONG_GRADIENTS, ChaosKind.WRONG_PARAMETER])
-def test_a_fault_on_purpose_is_there_for_the_checks_and_gone_afterwards(kind: ChaosKind, *, evaluated: bool) -> None:
+def test_an_injected_fault_is_visible_to_checks_and_then_undone(kind: ChaosKind, *, evaluated: bool) -> None:
     model = sharded(evaluated=evaluated)
 
     def norm() -> Tensor:
@@ -132,7 +132,7 @@ def test_a_fault_on_purpose_is_there_for_the_checks_and_gone_afterwards(kind: Ch
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("_first_of_two")
-def test_a_gradient_that_is_not_summed_yet_stays_so_when_it_is_measured_or_made_wrong() -> None:
+def test_an_unreduced_gradient_stays_unreduced_when_measured_or_corrupted() -> None:
     mesh = DeviceMesh("cpu", [0, 1])
     weight = nn.Parameter(DTensor.from_local(torch.ones(2), mesh, [Shard(0)]))
     optimizer = torch.optim.AdamW([weight])

@@ -1,4 +1,4 @@
-"""One rank: when a step runs again, from what, and what is told of it. Ranks together: tests/faults/test_results.py."""
+"""Reruns and their reports on a single rank. For several ranks, see tests/faults/test_results.py."""
 
 import random
 from collections import UserDict, defaultdict
@@ -11,7 +11,7 @@ import torch
 from torch import Tensor, nn
 
 from perdure.protocol.reports.checked_step import CheckedStep, Rejection
-from perdure.worker_runtime.results.baseline import LEAST, Baseline
+from perdure.worker_runtime.results.baseline import MIN_VALUES, Baseline
 from perdure.worker_runtime.results.checks import Rule
 from perdure.worker_runtime.results.determinism import Determinism
 from perdure.worker_runtime.results.step_snapshot import Batches, CannotReplay
@@ -21,7 +21,7 @@ NAN = float("nan")
 
 
 class Trainer:
-    """A small model whose loss can be spoilt: `spoil` gets the step and the number of its run."""
+    """A small model whose loss can be corrupted: `spoil` receives the step and the run number."""
 
     def __init__(
         self,
@@ -29,7 +29,7 @@ class Trainer:
         doubted: tuple[int, ...] = (),
         replay_every: int | None = None,
     ) -> None:
-        self.told: list[CheckedStep] = []
+        self.reports: list[CheckedStep] = []
         self.notes: list[str] = []
         self.runs: list[int] = []
         """How often each step has run."""
@@ -38,7 +38,7 @@ class Trainer:
             0,
             doubted,
             self.baselines,
-            self.told.append,
+            self.reports.append,
             replay_every=replay_every,
             determinism=determinism,
             note=lambda _, text: self.notes.append(text),
@@ -49,7 +49,7 @@ class Trainer:
         self.data: Iterator[dict[str, Tensor]] = ({"x": torch.randn(8, 4, generator=dice)} for _ in iter(int, 1))
 
     def descend(self) -> None:
-        """As an optimizer does, but none of torch's is imported: that takes seconds."""
+        """Update the parameters by hand, because creating a torch optimizer takes seconds."""
         with torch.no_grad():
             for each in self.model.parameters():
                 assert each.grad is not None
@@ -79,19 +79,19 @@ def same(first: list[Tensor], second: list[Tensor]) -> bool:
 
 
 @pytest.mark.parametrize("step", [1, 3])
-def test_a_step_runs_again_and_leaves_no_trace(step: int) -> None:
+def test_a_rerun_leaves_no_trace(step: int) -> None:
     clean, spoilt = Trainer(), Trainer()
     assert same(clean.train(4), spoilt.train(4, lambda now, run: NAN if (now, run) == (step, 1) else 1.0))
     assert spoilt.runs == [2 if now == step else 1 for now in range(1, 5)]
-    assert clean.told == []
-    (told,) = spoilt.told
-    assert (told.step, told.rejected) == (
+    assert clean.reports == []
+    (reports,) = spoilt.reports
+    assert (reports.step, reports.rejected) == (
         step,
         (Rejection("loss", "nan", "nan", ""), Rejection("loss 2", "nan", "nan", "")),
     )
 
 
-def test_random_numbers_that_the_data_draw_are_drawn_once() -> None:
+def test_random_numbers_for_data_loading_are_drawn_once() -> None:
     clean, spoilt = Trainer(), Trainer()
     for trainer in (clean, spoilt):
         trainer.data = (
@@ -105,7 +105,7 @@ def test_random_numbers_that_the_data_draw_are_drawn_once() -> None:
     assert same(undisturbed, spoilt.train(4, lambda now, run: NAN if (now, run) == (2, 1) else 1.0))
 
 
-def test_gradients_that_the_trainer_adds_up_elsewhere_count_once() -> None:
+def test_gradients_in_main_grad_are_accumulated_once() -> None:
     model = Trainer().model
     steps = Trainer().steps
     weight = next(model.parameters())
@@ -117,30 +117,30 @@ def test_gradients_that_the_trainer_adds_up_elsewhere_count_once() -> None:
     assert summed.unique().tolist() == [1.0]
 
 
-def test_what_is_rejected_twice_never_reaches_the_optimizer() -> None:
+def test_a_result_rejected_twice_never_reaches_the_optimizer() -> None:
     trainer = Trainer()
     trainer.train(1)
     before = [each.clone() for each in trainer.model.parameters()]
-    with pytest.raises(ResultRejected, match="loss is nan, loss 2 is nan in step 1, also when it ran again"):
+    with pytest.raises(ResultRejected, match="loss is nan, loss 2 is nan in step 1, and the rerun was rejected too"):
         trainer.train(1, lambda step, run: NAN)
     assert same(before, list(trainer.model.parameters()))
-    assert trainer.told[0].rejected[0].again == "nan"
+    assert trainer.reports[0].rejected[0].again == "nan"
 
 
-def test_what_is_wrong_only_the_second_time_counts_too() -> None:
-    trainer = Trainer(Determinism())  # here every step runs twice; else it does because of another rank
+def test_a_result_rejected_only_in_the_rerun_is_not_accepted() -> None:
+    trainer = Trainer(Determinism())  # here every step runs twice; in a job, another rank could cause the rerun
     with pytest.raises(ResultRejected):
         trainer.train(1, lambda step, run: NAN if run == 2 else 1.0)
-    assert trainer.told[0].rejected[0] == Rejection("loss", "nan", "", "nan")
+    assert trainer.reports[0].rejected[0] == Rejection("loss", "nan", "", "nan")
 
 
 def test_a_fatal_result_counts_beside_a_harmless_one() -> None:
     trainer = Trainer()
-    trainer.train(LEAST)
+    trainer.train(MIN_VALUES)
     for batches in trainer.steps.replay(99, trainer.data, ()):
         next(batches)
         trainer.steps.validate("loss", 1e9, Rule(spikes=True))
-    assert [each.harmless for each in trainer.told[-1].rejected] == [True]
+    assert [each.harmless for each in trainer.reports[-1].rejected] == [True]
 
     def both() -> None:
         for _ in trainer.steps.replay(100, trainer.data, ()):
@@ -151,30 +151,32 @@ def test_a_fatal_result_counts_beside_a_harmless_one() -> None:
         both()
 
 
-def test_a_spike_that_comes_again_is_reported_with_its_own_value() -> None:
+def test_a_spike_that_recurs_is_reported_with_its_own_value() -> None:
     trainer = Trainer()
-    trainer.train(LEAST)
+    trainer.train(MIN_VALUES)
     trainer.train(1, lambda step, run: 1e9, spikes=True)
     assert trainer.runs[-1] == 2
-    first = trainer.told[0].rejected[0]
+    first = trainer.reports[0].rejected[0]
     assert first.value == first.again, "the trainer's scaling in place is no difference"
 
 
-def test_a_step_in_doubt_is_told_when_it_is_accepted() -> None:
+def test_a_previously_rejected_step_is_reported_when_accepted() -> None:
     trainer = Trainer(doubted=(2,))
     trainer.train(3)
-    assert [(told.step, told.rejected) for told in trainer.told] == [(2, ())]
-    assert {"loss", "one parameter", "outcome"} <= set(trainer.told[0].checks), "all for which a step can be in doubt"
+    assert [(reports.step, reports.rejected) for reports in trainer.reports] == [(2, ())]
+    assert {"loss", "one parameter", "outcome"} <= set(trainer.reports[0].checks), (
+        "all for which a step can be in doubt"
+    )
 
 
 def test_each_step_runs_twice_to_measure_determinism() -> None:
     clean, measured = Trainer(), Trainer(Determinism())
     assert same(clean.train(3), measured.train(3))
     assert measured.runs == [2, 2, 2]
-    assert measured.notes == ["of 1 steps that ran twice, these gave other results: loss never, loss 2 never"]
+    assert measured.notes == ["steps run twice: 1; loss never differed, loss 2 never differed"]
 
 
-def test_what_cannot_run_again_is_an_error_in_the_first_step() -> None:
+def test_a_step_that_cannot_be_rerun_fails_in_the_first_step() -> None:
     trainer = Trainer()
 
     def change_batch() -> None:
@@ -206,19 +208,19 @@ def test_an_optimizer_comes_after_the_checks() -> None:
         train(trainer.model)
 
 
-def test_a_step_that_was_left_too_early_is_told_once() -> None:
+def test_leaving_a_step_early_is_logged_once() -> None:
     trainer = Trainer()
     for step in range(1, 5):
         for _ in trainer.steps.replay(step, trainer.data, (trainer.model,)):
             if step > 1:
                 break
-    (told,) = trainer.notes
-    assert told.startswith("the results of the step before 3 were not checked")
+    (reports,) = trainer.notes
+    assert reports.startswith("the results of the step before 3 were not checked")
 
 
-def test_a_check_takes_one_number_inside_of_a_step() -> None:
+def test_a_check_takes_one_number_inside_a_step() -> None:
     trainer = Trainer()
-    with pytest.raises(RuntimeError, match="inside of"):
+    with pytest.raises(RuntimeError, match="checked outside a step: move the check inside"):
         trainer.steps.validate("loss", 1.0, Rule())
     step = trainer.steps.replay(1, trainer.data, ())
     next(step)
@@ -226,12 +228,12 @@ def test_a_check_takes_one_number_inside_of_a_step() -> None:
         trainer.steps.validate("loss", torch.zeros(3), Rule())
     with pytest.raises(ValueError, match=r"'loss'\) takes one number, not None"):
         trainer.steps.validate("loss", cast(float, None), Rule())
-    with pytest.raises(RuntimeError, match="step 2 begins inside of another one"):
+    with pytest.raises(RuntimeError, match="step 2 started inside another step"):
         next(trainer.steps.replay(2, trainer.data, ()))
 
 
-def test_random_numbers_of_megatron_come_again() -> None:
-    """With the real package, where it is installed. It keeps them as tensors, and as generators for CUDA graphs."""
+def test_megatron_rng_states_are_restored() -> None:
+    """Uses the real Megatron, if installed, which stores the states as tensors, or as generators for CUDA graphs."""
     tracker = pytest.importorskip("megatron.core.tensor_parallel.random").get_cuda_rng_tracker()
     tracker.set_states({"kept": torch.Generator().get_state(), "drawn from": torch.Generator()})
     drawn: list[float] = []

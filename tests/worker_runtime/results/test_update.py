@@ -1,4 +1,4 @@
-"""The size of the next update, against what torch's optimizers then do."""
+"""`update_rms`, compared with the updates that torch's optimizers apply."""
 
 from typing import Any
 
@@ -14,7 +14,7 @@ pytestmark = pytest.mark.slow  # torch takes seconds to import its compiler for 
 
 @pytest.mark.parametrize("kind", [torch.optim.Adam, torch.optim.AdamW])
 @pytest.mark.parametrize("options", [{}, {"amsgrad": True}, {"maximize": True}, {"fused": True}])
-def test_it_is_what_the_optimizer_does_next_without_momentum(
+def test_it_matches_the_next_optimizer_update_without_momentum(
     kind: type[torch.optim.Adam], options: dict[str, Any]
 ) -> None:
     torch.manual_seed(0)

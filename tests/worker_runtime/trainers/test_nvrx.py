@@ -1,4 +1,4 @@
-"""The client for trainers written for nvidia-resiliency-ext: what its agent sees, and what the trainer gets back."""
+"""`RankMonitorClient`: what the agent sees, and what the trainer gets back."""
 
 import json
 from collections.abc import Generator
@@ -34,13 +34,13 @@ def pause(*values):
 
 
 class Script:
-    """A script without a resilient function, which stops at each `pause` and tells what it has."""
+    """A script without a resilient function, which stops at each `pause` and reports its values."""
 
     def __init__(self, rank: Rank) -> None:
         self.rank = rank
 
     def next(self) -> list[Any]:
-        """What the script has at its next pause."""
+        """Return the values that the script reports at its next pause."""
         assert self.rank.process.stdout is not None
         line = self.rank.process.stdout.readline()
         assert line, self.rank.process.communicate()
@@ -51,7 +51,7 @@ class Script:
         return self.next()
 
     def hangs(self, after_s: float) -> str:
-        """What its agent would say if the script did nothing for so long; empty if that is no hang."""
+        """Return the hang that the agent would report after this much inactivity, or an empty string."""
         verdict = judge(
             progress_of(self.rank.page.read()), monotonic() + after_s, Limits(self.rank.settings), with_ping=True
         )
@@ -64,7 +64,7 @@ def script(source: str, settings: Settings | None = None) -> Generator[Script]:
         yield Script(rank)
 
 
-def test_each_sign_is_judged_by_its_own_limit() -> None:
+def test_heartbeats_and_sections_have_their_own_timeouts() -> None:
     source = """
 pause()
 client.init_workload_monitoring()
@@ -99,7 +99,7 @@ pause()
         assert run.hangs(1e6) == ""
 
 
-def test_what_cannot_be_obeyed_is_refused_with_the_reason() -> None:
+def test_invalid_calls_are_refused_with_the_reason() -> None:
     source = """
 early = refused(client.start_section, "step")
 client.init_workload_monitoring()
@@ -118,19 +118,21 @@ pause(
         early, again, unknown, is_open, is_closed, too_early, skipped = run.next()
     assert "call init_workload_monitoring() first" in early
     assert "already initialized" in again
-    assert "'stpe' has no limit; setup, step, checkpointing have one: give it one in rank_section_timeouts" in unknown
-    assert "'step' is open already" in is_open
+    assert (
+        "'stpe' has no timeout (known sections: setup, step, checkpointing): add it to rank_section_timeouts" in unknown
+    )
+    assert "'step' is already open" in is_open
     assert "'setup' is not open" in is_closed
-    assert "not enough was seen to learn limits from: setup, step, checkpointing" in too_early
+    assert "cannot calculate timeouts yet; not measured so far: setup, step, checkpointing" in too_early
     assert skipped is False
 
 
 def test_without_an_agent_the_error_says_how_to_start() -> None:
     with trainer(HEAD + "print(refused(client.init_workload_monitoring))", env={"PERDURE_RANK_FD": "900"}) as rank:
-        code, said, _ = rank.end()
+        code, stdout, _ = rank.end()
     assert code == 0
-    assert "nobody watches this process" in said
-    assert "perdure run -- python YOUR_SCRIPT" in said
+    assert "cannot start monitoring" in stdout
+    assert "perdure run -- python YOUR_SCRIPT" in stdout
 
 
 MEGATRON = """
@@ -212,11 +214,11 @@ def test_megatron_s_calls(tmp_path: Path, learns: bool) -> None:
         assert stderr == ""
     else:
         assert state == {}
-        assert "perdure learns them with calc_ft_timeouts = true" in stderr
+        assert "set calc_ft_timeouts = true to let perdure learn them" in stderr
 
 
 def test_a_client_lasts_for_all_rounds_of_a_resilient_function() -> None:
-    """The sections of a round that was interrupted are over; the trainer may close them all the same."""
+    """An interrupt closes the round's sections, but the trainer may still call `end_section` for them."""
     source = f"""{HEAD}
 import ctypes
 @perdure.resilient

@@ -1,4 +1,4 @@
-"""A loop like Megatron's, through what its own state machine gets wrong. In a job: tests/faults/test_results.py."""
+"""The rerun state machine in a Megatron-style loop. For whole jobs, see tests/faults/test_results.py."""
 
 import sys
 import weakref
@@ -33,7 +33,7 @@ def machine() -> Iterator[None]:
 
 
 class Loop:
-    """Calls that a step makes of `validate_result`, by step and run, and what became of it."""
+    """A Megatron-style training loop that records the runs of each step."""
 
     def __init__(self, mode: RerunMode = VALIDATE, **arguments: object) -> None:
         rerun.initialize_rerun_state_machine(mode=mode, **arguments)
@@ -43,7 +43,7 @@ class Loop:
         self.seen: list[list[int]] = []
 
     def step(self, check: Callable[[int], None]) -> tuple[bool, bool, int]:
-        """check: gets the number of the run, from 1"""
+        """Run one step. `check` receives the run number, counted from 1."""
         runs: list[int] = []
         while self.machine.should_run_forward_backward(self.data):
             runs.append(next(self.data))
@@ -68,7 +68,7 @@ def test_a_transient_error_ends_nothing_and_the_batches_are_the_same(capfd: pyte
     assert loop.step(lambda run: loop.loss(1.0)) == (False, False, 0)
     assert loop.seen == [[0, 0], [1]]
     assert loop.machine.current_iteration == 2
-    assert "in step 1, but not when it ran again" in capfd.readouterr().err
+    assert "in step 1, but the rerun was accepted" in capfd.readouterr().err
 
 
 def test_a_fatal_result_is_not_let_through_beside_a_harmless_one(capfd: pytest.CaptureFixture[str]) -> None:
@@ -82,14 +82,14 @@ def test_a_fatal_result_is_not_let_through_beside_a_harmless_one(capfd: pytest.C
     assert "loss 2 is nan" in capfd.readouterr().err
 
 
-def test_a_harmless_result_that_comes_again_is_accepted_and_the_next_one_is_found() -> None:
+def test_a_harmless_result_that_recurs_is_accepted_and_the_next_one_is_found() -> None:
     loop = Loop()
     assert loop.step(lambda run: loop.loss(700.0, reject=lambda v: v > 100, fatal=False)) == (False, False, 0)
     assert loop.step(lambda run: loop.loss(inf, reject=torch.isinf)) == (False, True, 17)
 
 
 @pytest.mark.parametrize("pair", [(inf, -inf), (3.0, -3.0)])
-def test_signs_are_no_trouble(pair: tuple[float, float]) -> None:
+def test_values_of_either_sign_are_handled(pair: tuple[float, float]) -> None:
     loop = Loop()
     code = loop.step(lambda run: loop.loss(pair[run - 1], reject=lambda value: abs(value) > 2))
     assert code == (False, True, 17)
@@ -106,7 +106,7 @@ def test_spikes_are_found_long_after_the_start() -> None:
     assert not large(torch.tensor(nan))
 
 
-def test_what_is_usual_is_known_to_the_machine_of_the_next_round() -> None:
+def test_spike_baselines_persist_across_rounds() -> None:
     machine = Loop().machine
     for machine.current_iteration in range(100):
         machine.is_unexpectedly_large(torch.tensor(1.0), 10.0, "gradients")
@@ -115,7 +115,7 @@ def test_what_is_usual_is_known_to_the_machine_of_the_next_round() -> None:
 
 
 def test_nothing_of_a_rejected_step_stays_in_memory() -> None:
-    """A result of Megatron's keeps its whole graph alive until the next one is rejected."""
+    """Megatron's own state machine keeps a rejected result's graph alive until the next rejection."""
     loop = Loop()
     activations: list[weakref.ref[torch.Tensor]] = []
 
@@ -156,7 +156,7 @@ def test_determinism_is_measured(capfd: pytest.CaptureFixture[str]) -> None:
     loop.step(lambda run: loop.loss(1.0))
     loop.machine.set_mode(RerunMode.REPORT_DETERMINISM_STATS)
     loop.step(lambda run: loop.loss(1.0 + run))
-    assert "loss in 1 (by 0.33 at most)" in capfd.readouterr().err
+    assert "loss differed in 1 (relative difference up to 0.33)" in capfd.readouterr().err
 
 
 def test_errors_are_injected() -> None:
@@ -167,12 +167,12 @@ def test_errors_are_injected() -> None:
     assert persistent.step(lambda run: persistent.loss(1.0)) == (False, True, 17)
 
 
-def test_an_injected_error_that_was_harmless_spoils_no_later_verdict(capfd: pytest.CaptureFixture[str]) -> None:
+def test_a_harmless_injected_error_does_not_affect_later_checks(capfd: pytest.CaptureFixture[str]) -> None:
     loop = Loop(error_injector=RerunErrorInjector(2, RerunDiagnostic.PERSISTENT_ERROR))
     loop.step(lambda run: loop.loss(1.0))
     assert loop.step(lambda run: loop.loss(1.0, fatal=False)) == (False, False, 0)
     assert loop.step(lambda run: loop.loss(nan if run == 1 else 1.0)) == (False, False, 0)
-    assert "in step 3, but not when it ran again" in capfd.readouterr().err
+    assert "in step 3, but the rerun was accepted" in capfd.readouterr().err
 
 
 @pytest.mark.parametrize(
@@ -183,25 +183,25 @@ def test_an_injected_error_that_was_harmless_spoils_no_later_verdict(capfd: pyte
         (RerunDiagnostic.CORRECT_RESULT, [(0, 1), (0, 2), (1, 1), (1, 2)]),
     ],
 )
-def test_an_injected_error_comes_again_as_its_kind_does(kind: RerunDiagnostic, hit: list[tuple[int, int]]) -> None:
-    """Each hit is a round and a run of step 10, which is one of rank 1's."""
+def test_an_injected_error_recurs_according_to_its_type(kind: RerunDiagnostic, hit: list[tuple[int, int]]) -> None:
+    """Each hit is a (round, run) pair of step 10, in which the error is injected on rank 1."""
     hits = partial(RerunErrorInjector(10, kind).hits, step=10, world_size=4)
     assert [(round, run) for round in (0, 1) for run in (1, 2) if hits(round=round, run=run, rank=1)] == hit
     assert not any(hits(round=0, run=1, rank=rank) for rank in (0, 2, 3))
 
 
-def test_nothing_is_silently_without_effect() -> None:
-    with pytest.raises(TypeError, match="a list_iterator cannot be read again: wrap it"):
+def test_unsupported_arguments_are_refused() -> None:
+    with pytest.raises(TypeError, match="a list_iterator cannot be rewound for a rerun: wrap it"):
         Loop().machine.should_run_forward_backward(iter([1]))  # pyright: ignore[reportArgumentType]
     with pytest.raises(ValueError, match="error_injection_rate=100 has no effect with mode=disabled"):
         rerun.initialize_rerun_state_machine(error_injector=RerunErrorInjector(100))
-    with pytest.raises(ValueError, match="no such file is written"):
+    with pytest.raises(ValueError, match="tracker files are not supported"):
         rerun.initialize_rerun_state_machine(result_rejected_tracker_filename="log")
-    with pytest.raises(ValueError, match="no such file is written"):
+    with pytest.raises(ValueError, match="tracker files are not supported"):
         rerun.RerunStateMachine.get_skipped_iterations_from_tracker_file("log")
 
 
-def test_megatron_s_checkpoints_hold_nothing_of_it() -> None:
+def test_nothing_is_stored_in_megatron_checkpoints() -> None:
     machine = Loop().machine
     assert machine.state_dict(None, "torch_dist", force=True) is None  # type: ignore[func-returns-value]
     assert not machine.validate_state_dict({"mode": "validate_results"})
@@ -209,7 +209,7 @@ def test_megatron_s_checkpoints_hold_nothing_of_it() -> None:
     assert machine.get_mode() is VALIDATE, "the trainer's, not that of the checkpoint"
 
 
-def test_microbatches_come_again_from_every_stage_and_must_not_be_changed() -> None:
+def test_microbatches_are_replayed_for_every_stage_and_must_not_be_changed() -> None:
     """With a virtual pipeline there are several iterators, and none where a stage reads nothing."""
     machine = Loop().machine
     stages = [RerunDataIterator(iter([torch.ones(1), torch.zeros(1)])), None, RerunDataIterator(iter([1, 2]))]
