@@ -1,6 +1,6 @@
-"""The demonstration: the same small training twice, left alone and broken in four ways, with the same end.
+"""Trains a small model twice, without faults and with four injected faults, and checks that the weights are identical.
 
-`bin/demo` runs this. Four ranks of examples/train_gpt.py, on this machine; it takes a minute or two.
+`bin/demo` runs this script. It starts four ranks of examples/train_gpt.py on this machine, and takes a minute or two.
 """
 
 import argparse
@@ -18,7 +18,7 @@ STEPS = 160
 PLAN = HERE / "chaos.toml"
 SETTINGS = ["--granularity=rank", "--soft-timeout=3", "--hard-timeout=6"]
 SETTINGS += ["--rank-section-timeouts=step=3", "--rank-out-of-section-timeout=3"]
-"""A hang is found after 3 s, in a step and between two."""
+"""Detect a hang after 3 s, both inside a step and between steps."""
 
 
 def title(text: str) -> None:
@@ -28,17 +28,17 @@ def title(text: str) -> None:
 QUIET = {
     "OMP_NUM_THREADS": "1",
     "PYTHONWARNINGS": "ignore",
-    # torch asks the name server for the name of 127.0.0.1, and waits 5 s for an answer that was lost; TCP loses none.
+    # Use TCP for DNS: torch looks up the name of 127.0.0.1, and waits 5 s if a UDP reply is lost.
     "RES_OPTIONS": "use-vc",
 }
 
 
 def run(folder: Path, plan: Path | None = None) -> tuple[str, str]:
-    """Train under `perdure run`, broken by a plan, and show what it says.
+    """Train under `perdure run`, inject the faults in `plan`, and print the job's output.
 
-    Returns the trainer's final line, and the report of the plan.
+    Return the trainer's final line and the report of `perdure chaos`.
     """
-    (folder / "run").mkdir(parents=True)  # where `perdure chaos` finds that a job is to begin
+    (folder / "run").mkdir(parents=True)  # `perdure chaos` waits for a job in this directory
     trainer = [str(HERE / "train_gpt.py"), f"--steps={STEPS}"]
     perdure = [*PERDURE, "run", f"--nproc={RANKS}", f"--run-dir={folder / 'run'}", *SETTINGS]
     perdure += [f"--save={folder / 'checkpoints'}", "--save-interval=20", "--most-recent-k=2"]
@@ -47,7 +47,7 @@ def run(folder: Path, plan: Path | None = None) -> tuple[str, str]:
     final = report = ""
     started = time.monotonic()
     chaos = None
-    if plan is not None:  # it waits for the job
+    if plan is not None:  # start this first; it waits for the job
         words = [*PERDURE, "chaos", str(plan), f"--run-dir={folder / 'run'}"]
         chaos = subprocess.Popen(words, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, text=True)
     with subprocess.Popen(command, env=environment, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True) as job:
@@ -59,39 +59,41 @@ def run(folder: Path, plan: Path | None = None) -> tuple[str, str]:
     if chaos is not None:
         report = chaos.communicate()[0]
     if job.returncode != 0 or not final:
-        sys.exit(f"the training ended with exit code {job.returncode}; its files are in {folder}")
+        sys.exit(f"training failed with exit code {job.returncode}; its files are in {folder}")
     print(f"\n  took {time.monotonic() - started:.0f} s")
     return final, report
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description="Train a small GPT on four ranks, break it, and see it recover.")
+    parser = argparse.ArgumentParser(
+        description="Train a small GPT on four ranks, inject faults, and watch it recover."
+    )
     default = HERE.parent / "perdure-runs" / "demo"
-    parser.add_argument("--folder", type=Path, default=default, help="for journals and checkpoints; emptied first")
+    parser.add_argument("--folder", type=Path, default=default, help="output directory; earlier runs are replaced")
     options = parser.parse_args()
     folder: Path = options.folder
     for part in ("undisturbed", "broken"):
         shutil.rmtree(folder / part, ignore_errors=True)
 
-    title(f"1. A training of {STEPS} steps on {RANKS} ranks, undisturbed")
+    title(f"1. Train for {STEPS} steps on {RANKS} ranks, without faults")
     undisturbed, _ = run(folder / "undisturbed")
 
-    title(f"2. The same, broken by {PLAN.name}")
+    title(f"2. Train again, injecting the faults in {PLAN.name}")
     broken, report = run(folder / "broken", PLAN)
 
-    title("3. What happened, told from the journal: perdure inspect")
+    title("3. The job history, read from the journal: perdure inspect")
     subprocess.run([*PERDURE, "inspect", str(folder / "broken" / "run" / "journal")], check=True)
 
-    title("4. What came of each fault: perdure chaos")
+    title("4. The outcome of each fault: perdure chaos")
     print(report)
 
-    title("5. How it ended")
-    print(f"  undisturbed:  {undisturbed}")
-    print(f"  broken:       {broken}")
-    print(f"  files:        {folder}\n")
+    title("5. Final results")
+    print(f"  without faults:  {undisturbed}")
+    print(f"  with faults:     {broken}")
+    print(f"  files:           {folder}\n")
     if undisturbed != broken:
-        sys.exit("DIFFERENT: a fault has left its mark on the training.")
-    print("  The same, to the bit.\n")
+        sys.exit("DIFFERENT: the faults changed the result of training.")
+    print("  The final weights are bitwise identical.\n")
 
 
 if __name__ == "__main__":

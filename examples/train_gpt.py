@@ -1,15 +1,15 @@
-"""A small GPT, trained on the text of Python's own standard library: the example trainer of perdure.
+"""perdure's example trainer: a small GPT, trained on the source of Python's standard library.
 
-    python examples/train_gpt.py                                    # one process, nobody watches, nothing is saved
+    python examples/train_gpt.py                                    # one process, no fault tolerance, no checkpoints
     perdure run --nproc 4 --save $PWD/checkpoints --save-interval 20 -- python examples/train_gpt.py
                                                                     # four ranks that recover in place
 
-A run that is broken on the way ends with the same parameters, to the bit, as one that is not (same world size), because
+At the same world size, a run with faults ends with bitwise the same parameters as a run without, because:
 
-- the training function can be called again at any time: all that it needs it makes itself or reads from a checkpoint;
-- what a step does depends on its number alone: the data it reads and the random numbers of its dropout;
-- a checkpoint is whole or absent, and all ranks resume from the same one: `round.checkpointer` sees to both;
-- a step whose loss cannot be right runs again, before the optimizer uses it: see `round.replayable`.
+- The training function can be restarted at any time: it builds all its state or restores it from a checkpoint.
+- The step number alone determines a step's data and dropout masks.
+- `round.checkpointer` commits checkpoints atomically, and all ranks resume from the same one.
+- `round.replayable` reruns a step with an implausible loss before the optimizer uses its gradients.
 """
 
 import argparse
@@ -30,7 +30,7 @@ import perdure
 
 VOCABULARY = 256  # bytes
 CORPUS_BYTES = 2_000_000
-UNLIKELY_LOSS = 50.0  # who guesses at random has ln(VOCABULARY) = 5.5
+UNLIKELY_LOSS = 50.0  # random guessing gives ln(VOCABULARY) = 5.5
 ALONE = {"RANK": "0", "WORLD_SIZE": "1", "LOCAL_RANK": "0", "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": "0"}
 
 
@@ -71,7 +71,7 @@ class GPT(nn.Module):
 
 
 def read_corpus() -> Tensor:
-    """The first CORPUS_BYTES of the standard library's top-level modules, in the order of their names."""
+    """Return the first CORPUS_BYTES of the standard library's top-level modules, sorted by name."""
     text = bytearray()
     for path in sorted(Path(sysconfig.get_paths()["stdlib"]).glob("*.py")):
         text += path.read_bytes()
@@ -81,15 +81,15 @@ def read_corpus() -> Tensor:
 
 
 def batch_of(step: int, corpus: Tensor, rank: int, world_size: int, size: int, context: int) -> tuple[Tensor, Tensor]:
-    """This rank's part of the step's global batch, which depends on nothing but the step."""
-    dice = torch.Generator().manual_seed(step)
-    starts = torch.randint(len(corpus) - context, (size * world_size,), generator=dice)[rank::world_size]
+    """Return this rank's part of the global batch, which depends only on the step number."""
+    generator = torch.Generator().manual_seed(step)
+    starts = torch.randint(len(corpus) - context, (size * world_size,), generator=generator)[rank::world_size]
     windows = torch.stack([corpus[start : start + context + 1] for start in starts.tolist()]).long()
     return windows[:, :-1], windows[:, 1:]
 
 
 def state_of(model: nn.Module, optimizer: torch.optim.Optimizer) -> dict[str, Any]:
-    """What a checkpoint holds. Its tensors are the ones in use, so restoring into it restores these."""
+    """Return the state to checkpoint. It refers to the live tensors, so a restore updates them in place."""
     of_model, of_optimizer = get_state_dict(model, optimizer)
     return {"model": of_model, "optimizer": of_optimizer}
 
@@ -128,8 +128,8 @@ def train(round: perdure.Round, options: argparse.Namespace) -> Result:
         def loss_of(tokens: Tensor, targets: Tensor) -> Tensor:
             return parallel(tokens.to(device), targets.to(device))
 
-        # DDP lays out its gradient buckets anew after its first backward pass, and the layout decides in which order
-        # gradients are summed. Spend that pass here, or the first step after a resume would round differently.
+        # DDP rebuilds its gradient buckets after the first backward pass, which changes the order of summation.
+        # Run that pass here, or the first step after a resume would round differently.
         loss = loss_of(*batch(0))
         loss.backward()
 
@@ -168,13 +168,13 @@ def main() -> None:
     parser.add_argument("--context", type=int, default=64, help="bytes per sequence")
     options = parser.parse_args()
     for name, value in ALONE.items():
-        os.environ.setdefault(name, value)  # a launcher, and perdure before each round, know better
+        os.environ.setdefault(name, value)  # defaults for a run without a launcher
     torch.set_num_threads(1)
     os.environ.setdefault("CUBLAS_WORKSPACE_CONFIG", ":4096:8")  # deterministic matrix products on a GPU
     torch.use_deterministic_algorithms(True)
 
     result = train(options)
-    if result is not None and result.rank == 0:  # a reserve that never got a seat has no result
+    if result is not None and result.rank == 0:  # a hot spare that was never assigned a rank returns None
         print(f"final step={result.step} loss={result.loss:.6f} digest={result.digest}", flush=True)
 
 

@@ -1,6 +1,6 @@
-"""Submits a training with NeMo-Run, under perdure: python examples/slurm/submit_with_nemo_run.py -- train.py
+"""Submits a perdure job with NeMo-Run: python examples/slurm/submit_with_nemo_run.py -- train.py
 
-It needs `pip install 'perdure[nemo]'`. Call it in a folder that all nodes share.
+Requires perdure's `nemo` extra. Run it from a directory that all nodes share.
 """
 
 import argparse
@@ -17,7 +17,7 @@ def main() -> None:
     parser.add_argument("--nodes", type=int, default=4)
     parser.add_argument("--nproc", type=int, default=2, help="ranks on each node")
     parser.add_argument("--account", default="none")
-    parser.add_argument("--only-print", action="store_true", help="print the batch script, and submit nothing")
+    parser.add_argument("--only-print", action="store_true", help="print the batch script without submitting it")
     parser.add_argument("program", nargs="*", default=["examples/train_gpt.py"])
     args = parser.parse_args()
 

@@ -1,6 +1,6 @@
-"""Submits a training with submitit, under perdure: python examples/slurm/submit_with_submitit.py -- python train.py
+"""Submits a perdure job with submitit: python examples/slurm/submit_with_submitit.py -- python train.py
 
-It needs `pip install submitit`. Call it in a folder that all nodes share.
+Requires `pip install submitit`. Run it from a directory that all nodes share.
 """
 
 import argparse
@@ -25,12 +25,12 @@ def main() -> None:
         time=8 * 60,
         setup=[srun_function()],
         srun_args=["--no-kill", "--wait=0", LAST],
-        # submitit itself would queue the job again after a warning, and each time from the beginning.
+        # Override submitit's signal: its own handler would requeue the job and start it from the beginning.
         additional_parameters={"no-kill": True, "signal": "B:USR1@60"},
     )
     command = ["perdure", "run", "--nproc", str(args.nproc), "--", *args.program]
     job = executor.submit(submitit.helpers.CommandFunction(command))
-    print(f"job {job.job_id}; what it prints: {job.paths.stdout}")
+    print(f"submitted job {job.job_id}; output: {job.paths.stdout}")
 
 
 if __name__ == "__main__":

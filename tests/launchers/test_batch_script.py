@@ -36,7 +36,7 @@ def test_the_request_appears_in_the_script() -> None:
         "#SBATCH --signal=B:USR1@90",
         "#SBATCH --time=8:00:00",
         "#SBATCH --exclusive",
-        "ranks_per_task=${RANKS_PER_TASK:-8} # as many as a node has GPUs",
+        "ranks_per_task=${RANKS_PER_TASK:-8} # the number of GPUs per node",
         "export PERDURE_SAVE='/a b'",
         """[ $# -gt 0 ] || set -- python -c 'a '"'"'b'""",
     ]
