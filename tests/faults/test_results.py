@@ -55,7 +55,7 @@ def test_a_flipped_bit_of_a_gradient_is_found_by_replay(launch: Callable[..., Jo
     assert clean == mended, "to the bit"
     told = [(line["step"], line["verdict"], line["slot"]) for line in job.log("result")]
     assert told == [(4, "transient", "n1/0"), (8, "needs another device", "n1/0"), (8, "persistent", "n2/0")]
-    assert "not the same twice (gradient of module.0.weight)" in job.log("result")[0]["text"]
+    assert "not reproducible (gradient of module.0.weight)" in job.log("result")[0]["text"]
 
 
 def test_another_learning_rate_and_data_that_begin_anew(launch: Callable[..., Job], tmp_path: Path) -> None:
@@ -83,4 +83,4 @@ def test_another_learning_rate_and_data_that_begin_anew(launch: Callable[..., Jo
     job.say("published")
     assert job.wait_end() == 97
     assert job.wait_log("fault", "step 4 has lr 0.2 here, but lr 0.1 on 1 rank")["rank"] == 1
-    assert "comes again after the restore" in job.reason()
+    assert "is repeated after the restore" in job.reason()

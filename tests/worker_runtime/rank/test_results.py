@@ -35,7 +35,7 @@ def test_step_faults_are_reported_as_missed_without_replayable(mode: str, why: s
 @pytest.mark.parametrize(("given", "named"), [((), "nothing"), (([nn.Linear(1, 1)],), "list")])
 def test_without_the_model_gradients_would_count_twice(given: tuple[nn.Module, ...], named: str) -> None:
     results = Results(lambda checked: None, lambda level, text: None)
-    with pytest.raises(CannotReplay, match=f"takes the model itself, as a module of torch, not {named}"):
+    with pytest.raises(CannotReplay, match=f"takes the model as a torch.nn.Module, not {named}"):
         results.run(1, iter(()), given)
 
 
