@@ -73,6 +73,31 @@ def test_a_rank_that_ends_first_does_not_cut_the_others_short(launch, first):
     assert job.log("complete") == []
 
 
+SAVES_SLOWLY = """
+@perdure.resilient
+def train(round):
+    heard = []
+    signal.signal(signal.SIGTERM, lambda *_: heard.append(True))
+    tell("entered", round)
+    while not heard:
+        round.ping(1)
+        time.sleep(0.005)
+    time.sleep(5)  # stands for a save that outlasts hard_timeout
+    tell("saved", round)
+
+train()
+"""
+
+
+def test_hang_timeouts_do_not_shorten_the_time_to_save(launch):
+    job = launch(SAVES_SLOWLY, nproc=1, preempt_time=100, soft_timeout=2, hard_timeout=3)
+    job.wait_round(0)
+    job.wait_log("running")
+    job.agents["n0"].send_signal(signal.SIGTERM)
+    assert job.wait_end() == 143
+    assert len(job.events("saved")) == 1
+
+
 def test_an_unmodified_script_that_dies_of_sigterm_is_not_logged_as_complete(launch):
     job = launch('tell("entered"); wait_said("never")', head=SCRIPT, nproc=2)
     job.wait_round(0)

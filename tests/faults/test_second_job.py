@@ -83,8 +83,8 @@ def test_the_next_job_has_back_what_each_rank_saved(launch: Callable[..., Job], 
     assert first.wait_end(LONG_S) == 0
     log = [f"{line['level']}: {line['text']}" for line in first.log()]
     assert any("loader.offset" in text and "saved separately for each rank" in text for text in log), log
-    [lost] = [text for text in log if "only one rank's was saved" in text]
-    assert '"big"' in lost, "the same in the first save, and another on each rank in the second"
+    [separate] = [text for text in log if "saved separately" in text and '"big"' in text]
+    assert '"loader.offset"' in separate, "the same in the first save, and another on each rank in the second"
     [told] = [text for text in log if "runs code" in text]
     assert "meter" in told
     assert "__main__.Meter" in told

@@ -83,6 +83,10 @@ class SlotWatchdog:
         fault, limits = local.state.fault, self._job.limits
         is_hung = fault is not None and fault.kind is FaultKind.SOFT_HANG
         is_interrupted = local.interrupted >= local.state.round
+        if local.state.own_handler and self._job.directive.ends and not is_interrupted:
+            # The trainer saves by its own means and does not ping meanwhile. `preempt_time` bounds that instead.
+            local.check_at = None if local.killing else now + limits.shortest_s
+            return False
         with_ping = is_hung or not is_interrupted
         # A section may legitimately have run for long before the interrupt, so count the timeout from the interrupt.
         start = local.interrupted_at if not with_ping and (progress.has_own_limits or progress.is_starting) else 0.0
