@@ -1,4 +1,4 @@
-"""Skips what this machine cannot run, with the reason; a test that needs something says so with a marker."""
+"""Shared pytest setup. Tests declare their requirements with markers and are skipped if these are not met."""
 
 import gc
 import os
@@ -11,12 +11,12 @@ from pathlib import Path
 import pytest
 from hypothesis import HealthCheck, settings
 
-# torch asks the name server for the name of 127.0.0.1 whenever it connects to a store, and waits 5 s for an answer that
-# was lost. Over TCP none is lost, and where there is no answer that is known at once.
+# On each connection to a store, torch does a reverse lookup of 127.0.0.1 and waits 5 s if the UDP reply is lost. DNS
+# over TCP loses no replies and fails at once if there is no server.
 os.environ.setdefault("RES_OPTIONS", "use-vc")
 
-# Of what is imported and collected nothing is garbage, and torch alone is a million objects: to look for garbage among
-# them took a third of the time before the first test, and more later.
+# Imports and collection create no garbage, and torch alone has a million objects. With the default threshold, garbage
+# collection took a third of the time before the first test.
 gc.set_threshold(100_000, 10, 10)
 
 
@@ -25,29 +25,29 @@ def pytest_collection_finish() -> None:
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    """What the tests start has a temporary folder of its own, since processes that are killed leave things there."""
+    """Give child processes a private temporary directory, because killed processes leave files behind."""
     if config.getoption("--cold"):
         os.environ["TESTS_START_COLD"] = "1"
     if not hasattr(config, "workerinput"):  # workers inherit it
-        tempfile.gettempdir()  # this process keeps to the usual one: people look into tmp_path
+        tempfile.gettempdir()  # cache the default, so that tmp_path stays where developers look for it
         os.environ["TMPDIR"] = folder = tempfile.mkdtemp(prefix="perdure-")
         config.add_cleanup(lambda: shutil.rmtree(folder, ignore_errors=True))
 
 
-# A busy machine makes examples slow, which says nothing about the code.
+# Slow examples indicate a busy machine, not a defect.
 settings.register_profile("perdure", deadline=None, suppress_health_check=[HealthCheck.too_slow])
 settings.load_profile("perdure")
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    parser.addoption("--rewrite-docs", action="store_true", help="write what docs/ has of the code's declarations anew")
+    parser.addoption("--rewrite-docs", action="store_true", help="regenerate the generated parts of docs/")
     parser.addoption("--cold", action="store_true", help="every trainer imports torch itself: see tests/warm.py")
 
 
 def take_signals_as_a_terminal_would() -> None:
-    """What the tests start must not inherit that signals are ignored or blocked, as under nohup or behind `&`.
+    """Keep child processes from inheriting ignored or blocked signals, as under nohup or in a background job.
 
-    A handler is not inherited through exec, unlike SIG_IGN: this process goes on ignoring what it was told to ignore.
+    Unlike SIG_IGN, a handler does not survive exec. An empty handler therefore ignores the signal in this process only.
     """
     signal.pthread_sigmask(signal.SIG_SETMASK, ())
     signal.signal(signal.SIGINT, signal.default_int_handler)
@@ -61,13 +61,13 @@ take_signals_as_a_terminal_would()
 
 @pytest.fixture
 def memory() -> Iterator[Path]:
-    """A folder in memory: on a busy disk an fsync may take seconds."""
+    """Yield a directory in /dev/shm, because an fsync on a busy disk can take seconds."""
     with tempfile.TemporaryDirectory(dir="/dev/shm") as folder:
         yield Path(folder)
 
 
 def missing() -> dict[str, str]:
-    """Marker -> why its tests cannot run here."""
+    """Map each marker whose tests cannot run on this machine to the reason."""
     reasons: dict[str, str] = {}
     if not os.environ.get("SLURM_CONF"):
         reasons["slurm"] = "no Slurm cluster: SLURM_CONF is not set"
@@ -79,14 +79,14 @@ def missing() -> dict[str, str]:
 
 
 OF_FOLDER = {"faults": "fault", "slurm": "slurm"}
-"""Markers that all tests in a folder have."""
+"""Directory name -> the marker that all its tests get."""
 
 ONE_AT_A_TIME = ("netns", "slurm")
-"""Markers of tests that share something of this machine: its addresses, the nodes of its cluster."""
+"""Markers of tests that run serially because they share network addresses or Slurm nodes."""
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    # These bear no other children, so they come before the templates of tests/warm.py are started.
+    # The agent tests tolerate no other child processes, so they run before tests/warm.py starts its templates.
     items.sort(key=lambda item: not item.nodeid.startswith("tests/worker_runtime/agent/"))
     for item in items:
         if marker := OF_FOLDER.get(item.path.parent.name):

@@ -1,4 +1,4 @@
-"""The rules of the house that a tool can check: who may import whom, which names are there, what is packaged."""
+"""Project rules that a tool can check: import layers, naming and packaging."""
 
 import ast
 import functools
@@ -57,15 +57,15 @@ IMPURE = frozenset(
         "uuid",
     }
 )
-"""Modules of the standard library that read a clock, do IO, or bring chance or threads: not for the core."""
+"""Standard modules that the core must not import, because they involve clocks, IO, randomness or threads."""
 
 of_one_reading = pytest.mark.xdist_group("house")
-"""Rules about every file: they run where the files are parsed already."""
+"""Runs the whole-tree checks in one xdist worker, so that they share the parsed files."""
 
 NESTING = 4
 BLOCKS = (ast.If, ast.For, ast.AsyncFor, ast.While, ast.With, ast.AsyncWith, ast.Try, ast.Match)
 APART = (ast.expr, ast.FunctionDef, ast.AsyncFunctionDef)
-"""Expressions hold no blocks, and functions in a function are measured by themselves."""
+"""Nodes that `depth` skips: expressions contain no blocks, and nested functions are measured separately."""
 
 
 def files_of(*folders: str) -> list[Path]:
@@ -78,18 +78,18 @@ def name_of(path: Path) -> str:
 
 @functools.cache
 def parsed(path: Path) -> ast.Module:
-    """Several rules read the same file, and to parse all of them takes a second."""
+    """Parse a file. Cached, because parsing all files takes a second."""
     return ast.parse(path.read_text())
 
 
 @functools.cache
 def nodes_of(path: Path) -> tuple[ast.AST, ...]:
-    """All of a file; to walk through all files takes another second."""
+    """Return all AST nodes of a file. Cached, because walking all files takes a second."""
     return tuple(ast.walk(parsed(path)))
 
 
 def imports_of(path: Path) -> Iterator[str]:
-    """Every module that `path` imports, by its full name; ours start with `perdure.`."""
+    """Yield the absolute name of every module that `path` imports."""
     package = ["perdure", *path.relative_to(ROOT).parent.parts]
     for node in nodes_of(path):
         if isinstance(node, ast.Import):
@@ -97,12 +97,12 @@ def imports_of(path: Path) -> Iterator[str]:
         elif isinstance(node, ast.ImportFrom):
             base = package[: len(package) - node.level + 1] if node.level else []
             module = ".".join([*base, *([node.module] if node.module else [])])
-            # `from ..protocol import names` may name modules: the longer name is the one to judge.
+            # `from ..protocol import names` may import modules, so check the longer name.
             yield from (f"{module}.{alias.name}" for alias in node.names) if node.level else [module]
 
 
 @of_one_reading
-def test_folders_import_only_what_they_may() -> None:
+def test_packages_import_only_allowed_layers() -> None:
     wrong: list[str] = []
     for path in files_of(*PACKAGE_FOLDERS):
         home = path.relative_to(ROOT).parts[0]
@@ -114,7 +114,7 @@ def test_folders_import_only_what_they_may() -> None:
 
 
 @of_one_reading
-def test_what_we_ask_of_linux_knows_nothing_of_ours() -> None:
+def test_protocol_host_imports_no_other_perdure_module() -> None:
     allowed = sys.stdlib_module_names | {"msgspec"}
     wrong = [
         f"{name_of(path)} imports {module}"
@@ -126,7 +126,7 @@ def test_what_we_ask_of_linux_knows_nothing_of_ours() -> None:
 
 
 @of_one_reading
-def test_inside_the_package_imports_of_ours_are_relative() -> None:
+def test_imports_within_the_package_are_relative() -> None:
     wrong: list[str] = []
     for path in files_of(*PACKAGE_FOLDERS):
         for node in nodes_of(path):
@@ -148,11 +148,11 @@ def test_the_core_is_pure() -> None:
 
 
 Arrows = dict[Path, set[Path]]
-"""Who imports whom; imports for type checkers count as well."""
+"""Import graph: file -> the files that it imports, including under TYPE_CHECKING."""
 
 
 def arrows_in(folder: str) -> Arrows:
-    """Between the files below `folder`."""
+    """Return the import graph of the files under `folder`."""
     files = {".".join(("perdure", *path.relative_to(ROOT).with_suffix("").parts)): path for path in files_of(folder)}
     files = {name.removesuffix(".__init__"): path for name, path in files.items()}
     return {
@@ -176,14 +176,14 @@ def circles(arrows: Arrows) -> list[list[str]]:
 
 @of_one_reading
 @pytest.mark.parametrize("folder", PACKAGE_FOLDERS)
-def test_no_files_import_each_other_in_a_circle(folder: str) -> None:
+def test_no_import_cycles_between_files(folder: str) -> None:
     assert circles(arrows_in(folder)) == []
 
 
 @of_one_reading
 @pytest.mark.parametrize("folder", PACKAGE_FOLDERS)
-def test_no_folders_import_each_other_in_a_circle(folder: str) -> None:
-    """A folder and those inside of it count as one."""
+def test_no_import_cycles_between_directories(folder: str) -> None:
+    """Imports between a directory and its subdirectories do not count."""
     between: Arrows = {}
     for path, targets in arrows_in(folder).items():
         others = {target.parent for target in targets}
@@ -194,7 +194,7 @@ def test_no_folders_import_each_other_in_a_circle(folder: str) -> None:
 
 @of_one_reading
 def test_no_two_classes_have_the_same_name() -> None:
-    """One word for one thing. A rank's `Round` and the controller's `RoundState` are two."""
+    """Distinct concepts get distinct names, like a rank's `Round` and the controller's `RoundState`."""
     homes: dict[str, list[str]] = {}
     for path in files_of(*PACKAGE_FOLDERS):
         for node in nodes_of(path):
@@ -205,7 +205,7 @@ def test_no_two_classes_have_the_same_name() -> None:
 
 @of_one_reading
 def test_every_member_of_an_enum_is_used() -> None:
-    """A kind of fault, say, that nobody ever states, is a word without a speaker."""
+    """An unused member, such as a fault kind that is never reported, is dead code."""
     attributes, members = set[str](), dict[str, str]()
     for path in files_of(*PACKAGE_FOLDERS):
         for node in nodes_of(path):
@@ -230,8 +230,8 @@ def test_every_member_of_an_enum_is_used() -> None:
     ],
 )
 def test_every_message_has_a_reader(messages: UnionType, reader: str) -> None:
-    """Who gets it tells it from the others, or has a function for it."""
-    known = {"Acknowledge"}  # its envelope says it all
+    """The receiver matches on the message type or has a function that takes it."""
+    known = {"Acknowledge"}  # only its envelope matters
     for node in (node for path in files_of(reader) for node in nodes_of(path)):
         match node:
             case ast.MatchClass(cls=kind) | ast.Call(func=ast.Name("isinstance"), args=[_, kind]):
@@ -242,8 +242,8 @@ def test_every_message_has_a_reader(messages: UnionType, reader: str) -> None:
 
 
 @of_one_reading
-def test_every_word_of_the_beat_page_is_read() -> None:
-    """Somewhere its number is used for something else than a store."""
+def test_every_word_of_the_heartbeat_page_is_read() -> None:
+    """Each index constant is used somewhere other than in an assignment target."""
     nodes = [node for path in files_of("worker_runtime") for node in nodes_of(path)]
     stores = [node for node in nodes if isinstance(node, ast.Subscript) and isinstance(node.ctx, ast.Store)]
     in_stores = {each for node in stores for each in ast.walk(node.slice)}
@@ -259,7 +259,7 @@ def functions_of(path: Path) -> Iterator[ast.FunctionDef | ast.AsyncFunctionDef]
 
 
 def depth(node: ast.AST, around: int = 0) -> int:
-    """How many blocks are inside each other; an `elif` stands beside its `if`, not in it."""
+    """Return the maximum nesting depth of blocks. An `elif` is at the depth of its `if`."""
     deepest = around
     for field, value in ast.iter_fields(node):
         for child in value if isinstance(value, list) else [value]:
@@ -282,12 +282,12 @@ def test_nesting_is_shallow() -> None:
 
 
 @of_one_reading
-def test_every_module_begins_with_what_it_is_for() -> None:
+def test_every_module_has_a_docstring() -> None:
     wrong = [name_of(path) for path in files_of(*CODE_FOLDERS) if ast.get_docstring(parsed(path)) is None]
     assert wrong == []
 
 
-def test_tests_stand_where_their_modules_do() -> None:
+def test_test_files_mirror_the_package_layout() -> None:
     """tests/x/test_module.py, or test_module_topic.py, is about x/module.py."""
     strange: list[str] = []
     for path in files_of(*(f"tests/{folder}" for folder in PACKAGE_FOLDERS)):
@@ -299,29 +299,29 @@ def test_tests_stand_where_their_modules_do() -> None:
     assert strange == []
 
 
-def test_every_folder_is_on_the_map() -> None:
+def test_design_doc_lists_every_directory() -> None:
     _, drawn, _ = (ROOT / "docs" / "design.md").read_text().split("```", 2)
     assert {path.parent.name for path in files_of(*PACKAGE_FOLDERS)} == set(re.findall(r"(\w+)/", drawn))
 
 
 def test_every_module_is_packaged() -> None:
-    """A folder that pyproject.toml does not list is there in an editable install, and missing from the wheel."""
+    """A directory that pyproject.toml omits works in an editable install but is missing from the wheel."""
     setuptools = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["setuptools"]
     needed = {".".join(("perdure", *path.relative_to(ROOT).parent.parts)) for path in files_of(*PACKAGE_FOLDERS)}
     assert sorted(needed | {"perdure"}) == sorted(setuptools["packages"])
     bare = [
         name for name in needed if not (ROOT / name.replace(".", "/").removeprefix("perdure/") / "__init__.py").exists()
     ]
-    assert bare == [], "folders without __init__.py"
+    assert bare == [], "directories without __init__.py"
 
 
 def test_no_module_of_bin_has_a_name_of_the_standard_library() -> None:
-    """Python puts a script's own folder first on its path: bin/inspect.py would replace the standard module."""
+    """Python puts a script's directory first on its path, so bin/inspect.py would shadow the standard module."""
     assert {path.stem for path in files_of("bin")} & sys.stdlib_module_names == {"__init__"} & sys.stdlib_module_names
 
 
 def loaded_by(code: str, *watched: str) -> list[str]:
-    """Which of the modules `watched` a fresh interpreter has loaded after `code`."""
+    """Run `code` in a new interpreter and return which of the `watched` modules it loaded."""
     script = f"{code}\nimport sys\nprint(*[name for name in {watched!r} if name in sys.modules])"
     done = subprocess.run([sys.executable, "-I", "-c", script], capture_output=True, text=True, timeout=300, check=True)
     return done.stdout.split()
@@ -333,7 +333,7 @@ def test_importing_perdure_is_light() -> None:
 
 @pytest.mark.parametrize("folder", ["worker_runtime/agent", "controller", "protocol", "bin"])
 def test_agent_controller_and_commands_never_import_torch(folder: str) -> None:
-    """Torch costs seconds and hundreds of megabytes; only ranks pay that."""
+    """Importing torch costs seconds and hundreds of megabytes, which only ranks should pay."""
     modules = [
         ".".join(("perdure", *path.relative_to(ROOT).with_suffix("").parts)).removesuffix(".__init__")
         for path in files_of(folder)
@@ -342,7 +342,7 @@ def test_agent_controller_and_commands_never_import_torch(folder: str) -> None:
 
 
 def test_importing_the_runtime_does_not_import_torch() -> None:
-    """The trainer decides when torch is imported; a reserve may wait with only what its program needs."""
+    """The trainer decides when to import torch, so a hot spare loads only what its script needs."""
     assert loaded_by("import perdure.worker_runtime", "torch", "numpy", "trio") == []
 
 
@@ -372,7 +372,7 @@ def tracked_files() -> list[Path]:
     return [path for name in listed.split("\0") if name and (path := ROOT / name).is_file()]
 
 
-def test_no_file_names_a_machine_or_leaves_work_undone() -> None:
+def test_no_file_contains_machine_paths_or_work_markers() -> None:
     wrong: list[str] = []
     for path in tracked_files():
         try:

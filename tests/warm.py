@@ -1,12 +1,11 @@
-"""Starts Python programs that have their modules imported already: to import them took most of the time of all tests.
+"""Starts Python programs with their modules already imported, because imports dominated the suite's run time.
 
-`WarmPopen` is a `subprocess.Popen` whose process is not made by exec, but forked from a *template* process, as perdure
-itself does with every rank that replaces another. It is a true child, with its own environment, arguments, descriptors
-and exit. An agent that is made in this way makes its ranks, controller, depot and fork server in this way, too.
-`LightPopen` does the same with a template that has no torch.
+`WarmPopen` is a `subprocess.Popen` that forks from a *template* process instead of calling exec, like perdure's fork
+server. The result is a real child with its own environment, arguments, file descriptors and exit status. An agent
+started this way starts its ranks, controller, checkpoint daemon and fork server in the same way. `LightPopen` uses a
+template without torch.
 
-That is for tests of what a program does, not of how it is started or what it imports when. With `--cold` all is
-started by exec.
+Do not use these to test how a program starts or what it imports. With `--cold`, everything is started by exec.
 """
 
 import atexit
@@ -50,20 +49,20 @@ WITH_TORCH = (
     "perdure.checkpoint_io.api.checkpointer",
 )
 READ_AT_IMPORT = ("TORCH_", "PYTORCH_")
-"""A program whose variables of these kinds differ from the template's is started by exec."""
+"""Prefixes of variables that torch reads at import. If they differ from the template's, exec is used."""
 READ_LATER = "TORCH_NCCL_"
-"""Variables that torch reads when it makes a process group."""
+"""Prefix of variables that torch reads only when it creates a process group."""
 OPTIONS = ("-P", "-W", "ignore")
-"""What is understood of the interpreter's options."""
+"""The supported interpreter options."""
 COLD = "TESTS_START_COLD"
 ROOM = 100_000
-"""Bytes of the template's arguments and of its environment, where /proc is to show those of a program."""
+"""Bytes reserved in the template's arguments and environment, to be overwritten so that /proc shows the program's."""
 DEADLINE_S = 300.0
 SET_SUBREAPER, GET_SUBREAPER = 36, 37
 Popen = subprocess.Popen
 
 _first_environ = dict(os.environ)
-"""Before any test has changed it."""
+"""The environment before any test has changed it."""
 _asking = threading.Lock()
 _ending = ExitStack()
 
@@ -72,7 +71,7 @@ _ending = ExitStack()
 
 
 class WarmPopen(Popen):
-    """For `perdure ...`, and `python` with a script, -c or -m; whatever else it is given is started as usual."""
+    """Forks `perdure ...` and `python` (script, -c or -m) from a template. Other commands start normally."""
 
     imports: tuple[str, ...] = WITH_TORCH
 
@@ -105,7 +104,7 @@ class LightPopen(WarmPopen):
 def run_warm(
     command: Sequence[Any], *, input: bytes | None = None, torch: bool = True, **options: Any
 ) -> subprocess.CompletedProcess[Any]:
-    """As `subprocess.run`; by default the output is captured as text."""
+    """Run a command like `subprocess.run`, capturing its output as text by default."""
     usual = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "stderr": subprocess.PIPE, "text": True}
     with (WarmPopen if torch else LightPopen)(command, **usual | options) as process:
         try:
@@ -117,7 +116,7 @@ def run_warm(
 
 @atexit.register
 def end_templates() -> None:
-    """For tests whose process must have no other children. They are started again when they are needed."""
+    """Stop the templates, for tests that tolerate no other child processes. They restart on demand."""
     _ending.close()
 
 
@@ -145,11 +144,11 @@ def _start_template(imports: tuple[str, ...]) -> socket.socket:
         process = Popen(command, env=env, pass_fds=[theirs.fileno()], stdin=subprocess.DEVNULL, start_new_session=True)
     _ending.callback(_start_template.cache_clear)
     _ending.callback(process.wait, DEADLINE_S)
-    return _ending.enter_context(ours)  # it ends when this is closed
+    return _ending.enter_context(ours)  # the template exits when this socket closes
 
 
 def _ask(template: socket.socket, request: dict[str, Any], descriptors: list[int]) -> int:
-    """The pid of the new process. It is an orphan at first, and this one adopts it."""
+    """Request a process from the template and return its pid. The caller adopts it as a subreaper."""
     prctl, was = ctypes.CDLL(None).prctl, ctypes.c_int()
     prctl(GET_SUBREAPER, ctypes.byref(was))
     prctl(SET_SUBREAPER, 1, 0, 0, 0)
@@ -158,17 +157,17 @@ def _ask(template: socket.socket, request: dict[str, Any], descriptors: list[int
         socket.send_fds(template, [json.dumps(request).encode()], descriptors)
         return int(template.recv(32))
     except BaseException:
-        end_templates()  # else the next request might get the answer to this one
+        end_templates()  # otherwise the next request could receive this reply
         raise
     finally:
         prctl(SET_SUBREAPER, was.value, 0, 0, 0)
 
 
-# ---- in the template, and in what comes from it ---------------------------------------------------------------
+# ---- code that runs in the template and its children ----
 
 
 def _serve(asked: socket.socket) -> list[str]:
-    """Fork for each request, until nobody can ask any more. Returns in the new process only, with its command."""
+    """Fork for each request until the socket closes. Return only in the new process, with its command."""
     while True:
         data, descriptors, _, _ = socket.recv_fds(asked, fork_child.LIMIT, 32)
         if not data:
@@ -192,16 +191,16 @@ def _serve(asked: socket.socket) -> list[str]:
 
 
 def _become(request: dict[str, Any], descriptors: list[int], said: int) -> list[str]:
-    """What exec and the start of an interpreter would do. said: gets the pid, when /proc shows what it should"""
+    """Emulate exec and return the command. Write the pid to `said` once /proc shows the new program."""
     command, env = request["command"], request["env"]
-    if request["is_agent"]:  # only a descendant's orphans can be adopted: so it gets a template of its own
+    if request["is_agent"]:  # an agent needs its own template, because it can adopt only descendants
         ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         if not (template := os.fork()):
             for descriptor in (ours.detach(), said, *descriptors):
                 os.close(descriptor)
             return _serve(theirs)
         theirs.close()
-        reaper.claim_child(template)  # it is no orphan of a rank
+        reaper.claim_child(template)  # keeps the agent from treating it as a rank's orphan
 
         class OfAgent(WarmPopen):
             imports = WITH_TORCH if "torch" in sys.modules else LIGHT
@@ -215,7 +214,7 @@ def _become(request: dict[str, Any], descriptors: list[int], said: int) -> list[
     os.chdir(request["cwd"])
     os.environ.clear()
     os.environ.update(env)
-    ctypes.CDLL(None).clearenv()  # nothing may point into what is overwritten now
+    ctypes.CDLL(None).clearenv()  # no pointer may remain into the area that _show overwrites
     os.environ.update(env)
     _show(command, env)
     os.write(said, str(os.getpid()).encode())
@@ -270,11 +269,11 @@ def _run(command: list[str]) -> None:
 
 
 def _keep_at_exit() -> None:
-    """The interpreter finalizes as ever, but what was imported is not taken apart: with torch that costs 0.3 s."""
+    """Keep the imported modules alive at interpreter exit, because tearing down torch costs 0.3 s."""
     kept = [dict(vars(module)) for module in [*sys.modules.values()] if type(module) is types.ModuleType]
     ctypes.pythonapi.Py_IncRef(ctypes.py_object(kept))
     libc = ctypes.CDLL(None)
-    libc.on_exit(libc._exit, None)  # comes before the destructors of the libraries that are loaded now
+    libc.on_exit(libc._exit, None)  # runs before the destructors of the libraries loaded so far
 
 
 if __name__ == "__main__":

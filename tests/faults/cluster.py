@@ -1,4 +1,4 @@
-"""Faults of what surrounds the ranks: the controller, the agents, whole nodes."""
+"""Helpers that inject faults into the controller, the agents and whole nodes."""
 
 import os
 import signal
@@ -18,11 +18,11 @@ from .harness import DEADLINE_S, Event, Job, Seats
 from .processes import Key, command_of, lives, processes_with, state_of
 
 STARTED = 'tell("started", generation=int(os.environ["PERDURE_GENERATION"]))\n'
-"""For the beginning of a script: tells that a process has started, before it reaches the gate."""
+"""First line of a script: records that the process has started, before it reaches the restart barrier."""
 
 
 def core_of(job: Job) -> Core | None:
-    """The job's state, as its journal tells it; None before there is one."""
+    """Replay the job's journal and return the state, or None if there is no readable journal yet."""
     core = Core()
     try:
         for _, payload in read_records(job.run_dir / "journal"):
@@ -34,7 +34,7 @@ def core_of(job: Job) -> Core | None:
 
 
 def run_times_s(job: Job) -> dict[int, float]:
-    """round -> how long it ran before its fault, as the controller saw it. Of a job that has ended."""
+    """Map each round of a finished job to the seconds that it ran before its fault, by the controller's clock."""
     core, found = Core(), dict[int, float]()
     for _, payload in read_records(job.run_dir / "journal"):
         entry = decode_entry(payload)
@@ -50,7 +50,7 @@ def phase_of(job: Job) -> str:
 
 
 def reserves(job: Job) -> set[str]:
-    """Slots at the gate without a seat in the present round."""
+    """Return the slots of the hot spares."""
     core = core_of(job)
     return set() if core is None else {str(record.slot) for record in core.state.reserves}
 
@@ -60,12 +60,12 @@ def wait_phase(job: Job, phase: str) -> None:
 
 
 def stamp(job: Job) -> int:
-    """How many lines the log has: `wait_new` finds later ones."""
+    """Return the current number of log lines, to be passed to `wait_new`."""
     return len(job.log())
 
 
 def wait_new(job: Job, since: int, event: str, text: str = "", deadline_s: float = DEADLINE_S) -> str:
-    """Wait for a line of this kind with `text` in it that is newer than `stamp`; its text."""
+    """Wait for a log line of type `event` that contains `text` and follows line `since`. Return its text."""
 
     def found() -> str:
         lines = job.log()[since:]
@@ -75,21 +75,21 @@ def wait_new(job: Job, since: int, event: str, text: str = "", deadline_s: float
 
 
 def kill_controller(job: Job) -> None:
-    """SIGKILL the controller that is a process of its own."""
+    """Send SIGKILL to the standalone controller."""
     assert job.controller is not None
     job.controller.kill()
     job.controller.wait(120)
 
 
 def replace_controller(job: Job) -> str:
-    """Start another controller after the first; what it says of its return."""
+    """Start a new controller and return the text of its `controller_back` line."""
     since = stamp(job)
     job.start_controller()
     return wait_new(job, since, "controller_back")
 
 
 def crash_controller(job: Job, phase: str) -> None:
-    """Kill the controller in this phase, start another, and wait until it has taken the job up where it was."""
+    """Kill the controller in `phase`, start a new one, and check that it resumes in the same phase."""
     wait_phase(job, phase)
     kill_controller(job)
     said = replace_controller(job)
@@ -97,12 +97,12 @@ def crash_controller(job: Job, phase: str) -> None:
 
 
 def ranks_of(job: Job, node: str) -> set[Key]:
-    """The rank processes of this agent that live now."""
+    """Return the live rank processes of `node`."""
     return {each.key for each in job.events() if each.slot.startswith(f"{node}/") and lives(each.key)}
 
 
 def lose_node(job: Job, node: str) -> None:
-    """The agent and all its ranks die at the same moment."""
+    """Kill the agent of `node` and all its ranks at the same moment."""
     agent = job.agents.pop(node)
     victims = [agent.pid, *(pid for pid, _ in ranks_of(job, node))]
     for pid in victims:
@@ -115,7 +115,7 @@ def lose_node(job: Job, node: str) -> None:
 
 
 def lose_agent(job: Job, node: str) -> set[Key]:
-    """The agent alone is killed. Returns the ranks that it leaves."""
+    """Kill only the agent of `node`. Return its orphaned ranks."""
     left = ranks_of(job, node)
     agent = job.agents.pop(node)
     agent.kill()
@@ -124,14 +124,14 @@ def lose_agent(job: Job, node: str) -> set[Key]:
 
 
 def wait_gone(job: Job, keys: Iterable[Key], deadline_s: float) -> float:
-    """Wait for the death of these processes; how many seconds it took."""
+    """Wait until these processes are dead. Return the elapsed seconds."""
     started = time.monotonic()
     job.wait_for(lambda: not any(map(lives, keys)), "the end of the ranks of a dead agent", deadline_s)
     return time.monotonic() - started
 
 
 def second_agent(job: Job, node: str) -> subprocess.Popen[bytes]:
-    """Start another agent under a name that is taken; the job's own stays in `job.agents`."""
+    """Start a second agent with the name `node`. The original agent stays in `job.agents`."""
     own = job.agents[node]
     try:
         return job.start_agent(node)
@@ -140,12 +140,12 @@ def second_agent(job: Job, node: str) -> subprocess.Popen[bytes]:
 
 
 def of_node(seats: Seats, node: str) -> set[int]:
-    """The ranks that this node has."""
+    """Return the ranks that run on `node`."""
     return {rank for rank, each in seats.items() if each.slot.startswith(f"{node}/")}
 
 
 def same_processes(before: Seats, job: Job) -> None:
-    """Demand that every process of these seats lives, and that nobody has started another round."""
+    """Assert that all processes of `before` are alive and that no later round has started."""
     for rank, each in before.items():
         assert lives(each.key), f"rank {rank} (pid {each.pid}) is dead"
     newest = max(job.rounds())
@@ -153,12 +153,12 @@ def same_processes(before: Seats, job: Job) -> None:
 
 
 def pids(job: Job, program: str) -> list[int]:
-    """Of perdure's own processes of this name: `writer`, `depot`."""
+    """Return the pids of the job's checkpoint processes of one kind: `writer` or `depot` (the checkpoint daemon)."""
     return [pid for pid, _ in processes_with(job.mark) if f"checkpoint_io.{program}." in command_of(pid)]
 
 
 def freeze(pid: int) -> None:
-    """SIGSTOP, and wait until every thread stands still."""
+    """Send SIGSTOP and wait until the process has stopped."""
     os.kill(pid, signal.SIGSTOP)
     end = time.monotonic() + 5
     while state_of(pid) != "T":
@@ -167,5 +167,5 @@ def freeze(pid: int) -> None:
 
 
 def started(job: Job, slot: str, generation: int = 1) -> Event:
-    """Wait for the start of a process. Needs a script that begins with STARTED."""
+    """Wait until a process starts in `slot`. The script must begin with STARTED."""
     return job.wait_event("started", slot=slot, more={"generation": generation})

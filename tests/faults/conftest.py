@@ -1,4 +1,4 @@
-"""Every test in this folder breaks real processes, and every job must leave nothing behind."""
+"""Fixtures for tests that inject faults into real processes. No job may leave anything behind."""
 
 from collections.abc import Callable, Generator, Iterator
 from pathlib import Path
@@ -21,9 +21,9 @@ def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, pytest.TestR
 
 @pytest.fixture
 def launch(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Callable[..., Job]]:
-    """Starts jobs: `launch(source, nproc=3, **knobs)`, see `Job`.
+    """Yield a function that starts jobs: `launch(source, nproc=3, **settings)`. See `Job`.
 
-    When a test has passed, nothing of them may be left.
+    After a passed test, assert that its jobs have left no process or file behind.
     """
     jobs: list[Job] = []
 

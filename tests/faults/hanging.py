@@ -1,6 +1,6 @@
-"""Trainer of `test_hang_positions.py`: in each round one rank hangs, in another way.
+"""Trainer for `test_hang_positions.py`: in each round, one rank hangs in a different way.
 
-The line in which it does ends with `# HANGS`, in the function that gives the way its name.
+Each way is a function in WAYS. The line that hangs ends with `# HANGS`.
 """
 
 import contextlib
@@ -25,7 +25,7 @@ FOR_EVER = 10_000.0
 
 
 def pipe(name: str) -> str:
-    """A named pipe, of which only the test opens the other end."""
+    """Create a named pipe whose other end only the test opens. Return its path."""
     path = str(FOLDER / name)
     with contextlib.suppress(FileExistsError):
         os.mkfifo(path)
@@ -103,7 +103,7 @@ class Slow(Dataset[int]):
         return 1
 
     def __getitem__(self, index: int) -> int:
-        wait_said("worker-seen")  # else torch waits 5 s for a worker that does not end
+        wait_said("worker-seen")  # otherwise torch waits 5 s for the worker to exit
         return index
 
 
@@ -115,7 +115,7 @@ def waits_for_a_worker(round: perdure.Round, groups: State) -> None:
 def is_in_an_except_block(round: perdure.Round, groups: State) -> None:
     try:
         raise ValueError
-    except ValueError:  # it has 5 s to end
+    except ValueError:  # an except block gets 5 s to finish
         with open(pipe("release-except"), "r+b", buffering=0) as end:
             end.read(1)  # HANGS
 
@@ -188,11 +188,11 @@ WAYS: tuple[Callable[[perdure.Round, State], None], ...] = (
 
 
 def victims_wait(way: Callable[..., None], groups: State) -> None:
-    """What the others do meanwhile."""
+    """Block the healthy ranks in a collective while one rank hangs."""
     if way is gives_no_gradient:
         work = dist.all_reduce(torch.ones(1), group=groups["dp"], async_op=True)
         assert work is not None
-        work.wait()  # as gradients are, outside of all functions of torch.distributed
+        work.wait()  # like a gradient reduction: outside any torch.distributed function
     elif way is has_left_a_barrier:
         dist.barrier()
     else:

@@ -1,4 +1,4 @@
-"""A real job for a test: `perdure run` and `perdure controller` as processes, with faults made from outside or inside.
+"""Runs `perdure run` and `perdure controller` as real processes, so that tests can inject faults.
 
     job = launch("run(fault)", nproc=3)      # a fixture; see conftest.py. The source is a trainer, see trainer_kit.py
     before = job.wait_round(0)               # rank -> process, once all ranks are inside the training function
@@ -7,8 +7,8 @@
     assert job.survivors(before, after, dead={1}) == 2
     assert job.finish() == 0
 
-Nothing here sleeps for the sake of an order of events: every wait is for a condition and has a deadline, and says what
-the job's log says when it fails. When a test is over, the fixture demands that nothing of the job is left anywhere.
+No sleep is used for synchronisation. Every wait has a condition and a deadline, and its failure message includes the
+job's log. After each test, the fixture asserts that the job has left nothing behind.
 """
 
 import json
@@ -36,7 +36,7 @@ T = TypeVar("T")
 DEADLINE_S = 120.0
 LOOK_S = 0.005
 LOOK_SHARE = 0.02
-"""Of a processor, at most, for a test that waits: each look reads all events, or the whole log."""
+"""Maximum share of a CPU that polling may use. Each poll reads all events or the whole log."""
 PERDURE = Path(sys.executable).with_name("perdure")
 HEAD = """
 import os, signal, sys, time
@@ -48,7 +48,7 @@ SCRIPT = """
 import os, signal, sys, time
 from script_kit import RANK, RESTART, WORLD, is_said, meet, say, tell, wait_said
 """
-"""The head of a script that knows nothing of perdure; see script_kit.py."""
+"""Imports for an unmodified script; see script_kit.py."""
 
 NEEDS_TORCH = re.compile(r"\btorch\b|gloo=True|(saving|results|replicas)_kit|train_gpt")
 
@@ -67,16 +67,17 @@ KNOBS: dict[str, object] = {
     "termination_grace_time": 0.5,
     "num_job_retries_on_failure": 0,
 }
-"""Short, but long enough that a loaded machine raises no false alarm; a test about a limit sets that one. Nobody queues
-these jobs again, so their codes say how they ended."""
+"""Default settings. The timeouts are short but cause no false alarms on a loaded machine; a test of a timeout sets its
+own. Requeuing is off, so the exit code shows how the job ended.
+"""
 
 HANGS: dict[str, object] = {"soft_timeout": 1, "hard_timeout": 2}
-"""For tests about hangs."""
+"""Timeouts for hang tests."""
 
 
 @dataclass(frozen=True)
 class Event:
-    """What a trainer told: see `trainer_kit.tell`."""
+    """An event that a trainer recorded with `trainer_kit.tell`."""
 
     event: str
     pid: int
@@ -94,7 +95,7 @@ class Event:
 
 
 Seats = dict[int, Event]
-"""rank -> the event by which its process told that it is inside a round."""
+"""Rank -> the event that its process recorded in one round."""
 
 
 def command_line(knobs: Mapping[str, object]) -> list[str]:
@@ -109,7 +110,7 @@ def command_line(knobs: Mapping[str, object]) -> list[str]:
 
 
 class Job:
-    """One job. `agents` and `controller` are its processes; the latter is None where the agent keeps its own."""
+    """A real job. `agents` and `controller` are its processes; `controller` is None if an agent starts it."""
 
     def __init__(
         self,
@@ -131,14 +132,20 @@ class Job:
         torch: bool = False,
         **knobs: object,
     ) -> None:
-        """nodes: one agent with `nproc` ranks on each; with more than one the controller is a process of its own.
+        """Write the trainer to `folder`/train.py and prepare the job, without starting it.
 
-        knobs: of the configuration; None leaves one of `KNOBS` at perdure's default. prefix: a command that starts the
-        agent; prefixes: the same by name of a node, or "controller". agent_options: of the agents, where they are not
-        given the knobs of the controller. host: where a controller of its own listens. head: stands before the source.
-        command: of a rank; it runs in the folder of the source, which is train.py.
-        launcher: the options of each agent by its number, in place of perdure's own; nobody else starts a controller.
-        cold: all is started by exec; see tests/warm.py. torch: ranks need it, though the source does not show that.
+        Args:
+            nodes: Node names. Each gets an agent with `nproc` ranks. Several nodes get a standalone controller.
+            prefix: Command that wraps each agent.
+            prefixes: Overrides of `prefix` by node name, or for "controller".
+            host: Address on which a standalone controller listens.
+            agent_options: Options for the agents, in place of the settings.
+            head: Text that precedes `source`.
+            command: What each rank runs, in `folder`.
+            launcher: Returns all options of an agent, given its index. No standalone controller is started.
+            cold: Start every process by exec; see tests/warm.py.
+            torch: Preload torch even though the source does not mention it.
+            **knobs: Settings. None resets an entry of `KNOBS` to perdure's default.
         """
         self.folder = folder
         self.run_dir = run_dir or folder / "run"
@@ -150,7 +157,7 @@ class Job:
         self._agent_options = self._options if agent_options is None else list(agent_options)
         for each in (folder, self.run_dir):
             each.mkdir(exist_ok=True)
-        self._temporary = tempfile.mkdtemp(prefix="perdure-")  # sockets in it have a path of 108 bytes at most
+        self._temporary = tempfile.mkdtemp(prefix="perdure-")  # socket paths are limited to 108 bytes
         script = folder / "train.py"
         script.write_text(head + textwrap.dedent(source))
         self._program = list(command) or [sys.executable, str(script)]
@@ -167,7 +174,7 @@ class Job:
             "PYTHONPATH": os.pathsep.join([str(Path(__file__).parent), *filter(None, [kept.get("PYTHONPATH")])]),
             "PYTHONDONTWRITEBYTECODE": "1",
             "TMPDIR": self._temporary,
-            "TORCHINDUCTOR_CACHE_DIR": str(folder / "inductor"),  # torch makes it as soon as an optimizer is used
+            "TORCHINDUCTOR_CACHE_DIR": str(folder / "inductor"),  # created when an optimizer is used
             "OMP_NUM_THREADS": "1",
             "GLOO_SOCKET_IFNAME": "lo",
             "PERDURE_JOB": f"faults-{self.mark}",
@@ -186,7 +193,7 @@ class Job:
 
     def start_agent(self, node: str, order: int = 0) -> subprocess.Popen[bytes]:
         where = ["--nproc", str(self.nproc), "--run-dir", str(self.run_dir)]
-        if "SLURM_STEP_ID" not in self.env:  # else the step says how many there are
+        if "SLURM_STEP_ID" not in self.env:  # under Slurm, the step gives the number of agents
             where += ["--agents", str(len(self.nodes))]
         prefix = self._prefixes.get(node, self._prefix)
         options = [*where, *self._agent_options, "--"] if self._launcher is None else self._launcher(order)
@@ -215,16 +222,16 @@ class Job:
             )
 
     def say(self, name: str) -> None:
-        """What trainers may wait for with `wait_said`, or ask for with `is_said`."""
+        """Set a flag, which trainers can wait for with `wait_said` or poll with `is_said`."""
         (self.folder / f"said-{name}").touch()
 
     def finish(self, deadline_s: float = DEADLINE_S) -> int:
-        """Let the trainers finish, and wait for the end of the job; its exit code."""
+        """Let the trainers finish, wait for the job to end, and return its exit code."""
         self.say("release")
         return self.wait_end(deadline_s)
 
     def wait_end(self, deadline_s: float = DEADLINE_S) -> int:
-        """Wait until every agent and the controller have ended, all with the same code, which is the job's."""
+        """Wait until the agents and the controller have exited, all with the same code. Return that code."""
         self.wait_for(lambda: all(p.poll() is not None for p in self.processes()), "the end of the job", deadline_s)
         codes = {process.returncode for process in self.processes()}
         assert len(codes) == 1, self._explain(f"different exit codes: {codes}")
@@ -241,15 +248,15 @@ class Job:
         shutil.rmtree(self._temporary, ignore_errors=True)
 
     def kill(self, who: Event, number: int = signal.SIGKILL) -> None:
-        """Signal a rank's process; after SIGKILL, wait until it is dead."""
+        """Send a signal to a rank's process. After SIGKILL, wait until the process is dead."""
         os.kill(who.pid, number)
         if number == signal.SIGKILL:
             self.wait_for(lambda: not lives(who.key), f"the death of pid {who.pid}")
 
-    # ---- what trainers told -----------------------------------------------------------------------------------
+    # ---- trainer events ----
 
     def events(self, event: str | None = None, **wanted: object) -> list[Event]:
-        """What trainers have told so far; `wanted` names values (round=1, rank=0, ...) that must be equal."""
+        """Return the trainer events so far, filtered by name and by the values in `wanted` (round=1, rank=0, ...)."""
         found: list[Event] = []
         path = self.folder / "events"
         names = Event.__dataclass_fields__.keys()
@@ -262,7 +269,7 @@ class Job:
         return found
 
     def rounds(self) -> dict[int, Seats]:
-        """round -> rank -> who entered."""
+        """Return the `entered` events by round and rank."""
         found: dict[int, Seats] = {}
         for each in self.events("entered"):
             assert each.rank not in found.get(each.round, {}), self._explain(f"two processes entered as {each}")
@@ -270,7 +277,7 @@ class Job:
         return found
 
     def wait_round(self, index: int, event: str = "entered", deadline_s: float = DEADLINE_S) -> Seats:
-        """Wait until all ranks of round `index` have told `event`."""
+        """Wait until all ranks of round `index` have recorded `event`."""
 
         def seats() -> Seats | None:
             found = {each.rank: each for each in self.events(event, round=index)}
@@ -283,10 +290,10 @@ class Job:
         found = self.wait_for(lambda: self.events(event, **wanted), f"a trainer to tell {event} {wanted}", deadline_s)
         return found[0]
 
-    # ---- what the job tells -----------------------------------------------------------------------------------
+    # ---- job output ----
 
     def log(self, event: str | None = None) -> list[dict[str, Any]]:
-        """The lines of perdure.jsonl, of one kind."""
+        """Return the records of perdure.jsonl, optionally only those of type `event`."""
         path = self.run_dir / "perdure.jsonl"
         content = path.read_bytes() if path.exists() else b""
         whole = content[: content.rfind(b"\n") + 1]
@@ -294,33 +301,34 @@ class Job:
         return [line for line in lines if event in (None, line["event"])]
 
     def wait_log(self, event: str, text: str = "", deadline_s: float = DEADLINE_S) -> dict[str, Any]:
-        """Wait for a line of this kind that contains `text`."""
+        """Wait for a log record of type `event` that contains `text`."""
         what = f"a line {event!r} with {text!r} in the log"
         return self.wait_for(lambda: [x for x in self.log(event) if text in x["text"]], what, deadline_s)[0]
 
     def output(self, name: str = "n0") -> str:
-        """What this agent (or "controller"), its ranks and its own controller wrote to stdout and stderr."""
+        """Return the stdout and stderr of an agent and its children, or of the standalone "controller"."""
         path = self.folder / f"{name}.output"
         return path.read_text(errors="replace") if path.exists() else ""
 
     def reason(self) -> str:
-        """Why the job ended, as its verdict says."""
+        """Return why the job ended, from verdict.json."""
         return str(json.loads((self.run_dir / "verdict.json").read_bytes())["cause"])
 
     def endpoint(self) -> dict[str, Any]:
         return json.loads((self.run_dir / "endpoint.json").read_bytes())
 
     def controller_pid(self) -> int:
-        """Of the controller that leads now, whoever started it."""
+        """Return the pid of the active controller."""
         process = self.endpoint()["process"]
         return int(process[1] if isinstance(process, list) else process["pid"])
 
-    # ---- judging ----------------------------------------------------------------------------------------------
+    # ---- assertions ----
 
     def survivors(self, before: Seats, after: Seats, dead: Collection[int] = (), *, all_seated: bool = True) -> int:
-        """Demand that every process of `before` but those of the ranks `dead` lives and runs on; how many these are.
+        """Assert that of the processes in `before`, exactly the ranks in `dead` have died. Return how many survive.
 
-        all_seated: each has a seat in `after`, the same one if the world has kept its size.
+        With `all_seated`, each survivor must also have a rank in `after`: the same rank, if the world size is
+        unchanged.
         """
         healthy = {rank: each for rank, each in before.items() if rank not in dead}
         for rank, each in healthy.items():
@@ -335,11 +343,11 @@ class Job:
         return len(healthy)
 
     def assert_rounds(self, count: int) -> None:
-        """Demand that the job had exactly the rounds 0 .. count - 1."""
+        """Assert that the job had exactly the rounds 0 .. count - 1."""
         assert sorted(self.rounds()) == list(range(count)), self._explain(f"rounds {sorted(self.rounds())}")
 
     def wait_for(self, condition: Callable[[], T | None], what: str, deadline_s: float = DEADLINE_S) -> T:
-        """Wait until `condition` returns something true, and return it. The end of the job ends the wait, too."""
+        """Wait until `condition` returns a true value, and return it. Fail if the job ends first."""
         end = time.monotonic() + deadline_s
         while True:
             spent = time.thread_time()
@@ -353,7 +361,7 @@ class Job:
             time.sleep(min(max(LOOK_S, (time.thread_time() - spent) / LOOK_SHARE), 0.1))
 
     def assert_nothing_left(self, deadline_s: float = 5.0) -> None:
-        """Demand that of the job nothing is left: process, zombie, shared memory, temporary file."""
+        """Assert that the job has left no process, zombie, shared memory or temporary file."""
         end = time.monotonic() + deadline_s
         seen = {each.key for each in self.events()}
         while left := [*processes_with(self.mark), *filter(is_zombie, seen)]:

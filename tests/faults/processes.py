@@ -1,4 +1,4 @@
-"""Processes of a test's job, found by a mark in their environment that every descendant inherits."""
+"""Finds the processes of a test job by an environment variable that all its descendants inherit."""
 
 import os
 import signal
@@ -8,26 +8,26 @@ from pathlib import Path
 from perdure.worker_runtime.agent.processes.tree import descendants, marked, read_entry, send, snapshot
 
 Key = tuple[int, int]
-"""pid and start time: one process, for ever."""
+"""Pid and start time, which together identify a process even if pids are reused."""
 
 
 def lives(key: Key) -> bool:
-    """Whether this process runs; a zombie does not."""
+    """Whether the process exists and is not a zombie."""
     entry = read_entry(key[0])
     return entry is not None and entry.start == key[1] and not entry.dead
 
 
 def is_zombie(key: Key) -> bool:
-    """Whether somebody has left this process unreaped.
+    """Whether the process is a zombie that its parent has failed to reap.
 
-    What init has adopted it reaps when it likes; and the tests' own process adopts, once it was made a subreaper.
+    Orphans adopted by init, or by the test process as a subreaper, do not count.
     """
     entry = read_entry(key[0])
     return entry is not None and entry.start == key[1] and entry.dead and entry.parent not in (1, os.getpid())
 
 
 def state_of(pid: int) -> str:
-    """One letter, as in /proc/PID/stat; empty if there is no such process."""
+    """Return the state letter from /proc/PID/stat, or "" if there is no such process."""
     try:
         return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0]
     except OSError:
@@ -45,19 +45,19 @@ def processes_with(mark: str) -> list[Key]:
 
 
 def signal_all_with(mark: str, number: int) -> None:
-    """Those that end meanwhile, perhaps since the first ones have heard of it, are left out."""
+    """Signal all processes of a job, skipping those that exit in the meantime."""
     for key in processes_with(mark):
         send(key, number)
 
 
 def kill_all_with(mark: str) -> None:
-    """At one moment, as when the power fails: nobody sees another one's end, and begins to write of it."""
+    """Kill all processes of a job as in a power failure: none sees another one die."""
     for number in (signal.SIGSTOP, signal.SIGKILL):
         signal_all_with(mark, number)
 
 
 class Usage:
-    """What a process holds: descriptors, threads, resident memory in MB."""
+    """Resource usage of a process: file descriptors, threads and resident memory in MB."""
 
     def __init__(self, pid: int) -> None:
         self.descriptors = len(os.listdir(f"/proc/{pid}/fd"))

@@ -1,4 +1,4 @@
-"""A trainer for tests/faults/test_replicas.py: a small model under DDP on gloo, in which a bit may flip."""
+"""Trainer for test_replicas.py: a small DDP model on gloo, with an optional bit flip."""
 
 from collections.abc import Iterator
 from itertools import islice
@@ -21,8 +21,10 @@ def batches(first: int, rank: int) -> Iterator[Tensor]:
 
 
 def train(*, flips: bool) -> None:
-    """Tells the parameters after STEPS steps. flips: a bit does, on rank 1 in the function's first round, which then
-    waits until somebody sees it"""
+    """Train for STEPS steps and record the parameters.
+
+    With `flips`, flip one bit on rank 1 in the function's first round, then wait for the mismatch to be detected.
+    """
 
     @perdure.resilient
     def function(round: perdure.Round) -> None:
@@ -33,7 +35,7 @@ def train(*, flips: bool) -> None:
         state = {"model": model.state_dict()}
         start = (round.checkpointer.restore(state) if flips else None) or 0
         tell("entered", round, resumed=start)
-        model(torch.zeros(4, 8)).sum().backward()  # after its first pass DDP sums in another order
+        model(torch.zeros(4, 8)).sum().backward()  # DDP changes its reduction order after the first pass
         data, is_first = batches(start + 1, round.rank), start == 0
         for step in range(start + 1, STEPS + 1):
             model.zero_grad()
@@ -42,7 +44,7 @@ def train(*, flips: bool) -> None:
                 loss = model(next(once)).square().mean()
                 loss.backward()
                 round.validate("loss", loss)
-            with torch.no_grad():  # an optimizer of torch takes seconds to be imported
+            with torch.no_grad():  # importing a torch optimizer takes seconds
                 for each in model.parameters():
                     assert each.grad is not None
                     each -= 0.1 * each.grad

@@ -1,4 +1,4 @@
-"""A trainer whose results are wrong on purpose, for tests/faults/test_results.py: a small model under DDP on gloo."""
+"""Trainer for test_results.py: a small DDP model on gloo, with injected silent data corruption."""
 
 import os
 from collections.abc import Callable, Iterator
@@ -13,7 +13,7 @@ import perdure
 from perdure.worker_runtime.trainers import rerun_state_machine as rerun
 
 Spoil = Callable[[perdure.Round, int, int], bool]
-"""Gets the round, the step and how often that has run; returns whether something is to be wrong."""
+"""Takes the round, the step and the run count of that step. Returns whether to corrupt the result."""
 
 STEPS, BESIDE = 12, 7
 SLOT = os.environ["PERDURE_SLOT"]
@@ -30,17 +30,17 @@ def megatron_runs(step: int, data: rerun.RerunDataIterator) -> Iterator[Iterator
     machine.current_iteration = step - 1
     while machine.should_run_forward_backward(data):
         yield data
-    assert machine.should_checkpoint_and_exit() == (False, False, 0), "the job decides"
+    assert machine.should_checkpoint_and_exit() == (False, False, 0), "the controller decides whether to exit"
 
 
 def train(spoil: Spoil, *, megatron: bool = False, flip: bool = False) -> None:
-    """Tells the parameters after STEPS steps, to the bit.
+    """Train for STEPS steps and record the exact parameters.
 
-    megatron: the loop is like that of Megatron; in step BESIDE rank 1 rejects something, too, which is harmless.
-    flip: what is wrong is a bit of this rank's gradient, each time another one; else the loss is NaN.
+    With `megatron`, use Megatron's rerun loop; rank 1 then also rejects a harmless value in step BESIDE. With `flip`,
+    corruption flips a different bit of this rank's gradient in each run; otherwise it makes the loss NaN.
     """
     cores = sorted(os.sched_getaffinity(0))
-    os.sched_setaffinity(0, {cores[int(SLOT[1]) % len(cores)]})  # so each agent has a device of its own
+    os.sched_setaffinity(0, {cores[int(SLOT[1]) % len(cores)]})  # simulates one device per agent
 
     @perdure.resilient
     def function(round: perdure.Round) -> None:
@@ -53,7 +53,7 @@ def train(spoil: Spoil, *, megatron: bool = False, flip: bool = False) -> None:
         data, wrapped = batches(), rerun.RerunDataIterator(batches())
         rerun.initialize_rerun_state_machine(mode=rerun.RerunMode.VALIDATE_RESULTS)
         flipped = 0
-        """A bit, in the run that is under way."""
+        """Mask of the bit to flip in the current run."""
 
         def change(gradient: Tensor) -> Tensor:
             gradient = gradient.clone()
@@ -78,8 +78,8 @@ def train(spoil: Spoil, *, megatron: bool = False, flip: bool = False) -> None:
                     machine.validate_result(size, lambda value: value > 100, message="size", fatal=False)
                 else:
                     round.validate("loss", loss)
-                loss /= 2  # as trainers scale it, in place
-            with torch.no_grad():  # an optimizer of torch takes seconds to be imported
+                loss /= 2  # trainers scale the loss in place
+            with torch.no_grad():  # importing a torch optimizer takes seconds
                 for each in model.parameters():
                     assert each.grad is not None
                     each -= 0.1 * each.grad

@@ -1,4 +1,4 @@
-"""A trainer that saves and resumes, and what the tests of it look at. Trainers import `train_and_save`."""
+"""A trainer that saves and restores checkpoints (`train_and_save`), and helpers for its tests."""
 
 import os
 import time
@@ -22,7 +22,7 @@ def state_at(step: int) -> dict[str, Any]:
 
 
 def differs(state: dict[str, Any], step: int) -> str:
-    """How `state` is not that of `step`, to the bit; empty if it is."""
+    """Return the names in `state` that differ from the state of `step`, or "" if there are none."""
     wanted = state_at(step)
     wrong = [name for name, tensor in wanted["model"].items() if not torch.equal(tensor, state["model"][name])]
     wrong += [name for name in ("step", "lr") if state[name] != wanted[name]]
@@ -38,11 +38,11 @@ def train_and_save(
     due: bool = False,
     patience_s: float = PATIENCE_S,
 ) -> None:
-    """Train until the test says `release`. Each step's state is a function of its number, but for `made_in`, the round
-    that has saved it.
+    """Train until the test sets the flag `release`.
 
-    fault(round, step): called in every step. on_restored(round, step): called when the state is back. due: save when
-    the job's intervals say so, and wait for nothing, instead of every INTERVAL steps.
+    The state is a function of the step number, except for `made_in`, the round that saved it. `fault(round, step)` is
+    called in every step and `on_restored(round, step)` after the restore. By default, save every INTERVAL steps after
+    waiting for the previous commit. With `due`, follow the job's save intervals and do not wait.
     """
 
     @perdure.resilient
@@ -77,8 +77,7 @@ def train_and_save(
 
 
 def stand(round: perdure.Round, step: int) -> bool:
-    """Stand still, but not like a hang, until the test says `go-<round>`, which is for rank 0, or `release`; whether
-    it was `go`."""
+    """Keep pinging `step` until the flag `go-<round>` (rank 0 only) or `release` is set. Return whether it was `go`."""
     end = time.monotonic() + LIMIT_S
     while not is_said("release"):
         if round.rank == 0 and is_said(f"go-{round.index}"):
@@ -91,8 +90,10 @@ def stand(round: perdure.Round, step: int) -> bool:
 
 
 def await_published(round: perdure.Round, step: int, patience_s: float) -> None:
-    """Wait until the last save has its name: then, whatever breaks the next one, it is one interval old. Not for ever:
-    the last one may have been broken itself."""
+    """Wait until the checkpoint of `step` is committed, so that a fault in the next one loses at most one interval.
+
+    Give up after `patience_s`, because a fault may have hit this checkpoint too.
+    """
     folder = Path(str(round.checkpointer.settings.save))
     end = time.monotonic() + patience_s
     while step > 0 and not (folder / f"iter_{step:07d}").exists() and time.monotonic() < end:
@@ -101,7 +102,7 @@ def await_published(round: perdure.Round, step: int, patience_s: float) -> None:
 
 
 def flip(path: Path, at: int) -> None:
-    """Turn one bit of a file."""
+    """Flip one bit of a file."""
     content = bytearray(path.read_bytes())
     content[at] ^= 4
     path.write_bytes(content)

@@ -1,4 +1,4 @@
-"""What unmodified scripts of these tests are made of: they know of torchrun's environment, and of no runtime."""
+"""Helpers for unmodified test scripts, which use torchrun's environment variables and not perdure's runtime."""
 
 import os
 import time

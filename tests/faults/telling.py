@@ -1,4 +1,4 @@
-"""How a trainer tells a test what happens to it, and learns what the test wants. It knows nothing of perdure."""
+"""File-based communication between a test and its trainers: events and flags. Does not import perdure."""
 
 import json
 import os
@@ -10,7 +10,7 @@ FOLDER = Path(os.environ["FAULTS_FOLDER"])
 
 
 def append(event: str, **more: Any) -> None:
-    """Append an event. One small write at the end of a file is whole or absent, whoever dies."""
+    """Append an event. A single small append is atomic even if the process is killed."""
     with open("/proc/self/stat", "rb") as file:
         start = int(file.read().rpartition(b")")[2].split()[19])
     slot = os.environ.get("PERDURE_SLOT", "")
@@ -23,7 +23,7 @@ def append(event: str, **more: Any) -> None:
 
 
 def is_said(name: str) -> bool:
-    """Whether the test, or another rank, has called `say(name)`."""
+    """Whether the test or another rank has set the flag `name` with `say`."""
     return (FOLDER / f"said-{name}").exists()
 
 

@@ -1,8 +1,7 @@
-"""What the trainers of these tests are made of. They import this file; the tests do not.
+"""Building blocks of the test trainers. Only trainers import this module.
 
-A trainer appends what happens to it to one file of events, each a line of JSON with its process, slot, round and rank
-and the monotonic clock, and it trains until the test releases it. So a test decides by what it sees, never by how long
-something takes.
+A trainer appends its events to a shared file as JSON lines with its process, slot, round, rank and monotonic time. It
+trains until the test releases it. Tests therefore synchronise on events, never on durations.
 """
 
 import atexit
@@ -18,29 +17,29 @@ from telling import FOLDER, append, is_said, say
 
 import perdure
 
-# torch is a million objects. Thousands of these trainers import it and end, so nobody looks for garbage among them.
+# torch has a million objects, and the suite starts thousands of short-lived trainers. Skip most garbage collection.
 gc.set_threshold(100_000)
 atexit.register(gc.freeze)
 
 LIMIT_S = 60.0
 STEP_S = 0.004
 STEPS_OF_A_ROUND = 100_000
-"""Steps are numbered on from round to round: a job that always fails at the same step is stopped, rightly."""
+"""Step numbers increase across rounds, because perdure stops a job that always fails at the same step."""
 
 _step = 0
-"""The last step, which a rank that waits for the test pings again."""
+"""The latest step. A rank repeats its ping while it waits for the test."""
 
 Fault = Callable[[perdure.Round, int], object]
 
 
 def tell(event: str, round: perdure.Round | None = None, **more: Any) -> None:
-    """Append an event."""
+    """Record an event for the test."""
     about = {} if round is None else {"round": round.index, "rank": round.rank, "world": round.world_size}
     append(event, **about, **more)
 
 
 def wait_said(name: str, round: perdure.Round | None = None) -> None:
-    """Wait for `say(name)`, without looking like a hang if `round` is given."""
+    """Wait for the flag `name`. If `round` is given, keep pinging so that the wait is not taken for a hang."""
     end = time.monotonic() + LIMIT_S
     while not is_said(name):
         if time.monotonic() > end:
@@ -58,15 +57,15 @@ def run(
     gloo: bool = False,
     together: bool = True,
 ) -> None:
-    """Train in a resilient function until the test says `release`.
+    """Train in a resilient function until the test sets the flag `release`.
 
-    enter: called first in each round. fault: called in every step, with the number of the step in its round, from 1.
-    leave: called before the function returns. gloo: every step is an all_reduce. together: no rank begins its first
-    step before all are inside the function.
+    `enter` is called at the start of each round and `leave` before the function returns. `fault` is called in every
+    step, with the step number within the round, starting at 1. With `gloo`, every step runs an all_reduce. With
+    `together`, the first step waits until all ranks are in the function.
     """
 
     if gloo:
-        importlib.import_module("torch.distributed")  # before the gate, as trainers do
+        importlib.import_module("torch.distributed")  # before the restart barrier, like a real trainer
 
     @perdure.resilient
     def train(round: perdure.Round) -> None:
@@ -101,7 +100,7 @@ def meet(round: perdure.Round) -> None:
 
 
 def step_together(round: perdure.Round, step: int) -> None:
-    """As a collective: nobody comes through `step` before all ranks are there, and whoever left before keeps them."""
+    """Block like a collective until all ranks have reached `step`. A rank that has left blocks the others."""
     path = FOLDER / f"steps-{round.index}"
     descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
     try:
@@ -125,7 +124,7 @@ def _lone_step() -> bool:
 
 
 def _gloo_step(round: perdure.Round) -> Callable[[], bool]:
-    """All ranks learn in the same step that the test has released them."""
+    """Initialise gloo and return a step function that returns True on all ranks together after the release."""
     import torch
     import torch.distributed as dist
 

@@ -1,13 +1,13 @@
-"""`pytest tests/scenarios --rewrite-scenarios` keeps what is played now as what is expected; read the difference."""
+"""`pytest tests/scenarios --rewrite-scenarios` overwrites the expected transcripts. Review the diff afterwards."""
 
 import pytest
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    parser.addoption("--rewrite-scenarios", action="store_true", help="write the results of tests/scenarios/*.txt anew")
+    parser.addoption("--rewrite-scenarios", action="store_true", help="regenerate the output in tests/scenarios/*.txt")
 
 
 @pytest.fixture
 def rewrite(request: pytest.FixtureRequest) -> bool:
-    # The option is not there when pytest starts in another folder than this one.
+    # The option is not registered unless pytest is given this directory.
     return bool(request.config.getoption("--rewrite-scenarios", default=False))

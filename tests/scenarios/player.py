@@ -1,15 +1,15 @@
-"""Plays a scenario: commands in, the job's log out. The same commands always give the same text.
+"""Runs a scenario's commands in the simulator and returns the job's log. The output is deterministic.
 
-A scenario file holds blocks: commands, a line `----`, and what came of them up to the next empty line. `#` begins a
+A scenario file holds blocks: commands, a line `----`, and the expected output up to the next empty line. `#` begins a
 comment.
 
-    job [agents=2] [slots=2] [KNOB=VALUE ...]   a job, and time until all its ranks run
+    job [agents=2] [slots=2] [NAME=VALUE ...]   start a job and wait until all its ranks run
     raise SLOT [ERROR]     the function raises            kill SLOT          SIGKILL
     exit SLOT CODE         sys.exit in the function       hang SLOT KIND     livelock, stuck or frozen
     lose AGENT             the machine is gone            relaunch AGENT     its agent is started again
     crash                  SIGKILL of the controller      return             another controller takes over
     stop AGENT             SIGTERM to an agent            wait SECONDS       time passes
-    poison STEP            whoever resumes from what was saved there fails
+    poison STEP            ranks that resume from this step's checkpoint fail
     together               the rest of the block happens without pauses other than `wait`
 """
 
@@ -27,11 +27,11 @@ from ..simulation.ranks import Hang, SimRank
 from ..simulation.world import SETTINGS, World, relaunch
 
 SETTLE_S = 3.0
-"""Time that passes after each command. Processes take up to 2 s to start, so after `job` all ranks run."""
+"""Simulated seconds after each command. Processes start within 2 s, so all ranks run after `job`."""
 
 
 class ScenarioPlayer:
-    """One scenario. `play` runs a block and returns what is to be seen of it."""
+    """Runs one scenario. `play` runs a block of commands and returns its transcript."""
 
     def __init__(self) -> None:
         self._world: World | None = None
@@ -83,11 +83,11 @@ class ScenarioPlayer:
 
     def _poison(self, step: int) -> None:
         storage = self.world.storage
-        assert storage is not None, "the job has a folder `save`"
+        assert storage is not None, "the job needs the setting `save`"
         storage.poisoned |= {save for save in storage.written if save.step == step}
 
     def _news(self) -> list[str]:
-        """What the job's log says since the last time, and the seats."""
+        """Return the log lines since the last call, followed by the current rank assignment."""
         world = self.world
         lines = [self._readable(said) for said in world.controller.log[self._seen :]]
         self._seen = len(world.controller.log)

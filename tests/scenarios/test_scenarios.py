@@ -1,4 +1,4 @@
-"""Restart rounds as people read them: each *.txt beside this file is played, and must still read the same."""
+"""Golden transcripts of restarts: each *.txt in this directory is replayed and must produce the same text."""
 
 from datetime import datetime
 from pathlib import Path
@@ -14,7 +14,7 @@ SCENARIOS = sorted(path.stem for path in FOLDER.glob("*.txt"))
 
 
 def split(text: str) -> tuple[str, list[tuple[str, str]]]:
-    """The heading, and the blocks: commands and result."""
+    """Split a scenario into its heading and its (commands, result) blocks."""
     heading, *blocks = text.strip().split("\n\n")
     found = [block.partition("\n----")[::2] for block in blocks]
     return heading, [(commands, result.strip("\n")) for commands, result in found]
@@ -35,7 +35,7 @@ def test_scenario(name: str, rewrite: bool) -> None:
     if rewrite:
         path.write_text(now)
     else:
-        assert now == before, "it reads otherwise now; if that is right: pytest tests/scenarios --rewrite-scenarios"
+        assert now == before, "the transcript has changed; to accept it, run pytest tests/scenarios --rewrite-scenarios"
 
 
 @pytest.mark.parametrize("name", SCENARIOS)

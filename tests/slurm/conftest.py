@@ -1,4 +1,4 @@
-"""Each test here has jobs on a real Slurm cluster, and leaves no process of theirs behind."""
+"""Fixtures for tests that run jobs on a real Slurm cluster. No job may leave a process behind."""
 
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -11,7 +11,7 @@ from .harness import SlurmJob
 
 @pytest.fixture
 def submit(tmp_path: Path) -> Iterator[Callable[..., SlurmJob]]:
-    """Submits jobs, see `SlurmJob.submit`."""
+    """Yield a function that submits jobs. See `SlurmJob.submit`."""
     jobs: list[SlurmJob] = []
 
     def start(*command: str, **options: Any) -> SlurmJob:

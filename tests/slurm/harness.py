@@ -1,4 +1,4 @@
-"""Jobs on a real cluster, submitted with the example's batch script as it stands and watched from outside."""
+"""Submits jobs to a real Slurm cluster with the unmodified example batch script, and observes them."""
 
 import json
 import os
@@ -20,14 +20,14 @@ WITHIN_S = 150.0
 
 
 def slurm(*command: str) -> str:
-    """The output of one of Slurm's commands."""
+    """Run a Slurm command and return its output."""
     done = subprocess.run(command, capture_output=True, text=True, timeout=300)
     assert done.returncode == 0, f"{' '.join(command)}: {done.stderr}"
     return done.stdout
 
 
 def until(condition: Callable[[], Any], what: str | Callable[[], str], within_s: float = WITHIN_S) -> Any:
-    """The first true value of `condition`; an error that says `what` if there is none in time."""
+    """Wait until `condition` returns a true value, and return it. On timeout, fail with the message `what`."""
     end = time.monotonic() + within_s
     while not (value := condition()):
         assert time.monotonic() < end, f"not within {within_s:g} s: {what() if callable(what) else what}"
@@ -36,7 +36,7 @@ def until(condition: Callable[[], Any], what: str | Callable[[], str], within_s:
 
 
 class SlurmJob:
-    """One job. Its run directory, its output and what its ranks tell are in `folder`."""
+    """A Slurm job. `folder` holds its run directory, its output and its trainers' events."""
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
@@ -53,9 +53,10 @@ class SlurmJob:
         own_run_dir: bool = True,
         **knobs: object,
     ) -> "SlurmJob":
-        """`command`: what a rank runs, the trainer of these tests by default. ranks: of each task.
+        """Submit the job with sbatch.
 
-        own_run_dir: False leaves it to the script, for the jobs of an array
+        `command` is what each rank runs (default: trainer.py). `ranks` is the number of ranks per task. With
+        `own_run_dir=False` the batch script chooses the run directory, as job arrays require.
         """
         environ = {name: value for name, value in os.environ.items() if not name.startswith(("PERDURE_", "SLURM_JOB"))}
         environ |= {
@@ -74,10 +75,10 @@ class SlurmJob:
         self.id = done.stdout.strip()
         return self
 
-    # ---- what can be seen ---------------------------------------------------------------------------------------
+    # ---- observing the job ----
 
     def story(self) -> str:
-        """All that a person would look at."""
+        """Return the job's Slurm state and output, for failure messages."""
         output = self.output.read_text() if self.output.exists() else "no output"
         return f"job {self.id}: {self.slurm_state()}\n{output}"
 
@@ -86,9 +87,9 @@ class SlurmJob:
         return dict(field.split("=", 1) for field in fields if "=" in field)
 
     def seats(self, round: int, attempt: int = 1) -> dict[int, dict[str, Any]]:
-        """What the ranks of a round said when they entered it, by rank."""
+        """Return the events that the ranks recorded on entering `round`, by rank."""
         path = self.folder / "events"
-        lines = path.read_text().split("\n")[:-1] if path.exists() else []  # whole ones
+        lines = path.read_text().split("\n")[:-1] if path.exists() else []  # complete lines only
         told = [json.loads(line) for line in lines]
         return {
             seat["rank"]: seat
@@ -97,7 +98,7 @@ class SlurmJob:
         }
 
     def wait_round(self, round: int, size: int, attempt: int = 1) -> dict[int, dict[str, Any]]:
-        """The seats of a round when it has been entered by `size` ranks and its world is as large."""
+        """Wait until `round` has world size `size` and all its ranks have entered. Return their events."""
 
         def complete() -> bool:
             seats = self.seats(round, attempt)
@@ -119,12 +120,12 @@ class SlurmJob:
             return {}
 
     def log(self, event: str) -> list[dict[str, Any]]:
-        """The job's log lines of one kind."""
+        """Return the job's log records of type `event`."""
         path = self.run_dir / "perdure.jsonl"
-        lines = path.read_text().split("\n")[:-1] if path.exists() else []  # whole ones
+        lines = path.read_text().split("\n")[:-1] if path.exists() else []  # complete lines only
         return [line for line in map(json.loads, lines) if line["event"] == event]
 
-    # ---- what can be done ---------------------------------------------------------------------------------------
+    # ---- controlling the job ----
 
     def let_rank_exit(self, rank: int, code: int) -> None:
         draft = self.folder / "draft"
@@ -136,14 +137,14 @@ class SlurmJob:
         return self.wait_end()
 
     def wait_end(self) -> tuple[str, str]:
-        """How Slurm books the job: its state and its exit code, `code:signal`."""
+        """Wait for the job to end. Return its Slurm state and its exit code as `code:signal`."""
         over = ("COMPLETED", "FAILED", "CANCELLED", "NODE_FAIL", "TIMEOUT")
         until(lambda: self.slurm_state()["JobState"] in over, lambda: f"the end; {self.story()}")
         state = self.slurm_state()
         return state["JobState"], state["ExitCode"]
 
     def clean_up(self) -> None:
-        """End the job if it is there, and wait until nothing of it is."""
+        """Cancel the job and wait until all its processes are gone."""
         if self.id:
             slurm("scancel", self.id)
             until(lambda: not slurm("squeue", "-h", "-j", self.id), f"job {self.id} leaves the queue")
@@ -153,7 +154,7 @@ class SlurmJob:
         return [" ".join(command_of(pid)) for pid in processes(SLURM_JOB_ID=self.id)]
 
     def srun(self) -> int:
-        """The batch script's srun. It has a child that goes by the same name."""
+        """Return the pid of the batch script's srun, not of its child with the same name."""
         found = {pid for pid in processes(SLURM_JOB_ID=self.id) if command_of(pid)[0] == "srun"}
         return next(pid for pid in found if parent_of(pid) not in found)
 
@@ -162,7 +163,7 @@ class SlurmJob:
 
 
 def processes(**variables: str) -> Iterator[int]:
-    """Living processes of this cluster with these environment variables."""
+    """Yield the pids of the cluster's live processes that have these environment variables."""
     variables["SLURM_CONF"] = os.environ["SLURM_CONF"]
     wanted = {f"{name}={value}".encode() for name, value in variables.items()}
     for folder in Path("/proc").glob("[0-9]*"):
@@ -181,7 +182,7 @@ def command_of(pid: int) -> list[str]:
 
 
 def node_daemon(node: str) -> int | None:
-    """The pid of the slurmd that plays `node`, if it runs on this machine."""
+    """Return the pid of the slurmd of `node`, or None if it does not run on this machine."""
     for pid in processes():
         words = command_of(pid)
         if words[0].endswith("slurmd") and words[1:3] == ["-N", node]:
@@ -197,7 +198,7 @@ def parent_of(pid: int) -> int:
 
 
 def step_daemon(pid: int) -> int | None:
-    """The slurmstepd that started `pid`."""
+    """Return the pid of the slurmstepd that started `pid`, if any."""
     parent = parent_of(pid)
     with suppress(OSError):
         if Path(f"/proc/{parent}/comm").read_text().strip() == "slurmstepd":
@@ -206,10 +207,10 @@ def step_daemon(pid: int) -> int | None:
 
 
 def kill_node(node: str) -> None:
-    """Everything that runs on a node stops at one instant, and is dead.
+    """Kill all processes of a node as in a power failure.
 
-    Parents are stopped first, so that none sees a child of its stop, and killed last: the kernel wakes stopped children
-    that are orphaned.
+    Parents are stopped first, so that none sees a child stop. They are killed last, because the kernel wakes stopped
+    children when they are orphaned.
     """
     daemon = node_daemon(node)
     assert daemon is not None, f"slurmd -N {node} does not run here"
@@ -223,7 +224,7 @@ def kill_node(node: str) -> None:
 
 
 def heal(nodes: list[str]) -> None:
-    """Start what `kill_node` killed, and have Slurm use it again."""
+    """Restart the daemons that `kill_node` killed and return the nodes to service."""
     for node in nodes:
         if node_daemon(node) is None:
             slurm("slurmd", "-N", node)

@@ -1,4 +1,4 @@
-"""The trainer of these tests: says which process has which seat, and trains until the test lets it go.
+"""Trainer for the Slurm tests: records its rank assignment and trains until the test releases it.
 
     python trainer.py FOLDER
 
@@ -19,7 +19,7 @@ NAMES = ("SLURMD_NODENAME", "SLURM_RESTART_COUNT", "PERDURE_SLOT", "LOCAL_RANK",
 
 
 def tell(round: perdure.Round) -> None:
-    """One small write at the end of a file is whole or absent."""
+    """Record the rank assignment. A single small append is atomic."""
     environment = {name: os.environ.get(name) for name in NAMES}
     seat = {"round": round.index, "rank": round.rank, "world": round.world_size, "pid": os.getpid(), **environment}
     descriptor = os.open(FOLDER / "events", os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC, 0o600)

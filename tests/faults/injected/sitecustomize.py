@@ -1,14 +1,15 @@
-"""Kills processes at chosen moments of a save, or makes disks slow. Every Python process of a job imports this when its
-folder is in PYTHONPATH, and acts only if FAULTS_KILLS names a file of kills, FAULTS_SLOW says which disks are slow,
-or FAULTS_ECHO or FAULTS_SYNCED is set.
+"""Fault injection for checkpoints and the journal: kills processes at chosen file operations, or slows down disks.
 
-Kills happen one after the other, each once: just before the first file operation of the named program that fits, after
-the one before it has happened and a save has been published since. `signal`: another one than SIGKILL. `said`: the
-operation and the kill wait until a trainer has said this.
+Every Python process of a job imports this module if its directory is in PYTHONPATH. It acts only if FAULTS_KILLS,
+FAULTS_SLOW, FAULTS_ECHO or FAULTS_SYNCED is set.
 
-How slow a disk is, is told in steps of the trainer, not in seconds: FAULTS_SLOW is a list, by rank, of how many steps
-the first shard takes to be written, and how many each further one, one after the other. The trainer says
-`at-<rank>-<step>`.
+FAULTS_KILLS names a JSON file with a list of kills, which happen in order, once each. A kill happens just before the
+first matching file operation of the named program, provided that a checkpoint has been committed since the previous
+kill. The key `signal` replaces SIGKILL. The key `said` delays the operation and the kill until a trainer sets that
+flag.
+
+FAULTS_SLOW is a list with one pair per rank: the time to write the first shard, and each later shard. Times are in
+training steps, not seconds. The trainer reports its progress with the flags `at-<rank>-<step>`.
 """
 
 import contextlib
@@ -60,7 +61,7 @@ def victims_of(kill: dict[str, Any]) -> list[int]:
         return [parent_of(me)]
     if kill["victim"] == "controller":
         return [controller_of(kill)]
-    # All ranks: this is a writer, and its parent's siblings that run the trainer are the others.
+    # Kill all ranks. This process is a writer, so the ranks are its parent and the parent's siblings.
     agent = parent_of(parent_of(me))
     return [pid for pid in children_of(agent) if "train.py" in command_of(pid) or pid == parent_of(me)]
 
@@ -74,7 +75,7 @@ def fits(kill: dict[str, Any], event: str, arguments: tuple[Any, ...]) -> bool:
 
 
 def is_due(kill: dict[str, Any], folder: str) -> bool:
-    """Whether the one before it is over: a save has been published since, and there is a new controller, too."""
+    """Whether a checkpoint has been committed since the previous kill, and a controller that is the target is alive."""
     try:
         if kill["victim"] == "controller" and not is_living(controller_of(kill)):
             return False
@@ -113,7 +114,7 @@ def wait_until_said(name: str | None) -> None:
 
 
 def claim(folder: str, name: str) -> bool:
-    """Whether nobody has done it before. Its own `open` is looked at as well, and fits nothing."""
+    """Return True for the first caller only. The `open` here also triggers the audit hook, but matches no kill."""
     try:
         os.close(os.open(f"{folder}/done-{name}", os.O_CREAT | os.O_EXCL | os.O_WRONLY))
     except FileExistsError:
@@ -122,7 +123,7 @@ def claim(folder: str, name: str) -> bool:
 
 
 class SlowDisk:
-    """Of one rank. Its shards are written one after the other, in one thread."""
+    """The slow disk of one rank. A single thread writes the rank's shards in sequence."""
 
     def __init__(self, said: str, rank: int, first: int, further: int) -> None:
         self._said = said
@@ -146,14 +147,14 @@ class SlowDisk:
 
 
 def slow_down(disks: list[list[int]], folder: str) -> None:
-    """A writer does not know its rank, so it has the disks of all."""
+    """Install the slow disks of all ranks, because a writer does not know its rank."""
     if "checkpoint_io.writer" in " ".join(sys.orig_argv):
         for rank, (first, further) in enumerate(disks):
             sys.addaudithook(SlowDisk(f"{folder}/said", rank, first, further).hook)
 
 
 def echo_while_syncing(folder: str) -> None:
-    """Once `echo` is said, the controller's next sync of its journal is slow, and a SIGTERM comes as it begins."""
+    """Once the flag `echo` is set, send the controller SIGTERM at its next journal sync and slow that sync down."""
     sync = os.fdatasync
 
     def slowly(fd: int) -> None:
@@ -166,7 +167,7 @@ def echo_while_syncing(folder: str) -> None:
 
 
 def note_syncs(folder: str) -> None:
-    """The file `synced` says how many bytes of the journal would outlast the controller's machine."""
+    """Log the journal's size at each sync to the file `synced`: the bytes that would survive a machine crash."""
     sync = os.fdatasync
 
     def noting(fd: int) -> None:

@@ -1,6 +1,6 @@
-"""Runs a command without one system call: `python without_call.py NAME ERRNO COMMAND ...`, by a real seccomp filter.
+"""Runs a command with one system call blocked by seccomp: `python without_call.py NAME ERRNO COMMAND ...`.
 
-So does an old kernel, or a container with a strict profile, look to a program. NAME is one of CALLS.
+This simulates an old kernel or a container with a strict profile. NAME is a key of CALLS.
 """
 
 import ctypes
@@ -10,7 +10,7 @@ import sys
 
 _X86 = os.uname().machine == "x86_64"
 CALLS: dict[str, tuple[int, int | None, int, int]] = {
-    # name: number, index of the argument that is looked at (None: any), its mask, its value
+    # name: (syscall number, index of the argument to check or None, mask, value)
     "pidfd_open": (434, None, 0, 0),
     "pidfd_send_signal": (424, None, 0, 0),
     "waitid(P_PIDFD)": (247 if _X86 else 95, 0, 0xFFFFFFFF, 3),
@@ -27,7 +27,7 @@ ALLOW, FAIL = 0x7FFF0000, 0x00050000
 
 
 def program(name: str, number: int) -> bytes:
-    """The filter: `name` fails with the error `number`, everything else is allowed."""
+    """Return a BPF filter that fails the call `name` with errno `number` and allows all others."""
     call, argument, mask, value = CALLS[name]
     steps: list[tuple[int, int, int, int]] = [(LOAD, 0, 0, 0)]
     if argument is None:
