@@ -1,6 +1,6 @@
 """Checkpoints: staged in the training thread, written by another process, committed by the controller.
 
-A training function under `perdure run` has it all in `round.checkpointer`. What is here works without a controller too.
+Under `perdure run`, use `round.checkpointer`. The functions of this package also work without a controller.
 """
 
 from importlib import import_module
@@ -13,7 +13,7 @@ if TYPE_CHECKING:
     from .api.load import read_back
 
 _HOMES = {"async_save": "api.drop_in", "load": "api.drop_in", "save": "api.drop_in", "read_back": "api.load"}
-"""Looked up on first use: these need torch, and most of what imports this package must not load it."""
+"""Imported on first use, because they need torch and most importers of this package must not load it."""
 
 
 def __getattr__(name: str) -> Any:

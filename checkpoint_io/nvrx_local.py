@@ -1,12 +1,11 @@
-"""`LocalCheckpointManager` for code written for nvidia-resiliency-ext's local checkpoints, on perdure's own.
+"""A replacement for nvidia-resiliency-ext's `LocalCheckpointManager` that uses perdure's checkpoints.
 
-Its objects are kept as they are: a TensorAwareStateDict goes in and comes out, and a save is an AsyncRequest for its
-queues. Beneath, each is a save like any other: one copy of the tensors in the training thread, then the writer process,
-digests, replicas, and the controller's word on what is complete and what to resume from. So nothing here is collective.
+The interface is unchanged: it saves and returns a TensorAwareStateDict, and an asynchronous save returns an
+AsyncRequest. Underneath, each save is an ordinary perdure checkpoint, so no method is collective.
 
-What a rank saves is one opaque part, of its own, under names of its own: `nvrx.<rank>.tensors.<number>`, and
-`nvrx.<rank>.hollow` for the object without its tensors and their shapes. Only the same rank of a world of the same size
-can use it. The object is pickled, and unpickled only if the job itself wrote it (see `restore`).
+A rank's state is opaque, and is stored under names of its own: `nvrx.<rank>.tensors.<number>`, and `nvrx.<rank>.hollow`
+for the tensors' shapes and the object without its tensors. Only the same rank in a world of the same size can load it.
+The object is pickled, so the trust rules of `restore` apply.
 """
 
 import os
@@ -24,7 +23,7 @@ from .api.checkpointer import Checkpointer
 from .restore.restore import StateMismatch
 
 try:
-    # By name, as it has no types.
+    # Imported by name because the package has no type annotations.
     _core: Any = import_module("nvidia_resiliency_ext.checkpointing.async_ckpt.core")
     _base: Any = import_module("nvidia_resiliency_ext.checkpointing.local.ckpt_managers.base_manager")
 except ImportError as error:
@@ -38,11 +37,11 @@ __all__ = ["LocalCheckpointManager"]
 CheckpointingException: Any = _base.CheckpointingException
 
 WAIT_LIMIT_S = 86_400.0
-"""Longer than any save_timeout, after which the writer gives up."""
+"""Longer than any `save_timeout`, so the writer always gives up first."""
 
 
 class _Round(Protocol):
-    """What is needed of `perdure.Round`."""
+    """The part of `perdure.Round` that this module needs."""
 
     @property
     def rank(self) -> int: ...
@@ -56,11 +55,24 @@ class _Round(Protocol):
 
 
 class LocalCheckpointManager:
-    """Made anew in each round. `partial(LocalCheckpointManager, round)` takes what nvidia-resiliency-ext's does.
+    """Saves and loads TensorAwareStateDicts. Create a new manager in each round.
 
-    root_local_ckpt_dir: not used; the folder is that of the job, non_persistent_local_ckpt_dir.
-    session_id: only comes back in the ids of `load`; jobs are told apart by their folders and journals.
-    repl_strategy: must be None; the job's knob `replication` has copies made, in the background.
+    `partial(LocalCheckpointManager, round)` accepts the arguments of nvidia-resiliency-ext's class.
+
+    Args:
+        round: The current round.
+        root_local_ckpt_dir: Not written to. Checkpoints go to the job's `non_persistent_local_ckpt_dir`.
+        session_id: Only returned in the checkpoint id of `load`.
+        repl_strategy: Must be None. Use the `replication` setting instead.
+
+    Raises:
+        ValueError: `repl_strategy` is not None.
+
+    Example:
+        manager = LocalCheckpointManager(round)
+        if manager.find_latest() != -1:
+            state, _ = manager.load()
+        manager.save(state, iteration=100)
     """
 
     def __init__(
@@ -72,8 +84,8 @@ class LocalCheckpointManager:
     ) -> None:
         if repl_strategy is not None:
             raise ValueError(
-                f"repl_strategy={type(repl_strategy).__name__}: perdure replicates by itself; leave it out, and set"
-                " replication in perdure.toml"
+                f"repl_strategy={type(repl_strategy).__name__}: perdure replicates checkpoints itself; leave it out, "
+                "and set replication in perdure.toml"
             )
         self._round = round
         self._root = root_local_ckpt_dir
@@ -81,24 +93,28 @@ class LocalCheckpointManager:
 
     @property
     def local_ckpt_dir(self) -> Path | None:
-        """Where this node's saves really are, for messages; without a job, the folder that was given."""
+        """This node's checkpoint directory, or `root_local_ckpt_dir` if the job has no checkpoints."""
         settings = self._round.checkpointer.settings
         folder = settings.local if settings.keeps else self._root
         return None if folder is None else Path(folder)
 
     def find_latest(self) -> int:
-        """The step that all ranks resume from in this round, by the controller's choice; -1 if there is none.
+        """Return the step that the controller chose for all ranks to resume from, or -1 if there is none.
 
-        What is saved in this round counts from the next one on.
+        Checkpoints saved in this round are considered only from the next round on.
         """
         resume = self._round.resume
         return -1 if resume is None else resume.step
 
     def load(self) -> tuple[Any, tuple[int, int, str]]:
-        """This rank's part of the save that `find_latest` names, on the devices that it was on; and its id.
+        """Load this rank's state from the checkpoint that `find_latest` names, onto its original devices.
 
-        Raises CheckpointingException if there is none that this rank could use; RestoreError if it cannot be read: let
-        that go on, and the next round gets another save.
+        Returns:
+            The TensorAwareStateDict, and the checkpoint id `(step, rank, session_id)`.
+
+        Raises:
+            CheckpointingException: There is no checkpoint that this rank can use.
+            RestoreError: The checkpoint cannot be read. Do not catch this: the next round uses another checkpoint.
         """
         rank = self._round.rank
         step = self._refuse_foreign()
@@ -108,8 +124,8 @@ class LocalCheckpointManager:
             checkpointer.restore(whole)
         except StateMismatch as error:
             raise CheckpointingException(
-                f"step {step} holds no part of rank {rank} that a LocalCheckpointManager saved; load it as it was"
-                f" saved, with round.checkpointer.restore: {error}"
+                f"step {step} contains no state that a LocalCheckpointManager saved for rank {rank}; load it with "
+                f"round.checkpointer.restore: {error}"
             ) from error
         part = _part(whole, rank)
         _, state = part["hollow"]
@@ -118,12 +134,21 @@ class LocalCheckpointManager:
         return state, (step, rank, self._session_id)
 
     def save(self, state_dict: Any, iteration: int, is_async: bool = False) -> Any:
-        """Save this rank's part of `iteration`. What is changed after the call is not saved, and nothing is kept.
+        """Save this rank's state. The state may be changed as soon as the call returns.
 
-        is_async: an AsyncRequest whose work is done already, for whoever adds finalize functions to it and gives it to
-            a queue; nothing depends on that. Otherwise None, when this rank's part is durable or has failed.
+        A disk error raises nothing; failed and skipped checkpoints are logged.
 
-        A disk that fails raises nothing: the log says what is not saved, or is skipped.
+        Args:
+            state_dict: A TensorAwareStateDict. No reference to it is kept.
+            iteration: The step of the checkpoint.
+            is_async: Return after staging, instead of waiting until this rank's shard is durable or has failed.
+
+        Returns:
+            With `is_async`, an AsyncRequest that has no work left, for code that adds finalize functions and schedules
+                it. The checkpoint is written whether or not it is scheduled. Otherwise None.
+
+        Raises:
+            TypeError: The state contains a DTensor, or something that cannot be saved.
         """
         tensors: Sequence[Tensor] = list(state_dict.pop_tensors())
         try:
@@ -134,7 +159,7 @@ class LocalCheckpointManager:
         finally:
             state_dict.insert_tensors(tensors)
         if is_async:
-            # Not None, for which persistent queues wait in vain. All fields by name: versions differ in defaults.
+            # Persistent queues hang if async_fn is None. All fields are named because defaults differ by version.
             return _core.AsyncRequest(async_fn=_nothing, async_fn_args=(), async_fn_kwargs={}, finalize_fns=[])
         if saving is not None:
             with self._round.section("checkpointing"):
@@ -142,21 +167,21 @@ class LocalCheckpointManager:
         return None
 
     def _refuse_foreign(self) -> int:
-        """The step to load, if this rank can have a part of it."""
+        """Return the step to load, or raise if this rank cannot use the checkpoint."""
         resume, now = self._round.resume, self._round.world_size
         if resume is None:
             raise CheckpointingException("there is nothing to load: find_latest() is -1 in this round")
         if resume.world_size != now:
             raise CheckpointingException(
-                f"step {resume.step} was saved by {resume.world_size} ranks and this round has {now}: a rank's part is"
-                " opaque, so it cannot be resharded. Run with as many ranks as then, or save with"
-                " round.checkpointer.save, which any number can restore"
+                f"step {resume.step} was saved by {resume.world_size} ranks and this round has {now}: a rank's state "
+                "is opaque, so it cannot be resharded. Run with the same number of ranks, or save with "
+                "round.checkpointer.save, which supports resharding"
             )
         return resume.step
 
 
 def _named(rank: int, tensors: Sequence[Tensor], hollow: object) -> dict[str, Any]:
-    """A rank's part as a state."""
+    """Wrap a rank's tensors and hollow object in a state dict."""
     return {"nvrx": {str(rank): {"tensors": list(tensors), "hollow": hollow}}}
 
 
@@ -165,7 +190,7 @@ def _part(state: dict[str, Any], rank: int) -> dict[str, Any]:
 
 
 def _refuse_sharded(tensors: Sequence[Tensor]) -> None:
-    """What ranks hold together is shared out by its name, and here each rank has names of its own."""
+    """Refuse DTensors: their shards are matched by name, and here each rank uses different names."""
     for number, tensor in enumerate(tensors):
         if isinstance(tensor, DTensor):
             raise TypeError(
@@ -175,4 +200,4 @@ def _refuse_sharded(tensors: Sequence[Tensor]) -> None:
 
 
 def _nothing() -> None:
-    """Runs in the queue's process, which has to have something to run."""
+    """Do nothing. The queue's process needs a function to run."""

@@ -1,4 +1,4 @@
-"""What a rank must know to save and restore."""
+"""The settings that a rank needs to save and restore checkpoints."""
 
 import msgspec
 
@@ -10,12 +10,12 @@ PATIENCE_S = 60.0
 
 
 class CheckpointSettings(msgspec.Struct, frozen=True):
-    """The knobs of `protocol.settings.Settings` that concern a rank, and what its node is.
+    """The checkpoint settings from `protocol.settings.Settings`, plus facts about the rank's node.
 
-    node: its name.
-    local: its folder of the local tier, which lies in `non_persistent_local_ckpt_dir`.
-    keys: where the job's keys.json is, which opens other nodes' depots; empty if the job runs in plain text.
-    patience: half of the time that `due` may wait for rank 0's choice of the next step to save. The wait must end
+    node: the node's name.
+    local: the node's directory under `non_persistent_local_ckpt_dir`.
+    keys: path of the job's keys.json, for other nodes' checkpoint daemons; empty if the job is unencrypted.
+    patience: half of the seconds that `due` may wait for rank 0's choice of the next step to save. The wait must end
         before the other ranks are reported as hung.
     """
 
@@ -33,12 +33,12 @@ class CheckpointSettings(msgspec.Struct, frozen=True):
 
     @property
     def keeps(self) -> bool:
-        """Whether there is a folder for checkpoints."""
+        """Whether a checkpoint directory is set."""
         return self.save is not None or self.local is not None
 
     @classmethod
     def of(cls, settings: Settings, node: str, keys: str) -> "CheckpointSettings | None":
-        """What the ranks of `node` need; None if the job has no checkpoints."""
+        """Return the settings for the ranks of `node`, or None if the job has no checkpoints."""
         folder = settings.non_persistent_local_ckpt_dir
         local = None if folder is None else f"{folder}/{node}"
         shared = {name: getattr(settings, name) for name in cls.__struct_fields__ if name in KNOBS}

@@ -1,1 +1,1 @@
-"""What people import."""
+"""The public checkpoint API."""

@@ -1,7 +1,7 @@
-"""`round.checkpointer`: saving and restoring, as a training function sees it.
+"""`round.checkpointer`: the checkpoint API of a training function.
 
-Saving is that of `Saver`. Restoring is each rank's own business too: from which save was decided by the controller, the
-same for all ranks, and is in `round.resume`.
+`Saver` implements saving. Each rank restores independently, from the checkpoint that the controller chose for all ranks
+(`round.resume`).
 """
 
 from collections.abc import MutableMapping
@@ -19,16 +19,26 @@ from ..state.round_context import RoundContext
 
 
 class Checkpointer(Saver):
-    """Saves and restores in all rounds of one process. Without a folder for checkpoints it does neither."""
+    """Saves and restores checkpoints in all rounds of one process. Does nothing if no checkpoint directory is set.
+
+    Example:
+        checkpointer = round.checkpointer
+        state = {"model": model, "optimizer": optimizer}
+        done = checkpointer.restore(state) or 0
+        for step in range(done + 1, steps + 1):
+            train_step()
+            if checkpointer.due(step):
+                checkpointer.save(step, state)
+    """
 
     def __init__(self, settings: CheckpointSettings, tell: Tell, note: Note, agent: int = -1) -> None:
         """The arguments are those of `Saver`."""
         super().__init__(settings, tell, note, keeps=settings.keeps, agent=agent)
         self._fetching: Fetching | None = None
         self._has_restored = self._told_going_back = False
-        """In the present round."""
+        """Both are reset in each round."""
         self._lacks_interval = settings.keeps and not (settings.save_interval or settings.non_persistent_save_interval)
-        """And that is still to be said."""
+        """Whether the warning about a missing interval has yet to be logged."""
 
     @property
     def settings(self) -> CheckpointSettings:
@@ -37,30 +47,35 @@ class Checkpointer(Saver):
     def due(self, step: SupportsIndex) -> bool:
         if self._lacks_interval and self._present_context().rank == 0:
             self._lacks_interval = False
-            self._note("warning", "no step is due but the last one before a stop: set save_interval")
+            self._note("warning", "no checkpoint is due except the last one before a stop: set save_interval")
         return super().due(step)
 
     def _check_step(self, step: int, context: RoundContext) -> None:
-        """The newest checkpoints are kept, not the furthest: saves of a trainer that begins anew displace the best."""
+        """Guard against a trainer that starts over. Retention keeps the newest checkpoints, not the highest steps."""
         super()._check_step(step, context)
         resume = context.resume
         if resume is None or step >= resume.step or self._told_going_back:
             return
         if resume.save.epoch != context.epoch and not self._has_restored:
-            why = f"the trainer has not called restore, and its step {step} would displace that of the earlier job"
-            mend = "call it on every rank; to begin anew name another folder, to go back set ckpt_step"
+            why = (
+                f"the trainer has not called restore, and its step {step} would displace the checkpoint of the "
+                "earlier job"
+            )
+            mend = "call restore on every rank; to start over use another directory, to roll back set ckpt_step"
             raise StateMismatch(resume.save, [f"{why}: {mend}"])
         self._told_going_back = True
         if context.rank == 0:
             text = f"step {step} is saved though this round was to resume from step {resume.step}"
-            self._note("warning", f"{text}: it counts as the newest checkpoint, and further ones may be deleted for it")
+            self._note(
+                "warning", f"{text}: it counts as the newest checkpoint, so checkpoints of higher steps may be deleted"
+            )
 
     def restore(self, state: MutableMapping[str, Any], *, trust: bool = False) -> int | None:
         """Fill `state` in place from the checkpoint that `round.resume` names.
 
         Every rank gets exactly what it passed to `save`. Tensors keep their memory and device, and DTensors are
-        resharded as needed. Other values are replaced. An object with `load_state_dict` receives the state dict that
-        it saved, also if its fresh one looks different. Top-level entries that `state` lacks are not restored.
+        resharded as needed. Other values are replaced. An object with `load_state_dict` receives the state dict that it
+        saved, even if its fresh one looks different. Top-level entries that `state` lacks are not restored.
 
         Args:
             state: A dict like the one that was saved, freshly built.
@@ -73,7 +88,11 @@ class Checkpointer(Saver):
         Raises:
             RestoreError: The checkpoint cannot be read. Do not catch this: the next round uses another checkpoint.
             StateMismatch: `state` does not fit the checkpoint. The job ends with code 97.
+            Untrusted: Reading the checkpoint would run another user's code, and `trust` is False.
             TypeError: `state` contains something that cannot be saved.
+
+        Example:
+            done = round.checkpointer.restore({"model": model, "optimizer": optimizer}) or 0
         """
         context = self.context
         if context is None:
@@ -122,7 +141,7 @@ class Checkpointer(Saver):
         super().close()
 
     def _end_fetching(self) -> None:
-        """At the end of a restore, and at the next occasion if the interrupt of the round came right there."""
+        """Stop the fetch process. Called after a restore, and again later in case an interrupt prevented that."""
         if self._fetching is not None:
             self._fetching.close()
             self._fetching = None

@@ -1,7 +1,7 @@
-"""What the arguments of `torch.distributed.checkpoint`'s functions ask of ours: a folder, a group, a part of a state.
+"""Interprets the arguments that the drop-in functions share with `torch.distributed.checkpoint`.
 
-Each is either honoured or refused by its name, with what to do instead. Those that can make no difference here are
-taken and have none: nothing is sent by collectives anyway, and another process writes, whichever was asked for.
+Each argument is either honoured, or refused with an error that names it and the alternative. Arguments that cannot
+matter are ignored: perdure never uses collectives, and always writes in a separate process.
 """
 
 import os
@@ -21,9 +21,9 @@ _store_of: Any = vars(distributed_c10d)["_get_process_group_store"]
 
 @dataclass(frozen=True, slots=True)
 class Group:
-    """Who saves or loads together.
+    """The ranks that save or load together.
 
-    store: by which they speak; None for a process alone.
+    store: the store through which they communicate; None for a single process.
     ranks: see `RoundContext.group`.
     """
 
@@ -38,31 +38,33 @@ def _in_greater_world() -> bool:
 
 
 def group_of(process_group: Any, *, no_dist: bool) -> Group:
-    """Raises ValueError in a process that is not of the group."""
+    """Return the group that the arguments select. Raises ValueError if this process is not a member."""
     if no_dist or not (dist.is_available() and dist.is_initialized()):
         if process_group is not None:
             raise ValueError(
-                "process_group with no_dist=True: one process alone has no group; leave one of them out"
+                "process_group cannot be combined with no_dist=True; leave one of them out"
                 if no_dist
-                else "process_group without torch.distributed's process groups: call init_process_group before"
+                else "process_group needs an initialized torch.distributed: call init_process_group first"
             )
         return Group(None, 0, 1, (dist.get_rank(),) if no_dist and _in_greater_world() else ())
     group = process_group if process_group is not None else dist.group.WORLD
     rank, size = dist.get_rank(group), dist.get_world_size(group)
     if rank < 0:
-        raise ValueError("process_group: this process is no member of it; only its ranks call this")
+        raise ValueError(
+            "process_group: this process is not a member of the group; call this only on the group's ranks"
+        )
     ranks = tuple(dist.get_process_group_ranks(group))
     return Group(_store_of(group), rank, size, () if ranks == tuple(range(dist.get_world_size())) else ranks)
 
 
 def folder_to_save(checkpoint_id: str | os.PathLike[str] | None, storage_writer: Any) -> tuple[Path, bool]:
-    """The folder, and whether a checkpoint that is there may be replaced. Raises ValueError, TypeError."""
+    """Return the directory, and whether an existing checkpoint may be replaced. Raises ValueError, TypeError."""
     if storage_writer is None:
         return _folder(checkpoint_id, None, "storage_writer=FileSystemWriter(path)"), True
     if type(storage_writer) is not FileSystemWriter:
         raise TypeError(
-            f"storage_writer={type(storage_writer).__name__}: perdure writes files by itself; give checkpoint_id=PATH,"
-            " or torch's own FileSystemWriter, of which the path and overwrite count"
+            f"storage_writer={type(storage_writer).__name__}: perdure writes the files itself; pass "
+            "checkpoint_id=PATH, or torch's FileSystemWriter, of which only path and overwrite are used"
         )
     return _folder(checkpoint_id, storage_writer, ""), bool(getattr(storage_writer, "overwrite", True))
 
@@ -71,15 +73,15 @@ def folder_to_load(checkpoint_id: str | os.PathLike[str] | None, storage_reader:
     """Raises ValueError, TypeError."""
     if storage_reader is not None and type(storage_reader) is not FileSystemReader:
         raise TypeError(
-            f"storage_reader={type(storage_reader).__name__}: perdure reads files by itself; give checkpoint_id=PATH,"
-            " or torch's own FileSystemReader, of which the path counts"
+            f"storage_reader={type(storage_reader).__name__}: perdure reads the files itself; pass "
+            "checkpoint_id=PATH, or torch's FileSystemReader, of which only the path is used"
         )
     return _folder(checkpoint_id, storage_reader, "storage_reader=FileSystemReader(path)")
 
 
 def _folder(checkpoint_id: str | os.PathLike[str] | None, storage: Any, else_: str) -> Path:
     if checkpoint_id is None and storage is None:
-        raise ValueError(f"no folder is named: give checkpoint_id=PATH, or {else_}")
+        raise ValueError(f"no checkpoint directory was given: pass checkpoint_id=PATH, or {else_}")
     if checkpoint_id is None:
         return Path(os.path.abspath(local_path(storage.path, f"the path of {type(storage).__name__}")))
     # As in torch, checkpoint_id overrides the path of the storage.
@@ -92,10 +94,11 @@ def check_save_planner(planner: Any) -> None:
         return
     if type(planner) is not DefaultSavePlanner:
         raise TypeError(
-            f"planner={type(planner).__name__}: perdure plans by itself; leave planner out, and change the state"
+            f"planner={type(planner).__name__}: custom planners are not supported; leave planner out, and transform "
+            "the state before saving it"
         )
     if not planner.flatten_state_dict:
-        raise ValueError("planner: flatten_state_dict=False cannot be had; names are always flattened, as by default")
+        raise ValueError("planner: flatten_state_dict=False is not supported; names are always flattened")
 
 
 def allows_partial_load(planner: Any) -> bool:
@@ -104,17 +107,17 @@ def allows_partial_load(planner: Any) -> bool:
         return False
     if type(planner) is not DefaultLoadPlanner:
         raise TypeError(
-            f"planner={type(planner).__name__}: perdure plans by itself; leave planner out. All that is in a folder is"
-            " had by perdure.checkpoint_io.read_back(path)"
+            f"planner={type(planner).__name__}: custom planners are not supported; leave planner out. To read a whole "
+            "checkpoint, use perdure.checkpoint_io.read_back(path)"
         )
     if not planner.flatten_state_dict:
-        raise ValueError("planner: flatten_state_dict=False cannot be had; names are always flattened, as by default")
+        raise ValueError("planner: flatten_state_dict=False is not supported; names are always flattened")
     return bool(getattr(planner, "allow_partial_load", False))
 
 
 def refuse_stager(async_stager: Any) -> None:
     if async_stager is not None:
         raise TypeError(
-            f"async_stager={type(async_stager).__name__}: perdure copies the state by itself, into memory that it uses"
-            " again; leave async_stager out"
+            f"async_stager={type(async_stager).__name__}: perdure stages the state itself, in reusable buffers; leave "
+            "async_stager out"
         )

@@ -1,14 +1,9 @@
-"""`save`, `async_save` and `load` in the manner of `torch.distributed.checkpoint`, for trainers that call these.
+"""Drop-in replacements for `save`, `async_save` and `load` of `torch.distributed.checkpoint`.
 
-    future = perdure.checkpoint_io.async_save(state, checkpoint_id="/shared/run/step_100")
-    ...
-    future.result()            # published, on all ranks; or why not
-
-Names, order and meaning of the arguments are torch's (`dcp_arguments`), and so are the types of the results. The folder
-is in `torch_dist` format and appears whole or not at all; a checkpoint that was there is replaced only then. No
-collective runs: ranks speak through the store of their process group, from threads. Buffers and the writer process,
-which each process group that saves has for itself, stay for the next call. A process that exits waits for what is being
-written and says what is lost.
+Arguments (see `dcp_arguments`) and result types are torch's. A checkpoint is in `torch_dist` format and appears
+atomically. No collective runs: background threads communicate through the process group's store. Each process group
+keeps its staging buffers and its writer process between calls. An exiting process waits for pending checkpoints, and
+reports those that are lost.
 """
 
 import atexit
@@ -50,23 +45,25 @@ from .dcp_arguments import (
 from .store_commit import Committer, NotPublished
 
 LIMIT_S = 1800.0
-"""For all ranks to have written a save."""
+"""Timeout for all ranks to write a checkpoint."""
 _ASIDE = re.compile(r"\.\d+\.saving$")
 FAILING_S = 10.0
-"""The same, at the exit of a process that has failed: the others may never write theirs, and must hear of it."""
+"""The timeout at the exit of a failed process. It is short because the other ranks may never write their shards."""
 
 
 class _Saved(Future[bytes]):
-    """The index of a folder that is published; who asks for the result, as torch's callers may, gets it as `Metadata`.
-    It is not looked for in the folder then: the caller may have renamed that, or deleted it."""
+    """A future that holds the bytes of a committed checkpoint's `.metadata`, and unpickles them on demand.
+
+    The bytes are read at commit time, because the caller may rename or delete the directory afterwards.
+    """
 
     def result(self, timeout: float | None = None) -> Any:
         return pickle.loads(super().result(timeout))
 
 
 class _Group:
-    """One life of a process group that saves, or of the process where there is none. Each has buffers and a writer
-    process of its own, since its ranks know nothing of what the ranks of another one save in between."""
+    """The saving state of one process group, or of a single process. Each group has its own buffers and writer process,
+    because its ranks do not know what other groups save."""
 
     def __init__(self, of: Group) -> None:
         store = self.store = of.store
@@ -84,15 +81,15 @@ class _Group:
         self.saver.begin(RoundContext(rank, world_size, self.epoch, 0, store=connect, group=of.ranks))
 
     def _agree_on_epoch(self) -> int:
-        """So that nothing that an earlier life has left, in the folder or in the store, is taken for this one's."""
+        """Agree on a new epoch, so that files and store keys of an earlier group cannot be mistaken for ours."""
         mine = int(time() * 1e6)
         if self.store is None:
             return mine
-        life = self.store.add(f"perdure/lives/{self.rank}", 1)  # all ranks of a group have had the same number
+        life = self.store.add(f"perdure/lives/{self.rank}", 1)  # all ranks of a group get the same count
         return int(self.store.compare_set(f"perdure/epoch/{life}", "", str(mine)).decode())
 
     def _publish(self, order: Publish) -> Manifest:
-        """Publish aside, under our own name, then rename to the caller's."""
+        """Commit in the temporary directory, then rename the checkpoint to the caller's path."""
         final = self.folders[order.save]
         aside = aside_of(final, order.save)
         manifest = publish(aside, order, created=time())
@@ -104,12 +101,12 @@ class _Group:
 
 
 def _world() -> Any:
-    """Of torch.distributed, at present: the object, which another round has anew."""
+    """Return the default process group, which is a new object in each round."""
     return dist.group.WORLD if dist.is_available() and dist.is_initialized() else None
 
 
 def _put_in_place(new: Path, final: Path) -> None:
-    """Whatever happens, a whole checkpoint is there under a name: the old one has another one for a moment."""
+    """Replace `final` with `new`. The old checkpoint is renamed first, so a complete one exists at all times."""
     old = final.with_name(f"{final.name}.replaced")
     if final.exists():
         delete_tree(old)
@@ -119,25 +116,27 @@ def _put_in_place(new: Path, final: Path) -> None:
 
 
 class _OfProcess:
-    """What stays from call to call."""
+    """State that is kept between calls."""
 
     lock = threading.Lock()
     world: Any = None
-    """Whose groups these are."""
+    """The default process group under which `groups` were created."""
     groups: ClassVar[dict[Group, _Group]] = {}
     pid: int | None = None
-    """Whose exit is waited at: not that of a forked child."""
+    """The process that waits for pending checkpoints at exit. A forked child must not."""
     exiting = False
 
 
 def aside_of(final: Path, save: SaveId) -> Path:
-    """Where a save is written. Each has a folder of its own: two of one name may be under way."""
+    """Return the temporary directory of a checkpoint. It is unique, because two saves to one path may overlap."""
     return final.with_name(f"{final.name}.{save.step}.saving")
 
 
 def _sweep(final: Path) -> None:
-    """Delete what other saves have left beside `final`, which is new, since their rank 0 was killed. Nobody writes to a
-    save for longer than LIMIT_S; both times are the file system's."""
+    """Delete temporary directories beside `final` that were abandoned because their rank 0 was killed.
+
+    No checkpoint is written for longer than LIMIT_S. Both timestamps come from the file system's clock.
+    """
     old_ns = final.stat().st_ctime_ns - 2 * int(LIMIT_S * 1e9)
     for aside in final.parent.iterdir():
         inside = list(aside.glob("iter_*.saving-*")) if _ASIDE.search(aside.name) else []
@@ -157,24 +156,36 @@ def async_save(
     no_dist: bool = False,
     use_collectives: bool = True,
 ) -> "Future[Metadata]":
-    """Begin to save a state in a folder; returns when it is copied. To be called by all ranks of the group.
+    """Copy `state_dict` to a staging buffer, and write it to a directory in the background.
 
-    The arguments are those of `torch.distributed.checkpoint.async_save`.
+    Replaces `torch.distributed.checkpoint.async_save`. All ranks of the group must call it. The state may be changed as
+    soon as the call returns. If two checkpoints are still being written, the call waits for one of them. An existing
+    checkpoint in the directory is replaced only when the new one is complete.
 
-    checkpoint_id: the folder, or that of a `FileSystemWriter` given as storage_writer.
-    process_group: only its ranks save.
-    no_dist: this process alone does.
-    async_checkpointer_type, use_collectives: make no difference.
-    async_stager, planner: one that is not torch's default is refused.
+    Args:
+        state_dict: Tensors, DTensors, Python values and objects with `state_dict` and `load_state_dict`, nested in
+            dicts and lists.
+        checkpoint_id: The directory to write. URLs are not supported.
+        storage_writer: A `FileSystemWriter`, of which only the path and `overwrite` are used.
+        planner: None or torch's default planner.
+        process_group: The ranks that save. Default: all ranks.
+        async_checkpointer_type: Ignored.
+        async_stager: Must be None.
+        no_dist: Save from this process alone.
+        use_collectives: Ignored.
 
-    Objects that have `state_dict` and `load_state_dict` are asked for it.
+    Returns:
+        A future for the checkpoint's `Metadata`. It completes on each rank when the checkpoint is committed, and raises
+            if any rank could not write its shard.
 
-    The future is done on each rank when the folder is there, for good; its exception says why it is not. A save that
-    is called while two are being written waits for one of them. A checkpoint that is in the folder is replaced when
-    the new one is whole, unless the `FileSystemWriter` says overwrite=False.
+    Raises:
+        FileExistsError: The path holds something other than a checkpoint, or a checkpoint and `overwrite` is False.
+        TypeError, ValueError: An argument is not supported, or the state cannot be saved.
 
-    Raises FileExistsError if something else is in the folder; TypeError or ValueError for arguments that mean nothing
-    here and for a state that cannot be saved.
+    Example:
+        future = perdure.checkpoint_io.async_save({"model": model}, checkpoint_id="/shared/run/step_100")
+        train_step()
+        future.result()
     """
     final, replaces = folder_to_save(checkpoint_id, storage_writer)
     check_save_planner(planner)
@@ -196,7 +207,7 @@ def async_save(
         published.add_done_callback(lambda _: group.folders.pop(save, None))
         try:
             _refuse_folder(final, replaces)
-            # None, if it is skipped, needs no care: the committer is told so as well.
+            # A skipped checkpoint needs no handling here: it is reported to the committer as failed.
             group.saver.save(save.step, state_dict, into=str(aside_of(final, save)), home=str(final.parent))
         except BaseException as error:
             group.committer.give_up(save, f"{type(error).__name__}: {error}")
@@ -214,7 +225,30 @@ def save(
     no_dist: bool = False,
     use_collectives: bool = True,
 ) -> Metadata:
-    """`async_save`, and wait until the folder is there: `torch.distributed.checkpoint.save`."""
+    """Write `state_dict` to a directory, and wait until the checkpoint is committed.
+
+    Replaces `torch.distributed.checkpoint.save`. All ranks of the group must call it.
+
+    Args:
+        state_dict: The state to save; see `async_save`.
+        checkpoint_id: The directory to write. URLs are not supported.
+        storage_writer: A `FileSystemWriter`, of which only the path and `overwrite` are used.
+        planner: None or torch's default planner.
+        process_group: The ranks that save. Default: all ranks.
+        no_dist: Save from this process alone.
+        use_collectives: Ignored.
+
+    Returns:
+        The checkpoint's `Metadata`.
+
+    Raises:
+        FileExistsError: The path holds something other than a checkpoint, or a checkpoint and `overwrite` is False.
+        TypeError, ValueError: An argument is not supported, or the state cannot be saved.
+        OSError: The checkpoint was not committed, for example because a rank could not write (`NotPublished`).
+
+    Example:
+        perdure.checkpoint_io.save({"model": model}, checkpoint_id="/shared/run/step_100")
+    """
     return async_save(
         state_dict,
         checkpoint_id=checkpoint_id,
@@ -258,24 +292,45 @@ def load(
     trust: bool = False,
 ) -> None: ...
 def load(path: Any = None, state: Any = None, *, state_dict: Any = None, **options: Any) -> int | None:
-    """Fill a state in place from a checkpoint, each rank by itself: the world need not be that which saved.
+    """Fill a state in place from a checkpoint. Each rank loads independently, in a world of any size.
 
-    Either `load(path, state, step=..., rank=..., trust=...)`, see `load.py`: path is one checkpoint or the folder that
-    they are in, and its step is returned. Or torch's `load(state_dict, checkpoint_id=path)`, with its arguments: of
-    planner, `DefaultLoadPlanner(allow_partial_load=True)` leaves what the checkpoint has not; returns None.
+    There are two forms: `load(path, state)`, and torch's `load(state_dict, checkpoint_id=path)`. Tensors keep their
+    memory, other values are replaced, and objects with `load_state_dict` receive their saved state dict. Top-level
+    entries that the state lacks are not loaded.
 
-    Tensors keep their memory; other values are replaced; objects that have `state_dict` and `load_state_dict` are asked
-    for the one and given it by the other. trust: unpickle whatever is in it.
+    Args:
+        path: One checkpoint (`iter_0000100`), or the directory that contains the checkpoints.
+        state: A dict like the one that was saved.
+        step: The step to load from a directory of checkpoints. Default: the newest good one.
+        rank: Load what this rank of the saving job saved. Default: the caller's rank.
+        trust: Unpickle whatever the checkpoint contains, which runs code chosen by its writer. Both forms accept it.
+        state_dict: The state, in torch's form.
+        checkpoint_id: The checkpoint's directory, in torch's form.
+        storage_reader: A `FileSystemReader`, of which only the path is used.
+        planner: None or a `DefaultLoadPlanner`. `allow_partial_load=True` keeps entries that the checkpoint lacks.
+        process_group: The group that determines the caller's rank. Default: all ranks.
+        no_dist: Load as a single process.
 
-    Raises FileNotFoundError, BadFormat, StateMismatch, RestoreError, NotTrusted; TypeError or ValueError for arguments
-    that mean nothing here.
+    Returns:
+        The step of the checkpoint, or None if it records none. Torch's form always returns None.
+
+    Raises:
+        FileNotFoundError: There is no such checkpoint.
+        StateMismatch: The state does not fit the checkpoint.
+        RestoreError, BadFormat: The checkpoint is damaged.
+        Untrusted, NotTrusted: Reading the checkpoint would run code, and `trust` is False.
+        TypeError, ValueError: An argument is not supported.
+
+    Example:
+        step = perdure.checkpoint_io.load("/shared/run", {"model": model})
+        perdure.checkpoint_io.load({"model": model}, checkpoint_id="/shared/run/step_100")
     """
     if state is None and isinstance(cast("object", path), Mapping):
         path, state_dict = None, path
     if state_dict is not None:
         return _load_as_torch(state_dict, **options)
     if path is None or state is None:
-        raise TypeError("load takes a path and a state, or, as torch's, a state and checkpoint_id=PATH")
+        raise TypeError("call load(path, state), or load(state_dict, checkpoint_id=PATH) as in torch")
     return published.load(path, state, **options)
 
 
@@ -296,7 +351,7 @@ def _load_as_torch(
 
 
 def _refuse_folder(final: Path, replaces: bool) -> None:
-    """A file, or a folder with something else in it than a checkpoint, is not to be lost."""
+    """Refuse to overwrite a file, or a directory that holds something other than a checkpoint."""
     try:
         inside = os.listdir(final)
     except FileNotFoundError:
@@ -304,25 +359,27 @@ def _refuse_folder(final: Path, replaces: bool) -> None:
     except NotADirectoryError:
         if final.exists():
             raise FileExistsError(f"{final} is a file: choose another checkpoint_id") from None
-        return  # which the future tells
+        return  # the future reports the error
     if not inside:
         return
     if not {MANIFEST, DCP_METADATA}.intersection(inside):
-        raise FileExistsError(f"{final} has no checkpoint in it, and is not empty: choose another checkpoint_id")
+        raise FileExistsError(f"{final} is not empty and contains no checkpoint: choose another checkpoint_id")
     if not replaces:
         raise FileExistsError(f"{final} has a checkpoint, and overwrite=False: choose another checkpoint_id")
 
 
 def close() -> None:
-    """Wait for what is being written, then end the writer process and give the buffers back. The next save makes new
-    ones. The exit of the interpreter does the same."""
+    """Wait for pending checkpoints, stop the writer processes and free the buffers, as interpreter exit does.
+
+    A later save creates new ones.
+    """
     _close(LIMIT_S)
 
 
 def _at_exit() -> None:
     if _OfProcess.pid == os.getpid():
         _OfProcess.exiting = True
-        # Set by the interpreter when it has shown an exception that nobody caught.
+        # The interpreter sets `last_type` after an uncaught exception.
         _close(FAILING_S if hasattr(sys, "last_type") else LIMIT_S)
 
 
@@ -335,7 +392,7 @@ def _close(limit_s: float) -> None:
 
 
 def _drop_groups() -> None:
-    """What they have not finished is dropped: its futures say so."""
+    """Close all groups. The futures of their unfinished checkpoints fail."""
     while _OfProcess.groups:
         _, group = _OfProcess.groups.popitem()
         group.saver.close()
@@ -350,17 +407,17 @@ def _pass_on(published: "Future[Manifest | None]", done: _Saved, final: Path, as
         except OSError as unreadable:
             done.set_exception(unreadable)
         return
-    # Not where rank 0 has only not been heard: it may be publishing it.
+    # If rank 0 merely did not answer, it may still be committing, so the directory must stay.
     if rank == 0 or isinstance(error, NotPublished):
         delete_tree(aside)
     done.set_exception(error)
     if _OfProcess.exiting:
-        # Nobody is left to ask the future.
+        # The process is exiting, so no caller will check the future.
         print(f"perdure: {final} is lost: {error}", file=sys.stderr)
 
 
 def _group(of: Group) -> _Group:
-    """In another world than at the last call all begins anew, as by a new round."""
+    """Return the state of a group. All groups are dropped first if the default process group has changed."""
     if _OfProcess.world is not (world := _world()):
         _drop_groups()
         _OfProcess.world = world

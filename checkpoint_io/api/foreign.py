@@ -1,7 +1,7 @@
-"""Folders that `torch.distributed.checkpoint.save` wrote: read by torch itself, and only if the caller trusts them.
+"""Reads checkpoints that `torch.distributed.checkpoint.save` wrote, through torch and only with `trust=True`.
 
-Such a folder says what it holds in `.metadata`, a pickle, and whatever it holds is pickled: to look at it is to run
-what its writer wanted. It has no digests either: a flipped bit in it is not found.
+Their `.metadata` and their contents are pickles, so reading them runs code chosen by their writer. They have no
+digests, so corruption is not detected.
 """
 
 import warnings
@@ -25,19 +25,19 @@ _TakeAll: Any = vars(default_planner)["_EmptyStateDictLoadPlanner"]
 
 
 class NotTrusted(PerdureError, PermissionError):
-    """Reading the folder would run code out of it, and the caller did not say that it may."""
+    """The checkpoint was written by torch, so reading it runs code from its pickles. Pass `trust=True` to allow it."""
 
 
 def is_foreign(folder: Path) -> bool:
-    """Whether there is what `dcp.save` commits with. Only to be asked of a folder without a manifest."""
+    """Whether `dcp.save` committed this directory. Call this only for a directory without a manifest."""
     return (folder / DCP_METADATA).is_file()
 
 
 def _must_trust(folder: Path, trust: bool) -> None:
     if not trust:
         raise NotTrusted(
-            f"{folder} was not written by perdure: reading its {DCP_METADATA}, a pickle, runs code that its writer"
-            " chose. If you trust whoever that was, pass trust=True"
+            f"{folder} was not written by perdure: its {DCP_METADATA} is a pickle, and reading it runs code chosen by "
+            "its writer. If you trust the writer, pass trust=True"
         )
 
 
@@ -72,7 +72,7 @@ def _leaf(described: Any) -> Node:
 
 
 def read_foreign(folder: Path, *, trust: bool) -> dict[str, Any]:
-    """Everything in the folder, as CPU tensors and values, nested as it was saved."""
+    """Return the whole checkpoint as CPU tensors and values, nested as they were saved."""
     _must_trust(folder, trust)
     state: dict[str, Any] = {}
     with warnings.catch_warnings():

@@ -1,9 +1,8 @@
-"""Reading a published checkpoint without a job: in a script, a test, a tool.
+"""Reads a committed checkpoint outside of a job, for example in a script or a test.
 
-A folder of perdure is read by its manifest and sidecars, none of which is pickle, and every byte is verified. That they
-fit each other says that the folder is whole, not who wrote it: so a value of the program's own class needs
-`trust=True` here, if it was not saved by the same user (`folder_key`). A folder of `torch.distributed.checkpoint` needs
-it for anything, see `foreign`.
+perdure's checkpoints are read through their manifest and sidecars, which are not pickles, and every byte is verified.
+That proves integrity but not authorship, so objects of the program's own classes need `trust=True` unless the same user
+saved them (`folder_key`). Checkpoints written by torch always need it (`foreign`).
 """
 
 import os
@@ -65,7 +64,7 @@ def load(
 def load_from(
     folder: Path, state: MutableMapping[str, Any], rank: int, world_size: int, *, trust: bool, partial: bool = False
 ) -> int | None:
-    """`load` from one checkpoint, as `rank` of `world_size`. partial: see `restore`."""
+    """Load one checkpoint as `rank` of `world_size`. For `partial`, see `restore`."""
     if not (folder / MANIFEST).exists() and is_foreign(folder):
         step = published_step(folder.name)
         try:
@@ -85,10 +84,27 @@ def load_from(
 def read_back(
     path: str | os.PathLike[str], *, trust: bool = False, step: int | None = None, rank: int | None = None
 ) -> dict[str, Any]:
-    """Return the contents of a checkpoint as whole CPU tensors and values, nested as they were saved.
+    """Return the contents of a checkpoint without needing a state to fill.
 
-    Keys are strings. Without `rank`, the result has the entries of all ranks, and rank 0's version of the values and
-    small tensors that differ between ranks. The arguments and errors are those of `load`.
+    Args:
+        path: One checkpoint (`iter_0000100`), or the directory that contains the checkpoints.
+        trust: Unpickle whatever the checkpoint contains, which runs code chosen by its writer.
+        step: The step to read from a directory of checkpoints. Default: the newest good one.
+        rank: Read what this rank saved. Default: the entries of all ranks, with rank 0's version of the values and
+            small tensors that differ between ranks.
+
+    Returns:
+        Whole CPU tensors and values, nested as they were saved. Keys are strings.
+
+    Raises:
+        FileNotFoundError: There is no such checkpoint.
+        StateMismatch: Ranks saved conflicting data under one name. Pass `rank`.
+        RestoreError, BadFormat: The checkpoint is damaged.
+        Untrusted, NotTrusted: Reading the checkpoint would run code, and `trust` is False.
+        ValueError: The checkpoint has no such rank.
+
+    Example:
+        weights = perdure.checkpoint_io.read_back("/shared/run", step=100)["model"]
     """
     folder = _folder(local_path(path, "path"), step)
     where = Where(named=folder)
@@ -111,7 +127,7 @@ def read_back(
 
 
 def _items(resume: Resume, where: Where) -> dict[str, Item]:
-    """One item for each name: of all ranks, or of `where.rank` if that is given."""
+    """Return one item per name: for all ranks, or for `where.rank` if that is given."""
     items: dict[str, Item] = {}
     own: Sidecar | None = None
     shards = Shards(resume, where)
@@ -142,18 +158,18 @@ def _saving_world(folder: Path, rank: int) -> int:
 
 
 def _folder(path: Path, step: int | None) -> Path:
-    """Which folder is meant by a path and a step."""
+    """Return the checkpoint directory that `path` and `step` select."""
     if (path / MANIFEST).exists() or is_foreign(path):
         if step is not None and path.name != published_name(step):
-            raise FileNotFoundError(f"{path} is one checkpoint, and not {published_name(step)}")
+            raise FileNotFoundError(f"{path} is a single checkpoint, and is not {published_name(step)}")
         return path
     if step is None:
         step = newest_usable(path)
     if step is None:
-        raise FileNotFoundError(f"{path} is no checkpoint, and no complete one is in it")
+        raise FileNotFoundError(f"{path} is not a checkpoint and contains no complete checkpoint")
     folder = path / published_name(step)
     if not (folder / MANIFEST).exists() and not is_foreign(folder):
-        raise FileNotFoundError(f"{folder} is no complete checkpoint: it has neither {MANIFEST} nor DCP's .metadata")
+        raise FileNotFoundError(f"{folder} is not a complete checkpoint: it has neither {MANIFEST} nor DCP's .metadata")
     return folder
 
 
@@ -173,7 +189,7 @@ def _resume_from(folder: Path) -> Resume:
 
 
 def _nest(state: dict[str, Any], path: tuple[str | int, ...], value: object) -> None:
-    """Put `value` at `path`; a number counts in a list."""
+    """Put `value` at `path`. An integer key is a list index."""
     inside: Any = state
     for key, following in pairwise(path):
         inside = _enter(inside, key, [] if isinstance(following, int) else {})

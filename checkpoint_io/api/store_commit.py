@@ -1,11 +1,11 @@
-"""Saves without a controller: rank 0 publishes a save when every rank's shard is written.
+"""Commits checkpoints without a controller: rank 0 commits when every rank has written its shard.
 
-For scripts that perdure does not run, and for `torch.distributed.checkpoint`'s way of saving (`drop_in`). Ranks tell
-each other through a store, from threads: no collective here either. What a job under `perdure run` has beyond this is
-the memory of a controller: fencing by rounds, retention, the choice of a save to resume from.
+The drop-in functions (`drop_in`) use this. Ranks communicate through a store from background threads, without
+collectives. Unlike under `perdure run`, there is no fencing by round, no retention and no choice of a checkpoint to
+resume from.
 
-The thread is a daemon, and no pool's: a pool takes nothing more once the interpreter begins to exit, and what is
-written by then would never be published.
+The thread is a daemon thread rather than a pool, because a pool accepts no work once the interpreter starts to exit,
+and a checkpoint that finishes then would never be committed.
 """
 
 import threading
@@ -26,19 +26,20 @@ from ..state.store_threads import FIRST_PAUSE_S, LONGEST_PAUSE_S
 
 FAILED = "failed: "
 HEARD_S = 5.0
-"""For all ranks to have read that a save is published: the store may go with rank 0."""
+"""Timeout for all ranks to read the result of a commit. The store may disappear when rank 0 exits."""
 
 
 class NotPublished(PerdureError, OSError):
-    """Rank 0 has given the save up: it will never be published, and what is there of it may go."""
+    """The checkpoint was not committed, for example because a rank could not write its shard. The message says why."""
 
 
 class Committer:
-    """One rank's part in publishing what it and the others have written.
+    """One rank's part of the commit protocol. Store calls block only the committer's own thread.
 
-    connect: opens a connection to the store that all ranks share; None for a world of one. publish: called on rank 0.
-    limit_s: from the first rank that is done to the last. folder_of: of a save, as this rank knows it, if the ranks
-    might not have the same. Nothing here blocks but its own thread.
+    connect: opens a connection to the shared store; None in a world of one rank.
+    publish: commits a checkpoint; called on rank 0.
+    limit_s: timeout from the first rank that finishes writing to the last.
+    folder_of: returns this rank's directory for a checkpoint, to check that all ranks use the same.
     """
 
     def __init__(
@@ -56,7 +57,7 @@ class Committer:
         self._connect = connect
         self._store: Any = None
         self._lost = ""
-        """Why the store is gone. It never comes back, and each further try would print a page."""
+        """The error with which the store was lost. It never recovers, and each retry would print a long trace."""
         self._publisher = publish
         self._limit_s = limit_s
         self._reports: SimpleQueue[SaveReport | None] = SimpleQueue()
@@ -64,10 +65,10 @@ class Committer:
         self._closing = threading.Event()
         self._changed = threading.Condition()
         self._futures: dict[SaveId, Future[Manifest | None]] = {}
-        """From `expect` until nothing more is to be done for the save."""
+        """Pending checkpoints, from `expect` until the protocol has finished."""
 
     def expect(self, save: SaveId) -> "Future[Manifest | None]":
-        """Before the save is given to the writer. The future is done when it is published, by whichever rank."""
+        """Register a checkpoint before it is written. The future completes when the checkpoint is committed."""
         future: Future[Manifest | None] = Future()
         future.set_running_or_notify_cancel()
         with self._changed:
@@ -78,7 +79,7 @@ class Committer:
         return future
 
     def tell(self, report: SaveReport) -> None:
-        """What a `Saver` tells: from its writer's thread."""
+        """Receive a report from a `Saver`. Called in the writer client's thread."""
         if (
             report.tier is Tier.DURABLE
             and report.event in (SaveEvent.WRITTEN, SaveEvent.FAILED)
@@ -87,33 +88,35 @@ class Committer:
             self._reports.put(report)
 
     def give_up(self, save: SaveId, why: str) -> None:
-        """This rank cannot even begin to write `save`: the others must not wait for it."""
+        """Report that this rank cannot write `save`, so that the other ranks do not wait for it."""
         self.tell(SaveReport(save, SaveEvent.FAILED, Tier.DURABLE, self._rank, "", self._world_size, why=why))
 
     def wait(self, timeout: float) -> list[SaveId]:
-        """Until nothing is left to do; what still is after `timeout` seconds."""
+        """Wait up to `timeout` seconds for all pending checkpoints, and return those that are still pending."""
         with self._changed:
             self._changed.wait_for(lambda: not self._futures, timeout)
             return list(self._futures)
 
     def close(self) -> None:
-        """What was told is seen to; whatever else is expected has failed."""
+        """Process the reports received so far, and fail all other pending checkpoints."""
         if self._thread is not None:
             self._reports.put(None)
             self._thread.join(HEARD_S)
-            # It may be waiting for a rank that is gone, and must not be in the store's client when the process exits.
+            # The thread may be waiting for a dead rank, and must not be inside the store client at exit.
             self._closing.set()
             self._thread.join(HEARD_S)
         with self._changed:
             left = list(self._futures.values())
             self._futures.clear()
         for future in left:
-            _settle(future, OSError("not every rank had written it by the end"))
+            _settle(future, OSError("not every rank had written the checkpoint at shutdown"))
 
     def _work(self) -> None:
-        """Saves are committed in the order of their calls, which is the same on all ranks. One that fails at once is
-        told of before an earlier one that is still being written: two ranks that each took what came first would wait
-        for each other."""
+        """Commit checkpoints in call order, which is the same on all ranks.
+
+        An immediate failure is reported before an earlier checkpoint finishes, so ranks that handled reports in arrival
+        order could deadlock.
+        """
         told: dict[SaveId, SaveReport] = {}
         while (report := self._reports.get()) is not None:
             if report.save in self._futures:
@@ -130,14 +133,14 @@ class Committer:
             _settle(future, self._agree(report))
         except Exception as error:
             _settle(future, error)
-        with suppress(OSError):  # whoever has not heard it in time will not
+        with suppress(OSError):  # a rank that has not read the result by now never will
             self._see_heard(report.save)
         with self._changed:
             self._futures.pop(report.save, None)
             self._changed.notify_all()
 
     def _see_heard(self, save: SaveId) -> None:
-        """Rank 0 may be about to leave, and the store with it: see to it that the others have the answer."""
+        """Make rank 0 wait until all ranks have read the result, because the store may exit with rank 0."""
         if self._store is None:
             return
         heard = f"{_key(save)}/heard"
@@ -159,7 +162,7 @@ class Committer:
         self._ask("set", f"{key}/{self._rank}", mine)
         deadline = monotonic() + self._limit_s
         if self._rank != 0:
-            self._wait([f"{key}/published"], deadline, "rank 0 to publish")
+            self._wait([f"{key}/published"], deadline, "rank 0 to commit")
             answer = self._ask("get", f"{key}/published").decode()
             if answer:
                 raise NotPublished(answer)
@@ -181,34 +184,34 @@ class Committer:
 
     def _wait(self, keys: list[str], deadline: float, whom: str) -> None:
         pause = FIRST_PAUSE_S
-        # Asked again and again: the client's own wait cannot be ended, and an interpreter must not exit in it.
+        # Poll, because the client's blocking wait cannot be cancelled and the interpreter must not exit in it.
         while not self._ask("check", keys):
             if monotonic() >= deadline or self._closing.wait(min(pause, max(deadline - monotonic(), 0.0))):
-                raise TimeoutError(f"waited in vain for {whom} (at most {self._limit_s:g} s)")
+                raise TimeoutError(f"timed out waiting for {whom} (at most {self._limit_s:g} s)")
             pause = min(pause * 1.5, LONGEST_PAUSE_S)
 
     def _ask(self, what: str, *arguments: object) -> Any:
-        """A call of the store. Raises ConnectionError."""
+        """Call a method of the store. Raises ConnectionError."""
         if not self._lost:
             try:
                 if self._store is None and self._connect is not None:
                     self._store = BetweenForks(self._connect)
                 return getattr(self._store, what)(*arguments)
-            except RuntimeError as error:  # every error of a store is one
+            except RuntimeError as error:  # all store errors are RuntimeErrors
                 self._lost = str(error).partition("\n")[0]
-        raise ConnectionError(f"the store of the process group, by which the ranks speak, is gone: {self._lost}")
+        raise ConnectionError(f"lost the connection to the process group's store: {self._lost}")
 
     def _publish(self, save: SaveId, said: list[str]) -> Manifest:
         name = self._folder_of(save)
         failed = [f"rank {rank}: {text}" for rank, text in enumerate(said) if text.startswith(FAILED)]
         if failed:
-            raise NotPublished(f"{name} is not published: {'; '.join(failed[:8])}")
+            raise NotPublished(f"{name} was not committed: {'; '.join(failed[:8])}")
         written = [text.partition(" ") for text in said]
         for rank, (_, _, folder) in enumerate(written):
             if folder != written[0][2]:
                 raise NotPublished(
-                    f"{name} is not published: rank {rank} was given {folder}, and all ranks must name the same folder"
-                    " (one with the time in its name is not the same)"
+                    f"{name} was not committed: rank {rank} was given {folder}, but all ranks must pass the same "
+                    "directory (a timestamp in its name may differ between ranks)"
                 )
         digest = digest_of_save(bytes.fromhex(each) for each, _, _ in written)
         return self._publisher(Publish(save, self._world_size, digest))

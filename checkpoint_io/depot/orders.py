@@ -226,7 +226,7 @@ class Work:
     async def _result(self, order: AnOrder) -> tuple[SaveReport, ...] | None:
         """None: it is to be tried again."""
         if order in self._stuck or len(self._stuck) >= STUCK_LIMIT:
-            return self._failed(order, "the file system has not answered an earlier attempt yet")
+            return self._failed(order, "an earlier attempt is still blocked on the file system")
         call = _Call(order)
         token = trio.lowlevel.current_trio_token()
         threading.Thread(target=self._run, args=(call, token), name=f"depot {order}", daemon=True).start()
@@ -240,7 +240,7 @@ class Work:
             if call.error not in TRANSIENT or is_last or order not in self._wanted:
                 return self._failed(order, call.why)
             if is_first:
-                self._log("warning", f"depot: cannot {describe(order)}: {call.why}; this is tried again")
+                self._log("warning", f"checkpoint daemon: cannot {describe(order)}: {call.why}; retrying")
             if isinstance(order, Publish) and call.error not in FULL and self._tried_s(order) >= DELAYED_S:
                 self._tell((SaveReport(order.save, SaveEvent.DELAYED, Tier.DURABLE, why=call.why),))
             return None
@@ -272,7 +272,7 @@ class Work:
         for differing in call.differing:
             self._tell_differing(differing)
         for warning in call.warnings:
-            self._log("warning", f"depot: {warning}")
+            self._log("warning", f"checkpoint daemon: {warning}")
         call.done.set()
         if call.abandoned:
             self._stuck.discard(call.order)
@@ -282,7 +282,7 @@ class Work:
     def _failed(self, order: AnOrder, why: str) -> tuple[SaveReport, ...]:
         if order not in self._wanted:
             return ()  # what is copied may be deleted meanwhile
-        self._log("warning", f"depot: cannot {describe(order)}: {why}")
+        self._log("warning", f"checkpoint daemon: cannot {describe(order)}: {why}")
         return failures((order,), self._begin.node, why)
 
 
@@ -339,7 +339,7 @@ def _publish(
     )
     if save == order.save:
         return (published,)
-    return (published, *failures((order,), begin.node, f"{save} has been published before it"))
+    return (published, *failures((order,), begin.node, f"{save} was committed first"))
 
 
 def _prune(order: Prune, begin: Begin, warn: Callable[[str], None]) -> tuple[SaveReport, ...]:
@@ -426,7 +426,9 @@ def durable_stock(begin: Begin) -> FolderStock:
     left: list[SaveReport] = []
     for save in sorted(saving, reverse=True):
         if taken.get(save.step, save) > save:  # else an old one would take the place of a newer one
-            left.append(SaveReport(save, SaveEvent.UNPUBLISHED, Tier.DURABLE, why="there is a newer one of its step"))
+            left.append(
+                SaveReport(save, SaveEvent.UNPUBLISHED, Tier.DURABLE, why="a newer checkpoint of the same step exists")
+            )
             continue
         reports = _unpublished(saving[save], save)
         left += reports
@@ -453,4 +455,4 @@ def _passed_over(save: str, founds: list[FoundSave]) -> str:
     named = [f"{each.path.name} ({each.why})" for each in strange if each.step > newest]
     more = f" and {len(named) - PASSED_OVER_TOLD} more" if len(named) > PASSED_OVER_TOLD else ""
     names = ", ".join(named[:PASSED_OVER_TOLD])
-    return f"depot: not resumed from, in {save}: {names}{more}" if named else ""
+    return f"checkpoint daemon: ignoring in {save}: {names}{more}" if named else ""

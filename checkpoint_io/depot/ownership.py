@@ -77,7 +77,7 @@ class Ownership:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._log_wait, claim)
                 while error := await self._hold(tier):
-                    self._log("error", f"depot: cannot claim {claim.directory}: {error}; retrying")
+                    self._log("error", f"checkpoint daemon: cannot claim {claim.directory}: {error}; retrying")
                     await trio.sleep(RETRY_S)
                 nursery.cancel_scope.cancel()
 
@@ -85,7 +85,7 @@ class Ownership:
         await trio.sleep(REFRESH_S + 1.0)  # a live owner has refreshed its claim by then
         if (rival := claim.awaited) is not None:
             what = f"the claim of {rival} on {claim.directory}"
-            self._log("info", f"depot: waiting up to {EXPIRY_S:g} s until {what} expires")
+            self._log("info", f"checkpoint daemon: waiting up to {EXPIRY_S:g} s until {what} expires")
 
     async def keep(self) -> None:
         """Refresh the claims until cancelled. A file system that hangs does not delay the other tier."""

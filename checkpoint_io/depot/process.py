@@ -99,7 +99,7 @@ class Depot:
             return
         begin = decode_to_depot(frame)
         if not isinstance(begin, Begin):
-            raise BadFrame(f"the agent's first word is {type(begin).__name__}")
+            raise BadFrame(f"unexpected first message from the agent: {type(begin).__name__}")
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._speak)
             await self._start_server(begin, nursery)
@@ -124,7 +124,7 @@ class Depot:
         try:
             await server.wire.bind()
         except WireError as error:
-            self._log("error", f"depot: other nodes cannot read from here: {error}")
+            self._log("error", f"checkpoint daemon: other nodes cannot read this node's checkpoints: {error}")
             return
         await nursery.start(server.wire.run)
         nursery.start_soon(server.serve)
@@ -220,12 +220,15 @@ class Depot:
                     nursery.cancel_scope.cancel()
             except* OSError as errors:
                 error = errors.exceptions[0]
-                self._log("error", f"depot: cannot look through {look.where}: {error}; it is tried again and again")
+                self._log("error", f"checkpoint daemon: cannot scan {look.where}: {error}; retrying")
                 await trio.sleep(LOOK_AGAIN_S)
 
     async def _lose_patience(self, look: "_Look") -> None:
         await trio.sleep(LOOK_S)
-        self._log("error", f"depot: {look.where} has not answered for {LOOK_S:g} s; which checkpoints are there?")
+        self._log(
+            "error",
+            f"checkpoint daemon: {look.where} has not answered for {LOOK_S:g} s; still scanning it for checkpoints",
+        )
 
     # ---- what is said -----------------------------------------------------------------------------------------
 

@@ -49,7 +49,7 @@ class DepotServer:
             advertise=host,
             heartbeat_timeout_s=HEARTBEAT_S,
             expected_agents=CLIENTS,
-            told=lambda level, text: log(level, f"depot: {text}"),
+            told=lambda level, text: log(level, f"checkpoint daemon: {text}"),
         )
         self._folder = folder
         self._log = log
@@ -69,7 +69,7 @@ class DepotServer:
         try:
             read = decode_read(event.frame)
         except BadFrame as error:
-            self._log("warning", f"depot: refused {error}")
+            self._log("warning", f"checkpoint daemon: refused {error}")
             self._send(event.peer, No(-1, str(error)))
             return
         if self._unanswered[event.peer] >= WINDOW:
@@ -110,7 +110,7 @@ def read_piece(folder: Path, read: Read) -> tuple[int, bytes]:
     name = local_name(read.save)
     file = sidecar_name(read.rank) if read.number == SIDECAR else data_name(read.rank, read.number)
     if local_save(name) != read.save:
-        raise CannotRead(f"no save can be called {name!r}")
+        raise CannotRead(f"invalid checkpoint name {name!r}")
     try:
         return _read(str(folder), name, file, read.offset, read.length)
     except OSError as error:

@@ -55,10 +55,12 @@ TEMPORARY = ".fetch-"
 """Names that begin so are files that are being fetched, locked by whoever fetches them."""
 
 _FAILURES = {
-    int(zmq.EVENT_CONNECT_RETRIED): "nobody listens there",
-    int(zmq.EVENT_HANDSHAKE_FAILED_AUTH): "it does not know our key",
-    int(zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL): "what listens there is no depot of this job",
-    int(zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL): "it left during the handshake: it has died, or is another job's",
+    int(zmq.EVENT_CONNECT_RETRIED): "the connection was refused",
+    int(zmq.EVENT_HANDSHAKE_FAILED_AUTH): "it rejected this job's key",
+    int(zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL): "the peer is not a checkpoint daemon of this job",
+    int(
+        zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL
+    ): "it disconnected during the handshake: it has died, or belongs to another job",
     int(zmq.EVENT_DISCONNECTED): "the connection is lost",
 }
 
@@ -125,7 +127,7 @@ class _Client:
     def __init__(
         self, address: str, keys: JobKeys | None, save: SaveId, rank: int, until: float, wanted: int | None
     ) -> None:
-        self.what = f"shard {rank} of {save} from the depot at {address}"
+        self.what = f"shard {rank} of {save} from the checkpoint daemon at {address}"
         self._save, self._rank, self._until, self._wanted = save, rank, until, wanted
         self._next = 0
         self._context = new_context()
@@ -199,17 +201,17 @@ class _Client:
         while True:
             left_s = self._until - time.monotonic()
             if left_s <= 0:
-                raise FetchError(f"{self.what}: not here within the time given")
+                raise FetchError(f"{self.what}: the transfer timed out")
             ready = dict(self._poller.poll(round(min(left_s, SILENCE_S) * 1000) + 1))
             if self._wanted in ready:
-                raise FetchError(f"{self.what}: nobody wants it any more")
+                raise FetchError(f"{self.what}: the transfer was cancelled")
             if self._dealer in ready:
                 return self._reply(self._dealer.recv())
             if self._monitor in ready:
                 kind = parse_monitor_event(self._monitor.recv_multipart()).kind
                 raise FetchError(f"{self.what}: {_FAILURES.get(kind, 'the connection failed')}")
             if not ready and left_s > SILENCE_S:
-                raise FetchError(f"{self.what}: no sign of it for {SILENCE_S:g} s")
+                raise FetchError(f"{self.what}: no reply for {SILENCE_S:g} s")
 
     def _reply(self, frame: bytes) -> Piece:
         try:
@@ -230,7 +232,7 @@ def _checked(data: bytes, save: SaveId, rank: int, digest: bytes) -> Sidecar:
     if len(sidecar.files) > FILE_LIMIT or any(
         file.size < 0 or len(file.digests) != -(-file.size // CHUNK) for file in sidecar.files
     ):
-        raise BadFormat("its sidecar names files that cannot be")
+        raise BadFormat("its sidecar has an invalid file list")
     return sidecar
 
 
@@ -288,7 +290,7 @@ def _receive(client: _Client, descriptor: int, number: int, file: DataFile) -> N
         # A piece never reaches beyond a chunk: the one's length is a multiple of the other's.
         if covered % CHUNK == 0 or covered == file.size:
             if digest.intdigest() != file.digests[chunk]:
-                raise BadFormat(f"bytes {chunk * CHUNK} to {covered} of file {number} are not those that were written")
+                raise BadFormat(f"bytes {chunk * CHUNK} to {covered} of file {number} are corrupt")
             chunk, digest = chunk + 1, xxhash.xxh3_64()
     os.fsync(descriptor)
 
@@ -321,7 +323,7 @@ def find_keys(path: str, environ: Mapping[str, str]) -> JobKeys | None:
             return None
         return keys_from_environment(environ) or load_keys(Path(path))
     except (EndpointError, KeysError) as error:
-        raise FetchError(f"no keys to speak to depots with: {error}") from None
+        raise FetchError(f"cannot load the keys for connecting to checkpoint daemons: {error}") from None
 
 
 def main() -> int:

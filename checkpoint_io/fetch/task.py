@@ -58,7 +58,7 @@ def decode_task(packet: bytes) -> FetchTask:
     try:
         return msgspec.msgpack.decode(packet, type=FetchTask)
     except msgspec.DecodeError as error:
-        raise BadFetchPacket(f"{len(packet)} bytes that are no task: {error}") from None
+        raise BadFetchPacket(f"{len(packet)} bytes are not a valid task: {error}") from None
 
 
 def decode_answer(packet: bytes) -> FetchAnswer:
@@ -66,4 +66,4 @@ def decode_answer(packet: bytes) -> FetchAnswer:
     try:
         return msgspec.msgpack.decode(packet, type=FetchAnswer)
     except msgspec.DecodeError as error:
-        raise BadFetchPacket(f"{len(packet)} bytes that are no answer: {error}") from None
+        raise BadFetchPacket(f"{len(packet)} bytes are not a valid answer: {error}") from None

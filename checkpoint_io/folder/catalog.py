@@ -197,8 +197,8 @@ def _of_save(data: bytes, rank: int, save: SaveId, world_size: int) -> ReadSidec
     sidecar = found.sidecar
     if sidecar.save != save or sidecar.world_size != world_size:
         raise BadFormat(
-            f"rank {rank}: its shard is of {sidecar.save}, world size {sidecar.world_size}, "
-            f"not of {save}, world size {world_size}"
+            f"rank {rank}: its shard belongs to {sidecar.save}, world size {sidecar.world_size}, not to {save}, world "
+            f"size {world_size}"
         )
     return found
 
@@ -245,7 +245,7 @@ def mark_certified(root: Path, save: SaveId) -> None:
     folder = root / published_name(save.step)
     there = read_manifest(folder).save
     if there != save:
-        raise BadFormat(f"{folder.name} is {there} by now")
+        raise BadFormat(f"{folder.name} has been replaced by {there}")
     write_atomic(folder / CERTIFIED, b"")
     sync_folder(folder)
 
@@ -303,7 +303,7 @@ def look_published(folder: Path) -> FoundSave | None:
     elif DCP_METADATA in names:
         found = msgspec.structs.replace(found, kind=FoundKind.FOREIGN, complete=True, why="not written by perdure")
     else:
-        found = msgspec.structs.replace(found, why="neither a manifest nor DCP's .metadata is in it")
+        found = msgspec.structs.replace(found, why="it has neither a manifest nor DCP's .metadata")
     if mark is not None:
         return msgspec.structs.replace(found, bad=True, why=mark)
     return found if found.complete or folder.exists() else None
@@ -327,7 +327,7 @@ def _checked(found: FoundSave) -> FoundSave:
         digest=digest,
     )
     if manifest.step != found.step:
-        return msgspec.structs.replace(found, why=f"its {MANIFEST} is of step {manifest.step}")
+        return msgspec.structs.replace(found, why=f"its {MANIFEST} belongs to step {manifest.step}")
     digests: list[bytes] = []
     checksums = Checksums()
     try:
@@ -339,7 +339,7 @@ def _checked(found: FoundSave) -> FoundSave:
     except (OSError, BadFormat) as error:
         return msgspec.structs.replace(found, why=str(error), unsure=is_unsure(error))
     if digest_of_save(digests) != digest:
-        return msgspec.structs.replace(found, why=f"its sidecars are not those that {MANIFEST} names")
+        return msgspec.structs.replace(found, why=f"its sidecars do not match {MANIFEST}")
     why = checksums.lost()
     return msgspec.structs.replace(found, complete=not why, why=why)
 
@@ -392,12 +392,12 @@ def _look_durable(path: Path) -> list[FoundSave]:
     except OSError:
         return []
     if (save := saving_save(path.name)) is not None:
-        why = "not published: it is being written, or was left unfinished"
+        why = "not committed: it is being written, or was left unfinished"
         return [FoundSave(kind=FoundKind.SAVING, path=path, save=save, step=save.step, age=age, why=why)]
     if (save := bad_save(path.name)) is not None:
         why = bad_mark(path) or "found bad, and replaced"
         return [FoundSave(kind=FoundKind.OTHER, path=path, save=save, step=save.step, age=age, bad=True, why=why)]
-    why = "is being deleted" if path.name.startswith(TRASH) else "its name is none of perdure's"
+    why = "is being deleted" if path.name.startswith(TRASH) else "not a name that perdure uses"
     return [FoundSave(kind=FoundKind.OTHER, path=path, age=age, why=why)]
 
 
@@ -442,7 +442,7 @@ def _look_local(folder: Path, node: str) -> list[FoundSave]:
         return []  # keys, claims and markers
     save = local_save(folder.name)
     if save is None:
-        why = "is being deleted" if folder.name.startswith(TRASH) else "its name is none of perdure's"
+        why = "is being deleted" if folder.name.startswith(TRASH) else "not a name that perdure uses"
         return [FoundSave(kind=FoundKind.OTHER, path=folder, node=node, why=why)]
     try:
         names = _names(folder)
@@ -465,7 +465,7 @@ def _look_shard(folder: Path, save: SaveId, rank: int, node: str) -> FoundSave |
         sidecar, _, digest = read_sidecar(folder, rank)
         why = check_sizes(folder, sidecar)
         if sidecar.save != save:
-            why = f"its sidecar is of {sidecar.save}"
+            why = f"its sidecar belongs to {sidecar.save}"
         age = _age(path)
         mark = bad_mark(folder, rank)
     except (OSError, BadFormat) as error:

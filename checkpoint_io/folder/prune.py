@@ -32,7 +32,7 @@ def prune(root: Path, save: SaveId, tier: Tier, node: str = "", *, warn: Callabl
     if owner is None:
         found = look_published(published)
         if found is not None and (found.kind is FoundKind.PUBLISHED or found.unsure):
-            problems.append(f"{published} is not deleted: it cannot be told which save it is ({found.why})")
+            problems.append(f"{published} was not deleted: cannot determine which checkpoint it is ({found.why})")
     elif owner == save:
         problems += delete_tree(published)
         try:
@@ -69,7 +69,7 @@ def sweep(folder: Path) -> list[str]:
     except FileNotFoundError:
         pass
     except OSError as error:
-        problems.append(f"{folder} cannot be swept: {error}")
+        problems.append(f"{folder} cannot be cleaned up: {error}")
     return problems
 
 

@@ -100,8 +100,8 @@ def publish(
         except (BadSave, BadFormat) as error:
             if not ours.exists() and attempt < _ATTEMPTS - 1:
                 continue  # another publisher renamed it while it was read
-            raise PublishFailed(f"{order.save} cannot be published: {error}") from error
-    raise OSError(errno.EBUSY, f"{order.save} cannot be published: {final.name} keeps changing")
+            raise PublishFailed(f"{order.save} cannot be committed: {error}") from error
+    raise OSError(errno.EBUSY, f"{order.save} cannot be committed: {final.name} keeps changing")
 
 
 class _Publishing(NamedTuple):
@@ -130,8 +130,8 @@ def _publish(publishing: _Publishing) -> Manifest | None:
             delete_tree(ours)
             return read_manifest(final)
     if not written:
-        what = f"{final} is unusable ({there.why})" if there is not None else f"{final} is not there either"
-        raise PublishFailed(f"{order.save} cannot be published: there is no {ours}, and {what}")
+        what = f"{final} is unusable ({there.why})" if there is not None else f"{final} does not exist either"
+        raise PublishFailed(f"{order.save} cannot be committed: there is no {ours}, and {what}")
     manifest = _complete(publishing)
     if there is not None and (there.kind is FoundKind.PUBLISHED or there.bad) and not _move_away(there, order.save):
         return None
@@ -152,14 +152,14 @@ def _rename(folder: Path, target: Path) -> bool:
 def _check_replaceable(there: FoundSave, save: SaveId) -> None:
     """What is no save of perdure's stays, unless it is marked as bad, or an empty folder."""
     if there.unsure and not there.bad:
-        raise OSError(errno.EIO, f"{save} cannot be published: {there.path} cannot be read now: {there.why}")
+        raise OSError(errno.EIO, f"{save} cannot be committed: {there.path} cannot be read now: {there.why}")
     if there.kind is FoundKind.PUBLISHED or there.bad:
         return
     if there.path.is_dir() and not os.listdir(there.path):
         return
     raise PublishFailed(
-        f"{save} cannot be published: {there.path} exists and is not perdure's ({there.why}); "
-        f"move it away, or save to another folder"
+        f"{save} cannot be committed: {there.path} exists and is not perdure's ({there.why}); move it away, or save "
+        "to another directory"
     )
 
 
@@ -221,7 +221,7 @@ def _move_away(there: FoundSave, save: SaveId) -> bool:
         if whose(there.path) != save:
             delete_tree(target)
         return False
-    mark_bad(target, there.why or f"unusable, or of an earlier job: {save} has taken its place")
+    mark_bad(target, there.why or f"unusable, or from an earlier job: {save} has replaced it")
     return True
 
 

@@ -63,7 +63,7 @@ def verify_save(folder: Path) -> Iterator[ReadProgress]:
     problems += _verify_folder(folder, manifest)
     problems += _verify_bundle(folder, manifest)
     if not problems and digest_of_save(digests).hex() != manifest.digest:
-        problems.append(f"the sidecars are not those that {MANIFEST} names")
+        problems.append(f"the sidecars do not match {MANIFEST}")
     problems += _verify_belonging(sidecars, manifest)
     problems += verify_replicas(sidecars)
     total = sum(sidecar.nbytes for sidecar in sidecars)
@@ -89,7 +89,7 @@ def _verify_folder(folder: Path, manifest: Manifest) -> list[str]:
     for name, wanted in ((DCP_METADATA, manifest.metadata), (MCORE_METADATA, digest_of(MCORE).hex())):
         try:
             if digest_of((folder / name).read_bytes()).hex() != wanted:
-                problems.append(f"{name} is not what was written: its digest differs")
+                problems.append(f"{name} is corrupt: its digest differs")
         except OSError as error:
             problems.append(f"{name}: {error}")
     return problems
@@ -107,7 +107,7 @@ def _verify_belonging(sidecars: list[Sidecar], manifest: Manifest) -> list[str]:
     """A sidecar in order that is another save's, or a sum that cannot be."""
     save = manifest.save
     problems = [
-        f"rank {each.rank}: its shard is of {each.save}, world size {each.world_size}"
+        f"rank {each.rank}: its shard belongs to {each.save}, world size {each.world_size}"
         for each in sidecars
         if (each.save, each.world_size) != (save, manifest.world_size)
     ]
@@ -161,7 +161,7 @@ def _verify_chunk(path: Path, at: int, size: int, digest: int) -> str:
         if _read(path, at, view) < size:
             return ""  # the check of the length says it
         if xxhash.xxh3_64_intdigest(view) != digest:
-            return f"{path.name}: bytes {at} to {at + size} are not what was written: their digest differs"
+            return f"{path.name}: bytes {at} to {at + size} are corrupt: their digest differs"
     except OSError as error:
         return f"{path.name}: {error}"
     return ""

@@ -73,7 +73,10 @@ class Bundle:
         entries = list(_ENTRY.iter_unpack(index[_HEAD.size :]))
         self.digests = tuple(each for _, each in entries)
         if digest_of_save(self.digests) != digest:
-            raise NoBundle(f"{self.path} is damaged, or of another save: its digests are not those that were committed")
+            raise NoBundle(
+                f"{self.path} is damaged, or belongs to another checkpoint: its digests are not those that were "
+                "committed"
+            )
         self._places: list[tuple[int, int]] = []
         at = len(index)
         for length, _ in entries:
@@ -96,7 +99,7 @@ class Bundle:
         """What of it is not what was written; empty if nothing is."""
         bad = [rank for rank in range(len(self.digests)) if self.sidecar(rank) is None]
         if bad:
-            return f"{self.path.name}: the sidecar of rank {bad[0]} is not what was written: its digest differs"
+            return f"{self.path.name}: the sidecar of rank {bad[0]} is corrupt: its digest differs"
         end = sum(self._places[-1]) if self._places else 0
         size = os.fstat(self._file).st_size
         return f"{self.path.name} has {size} bytes, its index says {end}" if size != end else ""

@@ -141,7 +141,7 @@ class _Pickle:
         if (known := self._memo.get(key)) is not None:
             return known
         if not dtype.isidentifier():
-            raise BadSave(f"{dtype!r} is no name of a torch.dtype")
+            raise BadSave(f"{dtype!r} is not the name of a torch.dtype")
         code = (self._class(_METADATA, "TensorProperties"), _NEW, _MARK, self._class("torch", dtype))
         code += (self._class("torch.serialization", "_get_layout"), self._text("torch.strided"), _TUPLE1, _REDUCE)
         code += (_FALSE, self._class(_METADATA, "_MEM_FORMAT_ENCODING"), _integer(0), _TUPLE1, _REDUCE, _FALSE)

@@ -52,17 +52,19 @@ def read_keys(folder: Path) -> tuple[bytes, ...]:
         # Never to wait for a pipe, nor to be led elsewhere.
         descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC | os.O_NOFOLLOW | os.O_NONBLOCK)
     except FileNotFoundError as error:
-        raise NoKey(f"{path} is not there", missing=True) from error
+        raise NoKey(f"{path} does not exist", missing=True) from error
     except OSError as error:
         raise NoKey(f"{path} cannot be read: {error.strerror}") from error
     try:
         found = os.fstat(descriptor)
         if not stat.S_ISREG(found.st_mode):
-            raise NoKey(f"{path} is no file")
+            raise NoKey(f"{path} is not a regular file")
         if found.st_uid != os.geteuid():
             raise NoKey(f"{path} belongs to user {found.st_uid}, and this is user {os.geteuid()}")
         if found.st_mode & 0o077:
-            raise NoKey(f"{path} has the mode {stat.S_IMODE(found.st_mode):o}: others may know it; remove it")
+            raise NoKey(
+                f"{path} has the mode {stat.S_IMODE(found.st_mode):o}, so other users may know the key; remove it"
+            )
         data = os.read(descriptor, _LIMIT)
     except OSError as error:
         raise NoKey(f"{path} cannot be read: {error.strerror}") from error
@@ -91,7 +93,7 @@ def make_key(folder: Path) -> bytes:
     except FileExistsError:
         pass  # another one was first, or it is unusable, which is told below
     except OSError as error:
-        raise NoKey(f"{path_of(folder)} cannot be made: {error.strerror}") from error
+        raise NoKey(f"{path_of(folder)} cannot be created: {error.strerror}") from error
     return read_keys(folder)[0]
 
 

@@ -134,7 +134,7 @@ class SaveIndex:
     def entries(self) -> list[IndexEntry]:
         """Every name, once all sidecars are added. Raises BadSave."""
         if unwritten := self._empty.difference(self._names):
-            raise BadSave(f"of {min(unwritten)!r} there are only empty shards")
+            raise BadSave(f"{min(unwritten)!r} has only empty shards")
         if unwritten := self._held.keys() - self._names.keys():
             fqn = min(unwritten)
             raise BadSave(f"rank {self._held[fqn]} left {fqn!r} to other ranks to write, and none of them has it")
@@ -157,12 +157,11 @@ class SaveIndex:
 def _disagree(one: tuple[int, Item], other: tuple[int, Item]) -> str:
     def told(rank: int, item: Item) -> str:
         if item.offsets is None:
-            return f"rank {rank} has a value that is no tensor"
-        return f"rank {rank} has {item.dtype} {list(item.shape)}, of it {list(item.sizes)} at {list(item.offsets)}"
+            return f"rank {rank} has a value that is not a tensor"
+        return f"rank {rank} has {item.dtype} {list(item.shape)}, chunk {list(item.sizes)} at {list(item.offsets)}"
 
     return (
-        f"{one[1].fqn!r} is not the same on all ranks: {told(*one)}, {told(*other)}; "
-        "what differs between ranks needs a name of its own on each"
+        f"{one[1].fqn!r} is not the same on all ranks: {told(*one)}, {told(*other)}; use a different name on each rank"
     )
 
 

@@ -87,7 +87,7 @@ class PackedItem(msgspec.Struct, frozen=True, array_like=True, gc=False):
         try:
             return _items.decode(_encoder.encode(self))
         except msgspec.DecodeError as error:
-            raise BadFormat(f"{self.fqn!r} is no item of a sidecar of perdure: {error}") from error
+            raise BadFormat(f"{self.fqn!r} is not a valid sidecar item: {error}") from error
 
 
 ItemT = TypeVar("ItemT", Item, PackedItem)
@@ -177,7 +177,7 @@ class Manifest(msgspec.Struct, frozen=True):
 
 
 class BadFormat(PerdureError, ValueError):
-    """A sidecar or manifest that cannot be what it should be."""
+    """A checkpoint's manifest or sidecar is damaged, or has a format version that this perdure cannot read."""
 
 
 new_digest = partial(hashlib.blake2b, digest_size=DIGEST)
@@ -218,7 +218,7 @@ def decode_with_digest(data: bytes, kind: type[SidecarT]) -> tuple[SidecarT, byt
     body, end = memoryview(data)[:-DIGEST], data[-DIGEST:]
     digest = new_digest(body)
     if digest.digest() != end:
-        raise BadFormat("not a sidecar of perdure, or damaged: its last bytes are not the digest of the others")
+        raise BadFormat("not a sidecar of perdure, or damaged: its trailing digest does not match its contents")
     try:
         sidecar = msgspec.msgpack.decode(body, type=kind)
     except msgspec.DecodeError as error:
@@ -248,5 +248,5 @@ def decode_manifest(data: bytes) -> Manifest:
         raise BadFormat(f"not a manifest of perdure: {error}") from error
     _check_version(manifest.version)
     if encode_manifest(manifest) != data:
-        raise BadFormat("damaged: the manifest is not, byte for byte, what its own digest says")
+        raise BadFormat("damaged: the manifest does not match its own digest")
     return manifest

@@ -77,7 +77,12 @@ class Unreadable(BadShard):
 
 
 class RestoreError(PerdureError, RuntimeError):
-    """The state could not be restored from this save: what was tried, shard by shard, is in the text."""
+    """A checkpoint could not be restored. Let this propagate: the next round uses another checkpoint.
+
+    Attributes:
+        step: The step of the checkpoint.
+        reasons: What went wrong, for example with each shard at each of its locations.
+    """
 
     def __init__(self, save: SaveId, reasons: list[str]) -> None:
         self.step = save.step
@@ -204,7 +209,7 @@ class Shards:
     def lost(self) -> list[str]:
         """A line for each shard that was looked for and could be read nowhere."""
         return [
-            f"shard {rank}: " + "; ".join(self._reasons.get(rank, ["nobody is known to hold it"]))
+            f"shard {rank}: " + "; ".join(self._reasons.get(rank, ["no node is known to have it"]))
             for rank in sorted(self._copies.keys() - self.present.keys())
         ]
 
@@ -282,7 +287,7 @@ class Shards:
             raise Unreadable(f"{path}: {error}") from error
         digest = digest_of(data)
         if bundle is not None and digest != bundle.digests[rank]:
-            raise BadShard(f"{path} is not the one that was published: its digest differs")
+            raise BadShard(f"{path} is not the sidecar that was committed: its digest differs")
         return data, digest
 
     def _decoded(self, data: bytes, folder: Path, rank: int) -> Sidecar:
@@ -294,8 +299,8 @@ class Shards:
             raise BadShard(f"{folder / sidecar_name(rank)}: {error}") from error
         if (sidecar.save, sidecar.rank, sidecar.world_size) != (save, rank, world_size):
             raise BadShard(
-                f"{folder / sidecar_name(rank)} is of {sidecar.save}, rank {sidecar.rank} of {sidecar.world_size},"
-                f" not of {save}, rank {rank} of {world_size}"
+                f"{folder / sidecar_name(rank)} belongs to {sidecar.save}, rank {sidecar.rank} of "
+                f"{sidecar.world_size}, not to {save}, rank {rank} of {world_size}"
             )
         wanted = self.wanted
         for item in sidecar.items:
@@ -319,7 +324,7 @@ class Shards:
         shards = [self.present.pop(rank) for rank in range(self.resume.world_size)]
         tier = shards[0].tier
         node = self._where.node if tier is Tier.LOCAL else ""
-        why = f"its sidecars' digest is {digest.hex()}, committed is {self.resume.digest.hex()}"
+        why = f"its sidecars' digest is {digest.hex()}, but the committed digest is {self.resume.digest.hex()}"
         self._refused.add(tier)
         for shard in shards:
             self._reasons.setdefault(shard.rank, []).append(f"{_text(shard.tier, shard.node)}: {why}")
@@ -436,4 +441,4 @@ def _check(item: Item, files: Sequence[DataFile]) -> None:
             and item.at <= item.data_at <= item.at + item.length - item.nbytes
         )
     if not good:
-        raise BadShard(f"its sidecar says of {item.fqn} what cannot be: {item}")
+        raise BadShard(f"invalid metadata for {item.fqn} in the shard's sidecar: {item}")

@@ -35,7 +35,7 @@ _PLAIN = (torch.Tensor, torch.nn.Parameter)
 
 
 class StateMismatch(RestoreError):
-    """The save is whole and does not fit the state; an older one would most likely not either."""
+    """The checkpoint is intact but does not fit the state. The job ends, because older ones would not fit either."""
 
 
 class Misfit(Exception):
@@ -235,17 +235,17 @@ class Plan:
             self._unseen_values.discard(fqn)
             # One that is chosen already does not mind what others had under its name.
             if item.offsets is not None and fqn in self._values_left:
-                return f"{fqn!r} was saved as a tensor, and is none in the state"
+                return f"{fqn!r} was saved as a tensor, but is not a tensor in the state"
             return ""
         need.seen = True
         if item.offsets is None:
-            return f"{fqn!r} is a tensor in the state, and was saved as another value"
+            return f"{fqn!r} is a tensor in the state, but was not saved as a tensor"
         if item.shape != need.shape:
-            return f"{fqn!r} has shape {list(need.shape)} in the state, and {list(item.shape)} as it was saved"
+            return f"{fqn!r} has shape {list(need.shape)} in the state, and {list(item.shape)} in the checkpoint"
         saved = dtype_of(item.dtype)
         if saved != need.dtype:
             if loses(saved, need.dtype):
-                return f"{fqn!r} is {need.dtype} in the state, and was saved as {saved}: that would lose something"
+                return f"{fqn!r} is {need.dtype} in the state, and was saved as {saved}: converting would lose data"
             self.converted[fqn] = saved, need.dtype
         if item.index is not None and item.sizes == item.shape:
             self._fitting.add(fqn)
@@ -338,7 +338,7 @@ class Plan:
         else:
             self._refuse(map(self._why_unseen, unseen))
         if not self.complete:
-            self._refuse([f"nobody saved all elements of {self.missing()}"])
+            self._refuse([f"the checkpoint lacks some elements of {self.missing()}"])
 
     def missing(self) -> str:
         """The names, or some, of which something is in no shard that can be read."""
@@ -356,7 +356,7 @@ class Plan:
         inside = min((name for name in self.unwanted if name.startswith(f"{fqn}.")), default=None)
         if inside is None:
             return f"{fqn!r} is in the state, and was not saved"
-        return f"{fqn!r} was saved as a dict or a list that has {inside!r}, and is none in the state"
+        return f"{fqn!r} was saved as a dict or a list that has {inside!r}, but is neither in the state"
 
     def _refuse(self, reasons: Iterable[str]) -> None:
         if found := list(reasons):
@@ -401,8 +401,8 @@ def _needs_of(save: SaveId, tensors: Mapping[str, torch.Tensor]) -> dict[str, Ne
         need = needs[fqn] = Need(fqn, target, shape, box)
         if not need.contiguous and overlaps_itself(target):
             problems.append(
-                f"{fqn!r} of shape {list(target.shape)} and strides {list(target.stride())} in the state has elements"
-                " that share memory (it is expanded, or overlaps itself); give a tensor of its own: clone()"
+                f"{fqn!r} of shape {list(target.shape)} and strides {list(target.stride())} in the state has elements "
+                "that share memory (it is expanded, or overlaps itself); pass a copy made with clone()"
             )
     if problems:
         raise StateMismatch(save, problems)

@@ -44,7 +44,7 @@ _T = TypeVar("_T")
 
 
 class Untrusted(RestoreError):
-    """The save has values that only code of its writer's choice can make, and nothing says that this user wrote it."""
+    """Unpickling the checkpoint would run code, and this user is not known to have written it. See `trust=True`."""
 
 
 @dataclass(frozen=True)
@@ -100,7 +100,8 @@ def fill(
     notes = restored.notes
     if target.left_out and not partial:
         notes += (
-            f"{named(target.left_out)}: saved by only some ranks and not in this rank's state, so left to others",
+            f"{named(target.left_out)}: saved by only some ranks and not in this rank's state, so not restored on "
+            "this rank",
         )
     if orphans := of_missing_ranks(resume, where, set(map(str, state)), target.flat.paths):
         notes += (f"{named(orphans)}: saved only by ranks that no longer exist; lost unless another rank asks for it",)
@@ -303,8 +304,8 @@ def _why_untrusted(values: list[str], no_key: str) -> str:
     more = f" and {len(values) - _TOLD} more" if len(values) > _TOLD else ""
     why = f" ({no_key})" if no_key else ""
     return (
-        f"{', '.join(values[:_TOLD])}{more}; unpickling that runs code, and it is not known that this user wrote"
-        f" it{why}. If you trust whoever did, pass trust=True: round.checkpointer.restore(state, trust=True)"
+        f"{', '.join(values[:_TOLD])}{more}; unpickling that runs code, and it is not known that this user wrote "
+        f"it{why}. If you trust the writer, pass trust=True: round.checkpointer.restore(state, trust=True)"
     )
 
 

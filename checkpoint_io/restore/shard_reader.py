@@ -149,7 +149,7 @@ class ShardReader:
                 digest.update(buffer)
         if digest.intdigest() != file.digests[chunk.begin // CHUNK]:
             what = f"bytes {chunk.begin} to {chunk.end}"
-            raise BadShard(f"{file.path}: {what} are not those that were written: their digest differs")
+            raise BadShard(f"{file.path}: {what} are corrupt: their digest differs")
         with self._lock:
             self.nbytes += chunk.end - chunk.begin
             complete = [(each, data) for each in chunk.buffered if (data := each.chunk_verified()) is not None]
@@ -281,7 +281,7 @@ def _batches(begin: int, end: int, ranges: Sequence[Range]) -> list[tuple[int, i
 def _keep_value(values: dict[str, bytes], item: Item, data: torch.Tensor) -> None:
     value = bytes(view_of(data))
     if digest_of(value) != item.digest:
-        raise BadShard(f"{item.fqn}, a value of its file {item.file}, is not what was written: its digest differs")
+        raise BadShard(f"{item.fqn}, a value of its file {item.file}, is corrupt: its digest differs")
     values[item.fqn] = value
 
 

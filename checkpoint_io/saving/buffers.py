@@ -165,8 +165,8 @@ class Buffers:
         except Exception as error:
             self._note(
                 "warning",
-                f"checkpoints: torch.distributed.checkpoint may not be able to load what is saved; perdure itself can:"
-                f" {error}",
+                "checkpoints: torch.distributed.checkpoint may not be able to load these checkpoints, although "
+                f"perdure can: {error}",
             )
 
     def _use(self, layout: Layout, number: int) -> Prepared:

@@ -112,6 +112,6 @@ class Cadence:
         if why:
             self.steps, self._why = steps, why
         if self.steps != self._told and now >= self._quiet_until:
-            self._note("info", f"save_interval: {self._told} -> {self.steps} steps, since {self._why}")
+            self._note("info", f"save_interval: {self._told} -> {self.steps} steps, because {self._why}")
             self._told, self._quiet_until = self.steps, now + QUIET_S
         return DueStep(max(self._saved_at + steps, due.step + 1))

@@ -124,8 +124,9 @@ class DueSteps:
                 answer.known.wait(limit_s)
         if answer.due is None:
             raise RuntimeError(
-                f"round.checkpointer.due({step}): rank 0 has not said within {limit_s:g} s what is saved after step "
-                f"{answer.after}; where save_interval is no number, all ranks call due, for the same steps"
+                f"round.checkpointer.due({step}): rank 0 did not announce within {limit_s:g} s which step to save "
+                f"after step {answer.after}; if save_interval is auto or continuous, all ranks must call due for the "
+                "same steps"
             )
         if self._reached.saved and answer.due.saved:
             self._cadence.steps = answer.due.step - self._reached.step

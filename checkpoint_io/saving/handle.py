@@ -1,4 +1,4 @@
-"""One save, as the trainer that asked for it sees it."""
+"""The handle that `round.checkpointer.save` returns."""
 
 import threading
 from collections.abc import Iterable, Mapping
@@ -10,9 +10,18 @@ _T = TypeVar("_T")
 
 
 class Saving:
-    """Follows this rank's part of one save until it is durable on every tier, or has failed there.
+    """Tracks this rank's shard of one checkpoint until it is durable or has failed on every tier.
 
-    It says nothing of the other ranks: whether the whole save is complete is the controller's to know.
+    It does not cover other ranks: only the controller knows whether the whole checkpoint is complete.
+
+    Attributes:
+        step: The step of the checkpoint.
+        tiers: The tiers that the shard is written to.
+
+    Example:
+        saving = round.checkpointer.save(step, state)
+        if saving is not None and saving.wait(60) and saving.failures:
+            print(saving.failures)
     """
 
     def __init__(self, save: SaveId, tiers: Iterable[Tier]) -> None:
@@ -21,8 +30,8 @@ class Saving:
         self._open = set(self.tiers)
         self._failed: dict[Tier, str] = {}
         self._settling = threading.Lock()
-        # Held while it is not done. A bare lock and no condition: the end of a round may be raised in whoever waits,
-        # and must not leave anything behind that the writer's thread could stumble over.
+        # Held until the shard is done. A bare lock rather than a condition, because an interrupt may be raised in the
+        # waiter, and must not leave state behind that blocks the writer client's thread.
         self._gate = threading.Lock()
         self._gate.acquire()
 
@@ -36,22 +45,29 @@ class Saving:
 
     @property
     def done(self) -> bool:
-        """Whether nothing more will happen to it."""
+        """Whether the shard is durable or has failed on every tier."""
         return not self._open
 
     @property
     def failures(self) -> dict[Tier, str]:
-        """Why it could not be written, by tier. Empty while it is being written, and after it has been."""
+        """The reason for each tier on which the shard could not be written. Empty if there was no failure."""
         return dict(self._failed)
 
     def wait(self, timeout: float | None = None) -> bool:
-        """Wait until it is done; whether it is."""
+        """Wait until the shard is durable or has failed on every tier.
+
+        Args:
+            timeout: The longest wait in seconds, or None for no limit.
+
+        Returns:
+            The value of `done`. Check `failures` to see whether the shard was written.
+        """
         if not self.done and self._gate.acquire(timeout=-1 if timeout is None else max(timeout, 0.0)):
             self._gate.release()
         return self.done
 
     def settle(self, tier: Tier, why: str = "") -> None:
-        """By whoever hears of the writer: it is written there, or has failed for the reason `why`."""
+        """Record the result for `tier`: written, or failed for the reason `why`. For perdure's internal use."""
         with self._settling:
             if tier not in self._open:
                 return
@@ -63,5 +79,5 @@ class Saving:
 
 
 def unfinished(savings: Mapping[SaveId, tuple[Saving, _T]]) -> dict[SaveId, tuple[Saving, _T]]:
-    """Those that are not done, each with what is kept beside it."""
+    """Return the entries whose `Saving` is not done."""
     return {save: known for save, known in savings.items() if not known[0].done}

@@ -113,9 +113,9 @@ class Image:
         if found.nbytes < nbytes + _SPARED:
             os.ftruncate(self.fd, 0)
             raise StagingError(
-                f"staging stopped at {at:,} of {self.size:,} bytes of an image: only {found.nbytes:,} bytes are left by"
-                f" account of {found.where}, where other ranks take theirs too; save less on this rank, put fewer ranks"
-                " on the node, or raise the limit"
+                f"staging stopped at {at:,} of {self.size:,} bytes of a buffer: only {found.nbytes:,} bytes are left "
+                f"according to {found.where}, which other ranks share; save less on this rank, put fewer ranks on the "
+                "node, or raise the limit"
             )
 
     def _populate(self, stopped: Callable[[], bool]) -> None:
@@ -148,7 +148,7 @@ class Image:
         """Copy `layout.sources(flat)` into the image, and wait for the copy. The first copy from a GPU pins it."""
         # A copy would broadcast or convert without a word.
         if [source.shape for source in sources] != self._shapes or [each.dtype for each in sources] != self._dtypes:
-            raise StagingError("the tensors to copy are not those of the image's layout: lay it out again")
+            raise StagingError("the tensors to copy do not match the layout of the staging buffer")
         by_device: dict[torch.device, tuple[list[Tensor], list[Tensor]]] = {}
         on_cpu: tuple[list[Tensor], list[Tensor]] = ([], [])
         for view, source in zip(self._views, sources, strict=True):

@@ -58,9 +58,9 @@ def next_interval(steps: int, cost: Cost, rate: FaultRate, ranks: int, *, contin
     new = max(min(wanted, steps * GROWTH), least)
     if least <= steps and abs(new - steps) <= TOLERANCE * steps:
         return steps, ""
-    why = f"a save is durable after {_time(cost.durable_s)}, a step takes {_time(cost.step_s)}"
+    why = f"a checkpoint is durable after {_time(cost.durable_s)}, a step takes {_time(cost.step_s)}"
     if not continuous:
-        why += f", a save costs {_time(cost.held_s)} of training, a fault comes every {_time(between_s)}"
+        why += f", a checkpoint costs {_time(cost.held_s)} of training, a fault occurs every {_time(between_s)}"
         why += f" ({rate.faults or 'none'} so far)"
     return new, why
 

@@ -1,13 +1,13 @@
-"""A rank's end of saving: one copy in the training thread, and a message to the process that writes.
+"""The rank's side of saving: one copy in the training thread, then a message to the writer process.
 
 Rules:
-1. `save` never waits for the disk, unless `async_save` is off or `on_busy` is `wait`; then the wait has an end. It
-   never raises for what a disk does: a save that fails is told, and training goes on.
+1. `save` waits for the disk only if `async_save` is off or `on_busy` is `wait`, and then with a timeout. A disk error
+   never raises: the failure is reported, and training continues.
 2. The training thread never waits for another rank. A background thread compares checksums with them (`replicas`).
-3. What belongs to a round: its id, its rank's share of the state, its saves. `begin` drops what an earlier round has
-   not finished. Buffers and the writer process are kept from round to round.
-4. What another rank did not save cannot be complete: it is given up here, whether it is being written or not yet begun,
-   so that all ranks have free buffers for the same save. That is told like any failure, and said by nobody.
+3. Checkpoints belong to a round, and `begin` drops those that an earlier round left unfinished. The buffers and the
+   writer process are kept across rounds.
+4. A checkpoint that another rank skipped can never be complete, so this rank cancels it too, and all ranks have a free
+   buffer for the next one. The cancelled checkpoint is reported to the controller as failed, but is not logged.
 """
 
 import os
@@ -39,21 +39,21 @@ from .writer_client import Outcome, Writer
 
 Tell = Callable[[SaveReport], None]
 Note = Callable[[str, str], None]
-"""Takes level and text of a line for the log."""
+"""Receives the level and the text of a log line."""
 PATIENT_S = 10.0
-"""How long saves may take at the end before the log says what is waited for."""
-STUCK = "checkpoints: a background thread is stuck in the client of the round's store, and is left behind"
+"""How long `finish` waits before it logs which checkpoints are pending."""
+STUCK = "checkpoints: abandoning a background thread that is stuck in the client of the round's store"
 _NAMES_TOLD = 5
 _STEPS = 1 << 63
-"""A step is written in 8 bytes, with a sign."""
+"""A step is stored as a signed 64-bit integer."""
 
 
 @dataclass(frozen=True, slots=True)
 class _SaveAsked:
     """One call of `save`.
 
-    began: when, by the monotonic clock.
-    folders: of the tiers to write to, in that order.
+    began: monotonic time of the call.
+    folders: the directory of each tier, in write order.
     home: see `WriteSave`.
     """
 
@@ -65,11 +65,11 @@ class _SaveAsked:
 
 
 class _Copied(NamedTuple):
-    """All that a save takes of a state.
+    """A snapshot of a state.
 
-    image: has the tensors.
-    values: pickled, by name.
-    foreign: by name of a value: the classes in it that are more than data.
+    image: the staging buffer with the tensors.
+    values: the pickled values, by name.
+    foreign: for each value, the classes in it that are not plain data.
     """
 
     image: Image
@@ -78,17 +78,17 @@ class _Copied(NamedTuple):
 
 
 class Saver:
-    """Saves in all rounds of one process. Its methods are for the main thread, but for `drop`.
+    """Saves checkpoints in all rounds of one process. All methods except `drop` are for the main thread.
 
-    context: of the present round; None before the first one.
+    context: the current round; None before the first one.
     """
 
     def __init__(
         self, settings: CheckpointSettings, tell: Tell, note: Note, *, keeps: bool = True, agent: int = -1
     ) -> None:
-        """tell: is told what becomes of this rank's part of each save, in the main thread or in the writer client's.
-        keeps: False where there is no folder to save to: then nothing is saved, and nothing made ready for it.
-        agent: the descriptor of this rank's socket to its agent; what the writer has told there, `tell` is not told.
+        """tell: receives reports about this rank's shards, in the main thread or the writer client's thread.
+        keeps: False if there is no checkpoint directory; nothing is then saved or prepared.
+        agent: the descriptor of this rank's socket to its agent. Reports that the writer sends there bypass `tell`.
         """
         self.context: RoundContext | None = None
         self._settings = settings
@@ -99,23 +99,39 @@ class Saver:
         atomic = settings.non_persistent_local_ckpt_algo == "atomic" and settings.local is not None
         self._buffers = Buffers(self._writer, atomic=atomic, note=note)
         self._replicas: ReplicaFinder | None = None
-        """Of the present round."""
+        """Replaced in each round."""
         self._cadence = Cadence(note, continuous=settings.save_interval == "continuous")
         self._due_steps: DueSteps | None = None
-        """Of the present round; None if a number says which steps are saved."""
+        """Replaced in each round; None if `save_interval` is a number."""
         self._pid = os.getpid()
         self._savings: dict[SaveId, tuple[Saving, RoundContext]] = {}
-        """Those that are not done, and some that are. Replaced, never changed: another thread reads it, too."""
+        """Pending and recently finished checkpoints. Replaced rather than mutated, because another thread reads it."""
         self._steps: set[int] = set()
-        """Saved in this round."""
+        """The steps saved in this round."""
         self._told_foreign: set[str] = set()
         self._warned: set[str] = set()
 
     # ---- for a training function ------------------------------------------------------------------------------
 
     def due(self, step: SupportsIndex) -> bool:
-        """Whether `step` is one to save: by `save_interval` or `non_persistent_save_interval`, or since all ranks leave
-        after it. To be called in every step, on all ranks. RuntimeError: rank 0 does not, and only it knows."""
+        """Return whether to save a checkpoint after `step`. Call this after every step, on all ranks.
+
+        A step is due by `save_interval`, by `non_persistent_save_interval`, or because the job stops after it.
+
+        Args:
+            step: The step that has just finished.
+
+        Returns:
+            Whether the step is due. The answer is the same on all ranks.
+
+        Raises:
+            TypeError: `step` is not an integer.
+            RuntimeError: `save_interval` is auto or continuous, and rank 0 has not called `due` in time.
+
+        Example:
+            if round.checkpointer.due(step):
+                round.checkpointer.save(step, state)
+        """
         number = _number(step)
         if self.context is not None and self.context.must_save(number):
             return True
@@ -128,43 +144,65 @@ class Saver:
         return due_tiers(step, self._settings.non_persistent_save_interval, self._settings.save_interval) + found
 
     def prepare(self, state: Mapping[str, Any]) -> None:
-        """Lay out buffers for states like this one, in the background, so that the first save costs one copy, too."""
+        """Allocate staging buffers in the background, so that the first `save` is as fast as later ones.
+
+        `restore` does this too. Call `prepare` if you do not call `restore`, or if the state has grown since.
+
+        Args:
+            state: A state with the same structure, shapes and dtypes as those that will be saved.
+
+        Raises:
+            TypeError, ValueError: `state` cannot be saved.
+
+        Example:
+            round.checkpointer.prepare({"model": model, "optimizer": optimizer})
+        """
         if self._keeps:
             self._buffers.prepare(flatten(unwrapped(state)), self._present_context())
 
     def save(
         self, step: SupportsIndex, state: Mapping[str, Any], *, into: str | None = None, home: str | None = None
     ) -> Saving | None:
-        """Save `state` as that of `step`. Returns when it is copied; what is changed afterwards is not saved.
+        """Copy `state` to a staging buffer, and write it in the background. Call this on all ranks.
 
-        state: tensors and DTensors, on CPU or CUDA, and Python values, nested in dicts and lists; and objects that have
-            `state_dict` and `load_state_dict`, which are asked for it. Names are those of
-            `torch.distributed.checkpoint`. Each rank gets its own data back. A large tensor that several ranks hold is
-            written once if its DTensor placement or a checksum of all its bytes proves that the copies are equal.
+        The state may be changed as soon as the call returns. A disk error raises nothing: it is logged, and training
+        continues. Every checkpoint goes to the local tier, if there is one, and then to the durable tier. Exception: a
+        step due only by `non_persistent_save_interval` stays local, unless it is the last before a stop.
 
-        into: the durable tier's folder for this save, if it is not that of the settings.
-        home: the folder with the key that seals the values, if that is not the folder of the settings.
+        Each rank gets its own data back from `restore`. A large tensor that several ranks hold is written once if its
+        DTensor placement or a checksum of all its bytes proves that the copies are equal.
 
-        Returns a `Saving` to follow this rank's part by, or None if the save was skipped: the log says why. A disk that
-        fails raises nothing. TypeError or ValueError: a state that cannot be saved. StateMismatch: the step is behind
-        the checkpoint of an earlier job, which this round was to restore and has not.
+        Args:
+            step: The step that has just finished.
+            state: Tensors and DTensors on CPU or CUDA, Python values, and objects with `state_dict` and
+                `load_state_dict`, nested in dicts and lists. Names are flattened as in `torch.distributed.checkpoint`.
+            into: Overrides the durable tier's directory. Used by the drop-in functions.
+            home: Overrides the directory whose key seals pickled values. Used by the drop-in functions.
 
-        A step of `save_interval`, one of no interval, and the last one before all ranks leave go to the durable tier
-        and, where there is one, to the local tier before; one of `non_persistent_save_interval` alone only to that.
+        Returns:
+            A `Saving` that tracks this rank's shard. None if the job has no checkpoint directory, or if the checkpoint
+                was skipped, in which case the log gives the reason.
+
+        Raises:
+            TypeError, ValueError: `step` is invalid, or `state` cannot be saved.
+            StateMismatch: `restore` was not called, and `step` is lower than that of an earlier job's checkpoint.
+
+        Example:
+            round.checkpointer.save(step, {"model": model, "optimizer": optimizer})
         """
         if not self._keeps:
             return None
         began = monotonic()
         if os.getpid() != self._pid:
-            # The memory of the images is shared with the parent, which may be writing them.
+            # The staging buffers are shared with the parent process, which may be writing them.
             raise RuntimeError(
-                f"save works in process {self._pid} only: a forked child, as of a DataLoader, is no rank"
+                f"save works only in process {self._pid}: a forked child, such as a DataLoader worker, is not a rank"
             )
         context, settings = self._present_context(), self._settings
         number = _number(step)
         self._check_step(number, context)
         only_local = settings.local is not None and into is None and self._due(number) == [Tier.LOCAL]
-        only_local = only_local and not context.is_last(number)  # the node may be gone when it is read
+        only_local = only_local and not context.is_last(number)  # the next job may not have this node
         given = ((Tier.LOCAL, settings.local), (Tier.DURABLE, None if only_local else into or settings.save))
         folders = {tier: folder for tier, folder in given if folder is not None}
         home = home or settings.save or settings.local
@@ -177,14 +215,14 @@ class Saver:
 
     def _check_step(self, step: int, context: RoundContext) -> None:
         if not 0 <= step < _STEPS:
-            raise ValueError(f"save(step={step}): a step is from 0 to {_STEPS - 1}")
+            raise ValueError(f"save(step={step}): the step must be between 0 and {_STEPS - 1}")
 
     def _save(self, asked: _SaveAsked, state: Mapping[str, Any]) -> Saving | None:
         context, step = asked.context, asked.save.step
         context.called(step)
         if step in self._steps:
-            level = "info" if context.is_last(step) else "warning"  # a stop may be answered with a saved step
-            self._note(level, f"step {step} is saved already in this round; it is not saved again")
+            level = "info" if context.is_last(step) else "warning"  # a stop may fall on an already saved step
+            self._note(level, f"step {step} was already saved in this round; it is not saved again")
             return None
         flat = flatten(unwrapped(state))
         limit_s = self._settings.save_timeout
@@ -194,7 +232,7 @@ class Saver:
                 self._tell_not_saved(asked, GIVEN_UP)
                 return None
             sources = prepared.layout.sources(flat)
-            with context.pause(limit_s):  # also if nothing is waited for: the limits for a hang count from its end
+            with context.pause(limit_s):  # even without a wait: hang timeouts count from the end of the pause
                 waits = self._settings.on_busy == "wait" or context.is_last(step)
                 image = prepared.staging.acquire(limit_s if waits else 0.0)
         except (Unavailable, StagingError) as error:
@@ -227,7 +265,7 @@ class Saver:
 
     def _after_order(self, asked: _SaveAsked, saving: Saving) -> Saving:
         context, step, limit_s = asked.context, asked.save.step, self._settings.save_timeout
-        if asked.save in context.cancelled:  # since a moment ago; `drop` may have found nothing to drop
+        if asked.save in context.cancelled:  # cancelled just now, so `drop` may have come too early
             self._writer.drop((asked.save,))
         if not self._settings.async_save:
             with context.pause(limit_s):
@@ -252,7 +290,7 @@ class Saver:
             self._note("warning", f"checkpoints: {text}")
 
     def _follow(self, asked: _SaveAsked) -> Saving:
-        """What is to be known of a save from now on."""
+        """Start tracking a checkpoint, and return its handle."""
         saving = Saving(asked.save, asked.folders)
         self._savings = {**unfinished(self._savings), asked.save: (saving, asked.context)}
         self._steps.add(asked.save.step)
@@ -261,8 +299,7 @@ class Saver:
         return saving
 
     def _give_up(self, asked: _SaveAsked, why: str) -> None:
-        """A save that is not even begun. The controller must know that it will never be complete; it also says so, once
-        for all ranks."""
+        """Skip a checkpoint, and report that to the controller, which logs it once for all ranks."""
         busy = ", ".join(str(save.step) for save in unfinished(self._savings))
         text = f"{why} (being written: step {busy})" if busy else why
         self._tell_not_saved(asked, f"skipped: {text}")
@@ -282,7 +319,7 @@ class Saver:
             self._replicas.abstain(save)
 
     def _order(self, asked: _SaveAsked, flat: Flat, prepared: Prepared, copied: _Copied) -> WriteSave:
-        """What is to be written, with all that is not in the image."""
+        """Build the write request, which carries everything that is not in the staging buffer."""
         image, values, foreign = copied
         if foreign:
             self._tell_foreign(foreign)
@@ -304,23 +341,21 @@ class Saver:
         )
 
     def _tell_foreign(self, foreign: Mapping[str, frozenset[str]]) -> None:
-        """Before a day of training hangs on it. Once for each name; by every rank, since it may be the only one that
-        has it."""
+        """Log early which values will need trust. Each rank logs each name once, because no other rank may have it."""
         if self._told_foreign.issuperset(foreign):
             return
         self._told_foreign.update(foreign)
         names = ", ".join(sorted({name for each in foreign.values() for name in each})[:_NAMES_TOLD])
         self._note(
             "info",
-            # The knob first: a line of the log has an end.
-            f"others than this user need restore(state, trust=True) for {named(sorted(foreign))}: reading it back runs"
-            f" code ({names}); later jobs of this user know their own by the key in the folder",
+            f"other users need restore(state, trust=True) for {named(sorted(foreign))}, because unpickling runs code "
+            f"({names}); this user's later jobs do not, thanks to the key in the checkpoint directory",
         )
 
     # ---- for the runtime --------------------------------------------------------------------------------------
 
     def begin(self, context: RoundContext) -> None:
-        """A round begins: what earlier ones have not finished is dropped, and never published."""
+        """Start a round. Unfinished checkpoints of earlier rounds are dropped and never committed."""
         self.context = context
         self._steps.clear()
         self._writer.abandon(context.epoch, context.round)
@@ -336,13 +371,13 @@ class Saver:
                 saving.settle(tier, "its round is over")
 
     def drop(self, saves: Iterable[SaveId]) -> None:
-        """In any thread, without waiting: give up what is not written of these, if anything. Not during `close`."""
+        """Cancel the unwritten parts of these checkpoints. Thread-safe and non-blocking; do not call during `close`."""
         self._writer.drop(saves)
 
     def finish(self, timeout_s: float | None = None) -> list[str]:
-        """Wait until this round's saves are durable, and say which are not: one text for each, which it also returns.
+        """Wait until this round's checkpoints are durable. Log and return one message for each that is not.
 
-        timeout_s: for all of them; `save_timeout` if it is None.
+        timeout_s: the total timeout; None means `save_timeout`.
         """
         timeout_s = self._settings.save_timeout if timeout_s is None else timeout_s
         deadline = monotonic() + timeout_s
@@ -351,7 +386,8 @@ class Saver:
         if timeout_s > PATIENT_S and not all(saving.wait(PATIENT_S) for saving in ours):
             steps = ", ".join(str(saving.step) for saving in ours if not saving.done)
             text = (
-                f"the function is done, and waits for its saves, {timeout_s:g} s at most (save_timeout): step {steps}"
+                f"the training function has returned; waiting up to {timeout_s:g} s (save_timeout) for its "
+                f"checkpoints: step {steps}"
             )
             self._note("warning", text)
         for saving in ours:
@@ -364,7 +400,7 @@ class Saver:
         return late
 
     def end_round(self) -> None:
-        """No thread of this round's asks other ranks any more. What is being written goes on."""
+        """Stop this round's store threads. Checkpoints that are being written continue."""
         self._buffers.end_round()
         self._end_store_threads()
 
@@ -376,14 +412,14 @@ class Saver:
                 self._note("warning", STUCK)
 
     def close(self) -> None:
-        """End the writer process and give the memory back. Nothing can be saved afterwards."""
+        """Stop the writer process and free the buffers. Nothing can be saved afterwards."""
         self.end_round()
         self._writer.close()
         self._buffers.close()
         if not await_tries():
             self._note("warning", STUCK)
 
-    # ---- what the writer says, in its client's thread ---------------------------------------------------------
+    # ---- messages from the writer, in the writer client's thread ----------------------------------------------
 
     def _heard(self, outcome: Outcome) -> None:
         if isinstance(outcome, Hashed):
@@ -418,7 +454,7 @@ class Saver:
             self._settled(saving)
 
     def _settled(self, saving: Saving) -> None:
-        """Nothing more will happen to this rank's part of a save."""
+        """Handle a shard that is done on every tier."""
         due_steps = self._due_steps
         if due_steps is not None and Tier.DURABLE in saving.tiers:
             due_steps.settled(saving.save, written=Tier.DURABLE not in saving.failures)
@@ -429,7 +465,7 @@ class Saver:
 
     def _present_context(self) -> RoundContext:
         if self.context is None:
-            raise RuntimeError("no round has begun: a Saver saves between `begin` and the end of the round")
+            raise RuntimeError("no round has begun: call this inside the function that perdure.resilient runs")
         return self.context
 
 
@@ -437,4 +473,4 @@ def _number(step: SupportsIndex) -> int:
     try:
         return index(step)
     except TypeError:
-        raise TypeError(f"a step is an int, not a {type(step).__name__}; the call is save(step, state)") from None
+        raise TypeError(f"step must be an int, not a {type(step).__name__}; the call is save(step, state)") from None

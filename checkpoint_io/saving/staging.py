@@ -43,9 +43,9 @@ def _check_room(layout: Layout, sizes: list[int]) -> None:
     more, found = layout.image_bytes - max(sizes), room()
     if more > found.nbytes:
         raise StagingError(
-            f"staging needs {more:,} more bytes of memory (a buffer of {layout.image_bytes:,} bytes), and only"
-            f" {found.nbytes:,} are left by account of {found.where}; save less on this rank, put fewer ranks on the"
-            " node, or raise the limit"
+            f"staging needs {more:,} more bytes of memory (a buffer of {layout.image_bytes:,} bytes), and only "
+            f"{found.nbytes:,} are left according to {found.where}; save less on this rank, put fewer ranks on the "
+            "node, or raise the limit"
         )
 
 
@@ -125,8 +125,8 @@ class Staging:
                 self._start()
                 if not self._changed.wait(until - monotonic()) and monotonic() >= until:
                     raise StagingError(
-                        f"laying out {self._layout.image_bytes:,} bytes of staging memory is not done after"
-                        f" {READY_S:g} s and more; the machine is short of memory"
+                        f"allocating {self._layout.image_bytes:,} bytes of staging memory took more than {READY_S:g} "
+                        "s; the machine is short of memory"
                     )
 
     def _take(self) -> Image | None:

@@ -64,8 +64,8 @@ def chunk_of(fqn: str, tensor: DTensor, rank: int | None = None) -> Chunk | None
     for placement in placements:
         if placement.is_partial():
             raise ValueError(
-                f"{fqn!r} has the placement {placement}: its values are sums not yet made. Redistribute it to Replicate"
-                " or Shard before it is saved"
+                f"{fqn!r} has the placement {placement}: its values are unreduced partial results. Redistribute it to "
+                "Replicate or Shard before it is saved"
             )
     shape = tuple(tensor.shape)
     everyone = mesh.mesh

@@ -178,7 +178,7 @@ def _refuse_kind(fqn: str, kind: type[Tensor]) -> None:
     # Functions compared through their classes: whoever overrides it decides by itself what its bytes are.
     if getattr(kind, "__torch_dispatch__", None) is not getattr(Tensor, "__torch_dispatch__", None):
         raise TypeError(
-            f"{fqn!r} is a {kind.__name__}, which wraps its data in a way of its own; save plain tensors or DTensors"
+            f"{fqn!r} is a {kind.__name__}, a tensor subclass that wraps its data; save plain tensors or DTensors"
         )
 
 
@@ -271,7 +271,7 @@ def flatten(state: Mapping[Any, object]) -> Flat:
     """Raises TypeError for what cannot be saved, ValueError for two entries of one name or a state without an end."""
     # Any object may arrive here: users call it through `save`.
     if not isinstance(cast("object", state), Mapping):
-        raise TypeError(f"a state to save is a mapping (a dict) of names to values, not a {type(state).__name__}")
+        raise TypeError(f"the state must be a mapping (a dict) of names to values, not a {type(state).__name__}")
     walk = _Walk()
     try:
         # Without gradients the local part of a DTensor is had as it is, and a hundred times faster.

@@ -137,7 +137,7 @@ def _refuse_names(flat: Flat) -> None:
         try:
             fqn.encode()
         except UnicodeEncodeError as error:
-            raise ValueError(f"the name {fqn!r} is not text that can be written (UTF-8): rename the key") from error
+            raise ValueError(f"the name {fqn!r} cannot be encoded as UTF-8: rename the key") from error
 
 
 def build_layout(flat: Flat, rank: int, world_size: int, *, atomic: bool, group: tuple[int, ...] = ()) -> Layout:

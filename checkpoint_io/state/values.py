@@ -219,7 +219,7 @@ def dump_each(values: Mapping[str, object]) -> tuple[dict[str, bytes], dict[str,
             dumped[name], found = dump(values[name])
         except Exception as error:
             kind = type(values[name]).__name__
-            text = f"{name}, a {kind}, cannot be saved: {error}; keep in the state what pickle takes"
+            text = f"{name}, a {kind}, cannot be saved: {error}; values in the state must be picklable"
             raise TypeError(text) from error
         if found:
             foreign[name] = found
@@ -333,7 +333,7 @@ class _DataUnpickler(_Unpickler):  # pyright: ignore[reportUntypedBaseClass]
             stack.pop()
             made.__setstate__(state)
             if isinstance(made, numpy.dtype) and not _is_sound(made):
-                raise NoValue("a dtype of NumPy in it has fields outside of itself")
+                raise NoValue("it contains a NumPy dtype whose fields are out of bounds")
             return
         if type(made) not in _BY_STATE and not isinstance(made, torch.nn.Parameter):
             raise NotData([f"a state for {type(made).__module__}.{type(made).__qualname__}"])

@@ -279,7 +279,7 @@ def _read(descriptor: int, size: int) -> bytes:
     while at < size:
         part = os.pread(descriptor, size - at, at)
         if not part:
-            raise BadWriterPacket(f"a message of {size} bytes is announced, {at} came")
+            raise BadWriterPacket(f"a message of {size} bytes is announced, but only {at} arrived")
         parts.append(part)
         at += len(part)
     return b"".join(parts)
@@ -289,4 +289,4 @@ def _decode(decoder: "msgspec.msgpack.Decoder[T]", data: bytes) -> T:
     try:
         return decoder.decode(data)
     except msgspec.DecodeError as error:
-        raise BadWriterPacket(f"{len(data)} bytes that are no message: {error}") from error
+        raise BadWriterPacket(f"{len(data)} bytes are not a valid message: {error}") from error

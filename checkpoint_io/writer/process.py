@@ -123,7 +123,7 @@ class SaveTask:
     @property
     def image(self) -> memoryview:
         if self._image is None:
-            raise RuntimeError(f"the image of {self.order.save} is read after its release")
+            raise RuntimeError(f"the staging buffer of {self.order.save} was read after its release")
         return self._image
 
     def copy_from(self, local: WrittenShard, buffer: bytearray) -> None:
@@ -218,7 +218,9 @@ class ShardWriter:
     def _accept(self, order: WriteSave) -> None:
         layout, image = self._layouts.get(order.layout), self._images.get(order.image)
         if layout is None or image is None or len(image) < layout.size:
-            why = f"layout {order.layout} and image {order.image} are not both known here, or do not fit: a defect"
+            why = (
+                f"a bug in perdure: layout {order.layout} and staging buffer {order.image} are unknown or do not match"
+            )
             for tier in order.tiers:
                 self._say(Failed(order.save, tier, why))
             self._say(ImageReleased(order.save, order.image))
@@ -290,7 +292,7 @@ class ShardWriter:
             try:
                 work(task)
             except Exception:
-                self._finish(task, f"a defect of perdure: {traceback.format_exc()}")
+                self._finish(task, f"a bug in perdure: {traceback.format_exc()}")
 
     def _find_replicas(self, task: SaveTask) -> None:
         """Hash the tensors, and leave out those that another rank writes with the same checksum.
@@ -337,12 +339,12 @@ class ShardWriter:
     def _do_durable(self, task: SaveTask) -> None:
         pause, tries = FIRST_PAUSE_S, 1
         while (error := self._write(task, Tier.DURABLE)) is not None:
-            reason = self._wait_to_retry(task, pause) if error.code in TRANSIENT else "not tried again"
+            reason = self._wait_to_retry(task, pause) if error.code in TRANSIENT else "not retried"
             if reason:
                 self._fail(task, Tier.DURABLE, f"{error} ({tries} tries; {reason})" if tries > 1 else str(error))
                 break
             if tries == 1:
-                text = f"{task.order.save}, durable tier: {error}; this is tried again"
+                text = f"{task.order.save}, durable tier: {error}; retrying"
                 self._say(LogLine("checkpoints", clip(text, WHY_LIMIT), "warning"))
             pause, tries = min(pause * 2, LONGEST_PAUSE_S), tries + 1
         self._finish(task)
@@ -351,11 +353,11 @@ class ShardWriter:
         """Empty when it is time for the next try, else why there is none."""
         until = monotonic() + pause
         if until >= task.due:
-            return f"the save's {task.order.deadline_s:g} s are over before the next"
+            return f"the timeout of {task.order.deadline_s:g} s expires before the next try"
         queue = self._queues[Tier.DURABLE]
         with self._news:
             self._news.wait_for(lambda: queue or task.dropped, max(until - monotonic(), 0))
-            return f"it gives way to {queue[0].order.save}" if queue and not task.dropped else ""
+            return f"superseded by {queue[0].order.save}" if queue and not task.dropped else ""
 
     def _write(self, task: SaveTask, tier: Tier) -> ShardUnwritable | None:
         """Write once. An error is returned, and not told yet; a shard, or what can never become one, is told."""
@@ -393,7 +395,7 @@ class ShardWriter:
             if str(error) not in self._remarked:
                 self._remarked.add(str(error))
                 text = (
-                    f"checkpoints: a later job needs restore(state, trust=True), since values are not sealed: {error}"
+                    f"checkpoints: a later job needs restore(state, trust=True), because values are not sealed: {error}"
                 )
                 self._say(LogLine("checkpoints", clip(text, WHY_LIMIT), "warning"))
 

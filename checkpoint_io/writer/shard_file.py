@@ -96,7 +96,7 @@ class Copy:
             view = self._buffer[: min(CHUNK, self._written.size - at)]
             self._fill(view, at)
             if xxh3_64_intdigest(view) != self._written.digests[number]:
-                raise DamagedCopy(f"{self._path}: bytes {at} to {at + len(view)} are not those that were written")
+                raise DamagedCopy(f"{self._path}: bytes {at} to {at + len(view)} are corrupt")
             yield [view[: self.size - at]]
 
     def _fill(self, view: memoryview, at: int) -> None:

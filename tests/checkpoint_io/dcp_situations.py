@@ -314,7 +314,9 @@ def groups_that_save_in_turns(folder: Path) -> None:
         loaded(folder / "pair", sharded(0, mine), sharded(5, mine), process_group=pair)
         refused(lambda: save(of_all, checkpoint_id=folder / "x", process_group=pair), Exception, "'t' is sharded")
     else:
-        refused(lambda: save({}, checkpoint_id=folder / "x", process_group=pair), ValueError, "no member of it")
+        refused(
+            lambda: save({}, checkpoint_id=folder / "x", process_group=pair), ValueError, "not a member of the group"
+        )
     assert all(type(future.result(60)) is dcp.Metadata for future in under_way)
     save(sharded(3), checkpoint_id=folder / "all-3")
     for n in (1, 2, 3):
@@ -327,7 +329,11 @@ def groups_that_save_in_turns(folder: Path) -> None:
     save({"r": mine}, checkpoint_id=alone, no_dist=True)
     loaded(alone, {"r": torch.tensor(-1)}, {"r": mine}, no_dist=True)
     refused(lambda: save(of_all, checkpoint_id=alone, no_dist=True), ValueError, "'t' is sharded")
-    refused(lambda: save({}, checkpoint_id=alone, no_dist=True, process_group=pair), ValueError, "process_group with")
+    refused(
+        lambda: save({}, checkpoint_id=alone, no_dist=True, process_group=pair),
+        ValueError,
+        "process_group cannot be combined with",
+    )
     dist.barrier()
     expected = [*(f"all-{n}" for n in (1, 2, 3)), *(f"alone-{n}" for n in range(WORLD)), "pair"]
     assert sorted(each.name for each in folder.iterdir()) == expected
@@ -352,7 +358,7 @@ def what_has_no_meaning_here(folder: Path) -> None:
     """It is refused by its name, before anything is done."""
     refused(lambda: save({}, checkpoint_id=folder / "x", planner=Planner()), TypeError, "planner=Planner")
     refused(lambda: save({}, storage_writer=object()), TypeError, "storage_writer=object")
-    refused(lambda: save({}), ValueError, "no folder is named")
+    refused(lambda: save({}), ValueError, "no checkpoint directory was given")
     refused(lambda: load({}, storage_reader=object()), TypeError, "storage_reader=object")
     flat = dcp.DefaultSavePlanner(flatten_state_dict=False)
     refused(lambda: save({}, checkpoint_id=folder / "x", planner=flat), ValueError, "flatten_state_dict=False")

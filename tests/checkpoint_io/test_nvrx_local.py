@@ -225,7 +225,9 @@ def test_a_save_of_another_kind_is_refused(node: Callable[..., Node]) -> None:
     here = node()
     (seat,) = here.round()
     assert seat.checkpointer.save(2, {"w": torch.ones(3)}) is not None
-    with pytest.raises(CheckpointingException, match=r"step 2 holds no part of rank 0"):
+    with pytest.raises(
+        CheckpointingException, match=r"step 2 contains no state that a LocalCheckpointManager saved for rank 0"
+    ):
         LocalCheckpointManager(here.round(here.finished(2))[0]).load()
 
 
@@ -273,7 +275,7 @@ def test_in_the_foreground(node: Callable[..., Node]) -> None:
     # A second time at one step: skipped, with a word, and not waited for.
     assert LocalCheckpointManager(seat).save(OnCpu(model_of(2)), 2) is None
     assert LocalCheckpointManager(seat).save(OnCpu(model_of(2)), 2, is_async=True) is not None
-    assert [note for note in here.notes if "step 2 is saved already" in note] == here.notes
+    assert [note for note in here.notes if "step 2 was already saved" in note] == here.notes
     assert len(here.notes) == 2
 
 

@@ -53,7 +53,7 @@ def test_one_process(tmp_path: Path) -> None:
 
 def test_a_folder_with_something_else_in_it_is_refused(tmp_path: Path) -> None:
     (tmp_path / "thesis.tex").touch()
-    with pytest.raises(FileExistsError, match="no checkpoint in it, and is not empty"):
+    with pytest.raises(FileExistsError, match="is not empty and contains no checkpoint"):
         checkpoint_io.async_save(state_of(1), checkpoint_id=tmp_path)
     with pytest.raises(FileExistsError, match="is a file"):
         checkpoint_io.async_save(state_of(1), checkpoint_id=tmp_path / "thesis.tex")
@@ -102,7 +102,7 @@ def test_another_process_group_ends_what_the_last_one_left(tmp_path: Path) -> No
     dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
     try:
         checkpoint_io.async_save(state_of(3), checkpoint_id=tmp_path / "step_3").result(DEADLINE_S)
-        ends = ("None", "not every rank had written it", "ended before it was written")
+        ends = ("None", "not every rank had written the checkpoint", "ended before it was written")
         assert any(end in str(late.exception(DEADLINE_S)) for end in ends)
         assert [each.name for each in threading.enumerate()].count("perdure-commit") == 1
     finally:
@@ -244,7 +244,7 @@ APART = """
         open(f"{folder}/full-1/thesis.tex", "w").close()
     assert "is not empty" in failure(f"full-{mine}"), "which only one of them can see"
     said = failure(f"at-{mine}")
-    assert "rank 1 was given" in said and "the same folder" in said, said
+    assert "rank 1 was given" in said and "the same directory" in said, said
     assert failure("same") is None
     dist.destroy_process_group()
 """

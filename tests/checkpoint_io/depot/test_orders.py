@@ -65,7 +65,7 @@ def test_an_error_that_other_nodes_may_not_have_is_told_while_it_is_tried_again(
             failing.start(nursery).order(1, DepotOrders(publish=(ORDER,)))
             await failing.until(lambda: bool(failing.lines))
             assert failing.told == told
-            assert failing.lines[0].endswith("; this is tried again")
+            assert failing.lines[0].endswith("; retrying")
             nursery.cancel_scope.cancel()
 
     trio.run(main)

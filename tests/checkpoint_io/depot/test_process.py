@@ -128,7 +128,7 @@ def test_a_file_system_that_stands_still_costs_the_order_its_deadline_and_nothin
         assert (late.event, late.why) == (SaveEvent.UNPUBLISHED, "not done within 3 s (save_timeout)")
         depot.order(DepotOrders(publish=(order,)), session=2)
         (stuck,) = depot.reports()
-        assert "has not answered an earlier attempt yet" in stuck.why
+        assert "an earlier attempt is still blocked" in stuck.why
         thaw()
         assert whats(depot.reports()) == [(str(SAVE), SaveEvent.PUBLISHED)], "it is told all the same"
 
@@ -148,7 +148,7 @@ def test_an_error_that_may_pass_is_tried_again_and_holds_up_no_other_save(tmp_pa
         depot.order(DepotOrders(publish=(first, second)))
         assert whats(depot.reports()) == [(str(SAVE), SaveEvent.PUBLISHED)]
         assert "cannot be read now" in (text := depot.hear(LogLine).text)
-        assert text.endswith("; this is tried again")
+        assert text.endswith("; retrying")
         shutil.rmtree(there)
         assert whats(depot.reports()) == [(str(OLD), SaveEvent.PUBLISHED)]
 
@@ -419,7 +419,7 @@ def test_a_folder_that_cannot_be_deleted_is_a_line_in_the_log(tmp_path: Path) ->
         depot.order(DepotOrders(prune=(Prune(SAVE, Tier.DURABLE),)))
         line = depot.hear(LogLine)
     assert line.level == "warning"
-    assert line.text.startswith(f"depot: cannot delete {SAVE} from the durable tier: ")
+    assert line.text.startswith(f"checkpoint daemon: cannot delete {SAVE} from the durable tier: ")
 
 
 def test_nothing_is_told_of_what_is_here_before_the_durable_tier_could_be_read(tmp_path: Path) -> None:

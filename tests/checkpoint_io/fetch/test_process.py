@@ -80,7 +80,9 @@ def test_every_size(tmp_path: Path, size: int) -> None:
 def test_one_flipped_bit_is_found_and_nothing_is_left(depot: DepotProcess, tmp_path: Path, name: str) -> None:
     flip_bit(tmp_path / "a" / "n0" / local_name(SAVE) / name, 777)
     into = home(tmp_path) / local_name(SAVE)
-    with pytest.raises(FetchError, match=r"shard 1 of step 150 .* from the depot at tcp://127\.0\.0\.1:\d+: "):
+    with pytest.raises(
+        FetchError, match=r"shard 1 of step 150 .* from the checkpoint daemon at tcp://127\.0\.0\.1:\d+: "
+    ):
         fetch_shard(depot.address, KEYS, SAVE, 1, home(tmp_path), 20.0)
     assert names_in(into) == []
 
@@ -111,7 +113,9 @@ STRANGER = new_keys()
 )
 def test_who_has_not_the_jobs_keys_gets_nothing(depot: DepotProcess, tmp_path: Path, keys: JobKeys | None) -> None:
     started = time.monotonic()
-    with pytest.raises(FetchError, match=r"our key|no depot of this job|during the handshake|connection is lost"):
+    with pytest.raises(
+        FetchError, match=r"this job's key|not a checkpoint daemon of this job|during the handshake|connection is lost"
+    ):
         fetch_shard(depot.address, keys, SAVE, 1, home(tmp_path), 15.0)
     assert time.monotonic() - started < 10
 
@@ -126,7 +130,7 @@ def test_nobody_there(tmp_path: Path) -> None:
     with socket.socket() as unused:
         unused.bind(("127.0.0.1", 0))
         address = f"tcp://127.0.0.1:{unused.getsockname()[1]}"
-        with pytest.raises(FetchError, match=f"{address}: nobody listens there"):
+        with pytest.raises(FetchError, match=f"{address}: the connection was refused"):
             fetch_shard(address, KEYS, SAVE, 1, tmp_path, 20.0)
     with pytest.raises(FetchError, match="must look like tcp://host:port"):
         fetch_shard("nonsense", KEYS, SAVE, 1, tmp_path, 20.0)
@@ -137,7 +141,7 @@ def test_a_depot_that_stands_still_is_left_after_the_deadline(depot: DepotProces
     depot.stop()
     try:
         started = time.monotonic()
-        with pytest.raises(FetchError, match=f"{address}: not here within the time given"):
+        with pytest.raises(FetchError, match=f"{address}: the transfer timed out"):
             fetch_shard(address, KEYS, SAVE, 1, tmp_path, 0.5)
         assert time.monotonic() - started < 10
     finally:
@@ -223,7 +227,7 @@ def test_a_depot_that_is_killed_is_left_at_once(depot: DepotProcess, tmp_path: P
     with in_mid_task(depot, tmp_path) as (rank, into):
         depot.process.kill()
         error = rank.hear().error
-        assert "the connection is lost" in error or "nobody listens" in error
+        assert "the connection is lost" in error or "connection was refused" in error
         assert names_in(into) == []
         assert rank.end() == (0, b"")
 

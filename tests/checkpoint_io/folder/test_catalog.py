@@ -64,8 +64,8 @@ def test_a_published_save(tmp_path: Path) -> None:
         ("lost manifest", "manifest.json is missing"),
         ("torn manifest", "manifest.json: "),
         ("flipped sidecar", "rank 1: not a sidecar of perdure, or damaged"),
-        ("another's sidecar", "its sidecars are not those that manifest.json names"),
-        ("renamed", "its manifest.json is of step 100"),
+        ("another's sidecar", "its sidecars do not match manifest.json"),
+        ("renamed", "its manifest.json belongs to step 100"),
     ],
 )
 def test_what_is_not_whole_does_not_count(tmp_path: Path, harm: str, says: str) -> None:
@@ -109,14 +109,14 @@ def test_all_that_is_no_published_save_of_perdure(tmp_path: Path) -> None:
     written_save(tmp_path, SaveId(200, 5, 1))
     told = {each.path.name: (each.kind, each.why) for each in scan_durable(tmp_path)}
     assert told == {
-        "iter_0009999": (FoundKind.OTHER, "neither a manifest nor DCP's .metadata is in it"),
+        "iter_0009999": (FoundKind.OTHER, "it has neither a manifest nor DCP's .metadata"),
         "iter_0000300": (FoundKind.FOREIGN, "not written by perdure"),
         "iter_0000400": (FoundKind.OTHER, told["iter_0000400"][1]),
-        "iter_00000500": (FoundKind.OTHER, "its name is none of perdure's"),
-        "iter_0000600.old": (FoundKind.OTHER, "its name is none of perdure's"),
+        "iter_00000500": (FoundKind.OTHER, "not a name that perdure uses"),
+        "iter_0000600.old": (FoundKind.OTHER, "not a name that perdure uses"),
         ".trash-12-iter_0000001": (FoundKind.OTHER, "is being deleted"),
         "iter_0000050.bad-5-0": (FoundKind.OTHER, "found bad, and replaced"),
-        "iter_0000200.saving-5-1": (FoundKind.SAVING, "not published: it is being written, or was left unfinished"),
+        "iter_0000200.saving-5-1": (FoundKind.SAVING, "not committed: it is being written, or was left unfinished"),
     }
     assert "Not a directory" in told["iter_0000400"][1]
     assert reports_of(scan_durable(tmp_path)) == ()
@@ -175,9 +175,9 @@ def test_shards_of_a_node(tmp_path: Path) -> None:
     [
         ("truncated", "__1_0.distcp has 0 bytes, its sidecar says 4096"),
         ("lost", "__1_0.distcp is missing"),
-        ("flipped", "damaged: its last bytes are not the digest"),
-        ("torn", "damaged: its last bytes are not the digest"),
-        ("other", "its sidecar is of step 100"),
+        ("flipped", "damaged: its trailing digest does not match"),
+        ("torn", "damaged: its trailing digest does not match"),
+        ("other", "its sidecar belongs to step 100"),
         ("marked", "I do not like it"),
         ("all marked", "I do not like it"),
     ],
@@ -212,7 +212,7 @@ def test_what_else_is_on_the_local_tier(tmp_path: Path) -> None:
     (root / "iter_0000200.5-1").write_text("a file")
     told = {each.path.name: each.why for each in scan_local(tmp_path, "n0")}
     assert told["iter_0000100.5-1"] == "no shard in it is finished"
-    assert told["lost+found"] == "its name is none of perdure's"
+    assert told["lost+found"] == "not a name that perdure uses"
     assert "Not a directory" in told["iter_0000200.5-1"]
     assert reports_of(scan_local(tmp_path, "n0")) == ()
 

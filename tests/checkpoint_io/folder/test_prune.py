@@ -67,7 +67,7 @@ def test_one_of_perdure_that_does_not_say_whose_it_is_is_told(tmp_path: Path) ->
     for name in ("manifest.json", "__0.shard", "__1.shard"):
         os.truncate(tmp_path / "iter_0000100" / name, 5)
     (told,) = prune(tmp_path, A, Tier.DURABLE)
-    assert "iter_0000100 is not deleted: it cannot be told which save it is (manifest.json: " in told
+    assert "iter_0000100 was not deleted: cannot determine which checkpoint it is (manifest.json: " in told
 
 
 def test_one_without_manifest_is_still_known(tmp_path: Path) -> None:

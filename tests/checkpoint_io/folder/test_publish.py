@@ -105,9 +105,9 @@ def test_each_shard_is_proven_once(tmp_path: Path, monkeypatch: pytest.MonkeyPat
         ("lost", "rank 0: __0_1.distcp is missing"),
         ("torn sidecar", "rank 1: not a sidecar of perdure, or damaged"),
         ("other rank", "rank 1: __1.shard is the sidecar of rank 0"),
-        ("other save", "rank 1: its shard is of step 100 .round 7., world size 2"),
-        ("other world", "rank 1: its shard is of step 100 .round 1., world size 3"),
-        ("never written", "there is no .*saving-5-1, and .*iter_0000100 is not there either"),
+        ("other save", "rank 1: its shard belongs to step 100 .round 7., world size 2"),
+        ("other world", "rank 1: its shard belongs to step 100 .round 1., world size 3"),
+        ("never written", "there is no .*saving-5-1, and .*iter_0000100 does not exist either"),
     ],
 )
 def test_what_is_not_as_reported_is_not_published(tmp_path: Path, harm: str, says: str) -> None:

@@ -88,8 +88,8 @@ def test_whole_files_of_another_save_are_found(folder: Path, tmp_path: Path) -> 
     """Each file is in order by itself, but is not of this save."""
     small_shard(folder, SaveId(100, 5, 2), 1, 2)
     told = problems(folder)
-    assert "the sidecars are not those that manifest.json names" in told
-    assert "rank 1: its shard is of step 100 (round 2), world size 2" in told
+    assert "the sidecars do not match manifest.json" in told
+    assert "rank 1: its shard belongs to step 100 (round 2), world size 2" in told
 
 
 def test_a_folder_under_another_name_is_found(folder: Path, tmp_path: Path) -> None:
@@ -116,9 +116,7 @@ def test_files_of_several_chunks(tmp_path: Path) -> None:
     assert {each.total for each in steps} == {size}
     assert not any(each.problem for each in steps)
     flip_bit(folder / "__0_0.distcp", (CHUNK + 7) * 8)
-    assert problems(folder) == [
-        f"__0_0.distcp: bytes {CHUNK} to {2 * CHUNK} are not what was written: their digest differs"
-    ]
+    assert problems(folder) == [f"__0_0.distcp: bytes {CHUNK} to {2 * CHUNK} are corrupt: their digest differs"]
     flip_bit(folder / "__0_0.distcp", (size - 1) * 8)
     assert len(problems(folder)) == 2
     assert len(verify_shard(folder, 0)) == 2

@@ -120,7 +120,7 @@ def test_a_class_of_the_users_needs_no_look_at_the_other_shards(site: Site) -> N
     assert site.opened == [0]
     # Another job's digest: neither the bundle nor the sidecars are those that were committed.
     other = Resume(SAVE, WORLD, digest_of_save([b"x" * 16] * WORLD), durable=True)
-    with pytest.raises(RestoreError, match="committed is"):
+    with pytest.raises(RestoreError, match="the committed digest is"):
         site.restore({"mine": None}, rank=0, resume=other)
 
 
@@ -150,7 +150,7 @@ def test_a_sidecar_is_read_only_where_the_bundle_is_bad_and_must_be_the_committe
     parts = split(FULL + 1, WORLD)
     write_shard(site.folder, 3, WORLD, {"w": parts[3], **whole({"shared3": SHARED["shared3"]})})
     flip_bit(site.folder / BUNDLE, 8 * ((site.folder / BUNDLE).stat().st_size - 200))
-    with pytest.raises(RestoreError, match="not the one that was published"):
+    with pytest.raises(RestoreError, match="not the sidecar that was committed"):
         site.restore(wanted(3), rank=3)
     assert {(report.tier, report.rank) for report in site.reports} == {(Tier.DURABLE, 3)}
 

@@ -246,9 +246,9 @@ def test_chunks_that_cover_the_tensor_are_accepted() -> None:
         ([chunk("w", (4,), (0,), (3,)), chunk("w", (4,), (2,), (3,))], "rank 1 wrote a chunk of 'w' that is outside"),
         ([chunk("w", (4,), (0,), (2,)), chunk("w", (4,), (2,), (2,), "int8")], "'w' is not the same on all.*int8"),
         ([chunk("w", (4,), (0,), (4,)), chunk("w", (5,), (0,), (5,))], r"rank 0 has float32 \[4\].*rank 1 has.*\[5\]"),
-        ([chunk("w", (4,), (0,), (4,)), value("w")], "rank 1 has a value that is no tensor"),
-        ([chunk("w", (4,), (0,), (0,))], "of 'w' there are only empty shards"),
-        ([chunk("w", (4,), (0,), (4,), "os\nsystem")], "no name of a torch.dtype"),
+        ([chunk("w", (4,), (0,), (4,)), value("w")], "rank 1 has a value that is not a tensor"),
+        ([chunk("w", (4,), (0,), (0,))], "'w' has only empty shards"),
+        ([chunk("w", (4,), (0,), (4,), "os\nsystem")], "not the name of a torch.dtype"),
         ([replace(value("v"), file=2)], "rank 0 has 'v' in none of its files"),
         # A good tensor does not speak for one with the same chunks, nor for one with the same shape.
         ([chunk("v", (4,), (0,), (4,)), chunk("w", (5,), (0,), (4,))], "of 'w' have 4 of its 5 elements"),

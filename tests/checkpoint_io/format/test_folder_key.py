@@ -102,8 +102,8 @@ WORDS = {
     "cut": "is damaged",
     "empty": "is damaged",
     "link": "cannot be read",
-    "pipe": "is no file",
-    "folder": "is no file",
+    "pipe": "is not a regular file",
+    "folder": "is not a regular file",
 }
 
 
@@ -118,7 +118,7 @@ def test_what_is_no_key_of_ones_own_is_not_used_and_not_replaced(folder: Path, h
 
 
 def test_a_folder_that_cannot_be_written(tmp_path: Path) -> None:
-    with pytest.raises(NoKey, match="cannot be made"):
+    with pytest.raises(NoKey, match="cannot be created"):
         make_key(tmp_path / "is not there")
 
 

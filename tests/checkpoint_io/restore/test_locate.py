@@ -232,7 +232,7 @@ def test_a_whole_shard_that_is_not_the_committed_one(site: Site) -> None:
     site.restore(Resume(SAVE, WORLD, site.resume.digest, local=True, durable=True))
     assert site.bad() == {(Tier.LOCAL, -1, "n0")}
     write_shard(site.durable, 0, WORLD, {"w": split(FULL + 1, WORLD)[0]}, {"v0": 9})
-    with pytest.raises(RestoreError, match="committed is"):
+    with pytest.raises(RestoreError, match="the committed digest is"):
         site.restore(Resume(SAVE, WORLD, site.resume.digest, durable=True))
 
 

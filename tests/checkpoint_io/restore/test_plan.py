@@ -103,5 +103,5 @@ def test_what_nobody_saved_is_a_mismatch_or_left_out() -> None:
     plan.add(sidecar(0, {"w": (0, 11)}))
     plan.choose([0])
     assert plan.chunks[0][0].parts == [Box((0, 0), (11, WIDTH))]
-    with pytest.raises(StateMismatch, match="nobody saved all elements of 'w'"):
+    with pytest.raises(StateMismatch, match="the checkpoint lacks some elements of 'w'"):
         plan.conclude()

@@ -147,7 +147,7 @@ def test_overlapping_chunks_in_any_order(tmp_path: Path, data: st.DataObject) ->
         restore(state, resume_of(digests, durable=True), Where(save=folder))
         assert torch.equal(state["w"], full)
     else:
-        with pytest.raises(StateMismatch, match="nobody saved all elements of 'w'"):
+        with pytest.raises(StateMismatch, match="the checkpoint lacks some elements of 'w'"):
             restore(state, resume_of(digests, durable=True), Where(save=folder))
 
 
@@ -181,7 +181,7 @@ def test_all_that_does_not_fit_in_one_error_and_nothing_changed(tmp_path: Path) 
     with pytest.raises(StateMismatch) as caught:
         restore(state, resume_of([digest], durable=True), Where(save=tmp_path))
     text = str(caught.value)
-    for words in (r"'b' has shape [2, 3] in the state, and [2, 2] as", "'v' is a tensor"):
+    for words in (r"'b' has shape [2, 3] in the state, and [2, 2] in the checkpoint", "'v' is a tensor"):
         assert words in text
     assert torch.equal(state["a"], torch.zeros(3))
     fitting = {name: each for name, each in state.items() if name not in "bvt"}
@@ -247,7 +247,7 @@ def test_a_value_that_was_forged_under_the_digests_of_its_chunks_is_not_unpickle
     (folder / data_name(0, 1)).write_bytes(forged)
     (folder / sidecar_name(0)).write_bytes(data := encode_sidecar(there))
     for trust in (False, True):
-        with pytest.raises(RestoreError, match="x, a value of its file 1, is not what was written"):
+        with pytest.raises(RestoreError, match="x, a value of its file 1, is corrupt"):
             restore({"x": None}, resume_of([digest_of(data)], durable=True), Where(save=tmp_path), trust=trust)
     assert not made.exists()
 

@@ -217,7 +217,7 @@ def test_what_a_user_has_sealed_a_later_job_of_the_user_reads(tmp_path: Path) ->
 
     path_of(tmp_path).rename(tmp_path / "kept")
     state = {"w": torch.zeros(3), "x": None}
-    with pytest.raises(Untrusted, match=r"'x' .*Mine.*is not there.*restore\(state, trust=True\)") as caught:
+    with pytest.raises(Untrusted, match=r"'x' .*Mine.*does not exist.*restore\(state, trust=True\)") as caught:
         restore(state, unknown, Where(save=tmp_path))
     assert "\n" not in str(caught.value)
     assert bool((state["w"] == 0).all()), "nothing was changed"

@@ -45,7 +45,7 @@ def test_the_first_save_is_waited_for_and_the_others_follow_each_other() -> None
     assert 100 <= second - first <= 130, "looked for now and then"
     assert {after - before for before, after in zip([second, *others], others, strict=False)} == {100}
     assert len(training.notes) == 1
-    assert training.notes[0].startswith("save_interval: 10 -> 100 steps, since a save is durable after ")
+    assert training.notes[0].startswith("save_interval: 10 -> 100 steps, because a checkpoint is durable after ")
 
 
 def test_an_interval_that_wavers_does_not_fill_the_log() -> None:

@@ -68,7 +68,9 @@ def test_a_rank_alone_asks_nobody(make: Make) -> None:
 def test_a_rank_says_for_whom_it_has_waited(make: Make) -> None:
     steps, _ = make(1, 2, HashStore, 0.05)
     assert [step for step in range(1, FIRST_STEPS + 1) if steps.due(step)] == [FIRST_STEPS]
-    with pytest.raises(RuntimeError, match=r"due\(11\): rank 0 has not said within .* what is saved after step 10"):
+    with pytest.raises(
+        RuntimeError, match=r"due\(11\): rank 0 did not announce within .* which step to save after step 10"
+    ):
         steps.due(FIRST_STEPS + 1)
 
 

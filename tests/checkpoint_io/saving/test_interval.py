@@ -45,7 +45,7 @@ def test_it_grows_by_steps_and_shrinks_at_once() -> None:
     assert seen == [20, 40, 80, 160, 295]
     fewer, why = next_interval(steps, cost, FaultRate(10, 6000.0), 1000, continuous=False)
     assert fewer == 25
-    assert "a fault comes every 10 min (10 so far)" in why
+    assert "a fault occurs every 10 min (10 so far)" in why
 
 
 def test_small_changes_are_none() -> None:
@@ -58,7 +58,7 @@ def test_small_changes_are_none() -> None:
 def test_no_save_is_due_before_the_last_one_is_durable(continuous: bool) -> None:
     steps, why = next_interval(FIRST_STEPS, Cost(0.5, 0.001, 100.0), FaultRate(9, 900.0), 8, continuous=continuous)
     assert steps == 200
-    assert "a save is durable after 2 min" in why
+    assert "a checkpoint is durable after 2 min" in why
     assert next_interval(200, Cost(0.5, 0.001, 101.0), FaultRate(9, 900.0), 8, continuous=continuous)[0] == 202
 
 

@@ -284,12 +284,12 @@ def test_what_an_interrupt_took_is_given_back_in_the_next_round(tmp_path: Path, 
 def test_a_step_is_a_number_that_fits(tmp_path: Path, ranks: Callable[..., Rank]) -> None:
     rank = ranks(tmp_path)
     for step in (-1, 1 << 63):
-        with pytest.raises(ValueError, match="a step is from 0 to"):
+        with pytest.raises(ValueError, match="the step must be between 0 and"):
             rank.saver.save(step, state_of(1))
     for wrong in (3.0, "3", state_of(1)):
-        with pytest.raises(TypeError, match=f"a step is an int, not a {type(wrong).__name__}"):
+        with pytest.raises(TypeError, match=f"step must be an int, not a {type(wrong).__name__}"):
             rank.saver.save(wrong, state_of(1))
-        with pytest.raises(TypeError, match="a step is an int"):
+        with pytest.raises(TypeError, match="step must be an int"):
             rank.saver.due(wrong)
     rank.saved((1 << 63) - 1, state_of(1))
 
@@ -308,7 +308,7 @@ def test_a_forked_child_cannot_save(tmp_path: Path, ranks: Callable[..., Rank]) 
             os._exit(0)
     os.close(write)
     with open(read) as said:
-        assert "a forked child, as of a DataLoader, is no rank" in said.read()
+        assert "a forked child, such as a DataLoader worker, is not a rank" in said.read()
     os.waitpid(pid, 0)
     rank.saved(2, state_of(2))
 

@@ -190,7 +190,7 @@ def test_a_larger_layout_keeps_fds_and_a_busy_image_stays_whole(staged: list[Sta
     other.fill(large.sources(large_flat))
     check(other, large_flat)
     check(busy, small_flat)
-    with pytest.raises(StagingError, match="not those of the image's layout"):
+    with pytest.raises(StagingError, match="do not match the layout"):
         busy.fill(large.sources(large_flat))
     staging.release(busy.index)
     assert taken(staging) is busy

@@ -140,7 +140,7 @@ def test_a_dtensor_whose_local_part_is_no_plain_memory(four_ranks: None) -> None
     assert local.data_ptr()
     assert torch.equal(local, torch.arange(20_000.0))
     wrapped = make(TwoTensor(torch.ones(2), torch.ones(2)), mesh, [Shard(0)])
-    refused(TypeError, "'x' is a TwoTensor, which wraps its data", {"x": wrapped})
+    refused(TypeError, "'x' is a TwoTensor, a tensor subclass that wraps its data", {"x": wrapped})
 
 
 def test_a_tuple_of_tensors_is_a_value_as_with_dcp() -> None:

@@ -72,7 +72,7 @@ def test_one_that_is_tried_again_gives_way_to_a_newer_save(trainer: Trainer, tmp
         failed = trainer.of(1)[0]
         assert isinstance(failed, Failed)
         assert "EROFS" in failed.why
-        assert "gives way to step 2" in failed.why
+        assert "superseded by step 2" in failed.why
         assert isinstance(trainer.of(2)[0], Written)
 
 
