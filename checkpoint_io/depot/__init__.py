@@ -1,1 +1,1 @@
-"""The process beside an agent that touches the file systems of checkpoints. It has no torch."""
+"""The checkpoint daemon: a process beside each agent that does its checkpoint IO. It does not import torch."""

@@ -1,17 +1,15 @@
-"""Carries out a depot's orders: publishes, prunes, replicates. One of each order at a time, each with a deadline.
+"""Executes the checkpoint daemon's orders: commit, prune, certify and replicate.
 
-Rules.
-1. Orders are states: what is no longer ordered and has not begun is forgotten. What has been answered is not done again
-   while it stays ordered; it is if it was withdrawn in between, or if a new session begins.
-2. An order runs in a thread of its own. If the file system does not answer within the limit, the order is answered as
-   failed and its thread left to itself: nothing else waits for it. Should it succeed after all, that is told as well;
-   until then the same order is not begun a second time.
-   What fails by an error that may pass is tried again until that limit, and holds up no other order meanwhile. If it
-   may be an error of this node alone, it is told soon that publishing is delayed, so that another node can be asked.
-   At the end of the job nothing is tried again.
-3. Publishing comes one after the other, oldest first, as given; so does pruning. A few replicas are fetched at once.
-4. Nothing here raises: whatever goes wrong is reported, or a line in the log.
-5. Ownership of the directory is checked before every order, so a job that has lost it commits and deletes nothing.
+Rules:
+1. Orders are desired state. A withdrawn order that has not started is dropped. A finished order is repeated only if it
+   was withdrawn and given again, or if a new session begins.
+2. Each order runs in its own thread. On timeout the order is reported as failed and the thread is abandoned. A late
+   success is still reported, and the same order is not started again while the thread lives.
+3. Transient errors are retried until the timeout, without blocking other orders, except at the end of the job. If the
+   error may affect only this node, the commit is soon reported as delayed, so that another node can take it.
+4. Commits run one at a time in the given order, oldest first, and so do deletions. A few replicas are fetched at once.
+5. Nothing here raises: every failure is reported or logged.
+6. Ownership of the directory is checked before every order, so a job that has lost it commits and deletes nothing.
 """
 
 import os
@@ -64,14 +62,14 @@ from ..format.sidecar import BadFormat
 
 REPLICAS_AT_ONCE = 2
 STUCK_LIMIT = 8
-"""Threads that may be left waiting for a file system, before orders are answered without trying."""
+"""With this many threads blocked on a file system, further orders fail at once."""
 
 FIRST_PAUSE_S = 1.0
 LONGEST_PAUSE_S = 30.0
-"""Before an order is tried again. In between it is as long as the order has been tried for."""
+"""Bounds of the pause before a retry. Within them, the pause equals the time since the first attempt."""
 
 DELAYED_S = 15.0
-"""How long publishing is tried before others hear that it fails here."""
+"""How long a commit is retried before it is reported as delayed."""
 
 PASSED_OVER_TOLD = 4
 
@@ -80,15 +78,15 @@ Log = Callable[[str, str], None]
 
 
 class OrderFailed(Exception):
-    """An order cannot be carried out; the text says why."""
+    """An order cannot be executed. The message says why."""
 
 
 class _Call:
-    """One order in its thread, which writes what became of it, and then lets the trio thread read that.
+    """One attempt at an order. The worker thread fills in the result, and the trio thread then reads it.
 
-    why: it failed, empty if not.
-    error: the number of the system's error by which it failed; 0 if it was none.
-    warnings: what went wrong beside it.
+    why: the reason for failure; empty on success.
+    error: the errno of the failure, or 0.
+    warnings: problems that did not make the order fail.
     """
 
     def __init__(self, order: AnOrder) -> None:
@@ -103,7 +101,7 @@ class _Call:
 
 
 class _Lane:
-    """Orders of one kind, in the order in which they came; `width` tasks at most take from it."""
+    """A FIFO queue of orders of one kind, served by at most `width` tasks."""
 
     def __init__(self, width: int) -> None:
         self.width = width
@@ -112,7 +110,7 @@ class _Lane:
 
 
 class Work:
-    """All orders of one depot. Runs its tasks in `nursery`; `tell` and `log` must return at once.
+    """The orders of one checkpoint daemon. Tasks run in `nursery`; `tell` and `log` must not block.
 
     check_owner: called in a worker thread before a tier is changed; see `Ownership.check`.
     """
@@ -137,20 +135,20 @@ class Work:
         self._answered: set[AnOrder] = set()
         self._stuck: set[AnOrder] = set()
         self._until: dict[AnOrder, float] = {}
-        """When the orders that have been begun are given up."""
+        """The deadline of each order that has been started."""
         self._news = trio.Event()
-        """There are other orders, or the end has come."""
+        """Set when the orders change or the job ends."""
         self._lanes = {Publish: _Lane(1), Prune: _Lane(1), Certify: _Lane(1), Replicate: _Lane(REPLICAS_AT_ONCE)}
         self._quiet = trio.Event()
         self._finishing = False
-        """The end has come: what fails has failed."""
+        """Whether the job is ending, so that failures are no longer retried."""
         self._over = os.eventfd(0)
-        """Says the same to threads that copy shards. It is never closed: one of them may outlive everything here."""
+        """Cancels the threads that fetch replicas. Never closed, because a thread may outlive this object."""
         self._differing: set[str] = set()
-        """Names that are known not to be the same on all ranks."""
+        """The names already logged as differing between ranks."""
 
     def order(self, session: int, orders: DepotOrders) -> None:
-        """From now on this is what should be done."""
+        """Replace the desired orders, and start the new ones."""
         wanted: list[AnOrder] = [*orders.publish, *orders.prune, *orders.certify, *orders.replicate]
         self._wanted = frozenset(wanted)
         self._sweeps = orders.sweep
@@ -163,7 +161,7 @@ class Work:
         self._tell_news()
 
     async def finish(self) -> None:
-        """Publish and delete what is ordered, give up the copies, and sweep; returns when that is done."""
+        """Finish the ordered commits and deletions, cancel replication, and sweep."""
         self._wanted = frozenset(order for order in self._wanted if not isinstance(order, Replicate))
         self._finishing = True
         os.eventfd_write(self._over, 1)
@@ -171,7 +169,7 @@ class Work:
         await self._until_done(Publish, Prune, Certify)
         for order in self._sweeps:
             await trio.to_thread.run_sync(self._sweep, order, abandon_on_cancel=True)
-        await self._until_done(Replicate)  # a copy that is given up removes its files
+        await self._until_done(Replicate)  # a cancelled transfer removes its files
 
     def _sweep(self, order: Sweep) -> None:
         with suppress(DirectoryInUse, OSError):
@@ -214,7 +212,7 @@ class Work:
 
     async def _queue_later(self, order: AnOrder, news: trio.Event) -> None:
         with trio.move_on_after(self._pause_s(order)):
-            await news.wait()  # it may be withdrawn, or have this one chance left
+            await news.wait()  # the order may have been withdrawn, or be due for its last attempt
         self._queue(order)
 
     def _pause_s(self, order: AnOrder) -> float:
@@ -224,7 +222,7 @@ class Work:
         return trio.current_time() - self._until[order] + self._begin.limit_s
 
     async def _result(self, order: AnOrder) -> tuple[SaveReport, ...] | None:
-        """None: it is to be tried again."""
+        """Make one attempt and return its reports, or None if the order should be retried."""
         if order in self._stuck or len(self._stuck) >= STUCK_LIMIT:
             return self._failed(order, "an earlier attempt is still blocked on the file system")
         call = _Call(order)
@@ -249,7 +247,7 @@ class Work:
         return self._failed(order, f"not done within {self._begin.limit_s:g} s (save_timeout)")
 
     def _run(self, call: _Call, token: trio.lowlevel.TrioToken) -> None:
-        """In the thread."""
+        """Execute the order. Runs in a worker thread."""
         try:
             self._check_owner(_tier_of(call.order))
             call.reports = carry_out(call.order, self._begin, call.differing.append, call.warnings.append, self._over)
@@ -281,7 +279,7 @@ class Work:
 
     def _failed(self, order: AnOrder, why: str) -> tuple[SaveReport, ...]:
         if order not in self._wanted:
-            return ()  # what is copied may be deleted meanwhile
+            return ()  # the checkpoint being replicated may have been deleted meanwhile
         self._log("warning", f"checkpoint daemon: cannot {describe(order)}: {why}")
         return failures((order,), self._begin.node, why)
 
@@ -302,11 +300,11 @@ def carry_out(
     warn: Callable[[str], None],
     over: int | None = None,
 ) -> tuple[SaveReport, ...]:
-    """Do it now; what became of it.
+    """Execute an order and return its reports.
 
-    tell: which names are not the same on all ranks.
-    warn: what went wrong, and is no failure of the order.
-    over: a descriptor that becomes readable when no copy is wanted any more.
+    tell: called with the names whose contents differ between ranks.
+    warn: called with problems that do not make the order fail.
+    over: a descriptor that becomes readable to cancel replication.
 
     Raises OrderFailed, PublishFailed, FetchError, BadFormat, OSError.
     """
@@ -352,7 +350,7 @@ def _prune(order: Prune, begin: Begin, warn: Callable[[str], None]) -> tuple[Sav
 
 
 def carry_out_sweep(order: Sweep, begin: Begin) -> None:
-    """Best effort: what is left is deleted by the next job that finds it."""
+    """Delete this job's leftover checkpoints, best effort. The next job deletes whatever remains."""
     local = order.tier is Tier.LOCAL
     root = begin.local if local else begin.save
     if root is None:
@@ -369,9 +367,9 @@ def _replicate(order: Replicate, begin: Begin, over: int | None) -> tuple[SaveRe
     started = time.monotonic()
     home = _folder(begin.local, "non_persistent_local_ckpt_dir") / begin.node
     folder, rank = home / local_name(order.save), order.place.rank
-    # A little earlier than we give up its thread: it can say which address did not answer.
+    # Time out before the thread is abandoned, so that the error names the address that did not answer.
     nbytes = fetch_shard(order.place.address, begin.keys, order.save, rank, home, 0.9 * begin.limit_s, wanted=over)
-    remove_file(folder / f"{BAD}-{rank}")  # it spoke of what has just been replaced
+    remove_file(folder / f"{BAD}-{rank}")  # the mark applied to the shard that was just replaced
     sidecar, _, digest = read_sidecar(folder, rank)
     seconds = time.monotonic() - started
     written = SaveReport(
@@ -386,13 +384,13 @@ def _folder(setting: str | None, name: str) -> Path:
     return Path(setting)
 
 
-# ---- taking stock, in threads ---------------------------------------------------------------------------------
+# ---- scanning, in threads -------------------------------------------------------------------------------------
 
 
 class FolderStock(NamedTuple):
-    """What is in a folder.
+    """The inventory of a checkpoint directory.
 
-    remark: what a person would take for a checkpoint there and is none; empty if nothing.
+    remark: a warning about entries that look like checkpoints but are ignored; may be empty.
     """
 
     reports: tuple[SaveReport, ...] = ()
@@ -400,7 +398,7 @@ class FolderStock(NamedTuple):
 
 
 def local_stock(begin: Begin) -> FolderStock:
-    """What this node's folder holds, after what killed processes left half done in it was removed. Raises OSError."""
+    """Remove the leftovers of killed processes from this node's directory, and scan it. Raises OSError."""
     if begin.local is None:
         return FolderStock()
     home = Path(begin.local) / begin.node
@@ -414,8 +412,10 @@ def local_stock(begin: Begin) -> FolderStock:
 
 
 def durable_stock(begin: Begin) -> FolderStock:
-    """What is published there, and what is not: the controller knows who is still at it. What was half deleted is
-    removed. Raises OSError."""
+    """Remove half-deleted directories from the durable tier, and scan it. Raises OSError.
+
+    Uncommitted checkpoints are reported too, because only the controller knows whether they are still being written.
+    """
     if begin.save is None:
         return FolderStock()
     sweep(Path(begin.save))
@@ -425,7 +425,7 @@ def durable_stock(begin: Begin) -> FolderStock:
     saving = {each.save: each.path for each in founds if each.kind is FoundKind.SAVING and each.save is not None}
     left: list[SaveReport] = []
     for save in sorted(saving, reverse=True):
-        if taken.get(save.step, save) > save:  # else an old one would take the place of a newer one
+        if taken.get(save.step, save) > save:  # committing it would replace a newer checkpoint
             left.append(
                 SaveReport(save, SaveEvent.UNPUBLISHED, Tier.DURABLE, why="a newer checkpoint of the same step exists")
             )
@@ -438,18 +438,20 @@ def durable_stock(begin: Begin) -> FolderStock:
 
 
 def _unpublished(folder: Path, save: SaveId) -> list[SaveReport]:
-    """A save that has not its final name: each of its shards if all are written, so that it is published, else that it
-    is unfinished. Nothing if that cannot be told: what is called unfinished is deleted."""
+    """Report an uncommitted checkpoint: as written shards if all exist, so that it is committed, or as unfinished.
+
+    Report nothing if in doubt, because unfinished checkpoints are deleted.
+    """
     try:
         return read_unpublished(folder, save)
     except (OSError, BadFormat) as error:
-        if is_unsure(error) or not os.path.exists(folder):  # it may have been published meanwhile
+        if is_unsure(error) or not os.path.exists(folder):  # it may have been committed meanwhile
             return []
         return [SaveReport(save, SaveEvent.UNPUBLISHED, Tier.DURABLE, why=f"unfinished: {error}")]
 
 
 def _passed_over(save: str, founds: list[FoundSave]) -> str:
-    """Folders with the names of steps that are no saves of ours, as far as they are newer than the newest good one."""
+    """Return a warning about `iter_N` directories that are not perdure's and are newer than its best checkpoint."""
     newest = max((each.step for each in founds if each.kind is FoundKind.PUBLISHED and each.usable), default=-1)
     strange = [each for each in founds if each.kind in (FoundKind.FOREIGN, FoundKind.OTHER) and each.save is None]
     named = [f"{each.path.name} ({each.why})" for each in strange if each.step > newest]

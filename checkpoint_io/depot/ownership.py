@@ -97,7 +97,7 @@ class Ownership:
         while tier not in self._conflicts:
             await trio.sleep(REFRESH_S)
             if self._claims[tier].is_wanted:
-                await self._hold(tier)  # an IO error is logged by the save or the order that it breaks
+                await self._hold(tier)  # an IO error is logged by the checkpoint or the order that it breaks
 
     async def _hold(self, tier: Tier) -> OSError | None:
         try:

@@ -1,16 +1,15 @@
-"""The depot: the process beside each agent that touches the file systems of checkpoints.
+"""The checkpoint daemon's main program. One runs beside each agent.
 
-    main ── run ─┬─ _listen     orders of the agent, over their socket
-                 ├─ _speak      what became of them, and what is here
+    main ── run ─┬─ _listen     receives the agent's orders over a socket
+                 ├─ _speak      sends results and inventories to the agent
                  ├─ DepotServer serves this node's shards, if there is a local tier
                  ├─ Ownership   refreshes this job's claims on the directories
-                 ├─ Work        a thread for each order
-                 └─ _take_stock what is here, for each new session of the agent with a controller
+                 ├─ Work        runs a thread for each order
+                 └─ _take_stock scans the directories for each new controller session
 
-A file system that stands still, for minutes or for ever, holds up threads of this process and nothing else: the agent
-goes on, and so does whatever here does not need that file system. The depot imports no torch, runs at a lower priority
-than training, and ignores the signals that end a job: it ends when the agent says so, or when the agent's end of the
-socket closes; in both cases soon, whatever its threads do.
+A hung file system blocks only threads of this process: the agent keeps running, and so does all work that does not need
+that file system. The daemon does not import torch, runs at a lower priority than training, and ignores the signals that
+stop a job. It exits promptly when the agent asks it to or closes the socket, even if threads are stuck.
 """
 
 import os
@@ -49,21 +48,21 @@ from .stream import Frames, send_frame
 
 NICENESS = 10
 BEGIN_S = 60.0
-"""How long the agent may take for its first word."""
+"""Timeout for the agent's first message."""
 
 ORPHAN_S = 0.5
-"""How long what is being published may take when the agent is gone. After its guard's grace we would be killed."""
+"""How long pending commits may take once the agent is gone. The agent's guard kills this process soon afterwards."""
 
 FLUSH_S = 1.0
 LOOK_S = 20.0
-"""How long a folder may take to be looked through before the log says so."""
+"""How long a scan may take before an error is logged."""
 LOOK_AGAIN_S = 2.0
 LOOKERS = 8
-"""Threads that look through folders; those that were given up count as long as they live."""
+"""The maximum number of scanning threads, including abandoned ones that are still alive."""
 
 
 class _Look:
-    """One look through one tier. where: the folder, None if the job has no such tier."""
+    """One scan of a tier. `where` is the tier's directory, or None if the job has no such tier."""
 
     def __init__(self, where: str | None, function: Callable[[Begin], FolderStock]) -> None:
         self.where = where
@@ -73,7 +72,7 @@ class _Look:
 
 
 class Depot:
-    """One depot, from its agent's first word to the end."""
+    """The checkpoint daemon, from the agent's first message until exit."""
 
     def __init__(self, stream: trio.SocketStream) -> None:
         self._stream = stream
@@ -89,7 +88,7 @@ class Depot:
         self._tried.set()
         self._lookers = trio.CapacityLimiter(LOOKERS)
         self._marker: UnconfirmedMarker | None = None
-        """Of the local directory, once this job owns it."""
+        """The marker of the local directory, once this job owns it."""
         self._is_confirmed = False
 
     async def run(self) -> None:
@@ -114,7 +113,7 @@ class Depot:
                 leaving.start_soon(ownership.release)
             with trio.move_on_after(FLUSH_S):
                 await self._flushed.wait()
-                await self._tried.wait()  # its file would stay until the next job
+                await self._tried.wait()  # otherwise the test file would stay until the next job
             nursery.cancel_scope.cancel()
 
     async def _start_server(self, begin: Begin, nursery: trio.Nursery) -> None:
@@ -131,7 +130,7 @@ class Depot:
         self._address = server.wire.address
 
     async def _listen(self, begin: Begin, work: Work, ownership: Ownership, nursery: trio.Nursery) -> float:
-        """Obey until the agent says that the job is over, or is gone; how long the end may take."""
+        """Apply orders until the job ends or the agent is gone. Return the seconds allowed for finishing."""
         while (frame := await self._frames.next()) is not None:
             message = decode_to_depot(frame)
             if isinstance(message, FinishDepot):
@@ -188,7 +187,8 @@ class Depot:
                     self._found(local.stock.reports)
 
     async def _try_folders(self, begin: Begin) -> set[Tier]:
-        """Report and return the tiers that this node cannot write, so that this is known before the first save."""
+        """Report and return the tiers that this node cannot write, so that this is known before the first
+        checkpoint."""
         local = None if begin.local is None else f"{begin.local}/{begin.node}"
         self._tried = trio.Event()
         bad: list[BadFolder] = []
@@ -208,7 +208,7 @@ class Depot:
         return {folder.tier for folder in bad}
 
     async def _look(self, look: "_Look", begin: Begin) -> None:
-        """Until it succeeds: an error may be gone a little later, and a file system that stands still may go on."""
+        """Scan a tier, retrying until it succeeds, because errors and hangs may be transient."""
         while not look.done.is_set():
             try:
                 async with trio.open_nursery() as nursery:
@@ -230,14 +230,14 @@ class Depot:
             f"checkpoint daemon: {look.where} has not answered for {LOOK_S:g} s; still scanning it for checkpoints",
         )
 
-    # ---- what is said -----------------------------------------------------------------------------------------
+    # ---- messages to the agent --------------------------------------------------------------------------------
 
     def _found(self, reports: tuple[SaveReport, ...]) -> None:
         for message in found(self._address, reports):
             self._say(message)
 
     def _remark(self, remark: str) -> None:
-        """Once, however often a controller comes back."""
+        """Log a scan's warning once, rather than for every controller session."""
         if remark and remark != self._remarked:
             self._log("warning", remark)
         self._remarked = remark
@@ -246,7 +246,7 @@ class Depot:
         self._say(SaveReports(reports))
 
     def _log(self, level: str, text: str) -> None:
-        """Each line once, until another one comes: a peer that asks nonsense must not fill the log."""
+        """Send a log line unless it repeats the previous one, so that a misbehaving peer cannot flood the log."""
         if text != self._said:
             self._said = text
             self._say(LogLine("depot", text, level))
@@ -267,8 +267,8 @@ class Depot:
 
 
 def found(address: str, reports: Iterable[SaveReport]) -> list[FoundSaves]:
-    """What is told of a look at the folders: the newest first, but what is to be published last, when it is known what
-    has its name already."""
+    """Split an inventory into messages, newest checkpoint first. Uncommitted checkpoints come last, so that the
+    controller already knows which steps are committed."""
 
     def place(report: SaveReport) -> tuple[bool, SaveId]:
         is_to_be_published = report.tier is Tier.DURABLE and report.event is SaveEvent.WRITTEN
@@ -285,9 +285,9 @@ async def _main(descriptor: int) -> None:
 
 
 def main() -> None:
-    """The program: its argument is the descriptor of the socket to the agent."""
+    """Run the daemon. The command-line argument is the descriptor of the socket to the agent."""
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2):
-        # Whoever ends the whole job signals the depot too; it has to outlive the ranks. The end of its socket ends it.
+        # A signal to the whole job reaches the daemon too, but it must outlive the ranks. It exits on socket EOF.
         signal.signal(number, signal.SIG_IGN)
     os.nice(NICENESS)
     try:
@@ -296,7 +296,7 @@ def main() -> None:
         traceback.print_exc()
         sys.stderr.flush()
         os._exit(1)
-    os._exit(0)  # threads that wait for a file system must not hold up the end
+    os._exit(0)  # threads blocked on a file system must not delay the exit
 
 
 if __name__ == "__main__":

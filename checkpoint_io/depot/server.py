@@ -1,9 +1,8 @@
-"""Serves the shards of this node's local tier to depots and restoring ranks of other nodes.
+"""Serves this node's local shards to the checkpoint daemons and restoring ranks of other nodes.
 
-Rules. Whoever asks has the job's key (the transport sees to that). A request names a save, a rank and the number of a
-file; what is opened is what such a file would be called, in the local folder, never through a symbolic link, and only
-if it is a regular file. Each client has at most WINDOW requests unanswered, so what waits here is bounded. Reads run in
-threads with a deadline: a disk that stands still costs its readers, and nobody else.
+The transport admits only clients with the job's key. A request names a checkpoint, a rank and a file number, never a
+path. The server opens only regular files in the local directory, and follows no symbolic link. Each client may have at
+most WINDOW pending requests. Reads run in threads with a timeout, so a hung disk affects only its readers.
 """
 
 import os
@@ -22,27 +21,27 @@ from ...protocol.transport.wire import Disconnected, Received
 from ..format.names import data_name, local_name, local_save, sidecar_name
 
 READERS = 4
-"""Threads that read."""
+"""The number of reader threads."""
 
 READ_S = 15.0
-"""How long the disk may take for one piece, waiting for a thread included."""
+"""Timeout for reading one piece, including the wait for a thread."""
 
 CLIENTS = 256
-"""Connections that may be open at once."""
+"""The maximum number of open connections."""
 
 HEARTBEAT_S = 20.0
 
 
 class CannotRead(Exception):
-    """A piece cannot be had; the text says why."""
+    """A requested piece cannot be read. The message says why."""
 
 
 class DepotServer:
-    """`async with server.wire.listening():`, then `serve()`. `wire.address` is where clients connect."""
+    """The shard server. Call `serve()` inside `server.wire.listening()`; clients connect to `wire.address`."""
 
     def __init__(self, folder: Path, keys: JobKeys | None, host: str, log: Callable[[str, str], None]) -> None:
-        """folder: the local tier of this node.
-        host: where others reach it; empty: found out.
+        """folder: this node's directory on the local tier.
+        host: the address at which other nodes reach this one; empty to detect it.
         """
         self.wire = AuthenticatedRouter(
             keys,
@@ -57,12 +56,12 @@ class DepotServer:
         self._unanswered: Counter[bytes] = Counter()
 
     async def serve(self) -> None:
-        """Answer, for ever."""
+        """Answer requests until cancelled."""
         async with trio.open_nursery() as nursery:
             while True:
                 for event in await self.wire.events():
                     if isinstance(event, Disconnected):
-                        continue  # what is being read for it comes to its end, and finds nobody
+                        continue  # the client's pending reads finish, and their replies are dropped
                     self._take(event, nursery)
 
     def _take(self, event: Received, nursery: trio.Nursery) -> None:
@@ -102,11 +101,11 @@ class DepotServer:
         try:
             self.wire.send(peer, encode(reply))
         except UnknownPeer:
-            pass  # it has gone meanwhile
+            pass  # the client has disconnected
 
 
 def read_piece(folder: Path, read: Read) -> tuple[int, bytes]:
-    """The size of the file that `read` names, and the bytes that it asks for. Raises CannotRead."""
+    """Return the size of the file that `read` names, and the requested bytes. Raises CannotRead."""
     name = local_name(read.save)
     file = sidecar_name(read.rank) if read.number == SIDECAR else data_name(read.rank, read.number)
     if local_save(name) != read.save:
@@ -125,7 +124,7 @@ def _read(folder: str, save: str, file: str, offset: int, length: int) -> tuple[
     finally:
         os.close(root)
     try:
-        # Without NONBLOCK, opening a pipe that somebody has put there would wait for ever.
+        # Without O_NONBLOCK, opening a FIFO would block forever.
         descriptor = os.open(file, kind | os.O_NOFOLLOW | os.O_NONBLOCK, dir_fd=inner)
     finally:
         os.close(inner)

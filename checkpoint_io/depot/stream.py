@@ -1,4 +1,4 @@
-"""Frames over a stream: four bytes of length, then so many bytes. Between an agent and its depot."""
+"""Length-prefixed frames on the stream between an agent and its checkpoint daemon."""
 
 import struct
 
@@ -10,19 +10,19 @@ _LENGTH = struct.Struct("!I")
 
 
 async def send_frame(stream: trio.SocketStream, data: bytes) -> None:
-    """Raises trio.BrokenResourceError if the other side is gone. Cancelled, it may have sent a part: the end."""
+    """Send a frame. Raises trio.BrokenResourceError if the peer is gone. Cancellation leaves the stream unusable."""
     await stream.send_all(_LENGTH.pack(len(data)) + data)
 
 
 class Frames:
-    """The frames that arrive by a stream. A cancelled `next` has lost nothing."""
+    """Reads frames from a stream. Cancelling `next` loses no data."""
 
     def __init__(self, stream: trio.SocketStream) -> None:
         self._stream = stream
         self._buffer = bytearray()
 
     async def next(self) -> bytes | None:
-        """The next frame; None at the end of the stream."""
+        """Return the next frame, or None at EOF."""
         while (frame := self._complete()) is None:
             try:
                 chunk = await self._stream.receive_some()

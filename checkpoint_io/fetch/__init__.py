@@ -1,1 +1,1 @@
-"""The process that brings shards of other nodes. It has no torch."""
+"""The process that fetches shards from other nodes. It does not import torch."""

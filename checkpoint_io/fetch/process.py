@@ -1,14 +1,13 @@
-"""Brings a shard from another node's depot here, verified.
+"""Fetches a shard from another node's checkpoint daemon, and verifies it.
 
-Used by a depot, in a thread, and by a restoring rank as a process of its own, since ranks do not load ZeroMQ.
-The process does one task of its rank (`task.py`) after the other, and ends when the rank closes its standard input or
-is gone, in the middle of a task too.
+A checkpoint daemon calls this in a thread. A restoring rank runs it as a separate process, because ranks do not load
+ZeroMQ. That process executes tasks (`task.py`) one at a time, and exits, even in mid-task, when its standard input
+closes.
 
-Rules. Every byte is compared with the digests in the shard's sidecar before anything gets its final name; the sidecar
-is the last to get it, so a shard that is cut off is none. Several requests are under way at once, or the time of the
-round trips would limit the speed. Every wait ends: by an overall deadline, by SILENCE_S without a sign of the other
-side, or at once if the connection is refused or breaks, or if nobody wants the shard any more; the error names the
-address.
+Every byte is verified against the sidecar before any file gets its final name. The sidecar is renamed last, so a
+partial transfer never looks like a shard. Requests are pipelined to hide the round-trip time. A transfer fails at its
+deadline, after SILENCE_S without a reply, or at once if the connection fails or the transfer is cancelled. The error
+names the address.
 """
 
 import contextlib
@@ -47,12 +46,12 @@ from .task import ERROR_LIMIT, PACKET_LIMIT, FetchAnswer, FetchTask, decode_task
 from .task import encode as encode_answer
 
 SILENCE_S = 20.0
-"""How long the other side may take for its next sign. A depot gives up a read, and says so, before that."""
+"""Timeout for the peer's next reply. A checkpoint daemon reports a slow read as failed before that."""
 
 HEARTBEAT_S = 10.0
 SIDECAR_LIMIT = 256 << 20
 TEMPORARY = ".fetch-"
-"""Names that begin so are files that are being fetched, locked by whoever fetches them."""
+"""The name prefix of files that are being fetched. The fetching process holds a lock on them."""
 
 _FAILURES = {
     int(zmq.EVENT_CONNECT_RETRIED): "the connection was refused",
@@ -66,7 +65,7 @@ _FAILURES = {
 
 
 class FetchError(Exception):
-    """A shard could not be brought here. The text says which, from where, and why."""
+    """A shard could not be fetched. The message names the shard, its source and the reason."""
 
 
 def fetch_shard(
@@ -79,12 +78,12 @@ def fetch_shard(
     digest: bytes = b"",
     wanted: int | None = None,
 ) -> int:
-    """Bring the shard of `rank` from the depot at `address`, over whatever is here of it; its size.
+    """Fetch the shard of `rank` from the daemon at `address`, replacing existing files. Return its size in bytes.
 
-    into: a node's folder of the local tier, made if need be; the shard goes to the folder of its save in there.
-    keys: None if the job runs in plain text.
-    digest: of the sidecar, if it is known.
-    wanted: a descriptor, which has something to read, be it its end, when nobody wants the shard any more.
+    into: this node's directory on the local tier, created if necessary.
+    keys: None if the job is unencrypted.
+    digest: the expected digest of the sidecar, if known.
+    wanted: a descriptor that cancels the transfer when it becomes readable, including by EOF.
 
     Raises FetchError.
     """
@@ -109,7 +108,7 @@ def fetch_shard(
 
 
 def sweep(folder: Path) -> int:
-    """Remove what fetches that were killed have left in the saves of the local tier `folder`; how many files."""
+    """Remove the files that killed transfers left in the local directory `folder`, and return their number."""
     count = 0
     with contextlib.suppress(OSError), os.scandir(folder) as saves:
         for entry in saves:
@@ -118,11 +117,11 @@ def sweep(folder: Path) -> int:
     return count
 
 
-# ---- the other side -------------------------------------------------------------------------------------------
+# ---- the connection -------------------------------------------------------------------------------------------
 
 
 class _Client:
-    """One connection to one depot, for one shard."""
+    """A connection to a checkpoint daemon, for one shard."""
 
     def __init__(
         self, address: str, keys: JobKeys | None, save: SaveId, rank: int, until: float, wanted: int | None
@@ -166,7 +165,7 @@ class _Client:
         self._context.term()
 
     def whole(self, number: int) -> bytes:
-        """A whole file of unknown size."""
+        """Fetch a whole file of unknown size."""
         self._ask(number, 0, READ_LIMIT)
         first = self._hear()
         if first.size > SIDECAR_LIMIT:
@@ -174,7 +173,7 @@ class _Client:
         return b"".join((first.data, *self.pieces(number, first.size, len(first.data))))
 
     def pieces(self, number: int, size: int, offset: int = 0) -> Iterator[bytes]:
-        """The bytes of a file from `offset` to `size`, in order; WINDOW requests are kept under way."""
+        """Yield a file's bytes from `offset` to `size` in order, with up to WINDOW requests in flight."""
         under_way: dict[int, int] = {}
         arrived: dict[int, bytes] = {}
         asked = offset
@@ -236,12 +235,14 @@ def _checked(data: bytes, save: SaveId, rank: int, digest: bytes) -> Sidecar:
     return sidecar
 
 
-# ---- this side ------------------------------------------------------------------------------------------------
+# ---- local files ----------------------------------------------------------------------------------------------
 
 
 class _Temporaries:
-    """New files of one folder, each locked as long as it is open; those that have not got their names are removed, and
-    the folder with them, if there is nothing else in it."""
+    """Temporary files in one directory, each locked while it is open.
+
+    On exit, files that were not renamed are removed, and so is the directory if it is empty.
+    """
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder
@@ -251,10 +252,10 @@ class _Temporaries:
         return self
 
     def new(self, name: str) -> int:
-        """The descriptor of a file that is to be called `name`."""
+        """Create a temporary file that will be renamed to `name`, and return its descriptor."""
         while True:
             path = self._folder / f"{TEMPORARY}{name}.{secrets.token_hex(8)}"
-            # Another fetch that failed may have taken the folder, empty as it was, with it.
+            # Another failed transfer may have removed the empty directory.
             self._folder.mkdir(parents=True, exist_ok=True)
             with contextlib.suppress(FileNotFoundError):
                 descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o644)
@@ -262,11 +263,11 @@ class _Temporaries:
                 fcntl.flock(descriptor, fcntl.LOCK_EX)  # only a sweep can hold it, for a moment
                 if os.fstat(descriptor).st_nlink:
                     return descriptor
-                # A sweep came between the two calls, and took the file for an abandoned one.
+                # A sweep removed the file as abandoned before it was locked.
                 os.close(self._files.pop()[0])
 
     def give_names(self) -> None:
-        """In the order in which they were made."""
+        """Give the files their final names, in order of creation."""
         for _, path, name in self._files:
             os.replace(path, self._folder / name)
         sync_folder(self._folder)
@@ -274,20 +275,20 @@ class _Temporaries:
     def __exit__(self, *_: object) -> None:
         for descriptor, path, _name in self._files:
             with contextlib.suppress(OSError):
-                path.unlink()  # one that has its name is no longer there
+                path.unlink()  # a renamed file no longer has this path
             os.close(descriptor)
         with contextlib.suppress(OSError):
             self._folder.rmdir()
 
 
 def _receive(client: _Client, descriptor: int, number: int, file: DataFile) -> None:
-    """Write one file, compared with its digests and durable."""
+    """Fetch one file, verify it against its digests, and sync it."""
     covered, chunk, digest = 0, 0, xxhash.xxh3_64()
     for data in client.pieces(number, file.size):
         write_all(descriptor, data)
         digest.update(data)
         covered += len(data)
-        # A piece never reaches beyond a chunk: the one's length is a multiple of the other's.
+        # A piece never spans two chunks, because CHUNK is a multiple of the piece size.
         if covered % CHUNK == 0 or covered == file.size:
             if digest.intdigest() != file.digests[chunk]:
                 raise BadFormat(f"bytes {chunk * CHUNK} to {covered} of file {number} are corrupt")
@@ -305,7 +306,7 @@ def _remove_abandoned(path: Path) -> bool:
         path.unlink()
         return True
     except OSError:
-        return False  # somebody is at it
+        return False  # a live transfer holds the lock
     finally:
         os.close(descriptor)
 
@@ -314,7 +315,7 @@ def _remove_abandoned(path: Path) -> bool:
 
 
 def find_keys(path: str, environ: Mapping[str, str]) -> JobKeys | None:
-    """As agents find them: the endpoint beside the file says if the job runs in plain text. Raises FetchError."""
+    """Load the job's keys as agents do; None if the job's endpoint file shows no encryption. Raises FetchError."""
     if not path:
         return None
     try:
@@ -327,7 +328,7 @@ def find_keys(path: str, environ: Mapping[str, str]) -> JobKeys | None:
 
 
 def main() -> int:
-    """Do what the rank at the other end of standard input, a socket, asks, until it asks no more."""
+    """Execute the rank's tasks from standard input, which is a socket, until EOF."""
     rank = sys.stdin.fileno()
     with contextlib.suppress(ConnectionError):
         while packet := os.read(rank, PACKET_LIMIT):
@@ -336,7 +337,7 @@ def main() -> int:
 
 
 def _done(task: FetchTask, rank: int) -> FetchAnswer:
-    # Between a task and its answer the rank sends nothing: what there is to read then is its end.
+    # The rank sends nothing while it waits for the answer, so a readable socket means EOF.
     try:
         keys, into = find_keys(task.keys, os.environ), Path(task.into)
         nbytes = fetch_shard(task.address, keys, task.save, task.rank, into, task.deadline_s, task.digest, wanted=rank)

@@ -1,7 +1,7 @@
-"""What a restoring rank and its fetching process (`python -m perdure.checkpoint_io.fetch.process`) say to each other.
+"""Messages between a restoring rank and its fetch process (`python -m perdure.checkpoint_io.fetch.process`).
 
-One message is one packet of a SOCK_SEQPACKET socket, which is the process's standard input. By itself, since ranks do
-not load ZeroMQ.
+Each message is one packet on a SOCK_SEQPACKET socket, the process's standard input. This is a separate module because
+ranks must not load ZeroMQ.
 """
 
 import msgspec
@@ -9,21 +9,21 @@ import msgspec
 from ...protocol.checkpoints import SaveId
 
 PACKET_LIMIT = 1 << 16
-"""Bytes; the paths in a task are what may be long."""
+"""The maximum packet size in bytes. Only the paths in a task can be long."""
 ERROR_LIMIT = 1 << 13
-"""Characters."""
+"""The maximum length of an error message in characters."""
 
 
 class BadFetchPacket(Exception):
-    """A message that is too long, or that is none. The text says which."""
+    """A message is too long or cannot be decoded."""
 
 
 class FetchTask(msgspec.Struct, frozen=True):
-    """Bring this shard here.
+    """A request to fetch one shard.
 
-    keys: where the job's keys.json is, or would be; empty if the job runs in plain text.
-    into: this node's folder of the local tier.
-    digest: of the sidecar, if it is known.
+    keys: the path of the job's keys.json, which need not exist; empty if the job is unencrypted.
+    into: this node's directory on the local tier.
+    digest: the expected digest of the sidecar, if known.
     """
 
     address: str
@@ -36,10 +36,7 @@ class FetchTask(msgspec.Struct, frozen=True):
 
 
 class FetchAnswer(msgspec.Struct, frozen=True, omit_defaults=True):
-    """What became of a task.
-
-    error: empty if the shard is there, with `nbytes`.
-    """
+    """The result of a task: the shard's size in `nbytes`, or a non-empty `error`."""
 
     nbytes: int = 0
     error: str = ""

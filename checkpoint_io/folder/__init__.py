@@ -1,1 +1,1 @@
-"""A folder of checkpoints: what is in it, and how saves get and lose their names."""
+"""Operations on a checkpoint directory: claim, scan, commit, verify and delete."""

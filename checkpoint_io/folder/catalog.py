@@ -1,13 +1,13 @@
-"""What lies in a folder of checkpoints, and which of it is whole.
+"""Scans a checkpoint directory, and determines which checkpoints are complete.
 
-Nothing is trusted by its name: a published save counts as complete when its manifest is intact, its sidecars are those
-that the manifest names, and every file has its size; a local shard when its sidecar is intact and its files have their
-sizes. What the bytes are is for `verify`, and for whoever reads them. Anything else is listed with the reason why it
-does not count. Marked as bad means: a text file `BAD` (of one shard: `BAD-<rank>`) says why; nothing is deleted for it.
+A name proves nothing. A committed checkpoint is complete if its manifest is intact, its sidecars match the manifest,
+and every file has the recorded size. A local shard is complete if its sidecar is intact and its files have the recorded
+sizes. Data is checked only by `verify` and by restores. Everything else is listed with the reason why it is unusable. A
+text file `BAD` (or `BAD-<rank>` for one shard) marks a checkpoint as bad and gives the reason; nothing is deleted.
 
-Others write and delete in these folders at the same time. What vanishes meanwhile is left out. A file system that fails
-to answer is no evidence against a save: that is listed as `unsure`, and nobody is told that it is bad. Only a root
-folder that cannot be listed raises OSError.
+Other processes change these directories concurrently, so entries that vanish are left out. A file system error is no
+evidence against a checkpoint: it is listed as `unsure` and is not reported as bad. OSError is raised only if the root
+directory cannot be listed.
 """
 
 import errno
@@ -51,9 +51,9 @@ from ..format.sidecar import (
 
 BAD = "BAD"
 CERTIFIED = "CERTIFIED"
-"""A file in a published save that is certified."""
+"""The marker file of a certified checkpoint."""
 THREADS = 8
-"""Reading many small files is waiting, on a shared file system."""
+"""Threads that hide the latency of reading many small files from a shared file system."""
 _BATCH = 128
 """Sidecars that are read before the first of them is decoded."""
 
@@ -64,32 +64,32 @@ _SIDECAR = re.compile(r"__(\d{1,9})\.shard")
 
 class FoundKind(str, Enum):
     PUBLISHED = "published"
-    """`iter_N` of the durable tier, written by perdure."""
+    """A committed checkpoint: `iter_N` on the durable tier, written by perdure."""
     SAVING = "saving"
-    """Being written there, or left over."""
+    """A checkpoint on the durable tier that is being written, or was left unfinished."""
     FOREIGN = "foreign"
-    """`iter_N` with DCP's `.metadata` and no sign of perdure: written by `dcp.save` or Megatron. Its metadata is a
-    pickle: reading it needs the user's trust."""
+    """`iter_N` written by `dcp.save` or Megatron. Its `.metadata` is a pickle, so reading it needs `trust`."""
     SHARD = "shard"
-    """One rank's part of a save on the local tier."""
+    """One rank's shard on the local tier."""
     OTHER = "other"
-    """None of these."""
+    """Anything else."""
 
 
 class FoundSave(msgspec.Struct, frozen=True, kw_only=True):
-    """path: of a shard: its sidecar; else the folder.
-    save: None where it cannot be told.
-    step, rank: -1 where there is none.
-    node: of a shard.
-    function: which of its job's resilient functions saved it.
-    nbytes: of data files.
-    digest: of the sidecar, or of all of the save's.
-    complete: nothing of it is missing.
-    bad: marked so.
-    certified: marked so; see `controller/core/saves/certified.py`.
-    unsure: not complete, but only because something could not be read: it may be fine.
-    why: it is not complete, or is marked.
-    age: seconds since it was last changed, by the wall clock: for people.
+    """One entry that a scan found.
+
+    path: the sidecar of a shard; otherwise the directory.
+    save: the checkpoint's id, or None if it is unknown.
+    step, rank: -1 if not applicable.
+    node: the node that has the shard.
+    function: the index of the resilient function that saved it.
+    nbytes: the size of the data files.
+    digest: the digest of the shard's sidecar, or of all the checkpoint's sidecars.
+    complete: no file is missing.
+    bad, certified: it has that marker; see `controller/core/saves/certified.py`.
+    unsure: it counts as incomplete only because something could not be read.
+    why: why it is incomplete or marked as bad.
+    age: wall-clock seconds since its last change, for display.
     """
 
     kind: FoundKind
@@ -118,11 +118,7 @@ class FoundSave(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class ReadSidecar(NamedTuple, Generic[SidecarT]):
-    """A sidecar that is intact.
-
-    data: its file's bytes.
-    digest: of these.
-    """
+    """An intact sidecar, with the bytes of its file and their digest."""
 
     sidecar: SidecarT
     data: bytes
@@ -142,7 +138,7 @@ def _proven(data: bytes, rank: int, kind: type[SidecarT]) -> ReadSidecar[Sidecar
 
 
 def check_sizes(folder: Path, sidecar: Sidecar | PackedSidecar) -> str:
-    """Why the shard's data files cannot be whole; empty if they can. Raises OSError, other than for a missing file."""
+    """Return which data file is missing or has the wrong size, or an empty string. Raises OSError for other errors."""
     for number, file in enumerate(sidecar.files):
         name = data_name(sidecar.rank, number)
         try:
@@ -155,18 +151,18 @@ def check_sizes(folder: Path, sidecar: Sidecar | PackedSidecar) -> str:
 
 
 def read_all(folder: Path, save: SaveId, world_size: int) -> Iterator[ReadSidecar[PackedSidecar]]:
-    """The sidecars of all ranks, in order and one by one: those of ten thousand ranks would take gigabytes.
+    """Yield the sidecars of all ranks in order, one at a time, because those of 10,000 ranks take gigabytes.
 
-    Raises OSError or BadFormat for a shard that is not right, maybe after its sidecar was given: go on to the end.
+    Raises OSError or BadFormat for a bad shard, possibly after yielding its sidecar, so exhaust the iterator.
     """
-    # The threads only wait for the file system, and never while sidecars are decoded or used: taking turns at the GIL
-    # was a third of the time of publishing.
+    # The threads only do IO, and never while sidecars are decoded or used: contention for the GIL took a third of the
+    # commit time.
     with ThreadsIfAny(THREADS) as threads:
 
         def for_each(ask: Callable[[_T], _R], about: list[_T]) -> list[_R]:
             if world_size <= THREADS:
                 return [*map(ask, about)]
-            share = -(-len(about) // THREADS)  # to hand a thread a task costs more than a file from the cache
+            share = -(-len(about) // THREADS)  # a task costs more than reading a cached file
             tasks = [threads.submit(list[_R], map(ask, about[at : at + share])) for at in range(0, len(about), share)]
             return [answer for task in tasks for answer in task.result()]
 
@@ -184,12 +180,12 @@ def read_all(folder: Path, save: SaveId, world_size: int) -> Iterator[ReadSideca
 
 
 def _read_whole(path: str) -> bytes:
-    with open(path, "rb", buffering=0) as file:  # fewer system calls, each of which is a turn at the GIL
+    with open(path, "rb", buffering=0) as file:  # fewer system calls, each of which releases the GIL
         return file.readall()
 
 
 def _of_save(data: bytes, rank: int, save: SaveId, world_size: int) -> ReadSidecar[PackedSidecar]:
-    """Raises BadFormat unless `data` is that rank's sidecar of that save."""
+    """Decode a sidecar. Raises BadFormat unless it belongs to this rank and checkpoint."""
     try:
         found = _proven(data, rank, PackedSidecar)
     except BadFormat as error:
@@ -204,15 +200,15 @@ def _of_save(data: bytes, rank: int, save: SaveId, world_size: int) -> ReadSidec
 
 
 def read_unpublished(folder: Path, save: SaveId) -> list[SaveReport]:
-    """A report of each shard of a save whose shards are all written, and which only lacks its final name.
+    """Return a WRITTEN report for each shard of a checkpoint that is fully written but not committed.
 
-    Raises OSError or BadFormat if there is more that it lacks.
+    Raises OSError or BadFormat if a shard is missing or bad.
     """
     ranks = [int(match[1]) for name in _names(folder) if (match := _SIDECAR.fullmatch(name))]
     if not ranks:
         raise BadFormat("no shard in it is finished")
     world_size = read_sidecar(folder, ranks[0]).sidecar.world_size
-    if len(ranks) < world_size:  # known without reading those that are there
+    if len(ranks) < world_size:  # no need to read the sidecars
         raise BadFormat(f"{len(ranks)} of {world_size} shards in it are finished")
     return [
         SaveReport(
@@ -233,7 +229,7 @@ def read_unpublished(folder: Path, save: SaveId) -> list[SaveReport]:
 
 
 def mark_bad(folder: Path, why: str, rank: int = -1) -> None:
-    """Say that a save's folder, or one rank's shard in it, is unusable. The first reason stays. Raises OSError."""
+    """Mark a checkpoint, or one rank's shard in it, as bad. An existing mark is kept. Raises OSError."""
     mark = folder / (BAD if rank < 0 else f"{BAD}-{rank}")
     if not mark.exists():
         write_atomic(mark, why.encode("utf-8", "replace") + b"\n")
@@ -241,7 +237,7 @@ def mark_bad(folder: Path, why: str, rank: int = -1) -> None:
 
 
 def mark_certified(root: Path, save: SaveId) -> None:
-    """Mark `save`, which is published in `root`. Raises OSError, BadFormat."""
+    """Mark a committed checkpoint in `root` as certified. Raises OSError, BadFormat."""
     folder = root / published_name(save.step)
     there = read_manifest(folder).save
     if there != save:
@@ -251,7 +247,7 @@ def mark_certified(root: Path, save: SaveId) -> None:
 
 
 def bad_mark(folder: Path, rank: int = -1) -> str | None:
-    """Why the folder is marked as bad, or the rank's shard; None if it is not. One bad shard makes a save bad."""
+    """Return why the checkpoint or the rank's shard is marked as bad, or None. One bad shard makes a checkpoint bad."""
     names = [BAD, f"{BAD}-{rank}"] if rank >= 0 else _bad_marks(folder)
     for name in names:
         try:
@@ -268,7 +264,7 @@ def _bad_marks(folder: Path) -> list[str]:
 
 
 def _names(folder: Path) -> list[str]:
-    """Raises OSError. Sorted."""
+    """Return the directory's entries, sorted. Raises OSError."""
     with os.scandir(folder) as entries:
         return sorted(entry.name for entry in entries)
 
@@ -282,12 +278,12 @@ def read_manifest(folder: Path) -> Manifest:
 
 
 def is_unsure(error: Exception) -> bool:
-    """Whether another try may end otherwise: what is missing or damaged will stay so."""
+    """Whether the error may be transient. A missing or damaged file is not."""
     return isinstance(error, OSError) and not isinstance(error, FileNotFoundError | NotADirectoryError)
 
 
 def look_published(folder: Path) -> FoundSave | None:
-    """What `iter_N` is; None if it is not there. Never raises OSError."""
+    """Inspect the directory `iter_N`. Return None if it does not exist. Never raises OSError."""
     step = published_step(folder.name)
     found = FoundSave(kind=FoundKind.OTHER, path=folder, step=-1 if step is None else step)
     try:
@@ -333,7 +329,7 @@ def _checked(found: FoundSave) -> FoundSave:
     try:
         for each in read_all(folder, save, manifest.world_size):
             digests.append(each.digest)
-            if manifest.version == 1:  # later formats are checked before they are published
+            if manifest.version == 1:  # later formats are checked before the commit
                 checksums.add(each.sidecar)
         (folder / DCP_METADATA).stat()
     except (OSError, BadFormat) as error:
@@ -345,7 +341,7 @@ def _checked(found: FoundSave) -> FoundSave:
 
 
 def whose(folder: Path) -> SaveId | None:
-    """Which save a published folder is of: by its manifest, else by the first sidecar that can be read."""
+    """Return the id of the checkpoint in a directory, from its manifest or else its first readable sidecar."""
     try:
         return read_manifest(folder).save
     except (OSError, BadFormat):
@@ -368,7 +364,7 @@ def _age(path: Path) -> float:
 
 
 def _listed(root: Path, look: Callable[[Path], Iterable[FoundSave]]) -> list[FoundSave]:
-    """What `look` says of every entry of `root`, newest step first. A root that is not there has none."""
+    """Apply `look` to every entry of `root`, and sort by descending step. A missing root counts as empty."""
     try:
         names = _names(root)
     except FileNotFoundError:
@@ -383,7 +379,7 @@ def scan_durable(save_dir: Path) -> list[FoundSave]:
 
 def _look_durable(path: Path) -> list[FoundSave]:
     if not path.name.startswith(("iter_", TRASH)):
-        return []  # the tracker, and whatever else people keep beside it
+        return []  # the tracker file, and the user's own files
     if published_steps([path.name]):
         found = look_published(path)
         return [] if found is None else [found]
@@ -402,13 +398,14 @@ def _look_durable(path: Path) -> list[FoundSave]:
 
 
 def newest_usable(save_dir: Path, *, good: SaveId | None = None, named: int | None = None) -> int | None:
-    """The newest step that is published and good: the greatest, but for those that a later job has gone back behind.
-    One of `dcp.save` counts. Looks no further than it must.
+    """Return the highest usable committed step, passing over checkpoints that a later job has rolled back from.
 
-    good: a published save that is known to be good as long as it is there: nothing of it is read.
-    named: the newest one, before that was published.
+    Checkpoints of `dcp.save` count. Only as many checkpoints as necessary are inspected.
 
-    Raises OSError, also when a newer one cannot be read just now.
+    good: a committed checkpoint that is known to be usable, and is not read again.
+    named: the step that was the newest before `good` was committed.
+
+    Raises OSError, including when a newer checkpoint is temporarily unreadable.
     """
     steps = published_steps(_names(save_dir))
     if good is not None:
@@ -433,7 +430,7 @@ def newest_usable(save_dir: Path, *, good: SaveId | None = None, named: int | No
 
 
 def scan_local(local_dir: Path, node: str) -> list[FoundSave]:
-    """Every shard of the node, those of a save together."""
+    """Return every shard of the node, grouped by checkpoint."""
     return _listed(local_dir / node, lambda path: _look_local(path, node))
 
 
@@ -490,8 +487,11 @@ def _look_shard(folder: Path, save: SaveId, rank: int, node: str) -> FoundSave |
 
 
 def reports_of(founds: Iterable[FoundSave]) -> tuple[SaveReport, ...]:
-    """What the controller is to know of them: what is usable, and that the rest of perdure's is bad, in case that it
-    was told otherwise before. Unfinished and foreign ones are not reported, nor are those that could not be read."""
+    """Turn scan results into reports for the controller.
+
+    Unusable checkpoints are reported as bad, to correct earlier reports. Unfinished, foreign and unreadable ones are
+    left out.
+    """
     reports: list[SaveReport] = []
     for each in founds:
         if (

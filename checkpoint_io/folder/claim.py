@@ -188,7 +188,7 @@ class DirectoryClaim:
                 raise OSError(errno.ECANCELED, f"the job has released {self.directory}")
 
     def release(self) -> None:
-        """Remove the claim for good."""
+        """Remove the claim permanently."""
         self._released = True
         with self._mutex:
             self._withdraw()

@@ -1,7 +1,7 @@
-"""Deleting saves, and what crashes left behind.
+"""Deletes checkpoints and the leftovers of crashes.
 
-Nothing here raises: a folder that cannot be deleted is a line for the log, and stays for the next sweep. What may be
-deleted is the caller's decision; here it is only made sure that the folder is the save that was named.
+Nothing here raises: a failed deletion is returned as a message, and is left for the next sweep. The caller decides what
+to delete; this module only checks that a directory holds the checkpoint that was named.
 """
 
 import os
@@ -16,12 +16,10 @@ from .publish import point_tracker, read_tracker
 
 
 def prune(root: Path, save: SaveId, tier: Tier, node: str = "", *, warn: Callable[[str], None]) -> list[str]:
-    """Delete a save from a tier, where it is there.
+    """Delete a checkpoint from a tier if it exists there, and return the errors.
 
-    root: the tier's folder.
-    warn: is told why the tracker still names the save, if it does. The save is deleted all the same.
-
-    Returns why it is not deleted, or not all of it.
+    root: the tier's directory.
+    warn: called if the tracker file could not be updated. The checkpoint is deleted regardless.
     """
     if tier is Tier.LOCAL:
         return _finish(root / node, local_name(save)) + delete_tree(root / node / local_name(save))
@@ -44,7 +42,7 @@ def prune(root: Path, save: SaveId, tier: Tier, node: str = "", *, warn: Callabl
 
 
 def _finish(folder: Path, *names: str) -> list[str]:
-    """Delete what an earlier try has left of these, which has their names no longer. Returns what went wrong."""
+    """Finish interrupted deletions of these names, which were already renamed to trash. Return the errors."""
     ends = tuple(f"-{name}" for name in names)
     try:
         left = [path for path in _leftovers(folder) if path.name.startswith(TRASH) and path.name.endswith(ends)]
@@ -56,11 +54,11 @@ def _finish(folder: Path, *names: str) -> list[str]:
 
 
 def sweep(folder: Path) -> list[str]:
-    """Delete what is half deleted, and temporary files. Unfinished saves stay: any of them may have begun just now.
+    """Delete half-deleted directories and temporary files, and return the errors.
 
-    folder: the durable tier's, or a node's on the local tier.
+    Unfinished checkpoints are kept, because they may have just been started.
 
-    Returns what went wrong.
+    folder: the durable tier's directory, or a node's directory on the local tier.
     """
     problems: list[str] = []
     try:

@@ -1,13 +1,13 @@
-"""Giving a complete save its final name.
+"""Commits a fully written checkpoint by renaming it to its final name.
 
-`iter_N.saving-<epoch>-<round>/` gets a bundle of its sidecars, DCP's `.metadata`, Megatron's `metadata.json` and the
-manifest, and becomes `iter_N` by one rename: from then on it is published, and no file in it changes. Then the tracker
-names it. Every step can be killed and done again, by this process or another one at the same time: files appear by
-rename, all content but the time of day in the manifest follows from the sidecars, and whoever finds the folder under
-its final name is done.
+The sidecar bundle, DCP's `.metadata`, Megatron's `metadata.json` and the manifest are written to
+`iter_N.saving-<epoch>-<round>/`. One rename to `iter_N` commits the checkpoint, and its files never change afterwards.
+Then the tracker file is updated. The commit is idempotent, and may run in several processes at once: files appear by
+rename, all contents except the manifest's timestamp follow from the sidecars, and a process that finds the final name
+is done.
 
-A step is published once. A second save of a step gives way to the first, unless the first is unusable or the order
-names it as the one to be replaced: then that one moves to `iter_N.bad-<epoch>-<round>`.
+The first checkpoint of a step wins, unless it is unusable or the order says to replace it. It is then moved to
+`iter_N.bad-<epoch>-<round>`.
 """
 
 import errno
@@ -50,18 +50,18 @@ MCORE = (
     b'{"sharded_backend": "torch_dist", "sharded_backend_version": 1, '
     b'"common_backend": "torch", "common_backend_version": 1}'
 )
-"""Megatron-Core reads which format a folder has from `metadata.json`."""
+"""Megatron-Core reads a checkpoint's format from `metadata.json`."""
 
 _ATTEMPTS = 5
-"""Another publisher of the same save takes the folder away at most once; a sweep may take a temporary file."""
+"""Attempts per commit. A concurrent commit renames the directory at most once; a sweep may delete a temporary file."""
 
 
 class PublishFailed(PerdureError):
-    """The save cannot be published, and trying again will not change that. Says why."""
+    """The checkpoint cannot be committed, and a retry would not help. The message says why."""
 
 
 def _ignore(_: object) -> None:
-    """Nobody to be told."""
+    """Discard the argument."""
 
 
 def publish(
@@ -72,16 +72,14 @@ def publish(
     tell: Callable[[tuple[str, ...]], None] = _ignore,
     warn: Callable[[str], None] = _ignore,
 ) -> Manifest:
-    """Publish a save whose shards are all written.
+    """Commit a checkpoint whose shards are all written.
 
-    created: seconds since 1970, for people.
+    created: Unix time to record in the manifest.
     tell: called with the names whose contents differ between ranks, if there are any.
-    warn: is told why the tracker is late, if it is. The save is published all the same.
+    warn: called if the tracker file could not be updated. The checkpoint is committed regardless.
 
-    Returns the manifest of what is published as that step afterwards: another save's, if that came first.
-
-    PublishFailed: another try would end the same.
-    OSError: the file system fails.
+    Returns the manifest of the step, which is that of another checkpoint if that one was committed first. Raises
+    PublishFailed if a retry would not help, and OSError for file system errors.
     """
     ours, final = save_dir / saving_name(order.save), save_dir / published_name(order.save.step)
     publishing = _Publishing(order, ours, final, created, tell)
@@ -99,16 +97,15 @@ def publish(
                 raise
         except (BadSave, BadFormat) as error:
             if not ours.exists() and attempt < _ATTEMPTS - 1:
-                continue  # another publisher renamed it while it was read
+                continue  # a concurrent commit renamed the directory while it was read
             raise PublishFailed(f"{order.save} cannot be committed: {error}") from error
     raise OSError(errno.EBUSY, f"{order.save} cannot be committed: {final.name} keeps changing")
 
 
 class _Publishing(NamedTuple):
-    """What `publish` was called for.
+    """The arguments of one `publish` call.
 
-    ours: the save's folder while it is written.
-    final: the same once it is published.
+    ours, final: the checkpoint's directory before and after the commit.
     created, tell: see `publish`.
     """
 
@@ -120,9 +117,9 @@ class _Publishing(NamedTuple):
 
 
 def _publish(publishing: _Publishing) -> Manifest | None:
-    """None: somebody else was there first, look again."""
+    """Make one attempt to commit. Return None if a concurrent commit interfered."""
     order, ours, final = publishing.order, publishing.ours, publishing.final
-    written = ours.exists()  # looked at before the other: a rename in between is seen at its end
+    written = ours.exists()  # checked before `final`, so that a concurrent rename cannot hide both
     there = look_published(final) if final.exists() else None
     if there is not None:
         _check_replaceable(there, order.save)
@@ -139,7 +136,7 @@ def _publish(publishing: _Publishing) -> Manifest | None:
 
 
 def _rename(folder: Path, target: Path) -> bool:
-    """False: there is a folder of that name, and not an empty one, which a rename replaces."""
+    """Rename a directory. Return False if `target` exists and is not empty."""
     try:
         os.rename(folder, target)
     except OSError as error:
@@ -150,7 +147,7 @@ def _rename(folder: Path, target: Path) -> bool:
 
 
 def _check_replaceable(there: FoundSave, save: SaveId) -> None:
-    """What is no save of perdure's stays, unless it is marked as bad, or an empty folder."""
+    """Raise unless `there` is a checkpoint of perdure, is marked as bad, or is an empty directory."""
     if there.unsure and not there.bad:
         raise OSError(errno.EIO, f"{save} cannot be committed: {there.path} cannot be read now: {there.why}")
     if there.kind is FoundKind.PUBLISHED or there.bad:
@@ -164,7 +161,7 @@ def _check_replaceable(there: FoundSave, save: SaveId) -> None:
 
 
 def _complete(publishing: _Publishing) -> Manifest:
-    """Write what a published folder has beside its shards. Each sidecar is read once, proven by that, and let go."""
+    """Write the bundle, the metadata and the manifest. Each sidecar is read and verified once, and is not kept."""
     order, ours = publishing.order, publishing.ours
     index = SaveIndex()
     digests: list[bytes] = []
@@ -182,7 +179,7 @@ def _complete(publishing: _Publishing) -> Manifest:
             )
         entries, differing, names = index.entries(), index.checksums.differing(), index.file_names()
         metadata = new_digest()
-        # Meanwhile the disk takes the rest of the bundle.
+        # The disk writes the rest of the bundle meanwhile.
         with new_file(ours / DCP_METADATA) as file, WriteBehind(file, metadata.update) as behind:
             write_metadata(behind.write, order.save, entries, names)
     if differing:
@@ -205,16 +202,16 @@ def _complete(publishing: _Publishing) -> Manifest:
     write_atomic(ours / MANIFEST, manifest_file)
     for name in os.listdir(ours):
         if name.startswith(NEW):
-            remove_file(ours / name)  # of a publisher or a writer that was killed
+            remove_file(ours / name)  # left by a process that was killed
     sync_folder(ours)
     return manifest
 
 
 def _move_away(there: FoundSave, save: SaveId) -> bool:
-    """An unusable published save makes room for `save`, with a note of why. False: look again.
+    """Move a checkpoint aside to make room for `save`, and mark it as bad. Return False if the caller must retry.
 
-    That its new name is taken may mean that another publisher has moved it already, and that what is published by now
-    is `save`: so the move comes before the mark, and what has the new name goes only if that is not so.
+    If the new name is taken, a concurrent commit may already have moved the old checkpoint and committed `save`. So the
+    mark is written only after the move, and the directory under the new name is deleted only if that is not the case.
     """
     target = there.path.with_name(bad_name(there.save or save))
     if not _rename(there.path, target):
@@ -226,12 +223,12 @@ def _move_away(there: FoundSave, save: SaveId) -> bool:
 
 
 def point_tracker(save_dir: Path, *, good: SaveId | None = None) -> None:
-    """Let `latest_checkpointed_iteration.txt` name the newest good save. Raises OSError.
+    """Point `latest_checkpointed_iteration.txt` at the newest usable checkpoint. Raises OSError.
 
-    good: a published save that was proven just now: it is not read again.
+    good: a committed checkpoint that has just been verified, and is not read again.
 
-    Others do the same at the same time: after each write one more look, until what is named is the newest. One that is
-    killed between the two can leave the name of an older good save, until the next call.
+    Other processes may update the file concurrently, so it is checked again after each write. If a process is killed in
+    between, the file may name an older usable checkpoint until the next call.
     """
     tracker = save_dir / TRACKER
     for _ in range(10):
@@ -244,7 +241,7 @@ def point_tracker(save_dir: Path, *, good: SaveId | None = None) -> None:
 
 
 def read_tracker(save_dir: Path) -> int | None:
-    """The step that the tracker names; None if there is no tracker, or it names none."""
+    """Return the step in the tracker file, or None if the file is missing or holds no step."""
     try:
         text = (save_dir / TRACKER).read_bytes().strip()
     except FileNotFoundError:

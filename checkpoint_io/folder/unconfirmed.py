@@ -37,7 +37,7 @@ class UnconfirmedMarker:
                 remove_file(self._directory / UNCONFIRMED)
 
     def confirm(self) -> None:
-        """Remove the marker for good: a local checkpoint is complete."""
+        """Remove the marker permanently, because a local checkpoint is complete."""
         with self._mutex, suppress(OSError):
             self._is_confirmed = True
             os.unlink(self._directory / UNCONFIRMED)

@@ -1,8 +1,8 @@
-"""Reading every byte of a save and comparing it with what was written.
+"""Verifies every byte of a checkpoint against its digests.
 
-A shard's sidecar carries its own digest and one of every 16 MiB of each data file, framing and padding included. A
-published folder's manifest carries its own digest, that of all sidecars, and that of DCP's `.metadata`. So any bit that
-flips, in any file, is found. `BAD` marks are not looked at, and none is made.
+A sidecar has its own digest and one for every 16 MiB of each data file, including framing and padding. A manifest has
+its own digest, that of all sidecars, and that of DCP's `.metadata`. So a flipped bit in any file is detected. `BAD`
+marks are neither read nor written.
 """
 
 import os
@@ -24,10 +24,7 @@ from .publish import MCORE
 
 
 class ReadProgress(msgspec.Struct, frozen=True):
-    """So many of `total` bytes are read.
-
-    problem: found in the last ones, if any.
-    """
+    """The progress of a verification: `done` of `total` bytes, and any `problem` found since the last report."""
 
     done: int
     total: int
@@ -35,7 +32,7 @@ class ReadProgress(msgspec.Struct, frozen=True):
 
 
 def verify_shard(folder: Path, rank: int) -> list[str]:
-    """What is wrong with a shard; empty if it is as it was written."""
+    """Return the problems of a shard; empty if it is intact."""
     try:
         sidecar = read_sidecar(folder, rank).sidecar
     except (OSError, BadFormat) as error:
@@ -44,7 +41,7 @@ def verify_shard(folder: Path, rank: int) -> list[str]:
 
 
 def verify_save(folder: Path) -> Iterator[ReadProgress]:
-    """Verify a published save: what is wrong, and how far it is. Yields something at least once; good if no problem."""
+    """Verify a committed checkpoint, yielding progress and problems. Yields at least once."""
     try:
         manifest = read_manifest(folder)
     except (OSError, BadFormat) as error:
@@ -74,7 +71,7 @@ def verify_save(folder: Path) -> Iterator[ReadProgress]:
 
 
 def verify_replicas(sidecars: Iterable[Sidecar]) -> list[str]:
-    """Report tensors that a rank left to another rank although the two differ. The sidecars belong to one save."""
+    """Report tensors that a rank left to another rank although the two differ. The sidecars are of one checkpoint."""
     checksums = Checksums()
     for sidecar in sidecars:
         checksums.add(sidecar)
@@ -104,7 +101,7 @@ def _verify_bundle(folder: Path, manifest: Manifest) -> list[str]:
 
 
 def _verify_belonging(sidecars: list[Sidecar], manifest: Manifest) -> list[str]:
-    """A sidecar in order that is another save's, or a sum that cannot be."""
+    """Report intact sidecars that belong to another checkpoint, and a total size that contradicts the manifest."""
     save = manifest.save
     problems = [
         f"rank {each.rank}: its shard belongs to {each.save}, world size {each.world_size}"
@@ -123,7 +120,7 @@ _buffers = local()
 
 
 def _verify_data(folder: Path, sidecars: list[Sidecar]) -> Iterator[ReadProgress]:
-    """All chunks of all data files, a few at a time."""
+    """Verify all chunks of all data files, a few at a time."""
     total = sum(sidecar.nbytes for sidecar in sidecars)
     done = 0
     waiting: deque[tuple[int, Future[str]]] = deque()
@@ -140,7 +137,7 @@ def _verify_data(folder: Path, sidecars: list[Sidecar]) -> Iterator[ReadProgress
 
 
 def _chunks(folder: Path, sidecars: list[Sidecar]) -> Iterator[tuple[Path, int, int, int]]:
-    """Path, offset, size and digest of each chunk; size -1 stands for the check of the file's length."""
+    """Yield the path, offset, size and digest of each chunk. Size -1 requests a check of the file's length."""
     for sidecar in sidecars:
         for number, file in enumerate(sidecar.files):
             path = folder / data_name(sidecar.rank, number)
@@ -159,7 +156,7 @@ def _verify_chunk(path: Path, at: int, size: int, digest: int) -> str:
             buffer = _buffers.chunk = bytearray(CHUNK)
         view = memoryview(buffer)[:size]
         if _read(path, at, view) < size:
-            return ""  # the check of the length says it
+            return ""  # the length check reports this
         if xxhash.xxh3_64_intdigest(view) != digest:
             return f"{path.name}: bytes {at} to {at + size} are corrupt: their digest differs"
     except OSError as error:

@@ -1,1 +1,1 @@
-"""The bytes of a checkpoint on disk. Nothing here needs torch."""
+"""The on-disk format of checkpoints. Nothing here imports torch."""

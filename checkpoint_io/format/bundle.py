@@ -1,11 +1,10 @@
-"""All sidecars of a published save in one file, with an index.
+"""The bundle: all sidecars of a committed checkpoint in one indexed file.
 
-A save of N ranks has N sidecars, and each of M ranks that restore it may have to look at all of them: with ten thousand
-of each that would be a hundred million files to open, which no parallel file system takes. So whoever publishes puts
-them together. The index has the digest of each, all of which together have the digest that the job committed: a rank
-that reads one sidecar knows by it that this is the one that was committed, without a look at the others.
+Each of M restoring ranks may need all N sidecars. With 10,000 of each, that would be 100 million file opens, too many
+for any parallel file system. The index lists each sidecar's digest, and these combine to the digest that the job
+committed. So a rank can prove that one sidecar was committed without reading the others.
 
-The file is a second copy: what is wrong with it, or that it is missing, only sends the reader to the sidecars.
+The bundle is redundant: if it is damaged or missing, readers fall back to the sidecar files.
 """
 
 import os
@@ -22,16 +21,16 @@ from .write_behind import WriteBehind
 _MAGIC = b"perdure sidecars 1\n"
 _HEAD = struct.Struct(f"<{len(_MAGIC)}sQ")
 _ENTRY = struct.Struct(f"<Q{DIGEST}s")
-"""Length and digest of a sidecar; they lie one behind the other, after the index."""
+"""An index entry: the length and digest of a sidecar. The sidecars follow the index in rank order."""
 
 
 class NoBundle(Exception):
-    """There is none, or it is not what was committed. Says why."""
+    """The bundle is missing, or does not match the committed digest. The message says why."""
 
 
 @contextmanager
 def new_bundle(folder: Path, world_size: int) -> Generator[Callable[[bytes, bytes], None]]:
-    """Gives a function that takes each rank's sidecar and its digest. The file appears at the end. Raises OSError."""
+    """Yield a function that appends a sidecar and its digest. The file appears on exit. Raises OSError."""
     index = [_HEAD.pack(_MAGIC, world_size)]
 
     def add(data: bytes, digest: bytes) -> None:
@@ -47,7 +46,7 @@ def new_bundle(folder: Path, world_size: int) -> Generator[Callable[[bytes, byte
 
 
 def write_bundle(folder: Path, digests: Sequence[bytes]) -> None:
-    """Bundle the sidecars that lie in `folder`. Raises OSError, and NoBundle if one has another digest."""
+    """Bundle the sidecars in `folder`. Raises OSError, or NoBundle if a sidecar does not match its digest."""
     with new_bundle(folder, len(digests)) as add:
         for rank, digest in enumerate(digests):
             path = folder / sidecar_name(rank)
@@ -58,7 +57,7 @@ def write_bundle(folder: Path, digests: Sequence[bytes]) -> None:
 
 
 class Bundle:
-    """An open bundle, for any thread. digests: of all sidecars, by rank; they are those that `digest` is of."""
+    """An open bundle. Thread-safe. `digests` has each rank's sidecar digest, verified against `digest`."""
 
     def __init__(self, folder: Path, world_size: int, digest: bytes) -> None:
         """Raises NoBundle."""
@@ -96,7 +95,7 @@ class Bundle:
         return b"".join(parts)
 
     def damage(self) -> str:
-        """What of it is not what was written; empty if nothing is."""
+        """Describe the damage to the bundle, or return an empty string if it is intact."""
         bad = [rank for rank in range(len(self.digests)) if self.sidecar(rank) is None]
         if bad:
             return f"{self.path.name}: the sidecar of rank {bad[0]} is corrupt: its digest differs"
@@ -105,7 +104,7 @@ class Bundle:
         return f"{self.path.name} has {size} bytes, its index says {end}" if size != end else ""
 
     def sidecar(self, rank: int) -> bytes | None:
-        """None: what lies there is not what was committed."""
+        """Return a rank's sidecar, or None if it is unreadable or does not match the committed digest."""
         at, length = self._places[rank]
         if length > os.fstat(self._file).st_size:
             return None

@@ -1,11 +1,11 @@
-"""DCP's `.metadata` made from the index of a save, without torch.
+"""Writes DCP's `.metadata` from a checkpoint's index, without torch.
 
-The file is a pickled `torch.distributed.checkpoint.metadata.Metadata`. Whoever publishes a save has no torch, so the
-pickle is put together here, opcode by opcode, of the few shapes of objects that it consists of: this needs none of the
-classes, and the file, which may have hundreds of megabytes, is never in memory as a whole. `dcp_check` compares the
-result with torch's own classes. The same sidecars always give the same bytes.
+The file is a pickled `torch.distributed.checkpoint.metadata.Metadata`. The checkpoint daemon does not import torch, so
+this module emits the pickle opcode by opcode. That needs none of torch's classes, and the file, which may have hundreds
+of megabytes, is never wholly in memory. `dcp_check` compares the result with torch's classes. The output is
+deterministic.
 
-Deprecated properties (requires_grad, pin_memory) are not in a sidecar; they get DCP's defaults.
+Sidecars do not record the deprecated properties requires_grad and pin_memory, which get DCP's defaults.
 """
 
 import io
@@ -27,19 +27,19 @@ _NO_TUPLE, _TUPLE, _TUPLE1 = b")", b"t", b"\x85"
 _DICT, _SET_ITEMS, _LIST, _APPENDS, _NEW = b"}", b"u", b"]", b"e", b")\x81"
 _PUT, _GET, _SHORT_GET = b"r", b"j", b"h"
 _END = _SET_ITEMS + _BUILD
-"""Of what `_Pickle._object` begins."""
+"""Closes an object that `_Pickle._object` began."""
 
 
 def write_metadata(write: Callable[[bytes], object], save: SaveId, entries: list[IndexEntry], names: list[str]) -> None:
-    """Write the `.metadata` of a save, piece by piece. Raises BadSave.
+    """Write a checkpoint's `.metadata` incrementally. Raises BadSave.
 
-    entries, names: of its `SaveIndex`.
+    entries, names: the entries and file names of its `SaveIndex`.
     """
     _Pickle(write, names).metadata(entries, f"{save.step}-{save.epoch:x}-{save.round}")
 
 
 def encode(sidecars: Sequence[Sidecar]) -> bytes:
-    """The `.metadata` of the small save whose sidecars, of all ranks, these are. Raises BadSave."""
+    """Return the `.metadata` of a small checkpoint, given the sidecars of all ranks. Raises BadSave."""
     index, file = SaveIndex(), io.BytesIO()
     for sidecar in sorted(sidecars, key=lambda each: each.rank):
         index.add(packed(sidecar))
@@ -57,24 +57,24 @@ def _integer(value: int) -> bytes:
 
 
 def _column(before: bytes, values: list[int], after: bytes) -> Iterable[bytes]:
-    """Each value between these opcodes. Mostly all are the same: ranks have their chunk at one place of their files."""
+    """Encode each value between the given opcodes. Usually all are equal, because ranks share a file layout."""
     codes = {value: before + _integer(value) + after for value in set(values)}
     return [*codes.values()] * len(values) if len(codes) == 1 else map(codes.__getitem__, values)
 
 
 class _Pickle:
-    """Writes pickle's protocol 2. Most methods return the opcodes that put one object on the stack.
+    """Writes pickle protocol 2. Most methods return the opcodes that push one object.
 
-    What occurs often is written into pickle's memo at once, when it is first asked for, which leaves the stack as it
-    was. So what a method returns may be written at any later time, and any number of times.
+    A frequent object is written to pickle's memo on first use, without changing the stack. So the returned opcodes may
+    be written at any later time, and any number of times.
     """
 
     def __init__(self, write: Callable[[bytes], object], data_names: Iterable[str]) -> None:
-        """data_names: of the save's data files, by number."""
+        """data_names: the names of the checkpoint's data files, by number."""
         self._write = write
         self._memo: dict[Hashable, bytes] = {}
         self._write(_PROTOCOL)
-        # What every chunk has comes first: the memo's first entries take two bytes to fetch, later ones five.
+        # Memoize the fields of a chunk first: early memo entries take two bytes to fetch, later ones five.
         for field in ("sizes", "index", "offset", "length"):
             self._text(field)
         self._chunk = self._object(_METADATA, "ChunkStorageMetadata") + self._text("offsets")
@@ -83,7 +83,7 @@ class _Pickle:
         self._infos = [info + self._text(name) for name in data_names]
 
     def metadata(self, entries: list[IndexEntry], save_id: str) -> None:
-        """Write all of it."""
+        """Write the whole `Metadata` object."""
         tilings = dict.fromkeys(entry.tiling for entry in entries)
         self._write(self._object(_METADATA, "Metadata") + self._text("state_dict_metadata") + _DICT + _MARK)
         chunks = {tiling: self._chunks(tiling) for tiling in tilings}
@@ -118,7 +118,7 @@ class _Pickle:
         return self._memo.get(key) or self._remember(key, f"c{module}\n{name}\n".encode())
 
     def _object(self, module: str, name: str) -> bytes:
-        """Begins an object of that class. Names and values of its fields follow in turn, and then `_END`."""
+        """Begin an object of this class. Alternating field names and values must follow, and then `_END`."""
         return self._class(module, name) + _NEW + _DICT + _MARK
 
     def _tuple(self, values: Iterable[str | int]) -> bytes:
@@ -133,9 +133,9 @@ class _Pickle:
         return self._remember(values, self._class("torch", "Size") + self._tuple(values) + _TUPLE1 + _REDUCE)
 
     def _properties(self, dtype: str) -> bytes:
-        """TensorProperties: its state is a tuple, and a memory format is pickled as a number.
+        """Encode TensorProperties. Its state is a tuple, and a memory format is pickled as a number.
 
-        Five fields: torch 2.15 writes the strides, too, which nothing reads, and older ones cannot read six.
+        Only five fields are written. torch 2.15 adds the strides, which nothing reads, but older versions reject six.
         """
         key = ("properties", dtype)
         if (known := self._memo.get(key)) is not None:
@@ -148,25 +148,25 @@ class _Pickle:
         return self._remember(key, b"".join(code) + _TUPLE + _BUILD)
 
     def _chunks(self, tiling: Tiling) -> bytes:
-        """A list of ChunkStorageMetadata."""
+        """Encode a list of ChunkStorageMetadata."""
         field = self._text("sizes")
         each = [self._chunk + self._size(offsets) + field + self._size(sizes) + _END for offsets, sizes in tiling.tiles]
         return _LIST + _MARK + b"".join(each) + _APPENDS
 
     def _described(self, item: Item, chunks: bytes) -> bytes:
-        """A value of state_dict_metadata."""
+        """Encode a value of state_dict_metadata."""
         if item.offsets is None:
             return self._class(_METADATA, "BytesStorageMetadata") + _NEW
         fields = self._text("properties") + self._properties(item.dtype) + self._text("size") + self._size(item.shape)
         return self._object(_METADATA, "TensorStorageMetadata") + fields + self._text("chunks") + chunks + _END
 
     def _keys(self, tiling: Tiling) -> list[bytes]:
-        """For each tile the end of its MetadataIndex, from the value of `index` on: DCP numbers a tensor's chunks."""
+        """Encode the tail of each tile's MetadataIndex, starting at `index`, which numbers a tensor's chunks."""
         field = self._text("offset")
         return [_integer(number) + field + self._size(tile[0]) + _END for number, tile in enumerate(tiling.tiles)]
 
     def _stored(self, entry: IndexEntry, keys: list[bytes]) -> bytes:
-        """The keys and values that one name has in storage_data: a MetadataIndex and a _StorageInfo for each chunk."""
+        """Encode one name's entries in storage_data: a MetadataIndex and a _StorageInfo for each chunk."""
         name = self._key + self._text(entry.item.fqn) + self._text("index")
         if entry.item.offsets is None:
             keys = [_NONE + _END]
@@ -175,7 +175,7 @@ class _Pickle:
             columns = (compress(column, entry.tiling.counts) for column in columns)
         files, places, lengths = map(list[int], columns)
         offset, length = self._text("offset"), self._text("length")
-        code = [name] * (5 * len(keys))  # column by column, since there are millions of rows
+        code = [name] * (5 * len(keys))  # filled by column, because there are millions of rows
         code[1::5] = keys
         code[2::5] = map(self._infos.__getitem__, files)
         code[3::5] = _column(offset, places, b"")

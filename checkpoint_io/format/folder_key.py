@@ -1,15 +1,15 @@
-"""The key of a folder of checkpoints: by it a later job of the same user knows what earlier ones wrote there.
+"""The key of a checkpoint directory, with which a job recognizes pickles written by the same user's earlier jobs.
 
-A value of a class of the program's own is unpickled only from who is trusted to have written it. Whoever writes such a
-value *seals* it: its shard's sidecar gets a code that only the holder of the key can make, over which save and shard it
-is and what values are in it. So nobody else's pickle is taken for one of ours, whoever may write into the folder.
+An object of the program's own classes is unpickled only if its writer is trusted. The writer *seals* such values: the
+sidecar gets a message authentication code over the checkpoint id, the rank and the values' digests. Another user with
+write access to the directory cannot forge it.
 
 Rules:
-1. One key for each user in a folder, a file of its own that only its owner can read. It is made by the first writer
-   that has something to seal. It goes where the folder goes.
-2. A key that belongs to another user, or that others could have read or written, is no key; a line says so.
-3. The file appears at once with all its bytes, whoever of many comes first. Its further lines are keys of other
-   folders, from which saves were copied here: they are known, too, and sealed with by nobody.
+1. Each user has one key per directory, in a file that only that user can read. The first writer that needs the key
+   creates it. The file moves with the directory.
+2. A key file that another user owns, or could have read or written, is rejected with a message.
+3. The file is created atomically, and the first writer wins. Further lines hold the keys of directories that
+   checkpoints were copied from; those keys verify seals but never create them.
 """
 
 import hashlib
@@ -34,7 +34,7 @@ _SEAL = 32
 
 
 class NoKey(Exception):
-    """There is none that may be used. The text says why; `missing`: there simply is no file."""
+    """There is no usable key. The message says why; `missing` is True if the file does not exist."""
 
     def __init__(self, why: str, *, missing: bool = False) -> None:
         super().__init__(why)
@@ -46,10 +46,10 @@ def path_of(folder: Path) -> Path:
 
 
 def read_keys(folder: Path) -> tuple[bytes, ...]:
-    """The first is the folder's own. Raises NoKey, whatever is wrong."""
+    """Return the directory's keys, its own first. Raises NoKey for every kind of failure."""
     path = path_of(folder)
     try:
-        # Never to wait for a pipe, nor to be led elsewhere.
+        # Do not block on a FIFO or follow a symbolic link.
         descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC | os.O_NOFOLLOW | os.O_NONBLOCK)
     except FileNotFoundError as error:
         raise NoKey(f"{path} does not exist", missing=True) from error
@@ -85,20 +85,20 @@ def _decoded(path: Path, data: bytes) -> tuple[bytes, ...]:
 
 
 def make_key(folder: Path) -> bytes:
-    """The folder's own key, made if there is none. Raises NoKey."""
+    """Return the directory's own key, creating it if necessary. Raises NoKey."""
     with suppress(NoKey):
         return read_keys(folder)[0]
     try:
         _write(path_of(folder), [secrets.token_bytes(_BYTES)], replace=False)
     except FileExistsError:
-        pass  # another one was first, or it is unusable, which is told below
+        pass  # another process was first, or the file is unusable, which `read_keys` reports
     except OSError as error:
         raise NoKey(f"{path_of(folder)} cannot be created: {error.strerror}") from error
     return read_keys(folder)[0]
 
 
 def add_keys(folder: Path, keys: Iterable[bytes]) -> None:
-    """What these have sealed is known in `folder` from now on. Raises NoKey, OSError."""
+    """Accept seals made with these keys in `folder` from now on. Raises NoKey, OSError."""
     make_key(folder)
     known = read_keys(folder)
     more = [key for key in dict.fromkeys(keys) if key not in known]
@@ -113,7 +113,7 @@ def _write(path: Path, keys: list[bytes], *, replace: bool) -> None:
 
 
 def contents(save: SaveId, rank: int, world_size: int, items: Iterable[Item]) -> bytes:
-    """A digest of what a seal is about: the values of a shard, and whose shard it is."""
+    """Return the digest that a seal covers: the shard's identity and its values."""
     values = [(item.fqn, item.digest) for item in items if item.offsets is None]
     data = msgspec.msgpack.encode([save.step, save.epoch, save.round, rank, world_size, values])
     return hashlib.blake2b(data, digest_size=_SEAL).digest()

@@ -1,17 +1,16 @@
-"""Names of files and folders of checkpoints, on both tiers.
+"""Names of checkpoint files and directories on both tiers.
 
-    <save>/                                           durable tier, seen by all nodes
-        iter_0000100/                                 published
-        iter_0000200.saving-<epoch>-<round>/          being written, by all ranks of that round
-        iter_0000100.bad-<epoch>-<round>/             was published, and another one took its name: it was found bad,
-                                                      or was of an earlier job
+    <save>/                                           durable tier, shared by all nodes
+        iter_0000100/                                 committed
+        iter_0000200.saving-<epoch>-<round>/          being written by all ranks of that round
+        iter_0000100.bad-<epoch>-<round>/             replaced, because it was bad or from an earlier job
         latest_checkpointed_iteration.txt
         .perdure-key-<user>                           see `folder_key`
-    <non_persistent_local_ckpt_dir>/<node>/           local tier, of one node
+    <non_persistent_local_ckpt_dir>/<node>/           local tier of one node
         iter_0000150.<epoch>-<round>/
             __<rank>_0.distcp  __<rank>_1.distcp  __<rank>.shard
 
-What is not named so is none of ours and never touched. Whatever begins with `.trash-` is being deleted.
+Entries with other names are never touched. A name that starts with `.trash-` is being deleted.
 """
 
 import json
@@ -25,7 +24,7 @@ MANIFEST = "manifest.json"
 DCP_METADATA = ".metadata"
 MCORE_METADATA = "metadata.json"
 BUNDLE = "sidecars.bundle"
-"""All sidecars of a published save in one file."""
+"""All sidecars of a committed checkpoint in one file."""
 
 _NAMES_SHOWN = 5
 _SAVE = re.compile(r"iter_(\d{7,18})(?:\.(saving-|bad-|)([0-9a-f]{1,16})-(\d{1,9}))?")
@@ -36,7 +35,7 @@ def published_name(step: int) -> str:
 
 
 def saving_name(save: SaveId) -> str:
-    """On the durable tier, while it is written."""
+    """Return the directory name on the durable tier before the commit."""
     return f"iter_{save.step:07d}.saving-{save.epoch:x}-{save.round}"
 
 
@@ -45,18 +44,18 @@ def bad_name(save: SaveId) -> str:
 
 
 def local_name(save: SaveId) -> str:
-    """On the local tier."""
+    """Return the directory name on the local tier."""
     return f"iter_{save.step:07d}.{save.epoch:x}-{save.round}"
 
 
 def published_step(name: str) -> int | None:
-    """The step of a published folder's name, None for any other name."""
+    """Return the step in a committed checkpoint's name, or None for any other name."""
     found = _SAVE.fullmatch(name)
     return int(found[1]) if found and found[3] is None else None
 
 
 def published_steps(names: Iterable[str]) -> list[int]:
-    """The steps of those that are named as perdure names them: `iter_00000100` has a zero too many."""
+    """Return the steps of the names that are exactly perdure's. `iter_00000100`, with an extra zero, is not."""
     steps = ((name, published_step(name)) for name in names)
     return [step for name, step in steps if step is not None and published_name(step) == name]
 
@@ -81,7 +80,7 @@ def local_save(name: str) -> SaveId | None:
 
 
 def data_name(rank: int, number: int) -> str:
-    """File `number` of a shard: 0 holds tensors, 1 other values. DCP's own naming."""
+    """Return the name of a shard's data file, as in DCP. File 0 holds tensors, file 1 other values."""
     return f"__{rank}_{number}.distcp"
 
 

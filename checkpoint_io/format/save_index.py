@@ -1,9 +1,9 @@
-"""What the sidecars of a save say together: for each name, its chunks and where they are stored.
+"""Merges a checkpoint's sidecars into an index of each name's chunks and their locations.
 
-It is checked that they make a whole: every tensor covered exactly once, nothing left to others that nobody wrote.
+The index checks that every tensor is covered exactly once, and that whatever a rank left to others was written.
 
-Ten thousand ranks have millions of chunks. So sidecars are taken one by one, and four numbers are kept of a chunk.
-And a model has few shapes: tensors that are cut in the same way share one `Tiling`, which is checked once.
+10,000 ranks have millions of chunks, so sidecars are added one at a time and only four numbers are kept per chunk.
+Tensors that are sharded in the same way share one `Tiling`, which is checked once.
 """
 
 import math
@@ -19,23 +19,23 @@ from .names import data_name
 from .sidecar import Item, PackedSidecar
 
 Tile = tuple[tuple[int, ...], tuple[int, ...]]
-"""Offsets and sizes of a chunk in its tensor. Both are empty for a scalar, and for a value that is no tensor."""
+"""The offsets and sizes of a chunk in its tensor. Both are empty for a scalar or a non-tensor value."""
 
 _COLUMNS = 4
 _ROW = struct.Struct(f"{_COLUMNS}q")
-"""Of one chunk: the numbers of its tile and of its file, its place in that file, and its length."""
+"""One chunk: its tile number, file number, offset in the file, and length."""
 
 
 class BadSave(ValueError):
-    """The shards of a save do not make a whole."""
+    """The shards do not form a complete, consistent checkpoint."""
 
 
 @dataclass(frozen=True, eq=False)
 class Tiling:
-    """One way to cut a tensor.
+    """One way of dividing a tensor into chunks.
 
-    tiles: in order of rank; each element of the tensor is in exactly one.
-    counts: for each chunk that was written, whether it is among `tiles`; not if a lower rank has written the same.
+    tiles: the distinct chunks, in rank order. Each element of the tensor is in exactly one.
+    counts: for each written chunk, whether it is in `tiles`; False if a lower rank wrote the same chunk.
     """
 
     tiles: list[Tile]
@@ -43,11 +43,11 @@ class Tiling:
 
 
 class IndexEntry(NamedTuple):
-    """All about one name.
+    """The index entry of one name.
 
-    item: the lowest rank's, for name, path, shape and dtype.
+    item: the lowest rank's item, which gives the name, path, shape and dtype.
     tiling: its chunks; a value has one.
-    files, places, lengths: of each chunk that was written: the number of its file, and where it is in that.
+    files, places, lengths: the file number, offset and length of each written chunk.
     """
 
     item: Item
@@ -59,9 +59,9 @@ class IndexEntry(NamedTuple):
 
 @dataclass(slots=True)
 class _Name:
-    """What is known of one name so far.
+    """The data collected so far for one name.
 
-    lowest, item, form: the first rank that has it, its item, and the number of its shape and dtype.
+    lowest, item, form: the first rank that has the name, its item, and the id of its shape and dtype.
     is_plain: the item is a value or a whole plain tensor, not a DTensor chunk.
     """
 
@@ -73,23 +73,23 @@ class _Name:
 
 
 class SaveIndex:
-    """Takes the sidecars of one save, in order of rank."""
+    """The index of one checkpoint. Sidecars must be added in rank order."""
 
     def __init__(self) -> None:
         self._files: list[tuple[int, int]] = []
-        """All data files, by their number in the save: the rank, and the number in its shard."""
+        """The rank and the file number within the shard, for each data file of the checkpoint."""
         self.nbytes = 0
-        """Of all data files."""
+        """The total size of the data files."""
         self.checksums = Checksums()
         self._names: dict[str, _Name] = {}
         self._forms: dict[tuple[tuple[int, ...], str], int] = {}
-        """Shapes with their dtypes, numbered in the order in which they came."""
+        """An id for each pair of shape and dtype, in order of appearance."""
         self._tiles: dict[Tile, int] = {}
-        """Numbered likewise."""
+        """An id for each tile, in order of appearance."""
         self._empty: set[str] = set()
-        """Names of which a rank has an empty shard."""
+        """The names for which some rank has an empty shard."""
         self._held: dict[str, int] = {}
-        """By name: the lowest rank that has left it to others."""
+        """For each name that was left to another writer, the lowest rank that left it."""
 
     def add(self, sidecar: PackedSidecar) -> None:
         """Raises BadSave, BadFormat."""
@@ -101,11 +101,11 @@ class SaveIndex:
         self.checksums.add(sidecar)
         self._held.update(dict.fromkeys(set(sidecar.held).difference(self._held), rank))
         join, pack = b"".join, _ROW.pack
-        for item in sidecar.items:  # millions: only what has not been seen before is unpacked
+        for item in sidecar.items:  # there are millions, so only unseen layouts are decoded
             cut = join((item.dtype, item.shape, item.offsets, item.sizes))
             tile, form, is_whole, is_empty = cuts.get(cut) or cuts.setdefault(cut, self._cut_of(item.unpacked()))
             if is_empty:
-                self._empty.add(item.fqn)  # of a tensor that does not divide evenly: nothing to find there
+                self._empty.add(item.fqn)  # an empty shard of a tensor that does not divide evenly
                 continue
             name = names.get(item.fqn)
             is_plain = item.file == 1 or (is_whole and item.index is not None)
@@ -121,18 +121,18 @@ class SaveIndex:
                 raise BadSave(f"rank {rank} has {item.fqn!r} in none of its files: {item.unpacked()}") from None
 
     def _cut_of(self, item: Item) -> tuple[int, int, bool, bool]:
-        """The numbers of its tile and form, and whether it has all of its tensor, or nothing of it."""
+        """Return the item's tile id and form id, whether it is the whole tensor, and whether it is empty."""
         tile = self._tiles.setdefault((item.offsets or (), item.sizes), len(self._tiles))
         form = self._forms.setdefault((item.shape, item.dtype), len(self._forms))
         is_whole = item.offsets is not None and item.sizes == item.shape and not any(item.offsets)
         return tile, form, is_whole, 0 in item.sizes and 0 not in item.shape
 
     def file_names(self) -> list[str]:
-        """Of all data files, by their number in the save."""
+        """Return the names of all data files, by their number in the checkpoint."""
         return [data_name(*each) for each in self._files]
 
     def entries(self) -> list[IndexEntry]:
-        """Every name, once all sidecars are added. Raises BadSave."""
+        """Return the entry of every name. Call this after adding all sidecars. Raises BadSave."""
         if unwritten := self._empty.difference(self._names):
             raise BadSave(f"{min(unwritten)!r} has only empty shards")
         if unwritten := self._held.keys() - self._names.keys():
@@ -165,7 +165,7 @@ def _disagree(one: tuple[int, Item], other: tuple[int, Item]) -> str:
     )
 
 
-# ---- do the chunks make the tensor? ---------------------------------------------------------------------------
+# ---- checking that the chunks cover the tensor ----------------------------------------------------------------
 
 
 class _Part(NamedTuple):
@@ -177,7 +177,7 @@ class _Part(NamedTuple):
 
 
 def _tiling(item: Item, written: list[_Part]) -> Tiling:
-    """How these parts cut the tensor that `item` is of. Raises BadSave."""
+    """Return the tiling that these parts of `item`'s tensor form. Raises BadSave."""
     parts: dict[tuple[int, ...], _Part] = {}
     counts: list[bool] = []
     for part in written:
@@ -210,7 +210,7 @@ def _check_covered(fqn: str, shape: tuple[int, ...], parts: list[_Part]) -> None
 
 
 def lies_in(offsets: tuple[int, ...], sizes: tuple[int, ...], shape: tuple[int, ...]) -> bool:
-    """Whether a tensor of `shape` has all elements of this tile."""
+    """Whether the tile lies within a tensor of `shape`."""
     if not len(offsets) == len(sizes) == len(shape):
         return False
     for begin, length, whole in zip(offsets, sizes, shape, strict=True):
@@ -220,8 +220,8 @@ def lies_in(offsets: tuple[int, ...], sizes: tuple[int, ...], shape: tuple[int, 
 
 
 def _overlap(parts: list[_Part]) -> tuple[_Part, _Part] | None:
-    """Two parts that share an element. Parts that a straight cut separates need no comparison: for the grids that
-    meshes make, this takes time in proportion to their number."""
+    """Return two parts that overlap, or None. Parts that a straight cut separates are not compared, so the grids of
+    device meshes take about linear time."""
     if len(parts) < 2:
         return None
     for dim in range(len(parts[0].sizes)):

@@ -1,8 +1,8 @@
-"""What perdure writes beside the data: a sidecar for each shard, a manifest for each published save.
+"""perdure's metadata: a sidecar for each shard, and a manifest for each committed checkpoint.
 
-Neither is pickle. A sidecar (msgpack) is enough to find and verify every byte of its shard; all sidecars of a save
-together are enough to read it at any world size, without DCP's `.metadata`. Both carry a digest of themselves, so that
-decoding one finds any bit of it that flipped: a sidecar as its last bytes, a manifest as its last field.
+Neither is a pickle. A sidecar (msgpack) is enough to find and verify every byte of its shard. All sidecars together are
+enough to read the checkpoint at any world size, without DCP's `.metadata`. Both files end with their own digest, so
+decoding detects a flipped bit.
 """
 
 import hashlib
@@ -22,23 +22,23 @@ READABLE = (1, 2)
 SMALL_BYTES = 64 << 10
 """Every rank writes its own plain tensors of up to this size, such as generator states and counters."""
 CHUNK = 16 << 20
-"""Bytes of a file that one digest covers; the last one may be shorter."""
+"""The number of file bytes that one digest covers. A file's last chunk may be shorter."""
 DIGEST = 16
-"""Bytes of `digest_of`."""
+"""The length of a `digest_of` result in bytes."""
 
 
 class Item(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """One value, or one chunk of one tensor, in one file of a shard.
+    """One value, or one chunk of a tensor, in a shard's file.
 
-    fqn: its flattened name, as DCP makes it.
+    fqn: its flattened name, as in DCP.
     path: the keys that lead to it in the nested state dict.
-    shape: of the whole tensor; () for a value that is no tensor.
-    offsets, sizes: the chunk in it; None and () for a value.
-    dtype: `float32`, as torch names it; empty for a value.
+    shape: the shape of the whole tensor; () for a non-tensor value.
+    offsets, sizes: the chunk's position in the tensor; None and () for a value.
+    dtype: torch's name, such as `float32`; empty for a value.
     index: DCP's MetadataIndex.index.
-    at, length: the item in file number `file`: a complete zip archive of torch.save.
-    data_at, nbytes: the tensor's raw bytes in that file, contiguous in row-major order.
-    digest: for a value, `digest_of` its bytes; a value is unpickled, so its digest must be hard to forge. For a tensor
+    at, length: the item's position in file number `file`. The item is a complete torch.save archive.
+    data_at, nbytes: the position of the tensor's raw bytes in that file, contiguous in row-major order.
+    digest: for a value, `digest_of` its bytes, which must be hard to forge because values are unpickled. For a tensor
         that another rank may have saved under the same name, a checksum of its name, shape and bytes. Otherwise empty.
     """
 
@@ -63,7 +63,7 @@ class Item(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class PackedItem(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """An `Item` of which what many have in common is not decoded: that halves the time for the millions of a save.
+    """An `Item` whose repetitive fields stay encoded, which halves the time to decode millions of them.
 
     It keeps all bytes of its sidecar alive.
     """
@@ -94,26 +94,23 @@ ItemT = TypeVar("ItemT", Item, PackedItem)
 
 
 class DataFile(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """size: in bytes.
-    digests: xxh3_64 of each CHUNK bytes.
-    """
+    """A data file's size in bytes, and the xxh3_64 digest of each CHUNK bytes."""
 
     size: int
     digests: tuple[int, ...]
 
 
 class SidecarOf(msgspec.Struct, Generic[ItemT], frozen=True):
-    """All about one shard.
+    """The metadata of one shard.
 
-    items: those that the shard counts as its share come first.
-    files: by number (`names.data_name`).
-    extra: so many items follow the share (algorithm `atomic`), which other ranks' shards hold as well. They are on the
-        local tier only: a durable shard has none.
-    held: names that this rank holds and has left to others to write; whoever publishes checks that somebody has.
-    writers: the rank that writes each of `held`, -1 where this rank cannot know. A hint for whoever restores.
+    items: the shard's items, starting with the rank's own share.
+    files: the data files, by number (`names.data_name`).
+    extra: the number of items after the share, which other shards hold too (algorithm `atomic`, local tier only).
+    held: names that this rank holds but left to other ranks to write. The commit checks that they were written.
+    writers: the rank that writes each of `held`, or -1 if unknown. A hint for restores.
     checks: the checksum of each plain tensor in `held`. A restore accepts only an item with that checksum.
-    seal: of whoever has the folder's key, on the values; empty if none of them needs trust. See `folder_key`.
-    function: which of the job's resilient functions (0, 1, ...) saved it.
+    seal: authenticates the values; empty if none of them needs trust. See `folder_key`.
+    function: the index of the resilient function that saved the shard.
     structure: the nesting of the rank's state; see `structure.py`.
     """
 
@@ -133,30 +130,30 @@ class SidecarOf(msgspec.Struct, Generic[ItemT], frozen=True):
 
     @property
     def nbytes(self) -> int:
-        """Of its data files."""
+        """The total size of the shard's data files."""
         return sum(file.size for file in self.files)
 
 
 class Sidecar(SidecarOf[Item], frozen=True):
-    """As it is written, and read by whoever needs a few."""
+    """A fully decoded sidecar."""
 
 
 class PackedSidecar(SidecarOf[PackedItem], frozen=True):
-    """As it is read by whoever goes through all of a save."""
+    """A partly decoded sidecar, for code that reads all sidecars of a checkpoint."""
 
 
 SidecarT = TypeVar("SidecarT", Sidecar, PackedSidecar)
 
 
 class Manifest(msgspec.Struct, frozen=True):
-    """What a published folder holds. Digests are in hex.
+    """The summary of a committed checkpoint. Digests are in hex.
 
-    nbytes: of all data files.
-    digest: `digest_of_save`.
+    nbytes: the total size of the data files.
+    digest: `digest_of_save` of all sidecars.
     metadata: `digest_of` DCP's .metadata.
-    created: seconds since 1970, for people.
-    function: as in its sidecars; left out where it is 0.
-    check: of all the above; `seal_manifest` fills it in.
+    created: Unix time, for display.
+    function: as in the sidecars; omitted if it is 0.
+    check: the digest of the other fields, set by `seal_manifest`.
     """
 
     version: int
@@ -181,11 +178,11 @@ class BadFormat(PerdureError, ValueError):
 
 
 new_digest = partial(hashlib.blake2b, digest_size=DIGEST)
-"""`digest_of` bytes that come piece by piece."""
+"""Creates an incremental hasher with the same result as `digest_of`."""
 
 
 def digest_of(data: bytes | memoryview) -> bytes:
-    """The digest of everything but tensors' data."""
+    """Return the cryptographic digest that is used for everything except tensor data."""
     return new_digest(data).digest()
 
 
@@ -214,7 +211,7 @@ def packed(sidecar: Sidecar) -> PackedSidecar:
 
 
 def decode_with_digest(data: bytes, kind: type[SidecarT]) -> tuple[SidecarT, bytes]:
-    """The sidecar and `digest_of` its file, which is hashed once for both. Raises BadFormat."""
+    """Return the sidecar and `digest_of` its file, hashing the bytes only once. Raises BadFormat."""
     body, end = memoryview(data)[:-DIGEST], data[-DIGEST:]
     digest = new_digest(body)
     if digest.digest() != end:
@@ -229,14 +226,14 @@ def decode_with_digest(data: bytes, kind: type[SidecarT]) -> tuple[SidecarT, byt
 
 
 def seal_manifest(manifest: Manifest) -> tuple[Manifest, bytes]:
-    """`manifest` with the digest of itself, and its file."""
+    """Return the manifest with `check` filled in, and the contents of its file."""
     check = digest_of(msgspec.json.encode(msgspec.structs.replace(manifest, check=""))).hex()
     sealed = msgspec.structs.replace(manifest, check=check)
     return sealed, msgspec.json.format(msgspec.json.encode(sealed), indent=2) + b"\n"
 
 
 def encode_manifest(manifest: Manifest) -> bytes:
-    """Its file, whether it has the digest of itself or not."""
+    """Return the contents of the manifest's file. `check` is recomputed."""
     return seal_manifest(manifest)[1]
 
 

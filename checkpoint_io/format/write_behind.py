@@ -1,4 +1,4 @@
-"""Writes a large file in another thread, while the caller makes what comes next."""
+"""Writes a large file in a background thread while the caller produces the next block."""
 
 from collections.abc import Callable
 from concurrent.futures import Future
@@ -8,14 +8,14 @@ from ...protocol.host.files import start_writing
 from ...protocol.host.threads import ThreadsIfAny
 
 BLOCK = 4 << 20
-"""Bytes that are handed over at once. For a smaller file there is no thread."""
+"""Bytes per write. A smaller file is written without a thread."""
 
 
 class WriteBehind:
-    """At the end of `with` all is written, though not synced. An OSError is raised there, or by a later `write`."""
+    """A context manager that finishes writing on exit, but does not sync. A later `write` or the exit raises errors."""
 
     def __init__(self, file: BinaryIO, digest: Callable[[bytes], None] | None = None) -> None:
-        """digest: gets all bytes, in order"""
+        """digest: called with all bytes, in order."""
         self._file, self._digest = file, digest
         self._pieces: list[bytes] = []
         self._nbytes = 0
@@ -26,7 +26,7 @@ class WriteBehind:
         return self
 
     def __exit__(self, failure: type[BaseException] | None, *_: object) -> None:
-        with self._thread:  # the file is closed next: nobody must write any more
+        with self._thread:  # wait for the thread, because the file is closed next
             if failure is None:
                 self._write(self._take())
 
@@ -37,7 +37,7 @@ class WriteBehind:
             self._writing = self._thread.submit(self._write, self._take())
 
     def _take(self) -> list[bytes]:
-        """What has gathered, once all before it is written."""
+        """Wait for the previous block to be written, and return the pieces collected since."""
         if self._writing is not None:
             self._writing.result()
         pieces, self._pieces, self._nbytes = self._pieces, [], 0

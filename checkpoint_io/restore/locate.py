@@ -1,14 +1,13 @@
-"""The first pass of a restore: where each shard of one save is, and what its sidecar says.
+"""The first pass of a restore: finds each shard of a checkpoint and reads its sidecar.
 
-The places of a shard, nearest first: this node's local tier; the local tiers of other nodes, whose depots bring it into
-this node's folder; the durable tier. A shard that is not what it should be is told to the controller (`on_bad`), and
-its next place is tried. What the durable tier does not give is not told: all nodes read it, and the mount may have
-failed on this one alone. The parts of a save may come from any mix of places, since each is checked against the digests
-in its own sidecar, and each sidecar names the save that it belongs to.
+A shard's locations are tried nearest first: this node's local tier, the local tiers of other nodes (fetched from their
+checkpoint daemons), and the durable tier. A bad shard is reported to the controller (`on_bad`), and its next location
+is tried. A durable shard that is missing or unreadable is not reported, because the mount may have failed on this node
+only. Shards may come from any mix of locations: each is verified against its own sidecar, which names its checkpoint.
 
-Two things are known of a save: that its shards are whole (each sidecar ends with its own digest), and that they are the
-ones that this job wrote (`Resume.digest`, which covers all sidecars). Only the second one allows to unpickle from it.
-On the durable tier the bundle of all sidecars says the second of each single one; else all have to be looked at.
+A sidecar's own digest proves that it is intact. `Resume.digest`, which covers all sidecars, proves that this job wrote
+them, and only that proof allows unpickling. On the durable tier the bundle gives that proof for a single sidecar;
+otherwise all sidecars must be read.
 """
 
 import os
@@ -35,27 +34,27 @@ from ..format.sidecar import BadFormat, DataFile, Item, Sidecar, decode_sidecar,
 
 THREADS = 8
 AHEAD = 64
-"""Sidecars that may be read and wait to be looked into."""
+"""Maximum number of sidecars that are read ahead of their use."""
 
 Fetch = Callable[[SaveId, ShardPlace], None]
 
 
 def _ignore(report: SaveReport) -> None:
-    """Nobody to be told."""
+    """Discard the report."""
 
 
 @dataclass(frozen=True)
 class Where:
-    """What one rank can read.
+    """The locations that one rank can read from.
 
-    save: the durable tier's folder.
-    local: this node's folder of the local tier.
-    node: its name.
-    fetch: brings the shard of another node into `local`, over whatever is there of it, and raises if it cannot.
-    on_bad: is told of each shard found unusable.
-    rank, world_size: the reader's own; what it saved itself in a world of that size is looked at first.
-    named: the folder of the save, if somebody named it instead of the job. Its digest was found in it, so it does not
-        tell who wrote it; and shards of it that are bad are not marked.
+    save: the durable tier's directory.
+    local: this node's directory on the local tier.
+    node: this node's name.
+    fetch: copies another node's shard into `local`, replacing existing files. Raises on failure.
+    on_bad: receives a report for each unusable shard.
+    rank, world_size: the reader's. If the world size is unchanged, the reader's own shard is tried first.
+    named: the checkpoint's directory, if the user chose it instead of the job. The digest then comes from that
+        directory, so it does not prove authorship. Bad shards in it are not marked.
     """
 
     save: Path | None = None
@@ -69,11 +68,11 @@ class Where:
 
 
 class BadShard(Exception):
-    """A shard cannot be used as it lies there. The text says why."""
+    """A shard is unusable at this location. The message says why."""
 
 
 class Unreadable(BadShard):
-    """The file system failed: another time it may be good."""
+    """A file system error prevented reading the shard. The shard itself may be intact."""
 
 
 class RestoreError(PerdureError, RuntimeError):
@@ -87,21 +86,21 @@ class RestoreError(PerdureError, RuntimeError):
     def __init__(self, save: SaveId, reasons: list[str]) -> None:
         self.step = save.step
         self.reasons = reasons
-        # The first line is what logs show of an exception.
+        # Logs show only the first line of an exception.
         super().__init__(f"{save} cannot be restored: " + "\n  ".join(reasons))
 
 
 @dataclass(frozen=True)
 class FoundShard:
-    """One shard where it was found.
+    """A shard at one location.
 
-    rank: which shard.
-    tier, node: where; the node is the one whose copy it is, on the local tier.
-    folder: has its files.
+    rank: the rank that wrote it.
+    tier, node: the location; `node` is the source of a local replica.
+    folder: the directory with its files.
     files: sizes and digests of its data files, by number.
-    digest: of its sidecar.
-    more: it holds more than its share, see `Sidecar.extra`.
-    seal, about: whose its values are, and what the seal has to be about; see `folder_key`.
+    digest: the digest of its sidecar.
+    more: whether it holds items beyond the rank's share; see `Sidecar.extra`.
+    seal, about: the seal on its values, and the digest that the seal must cover; see `folder_key`.
     """
 
     rank: int
@@ -123,10 +122,10 @@ def _text(tier: Tier, node: str) -> str:
 
 
 class _Copy(NamedTuple):
-    """Where a shard may be.
+    """A possible location of a shard.
 
-    far: the node that it has to be fetched from first.
-    may_lack: nobody said that it is there.
+    far: the node to fetch it from, if it is remote.
+    may_lack: the shard was not reported to be there, so its absence is no error.
     """
 
     tier: Tier
@@ -136,32 +135,32 @@ class _Copy(NamedTuple):
 
 
 class Shards:
-    """The shards of one save: of each the nearest copy that is not known to be bad.
+    """Tracks, for each shard of a checkpoint, the nearest replica that is not known to be bad.
 
-    `look` finds them, and gives out each sidecar once: those of ten thousand ranks may be more than fits in memory.
+    `look` yields each sidecar once and does not keep it, because those of 10,000 ranks may not fit in memory.
     """
 
     def __init__(self, resume: Resume, where: Where, wanted: Container[str] | None = None) -> None:
-        """wanted: names that must be in order in each sidecar; None: all. Nothing is opened yet."""
+        """wanted: the names whose metadata is validated in each sidecar; None means all. Opens no file."""
         self.resume = resume
         self.same_world = where.rank >= 0 and where.world_size == resume.world_size
         self.kin = where.rank % resume.world_size if where.rank >= 0 and resume.world_size else 0
-        """The rank whose own values the reader gets, of a world of whatever size."""
+        """The saving rank whose per-rank values the reader gets, at any world size."""
         self.present: dict[int, FoundShard] = {}
-        """By rank, of those that were looked at: the copy that is used."""
+        """The replica in use, for each rank whose shard has been found."""
         self.no_key = ""
-        """Why there are no keys, once they were looked for."""
+        """Why a seal could not be checked, if that was tried."""
         self.wanted = wanted
         self._where = where
         self._far: dict[int, list[ShardPlace]] = {}
-        """By rank: which other nodes have it."""
+        """The other nodes that have each rank's shard."""
         self._here: set[int] = set()
-        """Those that this node is known to have."""
+        """The ranks whose shards this node is known to have."""
         self._copies: dict[int, list[_Copy]] = {}
-        """By rank, of those that were looked at: which others there may be."""
+        """The untried locations, for each rank whose shard has been looked for."""
         self._refused: set[Tier] = set()
         self._reasons: dict[int, list[str]] = {}
-        """By rank: why its shard could not be read where it was looked for."""
+        """For each rank, the error at each location that was tried."""
         self._untold: list[SaveReport] = []
         self._local = where.local / local_name(resume.save) if where.local and resume.local else None
         for place in resume.places if self._local else ():
@@ -173,41 +172,41 @@ class Shards:
         if where.save and resume.durable and where.named is None:
             self._durable = where.save / published_name(resume.save.step)
 
-    # ---- which shards to look at ------------------------------------------------------------------------------
+    # ---- choosing shards --------------------------------------------------------------------------------------
 
     @property
     def own(self) -> int | None:
-        """The rank whose shard is most likely the one that the reader wants. None: it saved in another world, or only
-        a look at all shards tells whether they are those that were committed."""
+        """The rank whose shard to try first. None if the world size has changed, or if all sidecars must be read to
+        check them against the committed digest."""
         if self._local is None and self._bundle is None:
             return None
         return self._where.rank if self.same_world else None
 
     def is_near(self, rank: int) -> bool:
-        """Whether looking at the shard costs no transfer between nodes."""
+        """Whether the shard can be read without a transfer between nodes."""
         if self._local is None or rank not in self._far:
             return True
         return rank in self.present or os.path.exists(self._local / sidecar_name(rank))  # False if the disk fails
 
-    # ---- looking at them --------------------------------------------------------------------------------------
+    # ---- reading sidecars -------------------------------------------------------------------------------------
 
     def look_at(self, rank: int) -> Sidecar | None:
-        """The sidecar of the nearest copy that was not tried yet, which is present then. None: there is none left."""
+        """Switch to the shard's nearest untried replica and return its sidecar, or None if none is left."""
         sidecar = self._find(rank)
         self._tell()
         return sidecar
 
     def look(self, ranks: Iterable[int]) -> Iterator[Sidecar]:
-        """`look_at` all of these that are not present yet. Go through it to the end."""
+        """Yield the sidecars of those ranks that are not in `present` yet. The caller must exhaust the iterator."""
         ranks = [rank for rank in ranks if rank not in self.present]
-        # Many small files: one after the other would take long.
+        # Reading many small files serially would be slow.
         for sidecar in self._in_threads(ranks) if len(ranks) > 1 else map(self._find, ranks):
             if sidecar is not None:
                 yield sidecar
         self._tell()
 
     def lost(self) -> list[str]:
-        """A line for each shard that was looked for and could be read nowhere."""
+        """Return an error line for each shard that could not be read at any location."""
         return [
             f"shard {rank}: " + "; ".join(self._reasons.get(rank, ["no node is known to have it"]))
             for rank in sorted(self._copies.keys() - self.present.keys())
@@ -224,11 +223,11 @@ class Shards:
             while waiting:
                 yield waiting.popleft().result()
         finally:
-            # The end of a round may be raised here, while a thread waits for a file system or another node.
+            # Do not wait: the round may have been interrupted while a thread is blocked on a disk or another node.
             threads.shutdown(wait=False, cancel_futures=True)
 
     def _find(self, rank: int) -> Sidecar | None:
-        """The sidecar of the next copy that is good, which is present then. In any thread."""
+        """Record the shard's next good replica in `present`, and return its sidecar. Runs in any thread."""
         copies = self._copies.get(rank)
         if copies is None:
             copies = self._copies[rank] = self._copies_of(rank)
@@ -261,7 +260,7 @@ class Shards:
         return [here, *(_Copy(Tier.LOCAL, place.node, place) for place in far), _Copy(Tier.DURABLE, "")]
 
     def _is_here(self, far: ShardPlace | None) -> bool:
-        """Whether the copy is, or could be brought, where this node can read it."""
+        """Fetch the replica if it is remote. Return False if that fails."""
         if far is None:
             return True
         if self._where.fetch is None:
@@ -274,7 +273,7 @@ class Shards:
         return True
 
     def _read(self, folder: Path, rank: int, tier: Tier) -> tuple[bytes, bytes]:
-        """A sidecar, out of the bundle if it is there, and its digest. Raises FileNotFoundError, or BadShard."""
+        """Return a sidecar's bytes and digest, from the bundle if possible. Raises FileNotFoundError, BadShard."""
         bundle = self._bundle if tier is Tier.DURABLE else None
         if bundle is not None and (data := bundle.sidecar(rank)) is not None:
             return data, bundle.digests[rank]
@@ -291,7 +290,7 @@ class Shards:
         return data, digest
 
     def _decoded(self, data: bytes, folder: Path, rank: int) -> Sidecar:
-        """Raises BadShard if this is not the sidecar of that shard, or says what cannot be."""
+        """Decode a sidecar. Raises BadShard if it is invalid or belongs to another shard."""
         save, world_size = self.resume.save, self.resume.world_size
         try:
             sidecar = decode_sidecar(data)
@@ -308,16 +307,16 @@ class Shards:
                 _check(item, sidecar.files)
         return sidecar
 
-    # ---- what is bad ------------------------------------------------------------------------------------------
+    # ---- bad shards -------------------------------------------------------------------------------------------
 
     def reject(self, shard: FoundShard, why: BadShard) -> None:
-        """This copy is bad; `look_at` the next one."""
+        """Report this replica as bad, so that `look_at` moves on to the next one."""
         self._bad(shard.rank, shard.tier, shard.node, why)
         del self.present[shard.rank]
         self._tell()
 
     def refuse_uncommitted(self) -> bool:
-        """Use no shard of a tier any more, if all are whole and others than those that were committed."""
+        """Stop using a tier whose shards are intact but are not the committed ones. Return whether that happened."""
         digest = self._digest()
         if not self.resume.digest or digest in (b"", self.resume.digest) or not self._must_match():
             return False
@@ -332,10 +331,10 @@ class Shards:
         return True
 
     def _must_match(self) -> bool:
-        """Whether the present shards are the very ones that the digest is of.
+        """Whether `Resume.digest` must match the shards in `present`.
 
-        It is of the local ones if the save is resumed from there, else of the durable ones. Those differ if the local
-        shards hold more than their share, and then a save that is on both tiers may have been named by either.
+        The digest covers the local shards if the job resumes from the local tier, and otherwise the durable ones. The
+        two differ if local shards hold extra items, and a checkpoint on both tiers may then have either digest.
         """
         tiers = {shard.tier for shard in self.present.values()}
         if tiers == {Tier.DURABLE}:
@@ -347,34 +346,34 @@ class Shards:
         self._reasons.setdefault(rank, []).append(f"{_text(tier, node)}: {why}")
         if tier is Tier.DURABLE:
             if not isinstance(why, BadShard) or isinstance(why, Unreadable):
-                return  # missing, or the file system failed: maybe only here
+                return  # missing or unreadable, perhaps on this node only
             self._mark(rank, str(why))
         self._untold.append(
             SaveReport(self.resume.save, SaveEvent.BAD, tier, rank, node, self.resume.world_size, why=str(why))
         )
 
     def _mark(self, rank: int, why: str) -> None:
-        """Say it to later jobs too. A node's own copy may be replaced by a good one, and is not marked."""
+        """Mark a durable shard as bad for later jobs. Local shards are not marked: a good replica may replace them."""
         if self._durable is not None and self._where.named is None:
             with suppress(OSError):
                 mark_bad(self._durable, why, rank)
 
     def _tell(self) -> None:
-        """In the reader's own thread, whichever one found it."""
+        """Pass pending reports to `on_bad`. Called in the reader's thread, whichever thread found the fault."""
         while self._untold:
             self._where.on_bad(self._untold.pop(0))
 
-    # ---- who wrote it -----------------------------------------------------------------------------------------
+    # ---- authorship -------------------------------------------------------------------------------------------
 
     def is_sealed(self, shard: FoundShard) -> bool:
-        """Whether its values were written by this user, whichever job that was."""
+        """Whether this user sealed the shard's values, in any job."""
         if not shard.seal:
             self.no_key = "it has no seal"
             return False
         return is_seal(self._keys, shard.about, shard.seal)
 
     def is_committed(self, shard: FoundShard) -> bool | None:
-        """Whether this is the shard that the job committed. None: only a look at all of them tells."""
+        """Whether the job committed this shard. None if all sidecars must be read to decide."""
         if self._where.named is not None or not self.resume.digest:
             return False
         if self._bundle is not None:
@@ -385,9 +384,11 @@ class Shards:
 
     @cached_property
     def _bundle(self) -> Bundle | None:
-        """By the digest that the job committed. If that is not known, since another job did, by the one that lies with
-        the bundle: it is an index as good, and proves nothing. Opened when it is wanted: a durable tier that hangs must
-        not hold up who reads the local one."""
+        """The sidecar bundle, checked against the committed digest.
+
+        For another job's checkpoint the manifest's digest is used; the bundle then serves as an index but proves
+        nothing. It is opened lazily, so that a hung durable tier does not block a restore from the local tier.
+        """
         if self._durable is None:
             return None
         try:
@@ -398,7 +399,7 @@ class Shards:
 
     @cached_property
     def _keys(self) -> tuple[bytes, ...]:
-        """Looked for when one is wanted, for the same reason."""
+        """The directory's keys. Read lazily, because the durable tier may hang."""
         home = self._where.named.parent if self._where.named else self._where.save or self._where.local
         try:
             return read_keys(home) if home is not None else ()
@@ -407,18 +408,18 @@ class Shards:
             return ()
 
     def _digest(self) -> bytes:
-        """Of all present shards; empty if one is missing."""
+        """Return the combined digest of all shards, or empty bytes if one is missing."""
         if len(self.present) < self.resume.world_size:
             return b""
         return digest_of_save(self.present[rank].digest for rank in range(self.resume.world_size))
 
 
-# ---- what a sidecar may say -----------------------------------------------------------------------------------
+# ---- sidecar validation ---------------------------------------------------------------------------------------
 
 
 @cache
 def dtype_of(name: str) -> torch.dtype:
-    """torch's dtype of that name. Raises BadShard if this torch has none."""
+    """Return the torch dtype with this name. Raises BadShard if this torch lacks it."""
     dtype = getattr(torch, name, None)
     if not isinstance(dtype, torch.dtype):
         raise BadShard(f"its sidecar names a dtype that this torch does not have: {name!r}")
@@ -427,12 +428,12 @@ def dtype_of(name: str) -> torch.dtype:
 
 @lru_cache(maxsize=1024)  # the layers of a model are alike
 def _bytes_of_chunk(offsets: tuple[int, ...], sizes: tuple[int, ...], shape: tuple[int, ...], dtype: str) -> int | None:
-    """None if it does not lie in a tensor of `shape`."""
+    """Return the chunk's size in bytes, or None if it does not fit in a tensor of `shape`."""
     return prod(sizes) * dtype_of(dtype).itemsize if lies_in(offsets, sizes, shape) else None
 
 
 def _check(item: Item, files: Sequence[DataFile]) -> None:
-    """An item must lie in its file and in its tensor, and be as long as its elements."""
+    """Check that an item lies within its file and its tensor, and that its length matches its elements."""
     size = files[item.file].size if 0 <= item.file < len(files) else -1
     good = item.at >= 0 and 0 < item.length <= size - item.at
     if good and item.offsets is not None:

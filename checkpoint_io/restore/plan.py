@@ -1,13 +1,13 @@
-"""The second pass of a restore: which part of which shard goes where. Nothing is read here, and nothing changed.
+"""The second pass of a restore: decides which part of which shard goes where. Reads and changes nothing.
 
-A state wants a box of elements for each local tensor, and bytes for each other value. `add` notes what a shard has of
-that, by its sidecar; `choose` takes what is still missing from the shards that it is given. So before anything is read
-it is known where each wanted element comes from, or what does not fit. A shard that turns out bad later is taken back.
+The state needs a box of elements for each local tensor, and bytes for each other value. `add` records what a shard
+offers, and `choose` assigns missing data to shards. So every mismatch is known before any data is read. `take_back`
+undoes the assignments of a shard that turns out to be bad.
 
-Ranks may have saved different data under one name. The reader's own sidecar (`kin`) says which data is the reader's:
-its own items, and for each name that it left out the writer and the checksum. Other items of that name are ignored.
-Where the own sidecar does not settle the question, because the world size or the sharding has changed, the name is
-*unproven*, and the restore goes ahead only if all ranks that saved the name agree.
+Ranks may have saved different data under one name. The reader's own sidecar (`kin`) identifies the reader's data: its
+own items, and for each name that it left out the writer and the checksum. Other items of that name are ignored. If the
+own sidecar does not settle the question, because the world size or the sharding has changed, the name is *unproven*,
+and the restore goes ahead only if all ranks that saved the name agree.
 """
 
 from collections.abc import Iterable, Mapping
@@ -49,13 +49,13 @@ class Misfit(Exception):
 class Need:
     """One tensor to fill.
 
-    target: what this rank holds of it.
-    shape: of the whole tensor.
-    box: where `target` is in that.
-    left: boxes of it that no shard was chosen for yet.
-    seen: a sidecar has the name.
-    direct: bytes may be read straight into the target's memory.
-    contiguous: of the target.
+    target: this rank's part of the tensor.
+    shape: the shape of the whole tensor.
+    box: the position of `target` in the whole tensor.
+    left: the boxes that have no source yet.
+    seen: whether any sidecar has the name.
+    direct: whether bytes may be read straight into the target's memory.
+    contiguous: whether the target is contiguous.
     """
 
     __slots__ = ("box", "contiguous", "direct", "dtype", "fqn", "left", "seen", "shape", "target")
@@ -72,7 +72,7 @@ class Need:
         self.target = target.detach() if target.requires_grad else target
 
     def part(self, box: Box) -> torch.Tensor:
-        """The elements of `box`, as a view of the target."""
+        """Return the elements of `box` as a view of the target."""
         part = self.target
         if box != self.box:
             for dim, (begin, size, base) in enumerate(zip(*box, self.box.offsets, strict=True)):
@@ -81,11 +81,11 @@ class Need:
 
 
 class ChunkRead(msgspec.Struct, frozen=True, gc=False):
-    """Parts of a saved chunk that are read into a tensor.
+    """A read from one saved chunk into a tensor.
 
     need: the tensor.
     item: the chunk.
-    parts: boxes of the whole tensor, which lie in both.
+    parts: the boxes to copy, in coordinates of the whole tensor.
     """
 
     need: Need
@@ -94,11 +94,11 @@ class ChunkRead(msgspec.Struct, frozen=True, gc=False):
 
 
 class _Offer(NamedTuple):
-    """What one shard has of what is wanted. Little is kept of a sidecar: there may be ten thousand.
+    """The wanted data that one shard has. It is kept small, because there may be 10,000 shards.
 
-    items: those with wanted bytes, each with the tensor that it is for; None: a value.
-    nbytes: how many of its bytes are wanted.
-    misfits: by name: what does not fit the state, and why.
+    items: each wanted item with its target tensor, or None for a value.
+    nbytes: the number of wanted bytes.
+    misfits: for each name that does not fit the state, the reason.
     """
 
     items: list[tuple[Item, Need | None]]
@@ -107,7 +107,7 @@ class _Offer(NamedTuple):
 
 
 class Plan:
-    """What is read of each shard, so that one rank gets all that it wants of a save."""
+    """The reads from each shard that fill one rank's state."""
 
     def __init__(
         self,
@@ -119,26 +119,26 @@ class Plan:
         same_world: bool = True,
         partial: bool = False,
     ) -> None:
-        """tensors: to be filled, by name.
-        values: names of the others.
-        kin: the rank whose own values are wanted, where ranks have different ones.
-        same_world: the reader is that rank, in a world of the size that saved.
-        partial: what no shard has is not wanted.
+        """tensors: the tensors to fill, by name.
+        values: the names of the other values.
+        kin: the rank whose per-rank values are wanted.
+        same_world: whether the reader is that rank, in a world of unchanged size.
+        partial: skip names that no shard has.
 
-        Raises StateMismatch for tensors that cannot be filled, whatever save is read.
+        Raises StateMismatch for tensors that no checkpoint could fill.
         """
         self.values: dict[int, list[Item]] = {}
-        """By rank: the values that are to be read of its shard."""
+        """The values to read from each rank's shard."""
         self.chunks: dict[int, list[ChunkRead]] = {}
-        """By rank: the parts of tensors that are to be read of its shard."""
+        """The tensor parts to read from each rank's shard."""
         self.taken: dict[int, set[str]] = {}
-        """By rank: names of which something is taken of its shard."""
+        """The names that are read, wholly or partly, from each rank's shard."""
         self.differing: set[str] = set()
         """Wanted names under which the shards seen so far have different data."""
         self.unproven: set[str] = set()
         """Names that are read without knowing that the data is this rank's own."""
         self.converted: dict[str, tuple[torch.dtype, torch.dtype]] = {}
-        """By name: the dtypes that it was saved with, and that it has in the state, where they differ."""
+        """The saved dtype and the state's dtype, for each name where they differ."""
         self.unwanted: set[str] = set()
         """Names that are in a sidecar and not in the state."""
         self._save = save
@@ -146,7 +146,7 @@ class Plan:
         self._partial = partial
         self._same_world = same_world
         self._own: dict[str, bytes | None] = {}
-        """The checksum of each value and plain tensor of `kin`. Empty: only its own item will do. None: any will."""
+        """The checksum of each value and plain tensor of `kin`. Empty: accept only its own item. None: accept any."""
         self._sources: dict[str, int] = {}
         """For each name of `kin`, the rank that wrote its data."""
         self._left_out: set[str] = set()
@@ -154,9 +154,9 @@ class Plan:
         self._digests: dict[tuple[str, tuple[int, ...] | None], bytes] = {}
         """The first checksum seen for each name and offset."""
         self._fitting: set[str] = set()
-        """Names of which a shard has all, and fits. What another rank had of that name need not."""
+        """Names for which some shard has the whole tensor in a fitting form. Misfits in other shards are ignored."""
         self._offers: dict[int, _Offer] = {}
-        """By rank, of the shards that were looked at."""
+        """The offer of each shard that was added, by rank."""
         self._values = frozenset(values)
         self._unseen_values = set(self._values)
         self._values_left = set(self._values)
@@ -165,10 +165,10 @@ class Plan:
 
     @property
     def complete(self) -> bool:
-        """Whether it is known of everything where it is read from."""
+        """Whether every tensor element and value has a source."""
         return not self._tensors_left and not self._values_left
 
-    # ---- what shards have -------------------------------------------------------------------------------------
+    # ---- recording offers -------------------------------------------------------------------------------------
 
     def add(self, sidecar: Sidecar) -> None:
         """Record which wanted data a shard has, replacing what was known of another copy. Add `kin` first."""
@@ -214,9 +214,9 @@ class Plan:
         return digest == own if digest else self._sources[fqn] == rank
 
     def writers(self, own: Sidecar) -> list[int] | None:
-        """Which other shards have, by name, what the reader's own one lacks, so that no more need be looked at.
+        """Return the other ranks that wrote what the reader's own shard lacks, or None if its sidecar does not say.
 
-        own: its sidecar, which was added. None: it does not tell.
+        own: the reader's sidecar, which must have been added.
         """
         left_to = dict(zip(own.held, own.writers, strict=False))
         unseen = {left_to.get(fqn, -1) for fqn in self.unseen()}
@@ -225,15 +225,15 @@ class Plan:
         return sorted(unseen)
 
     def unseen(self) -> list[str]:
-        """Names that no sidecar so far has."""
+        """Return the wanted names that are in no sidecar so far."""
         return [fqn for fqn, need in self._needs.items() if not need.seen] + sorted(self._unseen_values)
 
     def _misfit(self, item: Item, need: Need | None) -> str:
-        """Why what was saved does not fit the state; empty if it does."""
+        """Return why the saved item does not fit the state, or an empty string if it fits."""
         fqn = item.fqn
         if need is None:
             self._unseen_values.discard(fqn)
-            # One that is chosen already does not mind what others had under its name.
+            # Once a value has a source, other ranks' data under that name does not matter.
             if item.offsets is not None and fqn in self._values_left:
                 return f"{fqn!r} was saved as a tensor, but is not a tensor in the state"
             return ""
@@ -251,11 +251,13 @@ class Plan:
             self._fitting.add(fqn)
         return ""
 
-    # ---- what is read of them ---------------------------------------------------------------------------------
+    # ---- choosing sources -------------------------------------------------------------------------------------
 
     def choose(self, ranks: Iterable[int]) -> None:
-        """Read what is missing from the shards of these ranks, which were added: first from that of `kin`, then from
-        those that have the most. Raises StateMismatch if something in them does not fit."""
+        """Assign missing data to the shards of these ranks: `kin` first, then the shards that offer the most.
+
+        The shards must have been added. Raises StateMismatch if their data does not fit.
+        """
         offers = {rank: self._offers[rank] for rank in ranks}
         misfits = {fqn: why for offer in offers.values() for fqn, why in offer.misfits.items()}
         self._refuse(why for fqn, why in misfits.items() if fqn not in self._fitting)
@@ -303,7 +305,7 @@ class Plan:
             )
 
     def _choose_parts(self, item: Item, need: Need) -> list[Box]:
-        """What is still missing of a saved chunk; from now on it is not."""
+        """Return the parts of a saved chunk that are still missing, and mark them as assigned."""
         if not need.left or item.offsets is None:
             return []
         if need.left == [(item.offsets, item.sizes)]:
@@ -316,7 +318,7 @@ class Plan:
         return parts
 
     def take_back(self, rank: int) -> None:
-        """This copy of the shard is bad: what was to be read of it is missing again."""
+        """Undo the assignments of a shard whose replica turned out to be bad."""
         for item in self.values.pop(rank, ()):
             self._values_left.add(item.fqn)
             self.taken[rank].discard(item.fqn)
@@ -326,10 +328,10 @@ class Plan:
             need.left = need.left + read.parts
             self.taken[rank].discard(need.fqn)
 
-    # ---- what no shard has ------------------------------------------------------------------------------------
+    # ---- missing data -----------------------------------------------------------------------------------------
 
     def conclude(self) -> None:
-        """All shards were looked at, and none is lost: raises StateMismatch if something was not saved."""
+        """Raise StateMismatch if something was not saved. Call this after all shards have been added."""
         if lost := sorted(fqn for fqn in self._left_out if fqn in self._needs and self._needs[fqn].left):
             raise RestoreError(self._save, [explain_loss(lost, self._kin)])
         unseen = self.unseen()
@@ -341,7 +343,7 @@ class Plan:
             self._refuse([f"the checkpoint lacks some elements of {self.missing()}"])
 
     def missing(self) -> str:
-        """The names, or some, of which something is in no shard that can be read."""
+        """Format the first names whose data is wholly or partly missing from the readable shards."""
         names = [fqn for fqn, need in self._needs.items() if need.left] + sorted(self._values_left)
         return ", ".join(map(repr, names[:20])) + (f" and {len(names) - 20} more" if len(names) > 20 else "")
 
@@ -377,11 +379,11 @@ def _wanted_bytes(item: Item, need: Need | None) -> int:
     return common.volume * dtype_of(item.dtype).itemsize if common is not None else 0
 
 
-# ---- what is wanted -------------------------------------------------------------------------------------------
+# ---- the tensors to fill --------------------------------------------------------------------------------------
 
 
 def _needs_of(save: SaveId, tensors: Mapping[str, torch.Tensor]) -> dict[str, Need]:
-    """What this rank holds of each tensor. Raises StateMismatch, with all that cannot be filled."""
+    """Return a `Need` for each local tensor. Raises StateMismatch, listing all that cannot be filled."""
     needs: dict[str, Need] = {}
     problems: list[str] = []
     known: dict[Any, Chunk | None] = {}
@@ -418,9 +420,9 @@ def _whole(shape: torch.Size) -> Box:
 def _part_of(
     fqn: str, tensor: "DTensor", known: dict[Any, Chunk | None]
 ) -> tuple[torch.Tensor, tuple[int, ...]] | None:
-    """What this rank holds of a DTensor, and where that begins in it; None: nothing. Raises ValueError.
+    """Return this rank's shard of a DTensor and its offsets, or None if it has none. Raises ValueError.
 
-    known: where that is for others of its shape and placements.
+    known: a cache of chunks by shape, mesh and placements.
     """
     from ..state.dtensor_chunks import chunk_of
 
@@ -434,7 +436,7 @@ def _part_of(
 
 
 def loses(saved: torch.dtype, wanted: torch.dtype) -> bool:
-    """Whether a conversion loses more than digits behind the point."""
+    """Whether converting between the dtypes loses more than floating-point precision."""
     if saved == wanted or saved == torch.bool:
         return False
     try:
@@ -444,18 +446,18 @@ def loses(saved: torch.dtype, wanted: torch.dtype) -> bool:
             return not (wanted.is_floating_point or wanted.is_complex)
         numbers = torch.iinfo(saved)
         if wanted.is_floating_point or wanted.is_complex:
-            # Whole numbers up to 2/eps are exact in it.
+            # Integers up to 2/eps are exact in the wanted dtype.
             return numbers.max > 2 / torch.finfo(wanted).eps
         if wanted == torch.bool:
             return True
         there = torch.iinfo(wanted)
         return there.min > numbers.min or there.max < numbers.max
     except TypeError:
-        return True  # one that is no number: bits, or packed ones
+        return True  # a non-numeric dtype, such as bits or packed values
 
 
 def overlaps_itself(tensor: torch.Tensor) -> bool:
-    """Whether two elements have the same place in memory, or that cannot be told."""
+    """Whether two elements of the tensor may share memory."""
     dims = sorted((step, size) for size, step in zip(tensor.shape, tensor.stride(), strict=True) if size > 1)
     if not tensor.numel():
         return False
@@ -468,7 +470,7 @@ def overlaps_itself(tensor: torch.Tensor) -> bool:
 
 
 def _share_no_memory(needs: Iterable[Need]) -> None:
-    """Tied tensors are not read into directly: one would change under the other while it is verified."""
+    """Turn off direct reads for tensors that share memory: filling one would change another during verification."""
     extents: list[tuple[int, int, Need]] = []
     for need in needs:
         target = need.target

@@ -49,13 +49,13 @@ class Untrusted(RestoreError):
 
 @dataclass(frozen=True)
 class Restored:
-    """What a restore did.
+    """The result of a restore.
 
-    save: which one was read.
-    nbytes: read and verified.
-    seconds: that it took.
-    shards: which were read, and where: rank, tier, node (of a local one).
-    notes: log lines about whatever is not bit for bit what this rank saved.
+    save: the checkpoint that was read.
+    nbytes: the number of bytes read and verified.
+    seconds: the duration.
+    shards: rank, tier and node (for the local tier) of each shard that was read.
+    notes: log lines about anything that is not bit for bit what this rank saved.
     """
 
     save: SaveId
@@ -160,23 +160,22 @@ def _read(
 
 
 class _Passes:
-    """Takes one restore from pass to pass, and back to the plan if a shard turns out bad."""
+    """Runs the passes of one restore, and plans again if a shard turns out to be bad."""
 
     def __init__(self, shards: Shards, plan: Plan, reader: ShardReader) -> None:
         self._shards = shards
         self._plan = plan
         self._reader = reader
         self.used: dict[int, FoundShard] = {}
-        """By rank, the last one of which something was read."""
+        """The replica that was last read, by rank."""
 
     # ---- locate and plan --------------------------------------------------------------------------------------
 
     def plan(self, own: Sidecar) -> None:
-        """Know where everything is read from, or raise StateMismatch or RestoreError.
+        """Find a source for everything, or raise StateMismatch or RestoreError.
 
-        First with what this rank, or its predecessor of that number, saved in a world of the same size; and with what
-        it held and left others to write: its sidecar says to whom. With the same layout that is all, and no other
-        shard, of maybe ten thousand, has to be looked at.
+        If the world size is unchanged, start with the rank's own shard and the writers that its sidecar names. With an
+        unchanged layout that is enough, and the other shards, perhaps 10,000, are never opened.
         """
         shards, plan = self._shards, self._plan
         plan.add(own)
@@ -200,7 +199,7 @@ class _Passes:
                 raise RestoreError(shards.resume.save, lost)
 
     def _plan_with_all(self) -> None:
-        """With every shard; with one that takes a transfer between nodes only if something is missing without it."""
+        """Plan with all shards, but fetch one from another node only if something is still missing."""
         shards, plan = self._shards, self._plan
         world = range(shards.resume.world_size)
         near = [rank for rank in world if shards.is_near(rank)]
@@ -219,7 +218,7 @@ class _Passes:
             raise RestoreError(shards.resume.save, [*lost, f"what is missing without them: {plan.missing()}"])
 
     def _plan_with(self, rank: int) -> None:
-        """With the nearest copy of this shard that is left, if one is."""
+        """Plan with the shard's nearest remaining replica, if there is one."""
         if (sidecar := self._shards.look_at(rank)) is not None:
             self._plan.add(sidecar)
             self._plan.choose([rank])
@@ -236,7 +235,7 @@ class _Passes:
     # ---- read -------------------------------------------------------------------------------------------------
 
     def read_values(self) -> dict[str, tuple[bytes, FoundShard]]:
-        """By name: each value, pickled, and where it was."""
+        """Return the pickled bytes and the source shard of each value, by name."""
         pickled: dict[str, tuple[bytes, FoundShard]] = {}
 
         def read(shard: FoundShard, items: list[Item]) -> None:
@@ -247,7 +246,7 @@ class _Passes:
         return pickled
 
     def unpickled(self, pickled: Mapping[str, tuple[bytes, FoundShard]], trust: bool) -> dict[str, object]:
-        """All values; what is wrong with any of them in one error."""
+        """Unpickle all values, and report all failures in one error."""
         found: dict[str, object] = {}
         reasons: list[str] = []
         untrusted: list[str] = []
@@ -262,7 +261,7 @@ class _Passes:
                     found[fqn] = as_object(data)
             except NoValue as error:
                 reasons.append(f"{fqn!r} ({shard}): {error}")
-        if reasons:  # its bytes are what was written: it is the program that has another class now, or none
+        if reasons:  # the bytes are intact, so the program's class has changed or is missing
             raise StateMismatch(self._shards.resume.save, reasons)
         if untrusted:
             raise Untrusted(self._shards.resume.save, [_why_untrusted(untrusted, self._shards.no_key)])
@@ -272,7 +271,7 @@ class _Passes:
         self._read(self._plan.chunks, self._reader.read_chunks)
 
     def _read(self, planned: dict[int, list[_T]], read: Callable[[FoundShard, list[_T]], None]) -> None:
-        """All that is planned, shard by shard. In place of one that is bad others are planned, and read here too."""
+        """Do the planned reads shard by shard. Replace a bad shard with other sources, and read those too."""
         while planned:
             rank = next(iter(planned))
             shard = self._shards.present[rank]
@@ -290,7 +289,7 @@ class _Passes:
                 self.used[rank] = shard
 
     def _is_ours(self, shard: FoundShard) -> bool:
-        """Whether this user wrote it, or this job."""
+        """Whether this user or this job wrote the shard."""
         if self._shards.is_sealed(shard):
             return True
         committed = self._shards.is_committed(shard)
@@ -310,7 +309,7 @@ def _why_untrusted(values: list[str], no_key: str) -> str:
 
 
 def _notes(plan: Plan, shards: Shards) -> tuple[str, ...]:
-    """Log lines about whatever is not bit for bit what this rank saved."""
+    """Return log lines about anything that is not bit for bit what this rank saved."""
     notes: list[str] = []
     if moved := sorted(plan.unproven & plan.differing):
         size = shards.resume.world_size

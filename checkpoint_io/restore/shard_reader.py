@@ -1,14 +1,14 @@
-"""The third pass of a restore: reads what is planned of each shard, verifies it, and puts it where it belongs.
+"""The third pass of a restore: reads the planned parts of each shard, verifies them, and copies them into place.
 
-Bytes go straight into a tensor's own memory where they lie there in the order of the file; everything else (another
-device or dtype, strides, a part of a saved chunk that is no single run) takes a buffer and one copy.
+Bytes go straight into a tensor's memory if its layout matches the file. Anything else (another device or dtype,
+strides, a non-contiguous part of a saved chunk) needs a buffer and one copy.
 
-A chunk of CHUNK bytes is what one digest covers. It is read once, scattered straight to where its bytes belong (a
-range's own buffer, or scratch for what nobody asked for), hashed, and compared. So a range is verified, and finished,
-when all its chunks are; bytes that turn out wrong may already lie in a range's buffer, and then BadShard is raised.
+One digest covers a chunk of CHUNK bytes. Each chunk is read once, scattered to its destinations (scratch memory for
+unwanted bytes), hashed and compared. A range is finished when all its chunks are verified. Corrupt bytes may already be
+in a range's buffer when BadShard is raised.
 
-Reading and hashing run without the GIL, in pieces that are hashed while they still are in a core's cache. Smaller ones
-than these were slower: threads that take turns at the GIL more often wait for each other.
+Reading and hashing release the GIL, and each piece is hashed while it is still in the CPU cache. Smaller pieces were
+slower, because the threads contend for the GIL more often.
 """
 
 import os
@@ -35,23 +35,23 @@ from .locate import BadShard, FoundShard, Unreadable, dtype_of
 from .plan import ChunkRead, Need
 
 _BUFFERS_AT_ONCE = 512
-"""Of one system call; the kernel takes at most 1024."""
+"""Buffers per system call; the kernel accepts at most 1024."""
 _PIECE = 1 << 20
-"""Bytes of one system call."""
+"""Bytes per system call."""
 _AHEAD = 32
-"""Chunks that are laid out in one go. One at a time took twice as long: each read drives the interpreter out of the
-core's cache, and the other threads wait for the GIL meanwhile."""
+"""The number of chunks that are prepared together. Preparing one at a time took twice as long: each read evicts the
+interpreter from the CPU cache, and the other threads wait for the GIL meanwhile."""
 _NO_BUFFER = memoryview(b"")
 
 
 class Range(msgspec.Struct):
-    """Bytes that lie together in a file of a shard, and where they go.
+    """A contiguous byte range in a shard's file, and its destination.
 
-    file: its number.
-    at, end: where they are in it.
-    data: the contiguous CPU tensor that they go to. With `finish` it is made for the first byte, and let go at the end.
-    finish: is called with that tensor of bytes once all of it is verified.
-    pinned: of that tensor.
+    file: the file's number.
+    at, end: the offsets in the file.
+    data: the contiguous CPU tensor to read into. With `finish`, a temporary buffer that is allocated on demand.
+    finish: called with that buffer once all of it is verified.
+    pinned: whether to pin that buffer.
     """
 
     file: int
@@ -63,7 +63,7 @@ class Range(msgspec.Struct):
     chunks_verified: int = 0
 
     def chunk_verified(self) -> torch.Tensor | None:
-        """Its data, if that is complete now. Under the reader's lock."""
+        """Count a verified chunk, and return the data if the range is now complete. Hold the reader's lock."""
         self.chunks_verified += 1
         if self.chunks_verified <= (self.end - 1) // CHUNK - self.at // CHUNK:
             return None
@@ -72,7 +72,7 @@ class Range(msgspec.Struct):
 
 
 class ShardReader:
-    """Threads, for all shards that one rank reads."""
+    """A thread pool that reads all the shards that one rank needs."""
 
     def __init__(self, threads: int | None = None) -> None:
         self._threads = threads or min(4, len(os.sched_getaffinity(0)))
@@ -85,7 +85,7 @@ class ShardReader:
         self._pool.shutdown(wait=True, cancel_futures=True)
 
     def read_values(self, shard: FoundShard, items: Iterable[Item]) -> dict[str, bytes]:
-        """The pickled values of these items of the shard, by name. Raises BadShard."""
+        """Return the pickled values of these items, by name. Raises BadShard."""
         found: dict[str, bytes] = {}
         ranges = (
             Range(item.file, item.at, item.at + item.length, finish=partial(_keep_value, found, item))
@@ -107,9 +107,9 @@ class ShardReader:
             callers.wait_stream(default)
 
     def _read(self, shard: FoundShard, ranges: Iterable[Range]) -> None:
-        """Read all ranges, which come in the order of the shard's files.
+        """Read the ranges, which must be in file order.
 
-        Raises BadShard; what is in the buffers is worth nothing then. However it ends, no thread writes afterwards.
+        Raises BadShard, which leaves the buffers undefined. No thread writes after this method returns or raises.
         """
         chunks, taking, ended = _laid_out(shard, ranges), threading.Lock(), threading.Event()
         at_work = [threading.Lock() for _ in range(self._threads)]
@@ -134,12 +134,12 @@ class ShardReader:
             while jobs:
                 jobs.pop().result()
         finally:
-            # Not by the jobs: after an interrupt in `submit` one runs of which neither they nor the pool know.
+            # Wait on locks, not futures: an interrupt in `submit` can leave a running job that has no future.
             ended.set()
             for own in at_work:
                 with own:
                     pass
-            jobs.clear()  # a job has its error, and that has this frame: the circle would keep the state's tensors
+            jobs.clear()  # break the cycle job -> error -> this frame, which would keep the tensors alive
 
     def _chunk(self, chunk: "_Chunk") -> None:
         file, digest = chunk.file, xxhash.xxh3_64()
@@ -155,12 +155,12 @@ class ShardReader:
             complete = [(each, data) for each in chunk.buffered if (data := each.chunk_verified()) is not None]
         for each, data in complete:
             if each.finish is not None:
-                with torch.inference_mode():  # a target that was made in it can be changed in no other mode
+                with torch.inference_mode():  # inference tensors can be changed only in this mode
                     each.finish(data)
 
 
 class _File:
-    """An open file of a shard. It is closed when nobody uses it any more, whatever interrupts the reader."""
+    """An open data file. It is closed when the last reference goes, so an interrupt cannot leak it."""
 
     def __init__(self, path: Path, description: DataFile) -> None:
         self.path = path
@@ -176,7 +176,7 @@ class _File:
             os.close(self._fd)
 
     def fill(self, at: int, wanted: int, buffers: list[memoryview]) -> None:
-        """Read exactly `wanted` bytes, which is what the buffers hold."""
+        """Read exactly `wanted` bytes, the total size of the buffers."""
         got = os.preadv(self._fd, buffers, at)
         if got == wanted:
             return
@@ -200,7 +200,7 @@ class _Chunk:
         self.begin = number * CHUNK
         self.end = min(self.begin + CHUNK, file.size)
         self.ranges = ranges
-        """They keep the memory alive that the batches point to."""
+        """Keeps alive the memory that the batches point to."""
         self.buffered = [each for each in ranges if each.finish is not None]
         for each in self.buffered:
             if each.at >= self.begin:
@@ -209,14 +209,14 @@ class _Chunk:
 
     @property
     def takes_memory(self) -> bool:
-        """For buffers, or for more unwanted bytes than those between the items of a file."""
+        """Whether the chunk needs temporary buffers, or more scratch memory than for the gaps between items."""
         between = sum(following.at - each.end for each, following in pairwise(self.ranges))
         around = max(self.ranges[0].at - self.begin, 0) + max(self.end - self.ranges[-1].end, 0)
         return bool(self.buffered) or between + around > _PIECE // 4
 
 
 def _laid_out(shard: FoundShard, ranges: Iterable[Range]) -> Iterator[_Chunk]:
-    """Each chunk that is wanted, in order. Of those that take memory only one waits for a thread."""
+    """Yield each wanted chunk in order. At most one chunk that allocates memory is prepared ahead."""
     ready = deque[_Chunk]()
     for file, number, inside in _chunks_of(shard, ranges):
         ready.append(_Chunk(file, number, inside))
@@ -228,7 +228,7 @@ def _laid_out(shard: FoundShard, ranges: Iterable[Range]) -> Iterator[_Chunk]:
 
 
 def _chunks_of(shard: FoundShard, ranges: Iterable[Range]) -> Iterator[tuple[_File, int, list[Range]]]:
-    """Each chunk that is wanted, in order: its file, its number, and the ranges that have a part of it."""
+    """Yield the file, the number and the overlapping ranges of each wanted chunk, in order."""
     for number, wanted in groupby(ranges, lambda each: each.file):
         file = _File(shard.folder / data_name(shard.rank, number), shard.files[number])
         end, present, inside = 0, 0, list[Range]()
@@ -248,8 +248,8 @@ def _chunks_of(shard: FoundShard, ranges: Iterable[Range]) -> Iterator[tuple[_Fi
 
 
 def _batches(begin: int, end: int, ranges: Sequence[Range]) -> list[tuple[int, int, list[memoryview]]]:
-    """For each system call from `begin` to `end`: where it begins in the file, its bytes, and the buffers for them."""
-    # For what no range covers; each batch uses it anew. Not zeroed: mostly a page or two of it are touched.
+    """Return the file offset, the byte count and the buffers of each system call from `begin` to `end`."""
+    # Receives unwanted bytes, and is reused by each batch. Not zeroed, because usually only a page or two is touched.
     scratch = np.empty(_PIECE, np.uint8).data
     batches: list[tuple[int, int, list[memoryview]]] = []
     following = iter([(each.at, each.end, view_of(each.data)) for each in ranges if each.data is not None])
@@ -286,12 +286,12 @@ def _keep_value(values: dict[str, bytes], item: Item, data: torch.Tensor) -> Non
 
 
 def _ranges_of_chunk(read: ChunkRead) -> Iterable[Range]:
-    """From the first to the last element that is wanted of a saved chunk."""
+    """Return the ranges from the first to the last wanted element of a saved chunk."""
     need, item, parts = read.need, read.item, read.parts
     dtype = dtype_of(item.dtype)
     same = (item.offsets, item.sizes) == need.box and parts == [need.box] and need.dtype == dtype
     if same and need.direct and need.contiguous:
-        # Saved with the same layout: the common case, and not to cost more than it must.
+        # Fast path for the common case: the layout is unchanged.
         return (Range(item.file, item.data_at, item.data_at + item.nbytes, need.target),)
     chunk = Box(item.offsets or (), item.sizes)
     spans = [span(part, chunk) for part in parts]
@@ -307,12 +307,12 @@ def _ranges_of_chunk(read: ChunkRead) -> Iterable[Range]:
 
 
 def _runs(file: int, at: int, nbytes: int, dtype: torch.dtype, target: torch.Tensor) -> Iterator[Range]:
-    """Ranges that fill `target` in order, each within one chunk of the file: buffers stay small, and are used again."""
+    """Yield ranges that fill `target` in order, each within one file chunk, so that buffers stay small."""
     size = dtype.itemsize
     end = at + nbytes
     begin = at
     while begin < end:
-        # An element that lies across two chunks, in a file that nobody aligned, is not torn apart.
+        # In an unaligned file an element may span two chunks, so the range is not split.
         until = end if at % size else min(end, (begin // CHUNK + 1) * CHUNK)
         copy = partial(_copy_run, target[(begin - at) // size : (until - at) // size], dtype)
         yield Range(file, begin, until, finish=copy, pinned=target.is_cuda)
@@ -326,7 +326,7 @@ def _copy_run(target: torch.Tensor, dtype: torch.dtype, data: torch.Tensor) -> N
 def _copier(
     need: Need, dtype: torch.dtype, strides: tuple[int, ...], pieces: Sequence[tuple[Box, int]]
 ) -> Callable[[torch.Tensor], None]:
-    """Copies each piece, which begins at an element of the range, to its place in the target."""
+    """Return a function that copies each piece (a box and its first element in the range) into the target."""
 
     def copy(data: torch.Tensor) -> None:
         elements = data.view(dtype)

@@ -1,8 +1,7 @@
-"""The staging images that a save copies into, and their layout.
+"""Manages a rank's staging buffers and their layout.
 
-Both are built in a background thread when a state is seen for the first time, by `prepare` or by the first save. The
-images are reused for as long as the layout stays the same, also across rounds. The layout is rebuilt in each round,
-because the process may have another rank.
+Both are built in a background thread when `prepare` or `save` first sees a state. The buffers are reused while the
+layout stays the same, even across rounds. The layout is rebuilt in each round, because the rank may have changed.
 """
 
 import threading
@@ -24,15 +23,15 @@ from .writer_client import Writer
 
 
 class Unavailable(RuntimeError):
-    """A save cannot be now; the text says why."""
+    """The buffers are not available, so this checkpoint is skipped. The message says why."""
 
 
 class Prepared(NamedTuple):
-    """What a state can be copied into.
+    """Staging buffers that are prepared for a state.
 
-    layout: of the state.
-    number: by which the writer knows the layout.
-    staging: its images have the layout, or will.
+    layout: the state's layout.
+    number: the id under which the writer knows the layout.
+    staging: the buffers, which may still be being laid out.
     """
 
     layout: Layout
@@ -42,13 +41,11 @@ class Prepared(NamedTuple):
 
 @dataclass(slots=True)
 class _Making:
-    """A layout that is made in a thread.
+    """A layout that is being built in a background thread.
 
-    signature: of the states that it is for.
-    number: by which the writer will know it.
-    done: set when one of the next two is there.
-    prepared: the result.
-    error: why there is none.
+    signature: the signature of the states that it serves.
+    number: the id under which the writer will know it.
+    done: set when `prepared` or `error` is set.
     """
 
     signature: object
@@ -59,12 +56,12 @@ class _Making:
 
 
 class Buffers:
-    """All methods are called by the training thread."""
+    """The staging buffers of one process. All public methods are for the training thread."""
 
     def __init__(self, writer: Writer, *, atomic: bool, note: Callable[[str, str], None]) -> None:
-        """writer: is started, and told of each layout.
-        atomic: a rank's image holds all that it has, not only its share.
-        note: takes level and text of a line for the log.
+        """writer: the writer process, which this class starts and sends each layout to.
+        atomic: stage everything that the rank holds, not only its share.
+        note: receives the level and the text of a log line.
         """
         self._writer = writer
         self._atomic = atomic
@@ -72,16 +69,16 @@ class Buffers:
         self.staging: Staging | None = None
         """None until there is a layout."""
         self._making: _Making | None = None
-        """The last one of this round."""
+        """The latest layout request of this round."""
         self._layouts = 0
         self._used: tuple[int, Layout] | None = None
-        """What the images have, and its number."""
+        """The id and the layout that the buffers currently have."""
         self._using = threading.Lock()
         self._threads = StoreThreads()
         self._checked = False
 
     def begin(self) -> None:
-        """A round begins."""
+        """Start a round."""
         self.end_round()
         self._threads = StoreThreads()
         self._making = None
@@ -93,15 +90,16 @@ class Buffers:
         self._threads.end()
 
     def close(self) -> None:
-        """Give the memory back. The writer is closed before."""
+        """Free the memory. The writer must have been closed."""
         if self.staging is not None:
             self.staging.close()
 
     def wait(self, flat: Flat, context: RoundContext, limit_s: float) -> Prepared:
-        """What `flat` can be copied into, made if it is not there; at most so many seconds are waited for it.
+        """Return buffers for `flat`, waiting up to `limit_s` seconds for them to be built.
 
-        Unavailable: there is none now; the next save tries again.
-        TypeError, ValueError: the state cannot be saved.
+        Raises:
+            Unavailable: There are no buffers now. The next save tries again.
+            TypeError, ValueError: The state cannot be saved.
         """
         making = self.prepare(flat, context)
         if not making.done.is_set():
@@ -111,20 +109,20 @@ class Buffers:
             raise Unavailable(f"its buffers were not ready within {limit_s:g} s (save_timeout)")
         if making.prepared is not None:
             return making.prepared
-        # The next save tries again. The error's traceback would keep the state.
+        # The next save tries again. Drop the error, because its traceback would keep the state alive.
         error, making.error = making.error, None
         if isinstance(error, TypeError | ValueError):
             raise error
         raise Unavailable(f"{type(error).__name__}: {error}")
 
     def prepare(self, flat: Flat, context: RoundContext) -> _Making:
-        """See to it, in a thread, that a state like `flat` can be saved."""
+        """Start building the layout and buffers for `flat` in the background, unless they exist."""
         making = self._making
         if making and making.signature == flat.signature and (making.prepared or not making.done.is_set()):
             return making
         with context.atomic():
-            # Not in the thread: a process that the main thread forks meanwhile, as a DataLoader does, would inherit the
-            # pipe whose end `subprocess` waits for.
+            # Start the writer in this thread. Otherwise a concurrent fork, such as a DataLoader's, could inherit the
+            # pipe that `subprocess` waits on for EOF.
             self._writer.start()
         self._layouts += 1
         making = self._making = _Making(flat.signature, self._layouts)
@@ -135,7 +133,7 @@ class Buffers:
     # ---- in the thread ----------------------------------------------------------------------------------------
 
     def _make(self, making: _Making, flat: Flat, context: RoundContext, over: threading.Event) -> None:
-        """The thread forgets the state when it is through: nothing here keeps a tensor of the trainer's."""
+        """Build the layout. No reference to the trainer's tensors is kept afterwards."""
         try:
             with no_fork():
                 if context.rank == 0:
@@ -151,10 +149,7 @@ class Buffers:
             making.done.set()
 
     def _check_torch(self) -> None:
-        """Once: a torch that cannot read what is written is better known now than when it has to.
-
-        It takes a second. For versions that the tests run with, they have done it.
-        """
+        """Warn once, early, if an untested torch cannot read perdure's checkpoints. The check takes a second."""
         if self._checked or is_tested(torch.__version__):
             return
         self._checked = True
@@ -170,10 +165,10 @@ class Buffers:
             )
 
     def _use(self, layout: Layout, number: int) -> Prepared:
-        """Have images for `layout`: those of the last one, if it is the same."""
+        """Lay out the buffers for `layout`, unless they already have it."""
         if self.staging is not None and self._used is not None and self._used[1] == layout:
             return Prepared(layout, self._used[0], self.staging)
-        self._used = None  # until the images have the new one: the writer remembers only the last few
+        self._used = None  # cleared first, because the writer remembers only the last few layouts
         self._writer.use_layout(
             UseLayout(
                 number,

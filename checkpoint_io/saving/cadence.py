@@ -1,10 +1,10 @@
-"""What saves and steps cost on this rank, and by that when the next save is due: `save_interval` auto, or continuous.
+"""Measures step and checkpoint times, and derives the next step to save if `save_interval` is auto or continuous.
 
-It outlives rounds, as the process does. Every rank measures, since each may be rank 0 of the next round, whose answer
-counts for all (`due_steps.py`).
+The measurements outlive rounds. Every rank measures, because any process may be rank 0 in the next round, and rank 0
+decides for all (`due_steps.py`).
 
-An interval is a forecast. Where a save takes longer, or nothing is known yet, ranks *look* from time to time whether it
-is durable, and until it is no other is promised: so there is a free buffer for each.
+An interval is only a forecast. If a checkpoint takes longer, or nothing is measured yet, ranks poll at later steps
+until it is durable, and only then schedule the next one. So every checkpoint finds a free staging buffer.
 """
 
 from collections import deque
@@ -18,71 +18,71 @@ from .interval import FIRST_STEPS, Cost, next_interval
 SAVES_REMEMBERED = 5
 STEPS_REMEMBERED = 99
 ENOUGH = 9
-"""Steps of a kind, before their median says anything."""
+"""The number of step times needed before their median is used."""
 QUIET_S = 60.0
-"""The log has one change in that time: short intervals change with every breath of the disk."""
+"""Log at most one change of the interval in this time, because short intervals fluctuate with disk speed."""
 LOOKS = 4
-"""Ranks look again when a save has taken a fourth longer."""
+"""Ranks poll a pending checkpoint again after 1/LOOKS of the steps that it has taken so far."""
 
 
 @dataclass(frozen=True, slots=True)
 class DueStep:
-    """A step at which all ranks learn of the next one, and whether it is one to save."""
+    """A step at which rank 0 announces the next such step. `saved` is False if the ranks only poll there."""
 
     step: int
     saved: bool = True
 
 
 class Cadence:
-    """`settled` is for any thread, the others for the training thread."""
+    """Chooses the checkpoint interval. `settled` is thread-safe; the other methods are for the training thread."""
 
     def __init__(self, note: Callable[[str, str], None], *, continuous: bool) -> None:
         self.steps = FIRST_STEPS
-        """From one save to the next."""
+        """The current interval in steps."""
         self._note = note
         self._told, self._why = self.steps, ""
-        """What the log says of the interval, and why it is what it is now."""
+        """The interval that was last logged, and the reason for the current one."""
         self._quiet_until = 0.0
         self._continuous = continuous
         self._step, self._since, self._saved_at = 0, 0.0, 0
-        """The last due step and when that was, and the last one that was to be saved."""
+        """The last due step, the time when it was reached, and the last step that was due for a checkpoint."""
         self._last = self._aside_s = 0.0
-        """When the last step was done, and what of the time since then is no step's."""
+        """When the last step finished, and the seconds spent in `save` since then."""
         self._idle: deque[float] = deque(maxlen=STEPS_REMEMBERED)
         self._busy: deque[float] = deque(maxlen=STEPS_REMEMBERED)
-        """How long steps took while no save was being written, and while one was."""
+        """Step times in seconds without and with a checkpoint being written."""
         self._held: deque[float] = deque(maxlen=SAVES_REMEMBERED)
         self._writing: dict[SaveId, float] = {}
-        """Saves that are not settled, and when they were called."""
+        """The start time of each pending checkpoint."""
         self._durable: tuple[float, ...] = ()
-        """How long the last saves took. Replaced, never changed, since threads share it."""
+        """Seconds until recent checkpoints were durable. Replaced rather than mutated, because threads share it."""
 
-    # ---- what is measured -------------------------------------------------------------------------------------
+    # ---- measurements -----------------------------------------------------------------------------------------
 
     def begin(self, step: int, now: float) -> None:
-        """A round asks for the first time whether a step is due."""
+        """Reset at the first call of `due` in a round."""
         self._writing.clear()
         self._step = self._saved_at = step
         self._since = self._last = now
         self._aside_s = 0.0
 
     def passed(self, now: float) -> None:
-        """Another step is done."""
+        """Record the end of a step."""
         times = self._busy if self._writing else self._idle
         times.append(now - self._last - self._aside_s)
         self._last, self._aside_s = now, 0.0
 
     def called(self, save: SaveId, now: float) -> None:
-        """A save begins."""
+        """Record the start of a checkpoint."""
         self._writing[save] = now
 
     def held(self, seconds: float) -> None:
-        """So long training has stood still for a save."""
+        """Record how long `save` blocked training."""
         self._held.append(seconds)
         self._aside_s += seconds
 
     def settled(self, save: SaveId, now: float, *, written: bool) -> None:
-        """A save is durable, or will never be."""
+        """Record that a checkpoint is durable or has failed."""
         began = self._writing.get(save)
         if began is not None and written:
             self._durable = (*self._durable[1 - SAVES_REMEMBERED :], now - began)
@@ -96,10 +96,10 @@ class Cadence:
             held_s += max(1 - median(self._idle) / busy_s, 0.0) * durable_s
         return Cost(step_s, held_s, durable_s)
 
-    # ---- what follows -----------------------------------------------------------------------------------------
+    # ---- scheduling -------------------------------------------------------------------------------------------
 
     def after(self, due: DueStep, now: float, rate: FaultRate, ranks: int) -> DueStep:
-        """What comes after `due`, which is reached, and not saved yet."""
+        """Return the next due step. Called when `due` is reached, before it is saved."""
         step_s = max((now - self._since) / max(due.step - self._step, 1), 1e-6)
         self._step, self._since = due.step, now
         if due.saved:
@@ -107,7 +107,7 @@ class Cadence:
         if self._writing or (due.saved and not self._durable):
             return DueStep(due.step + max((due.step - self._saved_at) // LOOKS, 1), saved=False)
         if not self._durable:
-            return DueStep(due.step + self.steps)  # the first one has failed, or the trainer has not made it
+            return DueStep(due.step + self.steps)  # the first checkpoint failed, or the trainer did not save it
         steps, why = next_interval(self.steps, self._cost(step_s), rate, ranks, continuous=self._continuous)
         if why:
             self.steps, self._why = steps, why

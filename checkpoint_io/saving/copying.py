@@ -1,9 +1,9 @@
-"""Copies CPU tensors while training waits. One core does not use up the memory's bandwidth, so two threads share them.
+"""Copies CPU tensors while training waits. Two threads share the work, because one cannot saturate memory bandwidth.
 
-Who copies a tensor depends on torch's own threads. With one, as where a node has several ranks, torch copies, a batch
-at a call: measured at 7 % faster than memcpy. With more, torch would start them for each tensor and wait for all of
-them. That is a third faster on idle cores, but many times slower where other processes use them, as a writer does. So
-then memcpy copies, but for tensors that are too small for torch's threads, or large enough to be worth them.
+If torch uses one thread, as is usual with several ranks per node, torch copies in batches, which measured 7 % faster
+than memcpy. With more threads, torch would start and join them for every tensor. That is a third faster on idle cores,
+but many times slower on busy ones. So memcpy is used instead, except for tensors that are too small for torch to
+parallelize, or large enough to make that worthwhile.
 """
 
 import ctypes
@@ -20,13 +20,13 @@ from torch import Tensor
 
 SMALL = 32 << 10
 LARGE = 8 << 20
-"""Bytes. A second thread is not started for less than LARGE in all."""
+"""Size thresholds in bytes. No second thread is started for less than LARGE in total."""
 BATCH = 2 << 20
-"""Bytes after which a batch is full. One thread waits for the other's last one."""
+"""Bytes per batch. Kept small, because one thread waits for the other's last batch."""
 
 _inner: Any = torch._C  # pyright: ignore[reportPrivateUsage]
 copy_all: Any = torch._foreach_copy_  # pyright: ignore[reportPrivateUsage, reportPrivateImportUsage]
-"""One call for many tensors: targets, sources."""
+"""Copies a list of sources to a list of targets in one call."""
 
 _memcpy = ctypes.CDLL(None).memcpy
 _memcpy.argtypes = (ctypes.c_void_p, ctypes.c_void_p, ctypes.c_size_t)
@@ -37,15 +37,17 @@ Copy = Callable[[], object]
 
 @contextmanager
 def as_plain_data() -> Generator[None]:
-    """For `copy_all`, in this thread: neither autograd, nor a tensor's class, nor a mode of the trainer's has a say."""
+    """Disable autograd, tensor subclass overrides and the trainer's modes in this thread, for `copy_all`."""
     with torch.inference_mode(), _inner.DisableTorchFunction(), _inner._DisableTorchDispatch():
         yield
 
 
 @contextmanager
 def copying(targets: Sequence[Tensor], sources: Sequence[Tensor]) -> Generator[None]:
-    """By the end of the block each target, which is contiguous, has the elements of its source, of the same shape and
-    dtype. The block itself runs meanwhile."""
+    """Copy each source to its target concurrently with the `with` block, and finish when the block ends.
+
+    Each target must be contiguous, with the shape and dtype of its source.
+    """
     sizes = [target.nbytes for target in targets]
     if torch.get_num_threads() == 1:
         with _shared_out([*_batches(targets, sources, sizes)], sum(sizes)):
@@ -75,16 +77,16 @@ def _batches(targets: Sequence[Tensor], sources: Sequence[Tensor], sizes: Sequen
 
 
 def lies_plainly(source: Tensor) -> bool:
-    """Whether its memory is, byte for byte, what is to be saved."""
+    """Whether the tensor's memory holds exactly the bytes to save."""
     return source.is_contiguous() and not source.is_conj() and not source.is_neg()
 
 
 @contextmanager
 def _shared_out(copies: list[Copy], nbytes: int) -> Generator[None]:
-    """Have all of these made by the end of the block, or raise what one of them has raised.
+    """Run all copies by the end of the `with` block, and re-raise an error from any of them.
 
-    The second thread has no share of its own: both take the next copy that is left, and where no core is spare the
-    caller makes most of them, and waits for one at most.
+    Both threads take copies from one queue. Without a spare core the caller does most of them, and waits for at most
+    one.
     """
     left, helping, errors = deque(copies), threading.Lock(), list[BaseException]()
 
@@ -107,13 +109,13 @@ def _shared_out(copies: list[Copy], nbytes: int) -> Generator[None]:
         yield
         copy()
     finally:
-        # No deadline: the thread is in its last copy, and neither memory may be let go before that ends.
+        # No timeout: the thread is in its last copy, and neither buffer may be freed before that ends.
         try:
             left.clear()
             if second.is_alive():
                 second.join()
         finally:
-            with helping:  # a signal's handler may raise in `join`, after which Python 3.11 takes the thread for ended
+            with helping:  # if a signal handler raises in `join`, Python 3.11 wrongly considers the thread ended
                 pass
     if errors:
         raise errors.pop()
@@ -123,7 +125,7 @@ def _start_if_possible(thread: threading.Thread) -> None:
     try:
         thread.start()
     except RuntimeError as error:
-        # Python has no class for a thread that cannot be had, and the trainer's handler of a signal may raise here too.
+        # Match the text: there is no exception class for this failure, and a signal handler may raise here too.
         if "new thread" not in str(error):
             raise
 

@@ -1,7 +1,7 @@
-"""Does this torch read what `dcp_metadata` writes? Rank 0 asks before its first save, if perdure was not tested with
-this torch: whoever publishes has none.
+"""Checks that the installed torch can read the `.metadata` that `dcp_metadata` writes.
 
-Importing this fails where torch lacks one of the classes.
+Rank 0 runs the check before its first checkpoint on an untested torch, because the checkpoint daemon, which writes the
+file, does not import torch. Importing this module fails if torch lacks one of the classes.
 """
 
 import pickle
@@ -19,7 +19,7 @@ from ..format.sidecar import VERSION, DataFile, Item, Sidecar
 
 
 class TorchDiffers(RuntimeError):
-    """The classes behind DCP's `.metadata` are not those that perdure knows."""
+    """torch's `.metadata` classes differ from those that perdure writes."""
 
 
 def check_against_torch() -> None:
@@ -50,7 +50,7 @@ def check_against_torch() -> None:
 
 
 def _sample() -> list[Sidecar]:
-    """A tensor in two chunks, a scalar, and a value: of two ranks."""
+    """Return the sidecars of two ranks with a sharded tensor, a scalar and a value."""
     half = Item("w", ("w",), (4, 2), (0, 0), (2, 2), "bfloat16", None, 0, 0, 900, 64, 8)
     other = Item("w", ("w",), (4, 2), (2, 0), (2, 2), "bfloat16", None, 0, 0, 900, 64, 8)
     scalar = Item("o.s", ("o", "s"), (), (), (), "int64", None, 0, 1 << 40, 800, 0, 8)

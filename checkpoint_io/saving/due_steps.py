@@ -1,13 +1,12 @@
-"""Which steps of one round are saved, where no fixed interval says so: rank 0 decides, and all ranks do the same.
+"""Makes all ranks save the same steps when there is no fixed interval. Rank 0 decides.
 
-At each *due step* rank 0 writes down in the round's store which one is the next. The others ask for that in a thread
-when they reach the due step themselves, and need it at the step after it: in synchronous training it has long been
-there by then. The first due step of a round is the same on all ranks without a word. A step is due as soon as one is
-asked for that is not before it, so a trainer may ask every few steps, if all its ranks ask for the same.
+At each *due step*, rank 0 writes the next due step to the round's store. The other ranks request it in a background
+thread when they reach the due step, and need it one step later; in synchronous training it has arrived by then. The
+first due step of a round is fixed, so it needs no communication. Any step at or after the due step counts as due, so a
+trainer may call `due` only every few steps, provided that all ranks call it for the same steps.
 
-Ranks also count in the store how many have settled their part of a save: so rank 0 knows when all of it is durable.
-
-The thread, its connection and its end are as in `state/agreement.py`, which says why.
+Each rank also increments a counter in the store when its shard is done, so rank 0 knows when a checkpoint is durable.
+`state/store_threads.py` explains how the thread connects and ends.
 """
 
 from collections.abc import Callable
@@ -29,12 +28,12 @@ from .interval import FIRST_STEPS
 
 _PREFIX = "perdure/due"
 HANG_UP_S = 0.1
-"""At the end of a round nothing that is asked matters any more, and after a fault all ranks wait for this."""
+"""How long the end of a round waits for the thread. Short, because its requests are obsolete and a restart waits."""
 
 
 @dataclass(slots=True)
 class _Answer:
-    """What comes after the due step `after`."""
+    """Rank 0's announcement of the due step that follows `after`."""
 
     after: int
     due: DueStep | None = None
@@ -42,16 +41,15 @@ class _Answer:
 
 
 Task = Callable[[Any], bool]
-"""Something to ask of the store, or to tell it; whether that is done."""
+"""A store operation. Returns False if it must be tried again."""
 
 
 class DueSteps:
-    """`settled` is for any thread, the other methods for the training thread."""
+    """The due steps of one round. `settled` is thread-safe; the other methods are for the training thread."""
 
     def __init__(self, context: RoundContext, cadence: Cadence, *, patience_s: float, save_s: float) -> None:
-        """patience_s: how long rank 0 may be behind. Shorter than what makes it a hang: it may be waiting itself, for
-            this rank.
-        save_s: how long a save may take on other ranks, after that on rank 0.
+        """patience_s: how long to wait for rank 0. Shorter than the hang timeout, as rank 0 may be waiting for us.
+        save_s: how long rank 0 waits for the other ranks' shards after its own is done.
         """
         self._context = context
         self._cadence = cadence
@@ -60,13 +58,13 @@ class DueSteps:
         self._reached = DueStep(-1, saved=False)
         """The last due step."""
         self._next: DueStep | None = None
-        """None: it is asked for."""
+        """The next due step; None while rank 0's announcement is awaited."""
         self._answer = _Answer(-1)
         self._tasks: SimpleQueue[Task | None] = SimpleQueue()
         self._threads = StoreThreads()
 
     def due(self, step: int) -> bool:
-        """Whether `step` is to be saved. RuntimeError: rank 0 has not come to the last due step."""
+        """Return whether to save `step`. Raises RuntimeError if rank 0 does not reach the last due step in time."""
         now = monotonic()
         if self._began is None:
             self._began = now
@@ -76,7 +74,7 @@ class DueSteps:
                 self._threads.start(Thread(target=self._run, name="perdure-due-steps", daemon=True))
         elif step > self._reached.step:
             self._cadence.passed(now)
-        if step <= self._reached.step:  # asked again
+        if step <= self._reached.step:  # a repeated call
             return self.is_saved(step)
         due = self._next = self._next or self._heard(step)
         if step < due.step:
@@ -91,23 +89,23 @@ class DueSteps:
         return due.saved
 
     def is_saved(self, step: int) -> bool:
-        """Whether `step` is the last due step, and one to save."""
+        """Whether `step` is the last due step and is to be saved."""
         return self._reached.saved and self._reached.step == step
 
     def settled(self, save: SaveId, *, written: bool) -> None:
-        """This rank's part of a save is durable, or will never be."""
+        """Record that this rank's shard is durable or has failed."""
         if self._context.rank > 0 or self._context.world_size == 1:
             self._cadence.settled(save, monotonic(), written=written)
         self._give(partial(self._count, save, written))
 
     def end(self) -> bool:
-        """No thread of this round's asks the store after this; False if one is stuck in its client."""
+        """Stop the store thread. Return False if it is stuck in the store's client."""
         self._threads.over.set()
         self._tasks.put(None)
         return self._threads.end(HANG_UP_S)
 
     def _give(self, task: Task) -> None:
-        """Have the thread do it; there is none where there are no other ranks."""
+        """Queue a task for the store thread. A world of one rank has no such thread."""
         if self._context.world_size > 1:
             self._tasks.put(task)
 
@@ -117,7 +115,7 @@ class DueSteps:
         return self._cadence.after(self._reached, monotonic(), rate, context.world_size)
 
     def _heard(self, step: int) -> DueStep:
-        """What rank 0 has decided at the last due step."""
+        """Wait for the due step that rank 0 announced at the previous one."""
         answer, limit_s = self._answer, self._patience_s
         if not answer.known.is_set():
             with self._context.pause(limit_s):
@@ -138,7 +136,7 @@ class DueSteps:
         store = None if self._context.store is None else self._threads.connect(self._context.store)
         open_tasks: list[Task] = []
         pause = FIRST_PAUSE_S
-        # The store ends with rank 0, and so does the round: nobody connects a second time, which may take seconds.
+        # If the store is lost, rank 0 and the round are gone too. Do not reconnect, which may take seconds.
         with suppress(RuntimeError):
             while store is not None and not self._threads.over.is_set():
                 try:
@@ -166,7 +164,7 @@ class DueSteps:
         return True
 
     def _count(self, save: SaveId, written: bool, store: Any) -> bool:
-        """Count this rank among those whose part is settled. Rank 0 waits for the others, in another task."""
+        """Count this rank's shard as done. On rank 0, queue a task that waits for the other ranks."""
         store.add(f"{self._key(save.step)}/settled", 1)
         if self._context.rank == 0:
             self._tasks.put(partial(self._await_all, save, written, monotonic() + self._save_s))

@@ -1,10 +1,10 @@
-"""One staging image: a piece of shared memory that always holds a whole data file, but for the tensors' numbers.
+"""One staging buffer: shared memory that holds the image of a whole data file. A save fills in only the tensor data.
 
-It is a memfd: it has no name, so nothing is left of it once the trainer and its writer are gone, however they went.
-The fd stays the same for the image's life, also when the memory grows: the writer is given it once and reads by offset.
+The buffer is a memfd, so it disappears with the trainer and its writer however they exit. The descriptor stays the same
+when the buffer grows, so the writer receives it only once.
 
-The memory is allocated and touched before it is used: a first touch costs several times what the copy does, and memory
-that is missing shows here as an error instead of as a SIGBUS in the middle of a save.
+The memory is allocated and touched in advance. A first touch costs several times as much as the copy, and a shortage of
+memory then raises an error here instead of a SIGBUS in the middle of a save.
 """
 
 import ctypes
@@ -25,23 +25,23 @@ from .pinning import Pinning
 
 _MADV_POPULATE_WRITE = 23
 _STRIDE = 64 << 20
-"""Allocated, and touched, at once; in between it is looked whether somebody wants to stop, and what is left."""
+"""Bytes allocated or touched at a time. Cancellation and free memory are checked in between."""
 _SPARED = 128 << 20
-"""Bytes that are not taken: the kernel would have to kill somebody before the last one is."""
+"""Bytes of memory to leave free, because the kernel kills a process before the last byte is allocated."""
 
 _libc = ctypes.CDLL(None, use_errno=True)
 _libc.madvise.argtypes = (ctypes.c_void_p, ctypes.c_size_t, ctypes.c_int)
 
 
 class StagingError(RuntimeError):
-    """The staging memory cannot be had, or is not what the state needs."""
+    """Staging memory cannot be allocated, or does not match the state."""
 
 
 class Image:
-    """`fill` is for the training thread, `lay_out` for whoever has taken the image for that; one at a time.
+    """A staging buffer. Not thread-safe: `Staging` gives it to one thread at a time.
 
-    size: bytes of its memory, once it is laid out: what the writer maps. It only grows.
-    known_size: the size that the writer has been told, 0 if it does not know the image.
+    size: its size in bytes once it is laid out, which the writer maps. It only grows.
+    known_size: the size last sent to the writer; 0 if the writer does not know this buffer.
     """
 
     def __init__(self, index: int) -> None:
@@ -59,15 +59,15 @@ class Image:
 
     @property
     def allocated(self) -> int:
-        """The number of bytes that the image has now."""
+        """The number of bytes that are currently allocated."""
         return self._capacity
 
     def reserve(self, layout: Layout) -> None:
-        """Say which layout is next. At least a page: nothing maps a file without bytes."""
+        """Set the size for the next layout. It is at least one page, because an empty file cannot be mapped."""
         self.size = max(self._capacity, layout.image_bytes, PAGE)
 
     def lay_out(self, layout: Layout, stopped: Callable[[], bool] = lambda: False) -> None:
-        """Make this an image of `layout`. Memory is reused where it is enough. Raises StagingError."""
+        """Prepare the buffer for `layout`, reusing its memory if that is large enough. Raises StagingError."""
         self.layout = None
         self._views, self._shapes, self._dtypes = [], [], []
         if self.size > self._capacity:
@@ -108,7 +108,7 @@ class Image:
         self._capacity = size
 
     def _check_room(self, at: int, nbytes: int) -> None:
-        """Asked part by part, since other ranks of the node take theirs meanwhile, and each alone would have fitted."""
+        """Check free memory before each stride, because the node's other ranks allocate at the same time."""
         found = room()
         if found.nbytes < nbytes + _SPARED:
             os.ftruncate(self.fd, 0)
@@ -127,11 +127,11 @@ class Image:
                 return
             with no_fork():
                 part = whole[at : at + _STRIDE]
-            # Through ctypes, which lets other threads run meanwhile; mmap.madvise does not.
+            # Called through ctypes, which releases the GIL; mmap.madvise does not.
             if _libc.madvise(part.data_ptr(), part.numel(), _MADV_POPULATE_WRITE):
                 if ctypes.get_errno() in (errno.ENOMEM, errno.EFAULT):
                     raise StagingError(f"cannot touch staging memory: {os.strerror(ctypes.get_errno())}")
-                # Kernels before 5.14 do not know it.
+                # Kernels before 5.14 lack MADV_POPULATE_WRITE.
                 with no_fork():
                     part[::PAGE].bitwise_or_(0)
 
@@ -145,8 +145,8 @@ class Image:
         self._capacity = 0
 
     def fill(self, sources: Sequence[Tensor]) -> None:
-        """Copy `layout.sources(flat)` into the image, and wait for the copy. The first copy from a GPU pins it."""
-        # A copy would broadcast or convert without a word.
+        """Copy `layout.sources(flat)` into the buffer, and wait for the copy. The first copy from a GPU pins it."""
+        # Without this check, the copy would silently broadcast or convert.
         if [source.shape for source in sources] != self._shapes or [each.dtype for each in sources] != self._dtypes:
             raise StagingError("the tensors to copy do not match the layout of the staging buffer")
         by_device: dict[torch.device, tuple[list[Tensor], list[Tensor]]] = {}
@@ -169,7 +169,7 @@ class Image:
             if device not in self._streams:
                 self._streams[device] = torch.cuda.Stream(device)
             stream: Any = self._streams[device]
-            # What the trainer has queued so far is what is to be saved.
+            # The checkpoint must include all work that the trainer has queued so far.
             stream.wait_stream(torch.cuda.current_stream(device))
             # `torch.cuda.stream` alone would also use the current device, which the trainer may not have set.
             with torch.cuda.device(device), torch.cuda.stream(stream):
@@ -188,7 +188,7 @@ class Image:
 
 
 def _write_frames(whole: Tensor, layout: Layout) -> None:
-    """What is not data: the archives around it, and zeros up to the next item, where an older layout may have been."""
+    """Write the archive headers and trailers, and zero the padding, which may hold data of an older layout."""
     raw = memoryview(cast("Any", whole.numpy()))
     for at, frame in layout.frames:
         raw[at : at + len(frame)] = frame

@@ -1,9 +1,10 @@
-"""How far apart saves are, where the job finds that out itself (`save_interval` is auto or continuous). Pure.
+"""Computes the checkpoint interval when `save_interval` is auto or continuous. No IO.
 
-Auto is Saxena's interval (arXiv 2410.18124), `Tc = Ts + sqrt(2 (Tf + Tr) Ts + Ts^2)`, at which the share of time that
-counts, (1 - Ts / Tc) Tf / (Tf + Tr + Tc / 2), is the greatest. Ts is what a save costs the training. Saves are written
-while it goes on, so that is not the time until one is durable but the copy, and by how much steps are slower
-meanwhile. The time until a save is durable is lost at each fault whatever the interval is; it is the least interval.
+Auto uses Saxena's interval (arXiv 2410.18124), `Tc = Ts + sqrt(2 (Tf + Tr) Ts + Ts^2)`, which maximizes the useful
+fraction of time, (1 - Ts / Tc) Tf / (Tf + Tr + Tc / 2). Tf is the time between faults, Tr the recovery time, and Ts the
+training time that a checkpoint costs. Checkpoints are written in the background, so Ts is the staging copy plus the
+slowdown of steps during the write. The time until a checkpoint is durable is lost at every fault regardless of the
+interval; it only sets the minimum interval.
 """
 
 import math
@@ -14,23 +15,23 @@ from ...protocol.host.text import lasting
 
 DAY_S = 86_400.0
 RANK_FAULT_S = 1000 * DAY_S
-"""How long one rank runs until it fails, as long as a job has seen no fault: about half of what clusters of GPUs have
-published."""
+"""The assumed time between failures of one rank until the job has seen a fault: about half of the published figures for
+GPU clusters."""
 FIRST_STEPS = 10
-"""Until the first save of a round, of which nothing is known yet on all ranks."""
+"""Steps until the first checkpoint of a round. Fixed, because the ranks have not agreed on an interval yet."""
 GROWTH = 2
-"""An interval becomes longer by this factor at most: one bad measurement must not put the next save off for hours."""
+"""The largest factor by which the interval grows at once, so that one bad measurement cannot postpone it by hours."""
 TOLERANCE = 0.25
-"""The best interval is a flat one: what differs by less is not worth a change."""
+"""Smaller relative changes of the interval are ignored, because the optimum is flat."""
 
 
 @dataclass(frozen=True, slots=True)
 class Cost:
-    """What was measured, in seconds.
+    """Measured times, in seconds.
 
-    step_s: from one step to the next, on average.
-    held_s: what one save costs the training.
-    durable_s: from the call of `save` until it is durable.
+    step_s: the mean step time.
+    held_s: the training time that one checkpoint costs.
+    durable_s: the time from the call of `save` until the checkpoint is durable.
     """
 
     step_s: float
@@ -39,8 +40,8 @@ class Cost:
 
 
 def between_faults_s(rate: FaultRate, ranks: int) -> float:
-    """The mean time between failures of a job. Without any, it is as long as is usual for so many ranks, or as long as
-    the job has run if that is longer."""
+    """Return the job's mean time between failures. Before the first fault, use the typical value for this many ranks,
+    or the job's run time if that is longer."""
     return rate.worked_s / rate.faults if rate.faults else max(RANK_FAULT_S / ranks, rate.worked_s)
 
 
@@ -50,8 +51,7 @@ def best_interval_s(cost: Cost, between_s: float, recovery_s: float) -> float:
 
 
 def next_interval(steps: int, cost: Cost, rate: FaultRate, ranks: int, *, continuous: bool) -> tuple[int, str]:
-    """How many steps the next save comes after the last one, and why not `steps` of them, as before; empty if it is
-    so many."""
+    """Return the new interval in steps and the reason for it, or `steps` and an empty string if it is unchanged."""
     between_s = between_faults_s(rate, ranks)
     wanted_s = cost.durable_s if continuous else best_interval_s(cost, between_s, rate.recovery_s)
     least, wanted = (max(math.ceil(seconds / cost.step_s), 1) for seconds in (cost.durable_s, wanted_s))

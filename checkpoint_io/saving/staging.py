@@ -1,8 +1,7 @@
-"""The staging images of a rank: who has which, and their making in the background.
+"""Tracks the state of a rank's staging buffers, and allocates them in the background.
 
-Pending images are laid out by a thread, one after the other; the training thread waits for it only if it comes to save
-before the memory is there. A layout that changes makes all images pending, one in use as soon as it is released: the
-writer reads from it until then.
+A thread lays out pending buffers one at a time; the training thread waits only if it saves before one is ready. A new
+layout makes all buffers pending. A buffer in use becomes pending on release, because the writer reads it until then.
 """
 
 import threading
@@ -15,20 +14,20 @@ from .image import Image, StagingError
 
 READY_S = 60.0
 READY_S_PER_BYTE = 1e-8
-"""How long laying out may take: a minute, and 10 s for each GB; several times what it takes on a busy machine."""
+"""Timeout for laying out buffers: 60 s plus 10 s per GB, several times what a busy machine needs."""
 CLOSE_S = 30.0
 
 
 class _State(Enum):
     PENDING = "pending"
-    """To be laid out."""
+    """Waiting to be laid out."""
     FREE = "free"
     TAKEN = "taken"
-    """By the training thread. An interrupt may come before it has said what becomes of the image."""
+    """Acquired by the training thread, which may still be interrupted before it calls `hold`."""
     BUSY = "busy"
-    """Until somebody releases it: the writer, as a rule."""
+    """In use until it is released, normally by the writer."""
     UNAVAILABLE = "unavailable"
-    """There was no memory for this image, but another one is ready. The next layout tries again."""
+    """There was no memory for this buffer, but another one is ready. The next layout tries again."""
 
 
 _IN_USE = (_State.TAKEN, _State.BUSY)
@@ -36,9 +35,9 @@ _OBTAINABLE = (_State.FREE, _State.PENDING)
 
 
 def _check_room(layout: Layout, sizes: list[int]) -> None:
-    """Check that one image fits before allocating: the kernel would grant the memory, and kill a process later.
+    """Check that one buffer fits before allocating: the kernel would grant the memory, and kill a process later.
 
-    sizes: the present sizes of the images.
+    sizes: the current sizes of the buffers.
     """
     more, found = layout.image_bytes - max(sizes), room()
     if more > found.nbytes:
@@ -50,11 +49,9 @@ def _check_room(layout: Layout, sizes: list[int]) -> None:
 
 
 class Staging:
-    """`release`, `resize` and `start` are for any thread, all else for the training thread.
+    """A pool of staging buffers (`images`). Raises StagingError if their memory cannot be allocated.
 
-    images: by index.
-
-    StagingError: memory cannot be had.
+    `release`, `resize` and `start` are thread-safe; the other methods are for the training thread.
     """
 
     def __init__(self, layout: Layout, images: int = 2) -> None:
@@ -69,10 +66,10 @@ class Staging:
         self._error: StagingError | None = None
         self._closing = False
         self.shortage = ""
-        """Why there is only one image; empty if there are two."""
+        """Why there is only one buffer; empty if there are two."""
 
     def start(self) -> None:
-        """Lay out what is pending, in the background."""
+        """Lay out the pending buffers in the background."""
         with self._changed:
             self._start()
 
@@ -95,7 +92,7 @@ class Staging:
                 _check_room(layout, [image.allocated])
                 image.lay_out(layout, lambda: self._closing)
             except Exception as other:
-                # It is told to the training thread, by `acquire`; here nobody would hear it.
+                # `acquire` raises the error in the training thread.
                 error = other if isinstance(other, StagingError) else StagingError(f"staging: {other!r}")
                 error.__cause__ = None if error is other else other
             with self._changed:
@@ -110,13 +107,12 @@ class Staging:
             self._states[image.index], self._error = _State.PENDING if error else _State.FREE, error
 
     def acquire(self, patience_s: float = 0.0) -> Image | None:
-        """A free image, which is then the caller's until it is released or taken back. None: the writer has them all,
-        and has released none within `patience_s`."""
+        """Take a free buffer until `release` or `take_back`. Return None if all stay busy for `patience_s` seconds."""
         if patience_s:
             self.wait_free(patience_s)
         until = monotonic() + READY_S + READY_S_PER_BYTE * self._layout.image_bytes * len(self.images)
         with self._changed:
-            self._error = None  # memory that was missing may be there by now
+            self._error = None  # memory may have become available
             while True:
                 if (image := self._take()) is not None:
                     return image
@@ -141,7 +137,7 @@ class Staging:
         return None
 
     def wait_free(self, timeout: float) -> bool:
-        """Wait until an image is free, or will be once it is laid out. False: none was within `timeout` seconds."""
+        """Wait up to `timeout` seconds until a buffer is free or pending. Return False on timeout."""
         with self._changed:
             return self._changed.wait_for(
                 lambda: self._closing or any(state in _OBTAINABLE for state in self._states),
@@ -149,19 +145,19 @@ class Staging:
             )
 
     def hold(self, image: Image) -> None:
-        """Whoever acquired it sees to its release from now on, whatever happens."""
+        """Mark an acquired buffer as busy. From now on the caller must make sure that it is released."""
         with self._changed:
             self._states[image.index] = _State.BUSY
 
     def take_back(self) -> None:
-        """Release what was acquired and not held: an interrupt came in between."""
+        """Release buffers that were acquired but never held, because an interrupt came in between."""
         with self._changed:
             for index, state in enumerate(self._states):
                 if state is _State.TAKEN:
                     self.release(index)
 
     def release(self, index: int) -> None:
-        """The image is needed no more. A second time it changes nothing."""
+        """Return a buffer to the pool. Idempotent."""
         with self._changed:
             if self._states[index] not in _IN_USE:
                 return
@@ -171,7 +167,7 @@ class Staging:
             self._changed.notify_all()
 
     def resize(self, layout: Layout) -> None:
-        """Use `layout` from now on. Images that are free are laid out again in the background, busy ones afterwards."""
+        """Switch to `layout`. Free buffers are laid out again in the background, busy ones after their release."""
         _check_room(layout, [image.allocated for image in self.images])
         with self._changed:
             self._layout = layout
@@ -185,7 +181,7 @@ class Staging:
             self._changed.notify_all()
 
     def close(self) -> None:
-        """Give everything back. The writer's own fds and mappings keep what it still reads."""
+        """Free all buffers. The writer's own descriptors and mappings keep alive what it still reads."""
         with self._changed:
             self._closing = True
             thread = self._thread
@@ -193,7 +189,7 @@ class Staging:
         if thread is not None:
             thread.join(CLOSE_S)
             if thread.is_alive():
-                # It still writes there; the memory goes with the process.
+                # The thread is still writing to a buffer; the memory is freed at process exit.
                 return
         for image in self.images:
             image.close()

@@ -1,1 +1,1 @@
-"""A state dict in pieces: what there is, who writes it, and where it lies."""
+"""Takes a state dict apart: its entries, the rank that writes each one, and their layout in a file."""

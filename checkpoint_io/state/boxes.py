@@ -1,8 +1,7 @@
-"""Boxes of elements in a tensor: which part of a saved chunk a wanted chunk needs, and what is still missing.
+"""Arithmetic on rectangular boxes of tensor elements. Only integers are involved.
 
-A checkpoint is read at any world size, mesh or placement by intersecting what was saved with what is wanted, one pair
-of boxes at a time. Subtracting what was found from what is wanted says exactly whether every element was saved, even
-if saved chunks overlap each other. Everything here is integers: no tensor is touched.
+A checkpoint is resharded by intersecting saved boxes with wanted ones. Subtracting the saved boxes from the wanted ones
+shows exactly whether every element was saved, even if saved chunks overlap.
 """
 
 from collections.abc import Sequence
@@ -22,7 +21,7 @@ class Box(NamedTuple):
 
 
 def intersection(one: Box, other: Box) -> Box | None:
-    """The elements that are in both; None if there are none."""
+    """Return the intersection of two boxes, or None if it is empty."""
     if one == other:
         return one if one.volume else None
     offsets: list[int] = []
@@ -38,7 +37,7 @@ def intersection(one: Box, other: Box) -> Box | None:
 
 
 def without(box: Box, hole: Box) -> list[Box]:
-    """`box` less `hole`, which lies in it, as boxes that do not overlap: at most two for each dimension."""
+    """Return `box` minus `hole`, which lies in it, as disjoint boxes: at most two per dimension."""
     if box == hole:
         return []
     rest: list[Box] = []
@@ -49,13 +48,13 @@ def without(box: Box, hole: Box) -> list[Box]:
         for first, some in ((offsets[dim], before), (begin + count, after)):
             if some:
                 rest.append(Box((*offsets[:dim], first, *offsets[dim + 1 :]), (*sizes[:dim], some, *sizes[dim + 1 :])))
-        # What is left to divide agrees with the hole in this dimension.
+        # The remainder matches the hole in this dimension.
         offsets[dim], sizes[dim] = begin, count
     return rest
 
 
 def subtract(wanted: Sequence[Box], found: Box) -> list[Box]:
-    """What is still missing of `wanted` when `found` is there."""
+    """Return the parts of `wanted` that `found` does not cover."""
     rest: list[Box] = []
     for box in wanted:
         if box == found:
@@ -66,7 +65,7 @@ def subtract(wanted: Sequence[Box], found: Box) -> list[Box]:
 
 
 def strides_of(sizes: Sequence[int]) -> tuple[int, ...]:
-    """Of a contiguous row-major array, in elements."""
+    """Return the strides of a contiguous row-major array, in elements."""
     strides: list[int] = []
     step = 1
     for size in reversed(sizes):
@@ -76,9 +75,9 @@ def strides_of(sizes: Sequence[int]) -> tuple[int, ...]:
 
 
 def span(part: Box, whole: Box) -> tuple[int, int]:
-    """First element and end of `part`, which is not empty, in the row-major array that holds `whole`.
+    """Return the start and end index of the non-empty box `part` in the row-major array that holds `whole`.
 
-    `part` is one run in that array if and only if the span is as long as its volume.
+    `part` is contiguous in that array if and only if the span's length equals its volume.
     """
     if part == whole:
         return 0, whole.volume

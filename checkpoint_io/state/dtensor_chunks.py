@@ -1,6 +1,6 @@
-"""Which part of a DTensor does this process hold, and which other ranks hold the same?
+"""Finds the chunk of a DTensor that this process holds, and the other ranks that hold the same chunk.
 
-Whoever imports this loads torch's DTensor, which takes a second: only where there is one (`dtensors`).
+Importing this module loads torch's DTensor, which takes a second, so import it only when a state has one (`dtensors`).
 """
 
 import functools
@@ -12,7 +12,7 @@ import torch.distributed
 from torch import Tensor
 from torch.distributed.tensor import DTensor, Placement
 
-# The rule that DCP itself places chunks by; there is no public name for it.
+# DCP places chunks with this function, which has no public name.
 from torch.distributed.tensor._utils import (
     _compute_local_shape_and_global_offset,  # pyright: ignore[reportPrivateUsage]
 )
@@ -21,16 +21,16 @@ from .ownership import Chunk
 
 
 def chunk_to_save(fqn: str, tensor: DTensor, rank: int, group: tuple[int, ...]) -> Chunk | None:
-    """The part that this process would write; None if it has none.
+    """Return the chunk that this process would write, or None if it has none.
 
-    group: the global ranks that save, in the order of their ranks here; empty if all do.
+    group: the global ranks that save, ordered by group rank; empty if all ranks save.
     """
     if group:
         _refuse_parts_elsewhere(fqn, tensor, group)
     chunk = chunk_of(fqn, tensor, group[rank] if group else rank)
     if chunk is None:
         return None
-    if group:  # a mesh has the numbers of the greater world, and maybe ranks that do not save
+    if group:  # a mesh uses global ranks, and may include ranks that do not save
         chunk = replace(chunk, ranks=tuple(group.index(each) for each in chunk.ranks if each in group))
     local = tuple(tensor.to_local().shape)
     if tensor.numel() and local != chunk.sizes:
@@ -52,11 +52,11 @@ def _refuse_parts_elsewhere(fqn: str, tensor: DTensor, group: tuple[int, ...]) -
 
 
 def chunk_of(fqn: str, tensor: DTensor, rank: int | None = None) -> Chunk | None:
-    """The part of a DTensor that this process holds. None: it has none, by its place in the mesh or outside of it.
+    """Return the chunk of a DTensor that this process holds, or None if its shard is empty or it is not in the mesh.
 
-    rank: of this process; by default what torch.distributed says. The place is looked up by it. A mesh says where its
-        process is, too, but meshes are equal if their ranks are, and torch's caches may give a tensor the mesh of an
-        earlier round, in which this process was another rank.
+    rank: this process's global rank, by default from torch.distributed. The mesh's own coordinate is not used: meshes
+        with the same ranks are equal, so torch's caches may return one from a round in which this process had another
+        rank.
 
     A tensor without elements is one chunk that all ranks of its mesh hold, so that one of them writes it.
     """
@@ -92,7 +92,7 @@ def _in_order(ranks: Tensor) -> tuple[int, ...]:
 def _refuse_scattered(
     fqn: str, shape: tuple[int, ...], mesh_shape: tuple[int, ...], placements: tuple[Placement, ...]
 ) -> None:
-    """A strided shard may be rows from several places. It can be saved as a chunk only where they make one block."""
+    """Refuse a strided shard unless its rows form one contiguous block, because a chunk cannot express more."""
     for dim in {cast("int", getattr(each, "dim", -1)) for each in placements if hasattr(each, "split_factor")}:
         on_dim = [number for number, each in enumerate(placements) if getattr(each, "dim", None) == dim]
         sizes = tuple(mesh_shape[number] for number in on_dim)
@@ -110,7 +110,7 @@ def _on_one_dimension(placement: Placement) -> Placement:
 
 @functools.lru_cache(maxsize=4096)
 def _in_blocks(length: int, mesh_shape: tuple[int, ...], placements: tuple[Placement, ...]) -> bool:
-    """Whether the parts of one dimension, taken as blocks from where each begins, cover it once."""
+    """Whether the shards of one dimension, taken as contiguous blocks, cover it exactly once."""
     blocks: list[tuple[int, int]] = []
     for coordinate in itertools.product(*map(range, mesh_shape)):
         sizes, offsets = _compute_local_shape_and_global_offset((length,), mesh_shape, list(coordinate), placements)

@@ -1,6 +1,6 @@
-"""Is it a DTensor? Asked without loading torch's DTensor, which takes a second that a restart would wait for.
+"""Recognizes DTensors without importing torch's DTensor, which would add a second to a restart.
 
-Where nobody has loaded it, nothing is one.
+If the module has not been imported, no value can be a DTensor.
 """
 
 import sys

@@ -28,7 +28,7 @@ Path = tuple[str | int, ...]
 
 _AS_THEY_ARE = frozenset({Tensor, torch.nn.Parameter})
 _HIGH = 1 << 40
-"""A tensor without memory has its offset for an address. Most others lie beyond this, and cost no look at a storage."""
+"""The data_ptr of a tensor without memory is just its offset. Higher addresses need no check of the storage."""
 _LEAVES = frozenset({int, float, bool, complex, str, bytes, type(None), torch.dtype, torch.device, torch.Size})
 
 
@@ -136,7 +136,7 @@ def is_one_value(values: list[object]) -> bool:
 
 
 def _refuse_tensor(fqn: str, tensor: Tensor) -> None:
-    """Only what lies in memory as plain numbers can be copied as bytes."""
+    """Refuse a tensor whose data cannot be copied as plain bytes."""
     kind = type(tensor)
     if kind not in _AS_THEY_ARE and not is_dtensor_class(kind):
         _refuse_kind(fqn, kind)
@@ -155,7 +155,7 @@ def _refuse_tensor(fqn: str, tensor: Tensor) -> None:
 
 
 def _no_plain_dtypes() -> frozenset[torch.dtype]:
-    """Quantized ones are more than their numbers; of those below a byte there are no storages."""
+    """Return the dtypes that cannot be saved: quantized ones need extra data, and sub-byte ones have no storage."""
     names = [f"{sign}int{bits}" for sign in ("", "u") for bits in range(1, 8)]
     names += ["quint8", "qint8", "qint32", "quint4x2", "quint2x4"]
     return frozenset(dtype for name in names if isinstance(dtype := getattr(torch, name, None), torch.dtype))
@@ -166,7 +166,7 @@ UNSAVED = _no_plain_dtypes()
 _is_wrapped: Callable[[Tensor], bool] = getattr(
     sys.modules.get("torch._C._functorch"), "is_functorch_wrapped_tensor", lambda _: False
 )
-"""Whether a tensor is one of those by which torch.func traces a function."""
+"""Whether a tensor is a wrapper that torch.func uses for tracing."""
 
 
 def _refuse_kind(fqn: str, kind: type[Tensor]) -> None:
@@ -175,7 +175,7 @@ def _refuse_kind(fqn: str, kind: type[Tensor]) -> None:
             f"{fqn!r} is a ShardedTensor, which perdure does not save; use DTensor (with FSDP: fully_shard, or"
             " a state dict of torch.distributed.checkpoint.state_dict.get_state_dict)"
         )
-    # Functions compared through their classes: whoever overrides it decides by itself what its bytes are.
+    # A subclass that overrides __torch_dispatch__ may keep its data elsewhere.
     if getattr(kind, "__torch_dispatch__", None) is not getattr(Tensor, "__torch_dispatch__", None):
         raise TypeError(
             f"{fqn!r} is a {kind.__name__}, a tensor subclass that wraps its data; save plain tensors or DTensors"
@@ -183,7 +183,7 @@ def _refuse_kind(fqn: str, kind: type[Tensor]) -> None:
 
 
 def _refuse_hidden(fqn: str, value: object) -> None:
-    """A value is pickled whole. Tensors that would be wrong or unreadable then are refused."""
+    """Refuse tensors nested in a value that could not be restored correctly, because a value is pickled whole."""
     if type(value) in _LEAVES:
         return
     holder = type(value).__name__
@@ -210,7 +210,7 @@ def _refuse_hidden(fqn: str, value: object) -> None:
 
 
 def _signature(walk: _Walk) -> Hashable:
-    """Also records local shards and ties, and refuses tensors without memory."""
+    """Return the state's signature. Also record local shards and ties, and refuse tensors without memory."""
     meshes: dict[int, Hashable] = {}
     by_address: dict[int, list[tuple[str, Tensor]]] = {}
     paths = walk.paths
@@ -251,10 +251,10 @@ def _view(tensor: Tensor) -> tuple[object, ...]:
 
 
 def _settled(fqn: str, local: Tensor) -> Tensor:
-    """The local part of a DTensor as plain numbers in memory."""
+    """Return a DTensor's local shard as a tensor with its own memory."""
     if type(local) in _AS_THEY_ARE:
         return local
-    # `redistribute(async_op=True)` gives one that is still on its way, and has no memory of its own.
+    # `redistribute(async_op=True)` returns a placeholder for a pending collective.
     wait = getattr(local, "trigger_wait", None)
     if callable(wait):
         return cast("Tensor", wait())
@@ -268,13 +268,13 @@ def _plain(mesh: DeviceMesh) -> Hashable:
 
 
 def flatten(state: Mapping[Any, object]) -> Flat:
-    """Raises TypeError for what cannot be saved, ValueError for two entries of one name or a state without an end."""
+    """Flatten a state. Raises TypeError for unsupported entries, and ValueError for duplicate names or cycles."""
     # Any object may arrive here: users call it through `save`.
     if not isinstance(cast("object", state), Mapping):
         raise TypeError(f"the state must be a mapping (a dict) of names to values, not a {type(state).__name__}")
     walk = _Walk()
     try:
-        # Without gradients the local part of a DTensor is had as it is, and a hundred times faster.
+        # Under no_grad, `to_local` returns the shard itself and is a hundred times faster.
         with torch.no_grad():
             walk.mapping("", (), state)
             signature = _signature(walk)

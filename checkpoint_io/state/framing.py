@@ -1,14 +1,15 @@
-"""The bytes that `torch.save` puts before and after the data of one contiguous tensor, made without the data.
+"""Computes the bytes that `torch.save` writes before and after the data of one contiguous tensor.
 
-A tensor's item in a checkpoint file is a complete archive of torch.save: a zip with stored (not compressed) records.
-All of it but the data follows from dtype and shape. So it is computed once, put into the staging image once, and
-a save only copies data. The bytes are those that torch 2.13 writes, record by record, with these exceptions:
-- The checksum (CRC-32) of the data record is 0. It stands behind the data and is not known beforehand; torch never
-  checks it. Tools that do (`unzip -t`, Python's zipfile) call the record damaged. Our own digests protect the data.
-- `.data/serialization_id`, a hash over contents that nothing reads back, is a constant.
+Each tensor in a checkpoint file is a complete torch.save archive: a zip with uncompressed records. Everything except
+the data follows from dtype and shape, so it is written to the staging buffer once, and a save copies only data. The
+bytes match those of torch 2.13, with these exceptions:
+
+- The CRC-32 of the data record is 0, because it is not known in advance. torch never checks it, but `unzip -t` and
+  Python's zipfile report the record as damaged. perdure's own digests protect the data.
+- `.data/serialization_id`, a content hash that nothing reads, is a constant.
 - A tensor without elements gets the same padding as any other.
 
-Data begins at a multiple of 64 bytes from the start of the archive, as torch places it.
+As in torch, the data starts at a multiple of 64 bytes from the start of the archive.
 """
 
 import functools
@@ -30,13 +31,13 @@ _FOLDER = "archive/"
 _DATA = "data/0"
 _SERIALIZATION_ID = b"0" * 40
 _FLAGS = 0x0808
-"""UTF-8 names, and sizes and checksum stand behind the data."""
+"""Zip flags: names are UTF-8, and sizes and checksum follow the data."""
 _MAX_32 = 0xFFFFFFFF
 
 
 @dataclass(frozen=True, slots=True)
 class Frame:
-    """`head` + `nbytes` bytes of data in row-major order + `tail` is what torch.load reads."""
+    """An archive without its data: torch.load can read `head`, then `nbytes` of row-major data, then `tail`."""
 
     head: bytes
     nbytes: int
@@ -48,7 +49,7 @@ class Frame:
 
 
 class _Archive:
-    """A zip as torch's writer makes it. Data may be left out: `skip` counts it without holding it."""
+    """Builds a zip as torch's writer does. `skip` accounts for data without storing it."""
 
     def __init__(self) -> None:
         self.out = bytearray()
@@ -70,10 +71,10 @@ class _Archive:
         self._skipped += nbytes
 
     def begin(self, name: str, size: int) -> None:
-        """The local header, padded so that data begins aligned."""
+        """Write a record's local header, padded so that the data is aligned."""
         at = self.at
         encoded = (_FOLDER + name).encode()
-        wide = _wide_field(size, 0, at)  # as torch does: how much is stored stands behind the data
+        wide = _wide_field(size, 0, at)  # as in torch, the stored size follows the data
         start = at + 30 + len(encoded) + len(wide) + 4
         padding = -start % ALIGNMENT
         extra = wide + b"FB" + struct.pack("<H", padding) + b"Z" * padding
@@ -81,7 +82,7 @@ class _Archive:
         self.out += encoded + extra
 
     def end(self, name: str, size: int, crc: int, at: int) -> None:
-        """What stands behind the data of the record that began at `at`, and its entry in the directory."""
+        """Write the data descriptor and the directory entry of the record that began at `at`."""
         encoded = (_FOLDER + name).encode()
         wide = _wide_field(size, size, at)
         self.out += b"PK\x07\x08" + struct.pack("<LQQ" if wide else "<LLL", crc, size, size)
@@ -100,7 +101,7 @@ class _Archive:
 
 
 def _wide_field(size: int, stored: int, at: int) -> bytes:
-    """The extra field for what 32 bits do not hold (zip64); empty if they do."""
+    """Return the zip64 extra field, or empty bytes if all numbers fit in 32 bits."""
     numbers = [size, stored] if size >= _MAX_32 else []
     if at >= _MAX_32:
         numbers.append(at)
@@ -114,7 +115,7 @@ class _StorageStandIn:
 
 
 class _TensorStandIn:
-    """Pickles as a tensor would that nobody has allocated."""
+    """Pickles like a tensor, without allocating one."""
 
     def __init__(self, rebuild: Callable[..., object], arguments: tuple[object, ...]) -> None:
         self._reduced = (rebuild, arguments)
@@ -131,10 +132,10 @@ class _Pickler(pickle.Pickler):
 
 
 def _pickled(dtype: torch.dtype, shape: tuple[int, ...]) -> tuple[bytes, int]:
-    """The record `data.pkl` of such a tensor, and the size of its data."""
+    """Return the `data.pkl` record of such a tensor, and the size of its data in bytes."""
     if dtype in UNSAVED:
         raise TypeError(f"tensors of dtype {dtype} are not plain numbers for torch.save; convert them")
-    # A real one tells how torch rebuilds this dtype; the other has shape and strides, but no memory.
+    # A tiny real tensor shows how torch rebuilds this dtype; a meta tensor gives the strides.
     small: Any = torch.zeros(dtype.itemsize, dtype=torch.uint8).view(dtype)
     rebuild, arguments = cast("tuple[Any, tuple[Any, ...]]", small.__reduce_ex__(2))
     strides = torch.empty(shape, dtype=torch.uint8, device="meta").stride()

@@ -1,11 +1,12 @@
-"""The layout of a rank's staging image: which tensors the rank copies, and where each one lies.
+"""The layout of a rank's staging buffer: which tensors the rank copies, and where each one lies.
 
 A layout is built for the first save of a state and again when the state's signature changes. A save then only copies.
+
 - The rank's share comes first: every plain tensor, and the DTensor chunks that are assigned to this rank. The writer
   leaves out large plain tensors that another rank writes with the same checksum (`writer/shard_contents.py`).
 - With `atomic`, the DTensor chunks that are assigned to other replicas follow. Only the local tier stores those.
 - Each item starts at a multiple of 4 KiB and is a complete `torch.save` archive (see `framing`). Gaps are zero.
-- Python values go into a second file, because their size changes from save to save.
+- Python values go into a second file, because their size changes from checkpoint to checkpoint.
 """
 
 from collections.abc import Hashable
@@ -56,7 +57,7 @@ class Layout:
     structure: bytes
 
     def sources(self, flat: Flat) -> list[Tensor]:
-        """What to copy into the image, in the order of `items`, without those that have no bytes."""
+        """Return the non-empty tensors to copy into the staging buffer, in the order of `items`."""
         tensors = {**flat.tensors, **flat.local}
         return [tensors[item.fqn] for item in self.items if item.nbytes]
 
@@ -86,8 +87,8 @@ class _Image:
                 offsets=chunk.offsets,
                 sizes=chunk.sizes,
                 dtype=str(tensor.dtype).removeprefix("torch."),
-                # DCP's planner gives no index; its global step numbers a tensor's chunks over all ranks. A plain
-                # tensor is one chunk; for a DTensor whoever publishes knows the number, not this rank.
+                # The index numbers a tensor's chunks over all ranks. A plain tensor is one chunk; for a DTensor the
+                # number is known only at commit time.
                 index=None if fqn in self._flat.local else 0,
                 file=0,
                 at=at,
@@ -100,7 +101,7 @@ class _Image:
 
 
 def _chunks_of(flat: Flat, rank: int, group: tuple[int, ...] = ()) -> dict[str, Chunk]:
-    """What this rank holds of each tensor; those it holds nothing of are missing. Of a plain tensor: all of it."""
+    """Return this rank's chunk of each tensor that it holds a part of. A plain tensor is one whole chunk."""
     chunks: dict[str, Chunk] = {}
     for fqn, tensor in flat.tensors.items():
         if is_dtensor(tensor):

@@ -6,18 +6,18 @@ import sys
 from torch import Tensor
 
 _WRITABLE = 0x200
-"""PyBUF_WRITE of CPython's C interface."""
+"""PyBUF_WRITE in CPython's C API."""
 _FIRST = 1
-"""An address: CPython takes 0 for a missing one."""
+"""The base address of `_ADDRESSES`. It is not 0, which CPython treats as NULL."""
 
 _memory_at = ctypes.PYFUNCTYPE(ctypes.py_object, ctypes.c_void_p, ctypes.c_ssize_t, ctypes.c_int)(
     ("PyMemoryView_FromMemory", ctypes.pythonapi)
 )
 _ADDRESSES: memoryview = _memory_at(_FIRST, sys.maxsize, _WRITABLE)
-"""Only to be sliced. A slice costs a fifth of a call through ctypes, and that a fifth of the way over NumPy."""
+"""A view of the whole address space, only for slicing. That is 5 times faster than ctypes, and 25 than NumPy."""
 
 
 def view_of(data: Tensor) -> memoryview:
-    """The bytes of a contiguous CPU tensor, writable, for as long as the tensor is there."""
+    """Return a writable view of a contiguous CPU tensor's bytes. It is valid only while the tensor is alive."""
     begin = data.data_ptr() - _FIRST
     return _ADDRESSES[begin : begin + data.nbytes]

@@ -1,4 +1,4 @@
-"""What a round is to the saves of one of its ranks."""
+"""What the checkpoint code needs to know about the current round."""
 
 from collections.abc import Callable, Set
 from contextlib import AbstractContextManager, nullcontext
@@ -13,21 +13,22 @@ Around = Callable[[], AbstractContextManager[None]]
 
 @dataclass(frozen=True, slots=True)
 class RoundContext:
-    """rank, world_size: in this round.
-    epoch, round: as in the `SaveId` of each of its saves.
-    function: which of the job's resilient functions (0, 1, ...) it is a round of.
-    resume: the save to restore; None if there is none.
-    store: connects to the round's store, for ranks to agree; None: there is none.
-    section: put around a save, whose time is told apart.
-    atomic: put around what an interrupt must not tear: it waits for the end.
-    pause: put around what waits for others, at most so many seconds: that is no hang.
-    cancelled: saves of this round that cannot be complete, since another rank did not save them; another thread adds to
-        it.
-    called: is told the step of each call of `save`, also of one that is then skipped.
-    must_save: whether all ranks leave after a step, and so save it. May wait until they have agreed.
-    is_last: the same, as far as it is known.
-    faults: how often the job has failed so far.
-    group: the numbers that these ranks have in torch.distributed's world, by rank, where that is a greater one.
+    """One rank's view of a round, with hooks into the runtime.
+
+    rank, world_size: their values in this round.
+    epoch, round: as in the `SaveId` of the round's checkpoints.
+    function: the index of the resilient function that is running.
+    resume: the checkpoint to restore, or None.
+    store: connects to the round's store; None if there is no store.
+    section: wraps a save, so that its time is accounted separately.
+    atomic: wraps code that must not be interrupted; an interrupt is deferred until it ends.
+    pause: wraps a wait of at most the given seconds, which must not count as a hang.
+    cancelled: checkpoints that cannot complete because another rank skipped them. Another thread adds to the set.
+    called: receives the step of every call of `save`, even one that is skipped.
+    must_save: whether the job stops after a step, which must then be saved. May wait for the ranks to agree.
+    is_last: like `must_save`, but answers from current knowledge without waiting.
+    faults: the job's fault rate so far.
+    group: the global rank of each rank here, if these ranks are a subgroup.
     """
 
     rank: int

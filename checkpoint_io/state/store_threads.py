@@ -39,12 +39,12 @@ class StoreThreads:
         self.over = threading.Event()
         self._threads: list[threading.Thread] = []
         self._connections: list[tuple[int, int]] = []
-        """Descriptors of stores, and the inodes of their sockets: a descriptor may be another file's by and by."""
+        """The descriptor and inode of each store socket. The inode detects a descriptor that has been reused."""
         self._connecting: set[threading.Thread] = set()
         self._wakeups: list[threading.Event] = []
 
     def start(self, thread: threading.Thread) -> None:
-        # Listed first: an interrupt may come at any time, and one that runs must not be missed at the end.
+        # Register first, so that an interrupt cannot leave a running thread that `end` does not know.
         self._threads.append(thread)
         thread.start()
 
@@ -54,13 +54,13 @@ class StoreThreads:
             event.set()
 
     def connect(self, connect: Callable[[], Store], until: float = inf) -> BetweenForks | None:
-        """The store; None if the round is over first. A try is short, and the store may come late: it is repeated.
+        """Connect to the store, retrying because it may start late. Return None if the round ends first.
 
-        Raises RuntimeError if a try fails after `until`.
+        Raises RuntimeError if an attempt fails after `until`.
         """
         store = None
-        # The thread looks at `over` after it is noted here and after it is not any more; `end` does it the other way
-        # round. So one that is not waited for never uses the store.
+        # This thread checks `over` after joining `_connecting` and again after leaving it; `end` sets `over` before it
+        # reads `_connecting`. So a thread that `end` does not wait for never uses the store.
         self._connecting.add(threading.current_thread())
         try:
             while store is None and not self.over.is_set():
@@ -78,15 +78,15 @@ class StoreThreads:
         return store
 
     def _note_connection(self, store: object) -> None:
-        """Torch has no way to close a store's connection, but says which it is."""
+        """Record the store's socket. torch cannot close a connection, but the store's repr shows the descriptor."""
         for descriptor in map(int, re.findall(r"\bfd=(\d+)", repr(store))):
             with suppress(OSError):
                 self._connections.append((descriptor, os.fstat(descriptor).st_ino))
 
     def end(self, hang_up_s: float = HANG_UP_S) -> bool:
-        """Let the threads end, and wait for that; False if one is stuck in the client.
+        """Stop the threads and wait for them. Return False if one is stuck in the store's client.
 
-        hang_up_s: after so long the connections are shut down.
+        hang_up_s: how long to wait before shutting down the connections.
         """
         self.over.set()
         for event in self._wakeups:
@@ -104,8 +104,8 @@ class StoreThreads:
 
 
 def _join(threads: list[threading.Thread], within_s: float) -> bool:
-    """Whether all have ended by then. One that has not begun to run is not waited for, and cannot be: it sees first of
-    all that the round is over."""
+    """Join the threads, and return whether all ended in time. A thread that has not started cannot be joined, and need
+    not be: it first checks whether the round is over."""
     until = monotonic() + within_s
     for thread in threads:
         if thread is not threading.current_thread() and thread.is_alive():
@@ -114,7 +114,7 @@ def _join(threads: list[threading.Thread], within_s: float) -> bool:
 
 
 _left_to_try: list[threading.Thread] = []
-"""Threads of rounds that are over."""
+"""Threads that were still connecting when their rounds ended."""
 
 
 def await_tries() -> bool:

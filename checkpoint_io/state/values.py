@@ -1,13 +1,13 @@
-"""Values that are no tensors: pickled as torch.save does it, and read back by what is in them.
+"""Pickles non-tensor values as torch.save does, and unpickles them safely.
 
-What common harmless types make is *data*: it is read from any folder, whoever wrote it. What else is in a pickle (a
-class of the user's, a function) is code: unpickling it calls what its writer chose, so it takes trust in the writer.
+A value made only of common harmless types is *data*, and is read from any checkpoint. Anything else, such as a user's
+class or a function, is code: unpickling it calls whatever its writer chose, so the writer must be trusted.
 
 Rules:
-1. The list of what is data is here, by exact module and name, and the same list says at the save what is none.
-2. Reading data calls nothing but what is on the list, and changes nothing but what it has made itself: no class and no
-   member of an enum gets an attribute. Nothing is imported for it but the libraries of the list.
-3. An enum of the program's own is data where the program has it: a member is looked up, never made.
+1. One allowlist, by exact module and name, defines data for both saving and restoring.
+2. Reading data calls only what is on the allowlist, and changes only objects that it created, never a class or an enum
+   member. It imports only the libraries on the allowlist.
+3. The program's own enums are data if they are already imported. Members are looked up, never created.
 """
 
 import argparse
@@ -41,13 +41,13 @@ _Archive: Any = getattr(import_module("torch._C"), "PyTorchFileReader")  # noqa:
 _SCALARS = frozenset({int, float, bool, str, type(None)})
 _CACHE_LIMIT = 4096
 _CACHED_ENTRIES = 1000
-"""Of a list or a tuple."""
+"""The maximum length of a list or tuple whose pickle is cached."""
 _CACHED_TEXT = 2000
-"""Characters of a value that is worth remembering: texts that change at each save would pile up."""
+"""The maximum repr length of a cached value. Long texts that change at each save would fill the cache."""
 
 
 class NotData(Exception):
-    """There is more than data in it. names: of what is none, as `module.name`."""
+    """The pickle contains more than data. `names` lists the offending objects as `module.name`."""
 
     def __init__(self, names: Iterable[str]) -> None:
         self.names = tuple(names)
@@ -55,21 +55,21 @@ class NotData(Exception):
 
 
 class NoValue(Exception):
-    """It cannot be read. The text says why."""
+    """The value cannot be read. The message says why."""
 
 
-# ---- what is data -----------------------------------------------------------------------------------------------
+# ---- the allowlist ----------------------------------------------------------------------------------------------
 
 
 def _latin1(text: str, encoding: str) -> bytes:
-    """How pickle's protocol 2 writes bytes: by `_codecs.encode`, of which only this use is known here."""
+    """Replace `_codecs.encode`, allowing only the call with which pickle protocol 2 encodes bytes."""
     if encoding not in ("latin1", "latin-1"):
         raise NotData([f"_codecs.encode with the codec {encoding!r}"])
     return text.encode("latin1")
 
 
 def _of(kinds: Iterable[type], *modules: str) -> dict[tuple[str, str], object]:
-    """Classes by module and name; `modules` are where other Python versions have them."""
+    """Index classes by module and name. `modules` are their locations in other Python versions."""
     kinds = list(kinds)
     return {(module, kind.__name__): kind for kind in kinds for module in (kind.__module__, *modules)}
 
@@ -88,13 +88,13 @@ _PLAIN: dict[tuple[str, str], object] = {
     **_of([torch.Size, torch.device]),
 }
 _BY_STATE = (argparse.Namespace, types.SimpleNamespace, uuid.UUID, collections.OrderedDict, torch.Tensor)
-"""Of these, and of NumPy's arrays and dtypes, an object may be given a state."""
+"""The types whose state a pickle may set, in addition to NumPy's arrays and dtypes."""
 _ARRAYS = ("numpy._core.multiarray", "numpy.core.multiarray")
 
 
 @cache
 def _of_torch() -> dict[tuple[str, str], object]:
-    """What torch's own restricted unpickler takes: how tensors are put together."""
+    """Return torch's entries in the allowlist of its weights-only unpickler, which rebuild tensors."""
     unpickler: Any = import_module("torch._weights_only_unpickler")
     listed: dict[str, object] = getattr(unpickler, "_get_allowed_globals", dict)()
     found = {(name.rpartition(".")[0], name.rpartition(".")[2]): each for name, each in listed.items()}
@@ -127,7 +127,7 @@ def _numpy() -> Any:
 
 
 def _enum_of(module: str, name: str) -> type[enum.Enum] | None:
-    """An enum that the program has already; nothing is imported for it."""
+    """Return the enum with this name if its module is already imported, or None."""
     home = sys.modules.get(module)
     try:
         found = reduce(getattr, name.split("."), cast("Any", home))
@@ -137,7 +137,7 @@ def _enum_of(module: str, name: str) -> type[enum.Enum] | None:
 
 
 def _known(module: str, name: str) -> object | None:
-    """What is meant by a name on the list; None for any other name."""
+    """Resolve a name on the allowlist, or return None for any other name."""
     found = _PLAIN.get((module, name))
     if found is None:
         found = _of_torch().get((module, name))
@@ -152,11 +152,11 @@ def _known(module: str, name: str) -> object | None:
 
 
 class _Written(pickle.Pickler):
-    """A pickler that sees which classes and functions it names. Objects of the plain built-in types pass it by."""
+    """A pickler that records the classes and functions that are not data. Plain built-in types bypass the hook."""
 
     foreign: set[str]
     outer: set[str]
-    """Classes in which enums were met: such a one is named only to get at the enum."""
+    """Classes that contain a pickled enum. The pickle names them only to reach the enum."""
 
     def reducer_override(self, obj: Any, /) -> Any:
         if isinstance(obj, enum.Enum):
@@ -170,7 +170,7 @@ class _Written(pickle.Pickler):
 
     def _see(self, what: Any) -> None:
         module, name = str(what.__module__), str(what.__qualname__)
-        # A class inside of another is named by `getattr`, which the reader takes for an enum only.
+        # A nested class is pickled through `getattr`, which the reader allows only for enums.
         if _known(module, name) is None and what is not getattr and what is not _encode:
             self.foreign.add(f"{module}.{name}")
 
@@ -187,7 +187,7 @@ _cache: dict[tuple[type, str], bytes] = {}
 
 
 def _is_simple(value: object) -> bool:
-    """Whether its text says all about it. Not if there are lists in it: two of them may be one and the same."""
+    """Whether the value's repr identifies it. That excludes nested lists, which may alias each other."""
     kind = type(value)
     if kind is list or kind is tuple:
         entries = cast("list[object]", value)
@@ -196,9 +196,9 @@ def _is_simple(value: object) -> bool:
 
 
 def dump(value: object) -> tuple[bytes, frozenset[str]]:
-    """torch.save's bytes of a value, and what in it is no data. Raises whatever pickling it does."""
+    """Return a value's torch.save bytes, and the names in it that are not data. Pickling errors propagate."""
     if _is_simple(value):
-        # Hundreds of hyperparameters at every save. By text: 0.0 and -0.0 are equal.
+        # Every save has hundreds of hyperparameters. The key is the repr, because 0.0 == -0.0.
         key = type(value), repr(value)
         if len(key[1]) > _CACHED_TEXT:
             return _dump(value)
@@ -211,7 +211,7 @@ def dump(value: object) -> tuple[bytes, frozenset[str]]:
 
 
 def dump_each(values: Mapping[str, object]) -> tuple[dict[str, bytes], dict[str, frozenset[str]]]:
-    """`dump` of each value; and by name what is no data, where there is such. Raises TypeError."""
+    """Return each value's bytes, and for values that need trust the names that are not data. Raises TypeError."""
     dumped: dict[str, bytes] = {}
     foreign: dict[str, frozenset[str]] = {}
     for name in values:
@@ -240,7 +240,7 @@ def _dump(value: object) -> tuple[bytes, frozenset[str]]:
 
 
 class _Unknown:
-    """A name that is not on the list. It may yet turn out to lead to an enum inside of it."""
+    """A placeholder for a name that is not on the allowlist. It may still lead to a nested enum."""
 
     def __init__(self, module: str, name: str) -> None:
         self.module = module
@@ -256,7 +256,7 @@ _BUILD = _STEPS[pickle.BUILD[0]]
 
 
 class _DataUnpickler(_Unpickler):  # pyright: ignore[reportUntypedBaseClass]
-    """The one written in Python, whose steps can be checked one by one."""
+    """A restricted unpickler, based on the pure-Python one so that each opcode can be checked."""
 
     def __init__(self, file: Any, **options: Any) -> None:
         _Unpickler.__init__(self, file, **options)
@@ -265,14 +265,14 @@ class _DataUnpickler(_Unpickler):  # pyright: ignore[reportUntypedBaseClass]
 
     def load(self) -> Any:
         found: Any = _Unpickler.load(self)
-        # What is still there now is in the value.
+        # Drop the unpickler's references, so that any placeholder still alive is part of the value.
         self.memo = self.stack = self.metastack = None
         if names := [str(each) for known in self._unknown if (each := known()) is not None]:
             raise NotData(names)
         return found
 
     def find_class(self, module: str, name: str) -> Any:
-        if self.proto < 3:  # as Python 2 called it
+        if self.proto < 3:  # translate Python 2 names
             if (module, name) in NAME_MAPPING:
                 module, name = NAME_MAPPING[module, name]
             elif module in IMPORT_MAPPING:
@@ -309,7 +309,7 @@ class _DataUnpickler(_Unpickler):  # pyright: ignore[reportUntypedBaseClass]
         return function(*given)
 
     def _inside(self, given: tuple[Any, ...]) -> Any:
-        """A class inside of a class: only for an enum. All else of that kind is not ours to look at."""
+        """Resolve a `getattr` call, which is allowed only to reach a nested enum."""
         outer, name = given if len(given) == 2 else (None, "")
         if not isinstance(outer, _Unknown) or not isinstance(name, str):
             raise NotData([f"getattr of {outer}"])
@@ -353,7 +353,7 @@ class _DataUnpickler(_Unpickler):  # pyright: ignore[reportUntypedBaseClass]
 
 
 def _is_sound(dtype: Any) -> bool:
-    """A dtype made from a forged state may have fields outside of its items, and read other memory through them."""
+    """Whether a dtype's fields are in bounds. A forged dtype could otherwise read other memory."""
     base = dtype.base
     if base is not dtype:
         return dtype.itemsize == base.itemsize * reduce(operator.mul, dtype.shape, 1) and _is_sound(base)
@@ -364,7 +364,7 @@ def _is_sound(dtype: Any) -> bool:
 
 
 def _member(kind: type[enum.Enum], given: tuple[Any, ...]) -> enum.Enum:
-    """By its value, without a call of what the enum's class defines."""
+    """Look up an enum member by value, without running code of the enum's class."""
     if len(given) == 1:
         for each in kind.__members__.values():
             if type(each.value) is type(given[0]) and each.value == given[0]:
@@ -382,11 +382,11 @@ _DATA: Any = types.SimpleNamespace(Unpickler=_DataUnpickler, load=_no_load, __na
 
 
 def as_data(data: bytes) -> object:
-    """The value, if it is nothing but data. Raises NotData; NoValue if it cannot be read."""
+    """Unpickle a value that is only data. Raises NotData if it is more, and NoValue if it cannot be read."""
     try:
         return torch.load(io.BytesIO(data), map_location="cpu", weights_only=True)
     except pickle.UnpicklingError:
-        pass  # torch knows fewer types than we do
+        pass  # torch's allowlist is shorter than ours
     except Exception as error:
         raise NoValue(f"cannot be read: {type(error).__name__}: {error}") from error
     if not _is_archive(data):
@@ -394,7 +394,7 @@ def as_data(data: bytes) -> object:
     try:
         return torch.load(io.BytesIO(data), map_location="cpu", weights_only=False, pickle_module=_DATA)
     except NotData:
-        # It ends at the first; a message should name all.
+        # Unpickling stops at the first offending name, but the message should list all.
         raise NotData(foreign_in(data) or ("something unknown",)) from None
     except NoValue:
         raise
@@ -403,7 +403,7 @@ def as_data(data: bytes) -> object:
 
 
 def as_object(data: bytes) -> object:
-    """The value, whatever unpickling it calls. Raises NoValue."""
+    """Unpickle a value without restrictions. Raises NoValue."""
     try:
         return torch.load(io.BytesIO(data), map_location="cpu", weights_only=False)
     except Exception as error:
@@ -411,8 +411,7 @@ def as_object(data: bytes) -> object:
 
 
 def _is_archive(data: bytes) -> bool:
-    """Whether it is what torch.save writes today; torch.load also runs programs of TorchScript, and reads older
-    pickles."""
+    """Whether the bytes are a current torch.save archive. torch.load would also accept TorchScript and old pickles."""
     try:
         with zipfile.ZipFile(io.BytesIO(data)) as members:
             names = [name.rpartition("/")[2] for name in members.namelist()]
@@ -422,7 +421,7 @@ def _is_archive(data: bytes) -> bool:
 
 
 def foreign_in(data: bytes) -> tuple[str, ...]:
-    """What a value's pickle names that is no data."""
+    """Return the names in a value's pickle that are not on the allowlist."""
     found: dict[str, None] = {}
     try:
         reader: Any = _Archive(io.BytesIO(data))
@@ -433,6 +432,6 @@ def foreign_in(data: bytes) -> tuple[str, ...]:
                 if _known(module, name) is None and (module, name) != ("builtins", "getattr"):
                     found[f"{module}.{name}"] = None
     except Exception:
-        # It only makes a message better.
+        # The result only improves an error message.
         pass
     return tuple(found)

@@ -1,1 +1,1 @@
-"""The process that writes the shards of one rank. It has no torch."""
+"""The process that writes one rank's shards. It does not import torch."""

@@ -1,11 +1,10 @@
-"""What a trainer and its writer process say to each other, and how it is put on their socket.
+"""Messages between a trainer and its writer process, and their encoding.
 
-The socket is of SOCK_SEQPACKET: one packet is one message, whole or not at all, and each side learns at once when the
-other is gone. A packet is small. A message that is not (a layout of thousands of tensors, large Python values) goes in
-a memfd that is passed with a packet, as the images are: so sending never waits for a reader, who may hang on a frozen
-disk.
+The socket is SOCK_SEQPACKET, so each message is atomic, and each side notices at once when the other is gone. A large
+message (a layout of thousands of tensors, large Python values) goes in a memfd that is passed with a small packet.
+Sending therefore never waits for the receiver, which may be blocked on a frozen disk.
 
-Times are of CLOCK_MONOTONIC, which both processes share.
+Times use CLOCK_MONOTONIC, which both processes share.
 """
 
 import os
@@ -20,33 +19,32 @@ from ...protocol.messages.log_line import LogLine
 from ..format.sidecar import Item
 
 PACKET_LIMIT = 32 << 10
-"""Bytes of the largest packet; longer messages go in a memfd."""
+"""The maximum packet size in bytes. Longer messages go in a memfd."""
 MESSAGE_LIMIT = 1 << 30
-"""Bytes of the largest message."""
+"""The maximum message size in bytes."""
 WHY_LIMIT = 4_000
-"""Characters of a text that says why."""
+"""The maximum length of an error message in characters."""
 
 T = TypeVar("T")
 
 Value = tuple[str, tuple[str | int, ...], bytes]
-"""A value that is no tensor: its flattened name, the keys that lead to it, and torch.save's bytes of it."""
+"""A non-tensor value: its flattened name, the keys that lead to it, and its torch.save bytes."""
 
 
 class BadWriterPacket(ValueError):
-    """A message that cannot be sent, or bytes that are none."""
+    """A message is too large or cannot be decoded."""
 
 
 # ---- to the writer --------------------------------------------------------------------------------------------
 
 
 class UseLayout(msgspec.Struct, frozen=True, tag="layout"):
-    """What an image holds. Sent before the first save that names `layout`; the newest LAYOUTS are remembered.
+    """Describes a staging buffer's contents. Sent before the first checkpoint that uses the layout.
 
-    layout: its number.
-    items: of file 0, the rank's share first.
-    share: how many of them are its share.
-    share_bytes: of the image's part that holds these.
-    size: bytes of the image's part that holds all.
+    layout: the layout's id. The writer remembers the newest LAYOUTS.
+    items: the items of file 0, starting with the rank's share.
+    share, share_bytes: the number of items in the share, and their size in the buffer.
+    size: the size of all items in the buffer, in bytes.
     held, writers: see `Sidecar`.
     hashed, shareable, structure: see `Layout`.
     atomic: the local tier also stores the items that other ranks write.
@@ -66,22 +64,22 @@ class UseLayout(msgspec.Struct, frozen=True, tag="layout"):
 
 
 class UseImage(msgspec.Struct, frozen=True, tag="image"):
-    """From now on `image` is the memory behind the descriptor that comes with this."""
+    """Registers the descriptor that accompanies this message as staging buffer number `image`."""
 
     image: int
     size: int
 
 
 class WriteSave(msgspec.Struct, frozen=True, tag="write", omit_defaults=True):
-    """Write what `image` and `values` hold now. The image is not touched until it is released.
+    """Asks for a shard to be written. The rank does not change the staging buffer until it is released.
 
-    layout, image: numbers that the process was told before.
-    began: when `save` was called.
-    deadline_s: from then on, for all tiers.
-    local_dir, durable_dir: the folders that hold the saves of each tier; at least one is given.
-    home: the folder that has the key.
-    seal: whether there is something among the values that a reader has to trust.
-    node: whose local tier it is.
+    layout, image: the ids of a layout and a staging buffer that were sent earlier.
+    began: the time at which `save` was called.
+    deadline_s: the timeout for all tiers, counted from `began`.
+    local_dir, durable_dir: the directory of each tier; at least one is given.
+    home: the directory with the key for sealing.
+    seal: whether any value needs the reader's trust.
+    node: the name of this node.
     function: see `Sidecar`.
     """
 
@@ -102,20 +100,20 @@ class WriteSave(msgspec.Struct, frozen=True, tag="write", omit_defaults=True):
 
     @property
     def tiers(self) -> tuple[Tier, ...]:
-        """In the order in which they are written."""
+        """The tiers to write, in write order."""
         given = ((Tier.LOCAL, self.local_dir), (Tier.DURABLE, self.durable_dir))
         return tuple(tier for tier, folder in given if folder is not None)
 
 
 class Abandon(msgspec.Struct, frozen=True, tag="abandon"):
-    """Drop every save that is not of this epoch and round: what is unfinished of it is removed."""
+    """Cancels all checkpoints of other epochs and rounds, and removes their unfinished files."""
 
     epoch: int
     round: int
 
 
 class DropSave(msgspec.Struct, frozen=True, tag="drop"):
-    """Drop this save, if it is not done: what is unfinished of it is removed, and its image is released."""
+    """Cancels a checkpoint unless it is done: its unfinished files are removed, and its staging buffer is released."""
 
     save: SaveId
 
@@ -131,7 +129,7 @@ class AssignWriters(msgspec.Struct, frozen=True, tag="assign"):
 
 
 class Large(msgspec.Struct, frozen=True, tag="large"):
-    """The message is in the memfd that comes with this."""
+    """Stands in for a large message, which is in the accompanying memfd."""
 
     size: int
 
@@ -140,16 +138,16 @@ class Large(msgspec.Struct, frozen=True, tag="large"):
 
 
 class WriterReady(msgspec.Struct, frozen=True, tag="ready"):
-    """The process runs."""
+    """The writer process has started."""
 
 
 class Written(msgspec.Struct, frozen=True, tag="written"):
     """The shard is durable on `tier`.
 
-    nbytes: of its data.
-    digest: of its sidecar.
-    seconds: since `WriteSave.began`.
-    told: the agent knows it already.
+    nbytes: the size of its data.
+    digest: the digest of its sidecar.
+    seconds: the time since `WriteSave.began`.
+    told: whether the writer has already reported this to the agent.
     """
 
     save: SaveId
@@ -161,7 +159,7 @@ class Written(msgspec.Struct, frozen=True, tag="written"):
 
 
 class Failed(msgspec.Struct, frozen=True, tag="failed"):
-    """The shard is not on `tier` and nothing of it is left there, unless `why` says so."""
+    """The shard could not be written to `tier`. No files are left, unless `why` names them."""
 
     save: SaveId
     tier: Tier
@@ -177,14 +175,14 @@ class Damaged(msgspec.Struct, frozen=True, tag="damaged"):
 
 
 class ImageReleased(msgspec.Struct, frozen=True, tag="released"):
-    """Nobody reads the image of `save` for it any more."""
+    """The writer has finished reading the staging buffer of `save`."""
 
     save: SaveId
     image: int
 
 
 class Hashed(msgspec.Struct, frozen=True, tag="hashed"):
-    """The checksums and sizes of the shareable items of a save. The writer now waits for `AssignWriters`.
+    """The checksums and sizes of a shard's shareable items. The writer now waits for `AssignWriters`.
 
     wait_s: how long the rank may wait for the checksums of the other ranks.
     """
@@ -199,7 +197,7 @@ ToWriter = UseLayout | UseImage | WriteSave | Abandon | DropSave | AssignWriters
 FromWriter = WriterReady | Written | Failed | Damaged | ImageReleased | LogLine | Hashed
 
 LAYOUTS = 4
-"""Layouts that each side remembers."""
+"""The number of layouts that each side remembers."""
 
 _encoder = msgspec.msgpack.Encoder()
 _to_writer: msgspec.msgpack.Decoder[ToWriter] = msgspec.msgpack.Decoder(cast(Any, ToWriter))
@@ -241,10 +239,10 @@ def _send_packet(end: socket.socket, packet: bytes, descriptor: int) -> None:
 
 
 def receive_order(end: socket.socket) -> tuple[ToWriter, int] | None:
-    """The next message to the writer, with its descriptor or -1; None at the end. The caller closes the descriptor."""
+    """Return the next message to the writer and its descriptor (or -1), or None at EOF. The caller must close it."""
     try:
         packet, descriptors, _, _ = socket.recv_fds(end, PACKET_LIMIT, 1, socket.MSG_CMSG_CLOEXEC)
-    except ConnectionError:  # it died with something of ours unread
+    except ConnectionError:  # the rank died with replies unread
         return None
     if not packet:
         return None
@@ -259,7 +257,7 @@ def receive_order(end: socket.socket) -> tuple[ToWriter, int] | None:
 
 
 def receive_reply(end: socket.socket) -> FromWriter | None:
-    """The next message from the writer; None at the end. Raises BlockingIOError where there is none yet."""
+    """Return the next message from the writer, or None at EOF. Raises BlockingIOError if none has arrived."""
     packet, descriptors, _, _ = socket.recv_fds(end, PACKET_LIMIT, 1)
     try:
         reply = _decode(_from_writer, packet) if packet else None

@@ -1,22 +1,21 @@
-"""The writer process of one rank: it writes what the rank's images hold, while the rank trains on.
+"""The writer process of one rank: writes the rank's staging buffers to disk while training continues.
 
 Rules:
-- It imports nothing heavy, knows no torch and no process group, and outlives the rounds of its rank.
-- The main thread only reads the socket. One thread writes the local tier, another the durable one, each in the order
-  in which the saves came: a slow durable tier never holds up a local write.
-- Before a save is written, its plain tensors are hashed, so that replicas are written once (`saving/replicas.py`).
-- An image is released as early as can be: once the local copy is written, the durable one is made from that copy,
-  each chunk verified on the way.
-- A save that is dropped is out of the way at once: one that waits for its turn does not wait any longer, and one that
-  is being written ends with its present chunk. Of each tier that a save was to go to there is an answer in any case.
-- An error on one tier is that tier's alone. On the durable tier, one that may pass is tried again until the deadline,
-  or until a newer save waits for its turn.
-- What it has written it tells the rank's agent itself, if there is one: the rank may freeze or die at any moment, and
-  the save is complete all the same.
-- It ends when its socket does: what is unfinished is removed. It stays in the session and process group of its rank,
-  whose end is its own, but the signals that ask a job to stop are not for it: a Ctrl-C must not tear a save.
-- It is not niced. Where trainers use every core, a save that gives way to them takes longer, and was seen to cost them
-  up to twice as much in all: what all ranks wait for at each step is the slowest of them.
+- The process imports nothing heavy, uses neither torch nor a process group, and outlives rounds.
+- The main thread only reads the socket. One thread writes the local tier and another the durable tier, each in arrival
+  order, so a slow durable tier never delays a local write.
+- Plain tensors are hashed before they are written, so that replicas are written once (`saving/replicas.py`).
+- A staging buffer is released as soon as the local shard is written. The durable shard is copied from the local one,
+  and each chunk is verified on the way.
+- A cancelled checkpoint leaves the queue at once, or stops after the current chunk. Every tier still gets a result.
+- An error affects only its tier. A transient error on the durable tier is retried until the deadline, or until a newer
+  checkpoint is waiting.
+- Written shards are reported directly to the agent, if there is one, so a checkpoint completes even if the rank freezes
+  or dies.
+- The process exits on socket EOF, after removing unfinished files. It stays in its rank's session and process group, so
+  it is killed with the rank, but it ignores stop signals: Ctrl-C must not tear a checkpoint.
+- The process is not niced. When trainers use every core, a niced write takes longer, and measured up to twice the total
+  cost, because every step waits for the slowest rank.
 """
 
 import mmap
@@ -76,10 +75,10 @@ from .shard_file import (
 
 IGNORED = (signal.SIGHUP, signal.SIGINT, signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR2)
 STOP_LIMIT_S = 5.0
-"""How long the end waits for the threads to remove what is unfinished."""
+"""How long the exit waits for the threads to remove unfinished files."""
 FIRST_PAUSE_S = 1.0
 LONGEST_PAUSE_S = 30.0
-"""Between two tries of a durable write."""
+"""Bounds of the pause between retries of a durable write."""
 GATHER_S = 5.0
 """How long a rank waits for the checksums of slower ranks, in addition to the time that its own hashing took."""
 GATHER_SHARE = 0.1
@@ -87,7 +86,7 @@ GATHER_SHARE = 0.1
 
 
 class Dropped(Exception):
-    """Nobody wants the save any more."""
+    """The checkpoint was cancelled."""
 
 
 class Late(Exception):
@@ -95,16 +94,16 @@ class Late(Exception):
 
 
 class SaveTask:
-    """One save. Given from thread to thread, changed by one at a time; `dropped` is set by the main thread."""
+    """One shard to write. Only one thread works on it at a time; the main thread sets `dropped`."""
 
     def __init__(self, order: WriteSave, layout: UseLayout, image: memoryview) -> None:
         self.order = order
         self.due = order.began + order.deadline_s
         self.dropped = False
         self.unanswered = list(order.tiers)
-        """Tiers of which the rank has not been told what became of them."""
+        """The tiers whose result has not been sent to the rank."""
         self.copy: Copy | None = None
-        """From which the durable tier is written once the image is released."""
+        """The local file from which the durable tier is written once the staging buffer is released."""
         self.key: bytes | None = None
         self.writers: tuple[int, ...] | None = None
         """The rank's answer to `Hashed`. Set by the main thread."""
@@ -127,12 +126,12 @@ class SaveTask:
         return self._image
 
     def copy_from(self, local: WrittenShard, buffer: bytearray) -> None:
-        """From now on the durable tier is written from the local one's file, which stays open."""
+        """Open the local shard's file, and use it as the source for the durable tier."""
         path = os.path.join(self.folder(Tier.LOCAL), data_name(self.order.rank, 0))
         self.copy = Copy(path, local.files[0], self.contents.share_bytes, buffer)
 
     def forget_image(self) -> bool:
-        """Whether it was not forgotten before."""
+        """Drop the reference to the staging buffer. Return False if it was already dropped."""
         held, self._image = self._image is not None, None
         return held
 
@@ -150,16 +149,16 @@ class SaveTask:
 
 
 class ShardWriter:
-    """All saves of this process, and the threads that write them."""
+    """The pending shards of this process, and the threads that write them."""
 
     def __init__(self, end: socket.socket, agent: socket.socket | None) -> None:
-        """agent: the rank's socket to its agent, which the rank uses, too; None if it has none."""
+        """agent: the socket to the agent, shared with the rank; None if there is no agent."""
         self._end = end
         self._agent = agent
         self._layouts: dict[int, UseLayout] = {}
         self._images: dict[int, memoryview] = {}
         self._news = threading.Condition()
-        """Guards what follows; told of new tasks, dropped ones and the end."""
+        """Guards the fields below. Notified of new tasks, cancelled tasks and shutdown."""
         self._queues: dict[Tier, deque[SaveTask]] = {Tier.LOCAL: deque(), Tier.DURABLE: deque()}
         self._tasks: list[SaveTask] = []
         self._ended = False
@@ -171,7 +170,7 @@ class ShardWriter:
         ]
 
     def run(self) -> None:
-        """Until the rank closes the socket."""
+        """Serve requests until the rank closes the socket."""
         for thread in self._threads:
             thread.start()
         self._say(WriterReady())
@@ -228,7 +227,7 @@ class ShardWriter:
         task = SaveTask(order, layout, image)
         with self._news:
             self._tasks.append(task)
-            # Those without a local copy pass by there as well: so the durable tier sees them in order.
+            # Durable-only tasks pass through the local queue too, so that they reach the durable tier in order.
             self._queues[Tier.LOCAL].append(task)
             self._news.notify_all()
 
@@ -243,7 +242,7 @@ class ShardWriter:
         with self._news:
             for task in self._tasks:
                 task.dropped = task.dropped or is_unwanted(task.order.save)
-            # Those that no thread has in its hands: what stands before them on a disk may take long.
+            # Finish queued tasks here, because the write ahead of them may take long.
             waiting = [task for queue in self._queues.values() for task in queue if task.dropped]
             for queue in self._queues.values():
                 for task in waiting:
@@ -257,11 +256,11 @@ class ShardWriter:
         try:
             send(self._end, encode(reply))
         except OSError:
-            # The rank is gone: the main thread sees it too.
+            # The rank is gone, which the main thread notices too.
             pass
 
     def _tell_agent(self, order: WriteSave, written: Written) -> bool:
-        """False if the rank has to tell it."""
+        """Report a written shard to the agent. Return False if the rank must report it instead."""
         if self._agent is None:
             return False
         tier, node = written.tier, order.node if written.tier is Tier.LOCAL else ""
@@ -350,7 +349,7 @@ class ShardWriter:
         self._finish(task)
 
     def _wait_to_retry(self, task: SaveTask, pause: float) -> str:
-        """Empty when it is time for the next try, else why there is none."""
+        """Wait for the next retry and return an empty string, or return the reason for giving up."""
         until = monotonic() + pause
         if until >= task.due:
             return f"the timeout of {task.order.deadline_s:g} s expires before the next try"
@@ -360,7 +359,7 @@ class ShardWriter:
             return f"superseded by {queue[0].order.save}" if queue and not task.dropped else ""
 
     def _write(self, task: SaveTask, tier: Tier) -> ShardUnwritable | None:
-        """Write once. An error is returned, and not told yet; a shard, or what can never become one, is told."""
+        """Make one attempt to write the shard. Report success here, but return an error for the caller to report."""
         order = task.order
         self._find_key(task)
         try:
@@ -384,7 +383,7 @@ class ShardWriter:
         return None
 
     def _find_key(self, task: SaveTask) -> None:
-        """Asked for at every save: the folder may have been made anew."""
+        """Load or create the sealing key. Done for every checkpoint, because the directory may have been recreated."""
         home = task.order.home
         if not task.order.seal or home is None or task.key is not None:
             return
@@ -400,7 +399,7 @@ class ShardWriter:
                 self._say(LogLine("checkpoints", clip(text, WHY_LIMIT), "warning"))
 
     def _finish(self, task: SaveTask, why: str = GIVEN_UP) -> None:
-        """Nothing more is done for it."""
+        """Fail the task's remaining tiers, and release its resources."""
         for tier in list(task.unanswered):
             self._fail(task, tier, why)
         self._release(task)
@@ -419,17 +418,17 @@ class ShardWriter:
 
 
 def main(descriptor: int, agent: int) -> None:
-    """Serve the rank at the other end of the socket `descriptor`. agent: its socket to its agent, -1 if it has none."""
+    """Serve the rank on the socket `descriptor`. `agent` is the rank's socket to its agent, or -1."""
     for number in IGNORED:
         signal.signal(number, signal.SIG_IGN)
-    # Whoever started this kept them from it until they are ignored.
+    # The parent blocked these signals, so that none could arrive before they are ignored.
     signal.pthread_sigmask(signal.SIG_SETMASK, ())
     try:
         ShardWriter(socket.socket(fileno=descriptor), socket.socket(fileno=agent) if agent >= 0 else None).run()
     except BaseException:
         sys.stderr.write(f"perdure: checkpoint writer (pid {os.getpid()}): {traceback.format_exc()}")
         os._exit(1)
-    # A thread may be stuck in the kernel, and is not waited for.
+    # Do not wait for threads, which may be stuck in the kernel.
     os._exit(0)
 
 

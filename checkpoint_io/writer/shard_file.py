@@ -1,14 +1,14 @@
-"""Writing one shard of a save to one folder, so that it is there as a whole or not at all.
+"""Writes one shard to one directory atomically.
 
 Rules:
-- Space is reserved before the first byte is written: a disk that is full says so at once.
-- A file has a temporary name until its bytes are synced. The sidecar comes last: without it nothing is a shard.
-- What an earlier attempt left under a name of ours is deleted and made anew, never written into: a process that is
-  stuck in the kernel may still hold the old file.
-- Whatever goes wrong, all files of the attempt are removed, and the error names the path, the cause and the sizes.
-- Each chunk is handed to the disk as soon as it is copied (sync_file_range), so that the final fsync has little left:
-  measured at 1.4 times the speed of one fsync at the end. Not where the disk's own work would take the trainer's core.
-- What is hashed is written while it still is in the core's cache: memory is what a trainer on the same node lacks.
+- Space is reserved before the first write, so a full disk fails at once.
+- A file has a temporary name until it is synced. The sidecar is renamed last; without it the files are not a shard.
+- Files of an earlier attempt are deleted rather than overwritten, because a process that is stuck in the kernel may
+  still have them open.
+- On any failure all files of the attempt are removed, and the error names the path, the cause and the sizes.
+- Writeback of each chunk starts at once (sync_file_range), which measured 1.4 times as fast as a single final fsync.
+  This is skipped if the disk's work would take the trainer's core.
+- Data is written while it is still in the CPU cache from hashing, which leaves memory bandwidth to the trainer.
 """
 
 import errno
@@ -24,15 +24,15 @@ from ..format.names import data_name, sidecar_name
 from ..format.sidecar import CHUNK, DataFile, digest_of
 
 PIECE = 256 << 10
-"""Hashed and written at once; it fits the second-level cache of any server's core."""
+"""Bytes hashed and written at a time. This fits in the L2 cache of any server core."""
 CORES_TO_OVERLAP = 3
-"""For the trainer, the writer, and whatever serves the disk. With two, to overlap cost a loop 83 to 110 ms for 256 MiB
-instead of 62, and the save was durable less than a tenth sooner."""
+"""The cores needed for early writeback: for the trainer, the writer and the disk driver. With two, it cost the training
+loop 83 to 110 ms per 256 MiB instead of 62, and made the checkpoint durable less than 10 % sooner."""
 _OUR_FOLDER_TRIES = 5
 
 
 class ShardUnwritable(Exception):
-    """The shard could not be written; nothing of it is left, unless the text says so. code: the errno, 0 if none."""
+    """The shard could not be written. No files are left unless the message names them. `code` is the errno, or 0."""
 
     def __init__(self, why: str, code: int = 0) -> None:
         super().__init__(why)
@@ -40,11 +40,11 @@ class ShardUnwritable(Exception):
 
 
 class DamagedCopy(Exception):
-    """The file that was to be copied no longer holds what was written to it."""
+    """The local file that was being copied is corrupt or unreadable."""
 
 
 class ByteSource(Protocol):
-    """Where the bytes of a file come from."""
+    """The source of a file's bytes."""
 
     @property
     def size(self) -> int: ...
@@ -55,7 +55,7 @@ class ByteSource(Protocol):
 
 
 class ByteMemory:
-    """The concatenation of buffers in memory, such as parts of an image."""
+    """The concatenation of buffers in memory, such as parts of a staging buffer."""
 
     def __init__(self, *parts: bytes | memoryview) -> None:
         self._parts = [memoryview(part) for part in parts]
@@ -76,9 +76,9 @@ class ByteMemory:
 
 
 class Copy:
-    """The first `size` bytes of a data file that was written before, verified as they are read.
+    """The first `size` bytes of an existing data file, verified as they are read.
 
-    The file is open from the start: its folder may be pruned before its turn comes.
+    The file is opened at once, because its directory may be pruned before the copy starts.
     """
 
     def __init__(self, path: str, written: DataFile, size: int, buffer: bytearray) -> None:
@@ -112,10 +112,7 @@ class Copy:
 
 
 class WrittenShard(NamedTuple):
-    """What was written.
-
-    digest: of the sidecar.
-    """
+    """The data files of a written shard, and the digest of its sidecar."""
 
     files: tuple[DataFile, ...]
     digest: bytes
@@ -132,9 +129,9 @@ def write_shard(
     sidecar: Callable[[tuple[DataFile, ...]], bytes],
     check: Callable[[], None],
 ) -> WrittenShard:
-    """Write the data files, number by number, and the sidecar that `sidecar` makes of them into `folder`.
+    """Write one data file per source into `folder`, and then the sidecar that `sidecar` builds for those files.
 
-    `check` is called between chunks; what it raises ends the attempt. Raises ShardUnwritable and DamagedCopy.
+    `check` is called between chunks, and may raise to end the attempt. Raises ShardUnwritable, DamagedCopy.
     """
     attempt = _Attempt(folder, check)
     try:
@@ -152,11 +149,11 @@ class _Attempt:
         self.at = folder
         """The path that is being worked on."""
         self.free: int | None = None
-        """Bytes, where that is what an error is about."""
+        """The free bytes on the file system at the start, for error messages."""
         self._folder = folder
         self._check = check
         self._files: list[str] = []
-        """To be removed if this does not succeed."""
+        """The files to remove on failure."""
         self._made_folder = False
 
     def write(
@@ -178,7 +175,7 @@ class _Attempt:
         return WrittenShard(files, digest_of(summary))
 
     def undo(self) -> str:
-        """Remove everything that was made; what cannot be removed is named, for the end of an error's text."""
+        """Remove everything that this attempt created. Return a suffix for the error that names any files left."""
         left: list[str] = []
         for path in reversed(self._files):
             try:
@@ -192,7 +189,7 @@ class _Attempt:
                 os.rmdir(self._folder)
         return f"; left behind: {', '.join(left)}" if left else ""
 
-    # ---- folders --------------------------------------------------------------------------------------------
+    # ---- directories ----------------------------------------------------------------------------------------
 
     def _make_folder(self) -> None:
         made: list[str] = []
@@ -214,8 +211,8 @@ class _Attempt:
         self.at = self._folder
 
     def _check_space(self, needed: int) -> None:
-        """Only a hint: quotas and single targets of a parallel file system are not seen, and some systems tell none."""
-        # Of the parent: the folder may be gone again, see `_create`.
+        """Check free space, best effort: quotas and single targets of parallel file systems are not visible."""
+        # Query the parent, because the directory may have been removed again; see `_create`.
         found = os.statvfs(os.path.dirname(self._folder) or ".")
         self.free = found.f_bavail * found.f_frsize
         if found.f_blocks and self.free < needed:
@@ -241,7 +238,7 @@ class _Attempt:
             try:
                 return os.open(self.at, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o666)
             except FileNotFoundError:
-                # Another rank's attempt failed and took the folder, empty as it was, with it.
+                # Another rank's failed attempt removed the empty directory.
                 os.makedirs(self._folder, exist_ok=True)
         raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT))
 
@@ -249,7 +246,7 @@ class _Attempt:
         return DataFile(source.size, self._write_temporary(name, source))
 
     def _write_temporary(self, name: str, source: ByteSource) -> tuple[int, ...]:
-        """The digests of its chunks."""
+        """Write and sync a file under its temporary name, and return the digests of its chunks."""
         file = self._create(name)
         try:
             reserve(file, 0, source.size, grow=True)
@@ -258,7 +255,7 @@ class _Attempt:
         except BaseException:
             os.close(file)
             raise
-        # NFS tells of a full quota here.
+        # NFS reports an exceeded quota on close.
         os.close(file)
         return digests
 
@@ -290,7 +287,7 @@ def _write_hashed(file: int, chunk: Sequence[memoryview], at: int) -> int:
 
 
 def name_of(error: OSError) -> str:
-    """`ENOSPC, No space left on device`"""
+    """Format an error like `ENOSPC, No space left on device`."""
     return f"{errno.errorcode.get(error.errno or 0, 'error')}, {error.strerror or error}"
 
 
