@@ -28,12 +28,11 @@ PAGE = 4096
 
 @dataclass(frozen=True, slots=True)
 class Layout:
-    """Where the tensors of a state lie in the staging image.
+    """Where the tensors of a state lie in the staging buffer.
 
-    share, share_bytes: the number of leading `items` that are this rank's share, and their size in the image.
+    share, share_bytes: the number of leading `items` that are this rank's share, and their size in the buffer.
     held, writers: the DTensors that other ranks write; see `Sidecar`.
-    frames: offset and bytes of the archive headers and trailers, which are written into an image once.
-    device: the GPU that holds some of the tensors, if any.
+    frames: offset and bytes of the archive headers and trailers, which are written into a buffer once.
     signature: the signature of the states that this layout serves.
     hashed: indices of the items that get a checksum of their own, because another rank may save the same name.
     shareable: indices of the hashed items that are written once if several ranks have the same checksum.
@@ -50,7 +49,6 @@ class Layout:
     writers: tuple[int, ...]
     frames: tuple[tuple[int, bytes], ...]
     dtypes: tuple[torch.dtype, ...]
-    device: torch.device | None
     signature: Hashable
     hashed: tuple[int, ...]
     shareable: tuple[int, ...]
@@ -175,7 +173,6 @@ def build_layout(flat: Flat, rank: int, world_size: int, *, atomic: bool, group:
         writers=tuple(writers.get(fqn, -1) for fqn in held),
         frames=tuple(image.frames),
         dtypes=tuple(image.dtypes),
-        device=next((flat.tensors[fqn].device for fqn in chunks if flat.tensors[fqn].is_cuda), None),
         signature=flat.signature,
         hashed=hashed,
         shareable=tuple(n for n in hashed if items[n].is_per_rank and items[n].nbytes > SMALL_BYTES),
