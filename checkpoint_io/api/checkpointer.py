@@ -35,9 +35,11 @@ class Checkpointer(Saver):
         """The arguments are those of `Saver`."""
         super().__init__(settings, tell, note, keeps=settings.keeps, agent=agent)
         self._fetching: Fetching | None = None
-        self._has_restored = self._told_going_back = False
+        self._has_restored = self._warned_rollback = False
         """Both are reset in each round."""
-        self._lacks_interval = settings.keeps and not (settings.save_interval or settings.non_persistent_save_interval)
+        self._must_warn_interval = settings.keeps and not (
+            settings.save_interval or settings.non_persistent_save_interval
+        )
         """Whether the warning about a missing interval has yet to be logged."""
 
     @property
@@ -45,28 +47,28 @@ class Checkpointer(Saver):
         return self._settings
 
     def due(self, step: SupportsIndex) -> bool:
-        if self._lacks_interval and self._present_context().rank == 0:
-            self._lacks_interval = False
-            self._note("warning", "no checkpoint is due except the last one before a stop: set save_interval")
+        if self._must_warn_interval and self._current_context().rank == 0:
+            self._must_warn_interval = False
+            self._log("warning", "no checkpoint is due except the last one before a stop: set save_interval")
         return super().due(step)
 
     def _check_step(self, step: int, context: RoundContext) -> None:
         """Guard against a trainer that starts over. Retention keeps the newest checkpoints, not the highest steps."""
         super()._check_step(step, context)
         resume = context.resume
-        if resume is None or step >= resume.step or self._told_going_back:
+        if resume is None or step >= resume.step or self._warned_rollback:
             return
         if resume.save.epoch != context.epoch and not self._has_restored:
             why = (
                 f"the trainer has not called restore, and its step {step} would displace the checkpoint of the "
                 "earlier job"
             )
-            mend = "call restore on every rank; to start over use another directory, to roll back set ckpt_step"
-            raise StateMismatch(resume.save, [f"{why}: {mend}"])
-        self._told_going_back = True
+            fix = "call restore on every rank; to start over use another directory, to roll back set ckpt_step"
+            raise StateMismatch(resume.save, [f"{why}: {fix}"])
+        self._warned_rollback = True
         if context.rank == 0:
             text = f"step {step} is saved though this round was to resume from step {resume.step}"
-            self._note(
+            self._log(
                 "warning", f"{text}: it counts as the newest checkpoint, so checkpoints of higher steps may be deleted"
             )
 
@@ -105,13 +107,13 @@ class Checkpointer(Saver):
         settings, self._has_restored = self._settings, True
         self._end_fetching()
         if resume.local:
-            self._fetching = Fetching(settings, context, self._tell)
+            self._fetching = Fetching(settings, context, self._send_report)
         where = Where(
             save=Path(settings.save) if settings.save is not None else None,
             local=Path(settings.local) if settings.local is not None else None,
             node=settings.node,
             fetch=self._fetching.fetch if self._fetching is not None else None,
-            on_bad=self._tell,
+            on_bad=self._send_report,
             rank=context.rank,
             world_size=context.world_size,
         )
@@ -120,7 +122,7 @@ class Checkpointer(Saver):
         finally:
             self._end_fetching()
         for text in restored.notes if context.rank == 0 else ():  # the other ranks would repeat them
-            self._note("warning", f"restore: {text}")
+            self._log("warning", f"restore: {text}")
         if self._keeps:
             self._buffers.prepare(flat, context)
         return restored.save.step
@@ -129,7 +131,7 @@ class Checkpointer(Saver):
 
     def begin(self, context: RoundContext) -> None:
         self._end_fetching()
-        self._has_restored = self._told_going_back = False
+        self._has_restored = self._warned_rollback = False
         super().begin(context)
 
     def end_round(self) -> None:

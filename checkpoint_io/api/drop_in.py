@@ -46,7 +46,7 @@ from .store_commit import Committer, NotPublished
 
 LIMIT_S = 1800.0
 """Timeout for all ranks to write a checkpoint."""
-_ASIDE = re.compile(r"\.\d+\.saving$")
+_TEMPORARY = re.compile(r"\.\d+\.saving$")
 FAILING_S = 10.0
 """The timeout at the exit of a failed process. It is short because the other ranks may never write their shards."""
 
@@ -91,9 +91,9 @@ class _Group:
     def _publish(self, order: Publish) -> Manifest:
         """Commit in the temporary directory, then rename the checkpoint to the caller's path."""
         final = self.folders[order.save]
-        aside = aside_of(final, order.save)
+        aside = temporary_directory(final, order.save)
         manifest = publish(aside, order, created=time())
-        _put_in_place(aside / published_name(order.save.step), final)
+        _replace_checkpoint(aside / published_name(order.save.step), final)
         delete_tree(aside)
         with suppress(OSError):
             _sweep(final)
@@ -105,7 +105,7 @@ def _world() -> Any:
     return dist.group.WORLD if dist.is_available() and dist.is_initialized() else None
 
 
-def _put_in_place(new: Path, final: Path) -> None:
+def _replace_checkpoint(new: Path, final: Path) -> None:
     """Replace `final` with `new`. The old checkpoint is renamed first, so a complete one exists at all times."""
     old = final.with_name(f"{final.name}.replaced")
     if final.exists():
@@ -115,7 +115,7 @@ def _put_in_place(new: Path, final: Path) -> None:
     delete_tree(old)
 
 
-class _OfProcess:
+class _ProcessState:
     """State that is kept between calls."""
 
     lock = threading.Lock()
@@ -127,7 +127,7 @@ class _OfProcess:
     exiting = False
 
 
-def aside_of(final: Path, save: SaveId) -> Path:
+def temporary_directory(final: Path, save: SaveId) -> Path:
     """Return the temporary directory of a checkpoint. It is unique, because two saves to one path may overlap."""
     return final.with_name(f"{final.name}.{save.step}.saving")
 
@@ -139,7 +139,7 @@ def _sweep(final: Path) -> None:
     """
     old_ns = final.stat().st_ctime_ns - 2 * int(LIMIT_S * 1e9)
     for aside in final.parent.iterdir():
-        inside = list(aside.glob("iter_*.saving-*")) if _ASIDE.search(aside.name) else []
+        inside = list(aside.glob("iter_*.saving-*")) if _TEMPORARY.search(aside.name) else []
         if inside and max(path.stat().st_mtime_ns for path in (aside, *inside)) < old_ns:
             delete_tree(aside)
 
@@ -190,9 +190,9 @@ def async_save(
     final, replaces = folder_to_save(checkpoint_id, storage_writer)
     check_save_planner(planner)
     refuse_stager(async_stager)
-    with _OfProcess.lock:
-        if _OfProcess.pid != os.getpid():
-            _OfProcess.pid = os.getpid()
+    with _ProcessState.lock:
+        if _ProcessState.pid != os.getpid():
+            _ProcessState.pid = os.getpid()
             atexit.register(_at_exit)
         group = _group(group_of(process_group, no_dist=no_dist))
         save = SaveId(group.calls, group.epoch, 0)
@@ -202,13 +202,13 @@ def async_save(
         done = _Saved()
         done.set_running_or_notify_cancel()
         published.add_done_callback(
-            partial(_pass_on, done=done, final=final, aside=aside_of(final, save), rank=group.rank)
+            partial(_forward_result, done=done, final=final, aside=temporary_directory(final, save), rank=group.rank)
         )
         published.add_done_callback(lambda _: group.folders.pop(save, None))
         try:
             _refuse_folder(final, replaces)
             # A skipped checkpoint needs no handling here: it is reported to the committer as failed.
-            group.saver.save(save.step, state_dict, into=str(aside_of(final, save)), home=str(final.parent))
+            group.saver.save(save.step, state_dict, into=str(temporary_directory(final, save)), home=str(final.parent))
         except BaseException as error:
             group.committer.give_up(save, f"{type(error).__name__}: {error}")
             raise
@@ -377,29 +377,29 @@ def close() -> None:
 
 
 def _at_exit() -> None:
-    if _OfProcess.pid == os.getpid():
-        _OfProcess.exiting = True
+    if _ProcessState.pid == os.getpid():
+        _ProcessState.exiting = True
         # The interpreter sets `last_type` after an uncaught exception.
         _close(FAILING_S if hasattr(sys, "last_type") else LIMIT_S)
 
 
 def _close(limit_s: float) -> None:
     deadline = monotonic() + limit_s
-    for group in list(_OfProcess.groups.values()):
+    for group in list(_ProcessState.groups.values()):
         group.committer.wait(max(deadline - monotonic(), 0.0))
-    with _OfProcess.lock:
+    with _ProcessState.lock:
         _drop_groups()
 
 
 def _drop_groups() -> None:
     """Close all groups. The futures of their unfinished checkpoints fail."""
-    while _OfProcess.groups:
-        _, group = _OfProcess.groups.popitem()
+    while _ProcessState.groups:
+        _, group = _ProcessState.groups.popitem()
         group.saver.close()
         group.committer.close()
 
 
-def _pass_on(published: "Future[Manifest | None]", done: _Saved, final: Path, aside: Path, rank: int) -> None:
+def _forward_result(published: "Future[Manifest | None]", done: _Saved, final: Path, aside: Path, rank: int) -> None:
     error = published.exception()
     if error is None:
         try:
@@ -411,19 +411,19 @@ def _pass_on(published: "Future[Manifest | None]", done: _Saved, final: Path, as
     if rank == 0 or isinstance(error, NotPublished):
         delete_tree(aside)
     done.set_exception(error)
-    if _OfProcess.exiting:
+    if _ProcessState.exiting:
         # The process is exiting, so no caller will check the future.
         print(f"perdure: {final} is lost: {error}", file=sys.stderr)
 
 
 def _group(of: Group) -> _Group:
     """Return the state of a group. All groups are dropped first if the default process group has changed."""
-    if _OfProcess.world is not (world := _world()):
+    if _ProcessState.world is not (world := _world()):
         _drop_groups()
-        _OfProcess.world = world
-    if of not in _OfProcess.groups:
-        _OfProcess.groups[of] = _Group(of)
-    return _OfProcess.groups[of]
+        _ProcessState.world = world
+    if of not in _ProcessState.groups:
+        _ProcessState.groups[of] = _Group(of)
+    return _ProcessState.groups[of]
 
 
 def _note(level: str, text: str) -> None:

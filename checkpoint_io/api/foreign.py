@@ -33,7 +33,7 @@ def is_foreign(folder: Path) -> bool:
     return (folder / DCP_METADATA).is_file()
 
 
-def _must_trust(folder: Path, trust: bool) -> None:
+def _require_trust(folder: Path, trust: bool) -> None:
     if not trust:
         raise NotTrusted(
             f"{folder} was not written by perdure: its {DCP_METADATA} is a pickle, and reading it runs code chosen by "
@@ -47,7 +47,7 @@ def load_foreign(folder: Path, state: MutableMapping[str, Any], *, trust: bool, 
     Returns the names of saved tensors inside the restored entries that the state lacks. torch does not record which
     rank saved a name, so they may be those of another pipeline stage. Raises Misfit, and the errors of torch's `load`.
     """
-    _must_trust(folder, trust)
+    _require_trust(folder, trust)
     metadata = filesystem.FileSystemReader(folder).read_metadata()
     paths = cast("dict[str, tuple[str | int, ...]]", metadata.planner_data or {})
     root = from_paths((paths.get(name, (name,)), _leaf(each)) for name, each in metadata.state_dict_metadata.items())
@@ -73,7 +73,7 @@ def _leaf(described: Any) -> Node:
 
 def read_foreign(folder: Path, *, trust: bool) -> dict[str, Any]:
     """Return the whole checkpoint as CPU tensors and values, nested as they were saved."""
-    _must_trust(folder, trust)
+    _require_trust(folder, trust)
     state: dict[str, Any] = {}
     with warnings.catch_warnings():
         warnings.simplefilter("ignore", UserWarning)

@@ -25,7 +25,7 @@ from ..format.sidecar import Manifest, digest_of_save
 from ..state.store_threads import FIRST_PAUSE_S, LONGEST_PAUSE_S
 
 FAILED = "failed: "
-HEARD_S = 5.0
+ACK_S = 5.0
 """Timeout for all ranks to read the result of a commit. The store may disappear when rank 0 exits."""
 
 
@@ -101,10 +101,10 @@ class Committer:
         """Process the reports received so far, and fail all other pending checkpoints."""
         if self._thread is not None:
             self._reports.put(None)
-            self._thread.join(HEARD_S)
+            self._thread.join(ACK_S)
             # The thread may be waiting for a dead rank, and must not be inside the store client at exit.
             self._closing.set()
-            self._thread.join(HEARD_S)
+            self._thread.join(ACK_S)
         with self._changed:
             left = list(self._futures.values())
             self._futures.clear()
@@ -134,21 +134,21 @@ class Committer:
         except Exception as error:
             _settle(future, error)
         with suppress(OSError):  # a rank that has not read the result by now never will
-            self._see_heard(report.save)
+            self._acknowledge(report.save)
         with self._changed:
             self._futures.pop(report.save, None)
             self._changed.notify_all()
 
-    def _see_heard(self, save: SaveId) -> None:
+    def _acknowledge(self, save: SaveId) -> None:
         """Make rank 0 wait until all ranks have read the result, because the store may exit with rank 0."""
         if self._store is None:
             return
         heard = f"{_key(save)}/heard"
         if self._rank != 0:
-            self._ask("set", f"{heard}/{self._rank}", "")
+            self._call_store("set", f"{heard}/{self._rank}", "")
             return
         everyone = [f"{heard}/{rank}" for rank in range(1, self._world_size)]
-        self._wait(everyone, monotonic() + HEARD_S, "all ranks to have read it")
+        self._wait(everyone, monotonic() + ACK_S, "all ranks to have read it")
 
     def _agree(self, report: SaveReport) -> Manifest | None:
         mine = (
@@ -159,38 +159,40 @@ class Committer:
         if self._world_size == 1 or self._connect is None:
             return self._publish(report.save, [mine])
         key = _key(report.save)
-        self._ask("set", f"{key}/{self._rank}", mine)
+        self._call_store("set", f"{key}/{self._rank}", mine)
         deadline = monotonic() + self._limit_s
         if self._rank != 0:
             self._wait([f"{key}/published"], deadline, "rank 0 to commit")
-            answer = self._ask("get", f"{key}/published").decode()
+            answer = self._call_store("get", f"{key}/published").decode()
             if answer:
                 raise NotPublished(answer)
             return None
         try:
             manifest = self._publish(report.save, self._collect(key, deadline))
         except Exception as error:
-            self._ask("set", f"{key}/published", str(error) if isinstance(error, NotPublished) else _told(error))
+            self._call_store(
+                "set", f"{key}/published", str(error) if isinstance(error, NotPublished) else _format_error(error)
+            )
             raise
-        self._ask("set", f"{key}/published", "")
+        self._call_store("set", f"{key}/published", "")
         return manifest
 
     def _collect(self, key: str, deadline: float) -> list[str]:
         said: list[str] = []
         for rank in range(self._world_size):
             self._wait([f"{key}/{rank}"], deadline, f"rank {rank} to write its shard")
-            said.append(self._ask("get", f"{key}/{rank}").decode())
+            said.append(self._call_store("get", f"{key}/{rank}").decode())
         return said
 
     def _wait(self, keys: list[str], deadline: float, whom: str) -> None:
         pause = FIRST_PAUSE_S
         # Poll, because the client's blocking wait cannot be cancelled and the interpreter must not exit in it.
-        while not self._ask("check", keys):
+        while not self._call_store("check", keys):
             if monotonic() >= deadline or self._closing.wait(min(pause, max(deadline - monotonic(), 0.0))):
                 raise TimeoutError(f"timed out waiting for {whom} (at most {self._limit_s:g} s)")
             pause = min(pause * 1.5, LONGEST_PAUSE_S)
 
-    def _ask(self, what: str, *arguments: object) -> Any:
+    def _call_store(self, what: str, *arguments: object) -> Any:
         """Call a method of the store. Raises ConnectionError."""
         if not self._lost:
             try:
@@ -217,7 +219,7 @@ class Committer:
         return self._publisher(Publish(save, self._world_size, digest))
 
 
-def _told(error: Exception) -> str:
+def _format_error(error: Exception) -> str:
     return f"{type(error).__name__}: {error}"
 
 

@@ -71,7 +71,7 @@ LONGEST_PAUSE_S = 30.0
 DELAYED_S = 15.0
 """How long a commit is retried before it is reported as delayed."""
 
-PASSED_OVER_TOLD = 4
+IGNORED_SHOWN = 4
 
 Tell = Callable[[tuple[SaveReport, ...]], None]
 Log = Callable[[str, str], None]
@@ -81,7 +81,7 @@ class OrderFailed(Exception):
     """An order cannot be executed. The message says why."""
 
 
-class _Call:
+class _Attempt:
     """One attempt at an order. The worker thread fills in the result, and the trio thread then reads it.
 
     why: the reason for failure; empty on success.
@@ -126,7 +126,7 @@ class Work:
         self._check_owner = check_owner
         self._begin = begin
         self._nursery = nursery
-        self._tell = tell
+        self._report = tell
         self._log = log
         self._session = 0
         self._wanted: frozenset[AnOrder] = frozenset()
@@ -136,7 +136,7 @@ class Work:
         self._stuck: set[AnOrder] = set()
         self._until: dict[AnOrder, float] = {}
         """The deadline of each order that has been started."""
-        self._news = trio.Event()
+        self._changed = trio.Event()
         """Set when the orders change or the job ends."""
         self._lanes = {Publish: _Lane(1), Prune: _Lane(1), Certify: _Lane(1), Replicate: _Lane(REPLICAS_AT_ONCE)}
         self._quiet = trio.Event()
@@ -158,14 +158,14 @@ class Work:
             if order not in self._answered and order not in self._pending:
                 self._pending.add(order)
                 self._queue(order)
-        self._tell_news()
+        self._notify_change()
 
     async def finish(self) -> None:
         """Finish the ordered commits and deletions, cancel replication, and sweep."""
         self._wanted = frozenset(order for order in self._wanted if not isinstance(order, Replicate))
         self._finishing = True
         os.eventfd_write(self._over, 1)
-        self._tell_news()
+        self._notify_change()
         await self._until_done(Publish, Prune, Certify)
         for order in self._sweeps:
             await trio.to_thread.run_sync(self._sweep, order, abandon_on_cancel=True)
@@ -181,9 +181,9 @@ class Work:
             self._quiet = trio.Event()
             await self._quiet.wait()
 
-    def _tell_news(self) -> None:
-        self._news.set()
-        self._news = trio.Event()
+    def _notify_change(self) -> None:
+        self._changed.set()
+        self._changed = trio.Event()
 
     def _queue(self, order: AnOrder) -> None:
         lane = self._lanes[type(order)]
@@ -200,14 +200,14 @@ class Work:
     async def _carry_out(self, order: AnOrder) -> None:
         reports = await self._result(order) if order in self._wanted else ()
         if reports is None:
-            self._nursery.start_soon(self._queue_later, order, self._news)
+            self._nursery.start_soon(self._queue_later, order, self._changed)
             return
         self._pending.discard(order)
         self._until.pop(order, None)
         if order in self._wanted:
             self._answered.add(order)
         if reports:
-            self._tell(reports)
+            self._report(reports)
         self._quiet.set()
 
     async def _queue_later(self, order: AnOrder, news: trio.Event) -> None:
@@ -225,7 +225,7 @@ class Work:
         """Make one attempt and return its reports, or None if the order should be retried."""
         if order in self._stuck or len(self._stuck) >= STUCK_LIMIT:
             return self._failed(order, "an earlier attempt is still blocked on the file system")
-        call = _Call(order)
+        call = _Attempt(order)
         token = trio.lowlevel.current_trio_token()
         threading.Thread(target=self._run, args=(call, token), name=f"depot {order}", daemon=True).start()
         is_first = order not in self._until
@@ -240,13 +240,13 @@ class Work:
             if is_first:
                 self._log("warning", f"checkpoint daemon: cannot {describe(order)}: {call.why}; retrying")
             if isinstance(order, Publish) and call.error not in FULL and self._tried_s(order) >= DELAYED_S:
-                self._tell((SaveReport(order.save, SaveEvent.DELAYED, Tier.DURABLE, why=call.why),))
+                self._report((SaveReport(order.save, SaveEvent.DELAYED, Tier.DURABLE, why=call.why),))
             return None
         call.abandoned = True
         self._stuck.add(order)
         return self._failed(order, f"not done within {self._begin.limit_s:g} s (save_timeout)")
 
-    def _run(self, call: _Call, token: trio.lowlevel.TrioToken) -> None:
+    def _run(self, call: _Attempt, token: trio.lowlevel.TrioToken) -> None:
         """Execute the order. Runs in a worker thread."""
         try:
             self._check_owner(_tier_of(call.order))
@@ -260,22 +260,22 @@ class Work:
         with suppress(trio.RunFinishedError):
             token.run_sync_soon(self._ended, call)
 
-    def _tell_differing(self, differing: tuple[str, ...]) -> None:
+    def _log_differing(self, differing: tuple[str, ...]) -> None:
         """Log each name once."""
         if names := [name for name in differing if name not in self._differing]:
             self._differing.update(names)
             self._log("info", f"saved separately for each rank, because the contents differ: {named(names)}")
 
-    def _ended(self, call: _Call) -> None:
+    def _ended(self, call: _Attempt) -> None:
         for differing in call.differing:
-            self._tell_differing(differing)
+            self._log_differing(differing)
         for warning in call.warnings:
             self._log("warning", f"checkpoint daemon: {warning}")
         call.done.set()
         if call.abandoned:
             self._stuck.discard(call.order)
             if call.reports:
-                self._tell(call.reports)
+                self._report(call.reports)
 
     def _failed(self, order: AnOrder, why: str) -> tuple[SaveReport, ...]:
         if order not in self._wanted:
@@ -387,7 +387,7 @@ def _folder(setting: str | None, name: str) -> Path:
 # ---- scanning, in threads -------------------------------------------------------------------------------------
 
 
-class FolderStock(NamedTuple):
+class Inventory(NamedTuple):
     """The inventory of a checkpoint directory.
 
     remark: a warning about entries that look like checkpoints but are ignored; may be empty.
@@ -397,10 +397,10 @@ class FolderStock(NamedTuple):
     remark: str = ""
 
 
-def local_stock(begin: Begin) -> FolderStock:
+def local_inventory(begin: Begin) -> Inventory:
     """Remove the leftovers of killed processes from this node's directory, and scan it. Raises OSError."""
     if begin.local is None:
-        return FolderStock()
+        return Inventory()
     home = Path(begin.local) / begin.node
     os.makedirs(home, exist_ok=True)
     sweep(home)
@@ -408,16 +408,16 @@ def local_stock(begin: Begin) -> FolderStock:
     reports = reports_of(scan_local(Path(begin.local), begin.node))
     if is_unconfirmed(home):
         reports = tuple(msgspec.structs.replace(report, unconfirmed=True) for report in reports)
-    return FolderStock(reports)
+    return Inventory(reports)
 
 
-def durable_stock(begin: Begin) -> FolderStock:
+def durable_inventory(begin: Begin) -> Inventory:
     """Remove half-deleted directories from the durable tier, and scan it. Raises OSError.
 
     Uncommitted checkpoints are reported too, because only the controller knows whether they are still being written.
     """
     if begin.save is None:
-        return FolderStock()
+        return Inventory()
     sweep(Path(begin.save))
     founds = scan_durable(Path(begin.save))
     published = (each.save for each in founds if each.kind is FoundKind.PUBLISHED and each.usable)
@@ -434,7 +434,7 @@ def durable_stock(begin: Begin) -> FolderStock:
         left += reports
         if any(report.event is SaveEvent.WRITTEN for report in reports):
             taken[save.step] = save
-    return FolderStock((*reports_of(founds), *left), _passed_over(begin.save, founds))
+    return Inventory((*reports_of(founds), *left), _ignored_warning(begin.save, founds))
 
 
 def _unpublished(folder: Path, save: SaveId) -> list[SaveReport]:
@@ -450,11 +450,11 @@ def _unpublished(folder: Path, save: SaveId) -> list[SaveReport]:
         return [SaveReport(save, SaveEvent.UNPUBLISHED, Tier.DURABLE, why=f"unfinished: {error}")]
 
 
-def _passed_over(save: str, founds: list[FoundSave]) -> str:
+def _ignored_warning(save: str, founds: list[FoundSave]) -> str:
     """Return a warning about `iter_N` directories that are not perdure's and are newer than its best checkpoint."""
     newest = max((each.step for each in founds if each.kind is FoundKind.PUBLISHED and each.usable), default=-1)
     strange = [each for each in founds if each.kind in (FoundKind.FOREIGN, FoundKind.OTHER) and each.save is None]
     named = [f"{each.path.name} ({each.why})" for each in strange if each.step > newest]
-    more = f" and {len(named) - PASSED_OVER_TOLD} more" if len(named) > PASSED_OVER_TOLD else ""
-    names = ", ".join(named[:PASSED_OVER_TOLD])
+    more = f" and {len(named) - IGNORED_SHOWN} more" if len(named) > IGNORED_SHOWN else ""
+    names = ", ".join(named[:IGNORED_SHOWN])
     return f"checkpoint daemon: ignoring in {save}: {names}{more}" if named else ""

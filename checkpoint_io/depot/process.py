@@ -1,11 +1,11 @@
 """The checkpoint daemon's main program. One runs beside each agent.
 
     main ── run ─┬─ _listen     receives the agent's orders over a socket
-                 ├─ _speak      sends results and inventories to the agent
+                 ├─ _send_all   sends results and inventories to the agent
                  ├─ DepotServer serves this node's shards, if there is a local tier
                  ├─ Ownership   refreshes this job's claims on the directories
                  ├─ Work        runs a thread for each order
-                 └─ _take_stock scans the directories for each new controller session
+                 └─ _scan_tiers scans the directories for each new controller session
 
 A hung file system blocks only threads of this process: the agent keeps running, and so does all work that does not need
 that file system. The daemon does not import torch, runs at a lower priority than training, and ignores the signals that
@@ -41,7 +41,7 @@ from ...protocol.messages.agent_depot import (
 from ...protocol.messages.log_line import LogLine
 from ...protocol.transport.wire import WireError
 from ..folder.unconfirmed import UnconfirmedMarker
-from .orders import FolderStock, Work, durable_stock, local_stock
+from .orders import Inventory, Work, durable_inventory, local_inventory
 from .ownership import RELEASE_S, Ownership
 from .server import DepotServer
 from .stream import Frames, send_frame
@@ -54,20 +54,20 @@ ORPHAN_S = 0.5
 """How long pending commits may take once the agent is gone. The agent's guard kills this process soon afterwards."""
 
 FLUSH_S = 1.0
-LOOK_S = 20.0
+SCAN_S = 20.0
 """How long a scan may take before an error is logged."""
-LOOK_AGAIN_S = 2.0
-LOOKERS = 8
+SCAN_RETRY_S = 2.0
+SCAN_THREADS = 8
 """The maximum number of scanning threads, including abandoned ones that are still alive."""
 
 
-class _Look:
+class _Scan:
     """One scan of a tier. `where` is the tier's directory, or None if the job has no such tier."""
 
-    def __init__(self, where: str | None, function: Callable[[Begin], FolderStock]) -> None:
+    def __init__(self, where: str | None, function: Callable[[Begin], Inventory]) -> None:
         self.where = where
         self.function = function
-        self.stock = FolderStock()
+        self.inventory = Inventory()
         self.done = trio.Event()
 
 
@@ -78,15 +78,15 @@ class Depot:
         self._stream = stream
         self._frames = Frames(stream)
         self._outgoing: deque[FromDepot] = deque()
-        self._bell = trio.Event()
+        self._wakeup = trio.Event()
         self._flushed = trio.Event()
         self._address = ""
         self._session = 0
-        self._said = self._remarked = ""
-        self._looking = trio.CancelScope()
+        self._last_line = self._last_warning = ""
+        self._scanning = trio.CancelScope()
         self._tried = trio.Event()
         self._tried.set()
-        self._lookers = trio.CapacityLimiter(LOOKERS)
+        self._scan_limiter = trio.CapacityLimiter(SCAN_THREADS)
         self._marker: UnconfirmedMarker | None = None
         """The marker of the local directory, once this job owns it."""
         self._is_confirmed = False
@@ -100,9 +100,9 @@ class Depot:
         if not isinstance(begin, Begin):
             raise BadFrame(f"unexpected first message from the agent: {type(begin).__name__}")
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(self._speak)
+            nursery.start_soon(self._send_all)
             await self._start_server(begin, nursery)
-            ownership = Ownership(begin, lambda conflict: self._say(Tried((conflict,))), self._log)
+            ownership = Ownership(begin, lambda conflict: self._send(Tried((conflict,))), self._log)
             nursery.start_soon(ownership.keep)
             work = Work(begin, nursery, self._done, self._log, ownership.check)
             within_s = await self._listen(begin, work, ownership, nursery)
@@ -138,7 +138,7 @@ class Depot:
             if isinstance(message, Order):
                 if message.session != self._session:
                     self._session = message.session
-                    nursery.start_soon(self._take_stock, begin, ownership)
+                    nursery.start_soon(self._scan_tiers, begin, ownership)
                 if message.orders.confirmed and not self._is_confirmed:
                     self._is_confirmed = True
                     nursery.start_soon(self._update_marker)
@@ -157,14 +157,14 @@ class Depot:
             with trio.move_on_after(RELEASE_S):
                 await trio.to_thread.run_sync(settle, abandon_on_cancel=True)
 
-    async def _take_stock(self, begin: Begin, ownership: Ownership) -> None:
+    async def _scan_tiers(self, begin: Begin, ownership: Ownership) -> None:
         """Claim the directories and report the checkpoints in them. Report none if another job owns a directory.
 
         The report waits for the scan of the durable tier, because an empty report would start the job from step 0. It
-        waits only LOOK_S for the local disk, whose checkpoints may follow later or have replicas on other nodes.
+        waits only SCAN_S for the local disk, whose checkpoints may follow later or have replicas on other nodes.
         """
-        self._looking.cancel()
-        with trio.CancelScope() as self._looking:
+        self._scanning.cancel()
+        with trio.CancelScope() as self._scanning:
             unwritable = await self._try_folders(begin)
             if not await ownership.acquire(unwritable):
                 return
@@ -173,18 +173,18 @@ class Depot:
                 with trio.move_on_after(FLUSH_S):
                     await self._update_marker()
             async with trio.open_nursery() as nursery:
-                local, durable = _Look(begin.local, local_stock), _Look(begin.save, durable_stock)
-                nursery.start_soon(self._look, local, begin)
+                local, durable = _Scan(begin.local, local_inventory), _Scan(begin.save, durable_inventory)
+                nursery.start_soon(self._scan, local, begin)
                 if begin.durable:
-                    nursery.start_soon(self._look, durable, begin)
+                    nursery.start_soon(self._scan, durable, begin)
                     await durable.done.wait()
-                with trio.move_on_after(LOOK_S):
+                with trio.move_on_after(SCAN_S):
                     await local.done.wait()
-                self._remark(durable.stock.remark)
-                self._found((*durable.stock.reports, *local.stock.reports))
+                self._warn_once(durable.inventory.remark)
+                self._found((*durable.inventory.reports, *local.inventory.reports))
                 if not local.done.is_set():
                     await local.done.wait()
-                    self._found(local.stock.reports)
+                    self._found(local.inventory.reports)
 
     async def _try_folders(self, begin: Begin) -> set[Tier]:
         """Report and return the tiers that this node cannot write, so that this is known before the first
@@ -198,72 +198,72 @@ class Depot:
             why = f"{where} has not answered for {TRIAL_S:g} s"
             with trio.move_on_after(TRIAL_S):
                 why = await trio.to_thread.run_sync(
-                    try_folder, Path(where), abandon_on_cancel=True, limiter=self._lookers
+                    try_folder, Path(where), abandon_on_cancel=True, limiter=self._scan_limiter
                 )
             if why:
                 bad.append(BadFolder(tier, why))
         self._tried.set()
         if bad:
-            self._say(Tried(tuple(bad)))
+            self._send(Tried(tuple(bad)))
         return {folder.tier for folder in bad}
 
-    async def _look(self, look: "_Look", begin: Begin) -> None:
+    async def _scan(self, scan: "_Scan", begin: Begin) -> None:
         """Scan a tier, retrying until it succeeds, because errors and hangs may be transient."""
-        while not look.done.is_set():
+        while not scan.done.is_set():
             try:
                 async with trio.open_nursery() as nursery:
-                    nursery.start_soon(self._lose_patience, look)
-                    look.stock = await trio.to_thread.run_sync(
-                        look.function, begin, abandon_on_cancel=True, limiter=self._lookers
+                    nursery.start_soon(self._log_slow_scan, scan)
+                    scan.inventory = await trio.to_thread.run_sync(
+                        scan.function, begin, abandon_on_cancel=True, limiter=self._scan_limiter
                     )
-                    look.done.set()
+                    scan.done.set()
                     nursery.cancel_scope.cancel()
             except* OSError as errors:
                 error = errors.exceptions[0]
-                self._log("error", f"checkpoint daemon: cannot scan {look.where}: {error}; retrying")
-                await trio.sleep(LOOK_AGAIN_S)
+                self._log("error", f"checkpoint daemon: cannot scan {scan.where}: {error}; retrying")
+                await trio.sleep(SCAN_RETRY_S)
 
-    async def _lose_patience(self, look: "_Look") -> None:
-        await trio.sleep(LOOK_S)
+    async def _log_slow_scan(self, scan: "_Scan") -> None:
+        await trio.sleep(SCAN_S)
         self._log(
             "error",
-            f"checkpoint daemon: {look.where} has not answered for {LOOK_S:g} s; still scanning it for checkpoints",
+            f"checkpoint daemon: {scan.where} has not answered for {SCAN_S:g} s; still scanning it for checkpoints",
         )
 
     # ---- messages to the agent --------------------------------------------------------------------------------
 
     def _found(self, reports: tuple[SaveReport, ...]) -> None:
         for message in found(self._address, reports):
-            self._say(message)
+            self._send(message)
 
-    def _remark(self, remark: str) -> None:
+    def _warn_once(self, remark: str) -> None:
         """Log a scan's warning once, rather than for every controller session."""
-        if remark and remark != self._remarked:
+        if remark and remark != self._last_warning:
             self._log("warning", remark)
-        self._remarked = remark
+        self._last_warning = remark
 
     def _done(self, reports: tuple[SaveReport, ...]) -> None:
-        self._say(SaveReports(reports))
+        self._send(SaveReports(reports))
 
     def _log(self, level: str, text: str) -> None:
         """Send a log line unless it repeats the previous one, so that a misbehaving peer cannot flood the log."""
-        if text != self._said:
-            self._said = text
-            self._say(LogLine("depot", text, level))
+        if text != self._last_line:
+            self._last_line = text
+            self._send(LogLine("depot", text, level))
 
-    def _say(self, message: FromDepot) -> None:
+    def _send(self, message: FromDepot) -> None:
         self._outgoing.append(message)
         self._flushed = trio.Event()
-        self._bell.set()
+        self._wakeup.set()
 
-    async def _speak(self) -> None:
+    async def _send_all(self) -> None:
         with suppress(trio.BrokenResourceError):  # the agent is gone, which `_listen` notices
             while True:
-                self._bell = trio.Event()
+                self._wakeup = trio.Event()
                 while self._outgoing:
                     await send_frame(self._stream, encode(self._outgoing.popleft()))
                 self._flushed.set()
-                await self._bell.wait()
+                await self._wakeup.wait()
 
 
 def found(address: str, reports: Iterable[SaveReport]) -> list[FoundSaves]:

@@ -97,7 +97,7 @@ def fetch_shard(
             last = files.new(sidecar_name(rank))
             write_all(last, data)
             os.fsync(last)
-            files.give_names()
+            files.rename_all()
         return sum(file.size for file in sidecar.files)
     except BadFormat as error:
         raise FetchError(f"{client.what}: {error}") from None
@@ -166,8 +166,8 @@ class _Client:
 
     def whole(self, number: int) -> bytes:
         """Fetch a whole file of unknown size."""
-        self._ask(number, 0, READ_LIMIT)
-        first = self._hear()
+        self._request(number, 0, READ_LIMIT)
+        first = self._receive_piece()
         if first.size > SIDECAR_LIMIT:
             raise FetchError(f"{self.what}: its sidecar has {first.size} bytes, at most {SIDECAR_LIMIT} are allowed")
         return b"".join((first.data, *self.pieces(number, first.size, len(first.data))))
@@ -180,9 +180,9 @@ class _Client:
         while offset < size:
             while asked < size and len(under_way) + len(arrived) < WINDOW:
                 length = min(READ_LIMIT, size - asked)
-                under_way[self._ask(number, asked, length)] = asked
+                under_way[self._request(number, asked, length)] = asked
                 asked += length
-            piece = self._hear()
+            piece = self._receive_piece()
             at = under_way.pop(piece.id, None)
             if at is None or piece.size != size or len(piece.data) != min(READ_LIMIT, size - at):
                 raise FetchError(f"{self.what}: file {number} has {piece.size} bytes there, {size} were expected")
@@ -191,12 +191,12 @@ class _Client:
                 offset += len(data)
                 yield data
 
-    def _ask(self, number: int, offset: int, length: int) -> int:
+    def _request(self, number: int, offset: int, length: int) -> int:
         self._next += 1
         self._dealer.send(encode(Read(self._next, self._save, self._rank, number, offset, length)))
         return self._next
 
-    def _hear(self) -> Piece:
+    def _receive_piece(self) -> Piece:
         while True:
             left_s = self._until - time.monotonic()
             if left_s <= 0:
@@ -266,7 +266,7 @@ class _Temporaries:
                 # A sweep removed the file as abandoned before it was locked.
                 os.close(self._files.pop()[0])
 
-    def give_names(self) -> None:
+    def rename_all(self) -> None:
         """Give the files their final names, in order of creation."""
         for _, path, name in self._files:
             os.replace(path, self._folder / name)
@@ -332,11 +332,11 @@ def main() -> int:
     rank = sys.stdin.fileno()
     with contextlib.suppress(ConnectionError):
         while packet := os.read(rank, PACKET_LIMIT):
-            os.write(rank, encode_answer(_done(decode_task(packet), rank)))
+            os.write(rank, encode_answer(_run_task(decode_task(packet), rank)))
     return 0
 
 
-def _done(task: FetchTask, rank: int) -> FetchAnswer:
+def _run_task(task: FetchTask, rank: int) -> FetchAnswer:
     # The rank sends nothing while it waits for the answer, so a readable socket means EOF.
     try:
         keys, into = find_keys(task.keys, os.environ), Path(task.into)

@@ -127,10 +127,10 @@ class ReadSidecar(NamedTuple, Generic[SidecarT]):
 
 def read_sidecar(folder: Path, rank: int) -> ReadSidecar[Sidecar]:
     """Raises OSError, BadFormat."""
-    return _proven((folder / sidecar_name(rank)).read_bytes(), rank, Sidecar)
+    return _decode_verified((folder / sidecar_name(rank)).read_bytes(), rank, Sidecar)
 
 
-def _proven(data: bytes, rank: int, kind: type[SidecarT]) -> ReadSidecar[SidecarT]:
+def _decode_verified(data: bytes, rank: int, kind: type[SidecarT]) -> ReadSidecar[SidecarT]:
     sidecar, digest = decode_with_digest(data, kind)
     if sidecar.rank != rank:
         raise BadFormat(f"{sidecar_name(rank)} is the sidecar of rank {sidecar.rank}")
@@ -187,7 +187,7 @@ def _read_whole(path: str) -> bytes:
 def _of_save(data: bytes, rank: int, save: SaveId, world_size: int) -> ReadSidecar[PackedSidecar]:
     """Decode a sidecar. Raises BadFormat unless it belongs to this rank and checkpoint."""
     try:
-        found = _proven(data, rank, PackedSidecar)
+        found = _decode_verified(data, rank, PackedSidecar)
     except BadFormat as error:
         raise BadFormat(f"rank {rank}: {error}") from error
     sidecar = found.sidecar
@@ -363,7 +363,7 @@ def _age(path: Path) -> float:
     return max(0.0, time.time() - path.stat().st_mtime)
 
 
-def _listed(root: Path, look: Callable[[Path], Iterable[FoundSave]]) -> list[FoundSave]:
+def _scan(root: Path, look: Callable[[Path], Iterable[FoundSave]]) -> list[FoundSave]:
     """Apply `look` to every entry of `root`, and sort by descending step. A missing root counts as empty."""
     try:
         names = _names(root)
@@ -374,10 +374,10 @@ def _listed(root: Path, look: Callable[[Path], Iterable[FoundSave]]) -> list[Fou
 
 
 def scan_durable(save_dir: Path) -> list[FoundSave]:
-    return _listed(save_dir, _look_durable)
+    return _scan(save_dir, _inspect_durable)
 
 
-def _look_durable(path: Path) -> list[FoundSave]:
+def _inspect_durable(path: Path) -> list[FoundSave]:
     if not path.name.startswith(("iter_", TRASH)):
         return []  # the tracker file, and the user's own files
     if published_steps([path.name]):
@@ -431,10 +431,10 @@ def newest_usable(save_dir: Path, *, good: SaveId | None = None, named: int | No
 
 def scan_local(local_dir: Path, node: str) -> list[FoundSave]:
     """Return every shard of the node, grouped by checkpoint."""
-    return _listed(local_dir / node, lambda path: _look_local(path, node))
+    return _scan(local_dir / node, lambda path: _inspect_local(path, node))
 
 
-def _look_local(folder: Path, node: str) -> list[FoundSave]:
+def _inspect_local(folder: Path, node: str) -> list[FoundSave]:
     if folder.name.startswith(".perdure-"):
         return []  # keys, claims and markers
     save = local_save(folder.name)
@@ -452,10 +452,10 @@ def _look_local(folder: Path, node: str) -> list[FoundSave]:
     if not ranks:
         why = "no shard in it is finished"
         return [FoundSave(kind=FoundKind.OTHER, path=folder, node=node, save=save, step=save.step, why=why)]
-    return [found for rank in ranks if (found := _look_shard(folder, save, rank, node)) is not None]
+    return [found for rank in ranks if (found := _inspect_shard(folder, save, rank, node)) is not None]
 
 
-def _look_shard(folder: Path, save: SaveId, rank: int, node: str) -> FoundSave | None:
+def _inspect_shard(folder: Path, save: SaveId, rank: int, node: str) -> FoundSave | None:
     path = folder / sidecar_name(rank)
     found = FoundSave(kind=FoundKind.SHARD, path=path, save=save, step=save.step, node=node, rank=rank)
     try:

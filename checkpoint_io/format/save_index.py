@@ -155,14 +155,13 @@ class SaveIndex:
 
 
 def _disagree(one: tuple[int, Item], other: tuple[int, Item]) -> str:
-    def told(rank: int, item: Item) -> str:
+    def describe(rank: int, item: Item) -> str:
         if item.offsets is None:
             return f"rank {rank} has a value that is not a tensor"
         return f"rank {rank} has {item.dtype} {list(item.shape)}, chunk {list(item.sizes)} at {list(item.offsets)}"
 
-    return (
-        f"{one[1].fqn!r} is not the same on all ranks: {told(*one)}, {told(*other)}; use a different name on each rank"
-    )
+    both = f"{describe(*one)}, {describe(*other)}"
+    return f"{one[1].fqn!r} is not the same on all ranks: {both}; use a different name on each rank"
 
 
 # ---- checking that the chunks cover the tensor ----------------------------------------------------------------
@@ -205,8 +204,8 @@ def _check_covered(fqn: str, shape: tuple[int, ...], parts: list[_Part]) -> None
             f"the {len(parts)} chunks of {fqn!r} have {there} of its {whole} elements: a part was not written"
         )
     if whole and (pair := _overlap(parts)) is not None:
-        told = ", ".join(f"{list(sizes)} at {offsets} of rank {rank}" for rank, offsets, sizes in pair)
-        raise BadSave(f"chunks of {fqn!r} overlap: {told}")
+        both = ", ".join(f"{list(sizes)} at {offsets} of rank {rank}" for rank, offsets, sizes in pair)
+        raise BadSave(f"chunks of {fqn!r} overlap: {both}")
 
 
 def lies_in(offsets: tuple[int, ...], sizes: tuple[int, ...], shape: tuple[int, ...]) -> bool:

@@ -121,7 +121,7 @@ def _text(tier: Tier, node: str) -> str:
     return f"local tier of {node}" if tier is Tier.LOCAL else "durable tier"
 
 
-class _Copy(NamedTuple):
+class _Location(NamedTuple):
     """A possible location of a shard.
 
     far: the node to fetch it from, if it is remote.
@@ -152,22 +152,22 @@ class Shards:
         """Why a seal could not be checked, if that was tried."""
         self.wanted = wanted
         self._where = where
-        self._far: dict[int, list[ShardPlace]] = {}
+        self._remote: dict[int, list[ShardPlace]] = {}
         """The other nodes that have each rank's shard."""
         self._here: set[int] = set()
         """The ranks whose shards this node is known to have."""
-        self._copies: dict[int, list[_Copy]] = {}
+        self._copies: dict[int, list[_Location]] = {}
         """The untried locations, for each rank whose shard has been looked for."""
         self._refused: set[Tier] = set()
         self._reasons: dict[int, list[str]] = {}
         """For each rank, the error at each location that was tried."""
-        self._untold: list[SaveReport] = []
+        self._pending_reports: list[SaveReport] = []
         self._local = where.local / local_name(resume.save) if where.local and resume.local else None
         for place in resume.places if self._local else ():
             if place.node == where.node:
                 self._here.add(place.rank)
             else:
-                self._far.setdefault(place.rank, []).append(place)
+                self._remote.setdefault(place.rank, []).append(place)
         self._durable = where.named
         if where.save and resume.durable and where.named is None:
             self._durable = where.save / published_name(resume.save.step)
@@ -184,7 +184,7 @@ class Shards:
 
     def is_near(self, rank: int) -> bool:
         """Whether the shard can be read without a transfer between nodes."""
-        if self._local is None or rank not in self._far:
+        if self._local is None or rank not in self._remote:
             return True
         return rank in self.present or os.path.exists(self._local / sidecar_name(rank))  # False if the disk fails
 
@@ -193,7 +193,7 @@ class Shards:
     def look_at(self, rank: int) -> Sidecar | None:
         """Switch to the shard's nearest untried replica and return its sidecar, or None if none is left."""
         sidecar = self._find(rank)
-        self._tell()
+        self._flush_reports()
         return sidecar
 
     def look(self, ranks: Iterable[int]) -> Iterator[Sidecar]:
@@ -203,7 +203,7 @@ class Shards:
         for sidecar in self._in_threads(ranks) if len(ranks) > 1 else map(self._find, ranks):
             if sidecar is not None:
                 yield sidecar
-        self._tell()
+        self._flush_reports()
 
     def lost(self) -> list[str]:
         """Return an error line for each shard that could not be read at any location."""
@@ -234,7 +234,7 @@ class Shards:
         while copies:
             tier, node, far, may_lack = copies.pop(0)
             folder = self._local if tier is Tier.LOCAL else self._durable
-            if folder is None or tier in self._refused or not self._is_here(far):
+            if folder is None or tier in self._refused or not self._fetch_if_remote(far):
                 continue
             try:
                 data, digest = self._read(folder, rank, tier)
@@ -253,13 +253,13 @@ class Shards:
                 return sidecar
         return None
 
-    def _copies_of(self, rank: int) -> list[_Copy]:
-        far = self._far.get(rank, [])
+    def _copies_of(self, rank: int) -> list[_Location]:
+        far = self._remote.get(rank, [])
         may_lack = rank not in self._here and (self.resume.partial or bool(far))
-        here = _Copy(Tier.LOCAL, self._where.node, may_lack=may_lack)
-        return [here, *(_Copy(Tier.LOCAL, place.node, place) for place in far), _Copy(Tier.DURABLE, "")]
+        here = _Location(Tier.LOCAL, self._where.node, may_lack=may_lack)
+        return [here, *(_Location(Tier.LOCAL, place.node, place) for place in far), _Location(Tier.DURABLE, "")]
 
-    def _is_here(self, far: ShardPlace | None) -> bool:
+    def _fetch_if_remote(self, far: ShardPlace | None) -> bool:
         """Fetch the replica if it is remote. Return False if that fails."""
         if far is None:
             return True
@@ -313,7 +313,7 @@ class Shards:
         """Report this replica as bad, so that `look_at` moves on to the next one."""
         self._bad(shard.rank, shard.tier, shard.node, why)
         del self.present[shard.rank]
-        self._tell()
+        self._flush_reports()
 
     def refuse_uncommitted(self) -> bool:
         """Stop using a tier whose shards are intact but are not the committed ones. Return whether that happened."""
@@ -327,7 +327,7 @@ class Shards:
         self._refused.add(tier)
         for shard in shards:
             self._reasons.setdefault(shard.rank, []).append(f"{_text(shard.tier, shard.node)}: {why}")
-        self._untold.append(SaveReport(self.resume.save, SaveEvent.BAD, tier, node=node, why=why))
+        self._pending_reports.append(SaveReport(self.resume.save, SaveEvent.BAD, tier, node=node, why=why))
         return True
 
     def _must_match(self) -> bool:
@@ -348,7 +348,7 @@ class Shards:
             if not isinstance(why, BadShard) or isinstance(why, Unreadable):
                 return  # missing or unreadable, perhaps on this node only
             self._mark(rank, str(why))
-        self._untold.append(
+        self._pending_reports.append(
             SaveReport(self.resume.save, SaveEvent.BAD, tier, rank, node, self.resume.world_size, why=str(why))
         )
 
@@ -358,10 +358,10 @@ class Shards:
             with suppress(OSError):
                 mark_bad(self._durable, why, rank)
 
-    def _tell(self) -> None:
+    def _flush_reports(self) -> None:
         """Pass pending reports to `on_bad`. Called in the reader's thread, whichever thread found the fault."""
-        while self._untold:
-            self._where.on_bad(self._untold.pop(0))
+        while self._pending_reports:
+            self._where.on_bad(self._pending_reports.pop(0))
 
     # ---- authorship -------------------------------------------------------------------------------------------
 

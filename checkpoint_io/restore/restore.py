@@ -39,7 +39,7 @@ from .target import Target
 
 __all__ = ["RestoreError", "Restored", "StateMismatch", "Untrusted", "Where", "fill", "restore"]
 
-_TOLD = 5
+_SHOWN = 5
 _T = TypeVar("_T")
 
 
@@ -182,7 +182,7 @@ class _Passes:
         if shards.own is not None:
             others = plan.writers(own)
             if others:
-                self._look(others)
+                self._add_sidecars(others)
             if others is not None:
                 plan.choose(rank for rank in (own.rank, *others) if rank in shards.present)
         if not plan.complete:
@@ -193,7 +193,7 @@ class _Passes:
         """Weights that may be another rank's are acceptable only if all ranks that saved them agree."""
         shards = self._shards
         if self._plan.unproven_weights():
-            self._look(range(shards.resume.world_size))
+            self._add_sidecars(range(shards.resume.world_size))
             self._plan.refuse_ambiguous(shards.resume.world_size)
             if lost := shards.lost():
                 raise RestoreError(shards.resume.save, lost)
@@ -204,9 +204,9 @@ class _Passes:
         world = range(shards.resume.world_size)
         near = [rank for rank in world if shards.is_near(rank)]
         if len(near) < len(world):
-            self._look(near)
+            self._add_sidecars(near)
         else:
-            self._look_at_all()
+            self._add_all_sidecars()
         plan.choose(rank for rank in near if rank in shards.present)
         for rank in sorted(set(world).difference(near)):
             if plan.complete:
@@ -223,12 +223,12 @@ class _Passes:
             self._plan.add(sidecar)
             self._plan.choose([rank])
 
-    def _look(self, ranks: Iterable[int]) -> None:
+    def _add_sidecars(self, ranks: Iterable[int]) -> None:
         for sidecar in self._shards.look(ranks):
             self._plan.add(sidecar)
 
-    def _look_at_all(self) -> None:
-        self._look(range(self._shards.resume.world_size))
+    def _add_all_sidecars(self) -> None:
+        self._add_sidecars(range(self._shards.resume.world_size))
         if self._shards.refuse_uncommitted():
             raise _TierRefused
 
@@ -294,16 +294,16 @@ class _Passes:
             return True
         committed = self._shards.is_committed(shard)
         if committed is None:
-            self._look_at_all()
+            self._add_all_sidecars()
             committed = self._shards.is_committed(shard)
         return bool(committed)
 
 
 def _why_untrusted(values: list[str], no_key: str) -> str:
-    more = f" and {len(values) - _TOLD} more" if len(values) > _TOLD else ""
+    more = f" and {len(values) - _SHOWN} more" if len(values) > _SHOWN else ""
     why = f" ({no_key})" if no_key else ""
     return (
-        f"{', '.join(values[:_TOLD])}{more}; unpickling that runs code, and it is not known that this user wrote "
+        f"{', '.join(values[:_SHOWN])}{more}; unpickling that runs code, and it is not known that this user wrote "
         f"it{why}. If you trust the writer, pass trust=True: round.checkpointer.restore(state, trust=True)"
     )
 

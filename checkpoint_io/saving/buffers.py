@@ -40,7 +40,7 @@ class Prepared(NamedTuple):
 
 
 @dataclass(slots=True)
-class _Making:
+class _LayoutRequest:
     """A layout that is being built in a background thread.
 
     signature: the signature of the states that it serves.
@@ -68,7 +68,7 @@ class Buffers:
         self._note = note
         self.staging: Staging | None = None
         """None until there is a layout."""
-        self._making: _Making | None = None
+        self._request: _LayoutRequest | None = None
         """The latest layout request of this round."""
         self._layouts = 0
         self._used: tuple[int, Layout] | None = None
@@ -81,7 +81,7 @@ class Buffers:
         """Start a round."""
         self.end_round()
         self._threads = StoreThreads()
-        self._making = None
+        self._request = None
         if self.staging is not None:
             self.staging.take_back()
 
@@ -101,38 +101,38 @@ class Buffers:
             Unavailable: There are no buffers now. The next save tries again.
             TypeError, ValueError: The state cannot be saved.
         """
-        making = self.prepare(flat, context)
-        if not making.done.is_set():
+        request = self.prepare(flat, context)
+        if not request.done.is_set():
             with context.pause(limit_s):
-                making.done.wait(limit_s)
-        if not making.done.is_set():
+                request.done.wait(limit_s)
+        if not request.done.is_set():
             raise Unavailable(f"its buffers were not ready within {limit_s:g} s (save_timeout)")
-        if making.prepared is not None:
-            return making.prepared
+        if request.prepared is not None:
+            return request.prepared
         # The next save tries again. Drop the error, because its traceback would keep the state alive.
-        error, making.error = making.error, None
+        error, request.error = request.error, None
         if isinstance(error, TypeError | ValueError):
             raise error
         raise Unavailable(f"{type(error).__name__}: {error}")
 
-    def prepare(self, flat: Flat, context: RoundContext) -> _Making:
+    def prepare(self, flat: Flat, context: RoundContext) -> _LayoutRequest:
         """Start building the layout and buffers for `flat` in the background, unless they exist."""
-        making = self._making
-        if making and making.signature == flat.signature and (making.prepared or not making.done.is_set()):
-            return making
+        request = self._request
+        if request and request.signature == flat.signature and (request.prepared or not request.done.is_set()):
+            return request
         with context.atomic():
             # Start the writer in this thread. Otherwise a concurrent fork, such as a DataLoader's, could inherit the
             # pipe that `subprocess` waits on for EOF.
             self._writer.start()
         self._layouts += 1
-        making = self._making = _Making(flat.signature, self._layouts)
-        arguments = making, flat, context, self._threads.over
+        request = self._request = _LayoutRequest(flat.signature, self._layouts)
+        arguments = request, flat, context, self._threads.over
         self._threads.start(threading.Thread(target=self._make, args=arguments, name="perdure-layout", daemon=True))
-        return making
+        return request
 
     # ---- in the thread ----------------------------------------------------------------------------------------
 
-    def _make(self, making: _Making, flat: Flat, context: RoundContext, over: threading.Event) -> None:
+    def _make(self, request: _LayoutRequest, flat: Flat, context: RoundContext, over: threading.Event) -> None:
         """Build the layout. No reference to the trainer's tensors is kept afterwards."""
         try:
             with no_fork():
@@ -141,12 +141,12 @@ class Buffers:
             with no_fork():
                 layout = build_layout(flat, context.rank, context.world_size, atomic=self._atomic, group=context.group)
             with self._using:
-                if making is self._making and not over.is_set():
-                    making.prepared = self._use(layout, making.number)
+                if request is self._request and not over.is_set():
+                    request.prepared = self._use(layout, request.number)
         except BaseException as error:
-            making.error = error
+            request.error = error
         finally:
-            making.done.set()
+            request.done.set()
 
     def _check_torch(self) -> None:
         """Warn once, early, if an untested torch cannot read perdure's checkpoints. The check takes a second."""

@@ -17,7 +17,7 @@ from .interval import FIRST_STEPS, Cost, next_interval
 
 SAVES_REMEMBERED = 5
 STEPS_REMEMBERED = 99
-ENOUGH = 9
+MIN_SAMPLES = 9
 """The number of step times needed before their median is used."""
 QUIET_S = 60.0
 """Log at most one change of the interval in this time, because short intervals fluctuate with disk speed."""
@@ -40,13 +40,13 @@ class Cadence:
         self.steps = FIRST_STEPS
         """The current interval in steps."""
         self._note = note
-        self._told, self._why = self.steps, ""
+        self._logged_steps, self._why = self.steps, ""
         """The interval that was last logged, and the reason for the current one."""
         self._quiet_until = 0.0
         self._continuous = continuous
         self._step, self._since, self._saved_at = 0, 0.0, 0
         """The last due step, the time when it was reached, and the last step that was due for a checkpoint."""
-        self._last = self._aside_s = 0.0
+        self._last = self._saving_s = 0.0
         """When the last step finished, and the seconds spent in `save` since then."""
         self._idle: deque[float] = deque(maxlen=STEPS_REMEMBERED)
         self._busy: deque[float] = deque(maxlen=STEPS_REMEMBERED)
@@ -64,13 +64,13 @@ class Cadence:
         self._writing.clear()
         self._step = self._saved_at = step
         self._since = self._last = now
-        self._aside_s = 0.0
+        self._saving_s = 0.0
 
     def passed(self, now: float) -> None:
         """Record the end of a step."""
         times = self._busy if self._writing else self._idle
-        times.append(now - self._last - self._aside_s)
-        self._last, self._aside_s = now, 0.0
+        times.append(now - self._last - self._saving_s)
+        self._last, self._saving_s = now, 0.0
 
     def called(self, save: SaveId, now: float) -> None:
         """Record the start of a checkpoint."""
@@ -79,7 +79,7 @@ class Cadence:
     def held(self, seconds: float) -> None:
         """Record how long `save` blocked training."""
         self._held.append(seconds)
-        self._aside_s += seconds
+        self._saving_s += seconds
 
     def settled(self, save: SaveId, now: float, *, written: bool) -> None:
         """Record that a checkpoint is durable or has failed."""
@@ -91,7 +91,7 @@ class Cadence:
     def _cost(self, step_s: float) -> Cost:
         durable_s = max(self._durable)
         held_s = median(self._held) if self._held else 0.0
-        if min(len(self._idle), len(self._busy)) >= ENOUGH:
+        if min(len(self._idle), len(self._busy)) >= MIN_SAMPLES:
             busy_s = median(self._busy)
             held_s += max(1 - median(self._idle) / busy_s, 0.0) * durable_s
         return Cost(step_s, held_s, durable_s)
@@ -111,7 +111,7 @@ class Cadence:
         steps, why = next_interval(self.steps, self._cost(step_s), rate, ranks, continuous=self._continuous)
         if why:
             self.steps, self._why = steps, why
-        if self.steps != self._told and now >= self._quiet_until:
-            self._note("info", f"save_interval: {self._told} -> {self.steps} steps, because {self._why}")
-            self._told, self._quiet_until = self.steps, now + QUIET_S
+        if self.steps != self._logged_steps and now >= self._quiet_until:
+            self._note("info", f"save_interval: {self._logged_steps} -> {self.steps} steps, because {self._why}")
+            self._logged_steps, self._quiet_until = self.steps, now + QUIET_S
         return DueStep(max(self._saved_at + steps, due.step + 1))

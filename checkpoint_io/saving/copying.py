@@ -50,7 +50,7 @@ def copying(targets: Sequence[Tensor], sources: Sequence[Tensor]) -> Generator[N
     """
     sizes = [target.nbytes for target in targets]
     if torch.get_num_threads() == 1:
-        with _shared_out([*_batches(targets, sources, sizes)], sum(sizes)):
+        with _in_two_threads([*_batches(targets, sources, sizes)], sum(sizes)):
             yield
         return
     copies: list[Copy] = []
@@ -60,7 +60,7 @@ def copying(targets: Sequence[Tensor], sources: Sequence[Tensor]) -> Generator[N
             copies.append(partial(_memcpy, target.data_ptr(), source.data_ptr(), nbytes))
         else:
             for_torch.append(number)
-    with _shared_out(copies, sum(sizes) - sum(sizes[number] for number in for_torch)):
+    with _in_two_threads(copies, sum(sizes) - sum(sizes[number] for number in for_torch)):
         yield
         if for_torch:
             with as_plain_data():
@@ -82,7 +82,7 @@ def lies_plainly(source: Tensor) -> bool:
 
 
 @contextmanager
-def _shared_out(copies: list[Copy], nbytes: int) -> Generator[None]:
+def _in_two_threads(copies: list[Copy], nbytes: int) -> Generator[None]:
     """Run all copies by the end of the `with` block, and re-raise an error from any of them.
 
     Both threads take copies from one queue. Without a spare core the caller does most of them, and waits for at most

@@ -76,16 +76,16 @@ class DueSteps:
             self._cadence.passed(now)
         if step <= self._reached.step:  # a repeated call
             return self.is_saved(step)
-        due = self._next = self._next or self._heard(step)
+        due = self._next = self._next or self._await_announcement(step)
         if step < due.step:
             return False
         self._reached = DueStep(step, due.saved)
         if self._context.rank == 0:
             self._next = self._decide(now - self._began)
-            self._give(partial(self._tell, step, self._next))
+            self._submit(partial(self._announce, step, self._next))
         else:
             self._next, self._answer = None, _Answer(step)
-            self._give(partial(self._ask, self._answer))
+            self._submit(partial(self._poll_announcement, self._answer))
         return due.saved
 
     def is_saved(self, step: int) -> bool:
@@ -96,7 +96,7 @@ class DueSteps:
         """Record that this rank's shard is durable or has failed."""
         if self._context.rank > 0 or self._context.world_size == 1:
             self._cadence.settled(save, monotonic(), written=written)
-        self._give(partial(self._count, save, written))
+        self._submit(partial(self._count, save, written))
 
     def end(self) -> bool:
         """Stop the store thread. Return False if it is stuck in the store's client."""
@@ -104,7 +104,7 @@ class DueSteps:
         self._tasks.put(None)
         return self._threads.end(HANG_UP_S)
 
-    def _give(self, task: Task) -> None:
+    def _submit(self, task: Task) -> None:
         """Queue a task for the store thread. A world of one rank has no such thread."""
         if self._context.world_size > 1:
             self._tasks.put(task)
@@ -114,7 +114,7 @@ class DueSteps:
         rate = msgspec.structs.replace(context.faults, worked_s=context.faults.worked_s + ran_s)
         return self._cadence.after(self._reached, monotonic(), rate, context.world_size)
 
-    def _heard(self, step: int) -> DueStep:
+    def _await_announcement(self, step: int) -> DueStep:
         """Wait for the due step that rank 0 announced at the previous one."""
         answer, limit_s = self._answer, self._patience_s
         if not answer.known.is_set():
@@ -150,11 +150,11 @@ class DueSteps:
     def _key(self, step: int) -> str:
         return f"{_PREFIX}/{self._context.epoch:x}-{self._context.round}-{step}"
 
-    def _tell(self, step: int, due: DueStep, store: Any) -> bool:
+    def _announce(self, step: int, due: DueStep, store: Any) -> bool:
         store.set(self._key(step), f"{due.step} {int(due.saved)}")
         return True
 
-    def _ask(self, answer: _Answer, store: Any) -> bool:
+    def _poll_announcement(self, answer: _Answer, store: Any) -> bool:
         key = self._key(answer.after)
         if not store.check([key]):
             return False

@@ -32,8 +32,8 @@ class Saving:
         self._settling = threading.Lock()
         # Held until the shard is done. A bare lock rather than a condition, because an interrupt may be raised in the
         # waiter, and must not leave state behind that blocks the writer client's thread.
-        self._gate = threading.Lock()
-        self._gate.acquire()
+        self._pending = threading.Lock()
+        self._pending.acquire()
 
     def __repr__(self) -> str:
         state = "failed" if self.failures else "done" if self.done else "being written"
@@ -62,8 +62,8 @@ class Saving:
         Returns:
             The value of `done`. Check `failures` to see whether the shard was written.
         """
-        if not self.done and self._gate.acquire(timeout=-1 if timeout is None else max(timeout, 0.0)):
-            self._gate.release()
+        if not self.done and self._pending.acquire(timeout=-1 if timeout is None else max(timeout, 0.0)):
+            self._pending.release()
         return self.done
 
     def settle(self, tier: Tier, why: str = "") -> None:
@@ -75,7 +75,7 @@ class Saving:
                 self._failed[tier] = why
             self._open.discard(tier)
             if not self._open:
-                self._gate.release()
+                self._pending.release()
 
 
 def unfinished(savings: Mapping[SaveId, tuple[Saving, _T]]) -> dict[SaveId, tuple[Saving, _T]]:

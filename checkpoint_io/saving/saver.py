@@ -40,16 +40,16 @@ from .writer_client import Outcome, Writer
 Tell = Callable[[SaveReport], None]
 Note = Callable[[str, str], None]
 """Receives the level and the text of a log line."""
-PATIENT_S = 10.0
+LOG_WAIT_AFTER_S = 10.0
 """How long `finish` waits before it logs which checkpoints are pending."""
 STUCK = "checkpoints: abandoning a background thread that is stuck in the client of the round's store"
-_NAMES_TOLD = 5
+_NAMES_LOGGED = 5
 _STEPS = 1 << 63
 """A step is stored as a signed 64-bit integer."""
 
 
 @dataclass(frozen=True, slots=True)
-class _SaveAsked:
+class _SaveRequest:
     """One call of `save`.
 
     began: monotonic time of the call.
@@ -64,7 +64,7 @@ class _SaveAsked:
     home: str | None
 
 
-class _Copied(NamedTuple):
+class _Snapshot(NamedTuple):
     """A snapshot of a state.
 
     image: the staging buffer with the tensors.
@@ -92,10 +92,10 @@ class Saver:
         """
         self.context: RoundContext | None = None
         self._settings = settings
-        self._tell = tell
-        self._note = note
+        self._send_report = tell
+        self._log = note
         self._keeps = keeps
-        self._writer = Writer(self._heard, note, agent)
+        self._writer = Writer(self._on_outcome, note, agent)
         atomic = settings.non_persistent_local_ckpt_algo == "atomic" and settings.local is not None
         self._buffers = Buffers(self._writer, atomic=atomic, note=note)
         self._replicas: ReplicaFinder | None = None
@@ -108,7 +108,7 @@ class Saver:
         """Pending and recently finished checkpoints. Replaced rather than mutated, because another thread reads it."""
         self._steps: set[int] = set()
         """The steps saved in this round."""
-        self._told_foreign: set[str] = set()
+        self._logged_foreign: set[str] = set()
         self._warned: set[str] = set()
 
     # ---- for a training function ------------------------------------------------------------------------------
@@ -158,7 +158,7 @@ class Saver:
             round.checkpointer.prepare({"model": model, "optimizer": optimizer})
         """
         if self._keeps:
-            self._buffers.prepare(flatten(unwrapped(state)), self._present_context())
+            self._buffers.prepare(flatten(unwrapped(state)), self._current_context())
 
     def save(
         self, step: SupportsIndex, state: Mapping[str, Any], *, into: str | None = None, home: str | None = None
@@ -198,7 +198,7 @@ class Saver:
             raise RuntimeError(
                 f"save works only in process {self._pid}: a forked child, such as a DataLoader worker, is not a rank"
             )
-        context, settings = self._present_context(), self._settings
+        context, settings = self._current_context(), self._settings
         number = _number(step)
         self._check_step(number, context)
         only_local = settings.local is not None and into is None and self._due(number) == [Tier.LOCAL]
@@ -206,7 +206,7 @@ class Saver:
         given = ((Tier.LOCAL, settings.local), (Tier.DURABLE, None if only_local else into or settings.save))
         folders = {tier: folder for tier, folder in given if folder is not None}
         home = home or settings.save or settings.local
-        asked = _SaveAsked(SaveId(number, context.epoch, context.round), context, began, folders, home)
+        asked = _SaveRequest(SaveId(number, context.epoch, context.round), context, began, folders, home)
         with context.section():
             saving = self._save(asked, state)
         if self._due_steps is not None:
@@ -217,31 +217,29 @@ class Saver:
         if not 0 <= step < _STEPS:
             raise ValueError(f"save(step={step}): the step must be between 0 and {_STEPS - 1}")
 
-    def _save(self, asked: _SaveAsked, state: Mapping[str, Any]) -> Saving | None:
+    def _save(self, asked: _SaveRequest, state: Mapping[str, Any]) -> Saving | None:
         context, step = asked.context, asked.save.step
         context.called(step)
         if step in self._steps:
             level = "info" if context.is_last(step) else "warning"  # a stop may fall on an already saved step
-            self._note(level, f"step {step} was already saved in this round; it is not saved again")
+            self._log(level, f"step {step} was already saved in this round; it is not saved again")
             return None
         flat = flatten(unwrapped(state))
         limit_s = self._settings.save_timeout
         try:
             prepared = self._buffers.wait(flat, context, limit_s)
             if asked.save in context.cancelled:
-                self._tell_not_saved(asked, GIVEN_UP)
+                self._report_not_saved(asked, GIVEN_UP)
                 return None
             sources = prepared.layout.sources(flat)
             with context.pause(limit_s):  # even without a wait: hang timeouts count from the end of the pause
                 waits = self._settings.on_busy == "wait" or context.is_last(step)
                 image = prepared.staging.acquire(limit_s if waits else 0.0)
         except (Unavailable, StagingError) as error:
-            self._give_up(asked, str(error))
+            self._skip(asked, str(error))
             return None
         if image is None:
-            self._give_up(
-                asked, "its only buffer is in use" if prepared.staging.shortage else "both buffers are in use"
-            )
+            self._skip(asked, "its only buffer is in use" if prepared.staging.shortage else "both buffers are in use")
             return None
         with context.atomic():
             prepared.staging.hold(image)
@@ -252,18 +250,18 @@ class Saver:
                 image.fill(sources)
                 values, foreign = dump_each(flat.values)
                 check_collectives()
-                order = self._order(asked, flat, prepared, _Copied(image, values, foreign))
+                order = self._order(asked, flat, prepared, _Snapshot(image, values, foreign))
             except BaseException:
                 prepared.staging.release(image.index)
                 raise
-            saving = self._follow(asked)
+            saving = self._track(asked)
             self._writer.write(order)
         self._warn_about_buffers(image, prepared.staging.shortage)
         if not prepared.layout.shareable:
             self._abstain(asked.save)
         return self._after_order(asked, saving)
 
-    def _after_order(self, asked: _SaveAsked, saving: Saving) -> Saving:
+    def _after_order(self, asked: _SaveRequest, saving: Saving) -> Saving:
         context, step, limit_s = asked.context, asked.save.step, self._settings.save_timeout
         if asked.save in context.cancelled:  # cancelled just now, so `drop` may have come too early
             self._writer.drop((asked.save,))
@@ -271,7 +269,7 @@ class Saver:
             with context.pause(limit_s):
                 saving.wait(limit_s)
             if not saving.done:
-                self._note("error", f"step {step} is not durable after {limit_s:g} s")
+                self._log("error", f"step {step} is not durable after {limit_s:g} s")
         return saving
 
     def _warn_about_buffers(self, image: Image, shortage: str) -> None:
@@ -287,9 +285,9 @@ class Saver:
     def _warn_once(self, topic: str, text: str) -> None:
         if topic not in self._warned:
             self._warned.add(topic)
-            self._note("warning", f"checkpoints: {text}")
+            self._log("warning", f"checkpoints: {text}")
 
-    def _follow(self, asked: _SaveAsked) -> Saving:
+    def _track(self, asked: _SaveRequest) -> Saving:
         """Start tracking a checkpoint, and return its handle."""
         saving = Saving(asked.save, asked.folders)
         self._savings = {**unfinished(self._savings), asked.save: (saving, asked.context)}
@@ -298,18 +296,18 @@ class Saver:
             self._cadence.called(asked.save, asked.began)
         return saving
 
-    def _give_up(self, asked: _SaveAsked, why: str) -> None:
+    def _skip(self, asked: _SaveRequest, why: str) -> None:
         """Skip a checkpoint, and report that to the controller, which logs it once for all ranks."""
         busy = ", ".join(str(save.step) for save in unfinished(self._savings))
         text = f"{why} (being written: step {busy})" if busy else why
-        self._tell_not_saved(asked, f"skipped: {text}")
+        self._report_not_saved(asked, f"skipped: {text}")
 
-    def _tell_not_saved(self, asked: _SaveAsked, why: str) -> None:
+    def _report_not_saved(self, asked: _SaveRequest, why: str) -> None:
         self._steps.add(asked.save.step)
         self._abstain(asked.save)
         saving = Saving(asked.save, asked.folders)
         for tier in asked.folders:
-            self._tell(self._report(saving, SaveEvent.FAILED, tier, asked.context, why))
+            self._send_report(self._report(saving, SaveEvent.FAILED, tier, asked.context, why))
             saving.settle(tier, why)
         self._settled(saving)
 
@@ -318,11 +316,11 @@ class Saver:
         if self._replicas is not None:
             self._replicas.abstain(save)
 
-    def _order(self, asked: _SaveAsked, flat: Flat, prepared: Prepared, copied: _Copied) -> WriteSave:
+    def _order(self, asked: _SaveRequest, flat: Flat, prepared: Prepared, copied: _Snapshot) -> WriteSave:
         """Build the write request, which carries everything that is not in the staging buffer."""
         image, values, foreign = copied
         if foreign:
-            self._tell_foreign(foreign)
+            self._log_foreign(foreign)
         return WriteSave(
             save=asked.save,
             rank=asked.context.rank,
@@ -340,13 +338,13 @@ class Saver:
             function=asked.context.function,
         )
 
-    def _tell_foreign(self, foreign: Mapping[str, frozenset[str]]) -> None:
+    def _log_foreign(self, foreign: Mapping[str, frozenset[str]]) -> None:
         """Log early which values will need trust. Each rank logs each name once, because no other rank may have it."""
-        if self._told_foreign.issuperset(foreign):
+        if self._logged_foreign.issuperset(foreign):
             return
-        self._told_foreign.update(foreign)
-        names = ", ".join(sorted({name for each in foreign.values() for name in each})[:_NAMES_TOLD])
-        self._note(
+        self._logged_foreign.update(foreign)
+        names = ", ".join(sorted({name for each in foreign.values() for name in each})[:_NAMES_LOGGED])
+        self._log(
             "info",
             f"other users need restore(state, trust=True) for {named(sorted(foreign))}, because unpickling runs code "
             f"({names}); this user's later jobs do not, thanks to the key in the checkpoint directory",
@@ -383,19 +381,19 @@ class Saver:
         deadline = monotonic() + timeout_s
         late: list[str] = []
         ours = [saving for saving, context in self._savings.values() if context is self.context]
-        if timeout_s > PATIENT_S and not all(saving.wait(PATIENT_S) for saving in ours):
+        if timeout_s > LOG_WAIT_AFTER_S and not all(saving.wait(LOG_WAIT_AFTER_S) for saving in ours):
             steps = ", ".join(str(saving.step) for saving in ours if not saving.done)
             text = (
                 f"the training function has returned; waiting up to {timeout_s:g} s (save_timeout) for its "
                 f"checkpoints: step {steps}"
             )
-            self._note("warning", text)
+            self._log("warning", text)
         for saving in ours:
             if not saving.wait(max(deadline - monotonic(), 0.0)):
                 late.append(f"step {saving.step} was not durable {timeout_s:g} s after the end (save_timeout)")
         for text in late:
-            self._note("error", text)
-        if self._replicas is not None and self._present_context().rank == 0:
+            self._log("error", text)
+        if self._replicas is not None and self._current_context().rank == 0:
             self._replicas.linger()
         return late
 
@@ -409,7 +407,7 @@ class Saver:
         self._replicas = self._due_steps = None
         for user in users:
             if user is not None and not user.end():
-                self._note("warning", STUCK)
+                self._log("warning", STUCK)
 
     def close(self) -> None:
         """Stop the writer process and free the buffers. Nothing can be saved afterwards."""
@@ -417,11 +415,11 @@ class Saver:
         self._writer.close()
         self._buffers.close()
         if not await_tries():
-            self._note("warning", STUCK)
+            self._log("warning", STUCK)
 
     # ---- messages from the writer, in the writer client's thread ----------------------------------------------
 
-    def _heard(self, outcome: Outcome) -> None:
+    def _on_outcome(self, outcome: Outcome) -> None:
         if isinstance(outcome, Hashed):
             replicas = self._replicas
             if replicas is None or not replicas.compare(outcome):
@@ -447,7 +445,7 @@ class Saver:
             what = SaveEvent.FAILED if isinstance(outcome, Failed) else SaveEvent.BAD
             report = self._report(saving, what, outcome.tier, context, outcome.why)
         if not isinstance(outcome, Written) or not outcome.told:
-            self._tell(report)
+            self._send_report(report)
         was_done = saving.done
         saving.settle(outcome.tier, report.why)
         if saving.done and not was_done:
@@ -463,7 +461,7 @@ class Saver:
         node, alone = self._settings.node if tier is Tier.LOCAL else "", len(saving.tiers) == 1
         return SaveReport(saving.save, event, tier, context.rank, node, context.world_size, why=why, alone=alone)
 
-    def _present_context(self) -> RoundContext:
+    def _current_context(self) -> RoundContext:
         if self.context is None:
             raise RuntimeError("no round has begun: call this inside the function that perdure.resilient runs")
         return self.context

@@ -157,12 +157,12 @@ class ShardWriter:
         self._agent = agent
         self._layouts: dict[int, UseLayout] = {}
         self._images: dict[int, memoryview] = {}
-        self._news = threading.Condition()
+        self._changed = threading.Condition()
         """Guards the fields below. Notified of new tasks, cancelled tasks and shutdown."""
         self._queues: dict[Tier, deque[SaveTask]] = {Tier.LOCAL: deque(), Tier.DURABLE: deque()}
         self._tasks: list[SaveTask] = []
         self._ended = False
-        self._remarked: set[str] = set()
+        self._logged_key_errors: set[str] = set()
         self._buffer = bytearray()
         self._threads = [
             threading.Thread(target=self._serve, args=(tier,), name=f"perdure-{tier.value}", daemon=True)
@@ -173,26 +173,26 @@ class ShardWriter:
         """Serve requests until the rank closes the socket."""
         for thread in self._threads:
             thread.start()
-        self._say(WriterReady())
+        self._reply(WriterReady())
         try:
             while (received := receive_order(self._end)) is not None:
-                self._obey(*received)
+                self._handle(*received)
         finally:
             self._stop()
 
     def _stop(self) -> None:
-        with self._news:
+        with self._changed:
             self._ended = True
             for task in self._tasks:
                 task.dropped = True
-            self._news.notify_all()
+            self._changed.notify_all()
         until = monotonic() + STOP_LIMIT_S
         for thread in self._threads:
             thread.join(max(until - monotonic(), 0))
 
     # ---- the main thread ------------------------------------------------------------------------------------
 
-    def _obey(self, order: ToWriter, descriptor: int) -> None:
+    def _handle(self, order: ToWriter, descriptor: int) -> None:
         try:
             if isinstance(order, UseImage):
                 memory = mmap.mmap(descriptor, order.size, mmap.MAP_SHARED, mmap.PROT_READ)
@@ -221,25 +221,25 @@ class ShardWriter:
                 f"a bug in perdure: layout {order.layout} and staging buffer {order.image} are unknown or do not match"
             )
             for tier in order.tiers:
-                self._say(Failed(order.save, tier, why))
-            self._say(ImageReleased(order.save, order.image))
+                self._reply(Failed(order.save, tier, why))
+            self._reply(ImageReleased(order.save, order.image))
             return
         task = SaveTask(order, layout, image)
-        with self._news:
+        with self._changed:
             self._tasks.append(task)
             # Durable-only tasks pass through the local queue too, so that they reach the durable tier in order.
             self._queues[Tier.LOCAL].append(task)
-            self._news.notify_all()
+            self._changed.notify_all()
 
     def _assign(self, order: AssignWriters) -> None:
-        with self._news:
+        with self._changed:
             for task in self._tasks:
                 if task.order.save == order.save:
                     task.writers = order.writers
-            self._news.notify_all()
+            self._changed.notify_all()
 
     def _drop(self, is_unwanted: Callable[[SaveId], bool]) -> None:
-        with self._news:
+        with self._changed:
             for task in self._tasks:
                 task.dropped = task.dropped or is_unwanted(task.order.save)
             # Finish queued tasks here, because the write ahead of them may take long.
@@ -248,18 +248,18 @@ class ShardWriter:
                 for task in waiting:
                     if task in queue:
                         queue.remove(task)
-            self._news.notify_all()
+            self._changed.notify_all()
         for task in waiting:
             self._finish(task)
 
-    def _say(self, reply: FromWriter) -> None:
+    def _reply(self, reply: FromWriter) -> None:
         try:
             send(self._end, encode(reply))
         except OSError:
             # The rank is gone, which the main thread notices too.
             pass
 
-    def _tell_agent(self, order: WriteSave, written: Written) -> bool:
+    def _report_to_agent(self, order: WriteSave, written: Written) -> bool:
         """Report a written shard to the agent. Return False if the rank must report it instead."""
         if self._agent is None:
             return False
@@ -283,8 +283,8 @@ class ShardWriter:
         queue = self._queues[tier]
         work = self._do_local if tier is Tier.LOCAL else self._do_durable
         while True:
-            with self._news:
-                self._news.wait_for(lambda: queue or self._ended)
+            with self._changed:
+                self._changed.wait_for(lambda: queue or self._ended)
                 if not queue:
                     return
                 task = queue.popleft()
@@ -304,9 +304,9 @@ class ShardWriter:
         if not checksums or task.dropped:
             return
         wait_s = min(GATHER_S + monotonic() - began, GATHER_SHARE * task.order.deadline_s)
-        self._say(Hashed(task.order.save, checksums, sizes, wait_s))
-        with self._news:
-            self._news.wait_for(lambda: task.writers is not None or task.dropped, 3 * wait_s)
+        self._reply(Hashed(task.order.save, checksums, sizes, wait_s))
+        with self._changed:
+            self._changed.wait_for(lambda: task.writers is not None or task.dropped, 3 * wait_s)
         if task.writers:
             task.contents.assign(task.writers)
 
@@ -316,11 +316,11 @@ class ShardWriter:
             error = self._write(task, Tier.LOCAL)
             if error is not None:
                 self._fail(task, Tier.LOCAL, str(error))
-        with self._news:
+        with self._changed:
             goes_on = not task.dropped and task.order.durable_dir is not None
             if goes_on:
                 self._queues[Tier.DURABLE].append(task)
-                self._news.notify_all()
+                self._changed.notify_all()
         if not goes_on:
             self._finish(task)
 
@@ -331,7 +331,7 @@ class ShardWriter:
             task.copy_from(shard, self._buffer)
         except OSError as error:
             text = f"{task.folder(Tier.LOCAL)}: {name_of(error)}; the durable copy is made from memory instead"
-            self._say(LogLine("checkpoints", clip(text, WHY_LIMIT), "warning"))
+            self._reply(LogLine("checkpoints", clip(text, WHY_LIMIT), "warning"))
         else:
             self._release(task)
 
@@ -344,7 +344,7 @@ class ShardWriter:
                 break
             if tries == 1:
                 text = f"{task.order.save}, durable tier: {error}; retrying"
-                self._say(LogLine("checkpoints", clip(text, WHY_LIMIT), "warning"))
+                self._reply(LogLine("checkpoints", clip(text, WHY_LIMIT), "warning"))
             pause, tries = min(pause * 2, LONGEST_PAUSE_S), tries + 1
         self._finish(task)
 
@@ -354,8 +354,8 @@ class ShardWriter:
         if until >= task.due:
             return f"the timeout of {task.order.deadline_s:g} s expires before the next try"
         queue = self._queues[Tier.DURABLE]
-        with self._news:
-            self._news.wait_for(lambda: queue or task.dropped, max(until - monotonic(), 0))
+        with self._changed:
+            self._changed.wait_for(lambda: queue or task.dropped, max(until - monotonic(), 0))
             return f"superseded by {queue[0].order.save}" if queue and not task.dropped else ""
 
     def _write(self, task: SaveTask, tier: Tier) -> ShardUnwritable | None:
@@ -371,7 +371,7 @@ class ShardWriter:
         except Late:
             return ShardUnwritable(task.late(tier))
         except DamagedCopy as error:
-            self._say(Damaged(order.save, Tier.LOCAL, clip(str(error), WHY_LIMIT)))
+            self._reply(Damaged(order.save, Tier.LOCAL, clip(str(error), WHY_LIMIT)))
             return ShardUnwritable(f"its copy on the local tier is damaged: {error}")
         except Dropped:
             return None
@@ -379,7 +379,7 @@ class ShardWriter:
             self._free_image(task, shard)
         task.unanswered.remove(tier)
         written = Written(order.save, tier, shard.nbytes, shard.digest, monotonic() - order.began)
-        self._say(msgspec.structs.replace(written, told=self._tell_agent(order, written)))
+        self._reply(msgspec.structs.replace(written, told=self._report_to_agent(order, written)))
         return None
 
     def _find_key(self, task: SaveTask) -> None:
@@ -391,12 +391,12 @@ class ShardWriter:
             os.makedirs(home, exist_ok=True)
             task.key = make_key(Path(home))
         except (NoKey, OSError) as error:
-            if str(error) not in self._remarked:
-                self._remarked.add(str(error))
+            if str(error) not in self._logged_key_errors:
+                self._logged_key_errors.add(str(error))
                 text = (
                     f"checkpoints: a later job needs restore(state, trust=True), because values are not sealed: {error}"
                 )
-                self._say(LogLine("checkpoints", clip(text, WHY_LIMIT), "warning"))
+                self._reply(LogLine("checkpoints", clip(text, WHY_LIMIT), "warning"))
 
     def _finish(self, task: SaveTask, why: str = GIVEN_UP) -> None:
         """Fail the task's remaining tiers, and release its resources."""
@@ -405,16 +405,16 @@ class ShardWriter:
         self._release(task)
         if task.copy is not None:
             task.copy.close()
-        with self._news:
+        with self._changed:
             self._tasks.remove(task)
 
     def _release(self, task: SaveTask) -> None:
         if task.forget_image():
-            self._say(ImageReleased(task.order.save, task.order.image))
+            self._reply(ImageReleased(task.order.save, task.order.image))
 
     def _fail(self, task: SaveTask, tier: Tier, why: str) -> None:
         task.unanswered.remove(tier)
-        self._say(Failed(task.order.save, tier, clip(why, WHY_LIMIT)))
+        self._reply(Failed(task.order.save, tier, clip(why, WHY_LIMIT)))
 
 
 def main(descriptor: int, agent: int) -> None:

@@ -90,8 +90,10 @@ def test_each_shard_is_proven_once(tmp_path: Path, monkeypatch: pytest.MonkeyPat
     """Of ten thousand ranks these are ten thousand files of a file system that all nodes share."""
     publish(tmp_path, written_save(tmp_path, msgspec.structs.replace(A, step=50)), created=1.0)
     proven: list[int] = []
-    read = catalog._proven
-    monkeypatch.setattr(catalog, "_proven", lambda data, rank, kind: (proven.append(rank), read(data, rank, kind))[1])
+    read = catalog._decode_verified
+    monkeypatch.setattr(
+        catalog, "_decode_verified", lambda data, rank, kind: (proven.append(rank), read(data, rank, kind))[1]
+    )
     publish(tmp_path, written_save(tmp_path, A), created=1.0)
     assert sorted(proven) == [0, 1]
     assert read_tracker(tmp_path) == A.step

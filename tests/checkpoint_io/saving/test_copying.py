@@ -7,7 +7,7 @@ import threading
 import pytest
 import torch
 
-from perdure.checkpoint_io.saving.copying import LARGE, _shared_out, copying
+from perdure.checkpoint_io.saving.copying import LARGE, _in_two_threads, copying
 
 pytestmark = pytest.mark.skipif(len(os.sched_getaffinity(0)) < 2, reason="a second thread needs a second core")
 
@@ -47,7 +47,7 @@ def test_ctrl_c_does_not_leave_the_second_thread_copying() -> None:
         copied.set()
 
     def fill() -> None:
-        with _shared_out([long_copy], LARGE):
+        with _in_two_threads([long_copy], LARGE):
             assert began.wait(30)
             waits.set()
 
@@ -70,7 +70,7 @@ def test_an_error_that_comes_while_the_thread_starts_is_not_lost(monkeypatch: py
         raise RuntimeError("the step is overdue")
 
     monkeypatch.setattr(threading.Thread, "start", interrupted)
-    with pytest.raises(RuntimeError, match="overdue"), _shared_out([], LARGE):
+    with pytest.raises(RuntimeError, match="overdue"), _in_two_threads([], LARGE):
         pass
 
 
@@ -78,7 +78,7 @@ def test_without_a_further_thread_the_caller_copies_all() -> None:
     copiers: list[threading.Thread] = []
     before = threading.stack_size(1 << 60)  # more than there are addresses
     try:
-        with _shared_out([lambda: copiers.append(threading.current_thread())] * 2, LARGE):
+        with _in_two_threads([lambda: copiers.append(threading.current_thread())] * 2, LARGE):
             pass
     finally:
         threading.stack_size(before)
