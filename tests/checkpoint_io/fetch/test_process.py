@@ -247,7 +247,7 @@ def test_a_task_that_is_none_ends_the_process(tmp_path: Path) -> None:
         rank.socket.send(b"x" * 99)
         code, said = rank.end()
     assert code == 1
-    assert b"BadFetchPacket: 99 bytes that are no task" in said
+    assert b"BadFetchPacket: 99 bytes are not a valid task" in said
 
 
 def test_the_process_loads_no_torch() -> None:

@@ -253,7 +253,7 @@ def test_chunks_that_cover_the_tensor_are_accepted() -> None:
         # A good tensor does not speak for one with the same chunks, nor for one with the same shape.
         ([chunk("v", (4,), (0,), (4,)), chunk("w", (5,), (0,), (4,))], "of 'w' have 4 of its 5 elements"),
         ([chunk("v", (4,), (0,), (4,)), chunk("w", (4,), (0,), (3,))], "of 'w' have 3 of its 4 elements"),
-        ([chunk("w", (4,), (0,), (4,)), chunk("w", (4,), (0,), (3,))], r"rank 1 has float32 \[4\], of it \[3\]"),
+        ([chunk("w", (4,), (0,), (4,)), chunk("w", (4,), (0,), (3,))], r"rank 1 has float32 \[4\], chunk \[3\]"),
     ],
 )
 def test_chunks_that_do_not_make_the_tensor_are_refused(items: list[Item], says: str) -> None:
