@@ -1,4 +1,4 @@
-"""torch is imported here, before any test module does: it warns of other packages then, and warnings are errors."""
+"""Import torch before any test module does, because its import warns about other packages and warnings are errors."""
 
 import warnings
 

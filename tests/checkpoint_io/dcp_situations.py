@@ -1,9 +1,8 @@
-"""Four ranks save and load one state after the other with perdure and with torch.distributed.checkpoint.
+"""Four ranks save and load a series of states with both perdure and torch.distributed.checkpoint.
 
-Started by test_drop_in_situations.py, once for each rank: `python dcp_situations.py FOLDER`. Each situation makes a
-state; it is saved by both, and read by both from what either has written, into a state of the same kind with other
-values.
-What comes back must be what was saved, to the bit. Prints a line of JSON: for each situation "" or what went wrong.
+test_drop_in_situations.py runs `python dcp_situations.py FOLDER` once per rank. Each situation's state is saved by both
+libraries, and each checkpoint is loaded by both into a state with other values. The result must match bit for bit. The
+script prints one line of JSON with each situation's error, or "".
 """
 
 import copy
@@ -36,7 +35,7 @@ with warnings.catch_warnings():
 
 WORLD = 4
 SITUATIONS: dict[str, Callable[[float], Any]] = {}
-"""By name: makes a state, or an object with one, from a number that all its values depend on."""
+"""For each situation, a function that builds a state or a stateful object from a seed."""
 
 
 def situation(make: Callable[[float], Any]) -> Callable[[float], Any]:
@@ -65,7 +64,7 @@ class Model(torch.nn.Module):
 
 
 def stepped(model: torch.nn.Module, optimizer: torch.optim.Optimizer, value: float) -> torch.optim.Optimizer:
-    """With a state, which it has only after a step."""
+    """Take one step, because an optimizer has no state before that."""
     model(numbers(value, 4, 8) / 10).sum().backward()
     optimizer.step()
     optimizer.zero_grad()
@@ -184,7 +183,7 @@ def dtensors_of_uneven_parts(value: float) -> Any:
 
 
 def plain(state: Any) -> Any:
-    """What a state has, as torch gives it to a planner: objects asked, DTensors as their local parts."""
+    """Return the state as torch's planner sees it: objects replaced by state dicts, DTensors by local shards."""
     if isinstance(state, DTensor):
         return state.to_local().detach().clone()
     if isinstance(state, torch.Tensor):
@@ -201,7 +200,7 @@ def plain(state: Any) -> Any:
 
 
 def difference(found: Any, wanted: Any, place: str = "") -> str:
-    """Where two states differ first, "" if nowhere."""
+    """Describe the first difference between two states, or return ""."""
     if type(found) is not type(wanted):
         return f"{place}: {type(found).__name__} instead of {type(wanted).__name__}"
     if isinstance(wanted, torch.Tensor):
@@ -225,7 +224,7 @@ def bits(tensor: torch.Tensor) -> torch.Tensor:
 
 
 def places(item: Any) -> list[tuple[int, ...]]:
-    """Where chunks begin. torch lists those without elements, too."""
+    """Return the chunk offsets. torch also lists empty chunks."""
     return sorted(tuple(each.offsets) for each in item.chunks if 0 not in each.sizes)
 
 
@@ -249,7 +248,7 @@ def try_out(make: Callable[[float], Any], folder: Path) -> str:
     wanted = plain(state)
     saved = save(state, checkpoint_id=folder / "ours")
     assert type(saved) is dcp.Metadata
-    for each in (*(state.values() if isinstance(state, dict) else ()),):  # BytesIO stands where it was read to
+    for each in (*(state.values() if isinstance(state, dict) else ()),):  # a BytesIO keeps its read position
         if isinstance(each, io.BytesIO):
             each.seek(0)
     dcp.save(state, checkpoint_id=folder / "torchs")
@@ -304,7 +303,7 @@ def loaded(where: Path, state: dict[str, Any], wanted: dict[str, Any], **options
 
 
 def groups_that_save_in_turns(folder: Path) -> None:
-    """A part of the ranks, and all of them, of whose saves two are under way when the part begins."""
+    """A subgroup saves while two checkpoints of the whole world are pending."""
     pair = dist.new_group([1, 3])
     of_all = sharded(5)
     under_way = [checkpoint_io.async_save(sharded(n), checkpoint_id=folder / f"all-{n}") for n in (1, 2)]
@@ -321,9 +320,9 @@ def groups_that_save_in_turns(folder: Path) -> None:
     save(sharded(3), checkpoint_id=folder / "all-3")
     for n in (1, 2, 3):
         loaded(folder / f"all-{n}", sharded(0), sharded(n))
-    loaded(folder / "pair", sharded(0), sharded(5))  # by more ranks than there were, in other parts
+    loaded(folder / "pair", sharded(0), sharded(5))  # with more ranks and another sharding
 
-    # One process alone, and all of them alone at once.
+    # One process saves alone, and then each process saves alone at the same time.
     alone = folder / f"alone-{dist.get_rank()}"
     mine = torch.tensor(dist.get_rank())
     save({"r": mine}, checkpoint_id=alone, no_dist=True)
@@ -355,7 +354,7 @@ class Planner(dcp.DefaultSavePlanner):
 
 
 def what_has_no_meaning_here(folder: Path) -> None:
-    """It is refused by its name, before anything is done."""
+    """Unsupported arguments are refused by name, before anything is written."""
     refused(lambda: save({}, checkpoint_id=folder / "x", planner=Planner()), TypeError, "planner=Planner")
     refused(lambda: save({}, storage_writer=object()), TypeError, "storage_writer=object")
     refused(lambda: save({}), ValueError, "no checkpoint directory was given")
@@ -368,7 +367,7 @@ def what_has_no_meaning_here(folder: Path) -> None:
 
 
 def an_object_that_fails_on_one_rank(folder: Path) -> None:
-    """The save fails on all of them, in time, and leaves nothing; the next one is none the worse."""
+    """The checkpoint fails promptly on all ranks and leaves no files, and the next one succeeds."""
     save(sharded(1), checkpoint_id=folder / "same")
     wanted = "rank 2 has no state" if dist.get_rank() == 2 else "rank 2: failed: RuntimeError: rank 2 has no state"
     refused(lambda: save({"odd": Odd()}, checkpoint_id=folder / "odd"), Exception, wanted)
@@ -399,7 +398,7 @@ def main(folder: Path) -> None:
             found[name] = call(folder / name) or ""
         except Exception:
             found[name] = traceback.format_exc()
-        # What fails on one rank must not be taken for the next one's: all go on together.
+        # Synchronize, so that a failure on one rank is not attributed to the next situation.
         dist.barrier()
     print(json.dumps(found))
     drop_in.close()

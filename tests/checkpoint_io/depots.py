@@ -1,4 +1,4 @@
-"""Real depot processes, spoken to as an agent does."""
+"""Real checkpoint daemons, driven through the agent's protocol."""
 
 import os
 import signal
@@ -34,7 +34,7 @@ M = TypeVar("M", FoundSaves, SaveReports, LogLine)
 
 
 class DepotProcess:
-    """One depot. `with` ends it, and finds that it has ended."""
+    """One checkpoint daemon. Leaving the `with` block stops it and checks that it has exited."""
 
     def __init__(
         self,
@@ -81,12 +81,12 @@ class DepotProcess:
         self.tell(Order(session, orders))
 
     def finish(self, within_s: float) -> int:
-        """Let it end; its exit code."""
+        """Ask the daemon to finish, and return its exit code."""
         self.tell(FinishDepot(within_s))
         return self.process.wait(END_S + within_s)
 
     def hear(self, kind: type[M], within_s: float = 20.0) -> M:
-        """The next message of a kind; others before it are kept."""
+        """Return the next message of this type. Other messages are kept for later."""
         until = time.monotonic() + within_s
         at = 0
         while True:
@@ -99,12 +99,12 @@ class DepotProcess:
             at += 1
 
     def reports(self, within_s: float = 20.0) -> tuple[SaveReport, ...]:
-        """What became of an order."""
+        """Return the reports of the next finished order."""
         return self.hear(SaveReports, within_s).reports
 
     @property
     def address(self) -> str:
-        """Where it serves; begins a first session if none has begun."""
+        """The address of the shard server. Starts a session if there is none."""
         if not self._address:
             self.order()
             self._address = self.hear(FoundSaves).address

@@ -1,4 +1,4 @@
-"""Saves made by hand: real files and sidecars, for tests of what comes after they are written."""
+"""Hand-made checkpoints with real files and sidecars, for testing what happens after they are written."""
 
 import os
 import random
@@ -23,7 +23,7 @@ from perdure.protocol.host.files import write_atomic
 
 
 def chunk(fqn: str, shape: Sequence[int], offsets: Sequence[int], sizes: Sequence[int], dtype: str = "float32") -> Item:
-    """A chunk that is nowhere."""
+    """Return the metadata of a chunk that is in no file."""
     return Item(fqn, tuple(fqn.split(".")), tuple(shape), tuple(offsets), tuple(sizes), dtype, None, 0, 0, 9, 0, 9)
 
 
@@ -71,7 +71,7 @@ def small_shard(folder: Path, save: SaveId, rank: int, world_size: int) -> bytes
 
 
 def written_save(save_dir: Path, save: SaveId, world_size: int = 2) -> Publish:
-    """A save on the durable tier of which every shard is written; the order to publish it."""
+    """Write all shards of a checkpoint on the durable tier, and return the order to commit it."""
     folder = save_dir / saving_name(save)
     digests = [small_shard(folder, save, rank, world_size) for rank in range(world_size)]
     return Publish(save, world_size, digest_of_save(digests))
@@ -85,7 +85,7 @@ def local_save_of(local_dir: Path, node: str, save: SaveId, ranks: Sequence[int]
 
 
 def flip_bit(path: Path, position: int) -> None:
-    """position: of the bit in the file. The size and the time of change stay."""
+    """Flip the bit at `position`, keeping the file's size and modification time."""
     status = path.stat()
     data = bytearray(path.read_bytes())
     data[position // 8] ^= 1 << position % 8

@@ -11,7 +11,7 @@ from ..warm import run_warm
 
 
 class EndedRank(NamedTuple):
-    """Its exit code, and what it printed."""
+    """A rank's exit code and output."""
 
     code: int
     stdout: str
@@ -19,7 +19,7 @@ class EndedRank(NamedTuple):
 
 
 def run_ranks(count: int, source: str, *arguments: str) -> list[EndedRank]:
-    """Run a program in `count` ranks, whose environment is as torchrun makes it, and wait for their end."""
+    """Run a program in `count` ranks with torchrun's environment, and wait for them to exit."""
 
     def run(rank: int) -> EndedRank:
         place = {"RANK": str(rank), "WORLD_SIZE": str(count), "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(port)}
@@ -28,7 +28,7 @@ def run_ranks(count: int, source: str, *arguments: str) -> list[EndedRank]:
         return EndedRank(done.returncode, done.stdout, done.stderr)
 
     with socket.socket() as held, ThreadPoolExecutor(count) as threads:
-        held.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)  # the store may listen there; nobody is given it
+        held.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)  # reserves the port for the store
         held.bind(("", 0))
         port = held.getsockname()[1]
         return list(threads.map(run, range(count)))

@@ -1,4 +1,4 @@
-"""Shards made by hand, as the format says and independently of the code that writes them in a job."""
+"""Hand-made shards that follow the format, independently of the code that writes them in a job."""
 
 import io
 import zipfile
@@ -28,7 +28,7 @@ SAVE = SaveId(100, 0xABC, 3)
 ALIGNMENT = 4096
 
 Chunks = Mapping[str, tuple[Sequence[int], Sequence[int], torch.Tensor]]
-"""Of one rank: name -> shape of the whole tensor, where this part begins, and the part."""
+"""One rank's tensors: name -> the whole shape, the part's offsets, and the part."""
 
 
 def whole(tensors: Mapping[str, torch.Tensor]) -> Chunks:
@@ -58,7 +58,7 @@ def saved(thing: Any) -> bytes:
 
 
 def data_place(archive: bytes) -> int:
-    """Where a tensor's bytes begin in what torch.save made of it."""
+    """Return the offset of a tensor's bytes in its torch.save archive."""
     with zipfile.ZipFile(io.BytesIO(archive)) as members:
         header = next(each.header_offset for each in members.infolist() if each.filename.endswith("data/0"))
     name, extra = (int.from_bytes(archive[header + at : header + at + 2], "little") for at in (26, 28))
@@ -86,7 +86,7 @@ def write_shard(
     paths: Mapping[str, tuple[str | int, ...]] | None = None,
     left_to: Mapping[str, int] | None = None,
 ) -> bytes:
-    """One rank's files; the digest of its sidecar. A value that is bytes is taken as pickled already."""
+    """Write one rank's files, and return its sidecar's digest. A bytes value counts as already pickled."""
     folder.mkdir(parents=True, exist_ok=True)
     tensors, others = bytearray(), bytearray()
     items: list[Item] = []
@@ -129,7 +129,7 @@ def resume_of(digests: Sequence[bytes], save: SaveId = SAVE, **where: Any) -> Re
 
 
 def publish(root: Path, digests: Sequence[bytes], save: SaveId = SAVE, folder: Path | None = None) -> Path:
-    """The manifest of shards that lie in `folder` already. `.metadata` is a pickle that nobody may open."""
+    """Write the manifest for the shards in `folder`. `.metadata` is a pickle that must never be opened."""
     folder = folder or root / published_name(save.step)
     metadata = b"not to be opened"
     (folder / DCP_METADATA).write_bytes(metadata)
@@ -142,7 +142,7 @@ def publish(root: Path, digests: Sequence[bytes], save: SaveId = SAVE, folder: P
 
 
 def flip(path: Path, at: int, bit: int = 0) -> None:
-    """One bit, in a file that others may have links to: those keep the old content."""
+    """Flip one bit. Hard links to the file keep the old content."""
     data = bytearray(path.read_bytes())
     data[at] ^= 1 << bit
     path.unlink()

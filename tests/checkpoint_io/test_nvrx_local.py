@@ -1,6 +1,6 @@
-"""nvidia-resiliency-ext's local checkpoints on our tiers: its own objects and queue, our writer process and folders.
+"""nvidia-resiliency-ext's objects and queue, with perdure's writer process and checkpoint tiers.
 
-Their BasicTensorAwareStateDict refuses tensors that are not on CUDA; `OnCpu` is it without that.
+Its BasicTensorAwareStateDict refuses tensors that are not on CUDA; `OnCpu` removes that check.
 """
 
 import os
@@ -49,7 +49,7 @@ DEADLINE_S = 120.0
 
 
 class OnCpu(BasicTensorAwareStateDict):
-    """Their own class, for tensors on the CPU."""
+    """BasicTensorAwareStateDict for CPU tensors."""
 
     def __init__(self, state_dict: dict[str, Any]) -> None:
         self.state_dict = state_dict
@@ -61,7 +61,7 @@ class OnCpu(BasicTensorAwareStateDict):
 
 
 class Ending:
-    """Is pickled into a call that makes a folder."""
+    """Unpickling this creates a directory."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
@@ -105,7 +105,7 @@ class Node:
             committer.tell(report)
 
     def _note(self, level: str, text: str) -> None:
-        if "runs code" not in text:  # said of each state that is an object of theirs, at its first save
+        if "runs code" not in text:  # logged at the first save of each TensorAwareStateDict
             self.notes.append(f"{level}: {text}")
 
     def _connect(self) -> TCPStore:
@@ -120,7 +120,7 @@ class Node:
         return seats
 
     def finished(self, step: int, tier: Tier = Tier.LOCAL) -> Resume:
-        """What a controller would resume from, once every rank has written `step`."""
+        """Wait until every rank has written `step`, and return what a controller would resume from."""
         for each in self.checkpointers:
             each.finish()
         written = {report.rank: report for report in self.reports if (report.save.step, report.tier) == (step, tier)}
@@ -173,7 +173,7 @@ def test_what_was_saved_is_loaded_in_the_next_round(node: Callable[..., Node]) -
         state = OnCpu(model_of(step))
         tensors = list(state.tensors)
         manager.save(state, step, is_async=True)
-        # It is as it was: theirs would be a copy on the CPU now.
+        # The state is unchanged, whereas nvidia-resiliency-ext would leave a CPU copy.
         assert [id(tensor) for tensor in state.tensors] == [id(tensor) for tensor in tensors]
         for tensor in tensors:
             tensor.fill_(-1)
@@ -193,7 +193,7 @@ def test_what_was_saved_is_loaded_in_the_next_round(node: Callable[..., Node]) -
 
 
 def save_on_all(seats: list[Seat], step: int, rows: Callable[[int], int] = lambda rank: rank + 2) -> None:
-    """At once, as ranks agree on a layout in their first save; in a job each has a process of its own."""
+    """Save on all ranks concurrently, as the processes of a job do."""
 
     def save(seat: Seat) -> None:
         LocalCheckpointManager(seat).save(OnCpu(model_of(seat.rank + 1, rows(seat.rank))), step, is_async=True)
@@ -245,7 +245,7 @@ def test_what_the_job_has_not_committed_is_not_unpickled(node: Callable[..., Nod
     here = node()
     LocalCheckpointManager(here.round()[0]).save(OnCpu({"w": torch.ones(3), "end": Ending(tmp_path / "made")}), 3)
     resume = here.finished(3)
-    path_of(here.local).unlink()  # by which this user knows what was saved before
+    path_of(here.local).unlink()  # the key that identifies this user's earlier checkpoints
     for digest in (b"", b"another"):
         with pytest.raises(RestoreError):
             LocalCheckpointManager(here.round(msgspec.structs.replace(resume, digest=digest))[0]).load()
@@ -272,7 +272,7 @@ def test_in_the_foreground(node: Callable[..., Node]) -> None:
         assert LocalCheckpointManager(seat).save(OnCpu(model_of(step)), step, is_async=False) is None
         assert [(report.save.step, report.event) for report in here.reports][-1] == (step, SaveEvent.WRITTEN)
     assert seat.sections == ["checkpointing"] * 2
-    # A second time at one step: skipped, with a word, and not waited for.
+    # A second save of a step is skipped with a log line, and is not waited for.
     assert LocalCheckpointManager(seat).save(OnCpu(model_of(2)), 2) is None
     assert LocalCheckpointManager(seat).save(OnCpu(model_of(2)), 2, is_async=True) is not None
     assert [note for note in here.notes if "step 2 was already saved" in note] == here.notes
@@ -309,7 +309,7 @@ def test_a_dtensor_is_refused(node: Callable[..., Node]) -> None:
         dist.destroy_process_group()
 
 
-def test_replication_and_the_folder_are_the_jobs(node: Callable[..., Node]) -> None:
+def test_replication_and_the_directory_come_from_the_job_settings(node: Callable[..., Node]) -> None:
     here = node()
     make = partial(LocalCheckpointManager, here.round()[0])
     with pytest.raises(ValueError, match=r"repl_strategy=object.*set replication in perdure\.toml"):
@@ -320,7 +320,7 @@ def test_replication_and_the_folder_are_the_jobs(node: Callable[..., Node]) -> N
     assert LocalCheckpointManager(lone).local_ckpt_dir is None
 
 
-def test_without_their_package_the_error_names_the_extra() -> None:
+def test_without_nvrx_the_error_names_the_extra() -> None:
     script = "import sys; sys.modules['nvidia_resiliency_ext'] = None; import perdure.checkpoint_io.nvrx_local"
     done = run_warm([sys.executable, "-W", "ignore", "-c", script])
     last = done.stderr.splitlines()[-1]
@@ -384,7 +384,7 @@ TRAINER = """
 """
 
 
-def test_in_a_job_with_their_queue(tmp_path: Path) -> None:
+def test_in_a_job_with_the_nvrx_queue(tmp_path: Path) -> None:
     """Two ranks, one of them with a queue, whose own collectives need a GPU and are left out."""
     script = tmp_path / "train.py"
     script.write_text(textwrap.dedent(TRAINER))

@@ -1,4 +1,4 @@
-"""A trainer that has a writer process, as the tests of the writer use it. Imports nothing of the tests' own."""
+"""A stand-in trainer with a real writer process, for the writer's tests. Imports no other test module."""
 
 import mmap
 import os
@@ -31,7 +31,7 @@ VALUES: tuple[Value, ...] = (("step", ("step",), b"7" * 70), ("extra", ("extra",
 
 
 class Image:
-    """Memory as the trainer shares it."""
+    """A staging buffer, shared as the trainer shares it."""
 
     def __init__(self, size: int = SIZE) -> None:
         self.size = size
@@ -51,7 +51,7 @@ class Image:
 
 
 class Trainer:
-    """A writer, its images, and everything that it told."""
+    """A writer, its staging buffers, and everything that it has reported."""
 
     def __init__(self, size: int = SIZE, agent: int = -1) -> None:
         self.told: list[Outcome] = []
@@ -60,7 +60,7 @@ class Trainer:
         self.writer = Writer(self._hear, self._note, agent)
         self.images = [Image(size), Image(size)]
         self.tiers: dict[SaveId, int] = {}
-        """Of each save that was not waited for: to how many tiers it goes."""
+        """The number of tiers of each checkpoint that has not been waited for."""
         self.round = 0
         self.writer.start()
         self.writer.use_layout(LAYOUT if size == SIZE else UseLayout(1, (), 0, size, size))
@@ -85,7 +85,7 @@ class Trainer:
         return [each for each in self.told if each.save.step == step]
 
     def why(self, step: int) -> str:
-        """Of the first failure."""
+        """The reason for the first failure."""
         return next(each.why for each in self.of(step) if isinstance(each, Failed))
 
     def is_free(self, step: int) -> bool:
@@ -110,7 +110,7 @@ class Trainer:
         self.tiers[order.save], self.round = len(order.tiers), round
 
     def finish(self, step: int) -> list[Outcome]:
-        """Wait for all outcomes of a step, and of whatever else was given last, in one round."""
+        """Wait for all outcomes of a step, and of the other pending checkpoints of one round."""
         saves = [save for save in self.tiers if save.round == self.round]
         self.until(lambda: self.is_free(step) and all(map(self.is_answered, saves)))
         for save in saves:
@@ -122,12 +122,12 @@ class Trainer:
         return sum(isinstance(each, Written | Failed) for each in self.of(save.step)) >= self.tiers[save]
 
     def warm_up(self, folder: Path) -> None:
-        """Save once, after which the process runs: its start alone may take longer than the deadline of a test."""
+        """Save once to start the process, because its start may take longer than a test's deadline."""
         self.write(0, folder)
         assert isinstance(self.finish(0)[0], Written)
 
     def pid(self) -> int:
-        """Of the process that runs now."""
+        """The pid of the current writer process."""
         return children()[-1]
 
     def close(self) -> None:
@@ -137,7 +137,7 @@ class Trainer:
 
 
 def children() -> list[int]:
-    """Writer processes of this process that live."""
+    """Return this process's live writer processes."""
     found: list[int] = []
     for name in os.listdir("/proc"):
         try:
@@ -169,7 +169,7 @@ def sidecar_of(folder: Path) -> Sidecar:
 
 
 def check_shard(folder: Path, tensors: bytes, values: int, extra: int) -> Sidecar:
-    """The files of a shard hold what they should, and the sidecar says so."""
+    """Check that a shard's files have the expected bytes and match the sidecar."""
     files = ["__2_0.distcp", *(["__2_1.distcp"] if values else [])]
     assert names(folder) == ["__2.shard", *files]
     assert (folder / "__2_0.distcp").read_bytes() == tensors

@@ -1,4 +1,4 @@
-"""The call that stands in for `torch.distributed.checkpoint.async_save`."""
+"""The drop-in replacement for `torch.distributed.checkpoint.async_save`."""
 
 import os
 import threading
@@ -51,7 +51,7 @@ def test_one_process(tmp_path: Path) -> None:
     assert sorted(each.name for each in tmp_path.iterdir()) == [f"step_{n}" for n in range(1, 6)]
 
 
-def test_a_folder_with_something_else_in_it_is_refused(tmp_path: Path) -> None:
+def test_a_directory_with_other_contents_is_refused(tmp_path: Path) -> None:
     (tmp_path / "thesis.tex").touch()
     with pytest.raises(FileExistsError, match="is not empty and contains no checkpoint"):
         checkpoint_io.async_save(state_of(1), checkpoint_id=tmp_path)
@@ -59,7 +59,7 @@ def test_a_folder_with_something_else_in_it_is_refused(tmp_path: Path) -> None:
         checkpoint_io.async_save(state_of(1), checkpoint_id=tmp_path / "thesis.tex")
 
 
-def test_a_checkpoint_is_replaced_by_the_next_of_its_name_even_while_that_is_under_way(tmp_path: Path) -> None:
+def test_overlapping_saves_to_one_path_keep_the_later_one(tmp_path: Path) -> None:
     latest = tmp_path / "latest"
     latest.mkdir()
     futures = [checkpoint_io.async_save(state_of(step), checkpoint_id=latest) for step in (1, 2, 3)]
@@ -76,7 +76,7 @@ def test_a_checkpoint_is_replaced_by_the_next_of_its_name_even_while_that_is_und
     assert (found["w"] == 4).all()
 
 
-def test_what_a_killed_job_has_left_half_done_is_deleted_when_nobody_can_be_at_it(tmp_path: Path) -> None:
+def test_old_leftovers_of_a_killed_job_are_deleted(tmp_path: Path) -> None:
     inside = "iter_0000007.saving-5-0"
     for name in ("old.7.saving", "young.7.saving", "mine.7.saving"):
         folder = tmp_path / name / ("notes" if name.startswith("mine") else inside)
@@ -88,14 +88,14 @@ def test_what_a_killed_job_has_left_half_done_is_deleted_when_nobody_can_be_at_i
     assert sorted(each.name for each in tmp_path.iterdir()) == ["mine.7.saving", "step_1", "young.7.saving"]
 
 
-def test_an_error_comes_out_of_the_future(tmp_path: Path) -> None:
+def test_the_future_raises_the_error(tmp_path: Path) -> None:
     (tmp_path / "file").touch()
     future = checkpoint_io.async_save(state_of(1), checkpoint_id=tmp_path / "file" / "step_1")
     with pytest.raises(OSError, match="file"):
         future.result(DEADLINE_S)
 
 
-def test_another_process_group_ends_what_the_last_one_left(tmp_path: Path) -> None:
+def test_a_new_process_group_drops_pending_checkpoints(tmp_path: Path) -> None:
     done = checkpoint_io.async_save(state_of(1), checkpoint_id=tmp_path / "step_1")
     done.result(DEADLINE_S)
     late = checkpoint_io.async_save({"w": torch.ones(3_000_000)}, checkpoint_id=tmp_path / "step_2")
@@ -111,8 +111,8 @@ def test_another_process_group_ends_what_the_last_one_left(tmp_path: Path) -> No
     assert "perdure-commit" not in [each.name for each in threading.enumerate()]
 
 
-def test_ranks_that_hear_of_their_saves_in_different_orders_do_not_wait_for_each_other() -> None:
-    """A save that fails at once is told of before the one that is still being written."""
+def test_reports_in_different_orders_do_not_deadlock() -> None:
+    """An immediate failure is reported before an earlier checkpoint that is still being written."""
     store: Any = dist.HashStore()
     manifest: Any = object()
     ranks = [Committer(rank, 2, lambda: store, lambda order: manifest, DEADLINE_S) for rank in range(2)]
@@ -136,7 +136,7 @@ def test_ranks_that_hear_of_their_saves_in_different_orders_do_not_wait_for_each
             rank.close()
 
 
-def test_the_result_is_there_when_the_folder_has_been_renamed(tmp_path: Path) -> None:
+def test_the_result_survives_renaming_the_directory(tmp_path: Path) -> None:
     future = checkpoint_io.async_save(state_of(1), checkpoint_id=tmp_path / "new")
     renamed = threading.Event()
     future.add_done_callback(lambda _: ((tmp_path / "new").rename(tmp_path / "step_1"), renamed.set()))
@@ -145,18 +145,18 @@ def test_the_result_is_there_when_the_folder_has_been_renamed(tmp_path: Path) ->
 
 
 class Loose(dict[str, Any]):
-    """As many a program has it: keys are attributes, and any other attribute is None."""
+    """A dict whose keys are attributes. Any other attribute is None."""
 
     __getattr__ = dict.get
 
 
 class Strict(dict[str, Any]):
-    """The same, but any other attribute is a KeyError."""
+    """A dict whose keys are attributes. Any other attribute raises KeyError."""
 
     __getattr__ = dict.__getitem__
 
 
-def test_dicts_with_attributes_and_classes_are_no_objects_with_a_state_dict(tmp_path: Path) -> None:
+def test_attribute_dicts_and_classes_are_not_stateful_objects(tmp_path: Path) -> None:
     state = {"a": Loose(w=torch.ones(2)), "in": {"b": Strict(lr=0.5), "kind": torch.nn.Linear}}
     checkpoint_io.save(state, checkpoint_id=tmp_path / "a")
     found = {"a": Loose(w=torch.zeros(2)), "in": {"b": Strict(lr=0.0), "kind": None}}
@@ -183,7 +183,7 @@ RANK = """
 
 
 def two(script: str, *arguments: str) -> list[tuple[str, int]]:
-    """What two ranks say on stderr, and their exit codes."""
+    """Run two ranks, and return the stderr and exit code of each."""
     return [(rank.stderr, rank.code) for rank in run_ranks(2, script, *arguments)]
 
 
@@ -211,7 +211,7 @@ LEAVES = """
 """
 
 
-def test_who_exits_waits_for_what_is_being_written(tmp_path: Path) -> None:
+def test_exit_waits_for_pending_checkpoints(tmp_path: Path) -> None:
     ends = two(LEAVES, str(tmp_path), "all well")
     assert [code for _, code in ends] == [0, 0], ends
     assert not any("lost" in said for said, _ in ends), ends
@@ -219,7 +219,7 @@ def test_who_exits_waits_for_what_is_being_written(tmp_path: Path) -> None:
     assert (checkpoint_io.read_back(tmp_path / "step_3")["w"] == 3).all()
 
 
-def test_who_exits_says_what_is_lost_and_waits_for_nobody_who_cannot_come(tmp_path: Path) -> None:
+def test_exit_reports_lost_checkpoints_without_waiting_for_dead_ranks(tmp_path: Path) -> None:
     ends = two(LEAVES, str(tmp_path), "one cannot")
     assert [code for _, code in ends] == [0, 1], ends
     assert f"perdure: {tmp_path / 'step_3'} is lost" in ends[0][0]
@@ -250,13 +250,13 @@ APART = """
 """
 
 
-def test_ranks_that_name_different_folders_hear_of_it_and_leave_nothing_there(tmp_path: Path) -> None:
+def test_ranks_with_different_directories_fail_and_leave_no_files(tmp_path: Path) -> None:
     ends = two(APART, str(tmp_path))
     assert [code for _, code in ends] == [0, 0], ends
     assert sorted(each.name for each in tmp_path.iterdir()) == ["full-1", "same"]
 
 
-def test_a_save_that_is_large_enough_for_threads_is_published_while_the_interpreter_exits(tmp_path: Path) -> None:
+def test_a_large_checkpoint_is_committed_during_interpreter_exit(tmp_path: Path) -> None:
     source = """
         import sys, torch
         from perdure import checkpoint_io

@@ -1,4 +1,4 @@
-"""What `torch.distributed.checkpoint` saves and loads in each situation, `perdure.checkpoint_io` does to the bit."""
+"""`perdure.checkpoint_io` matches `torch.distributed.checkpoint` bit for bit in each situation."""
 
 import json
 from pathlib import Path
@@ -29,7 +29,7 @@ NAMES = [
 
 @pytest.fixture(scope="module")
 def found(tmp_path_factory: pytest.TempPathFactory) -> list[dict[str, str]]:
-    """Of each rank: what went wrong in each situation."""
+    """The error of each situation, for each rank."""
     folder = tmp_path_factory.mktemp("situations")
     source = f"import runpy\nrunpy.run_path({str(SCRIPT)!r}, run_name='__main__')"
     ranks = run_ranks(4, source, str(folder))
@@ -42,5 +42,5 @@ def test_situation(found: list[dict[str, str]], name: str) -> None:
     assert [each[name] for each in found] == [""] * 4
 
 
-def test_each_situation_is_looked_at(found: list[dict[str, str]]) -> None:
+def test_every_situation_is_checked(found: list[dict[str, str]]) -> None:
     assert sorted(found[0]) == sorted(NAMES)

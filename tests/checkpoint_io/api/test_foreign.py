@@ -1,4 +1,4 @@
-"""Folders of torch.distributed.checkpoint: read alone and in place, never without trust. And DTensors of real ranks."""
+"""Loading torch's own checkpoints, which always needs trust, and loading DTensors on real ranks."""
 
 import os
 import subprocess
@@ -30,7 +30,7 @@ FULL = torch.arange(7 * 10, dtype=torch.float32).reshape(7, 10)
 
 
 def local_part(rank: int, placements: list[Any], mesh_shape: tuple[int, ...], full: torch.Tensor) -> torch.Tensor:
-    """What this rank should hold, by torch.chunk, as Shard is documented."""
+    """Return this rank's expected shard, computed with torch.chunk as Shard documents."""
     coordinate = [rank // mesh_shape[1], rank % mesh_shape[1]]
     for size, at, placement in zip(mesh_shape, coordinate, placements, strict=True):
         if isinstance(placement, Shard):
@@ -41,7 +41,7 @@ def local_part(rank: int, placements: list[Any], mesh_shape: tuple[int, ...], fu
 
 @pytest.fixture
 def seat() -> Iterator[Any]:
-    """Takes the place of one rank of a world of four, whose collectives do nothing."""
+    """Act as one rank in a fake world of four, whose collectives do nothing."""
 
     def take(rank: int) -> Any:
         if dist.is_initialized():
@@ -97,7 +97,7 @@ def test_dtensors_of_a_mesh_of_four(tmp_path: Path, seat: Any, placements: list[
         assert state["step"] == 3
 
 
-def test_what_cannot_be_filled(tmp_path: Path, seat: Any) -> None:
+def test_tensors_that_cannot_be_filled_are_refused(tmp_path: Path, seat: Any) -> None:
     digest = write_shard(tmp_path / published_name(SAVE.step), 0, 1, {"w": part(FULL, 0, 0, 7)})
     mesh = seat(0)
     state = {"w": placed(torch.zeros_like(FULL), mesh, [Replicate(), Partial()], FULL)}
@@ -105,7 +105,7 @@ def test_what_cannot_be_filled(tmp_path: Path, seat: Any) -> None:
         restore(state, resume_of([digest], durable=True), Where(save=tmp_path))
 
 
-def test_a_folder_of_dcp_needs_trust(tmp_path: Path) -> None:
+def test_a_dcp_checkpoint_needs_trust(tmp_path: Path) -> None:
     with warnings.catch_warnings(action="ignore"):
         state = {"m": {"w": FULL}, "list": [torch.ones(2), 5], "mine": Mine(2)}
         dcp.save(state, checkpoint_id=tmp_path / "iter_0000007", no_dist=True)
@@ -186,7 +186,7 @@ RANK = """
 
 
 @pytest.mark.slow
-def test_two_ranks_read_what_two_ranks_sharded_otherwise(tmp_path: Path) -> None:
+def test_two_ranks_load_with_another_sharding(tmp_path: Path) -> None:
     folder = tmp_path / published_name(SAVE.step)
     for rank, (chunk, values) in enumerate(zip(split(FULL, 2), ({"step": 3}, {}), strict=True)):
         write_shard(folder, rank, 2, {"w": chunk}, values)

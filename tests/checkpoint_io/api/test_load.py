@@ -1,4 +1,4 @@
-"""Reading a published folder without a job."""
+"""Reading a committed checkpoint outside of a job."""
 
 import gc
 import os
@@ -34,7 +34,7 @@ def make(root: Path, step: int, add: float = 0.0, values: dict[str, Any] | None 
     return publish(root, digests, save)
 
 
-def test_the_newest_or_the_step_or_the_folder(tmp_path: Path) -> None:
+def test_load_selects_the_newest_a_step_or_a_directory(tmp_path: Path) -> None:
     for step, add in ((100, 0.0), (200, 1.0)):
         make(tmp_path, step, add)
     (tmp_path / published_name(300)).mkdir()
@@ -102,7 +102,7 @@ def test_any_flipped_bit_is_found(tmp_path: Path) -> None:
     read_back(folder)
 
 
-def test_classes_need_trust_since_the_digest_lies_with_them(tmp_path: Path) -> None:
+def test_classes_need_trust_because_the_digest_is_stored_with_them(tmp_path: Path) -> None:
     made = tmp_path / "made"
     folder = make(tmp_path, 100, values={"mine": Mine(1)})
     with pytest.raises(RestoreError, match=r"'mine'.*Mine.*trust=True"):
@@ -119,7 +119,7 @@ def test_classes_need_trust_since_the_digest_lies_with_them(tmp_path: Path) -> N
 
 
 @pytest.mark.parametrize("name", [MANIFEST, sidecar_name(0), sidecar_name(1)])
-def test_a_pickle_in_the_place_of_our_own_files_is_not_run(tmp_path: Path, name: str) -> None:
+def test_a_pickle_in_place_of_a_metadata_file_is_not_run(tmp_path: Path, name: str) -> None:
     import pickle
 
     made = tmp_path / "made"

@@ -1,4 +1,4 @@
-"""Orders that fail by errors that may pass: who hears of it while they are tried again, and how that ends."""
+"""Orders that fail with transient errors: what is reported during the retries, and how the retries end."""
 
 import errno
 import os
@@ -19,7 +19,7 @@ WITHIN_S = 20.0
 
 
 class FailingWork:
-    """Work whose file system answers each order with the same error, and which is long in trying again."""
+    """A `Work` whose orders all fail with the same error, with long pauses between retries."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch, error: int, save: str) -> None:
         def fail(*_: object) -> None:
@@ -54,7 +54,7 @@ class FailingWork:
 
 
 @pytest.mark.parametrize(("error", "told"), [(errno.ESTALE, [SaveEvent.DELAYED]), (errno.ENOSPC, [])])
-def test_an_error_that_other_nodes_may_not_have_is_told_while_it_is_tried_again(
+def test_a_node_local_error_is_reported_as_a_delay_during_retries(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path, error: int, told: list[SaveEvent]
 ) -> None:
     monkeypatch.setattr(orders, "DELAYED_S", 0.0)
@@ -71,9 +71,7 @@ def test_an_error_that_other_nodes_may_not_have_is_told_while_it_is_tried_again(
     trio.run(main)
 
 
-def test_at_the_end_what_fails_is_told_and_the_last_sweep_is_made(
-    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
-) -> None:
+def test_finish_reports_failures_and_sweeps(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     left = tmp_path / saving_name(SaveId(100, 0xAB, 0))
     left.mkdir()
 

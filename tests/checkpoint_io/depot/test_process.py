@@ -1,4 +1,4 @@
-"""The depot carries out orders on real folders, tells what became of them, and ends, whatever the disk does."""
+"""The checkpoint daemon executes orders on real directories, reports results, and exits even if a disk hangs."""
 
 import os
 import shutil
@@ -55,14 +55,14 @@ def whats(reports: tuple[SaveReport, ...]) -> list[tuple[str, SaveEvent]]:
 
 @contextmanager
 def frozen_sidecar(folder: Path) -> Iterator[Callable[[], None]]:
-    """A file whose opening takes for ever, until the function that is given is called, or the end."""
+    """Make opening a sidecar block until the yielded function is called or the block ends."""
     path = folder / sidecar_name(1)
     kept = path.read_bytes()
     path.unlink()
     os.mkfifo(path)
 
     def thaw() -> None:
-        end = os.open(path, os.O_RDWR | os.O_NONBLOCK)  # whoever waits for a writer goes on
+        end = os.open(path, os.O_RDWR | os.O_NONBLOCK)  # unblocks a reader of the FIFO
         os.write(end, kept)
         path.unlink()
         path.write_bytes(kept)
@@ -71,7 +71,7 @@ def frozen_sidecar(folder: Path) -> Iterator[Callable[[], None]]:
     yield thaw
 
 
-def test_a_save_is_published_and_the_oldest_is_pruned(tmp_path: Path) -> None:
+def test_a_checkpoint_is_committed_and_the_oldest_is_pruned(tmp_path: Path) -> None:
     first, second = written_save(tmp_path, OLD), written_save(tmp_path, SAVE)
     with DepotProcess("n0", KEYS, save=tmp_path) as depot:
         depot.order(DepotOrders(publish=(first, second)))
@@ -88,7 +88,7 @@ def test_a_save_is_published_and_the_oldest_is_pruned(tmp_path: Path) -> None:
         assert sorted(os.listdir(tmp_path)) == [published_name(200), TRACKER]
 
 
-def test_what_was_answered_is_done_again_only_if_it_is_ordered_again(tmp_path: Path) -> None:
+def test_a_finished_order_is_repeated_only_if_it_is_given_again(tmp_path: Path) -> None:
     missing = Publish(SAVE, 2, b"0" * 16)
     other = written_save(tmp_path, OLD)
     with DepotProcess("n0", KEYS, save=tmp_path) as depot:
@@ -106,7 +106,7 @@ def test_what_was_answered_is_done_again_only_if_it_is_ordered_again(tmp_path: P
         assert again == [SaveEvent.UNPUBLISHED, SaveEvent.PUBLISHED], "a new session knows nothing of earlier answers"
 
 
-def test_another_save_of_the_step_that_came_first(tmp_path: Path) -> None:
+def test_the_first_checkpoint_of_a_step_wins(tmp_path: Path) -> None:
     winner, loser = SaveId(100, 0xAB, 1), SaveId(100, 0xAB, 5)
     with DepotProcess("n0", KEYS, save=tmp_path) as depot:
         depot.order(DepotOrders(publish=(written_save(tmp_path, winner),)))
@@ -115,7 +115,7 @@ def test_another_save_of_the_step_that_came_first(tmp_path: Path) -> None:
         assert whats(depot.reports()) == [(str(winner), SaveEvent.PUBLISHED), (str(loser), SaveEvent.UNPUBLISHED)]
 
 
-def test_a_file_system_that_stands_still_costs_the_order_its_deadline_and_nothing_else(tmp_path: Path) -> None:
+def test_a_hung_file_system_times_out_only_its_order(tmp_path: Path) -> None:
     order = written_save(tmp_path / "s", SAVE)
     local_save_of(tmp_path / "l", "n0", OLD, [0])
     with (
@@ -134,14 +134,14 @@ def test_a_file_system_that_stands_still_costs_the_order_its_deadline_and_nothin
 
 
 def unreadable(folder: Path) -> Path:
-    """As if the disk gave an error for the manifest."""
+    """Simulate a disk error on the manifest."""
     manifest = folder / MANIFEST
     manifest.unlink(missing_ok=True)
     manifest.mkdir(parents=True)
     return folder
 
 
-def test_an_error_that_may_pass_is_tried_again_and_holds_up_no_other_save(tmp_path: Path) -> None:
+def test_a_transient_error_is_retried_without_blocking_other_checkpoints(tmp_path: Path) -> None:
     first, second = written_save(tmp_path, OLD), written_save(tmp_path, SAVE)
     there = unreadable(tmp_path / published_name(100))
     with DepotProcess("n0", KEYS, save=tmp_path, durable=False) as depot:
@@ -153,7 +153,7 @@ def test_an_error_that_may_pass_is_tried_again_and_holds_up_no_other_save(tmp_pa
         assert whats(depot.reports()) == [(str(OLD), SaveEvent.PUBLISHED)]
 
 
-def test_it_is_tried_again_no_longer_than_an_order_may_take(tmp_path: Path) -> None:
+def test_retries_end_at_the_timeout(tmp_path: Path) -> None:
     order = written_save(tmp_path, SAVE)
     unreadable(tmp_path / published_name(200))
     with DepotProcess("n0", KEYS, save=tmp_path, limit_s=3.0, durable=False) as depot:
@@ -163,7 +163,7 @@ def test_it_is_tried_again_no_longer_than_an_order_may_take(tmp_path: Path) -> N
         assert "cannot be read now" in report.why
 
 
-def test_what_is_withdrawn_is_not_tried_again(tmp_path: Path) -> None:
+def test_a_withdrawn_order_is_not_retried(tmp_path: Path) -> None:
     order = written_save(tmp_path, SAVE)
     unreadable(tmp_path / published_name(200))
     with DepotProcess("n0", KEYS, save=tmp_path, limit_s=600.0, durable=False) as depot:
@@ -175,8 +175,8 @@ def test_what_is_withdrawn_is_not_tried_again(tmp_path: Path) -> None:
         assert time.monotonic() - began < 30, "nothing is left to be done"
 
 
-def test_an_unreadable_save_of_a_greater_step_fails_no_order(tmp_path: Path) -> None:
-    """The tracker cannot be brought up to date, and that is all."""
+def test_an_unreadable_newer_checkpoint_fails_no_order(tmp_path: Path) -> None:
+    """The only effect is that the tracker file is not updated."""
     with DepotProcess("n0", KEYS, save=tmp_path, durable=False) as depot:
         depot.order(DepotOrders(publish=(written_save(tmp_path, NEXT),)))
         depot.reports()
@@ -190,7 +190,7 @@ def test_an_unreadable_save_of_a_greater_step_fails_no_order(tmp_path: Path) -> 
         assert "may still name step 200, which is deleted" in depot.hear(LogLine).text
 
 
-def test_the_end_comes_soon_though_the_file_system_stands_still(tmp_path: Path) -> None:
+def test_the_daemon_exits_promptly_despite_a_hung_file_system(tmp_path: Path) -> None:
     order = written_save(tmp_path, SAVE)
     with (
         frozen_sidecar(tmp_path / saving_name(SAVE)),
@@ -200,7 +200,7 @@ def test_the_end_comes_soon_though_the_file_system_stands_still(tmp_path: Path) 
         assert depot.finish(0.3) == 0
 
 
-def test_at_the_end_of_the_job_what_is_ordered_is_still_published(tmp_path: Path) -> None:
+def test_ordered_commits_finish_at_the_end_of_the_job(tmp_path: Path) -> None:
     orders = tuple(written_save(tmp_path, SaveId(step, 0xAB, 1)) for step in (100, 200, 300))
     with DepotProcess("n0", KEYS, save=tmp_path, durable=False) as depot:
         depot.order(DepotOrders(publish=orders))
@@ -210,7 +210,7 @@ def test_at_the_end_of_the_job_what_is_ordered_is_still_published(tmp_path: Path
     assert (tmp_path / TRACKER).read_text() == "300"
 
 
-def test_it_ends_with_the_agent_and_not_by_the_signals_that_end_a_job(tmp_path: Path) -> None:
+def test_the_daemon_exits_with_the_agent_and_ignores_stop_signals(tmp_path: Path) -> None:
     with DepotProcess("n0", KEYS, local=tmp_path) as depot:
         assert depot.address.startswith("tcp://127.0.0.1:")
         for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
@@ -222,7 +222,7 @@ def test_it_ends_with_the_agent_and_not_by_the_signals_that_end_a_job(tmp_path: 
         assert depot.process.wait(120) == 0
 
 
-def test_stock_of_both_tiers(tmp_path: Path) -> None:
+def test_inventory_of_both_tiers(tmp_path: Path) -> None:
     save, local = tmp_path / "s", tmp_path / "l"
     with DepotProcess("n0", KEYS, save=save) as depot:
         depot.order(DepotOrders(publish=(written_save(save, OLD), written_save(save, SAVE))))
@@ -252,14 +252,16 @@ def test_stock_of_both_tiers(tmp_path: Path) -> None:
         )
 
 
-def test_a_save_that_begins_while_stock_is_taken_stays(tmp_path: Path) -> None:
+def test_a_checkpoint_that_starts_during_a_scan_is_kept(tmp_path: Path) -> None:
     with DepotProcess("n0", KEYS, save=tmp_path) as depot:
         depot.order(DepotOrders(publish=(written_save(tmp_path, OLD),)))
         depot.reports()
         depot.hear(FoundSaves)
         with frozen_sidecar(tmp_path / published_name(100)) as thaw:
             depot.order(session=2)
-            looking = os.open(tmp_path / published_name(100) / sidecar_name(1), os.O_WRONLY)  # returns when it reads
+            looking = os.open(
+                tmp_path / published_name(100) / sidecar_name(1), os.O_WRONLY
+            )  # returns once the daemon reads
             written_save(tmp_path, SAVE)
             thaw()
             os.close(looking)
@@ -267,8 +269,8 @@ def test_a_save_that_begins_while_stock_is_taken_stays(tmp_path: Path) -> None:
         assert len(os.listdir(tmp_path / saving_name(SAVE))) == 5
 
 
-def test_stock_of_what_was_not_published(tmp_path: Path) -> None:
-    """Whole ones are told by their shards, so that they are published; of one that cannot be read nothing is said."""
+def test_inventory_of_uncommitted_checkpoints(tmp_path: Path) -> None:
+    """Complete ones are reported as shards, so that they get committed. An unreadable one is not reported."""
     order = written_save(tmp_path, SAVE)
     written_save(tmp_path, OLD)
     (tmp_path / saving_name(OLD) / sidecar_name(1)).unlink()
@@ -286,7 +288,7 @@ def test_stock_of_what_was_not_published(tmp_path: Path) -> None:
     assert left.why == "unfinished: 1 of 2 shards in it are finished"
 
 
-def test_of_whole_ones_of_a_step_the_newest_is_published_if_none_is_yet(tmp_path: Path) -> None:
+def test_the_newest_complete_checkpoint_of_an_uncommitted_step_is_chosen(tmp_path: Path) -> None:
     of_200, newer = SaveId(200, 0xAA, 7), SaveId(100, 0xAB, 3)
     with DepotProcess("n0", KEYS, save=tmp_path) as depot:
         depot.order(DepotOrders(publish=(written_save(tmp_path, SAVE),)))
@@ -304,8 +306,8 @@ def test_of_whole_ones_of_a_step_the_newest_is_published_if_none_is_yet(tmp_path
     }
 
 
-def test_a_whole_one_that_is_newer_than_what_has_its_name_is_published(tmp_path: Path) -> None:
-    """A later job began from an older step, and was killed before it could publish its own save of this one."""
+def test_a_complete_checkpoint_newer_than_the_committed_one_is_chosen(tmp_path: Path) -> None:
+    """A later job resumed from an older step, and was killed before it could commit its checkpoint of this step."""
     later = SaveId(100, 0xAC, 0)
     with DepotProcess("n0", KEYS, save=tmp_path) as depot:
         depot.order(DepotOrders(publish=(written_save(tmp_path, OLD),)))
@@ -317,7 +319,7 @@ def test_a_whole_one_that_is_newer_than_what_has_its_name_is_published(tmp_path:
     assert told == [(OLD, SaveEvent.PUBLISHED), (later, SaveEvent.WRITTEN), (later, SaveEvent.WRITTEN)]
 
 
-def test_what_has_its_name_is_told_before_what_is_to_be_published_and_the_last_part_says_so() -> None:
+def test_committed_checkpoints_are_reported_first_and_the_last_message_is_flagged() -> None:
     ranks = REPORTS_AT_ONCE + 1
     shards = [SaveReport(NEXT, SaveEvent.WRITTEN, Tier.DURABLE, rank, world_size=ranks) for rank in range(ranks)]
     published = SaveReport(OLD, SaveEvent.PUBLISHED, Tier.DURABLE)
@@ -327,14 +329,14 @@ def test_what_has_its_name_is_told_before_what_is_to_be_published_and_the_last_p
     assert found("tcp://n0", []) == [FoundSaves("tcp://n0", (), last=True)]
 
 
-def test_only_some_look_through_the_durable_tier(tmp_path: Path) -> None:
+def test_only_some_daemons_scan_the_durable_tier(tmp_path: Path) -> None:
     with DepotProcess("n7", KEYS, save=tmp_path, durable=False) as depot:
         depot.order(DepotOrders(publish=(Publish(SAVE, 1, b""),)))
         depot.hear(SaveReports)
         assert depot.hear(FoundSaves) == FoundSaves("", ())
 
 
-def test_a_shard_is_copied_from_depot_to_depot(tmp_path: Path) -> None:
+def test_a_shard_is_replicated_between_daemons(tmp_path: Path) -> None:
     a, b = tmp_path / "a", tmp_path / "b"
     folder = local_save_of(a, "n0", SAVE, [0, 1])
     with DepotProcess("n0", KEYS, local=a) as source, DepotProcess("n1", KEYS, local=b) as target:
@@ -357,7 +359,7 @@ def test_a_shard_is_copied_from_depot_to_depot(tmp_path: Path) -> None:
         assert len(list(copy.iterdir())) == len(list(folder.iterdir()))
 
 
-def test_a_copy_that_is_under_way_at_the_end_leaves_nothing_half_done(tmp_path: Path) -> None:
+def test_a_transfer_cancelled_at_exit_leaves_no_files(tmp_path: Path) -> None:
     a, b = tmp_path / "a", tmp_path / "b"
     write_shard(a / "n0" / local_name(SAVE), SAVE, 1, 2, [], bytes(64 << 20))
     copy, until = b / "n1" / local_name(SAVE), time.monotonic() + 120
@@ -372,7 +374,7 @@ def test_a_copy_that_is_under_way_at_the_end_leaves_nothing_half_done(tmp_path: 
     assert (code, list(copy.glob(f"{TEMPORARY}*"))) == (0, [])
 
 
-def test_a_copy_replaces_one_that_was_bad(tmp_path: Path) -> None:
+def test_a_replica_replaces_a_bad_shard(tmp_path: Path) -> None:
     a, b = tmp_path / "a", tmp_path / "b"
     local_save_of(a, "n0", SAVE, [1])
     copy = local_save_of(b, "n1", SAVE, [1])
@@ -385,7 +387,7 @@ def test_a_copy_replaces_one_that_was_bad(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("harm", ["flipped", "killed", "stopped", "strange"])
-def test_a_copy_that_fails_says_why_and_leaves_nothing(tmp_path: Path, harm: str) -> None:
+def test_a_failed_transfer_reports_why_and_leaves_no_files(tmp_path: Path, harm: str) -> None:
     a, b = tmp_path / "a", tmp_path / "b"
     folder = local_save_of(a, "n0", SAVE, [1])
     keys = new_keys() if harm == "strange" else KEYS
@@ -412,8 +414,8 @@ def test_a_tier_that_the_job_does_not_have(tmp_path: Path) -> None:
         assert "its setting save is off" in depot.reports()[0].why
 
 
-def test_a_folder_that_cannot_be_deleted_is_a_line_in_the_log(tmp_path: Path) -> None:
-    """A plain file where the tier's folder should be."""
+def test_a_failed_deletion_is_logged(tmp_path: Path) -> None:
+    """A regular file is in place of the tier's directory."""
     (tmp_path / "s").touch()
     with DepotProcess("n0", KEYS, save=tmp_path / "s", durable=False) as depot:
         depot.order(DepotOrders(prune=(Prune(SAVE, Tier.DURABLE),)))
@@ -422,8 +424,8 @@ def test_a_folder_that_cannot_be_deleted_is_a_line_in_the_log(tmp_path: Path) ->
     assert line.text.startswith(f"checkpoint daemon: cannot delete {SAVE} from the durable tier: ")
 
 
-def test_nothing_is_told_of_what_is_here_before_the_durable_tier_could_be_read(tmp_path: Path) -> None:
-    """A job that is told of nothing begins anew."""
+def test_no_inventory_is_sent_until_the_durable_tier_is_readable(tmp_path: Path) -> None:
+    """An empty inventory would start the job from step 0."""
     save = tmp_path / "s"
     save.touch()
     with DepotProcess("n0", KEYS, save=save, local=tmp_path / "l") as depot:
@@ -434,14 +436,14 @@ def test_nothing_is_told_of_what_is_here_before_the_durable_tier_could_be_read(t
             other.order(DepotOrders(publish=(written_save(save, OLD),)))
             other.reports()
         until = time.monotonic() + 20
-        # The depot may have looked when the folder was there, and not yet all that is in it.
+        # The daemon may have scanned after the directory appeared but before its contents did.
         while (found := whats(depot.hear(FoundSaves).reports)) != [(str(OLD), SaveEvent.PUBLISHED)]:
             assert found in ([], [(str(OLD), SaveEvent.UNPUBLISHED)], [(str(OLD), SaveEvent.WRITTEN)] * 2)
             assert time.monotonic() < until
             depot.order(session=2)
 
 
-def test_facts_travel_in_messages_that_are_not_too_long() -> None:
+def test_a_large_inventory_is_split_into_messages() -> None:
     reports = [SaveReport(SaveId(step, 1, 1), SaveEvent.WRITTEN, Tier.LOCAL) for step in range(2 * REPORTS_AT_ONCE + 1)]
     parts = list(in_parts(reports))
     assert [len(part) for part in parts] == [REPORTS_AT_ONCE, REPORTS_AT_ONCE, 1]

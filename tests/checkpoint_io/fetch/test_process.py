@@ -1,4 +1,4 @@
-"""A shard comes from another node's depot whole and verified, or not at all; and nobody waits for ever."""
+"""A shard is fetched from another node completely and verified, or not at all, and every wait has a timeout."""
 
 import fcntl
 import os
@@ -39,7 +39,7 @@ FETCH = [sys.executable, "-P", "-m", "perdure.checkpoint_io.fetch.process"]
 
 @pytest.fixture
 def depot(tmp_path: Path) -> Iterator[DepotProcess]:
-    """Of node n0; shard 1 of SAVE lies there."""
+    """The checkpoint daemon of node n0, which has shard 1 of SAVE."""
     local_save_of(tmp_path / "a", "n0", SAVE, [1])
     with DepotProcess("n0", KEYS, local=tmp_path / "a") as process:
         yield process
@@ -56,7 +56,7 @@ def names_in(folder: Path) -> list[str]:
     return sorted(os.listdir(folder)) if folder.exists() else []
 
 
-def test_a_shard_is_brought_whole(depot: DepotProcess, tmp_path: Path) -> None:
+def test_a_shard_is_fetched_completely(depot: DepotProcess, tmp_path: Path) -> None:
     into = home(tmp_path) / local_name(SAVE)
     assert fetch_shard(depot.address, KEYS, SAVE, 1, home(tmp_path), 20.0) == 4096
     for name in (data_name(1, 0), sidecar_name(1)):
@@ -87,7 +87,7 @@ def test_one_flipped_bit_is_found_and_nothing_is_left(depot: DepotProcess, tmp_p
     assert names_in(into) == []
 
 
-def test_a_sidecar_that_is_intact_but_not_the_one_that_was_written(depot: DepotProcess, tmp_path: Path) -> None:
+def test_an_intact_sidecar_with_the_wrong_digest_is_refused(depot: DepotProcess, tmp_path: Path) -> None:
     with pytest.raises(FetchError, match="not the one that was written"):
         fetch_shard(depot.address, KEYS, SAVE, 1, home(tmp_path), 20.0, b"0" * 16)
 
@@ -98,7 +98,7 @@ def test_a_shorter_file_is_found(depot: DepotProcess, tmp_path: Path) -> None:
         fetch_shard(depot.address, KEYS, SAVE, 1, home(tmp_path), 20.0)
 
 
-def test_what_is_not_there(depot: DepotProcess, tmp_path: Path) -> None:
+def test_a_missing_shard_is_an_error(depot: DepotProcess, tmp_path: Path) -> None:
     with pytest.raises(FetchError, match="No such file"):
         fetch_shard(depot.address, KEYS, SAVE, 0, home(tmp_path), 20.0)
     with pytest.raises(FetchError, match="No such file"):
@@ -111,7 +111,7 @@ STRANGER = new_keys()
 @pytest.mark.parametrize(
     "keys", [STRANGER, JobKeys(KEYS.server_public, "", STRANGER.client_public, STRANGER.client_secret), None]
 )
-def test_who_has_not_the_jobs_keys_gets_nothing(depot: DepotProcess, tmp_path: Path, keys: JobKeys | None) -> None:
+def test_a_client_without_the_job_keys_is_refused(depot: DepotProcess, tmp_path: Path, keys: JobKeys | None) -> None:
     started = time.monotonic()
     with pytest.raises(
         FetchError, match=r"this job's key|not a checkpoint daemon of this job|during the handshake|connection is lost"
@@ -126,7 +126,7 @@ def test_a_job_in_plain_text(tmp_path: Path) -> None:
         assert fetch_shard(depot.address, None, SAVE, 1, home(tmp_path), 20.0) == 4096
 
 
-def test_nobody_there(tmp_path: Path) -> None:
+def test_a_refused_connection_is_an_error(tmp_path: Path) -> None:
     with socket.socket() as unused:
         unused.bind(("127.0.0.1", 0))
         address = f"tcp://127.0.0.1:{unused.getsockname()[1]}"
@@ -136,7 +136,7 @@ def test_nobody_there(tmp_path: Path) -> None:
         fetch_shard("nonsense", KEYS, SAVE, 1, tmp_path, 20.0)
 
 
-def test_a_depot_that_stands_still_is_left_after_the_deadline(depot: DepotProcess, tmp_path: Path) -> None:
+def test_a_suspended_daemon_times_out(depot: DepotProcess, tmp_path: Path) -> None:
     address = depot.address
     depot.stop()
     try:
@@ -152,7 +152,7 @@ def test_a_depot_that_stands_still_is_left_after_the_deadline(depot: DepotProces
 
 
 class Rank:
-    """The fetching process, and the rank's end of its standard input."""
+    """The fetch process, and the rank's end of its standard input."""
 
     def __init__(self, run_dir: Path, address: str, into: Path) -> None:
         self.keys = run_dir / "keys.json"
@@ -172,14 +172,14 @@ class Rank:
         return decode_answer(self.socket.recv(PACKET_LIMIT))
 
     def wait_begun(self, folder: Path) -> None:
-        """Until something of a shard is here."""
+        """Wait until part of a shard has arrived."""
         until = time.monotonic() + 20
         while not names_in(folder):
             assert time.monotonic() < until
             time.sleep(0.001)
 
     def end(self) -> tuple[int, bytes]:
-        """Hang up; the exit code, and what it has printed."""
+        """Close the socket, and return the process's exit code and output."""
         self.socket.close()
         out, errors = self.process.communicate(timeout=300)
         return self.process.returncode, out + errors
@@ -196,7 +196,7 @@ def rank_that_asks(run_dir: Path, address: str, into: Path) -> Iterator[Rank]:
 
 
 def test_one_process_does_one_task_after_the_other(depot: DepotProcess, tmp_path: Path) -> None:
-    """With the keys of the run directory. One that fails is not the last."""
+    """The keys come from the run directory. A failed task does not end the process."""
     with rank_that_asks(tmp_path, depot.address, home(tmp_path)) as rank:
         for number, digest, why in (
             (1, b"", ""),
@@ -214,7 +214,7 @@ def test_one_process_does_one_task_after_the_other(depot: DepotProcess, tmp_path
 
 @contextmanager
 def in_mid_task(depot: DepotProcess, tmp_path: Path) -> Iterator[tuple[Rank, Path]]:
-    """A rank whose process has begun with a shard that takes a while, and the folder that it goes to."""
+    """A rank whose process is in the middle of fetching a large shard, and the target directory."""
     write_shard(tmp_path / "a" / "n0" / local_name(SAVE), SAVE, 3, 4, [], bytes(64 << 20))
     into = home(tmp_path) / local_name(SAVE)
     with rank_that_asks(tmp_path, depot.address, into.parent) as rank:
@@ -223,7 +223,7 @@ def in_mid_task(depot: DepotProcess, tmp_path: Path) -> Iterator[tuple[Rank, Pat
         yield rank, into
 
 
-def test_a_depot_that_is_killed_is_left_at_once(depot: DepotProcess, tmp_path: Path) -> None:
+def test_a_killed_daemon_fails_the_transfer_at_once(depot: DepotProcess, tmp_path: Path) -> None:
     with in_mid_task(depot, tmp_path) as (rank, into):
         depot.process.kill()
         error = rank.hear().error
@@ -242,7 +242,7 @@ def test_a_process_whose_rank_is_gone_ends_in_the_middle_of_a_task(depot: DepotP
     assert names_in(into) == []
 
 
-def test_a_task_that_is_none_ends_the_process(tmp_path: Path) -> None:
+def test_an_invalid_task_ends_the_process(tmp_path: Path) -> None:
     with rank_that_asks(tmp_path, "", tmp_path) as rank:
         rank.socket.send(b"x" * 99)
         code, said = rank.end()
@@ -258,7 +258,7 @@ def test_the_process_loads_no_torch() -> None:
 
 
 def test_a_full_disk_leaves_nothing(depot: DepotProcess, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """/dev/full takes no byte."""
+    """Every write to /dev/full fails."""
     full = os.open("/dev/full", os.O_WRONLY)
     monkeypatch.setattr(fetch, "write_all", lambda descriptor, data: write_all(full, data))
     into = home(tmp_path) / local_name(SAVE)
@@ -270,7 +270,7 @@ def test_a_full_disk_leaves_nothing(depot: DepotProcess, tmp_path: Path, monkeyp
     assert names_in(into) == []
 
 
-def test_what_a_killed_fetch_left_is_swept_and_what_is_under_way_is_not(tmp_path: Path) -> None:
+def test_a_sweep_removes_abandoned_files_and_keeps_active_ones(tmp_path: Path) -> None:
     folder = home(tmp_path) / local_name(SAVE)
     folder.mkdir()
     (folder / f"{TEMPORARY}left").write_bytes(b"x")
@@ -285,7 +285,7 @@ def test_what_a_killed_fetch_left_is_swept_and_what_is_under_way_is_not(tmp_path
 def test_a_sweep_that_meets_a_file_before_its_lock_harms_nothing(
     depot: DepotProcess, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A node looks through its folder while it is told to copy a shard there."""
+    """A node scans its directory while it is replicating a shard into it."""
     swept: list[int] = []
 
     def flock(descriptor: int, operation: int) -> None:
@@ -300,7 +300,7 @@ def test_a_sweep_that_meets_a_file_before_its_lock_harms_nothing(
     assert [found.usable for found in scan_local(tmp_path / "b", "n1")] == [True]
 
 
-def test_a_failed_copy_takes_no_folder_from_another_one(tmp_path: Path) -> None:
+def test_a_failed_transfer_does_not_remove_the_directory_of_another(tmp_path: Path) -> None:
     folder = home(tmp_path) / local_name(SAVE)
     with fetch._Temporaries(folder) as files:  # pyright: ignore[reportPrivateUsage]
         with fetch._Temporaries(folder):  # pyright: ignore[reportPrivateUsage]
@@ -314,7 +314,7 @@ def test_a_failed_copy_takes_no_folder_from_another_one(tmp_path: Path) -> None:
 
 
 class RawClient:
-    """Sends what it likes."""
+    """A client that sends arbitrary requests."""
 
     def __init__(self, address: str) -> None:
         self.context = zmq.Context()
@@ -339,7 +339,7 @@ class RawClient:
 
 
 def test_no_request_reaches_another_file(depot: DepotProcess, tmp_path: Path) -> None:
-    """There is no path in a request; what could make one lead elsewhere is refused."""
+    """A request contains no path, and anything that could redirect one is refused."""
     node = tmp_path / "a" / "n0"
     secret = tmp_path / "secret"
     secret.write_bytes(b"secret")
@@ -372,7 +372,7 @@ def test_no_request_reaches_another_file(depot: DepotProcess, tmp_path: Path) ->
         assert b"secret" not in bytes(str(depot.lines), "utf-8")
 
 
-def test_a_client_that_asks_too_much_at_once_is_refused_the_rest(depot: DepotProcess) -> None:
+def test_requests_beyond_the_window_are_refused(depot: DepotProcess) -> None:
     with RawClient(depot.address) as client:
         count = 20 * WINDOW
         for id in range(count):

@@ -1,4 +1,4 @@
-"""What a folder of checkpoints is said to hold: whole ones, and for all others why they do not count."""
+"""Scanning a checkpoint directory finds the complete checkpoints, and explains why each other entry is unusable."""
 
 import os
 import subprocess
@@ -40,7 +40,7 @@ def published(save_dir: Path, step: int = 100) -> Path:
     return save_dir / f"iter_{step:07d}"
 
 
-def test_a_published_save(tmp_path: Path) -> None:
+def test_a_committed_checkpoint(tmp_path: Path) -> None:
     order = written_save(tmp_path, A)
     publish(tmp_path, order, created=1.0)
     found = only(scan_durable(tmp_path))
@@ -68,7 +68,7 @@ def test_a_published_save(tmp_path: Path) -> None:
         ("renamed", "its manifest.json belongs to step 100"),
     ],
 )
-def test_what_is_not_whole_does_not_count(tmp_path: Path, harm: str, says: str) -> None:
+def test_an_incomplete_checkpoint_is_unusable(tmp_path: Path, harm: str, says: str) -> None:
     folder = published(tmp_path)
     if harm == "truncated":
         os.truncate(folder / "__1_0.distcp", 4000)
@@ -95,7 +95,7 @@ def test_what_is_not_whole_does_not_count(tmp_path: Path, harm: str, says: str) 
     assert newest_usable(tmp_path) is None
 
 
-def test_all_that_is_no_published_save_of_perdure(tmp_path: Path) -> None:
+def test_other_entries_are_classified(tmp_path: Path) -> None:
     (tmp_path / "iter_0009999").mkdir()
     (tmp_path / "iter_0000300").mkdir()
     (tmp_path / "iter_0000300" / ".metadata").write_bytes(b"a pickle")
@@ -130,7 +130,7 @@ def test_newest_first(tmp_path: Path) -> None:
     assert newest_usable(tmp_path) == 12_345_678
 
 
-def test_a_root_that_is_not_there_has_nothing(tmp_path: Path) -> None:
+def test_a_missing_root_is_empty(tmp_path: Path) -> None:
     assert scan_durable(tmp_path / "none") == []
     assert scan_local(tmp_path / "none", "n0") == []
     (tmp_path / "file").write_text("")
@@ -138,8 +138,8 @@ def test_a_root_that_is_not_there_has_nothing(tmp_path: Path) -> None:
         scan_durable(tmp_path / "file")
 
 
-def test_what_cannot_be_read_is_not_called_bad(tmp_path: Path) -> None:
-    """A loop of links stands for every error that says nothing of what was written."""
+def test_an_unreadable_checkpoint_is_not_reported_as_bad(tmp_path: Path) -> None:
+    """A symbolic link loop stands for any error that is no evidence about the data."""
     folder = published(tmp_path)
     published(tmp_path, 80)
     (folder / "__1.shard").rename(tmp_path / "kept")
@@ -182,7 +182,7 @@ def test_shards_of_a_node(tmp_path: Path) -> None:
         ("all marked", "I do not like it"),
     ],
 )
-def test_a_shard_that_is_not_whole(tmp_path: Path, harm: str, says: str) -> None:
+def test_an_incomplete_shard(tmp_path: Path, harm: str, says: str) -> None:
     folder = local_save_of(tmp_path, "n0", A, ranks=[0, 1])
     if harm == "truncated":
         os.truncate(folder / "__1_0.distcp", 0)
@@ -204,7 +204,7 @@ def test_a_shard_that_is_not_whole(tmp_path: Path, harm: str, says: str) -> None
     assert (report.event, report.rank, report.node, report.why) == (SaveEvent.BAD, 1, "n0", second.why)
 
 
-def test_what_else_is_on_the_local_tier(tmp_path: Path) -> None:
+def test_other_entries_on_the_local_tier(tmp_path: Path) -> None:
     root = tmp_path / "n0"
     (root / "iter_0000100.5-1").mkdir(parents=True)
     (root / "iter_0000100.5-1" / "__0_0.distcp").write_bytes(b"not yet")
@@ -232,8 +232,9 @@ def test_marks(tmp_path: Path) -> None:
     assert bad_mark(folder, 0) == "the whole"
 
 
-def test_things_that_vanish_while_one_looks(tmp_path: Path) -> None:
-    """Saves are deleted and made again as fast as it goes: no error, and nothing whole is called bad."""
+def test_entries_that_vanish_during_a_scan(tmp_path: Path) -> None:
+    """Checkpoints are deleted and recreated in a tight loop. The scan raises nothing and reports no intact one as
+    bad."""
     order = published(tmp_path / "one")
     stop = threading.Event()
 

@@ -1,4 +1,4 @@
-"""Deleting the save that was named, all that crashes left behind, and nothing else."""
+"""Pruning deletes the named checkpoint and the leftovers of crashes, and nothing else."""
 
 import os
 import subprocess
@@ -28,12 +28,12 @@ def names(folder: Path) -> list[str]:
 
 
 def prune(root: Path, save: SaveId, tier: Tier, node: str = "") -> list[str]:
-    """All that it tells."""
+    """Prune, and return all errors and warnings."""
     warnings: list[str] = []
     return pruning.prune(root, save, tier, node, warn=warnings.append) + warnings
 
 
-def test_a_published_save_and_what_is_named_after_it(tmp_path: Path) -> None:
+def test_a_committed_checkpoint_is_deleted_with_its_related_directories(tmp_path: Path) -> None:
     for step in (80, 100):
         publish(tmp_path, written_save(tmp_path, SaveId(step, 5, 1)), created=1.0)
     written_save(tmp_path, A)
@@ -43,7 +43,7 @@ def test_a_published_save_and_what_is_named_after_it(tmp_path: Path) -> None:
     assert prune(tmp_path, A, Tier.DURABLE) == []
 
 
-def test_only_the_save_that_was_named(tmp_path: Path) -> None:
+def test_only_the_named_checkpoint_is_deleted(tmp_path: Path) -> None:
     publish(tmp_path, written_save(tmp_path, A), created=1.0)
     written_save(tmp_path, B)
     assert prune(tmp_path, SaveId(100, 5, 2), Tier.DURABLE) == []
@@ -55,14 +55,14 @@ def test_only_the_save_that_was_named(tmp_path: Path) -> None:
     assert names(tmp_path) == ["iter_0000100", TRACKER]
 
 
-def test_what_does_not_say_whose_it_is_stays(tmp_path: Path) -> None:
+def test_an_unidentified_directory_is_kept(tmp_path: Path) -> None:
     (tmp_path / "iter_0000100").mkdir()
     (tmp_path / "iter_0000100" / ".metadata").write_bytes(b"of dcp.save")
     assert prune(tmp_path, A, Tier.DURABLE) == []
     assert names(tmp_path / "iter_0000100") == [".metadata"]
 
 
-def test_one_of_perdure_that_does_not_say_whose_it_is_is_told(tmp_path: Path) -> None:
+def test_an_unidentifiable_perdure_checkpoint_is_reported(tmp_path: Path) -> None:
     publish(tmp_path, written_save(tmp_path, A), created=1.0)
     for name in ("manifest.json", "__0.shard", "__1.shard"):
         os.truncate(tmp_path / "iter_0000100" / name, 5)
@@ -70,7 +70,7 @@ def test_one_of_perdure_that_does_not_say_whose_it_is_is_told(tmp_path: Path) ->
     assert "iter_0000100 was not deleted: cannot determine which checkpoint it is (manifest.json: " in told
 
 
-def test_one_without_manifest_is_still_known(tmp_path: Path) -> None:
+def test_a_checkpoint_without_a_manifest_is_still_identified(tmp_path: Path) -> None:
     publish(tmp_path, written_save(tmp_path, A), created=1.0)
     (tmp_path / "iter_0000100" / "manifest.json").unlink()
     assert prune(tmp_path, A, Tier.DURABLE) == []
@@ -109,7 +109,7 @@ def test_sweeping(tmp_path: Path) -> None:
 
 @pytest.fixture
 def busy(tmp_path: Path) -> Iterator[Path]:
-    """A local save of which the folder `x` cannot be deleted: something is mounted there."""
+    """A local checkpoint whose subdirectory `x` cannot be deleted, because it is a mount point."""
     if os.geteuid() != 0:
         pytest.skip("mounting needs root")
     folder = local_save_of(tmp_path, "n0", A, ranks=[0, 1])
@@ -123,7 +123,7 @@ def busy(tmp_path: Path) -> Iterator[Path]:
             subprocess.run(["umount", mounted], check=True, timeout=300)
 
 
-def test_what_cannot_be_deleted_is_told_and_swept_later(tmp_path: Path, busy: Path) -> None:
+def test_a_failed_deletion_is_reported_and_swept_later(tmp_path: Path, busy: Path) -> None:
     told = prune(tmp_path, A, Tier.LOCAL, "n0")
     assert any("/x cannot be deleted" in each and "busy" in each for each in told)
     assert not busy.exists(), "its name is gone: nobody takes it for a save"
@@ -135,13 +135,13 @@ def test_what_cannot_be_deleted_is_told_and_swept_later(tmp_path: Path, busy: Pa
     assert names(tmp_path / "n0") == []
 
 
-def test_a_mounted_folder_itself(busy: Path) -> None:
+def test_a_checkpoint_that_is_a_mount_point(busy: Path) -> None:
     (told,) = delete_tree(busy / "x")
     assert "busy" in told
     assert (busy / "x").is_mount()
 
 
-def test_two_delete_the_same(tmp_path: Path) -> None:
+def test_concurrent_deletions(tmp_path: Path) -> None:
     for number in range(300):
         (tmp_path / ".trash-1" / str(number)).mkdir(parents=True)
     code = (
@@ -154,7 +154,7 @@ def test_two_delete_the_same(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("tier", [Tier.DURABLE, Tier.LOCAL])
 def test_a_second_try_deletes_what_the_first_has_only_renamed(tmp_path: Path, tier: Tier) -> None:
-    """The disk was read-only for a moment, say. The order is done only when the space is free."""
+    """For example, the disk was briefly read-only. The order is done only when the space is free."""
     save, local = SaveId(10, 1, 0), tier is Tier.LOCAL
     folder = tmp_path / "n0" if local else tmp_path
     (folder / f".trash-1-{local_name(save) if local else published_name(10)}" / "shard").mkdir(parents=True)

@@ -1,4 +1,4 @@
-"""Publishing: what ends under the final name, killed anywhere, done by two at once, with a full disk."""
+"""Committing a checkpoint: normally, killed at any point, concurrently, and on a full disk."""
 
 import json
 import os
@@ -35,7 +35,7 @@ def names(folder: Path) -> list[str]:
     return sorted(os.listdir(folder))
 
 
-def test_a_written_save_gets_its_name(tmp_path: Path) -> None:
+def test_a_written_checkpoint_gets_its_final_name(tmp_path: Path) -> None:
     order = written_save(tmp_path, A)
     manifest = publish(tmp_path, order, created=1234.5)
     assert (manifest.step, manifest.epoch, manifest.round, manifest.world_size) == (100, 5, 1, 2)
@@ -56,7 +56,7 @@ def test_a_written_save_gets_its_name(tmp_path: Path) -> None:
     assert problems(folder) == []
 
 
-def test_publishing_again_changes_nothing(tmp_path: Path) -> None:
+def test_committing_is_idempotent(tmp_path: Path) -> None:
     order = written_save(tmp_path, A)
     first = publish(tmp_path, order, created=1.0)
     before = {name: (tmp_path / "iter_0000100" / name).stat().st_mtime_ns for name in names(tmp_path / "iter_0000100")}
@@ -70,8 +70,8 @@ def test_many_shards(tmp_path: Path) -> None:
     assert problems(tmp_path / "iter_0000100") == []
 
 
-def test_little_is_kept_of_a_chunk(tmp_path: Path) -> None:
-    """Ten thousand ranks have millions of them."""
+def test_little_memory_is_kept_per_chunk(tmp_path: Path) -> None:
+    """10,000 ranks have millions of chunks."""
     ranks, tensors = 130, 100
     digests: list[bytes] = []
     for rank in range(ranks):
@@ -86,8 +86,8 @@ def test_little_is_kept_of_a_chunk(tmp_path: Path) -> None:
     assert peak / (ranks * tensors) < 400
 
 
-def test_each_shard_is_proven_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Of ten thousand ranks these are ten thousand files of a file system that all nodes share."""
+def test_each_shard_is_verified_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """With 10,000 ranks, each pass reads 10,000 files from the shared file system."""
     publish(tmp_path, written_save(tmp_path, msgspec.structs.replace(A, step=50)), created=1.0)
     proven: list[int] = []
     read = catalog._decode_verified
@@ -112,7 +112,7 @@ def test_each_shard_is_proven_once(tmp_path: Path, monkeypatch: pytest.MonkeyPat
         ("never written", "there is no .*saving-5-1, and .*iter_0000100 does not exist either"),
     ],
 )
-def test_what_is_not_as_reported_is_not_published(tmp_path: Path, harm: str, says: str) -> None:
+def test_shards_that_differ_from_their_reports_are_not_committed(tmp_path: Path, harm: str, says: str) -> None:
     order = written_save(tmp_path, A)
     ours = tmp_path / saving_name(A)
     if harm == "digest":
@@ -144,15 +144,15 @@ def test_a_lost_sidecar_is_named(tmp_path: Path) -> None:
         publish(tmp_path, order, created=1.0)
 
 
-def test_a_step_is_published_once(tmp_path: Path) -> None:
+def test_a_step_is_committed_once(tmp_path: Path) -> None:
     first = publish(tmp_path, written_save(tmp_path, A), created=1.0)
     assert publish(tmp_path, written_save(tmp_path, B), created=2.0) == first
     assert names(tmp_path) == ["iter_0000100", "latest_checkpointed_iteration.txt"]
     assert problems(tmp_path / "iter_0000100") == []
 
 
-def test_a_good_one_makes_room_if_it_is_named(tmp_path: Path) -> None:
-    """Its bytes were found bad, or the job has gone back behind it."""
+def test_a_good_checkpoint_is_replaced_if_the_order_names_it(tmp_path: Path) -> None:
+    """Its data was found corrupt, or the job has rolled back from it."""
     publish(tmp_path, written_save(tmp_path, A), created=1.0)
     order = msgspec.structs.replace(written_save(tmp_path, B), over=A)
     assert publish(tmp_path, order, created=2.0).digest == order.digest.hex()
@@ -162,7 +162,7 @@ def test_a_good_one_makes_room_if_it_is_named(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("harm", ["marked", "shard marked", "truncated", "no manifest", "nothing readable"])
-def test_an_unusable_one_makes_room(tmp_path: Path, harm: str) -> None:
+def test_an_unusable_checkpoint_is_replaced(tmp_path: Path, harm: str) -> None:
     publish(tmp_path, written_save(tmp_path, A), created=1.0)
     old = tmp_path / "iter_0000100"
     if harm == "marked":
@@ -185,7 +185,7 @@ def test_an_unusable_one_makes_room(tmp_path: Path, harm: str) -> None:
     assert read_tracker(tmp_path) == 100
 
 
-def test_what_is_not_perdures_stays(tmp_path: Path) -> None:
+def test_a_foreign_directory_is_kept(tmp_path: Path) -> None:
     order = written_save(tmp_path, A)
     final = tmp_path / "iter_0000100"
     final.mkdir()
@@ -199,7 +199,7 @@ def test_what_is_not_perdures_stays(tmp_path: Path) -> None:
         publish(tmp_path, order, created=1.0)
     assert (final / "notes.txt").read_bytes() == b"of dcp.save"
     (final / "notes.txt").unlink()
-    publish(tmp_path, order, created=1.0)  # an empty folder is nobody's loss
+    publish(tmp_path, order, created=1.0)  # an empty directory may be replaced
     assert problems(final) == []
 
 
@@ -263,7 +263,7 @@ while killed:
 
 
 def killed_everywhere(root: Path, orders: list[Publish], processes: int = 1) -> list[tuple[Path, list[int]]]:
-    """What `publish` leaves when it is killed before its first, second, ... step, and how its processes ended."""
+    """Kill `publish` before each of its steps in turn, and return what it leaves and how its processes ended."""
     command = [sys.executable, "-c", DRIVER, str(root), repr(orders), str(processes)]
     done = subprocess.run(command, capture_output=True, text=True, timeout=300, check=False)
     assert (done.returncode, done.stderr) == (0, "")
@@ -272,7 +272,7 @@ def killed_everywhere(root: Path, orders: list[Publish], processes: int = 1) -> 
 
 
 def only_whole_ones(folder: Path, named: int | None) -> None:
-    """Whatever has a final name is whole, and the tracker names one of them, or what it `named` before."""
+    """Check that every committed checkpoint is complete, and that the tracker names one of them or still `named`."""
     good = {each.step for each in scan_durable(folder) if each.usable}
     for name in names(folder):
         if name.startswith("iter_") and "." not in name:
@@ -283,7 +283,7 @@ def only_whole_ones(folder: Path, named: int | None) -> None:
 
 
 @pytest.mark.parametrize("before", ["nothing", "an older one", "a bad one", "a good one"])
-def test_killed_anywhere_it_ends_well(tmp_path: Path, before: str) -> None:
+def test_a_commit_survives_a_kill_at_any_point(tmp_path: Path, before: str) -> None:
     start = tmp_path / "start"
     start.mkdir()
     if before != "nothing":
@@ -312,7 +312,7 @@ def test_killed_anywhere_it_ends_well(tmp_path: Path, before: str) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("replaced", [False, True])
-def test_several_at_once_and_all_killed_somewhere(tmp_path: Path, replaced: bool) -> None:
+def test_concurrent_commits_survive_kills(tmp_path: Path, replaced: bool) -> None:
     start = tmp_path / "start"
     start.mkdir()
     if replaced:
@@ -349,8 +349,8 @@ def tiny(tmp_path: Path) -> Iterator[Path]:
 
 
 @pytest.mark.parametrize("room", range(5))
-def test_a_full_disk_publishes_nothing(tiny: Path, room: int) -> None:
-    """room: so many pages are left: bundle, .metadata, metadata.json and manifest need one each, and the tracker."""
+def test_a_full_disk_commits_nothing(tiny: Path, room: int) -> None:
+    """room: the free pages. The bundle, .metadata, metadata.json, the manifest and the tracker need one each."""
     publish(tiny, written_save(tiny, SaveId(80, 5, 0)), created=1.0)
     order = written_save(tiny, A)
     filler = tiny / "filler"
@@ -389,8 +389,8 @@ def test_every_bit_of_a_manifest_counts(tmp_path: Path) -> None:
             decode_manifest(data[:end])
 
 
-def test_the_tracker_follows_a_job_that_went_back(tmp_path: Path) -> None:
-    """Told to resume from step 100, a later job saves 200 over the older one's and leaves 300 behind."""
+def test_the_tracker_follows_a_rollback(tmp_path: Path) -> None:
+    """A later job resumes from step 100, replaces the older job's step 200, and leaves its step 300 behind."""
     for step in (100, 200, 300):
         publish(tmp_path, written_save(tmp_path, msgspec.structs.replace(A, step=step)), created=1.0)
     again = msgspec.structs.replace(A, step=200, epoch=A.epoch + 1)
@@ -400,6 +400,6 @@ def test_the_tracker_follows_a_job_that_went_back(tmp_path: Path) -> None:
     publish(tmp_path, written_save(tmp_path, msgspec.structs.replace(again, step=250)), created=1.0)
     assert read_tracker(tmp_path) == 250
     assert catalog.newest_usable(tmp_path) == 250
-    late = msgspec.structs.replace(A, step=260)  # of the older job, which had no time to publish it
+    late = msgspec.structs.replace(A, step=260)  # the older job had no time to commit it
     publish(tmp_path, written_save(tmp_path, late), created=1.0)
     assert read_tracker(tmp_path) == 250

@@ -1,4 +1,4 @@
-"""Every bit that flips, in any file of any tier, is found; what is whole is called so."""
+"""Verification finds a flipped bit in any file of any tier, and passes intact checkpoints."""
 
 import os
 import random
@@ -72,7 +72,7 @@ def test_every_bit_of_a_sidecar_counts(tmp_path: Path) -> None:
     "name", ["__1.shard", "__1_0.distcp", "__0_1.distcp", ".metadata", "metadata.json", "manifest.json"]
 )
 @pytest.mark.parametrize("harm", ["lost", "longer", "shorter", "empty"])
-def test_a_file_that_is_lost_or_not_as_long_is_named(folder: Path, name: str, harm: str) -> None:
+def test_a_missing_or_resized_file_is_named(folder: Path, name: str, harm: str) -> None:
     path = folder / name
     if harm == "lost":
         path.unlink()
@@ -84,20 +84,20 @@ def test_a_file_that_is_lost_or_not_as_long_is_named(folder: Path, name: str, ha
     assert any(name in each or (name == "__1.shard" and each.startswith("rank 1: ")) for each in told)
 
 
-def test_whole_files_of_another_save_are_found(folder: Path, tmp_path: Path) -> None:
-    """Each file is in order by itself, but is not of this save."""
+def test_intact_files_of_another_checkpoint_are_found(folder: Path, tmp_path: Path) -> None:
+    """Each file is valid by itself, but belongs to another checkpoint."""
     small_shard(folder, SaveId(100, 5, 2), 1, 2)
     told = problems(folder)
     assert "the sidecars do not match manifest.json" in told
     assert "rank 1: its shard belongs to step 100 (round 2), world size 2" in told
 
 
-def test_a_folder_under_another_name_is_found(folder: Path, tmp_path: Path) -> None:
+def test_a_renamed_checkpoint_is_found(folder: Path, tmp_path: Path) -> None:
     folder.rename(tmp_path / "iter_0000200")
     assert problems(tmp_path / "iter_0000200") == ["iter_0000200 has the manifest.json of step 100"]
 
 
-def test_a_folder_that_is_no_save(tmp_path: Path) -> None:
+def test_a_directory_that_is_not_a_checkpoint(tmp_path: Path) -> None:
     assert "manifest.json" in problems(tmp_path)[0]
     assert "__3.shard" in verify_shard(tmp_path, 3)[0]
 
@@ -122,7 +122,7 @@ def test_files_of_several_chunks(tmp_path: Path) -> None:
     assert len(verify_shard(folder, 0)) == 2
 
 
-def test_it_can_be_left_half_way(folder: Path) -> None:
+def test_verification_can_be_abandoned(folder: Path) -> None:
     steps = verify_save(folder)
     next(steps)
     steps.close()

@@ -1,4 +1,4 @@
-"""All sidecars of a save in one file: who restores opens that and its own shard, and nothing of it is trusted."""
+"""The sidecar bundle: a restoring rank opens only the bundle and the shards it needs, and verifies both."""
 
 import os
 import random
@@ -24,7 +24,7 @@ from ..shards import SAVE, Chunks, publish, resume_of, split, whole, write_shard
 WORLD = 4
 FULL = torch.arange(8000, dtype=torch.float32).reshape(80, 100)
 SHARED = {f"shared{rank}": torch.full((5,), float(rank)) for rank in range(WORLD)}
-"""Held by all ranks, each written by the one whose number it has."""
+"""Names that all ranks hold. Each is written by the rank with its number."""
 
 
 class Mine:
@@ -32,7 +32,7 @@ class Mine:
 
 
 class Site:
-    """A published save of four ranks: each has its part of one tensor, and one of what all ranks hold."""
+    """A committed checkpoint of four ranks. Each wrote its shard of one tensor, and one replicated tensor."""
 
     def __init__(self, root: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         self.root = root
@@ -51,7 +51,7 @@ class Site:
         self._spy(monkeypatch)
 
     def _spy(self, monkeypatch: pytest.MonkeyPatch) -> None:
-        """Remembers the ranks whose sidecars are looked at, in the bundle or beside it."""
+        """Record the ranks whose sidecars are read, from the bundle or from their own files."""
         real = locate.decode_sidecar
 
         def look(data: bytes) -> Any:
@@ -72,7 +72,7 @@ def site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Site:
 
 
 def wanted(rank: int, *shared: int) -> dict[str, Any]:
-    """What one rank of the same layout wants."""
+    """Return the state of one rank with an unchanged layout."""
     return {f"shared{number}": torch.zeros(5) for number in (rank, *shared)}
 
 
@@ -81,7 +81,7 @@ def check(state: Mapping[str, torch.Tensor]) -> None:
         assert torch.equal(tensor, FULL if fqn == "w" else SHARED[fqn]), fqn
 
 
-def test_a_rank_looks_at_its_own_shard_and_those_that_it_names(site: Site) -> None:
+def test_a_rank_reads_its_own_sidecar_and_those_that_it_names(site: Site) -> None:
     site.restore(state := wanted(1))
     check(state)
     assert site.opened == [1]
@@ -93,14 +93,14 @@ def test_a_rank_looks_at_its_own_shard_and_those_that_it_names(site: Site) -> No
 
 
 @pytest.mark.parametrize(("rank", "world"), [(1, 2), (-1, WORLD), (7, 8)])
-def test_another_world_looks_at_all(site: Site, rank: int, world: int) -> None:
+def test_another_world_size_reads_all_sidecars(site: Site, rank: int, world: int) -> None:
     site.restore(state := {"w": torch.zeros_like(FULL), **wanted(0, 1, 2, 3)}, rank, world)
     check(state)
     assert set(site.opened) == set(range(WORLD))
 
 
-def test_a_layout_that_changed_is_made_whole_from_the_others(site: Site) -> None:
-    """The own shard has a part of it, by name: the rest is looked for everywhere."""
+def test_a_changed_layout_is_filled_from_other_shards(site: Site) -> None:
+    """The rank's own shard has only part of the tensor, so all shards are searched for the rest."""
     site.restore(state := {"w": torch.zeros_like(FULL), **wanted(1)})
     check(state)
     assert set(site.opened) == set(range(WORLD))
@@ -114,7 +114,7 @@ def test_a_state_that_does_not_fit_is_left_as_it_is(site: Site) -> None:
         assert not any(tensor.any() for tensor in state.values())
 
 
-def test_a_class_of_the_users_needs_no_look_at_the_other_shards(site: Site) -> None:
+def test_a_user_class_needs_no_other_sidecars(site: Site) -> None:
     site.restore(state := {"mine": None}, rank=0)
     assert isinstance(state["mine"], Mine)
     assert site.opened == [0]
@@ -155,8 +155,8 @@ def test_a_sidecar_is_read_only_where_the_bundle_is_bad_and_must_be_the_committe
     assert {(report.tier, report.rank) for report in site.reports} == {(Tier.DURABLE, 3)}
 
 
-def test_another_jobs_save_is_opened_in_the_same_way_and_not_trusted(site: Site) -> None:
-    """After a new start nobody knows the digest; the manifest has it, and whoever can write there can write that."""
+def test_another_jobs_checkpoint_is_read_through_the_bundle_but_not_trusted(site: Site) -> None:
+    """A new job takes the digest from the manifest, which anyone with write access could have forged."""
     unknown = Resume(SAVE, WORLD, durable=True)
     site.restore(state := wanted(1, 3), resume=unknown)
     assert set(site.opened) == set(range(WORLD)), "nothing says that its own sidecar is enough"
@@ -185,7 +185,7 @@ def test_any_flipped_bit_of_a_bundle_is_known(site: Site) -> None:
     assert "bytes, its index says" in Bundle(site.folder, WORLD, site.resume.digest).damage()
 
 
-def test_nothing_is_left_of_a_bundle_whose_sidecars_are_others_by_now(site: Site) -> None:
+def test_no_bundle_is_left_if_a_sidecar_has_changed(site: Site) -> None:
     (site.folder / BUNDLE).unlink()
     before = sorted(each.name for each in site.folder.iterdir())
     with pytest.raises(NoBundle, match=r"__2\.shard changed"):
@@ -196,8 +196,8 @@ def test_nothing_is_left_of_a_bundle_whose_sidecars_are_others_by_now(site: Site
     assert sorted(each.name for each in site.folder.iterdir()) == [name for name in before if name != sidecar_name(2)]
 
 
-def test_only_the_far_shards_that_are_needed_are_fetched(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A rank whose node was lost, on the local tier: its own shard, and the one that its sidecar names."""
+def test_only_the_needed_remote_shards_are_fetched(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A rank whose node was lost fetches its own shard, and the one that its sidecar names."""
     site = Site(tmp_path / "durable", monkeypatch)
     local = tmp_path / "local"
     far = tmp_path / "far" / local_name(SAVE)
@@ -255,7 +255,7 @@ def outcome(state: dict[str, Any], resume: Resume, where: Where) -> str:
 @pytest.mark.slow
 @settings(max_examples=150, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture])
 @given(data=st.data())
-def test_to_begin_with_the_own_shard_changes_nothing_but_what_is_opened(tmp_path: Path, data: st.DataObject) -> None:
+def test_starting_with_the_own_shard_changes_only_which_files_are_opened(tmp_path: Path, data: st.DataObject) -> None:
     root = tmp_path / f"{random.getrandbits(60):x}"
     folder = root / published_name(SAVE.step)
     world = data.draw(st.integers(1, 4))

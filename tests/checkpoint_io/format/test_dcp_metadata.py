@@ -25,7 +25,7 @@ from perdure.protocol.checkpoints import Publish, SaveId
 from ..made_saves import chunk, sidecar_of, value, write_shard
 
 with warnings.catch_warnings():
-    warnings.simplefilter("ignore")  # torch tells of other packages when it is imported
+    warnings.simplefilter("ignore")  # torch warns about other packages on import
     import torch
     import torch.distributed as dist
     import torch.distributed.checkpoint as dcp
@@ -39,12 +39,12 @@ with warnings.catch_warnings():
 
 SAVE = SaveId(100, 5, 1)
 
-# DCP says that it saves in a single process when there is no process group.
+# DCP warns that it saves in a single process when there is no process group.
 pytestmark = pytest.mark.filterwarnings("ignore:.*single process:UserWarning", "ignore:.*TypedStorage is deprecated")
 
 
 def shard_of(folder: Path, state: dict[str, Any], rows: dict[str, tuple[int, ...]], rank: int, world: int) -> bytes:
-    """Writes a shard of `state`; rows: shape of those whole tensors of which this is a part, by the first dimension."""
+    """Write a shard of `state`. `rows` gives the whole shape of each tensor that is sharded on dimension 0."""
     flat, paths = flatten_state_dict(state)
     tensors, values, items = io.BytesIO(), io.BytesIO(), []
     for fqn, each in flat.items():
@@ -94,10 +94,8 @@ def nested() -> dict[str, Any]:
 
 
 def compare(ours: Any, theirs: Any) -> None:
-    """Field by field; not where items lie in files, nor what a save was called.
-
-    Nor strides: torch writes them since 2.15, nothing reads them, and a torch before that reads no metadata with them.
-    """
+    """Compare field by field, except for file offsets, the checkpoint id and strides. torch writes strides since 2.15,
+    but nothing reads them, and older versions reject them."""
     for each in theirs.state_dict_metadata.values():
         if getattr(getattr(each, "properties", None), "strides", None) is not None:
             each.properties.strides = None
@@ -250,18 +248,18 @@ def test_chunks_that_cover_the_tensor_are_accepted() -> None:
         ([chunk("w", (4,), (0,), (0,))], "'w' has only empty shards"),
         ([chunk("w", (4,), (0,), (4,), "os\nsystem")], "not the name of a torch.dtype"),
         ([replace(value("v"), file=2)], "rank 0 has 'v' in none of its files"),
-        # A good tensor does not speak for one with the same chunks, nor for one with the same shape.
+        # A valid tensor must not vouch for another with the same chunks or the same shape.
         ([chunk("v", (4,), (0,), (4,)), chunk("w", (5,), (0,), (4,))], "of 'w' have 4 of its 5 elements"),
         ([chunk("v", (4,), (0,), (4,)), chunk("w", (4,), (0,), (3,))], "of 'w' have 3 of its 4 elements"),
         ([chunk("w", (4,), (0,), (4,)), chunk("w", (4,), (0,), (3,))], r"rank 1 has float32 \[4\], chunk \[3\]"),
     ],
 )
-def test_chunks_that_do_not_make_the_tensor_are_refused(items: list[Item], says: str) -> None:
+def test_chunks_that_do_not_cover_the_tensor_are_refused(items: list[Item], says: str) -> None:
     with pytest.raises(BadSave, match=says):
         encoded(*items)
 
 
-def test_tensors_that_are_cut_alike_have_their_own_chunks_and_places() -> None:
+def test_tensors_with_the_same_tiling_have_their_own_chunks_and_offsets() -> None:
     """Each row is written by two ranks, and there are more objects than one byte can number in pickle's memo."""
     rows = [(fqn, row) for fqn in "vw" for row in range(200) for _ in range(2)]
     items = [replace(chunk(fqn, (200,), (row,), (1,)), at=rank) for rank, (fqn, row) in enumerate(rows)]
@@ -273,7 +271,7 @@ def test_tensors_that_are_cut_alike_have_their_own_chunks_and_places() -> None:
     assert one[0] is not other[0]
 
 
-def test_what_nobody_wrote_is_named_with_who_relied_on_it() -> None:
+def test_an_unwritten_name_is_reported_with_the_rank_that_left_it() -> None:
     sidecars = [sidecar_of(0, value("a"), world_size=2), sidecar_of(1, world_size=2, held=("a", "o.state"))]
     with pytest.raises(BadSave, match=r"rank 1 left 'o\.state' to other ranks"):
         encode(sidecars)

@@ -1,4 +1,4 @@
-"""A user's key of a folder: made once, whoever of many comes first, and used by nobody whom it does not belong to."""
+"""A user's key for a directory is created once, even concurrently, and is used only by its owner."""
 
 import os
 import subprocess
@@ -27,7 +27,7 @@ def value(fqn: str, digest: bytes) -> Item:
     return Item(fqn, (fqn,), (), None, (), "", None, 1, 0, 1, 0, 1, digest)
 
 
-def test_it_is_made_once_and_private(tmp_path: Path) -> None:
+def test_the_key_is_created_once_and_is_private(tmp_path: Path) -> None:
     with pytest.raises(NoKey) as caught:
         read_keys(tmp_path)
     assert caught.value.missing
@@ -48,7 +48,7 @@ print(make_key(Path(sys.argv[1])).hex())
 """
 
 
-def test_of_many_that_make_it_at_once_all_have_the_same(tmp_path: Path) -> None:
+def test_concurrent_creators_get_the_same_key(tmp_path: Path) -> None:
     command = [sys.executable, "-c", MAKE, str(tmp_path)]
     processes = [subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) for _ in range(6)]
     for process in processes:
@@ -59,7 +59,7 @@ def test_of_many_that_make_it_at_once_all_have_the_same(tmp_path: Path) -> None:
     assert os.listdir(tmp_path) == [path_of(tmp_path).name]
 
 
-def test_without_links_it_is_renamed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_without_hard_links_the_key_file_is_renamed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def none(*_: object) -> None:
         raise PermissionError(1, "no links here")
 
@@ -108,7 +108,7 @@ WORDS = {
 
 
 @pytest.mark.parametrize("how", WORDS)
-def test_what_is_no_key_of_ones_own_is_not_used_and_not_replaced(folder: Path, how: str) -> None:
+def test_an_invalid_key_file_is_neither_used_nor_replaced(folder: Path, how: str) -> None:
     if how == "owner" and os.geteuid() != 0:
         pytest.skip("only root gives files away")
     spoil(folder, how)
@@ -117,12 +117,12 @@ def test_what_is_no_key_of_ones_own_is_not_used_and_not_replaced(folder: Path, h
             use(folder)
 
 
-def test_a_folder_that_cannot_be_written(tmp_path: Path) -> None:
+def test_an_unwritable_directory(tmp_path: Path) -> None:
     with pytest.raises(NoKey, match="cannot be created"):
         make_key(tmp_path / "is not there")
 
 
-def test_a_seal_is_of_this_shard_with_these_values(folder: Path) -> None:
+def test_a_seal_covers_one_shard_and_its_values(folder: Path) -> None:
     key = read_keys(folder)[0]
     about = contents(SAVE, 1, 2, [value("x", b"1"), value("y", b"2")])
     given = seal(key, about)
@@ -138,7 +138,7 @@ def test_a_seal_is_of_this_shard_with_these_values(folder: Path) -> None:
     assert not any(is_seal([key], other, given) for other in others)
 
 
-def test_keys_of_other_folders_are_known_too(folder: Path, tmp_path: Path) -> None:
+def test_keys_of_other_directories_are_accepted(folder: Path, tmp_path: Path) -> None:
     own = read_keys(folder)
     add_keys(folder, [b"k" * 32, *own])
     assert read_keys(folder) == (*own, b"k" * 32)

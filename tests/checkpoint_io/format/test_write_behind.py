@@ -1,4 +1,4 @@
-"""What another thread writes is all there, in order, and its errors are the caller's."""
+"""The background thread writes all bytes in order, and its errors reach the caller."""
 
 import errno
 import hashlib
@@ -21,7 +21,7 @@ def test_file_and_digest_get_all_pieces_in_order(tmp_path: Path) -> None:
     assert written.digest() == digest.digest() == hashlib.sha256(b"".join(pieces)).digest()
 
 
-def test_a_full_disk_is_told_though_nothing_is_written_afterwards() -> None:
+def test_a_full_disk_raises_even_without_a_later_write() -> None:
     with open("/dev/full", "wb") as file, pytest.raises(OSError) as raised, WriteBehind(file) as behind:
         behind.write(bytes(BLOCK))
     assert raised.value.errno == errno.ENOSPC

@@ -1,4 +1,4 @@
-"""Where shards come from: the order of places, what happens when one is bad, and that any flipped bit is found."""
+"""Locating shards: the order of locations, the fallback from a bad one, and detection of flipped bits."""
 
 import os
 import shutil
@@ -26,7 +26,7 @@ FULL = torch.arange(6000, dtype=torch.float32).reshape(60, 100)
 
 
 class Site:
-    """A save of two ranks on both tiers: rank 0's shard is local to n0, rank 1's to n1. We are on n0."""
+    """A checkpoint on both tiers. Rank 0's shard is local to n0, where the reader runs, and rank 1's to n1."""
 
     def __init__(self, root: Path) -> None:
         self.durable = root / "durable" / published_name(SAVE.step)
@@ -119,14 +119,14 @@ def test_damaged_shards(site: Site, damage: str) -> None:
     assert site.bad() == {(Tier.LOCAL, 0, "n0")}
 
 
-def test_shards_whose_places_are_not_told_are_read_from_the_durable_tier_without_a_word(site: Site) -> None:
-    """In a large world a node is told only of what its own ranks saved."""
+def test_shards_without_known_locations_are_silently_read_from_the_durable_tier(site: Site) -> None:
+    """In a large world, a node receives only the locations of its own ranks' shards."""
     untold = msgspec.structs.replace(site.resume, holders=(), partial=True)
     done = site.restore(untold)
     assert done.shards == ((0, Tier.LOCAL, "n0"), (1, Tier.DURABLE, ""))
     assert site.bad() == set()
     assert site.fetched == []
-    # What is here and no good is told all the same, and what is told to be here and is not.
+    # A bad local shard is still reported, and so is a missing one that should be here.
     flip_bit(site.here / data_name(0, 0), 12345)
     assert site.restore(untold).shards[0] == (0, Tier.DURABLE, "")
     assert site.bad() == {(Tier.LOCAL, 0, "n0")}
@@ -150,7 +150,7 @@ def test_several_replicas_are_tried(site: Site) -> None:
 
 
 @pytest.mark.parametrize("damage", ["flipped", "missing"])
-def test_a_copy_takes_the_place_of_a_bad_shard_of_ones_own(site: Site, damage: str) -> None:
+def test_a_replica_replaces_a_bad_local_shard(site: Site, damage: str) -> None:
     shutil.rmtree(site.durable)
     copy = site.there.parent.parent / "n2" / local_name(SAVE)
     site.copy(0, site.here, copy)
@@ -164,7 +164,7 @@ def test_a_copy_takes_the_place_of_a_bad_shard_of_ones_own(site: Site, damage: s
     assert site.bad() == {(Tier.LOCAL, 0, "n0")}, "it should have been there, and is told"
 
 
-def test_nothing_left_says_everything(site: Site) -> None:
+def test_the_error_lists_every_location_that_was_tried(site: Site) -> None:
     for folder in (site.there, site.durable):
         flip(folder / data_name(1, 0), 6000)
     with pytest.raises(RestoreError) as caught:
@@ -185,10 +185,8 @@ def test_nothing_left_says_everything(site: Site) -> None:
 
 @pytest.mark.parametrize("name", [data_name(1, 0), sidecar_name(1)])
 @pytest.mark.parametrize("damage", ["missing", "fails"])
-def test_what_the_durable_tier_does_not_give_here_is_not_bad_for_other_nodes(
-    site: Site, name: str, damage: str
-) -> None:
-    """As where its mount is gone or stale on one node."""
+def test_a_durable_shard_that_is_unreadable_here_is_not_reported_as_bad(site: Site, name: str, damage: str) -> None:
+    """For example, the mount is missing or stale on one node."""
     path = site.durable / name
     path.unlink()
     if damage == "fails":
@@ -211,22 +209,22 @@ def test_another_shard_with_the_same_elements_is_as_good(tmp_path: Path) -> None
     assert [(report.rank, report.tier) for report in reports] == [(0, Tier.DURABLE)]
 
 
-def test_a_shard_of_another_save_is_not_taken(site: Site) -> None:
-    """As when a folder was replaced by that of a later attempt at the same step."""
+def test_a_shard_of_another_checkpoint_is_refused(site: Site) -> None:
+    """For example, a later attempt at the same step has replaced the directory."""
     other = SaveId(SAVE.step, SAVE.epoch, SAVE.round + 1)
     write_shard(site.here, 0, WORLD, {"w": split(FULL + 1, WORLD)[0]}, {"v0": 9}, save=other)
     assert (0, Tier.DURABLE, "") in site.restore().shards
     assert "round 4" in site.reports[0].why
 
 
-def test_a_whole_shard_that_is_not_the_committed_one(site: Site) -> None:
-    """Each sidecar is sound by itself; only the digest over all of them tells."""
+def test_an_intact_shard_that_was_not_committed_is_refused(site: Site) -> None:
+    """Each sidecar is valid by itself; only the combined digest shows the difference."""
     site.copy(1, site.there, site.here)
     write_shard(site.here, 0, WORLD, {"w": split(FULL + 1, WORLD)[0]}, {"v0": 9})
     done = site.restore(Resume(SAVE, WORLD, site.resume.digest, local=True, durable=True))
     assert {tier for _, tier, _ in done.shards} == {Tier.DURABLE}
     assert site.bad() == {(Tier.LOCAL, -1, "n0")}
-    # It does not matter what is in it, not even if that would fit.
+    # The shard is refused even if its contents would fit.
     site.reports.clear()
     write_shard(site.here, 0, WORLD, whole({"w": FULL[0], "v0": FULL}))
     site.restore(Resume(SAVE, WORLD, site.resume.digest, local=True, durable=True))
@@ -237,7 +235,7 @@ def test_a_whole_shard_that_is_not_the_committed_one(site: Site) -> None:
 
 
 def test_nothing_is_taken_from_a_tier_that_is_refused(tmp_path: Path) -> None:
-    """The own shard was planned with before a look at all of them told that they are not the committed ones."""
+    """The own shard is already in the plan when reading all sidecars shows that they are not the committed ones."""
     folders = tmp_path / "local" / local_name(SAVE), tmp_path / published_name(SAVE.step)
     for folder, full in zip(folders, (FULL + 1, FULL), strict=True):
         parts = split(full, 3)
@@ -249,8 +247,8 @@ def test_nothing_is_taken_from_a_tier_that_is_refused(tmp_path: Path) -> None:
     assert {tier for _, tier, _ in done.shards} == {Tier.DURABLE}
 
 
-def test_a_class_of_the_users_on_the_local_tier(site: Site) -> None:
-    """To know that this job wrote it takes all sidecars; they are only brought here when a value needs that."""
+def test_a_user_class_on_the_local_tier(site: Site) -> None:
+    """Proving that this job wrote it takes all sidecars, which are fetched only if a value needs the proof."""
     parts = split(FULL, WORLD)
     digests = [
         write_shard(folder, rank, WORLD, {"w": parts[rank]}, {"mine": Mine(1)} if rank == 0 else {"v1": 1})
@@ -284,8 +282,8 @@ def test_bits_in_any_chunk_of_a_large_file(tmp_path: Path) -> None:
     assert torch.equal(state["big"], big)
 
 
-def test_the_end_of_a_round_is_not_held_up_by_a_thread_that_waits(tmp_path: Path) -> None:
-    """Shards of other nodes are looked at in threads; one of them hangs while the round ends."""
+def test_a_blocked_thread_does_not_delay_the_end_of_a_round(tmp_path: Path) -> None:
+    """Remote shards are fetched in threads, and one thread hangs while the round ends."""
 
     class Over(BaseException):
         pass
@@ -301,7 +299,7 @@ def test_the_end_of_a_round_is_not_held_up_by_a_thread_that_waits(tmp_path: Path
 
     def fetch(save: SaveId, place: ShardPlace) -> None:
         interrupts = both.wait(120) == 0
-        # Again and again, as the runtime does: a signal that comes just before a wait begins does not end it.
+        # Repeat the signal, as the runtime does: one that arrives just before a wait does not end it.
         while interrupts and not raised and not released.wait(0.02):
             signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGUSR1)
         released.wait(20)

@@ -1,4 +1,4 @@
-"""What is read of which shard, from sidecars alone: no file is there."""
+"""Planning reads from sidecars alone, without files."""
 
 from collections.abc import Mapping
 
@@ -12,14 +12,14 @@ from perdure.checkpoint_io.state.boxes import Box
 from ..shards import SAVE
 
 Rows = tuple[int, int]
-"""The first one, and the one behind the last."""
+"""A half-open range of rows."""
 HEIGHT, WIDTH = 12, 5
 
 
 def sidecar(
     rank: int, rows: Mapping[str, Rows], values: tuple[str, ...] = (), left_to: Mapping[str, int] | None = None
 ) -> Sidecar:
-    """Of a rank that has these rows of matrices of floats, and these values."""
+    """Return the sidecar of a rank that has these rows of float matrices, and these values."""
     items = [
         Item(fqn, (fqn,), (HEIGHT, WIDTH), (first, 0), (end - first, WIDTH), "float32", None, 0, 0, 1, 0,
              (end - first) * WIDTH * 4)
@@ -35,7 +35,7 @@ def plan_for(*tensors: str, values: tuple[str, ...] = (), **more: int) -> Plan:
 
 
 def rows_read(plan: Plan) -> dict[int, list[tuple[str, int, int]]]:
-    """By rank: name, first row and end of each part."""
+    """Return the name, first row and end row of each planned read, by rank."""
     return {
         rank: [
             (chunk.need.fqn, part.offsets[0], part.offsets[0] + part.sizes[0])
@@ -46,7 +46,7 @@ def rows_read(plan: Plan) -> dict[int, list[tuple[str, int, int]]]:
     }
 
 
-def test_each_element_is_read_once_first_from_kin_then_from_whoever_has_the_most() -> None:
+def test_each_element_is_read_once_from_kin_or_else_the_largest_offer() -> None:
     plan = plan_for("w", kin=2)
     for rank, rows in enumerate([(0, 3), (1, 12), (4, 6)]):
         plan.add(sidecar(rank, {"w": rows}))
@@ -88,7 +88,7 @@ def test_everything_that_does_not_fit_is_in_one_error() -> None:
     assert not plan.chunks
 
 
-def test_what_nobody_saved_is_a_mismatch_or_left_out() -> None:
+def test_unsaved_names_are_a_mismatch_or_are_skipped() -> None:
     for partial in (False, True):
         plan = Plan(SAVE, {"w": torch.zeros(HEIGHT, WIDTH), "new": torch.zeros(1)}, ["v"], partial=partial)
         plan.add(sidecar(0, {"w": (0, 12)}))

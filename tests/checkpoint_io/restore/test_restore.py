@@ -1,4 +1,4 @@
-"""Filling a state from shards: any layout to any other, every kind of tensor, and clear words for what does not fit."""
+"""Filling a state from shards: resharding, every kind of tensor, and clear errors for mismatches."""
 
 import gc
 import os
@@ -35,7 +35,7 @@ class Mine:
 
 
 class Hostile:
-    """Unpickling it makes a file."""
+    """Unpickling this creates a file."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
@@ -166,7 +166,7 @@ def test_an_item_over_several_chunks_of_a_file(tmp_path: Path) -> None:
     assert done.nbytes == (durable(tmp_path) / "__0_0.distcp").stat().st_size
 
 
-def test_all_that_does_not_fit_in_one_error_and_nothing_changed(tmp_path: Path) -> None:
+def test_all_mismatches_are_in_one_error_and_nothing_changes(tmp_path: Path) -> None:
     digest = write_shard(
         durable(tmp_path), 0, 1, whole({"a": numbers(3), "b": numbers(2, 2), "t": numbers(2)}), {"v": 1}
     )
@@ -191,7 +191,7 @@ def test_all_that_does_not_fit_in_one_error_and_nothing_changed(tmp_path: Path) 
     assert caught.value.step == SAVE.step
 
 
-def test_names_that_only_the_save_has_are_ignored(tmp_path: Path) -> None:
+def test_names_that_only_the_checkpoint_has_are_ignored(tmp_path: Path) -> None:
     digest = write_shard(durable(tmp_path), 0, 1, whole({"a": numbers(3), "more": numbers(2)}), {"v": 1})
     state = {"a": torch.zeros(3)}
     restored = restore(state, resume_of([digest], durable=True), Where(save=tmp_path))
@@ -211,7 +211,7 @@ def test_format_1_gives_a_fresh_optimizer_its_moments_and_guesses_no_other_key(t
         restore({"other": {}}, resume, Where(save=tmp_path))
 
 
-def test_a_class_of_the_users_needs_the_committed_digest_or_trust(tmp_path: Path) -> None:
+def test_a_user_class_needs_the_committed_digest_or_trust(tmp_path: Path) -> None:
     digest = write_shard(durable(tmp_path), 0, 1, {}, {"x": Mine(4)})
     resume = resume_of([digest], durable=True)
     state: dict[str, Any] = {"x": None}
@@ -237,7 +237,7 @@ def test_a_hostile_pickle_is_never_run_unless_this_job_wrote_it(tmp_path: Path) 
 
 
 def test_a_value_that_was_forged_under_the_digests_of_its_chunks_is_not_unpickled(tmp_path: Path) -> None:
-    """They find a flipped bit and no more: whoever wants to can make other bytes that have the same."""
+    """Chunk digests detect corruption, but are not cryptographic, so other bytes with the same digest can be forged."""
     made, folder = tmp_path / "made", durable(tmp_path)
     write_shard(folder, 0, 1, {}, {"x": 5})
     forged = saved(Hostile(made))
@@ -254,7 +254,7 @@ def test_a_value_that_was_forged_under_the_digests_of_its_chunks_is_not_unpickle
 
 @pytest.mark.parametrize("damage", ["", "empty", "zeros"])
 def test_nothing_of_the_state_is_kept(tmp_path: Path, damage: str) -> None:
-    """Else the memory of a model that a trainer lets go would be there until the garbage collector comes by."""
+    """Otherwise a model that the trainer drops would stay in memory until the next garbage collection."""
     tensors = {"a": numbers(300, 7), "b": torch.randn(50).double(), "c": numbers(4, 4)}
     digests = [write_shard(durable(tmp_path), rank, 2, whole(tensors), {"x": 5}) for rank in range(2)]
     for file in (durable(tmp_path) / data_name(rank, 0) for rank in range(2) if damage):
@@ -274,9 +274,7 @@ def test_nothing_of_the_state_is_kept(tmp_path: Path, damage: str) -> None:
         gc.enable()
 
 
-def test_no_thread_writes_after_an_interrupt_that_came_while_it_was_started(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_no_thread_writes_after_an_interrupt_during_its_start(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     digests = [write_shard(durable(tmp_path), 0, 1, whole({"w": numbers(300, 7)}))]
     reads, left, written = (threading.Event() for _ in range(3))
     start, preadv = threading.Thread.start, os.preadv
@@ -289,7 +287,7 @@ def test_no_thread_writes_after_an_interrupt_that_came_while_it_was_started(
 
     def slow(*arguments: Any) -> int:
         reads.set()
-        left.wait(0.5)  # in vain, if all is well
+        left.wait(0.5)  # times out if the code is correct
         count = preadv(*arguments)
         written.set()
         return count
@@ -321,7 +319,7 @@ def test_a_value_of_a_class_that_is_gone(tmp_path: Path) -> None:
 
 
 def test_own_local_shards_are_enough_when_each_rank_keeps_all_it_holds(tmp_path: Path) -> None:
-    """Algorithm `atomic`: the local shard has a digest of its own, and nothing else is looked at."""
+    """With algorithm `atomic`, the local shard has its own digest, and no other shard is read."""
     state = {"w": torch.zeros(4, 4), "v": 0}
     local = tmp_path / "n1"
     mine = {**whole({"w": numbers(4, 4)})}

@@ -1,4 +1,4 @@
-"""A state that does not fit is refused before anything in it is changed; what is converted is told by name."""
+"""A state that does not fit is refused before it is changed, and conversions are logged by name."""
 
 import itertools
 from pathlib import Path
@@ -28,7 +28,7 @@ DTYPES = [
 
 @pytest.mark.parametrize(("saved", "wanted"), list(itertools.product(DTYPES, DTYPES)))
 def test_a_conversion_keeps_every_number_or_is_refused(saved: torch.dtype, wanted: torch.dtype) -> None:
-    """Floats may lose digits: that is what other precisions are for. Nothing else may lose anything."""
+    """Floats may lose precision, which is the purpose of other float types. No other loss is allowed."""
     if saved.is_floating_point or saved.is_complex:
         kept = wanted.is_complex or (saved.is_floating_point and wanted.is_floating_point)
         assert loses(saved, wanted) is not kept
@@ -41,11 +41,11 @@ def test_a_conversion_keeps_every_number_or_is_refused(saved: torch.dtype, wante
 
 
 def _is_rounded(saved: torch.dtype, wanted: torch.dtype) -> bool:
-    """Of numbers of 64 bits the largest are not exact in a double either."""
+    """The largest 64-bit integers are not exact in a double either."""
     return saved == torch.int64 and wanted not in (torch.int64,)
 
 
-def test_what_is_converted_is_told_and_what_would_lose_is_refused(tmp_path: Path) -> None:
+def test_conversions_are_logged_and_lossy_ones_are_refused(tmp_path: Path) -> None:
     tensors = {"a": numbers(4), "b": numbers(4), "n": numbers(4, dtype=torch.int64), "same": numbers(2)}
     resume = resume_of([write_shard(durable(tmp_path), 0, 1, whole(tensors), {"x": 5})], durable=True)
     state: dict[str, Any] = {
@@ -69,8 +69,8 @@ def test_what_is_converted_is_told_and_what_would_lose_is_refused(tmp_path: Path
     assert all(bool((wrong[name] == 9).all()) for name in ("a", "n", "same"))
 
 
-def test_a_class_that_the_program_has_no_more_is_a_mismatch(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The save is as good as ever, and an older one would not fit either: none is to be used up for that."""
+def test_a_removed_class_is_a_mismatch(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The checkpoint is intact and older ones would not fit either, so the job must not fall back to them."""
     resume = resume_of([write_shard(durable(tmp_path), 0, 1, whole({"w": numbers(4)}), {"x": Mine(5)})], durable=True)
     state: dict[str, Any] = {"w": torch.zeros(4), "x": None}
     monkeypatch.delattr(test_restore, "Mine")
@@ -83,7 +83,7 @@ SAVED_LISTS = {"groups": [{"lr": 1, "w": 0}, {"lr": 2, "w": 0}, {"lr": 3, "w": 0
 
 
 def lists(tmp_path: Path) -> Resume:
-    """Tensors by the names of a list of mappings, and of a list of lists; written by two ranks."""
+    """Write tensors named as a list of mappings and a list of lists, from two ranks."""
     one = {f"groups.{n}.w": numbers(2) for n in range(3)} | {f"layers.{n}": numbers(2) for n in range(2)}
     paths = {f"groups.{n}.lr": ("groups", n, "lr") for n in range(3)}
     values = {f"groups.{n}.lr": n for n in range(3)}
@@ -111,8 +111,8 @@ def test_a_shorter_list_and_a_missing_tensor_are_mismatches(tmp_path: Path) -> N
         restore({"groups": [{"lr": 0} for _ in range(3)]}, resume, Where(save=tmp_path))
 
 
-def test_what_others_wrote_of_a_list_counts_too(tmp_path: Path) -> None:
-    """In a world of the same size a rank looks at its own sidecar only, which names what it left to others."""
+def test_list_entries_written_by_other_ranks_count(tmp_path: Path) -> None:
+    """With an unchanged world size a rank reads only its own sidecar, which names what it left to others."""
     left = {"layers.1": 0}
     digests = [
         write_shard(durable(tmp_path), 0, 2, whole({"layers.0": numbers(2), "layers.1": numbers(2)})),
@@ -162,7 +162,7 @@ def test_every_dtype_is_saved_or_refused_at_the_first_save() -> None:
 
 
 @pytest.mark.filterwarnings("ignore")
-def test_kinds_that_are_more_than_numbers_are_refused() -> None:
+def test_tensors_that_are_not_plain_data_are_refused() -> None:
     plain = torch.ones(2, 2)
     kinds: dict[str, torch.Tensor] = {
         "quantized": torch.quantize_per_tensor(plain, 0.1, 0, torch.qint8),
@@ -192,7 +192,7 @@ def test_kinds_that_are_more_than_numbers_are_refused() -> None:
 
 
 def sealed(folder: Path, key: bytes) -> bytes:
-    """Seal what `write_shard` has written; the digest of the sidecar."""
+    """Seal the shard that `write_shard` wrote, and return its sidecar's digest."""
     path = folder / sidecar_name(0)
     sidecar = decode_sidecar(path.read_bytes())
     data = encode_sidecar(_with_seal(sidecar, seal(key, contents_of(sidecar))))
@@ -206,7 +206,7 @@ def _with_seal(sidecar: Any, given: bytes) -> Any:
     return msgspec.structs.replace(sidecar, seal=given)
 
 
-def test_what_a_user_has_sealed_a_later_job_of_the_user_reads(tmp_path: Path) -> None:
+def test_a_later_job_of_the_same_user_reads_sealed_values(tmp_path: Path) -> None:
     folder = durable(tmp_path)
     write_shard(folder, 0, 1, whole({"w": numbers(3)}), {"x": Mine(4)})
     sealed(folder, make_key(tmp_path))
@@ -229,8 +229,8 @@ def test_what_a_user_has_sealed_a_later_job_of_the_user_reads(tmp_path: Path) ->
         restore(state, unknown, Where(save=tmp_path))
 
 
-def test_a_seal_of_another_shard_is_none(tmp_path: Path) -> None:
-    """Whoever may write into the folder moves a seal to a pickle of their own."""
+def test_the_seal_of_another_shard_is_invalid(tmp_path: Path) -> None:
+    """A user with write access to the directory copies a seal to a pickle of their own."""
     made = tmp_path / "made"
     key = make_key(tmp_path)
     write_shard(durable(tmp_path), 0, 1, {}, {"x": Mine(4)})

@@ -1,4 +1,4 @@
-"""What ranks have under one name and is not the same: each gets its own back, or is told whose it got."""
+"""Ranks save different data under one name: each gets its own back, or a note says whose data it got."""
 
 from collections.abc import Callable
 from pathlib import Path
@@ -26,7 +26,7 @@ BIG = (300, 1000)
 
 
 def state_of(rank: int, big: float = 7.0) -> dict[str, Any]:
-    """Everything that trainers keep for each rank under one name, and what is the same on all."""
+    """Return a state with typical per-rank entries and replicated ones."""
     return {
         "rng": torch.full((5056,), rank, dtype=torch.uint8),
         "loader": {"offset": 1000 + rank, "order": torch.arange(10 + rank)},
@@ -38,7 +38,7 @@ def state_of(rank: int, big: float = 7.0) -> dict[str, Any]:
 
 
 def blank(size: int) -> dict[str, Any]:
-    """To be filled by a rank that had `size` entries in its list."""
+    """Return an empty state for a rank whose list had `size` entries."""
     return {
         "rng": torch.zeros(5056, dtype=torch.uint8),
         "loader": {"offset": 0, "order": torch.zeros(size, dtype=torch.int64)},
@@ -96,7 +96,7 @@ def test_each_rank_gets_its_own_back(tmp_path: Path, pair: tuple[Any, list[Rank]
     assert plain["loader"]["offset"] == 1000, "plain torch gets those of the lowest rank"
 
 
-def test_another_world_has_a_rule_and_says_so(tmp_path: Path, pair: tuple[Any, list[Rank]]) -> None:
+def test_another_world_size_maps_ranks_and_logs_it(tmp_path: Path, pair: tuple[Any, list[Rank]]) -> None:
     _master, both = pair
     save(both, 4, [{**state_of(0), "loader": {"offset": 1000}}, {**state_of(1), "loader": {"offset": 1001}}])
     for rank in range(3):
@@ -112,7 +112,7 @@ def test_another_world_has_a_rule_and_says_so(tmp_path: Path, pair: tuple[Any, l
     assert alone["loader"]["offset"] == 1000
 
 
-def test_tensors_that_diverge_are_kept_for_each_rank_from_that_very_save(tmp_path: Path, pair) -> None:
+def test_tensors_are_saved_per_rank_as_soon_as_they_diverge(tmp_path: Path, pair) -> None:
     _master, both = pair
     one_element = state_of(1)
     one_element["big"][31_415] = -0.5
@@ -159,7 +159,7 @@ def test_weights_that_differ_between_ranks_are_refused_in_another_world(tmp_path
         read_back(tmp_path, rank=2)
 
 
-def test_a_save_that_lacks_a_ranks_data_is_not_committed(tmp_path: Path, pair, monkeypatch) -> None:
+def test_a_checkpoint_that_lacks_a_ranks_data_is_not_committed(tmp_path: Path, pair, monkeypatch) -> None:
     """With a broken comparison that gives every tensor to rank 0."""
     _master, both = pair
     monkeypatch.setattr(replicas, "assign", lambda lists, _: {name: [0] * len(lists[name][0]) for name in lists})

@@ -1,4 +1,4 @@
-"""Which bytes of a file go where, with chunks so small that ranges meet their borders in every way."""
+"""Scattering a file's bytes, with chunks so small that ranges cross their borders in every way."""
 
 import random
 import signal
@@ -35,7 +35,7 @@ def shard_of(folder: Path, data: bytes) -> FoundShard:
 
 
 def read(shard: FoundShard, spans: list[tuple[int, int]], chance: random.Random) -> tuple[list[bytes], int]:
-    """The bytes of each span, some of which take a buffer; and how many were verified."""
+    """Read the spans, some through a buffer. Return their bytes and the number of bytes verified."""
     targets = [torch.zeros(end - at, dtype=torch.uint8) for at, end in spans]
     ranges = [
         Range(0, at, end, target) if chance.random() < 0.7 else Range(0, at, end, finish=target.add_)
@@ -72,13 +72,13 @@ def test_no_buffer_is_made_before_its_turn(tmp_path: Path) -> None:
         assert sum(each.data is not None for each in ranges) == taken
 
 
-def test_chunks_of_which_little_is_wanted_do_not_all_get_their_scratch_at_once(tmp_path: Path) -> None:
+def test_sparse_chunks_do_not_allocate_all_scratch_memory_at_once(tmp_path: Path) -> None:
     ranges = iter([Range(0, at, at + 1, torch.zeros(1, dtype=torch.uint8)) for at in range(0, 8 * CHUNK, CHUNK)])
     next(_laid_out(shard_of(tmp_path, bytes(8 * CHUNK)), ranges))
     assert len(list(ranges)) == 6, "the second range shows that the first chunk has no more"
 
 
-def test_a_timeout_of_the_trainers_is_no_bad_shard(tmp_path: Path) -> None:
+def test_a_trainer_timeout_does_not_mark_the_shard_as_bad(tmp_path: Path) -> None:
     raised = threading.Event()
 
     def overdue(*_: object) -> None:

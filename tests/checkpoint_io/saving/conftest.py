@@ -1,4 +1,4 @@
-"""How many threads torch has, which decides who copies."""
+"""A fixture for torch's thread count, which selects the copy method."""
 
 from collections.abc import Iterator
 

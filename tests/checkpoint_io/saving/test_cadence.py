@@ -1,4 +1,4 @@
-"""When the next save is due, by what this rank has measured. The clock is a number."""
+"""Scheduling the next checkpoint from one rank's measurements, with a simulated clock."""
 
 from itertools import pairwise
 
@@ -8,7 +8,7 @@ from perdure.protocol.checkpoints import NO_FAULTS, SaveId
 
 
 class Training:
-    """Steps of one second on one rank, whose saves are durable after `save_s`."""
+    """One rank with steps of one second, whose checkpoints are durable after `save_s`."""
 
     def __init__(self, save_s: float, *, continuous: bool = True) -> None:
         self.notes: list[str] = []
@@ -37,7 +37,7 @@ class Training:
         self._writing[save] = save.step + self.save_s
 
 
-def test_the_first_save_is_waited_for_and_the_others_follow_each_other() -> None:
+def test_checkpoints_follow_each_other_after_the_first_is_durable() -> None:
     training = Training(100.0)
     training.run(DueStep(FIRST_STEPS), 1000)
     first, second, *others = training.saves
@@ -48,7 +48,7 @@ def test_the_first_save_is_waited_for_and_the_others_follow_each_other() -> None
     assert training.notes[0].startswith("save_interval: 10 -> 100 steps, because a checkpoint is durable after ")
 
 
-def test_an_interval_that_wavers_does_not_fill_the_log() -> None:
+def test_a_fluctuating_interval_does_not_flood_the_log() -> None:
     notes: list[str] = []
     cadence = Cadence(lambda level, text: notes.append(text), continuous=True)
     cadence.called(SaveId(1, 1, 0), 0.0)
@@ -66,7 +66,7 @@ def test_an_interval_that_wavers_does_not_fill_the_log() -> None:
     assert [after for _, after in told[:-1]] == [before for before, _ in told[1:]]
 
 
-def test_where_no_save_is_made_the_next_is_due_all_the_same() -> None:
+def test_a_skipped_checkpoint_does_not_stop_the_schedule() -> None:
     training = Training(1.0)
     save = SaveId(10, 1, 0)
     due = training.cadence.after(DueStep(10), 10.0, NO_FAULTS, 8)
@@ -76,16 +76,16 @@ def test_where_no_save_is_made_the_next_is_due_all_the_same() -> None:
     assert training.cadence.after(due, 11.0, NO_FAULTS, 8) == DueStep(11 + FIRST_STEPS)
 
 
-def test_saves_that_take_longer_of_a_sudden_find_a_free_buffer() -> None:
+def test_suddenly_slower_checkpoints_find_a_free_buffer() -> None:
     training = Training(20.0)
     due = training.run(DueStep(FIRST_STEPS), 200)
     assert training.cadence.steps == 20
     training.save_s = 300.0
-    training.run(due, 2000)  # which looks for that
+    training.run(due, 2000)  # which checks for that
     assert training.cadence.steps >= 300
 
 
-def test_what_saves_slow_down_steps_by_is_a_cost() -> None:
+def test_slower_steps_count_as_checkpoint_cost() -> None:
     found: list[int] = []
     for slower_s in (0.0, 0.5):
         training = Training(1.0, continuous=False)

@@ -31,7 +31,7 @@ def test_it_copies_large_parameters_and_leaves_them_out_of_autograd() -> None:
 
 @pytest.mark.usefixtures("torch_threads")
 @pytest.mark.parametrize("torch_threads", [1], indirect=True)
-def test_its_error_is_the_callers() -> None:
+def test_its_error_reaches_the_caller() -> None:
     with pytest.raises(RuntimeError, match="size"), copying([torch.zeros(LARGE)], [torch.zeros(3)]):
         let_it_copy_all()
 
@@ -43,7 +43,7 @@ def test_ctrl_c_does_not_leave_the_second_thread_copying() -> None:
         began.set()
         waits.wait(30)
         signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGUSR1)
-        left.wait(0.5)  # in vain, if all is well
+        left.wait(0.5)  # times out if the code is correct
         copied.set()
 
     def fill() -> None:
@@ -62,7 +62,7 @@ def test_ctrl_c_does_not_leave_the_second_thread_copying() -> None:
 
 
 def test_an_error_that_comes_while_the_thread_starts_is_not_lost(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A trainer's handler of a signal may raise one: a watchdog's, say."""
+    """A trainer's signal handler, such as a watchdog's, may raise one."""
     start = threading.Thread.start
 
     def interrupted(thread: threading.Thread) -> None:
@@ -76,7 +76,7 @@ def test_an_error_that_comes_while_the_thread_starts_is_not_lost(monkeypatch: py
 
 def test_without_a_further_thread_the_caller_copies_all() -> None:
     copiers: list[threading.Thread] = []
-    before = threading.stack_size(1 << 60)  # more than there are addresses
+    before = threading.stack_size(1 << 60)  # larger than the address space
     try:
         with _in_two_threads([lambda: copiers.append(threading.current_thread())] * 2, LARGE):
             pass

@@ -38,7 +38,7 @@ def make() -> Iterator[Make]:
 
 @pytest.mark.parametrize("every", [1, 7])
 def test_all_ranks_save_the_same_steps(make: Make, every: int) -> None:
-    """Also where they ask every few steps only, or twice for one."""
+    """This holds even if they call `due` only every few steps, or twice for one step."""
     ranks, store = 3, HashStore()
     together = Barrier(ranks)
 
@@ -60,12 +60,12 @@ def test_all_ranks_save_the_same_steps(make: Make, every: int) -> None:
     assert len(first) > 2
 
 
-def test_a_rank_alone_asks_nobody(make: Make) -> None:
+def test_a_single_rank_does_not_use_the_store(make: Make) -> None:
     steps, _ = make(0, 1, None)
     assert [step for step in range(5, 20) if steps.due(step)] == [4 + FIRST_STEPS]
 
 
-def test_a_rank_says_for_whom_it_has_waited(make: Make) -> None:
+def test_the_timeout_names_rank_0(make: Make) -> None:
     steps, _ = make(1, 2, HashStore, 0.05)
     assert [step for step in range(1, FIRST_STEPS + 1) if steps.due(step)] == [FIRST_STEPS]
     with pytest.raises(
@@ -74,8 +74,8 @@ def test_a_rank_says_for_whom_it_has_waited(make: Make) -> None:
         steps.due(FIRST_STEPS + 1)
 
 
-def test_nobody_connects_again_to_a_store_that_has_died(make: Make) -> None:
-    """It dies with rank 0: a rank that tried to would come late to the next round."""
+def test_no_rank_reconnects_to_a_dead_store(make: Make) -> None:
+    """The store dies with rank 0, and a rank that reconnected would be late for the next round."""
     served = TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
     port, connections = served.port, Semaphore(0)
 
@@ -93,6 +93,6 @@ def test_nobody_connects_again_to_a_store_that_has_died(make: Make) -> None:
     assert not thread.is_alive()
 
 
-def test_what_rank_0_alone_asks_harms_nobody(make: Make) -> None:
+def test_calls_on_rank_0_alone_are_harmless(make: Make) -> None:
     steps, _ = make(0, 2, HashStore)
     assert next(step for step in range(1, 30) if steps.due(step)) == FIRST_STEPS

@@ -1,4 +1,4 @@
-"""How far apart saves are, by what was measured."""
+"""Computing the checkpoint interval from measurements."""
 
 import math
 
@@ -18,7 +18,8 @@ from perdure.protocol.checkpoints import NO_FAULTS, FaultRate
 
 
 def lost(interval_s: float, held_s: float, between_s: float, recovery_s: float) -> float:
-    """Time lost for each second of training that counts, if faults come at random: exactly, not as the rule has it."""
+    """Return the exact time lost per second of useful training under random faults, without the rule's
+    approximation."""
     taken_s = (between_s + recovery_s) * math.expm1(interval_s / between_s)
     return taken_s / (interval_s - held_s) - 1
 
@@ -31,13 +32,13 @@ def test_hardly_more_is_lost_than_at_the_best_interval(held_s: float, between_s:
     assert lost(chosen_s, held_s, between_s, 5.0) < 1.05 * best
 
 
-def test_without_a_fault_the_usual_rate_counts_or_a_better_one() -> None:
+def test_without_a_fault_the_typical_rate_or_a_better_one_is_assumed() -> None:
     assert between_faults_s(NO_FAULTS, 1000) == RANK_FAULT_S / 1000 == DAY_S
     assert between_faults_s(FaultRate(0, 9 * DAY_S), 1000) == 9 * DAY_S
     assert between_faults_s(FaultRate(3, 9 * DAY_S), 1000) == 3 * DAY_S
 
 
-def test_it_grows_by_steps_and_shrinks_at_once() -> None:
+def test_the_interval_grows_gradually_and_shrinks_at_once() -> None:
     cost, steps, seen = Cost(1.0, 0.5, 3.0), FIRST_STEPS, list[int]()
     while (found := next_interval(steps, cost, NO_FAULTS, 1000, continuous=False))[1]:
         assert found[0] <= GROWTH * steps
@@ -48,19 +49,19 @@ def test_it_grows_by_steps_and_shrinks_at_once() -> None:
     assert "a fault occurs every 10 min (10 so far)" in why
 
 
-def test_small_changes_are_none() -> None:
+def test_small_changes_are_ignored() -> None:
     rate = FaultRate(1, DAY_S)
     for held_s in (0.4, 0.5, 0.6):
         assert next_interval(295, Cost(1.0, held_s, 3.0), rate, 8, continuous=False) == (295, "")
 
 
 @pytest.mark.parametrize("continuous", [False, True])
-def test_no_save_is_due_before_the_last_one_is_durable(continuous: bool) -> None:
+def test_no_checkpoint_is_due_before_the_last_one_is_durable(continuous: bool) -> None:
     steps, why = next_interval(FIRST_STEPS, Cost(0.5, 0.001, 100.0), FaultRate(9, 900.0), 8, continuous=continuous)
     assert steps == 200
     assert "a checkpoint is durable after 2 min" in why
     assert next_interval(200, Cost(0.5, 0.001, 101.0), FaultRate(9, 900.0), 8, continuous=continuous)[0] == 202
 
 
-def test_continuous_does_not_look_at_faults() -> None:
+def test_continuous_ignores_faults() -> None:
     assert next_interval(40, Cost(1.0, 5.0, 7.0), NO_FAULTS, 8, continuous=True)[0] == 7

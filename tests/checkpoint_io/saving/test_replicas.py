@@ -85,7 +85,7 @@ def test_each_distinct_tensor_is_written_once_by_a_rank_that_holds_it(world, hel
     assert max(loads) <= -(-len(writers) // 4) + 1
 
 
-def test_late_ranks_hold_up_nobody_and_reuse_the_plan(world):
+def test_late_ranks_delay_no_other_rank_and_reuse_the_plan(world):
     first, second, third = world(3)
     assert first.compare("ab", wait_s=0.05).answer() == (0, 0)
     assert second.compare("ab").answer() == (0, 0)

@@ -1,4 +1,4 @@
-"""Saving as a training function does it, with the real writer process and real folders, and no controller."""
+"""Saving as a training function does, with the real writer process and real directories, but no controller."""
 
 import gc
 import os
@@ -36,7 +36,7 @@ DEADLINE_S = 120.0
 
 
 class Rank:
-    """One rank's saver with its committer, and all that they tell."""
+    """One rank's saver and committer, with everything that they report and log."""
 
     def __init__(
         self, root: Path, rank: int = 0, world_size: int = 1, store: Callable[[], Any] | None = None, **knobs: Any
@@ -55,7 +55,7 @@ class Rank:
         self.committer.tell(report)
 
     def publish(self, step: int, state: dict[str, Any]) -> Any:
-        """Save, spoil the state at once, and hand out what is to be waited for."""
+        """Save, overwrite the state at once, and return what to wait for."""
         future = self.committer.expect(SaveId(step, self.context.epoch, self.context.round))
         assert self.saver.save(step, state) is not None, self.notes
         return future
@@ -87,7 +87,7 @@ def ranks() -> Iterator[Callable[..., Rank]]:
 
 
 LARGE = (64, 333)
-"""More than what each rank keeps for itself."""
+"""Large enough to be shared between ranks."""
 
 
 def state_of(value: float, tensors: int = 5) -> dict[str, Any]:
@@ -138,7 +138,7 @@ def test_the_layout_follows_the_state(tmp_path: Path, ranks: Callable[..., Rank]
         assert all((tensor == step).all() for tensor in found["model"].values())
 
 
-def test_nothing_of_the_trainers_is_kept(tmp_path: Path, ranks: Callable[..., Rank]) -> None:
+def test_no_reference_to_the_state_is_kept(tmp_path: Path, ranks: Callable[..., Rank]) -> None:
     rank = ranks(tmp_path)
     state = state_of(1)
     tensors = [weakref.ref(tensor) for tensor in state["model"].values()]
@@ -149,7 +149,7 @@ def test_nothing_of_the_trainers_is_kept(tmp_path: Path, ranks: Callable[..., Ra
     assert [ref() for ref in tensors] == [None] * 5
 
 
-def test_busy_is_skipped_or_waited_for(tmp_path: Path, ranks: Callable[..., Rank]) -> None:
+def test_a_checkpoint_is_skipped_or_waits_when_the_buffers_are_busy(tmp_path: Path, ranks: Callable[..., Rank]) -> None:
     rank = ranks(tmp_path)
     rank.saved(1, state_of(1))
     with stopped(rank.writer_pid()):
@@ -169,7 +169,7 @@ def test_busy_is_skipped_or_waited_for(tmp_path: Path, ranks: Callable[..., Rank
     assert waiting.saver.finish(DEADLINE_S) == []
 
 
-def test_memory_that_is_missing_is_told_at_each_save_until_it_is_there(
+def test_a_memory_shortage_is_reported_at_each_save_until_it_ends(
     tmp_path: Path, ranks: Callable[..., Rank], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     rank = ranks(tmp_path)
@@ -182,10 +182,10 @@ def test_memory_that_is_missing_is_told_at_each_save_until_it_is_there(
     rank.saved(3, state_of(3))
 
 
-def test_a_layout_is_known_again_after_others_for_which_memory_was_missing(
+def test_a_layout_is_sent_again_after_layouts_that_lacked_memory(
     tmp_path: Path, ranks: Callable[..., Rank], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The writer remembers the last few layouts only, those that came to nothing included."""
+    """The writer remembers only the last few layouts, including those that could not be allocated."""
     rank = ranks(tmp_path)
     rank.saved(1, state_of(1))
     with monkeypatch.context() as patch:
@@ -198,7 +198,7 @@ def test_a_layout_is_known_again_after_others_for_which_memory_was_missing(
 def test_ranks_that_lacked_memory_write_their_share_of_what_was_agreed_on(
     tmp_path: Path, ranks: Callable[..., Rank], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """They do not ask the others again, who would not answer."""
+    """They do not ask the other ranks again, which would not answer."""
     store = HashStore()
     both = [ranks(tmp_path, rank, 2, lambda: store) for rank in range(2)]
     with monkeypatch.context() as patch:
@@ -213,8 +213,7 @@ def test_ranks_that_lacked_memory_write_their_share_of_what_was_agreed_on(
 
 @pytest.mark.slow
 def test_children_that_are_forked_after_prepare_hold_up_no_save(tmp_path: Path, ranks: Callable[..., Rank]) -> None:
-    """As a data loader forks its workers right after `restore`: none may keep a pipe for which the writer's start
-    waits."""
+    """A DataLoader forks right after `restore`. No worker may keep a pipe that the writer's start waits on."""
     for attempt in range(10):
         rank = ranks(tmp_path / str(attempt))
         rank.saver.prepare(state_of(1))
@@ -237,7 +236,7 @@ def test_children_that_are_forked_after_prepare_hold_up_no_save(tmp_path: Path, 
 def test_no_child_is_forked_while_a_thread_of_ours_is_in_torch(
     tmp_path: Path, ranks: Callable[..., Rank], monkeypatch: pytest.MonkeyPatch, work: str
 ) -> None:
-    """It would inherit libc's locks, for which `held` stands."""
+    """The child would inherit libc's locks, which `held` stands for."""
     name = f"perdure.checkpoint_io.saving.{work}"
     real, held, begun, forked = pkgutil.resolve_name(name), threading.Lock(), threading.Event(), threading.Event()
 
@@ -264,7 +263,9 @@ def test_what_cannot_be_saved_costs_no_buffer(tmp_path: Path, ranks: Callable[..
     rank.saved(9, {"w": torch.ones(3), "optimizer": {"hook": None}})
 
 
-def test_what_an_interrupt_took_is_given_back_in_the_next_round(tmp_path: Path, ranks: Callable[..., Rank]) -> None:
+def test_a_buffer_lost_to_an_interrupt_is_released_in_the_next_round(
+    tmp_path: Path, ranks: Callable[..., Rank]
+) -> None:
     rank = ranks(tmp_path)
     rank.saved(1, state_of(1))
 
@@ -281,7 +282,7 @@ def test_what_an_interrupt_took_is_given_back_in_the_next_round(tmp_path: Path, 
         assert [rank.saver.save(step, state_of(step)) is not None for step in (2, 3, 4)] == [True, True, False]
 
 
-def test_a_step_is_a_number_that_fits(tmp_path: Path, ranks: Callable[..., Rank]) -> None:
+def test_the_step_must_be_an_integer_in_range(tmp_path: Path, ranks: Callable[..., Rank]) -> None:
     rank = ranks(tmp_path)
     for step in (-1, 1 << 63):
         with pytest.raises(ValueError, match="the step must be between 0 and"):
@@ -313,11 +314,11 @@ def test_a_forked_child_cannot_save(tmp_path: Path, ranks: Callable[..., Rank]) 
     rank.saved(2, state_of(2))
 
 
-def test_a_torch_that_cannot_load_it_is_told_of_and_does_not_stop_a_save(
+def test_an_incompatible_torch_is_logged_and_does_not_stop_a_save(
     tmp_path: Path, ranks: Callable[..., Rank], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     rank = ranks(tmp_path)
-    monkeypatch.setattr("torch.__version__", "99.0.0")  # those that the tests run with are not asked
+    monkeypatch.setattr("torch.__version__", "99.0.0")  # tested versions skip the check
     monkeypatch.delattr("torch.distributed.checkpoint.filesystem._StorageInfo")
     for step in (1, 2):
         assert rank.saved(step, {"w": torch.ones(4)}) is not None
@@ -336,7 +337,7 @@ def test_in_the_foreground(tmp_path: Path, ranks: Callable[..., Rank]) -> None:
     assert [report.event for report in rank.reports] == [SaveEvent.WRITTEN]
 
 
-def test_a_disk_that_fails_is_told_and_training_goes_on(tmp_path: Path, ranks: Callable[..., Rank]) -> None:
+def test_a_disk_error_is_reported_and_training_continues(tmp_path: Path, ranks: Callable[..., Rank]) -> None:
     blocked = tmp_path / "file"
     blocked.write_text("no folder can be made here")
     rank = ranks(blocked, save_timeout=2.0)
@@ -359,7 +360,7 @@ def test_intervals_choose_the_tiers(tmp_path: Path, ranks: Callable[..., Rank]) 
     assert {report.node for report in rank.reports if report.tier is Tier.LOCAL} == {"n0"}
 
 
-def test_a_found_interval_leaves_the_other_steps_to_the_local_tier(tmp_path: Path, ranks: Callable[..., Rank]) -> None:
+def test_an_automatic_interval_leaves_other_steps_to_the_local_tier(tmp_path: Path, ranks: Callable[..., Rank]) -> None:
     knobs = {"local": str(tmp_path / "local"), "save_interval": "continuous", "non_persistent_save_interval": 4}
     rank = ranks(tmp_path / "durable", **knobs)
     for step in range(1, 11):
@@ -387,7 +388,7 @@ def test_a_new_round_drops_what_the_last_one_left(tmp_path: Path, ranks: Callabl
     assert [name.name for name in tmp_path.iterdir() if "saving" in name.name] == []
 
 
-def test_a_killed_writer_is_told_and_replaced(tmp_path: Path, ranks: Callable[..., Rank]) -> None:
+def test_a_killed_writer_is_reported_and_replaced(tmp_path: Path, ranks: Callable[..., Rank]) -> None:
     rank = ranks(tmp_path)
     rank.saved(1, state_of(1))
     pid = rank.writer_pid()
@@ -429,9 +430,7 @@ def test_what_all_ranks_hold_is_written_once(tmp_path: Path, ranks: Callable[...
     assert found["step"] == 4
 
 
-def test_what_a_rank_has_of_its_own_does_not_stop_the_rest_from_being_shared(
-    tmp_path: Path, ranks: Callable[..., Rank]
-) -> None:
+def test_per_rank_data_does_not_prevent_sharing_the_rest(tmp_path: Path, ranks: Callable[..., Rank]) -> None:
     _master, both = two_ranks(ranks, tmp_path)
     states = [{**state_of(4), f"stage{rank.context.rank}": torch.full((3,), rank.context.rank)} for rank in both]
     for rank, state in zip(both, states, strict=True):
@@ -448,7 +447,7 @@ def test_what_a_rank_has_of_its_own_does_not_stop_the_rest_from_being_shared(
     assert [rank.notes for rank in both] == [[], []]
 
 
-def test_a_shard_that_failed_publishes_nothing(tmp_path: Path, ranks: Callable[..., Rank]) -> None:
+def test_a_failed_shard_prevents_the_commit(tmp_path: Path, ranks: Callable[..., Rank]) -> None:
     _master, both = two_ranks(ranks, tmp_path)
     for rank in both:
         rank.saver.prepare(state_of(4))
@@ -475,8 +474,8 @@ def test_a_save_that_no_other_rank_makes_is_written_in_full(tmp_path: Path, rank
     assert (len(sidecar.items), sidecar.held) == (8, ())
 
 
-def test_a_save_says_which_function_made_it(tmp_path: Path, ranks: Callable[..., Rank]) -> None:
-    """On both tiers; and of the first one nothing, as before there were several."""
+def test_a_checkpoint_records_its_function(tmp_path: Path, ranks: Callable[..., Rank]) -> None:
+    """On both tiers. The first function is not recorded, as in earlier formats."""
     rank = ranks(tmp_path / "d", local=str(tmp_path / "l/n0"))
     rank.saved(1, state_of(1))
     assert b"function" not in (tmp_path / "d" / published_name(1) / MANIFEST).read_bytes()
@@ -490,10 +489,10 @@ def test_a_save_says_which_function_made_it(tmp_path: Path, ranks: Callable[...,
 
 
 class Own:
-    """What only this program can make again."""
+    """A class that only this program can unpickle."""
 
 
-def test_whichever_rank_has_a_value_that_needs_trust_says_so(tmp_path: Path, ranks: Callable[..., Rank]) -> None:
+def test_any_rank_with_a_value_that_needs_trust_logs_it(tmp_path: Path, ranks: Callable[..., Rank]) -> None:
     rank = ranks(tmp_path, 1, 2)
     for step in (1, 2):
         rank.saver.save(step, {"w": torch.ones(3), "mine": Own()})

@@ -1,4 +1,4 @@
-"""A save that another rank did not save is given up at once: by the writer process, the saver, and before it begins."""
+"""A checkpoint that another rank skipped is cancelled at once: in the writer, in the saver, or before it starts."""
 
 import fcntl
 import os
@@ -51,7 +51,7 @@ def reasons(trainer: Trainer, step: int) -> set[str]:
 
 
 def await_passed_on(writer: Writer) -> None:
-    """Wait until the client's thread has said it to the process; nobody is told of that."""
+    """Wait until the client's thread has sent the message to the process. There is no notification for that."""
     end = time.monotonic() + 20
     while True:
         with writer._lock:  # pyright: ignore[reportPrivateUsage]
@@ -66,7 +66,7 @@ def await_passed_on(writer: Writer) -> None:
 
 @pytest.fixture
 def large() -> Iterator[Trainer]:
-    """Its saves take long enough for the process to read a few packets meanwhile."""
+    """Its checkpoints take long enough for the process to read a few packets meanwhile."""
     with training(32 << 20) as trainer:
         yield trainer
 
@@ -91,7 +91,7 @@ def test_each_tier_has_an_answer_and_nothing_is_left(large: Trainer, tmp_path: P
     assert (trainer.pid(), trainer.notes) == (pid, [])
 
 
-def test_one_that_waits_behind_a_disk_that_stands_still_is_released_at_once(trainer: Trainer, tmp_path: Path) -> None:
+def test_a_checkpoint_queued_behind_a_hung_disk_is_released_at_once(trainer: Trainer, tmp_path: Path) -> None:
     with freezable(tmp_path / "net") as disk:
         fcntl.ioctl(disk, FREEZE, 0)
         try:
@@ -112,12 +112,10 @@ def test_one_that_waits_behind_a_disk_that_stands_still_is_released_at_once(trai
         assert names(tmp_path / "net") == []
 
 
-def test_what_is_written_on_one_tier_stays_told_and_the_other_is_not_tried_again(
-    trainer: Trainer, tmp_path: Path
-) -> None:
+def test_a_written_tier_stays_reported_and_the_other_is_not_retried(trainer: Trainer, tmp_path: Path) -> None:
     with tmpfs(tmp_path / "small", "1m") as small:
         trainer.write(1, tmp_path / "l", small)
-        trainer.until(lambda: trainer.notes)  # it is about to be tried again
+        trainer.until(lambda: trainer.notes)  # it is about to be retried
         trainer.writer.drop([save_of(1)])
         trainer.finish(1)
         assert kinds(trainer, 1) == [(ImageReleased, None), (Written, Tier.LOCAL), (Failed, Tier.DURABLE)]
@@ -138,7 +136,7 @@ def test_what_is_not_in_flight_is_not_touched(trainer: Trainer, tmp_path: Path) 
         assert kinds(trainer, step) == [(Written, Tier.LOCAL), (ImageReleased, None)]
 
 
-def test_one_that_is_dropped_and_abandoned_is_told_of_once(trainer: Trainer, tmp_path: Path) -> None:
+def test_a_dropped_and_abandoned_checkpoint_is_reported_once(trainer: Trainer, tmp_path: Path) -> None:
     os.kill(trainer.pid(), signal.SIGSTOP)
     trainer.write(1, tmp_path)
     trainer.writer.drop([save_of(1)])
@@ -152,7 +150,7 @@ def test_one_that_is_dropped_and_abandoned_is_told_of_once(trainer: Trainer, tmp
 def test_a_process_whose_saves_are_all_done_is_not_stuck(
     trainer: Trainer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Nor if an image was free before the save was through, or its round ended."""
+    """This also holds if a buffer was released early, or the checkpoint's round ended."""
     trainer.warm_up(tmp_path / "warm")
     monkeypatch.setattr(writer_client, "GRACE_S", 0.1)
     monkeypatch.setattr(writer_client, "ABANDON_LIMIT_S", 0.1)
@@ -210,7 +208,7 @@ def test_a_saving_ends_as_failed_and_its_buffer_serves_the_next(tmp_path: Path, 
         assert saving.failures == {}
 
 
-def test_one_that_is_vain_before_it_begins_is_not_copied(tmp_path: Path, ranks: Callable[..., Rank]) -> None:
+def test_a_checkpoint_cancelled_in_advance_is_not_copied(tmp_path: Path, ranks: Callable[..., Rank]) -> None:
     rank = ranks(tmp_path / "d", local=str(tmp_path / "l"))
     known: set[SaveId] = set()
     rank.context = replace(rank.context, cancelled=known)
@@ -229,8 +227,8 @@ def test_one_that_is_vain_before_it_begins_is_not_copied(tmp_path: Path, ranks: 
 
 
 @pytest.mark.slow
-def test_one_that_is_cancelled_while_it_is_copied(tmp_path: Path, ranks: Callable[..., Rank]) -> None:
-    """`drop` comes after the look at what is cancelled and before the writer has it."""
+def test_a_checkpoint_cancelled_during_the_copy(tmp_path: Path, ranks: Callable[..., Rank]) -> None:
+    """`drop` comes after the check for cancellation and before the writer has the request."""
     rank = ranks(tmp_path / "d", local=str(tmp_path / "l"))
     model = state_of(1, 2000)["model"]  # takes long enough for the process to read a few packets meanwhile
     known: set[SaveId] = set()
@@ -268,7 +266,7 @@ def test_one_that_is_cancelled_while_it_is_copied(tmp_path: Path, ranks: Callabl
 # ---- the process ----------------------------------------------------------------------------------------------
 
 
-def test_what_is_said_before_there_is_a_checkpointer_is_known_to_it(tmp_path: Path) -> None:
+def test_cancellations_before_the_checkpointer_exists_are_remembered(tmp_path: Path) -> None:
     reports: list[SaveReport] = []
     checkpoints = Checkpoints(reports.append, lambda level, text: None)
     round = _lone_round()

@@ -1,4 +1,4 @@
-"""Images hold whole files, are reused, block nobody, and leave nothing behind."""
+"""Staging buffers hold whole files, are reused, do not block, and leak nothing."""
 
 import io
 import os
@@ -54,7 +54,7 @@ def some_state(scale: int = 1) -> dict[str, Any]:
 
 
 def check(image: Image, flat: Flat) -> None:
-    """By the fd, as the writer sees it."""
+    """Check the buffer through its descriptor, as the writer sees it."""
     assert image.layout is not None
     for item in image.layout.items:
         raw = os.pread(image.fd, item.length, item.at)
@@ -68,7 +68,7 @@ def check(image: Image, flat: Flat) -> None:
 
 @pytest.fixture
 def staged() -> Iterator[list[Staging]]:
-    """Whatever a test adds is closed, and then the process has what it had before."""
+    """Close whatever a test adds, and check that the process has leaked nothing."""
     threads, fds = set(threading.enumerate()), set(os.listdir("/proc/self/fd"))
     made: list[Staging] = []
     yield made
@@ -96,7 +96,7 @@ def taken(staging: Staging) -> Image:
 
 
 @pytest.mark.usefixtures("torch_threads")
-def test_a_filled_image_is_a_file_that_torch_reads(staged: list[Staging]) -> None:
+def test_a_filled_buffer_is_a_file_that_torch_reads(staged: list[Staging]) -> None:
     state = some_state()
     flat, layout = laid_out(state)
     staged.append(staging := Staging(layout))
@@ -117,7 +117,7 @@ class Marked(torch.Tensor):
 
 @pytest.mark.usefixtures("torch_threads")
 @pytest.mark.parametrize("numel", [3, 1 << 14])
-def test_neither_classes_nor_modes_have_a_say_in_the_copy(staged: list[Staging], numel: int) -> None:
+def test_subclasses_and_modes_do_not_affect_the_copy(staged: list[Staging], numel: int) -> None:
     plain = {"tagged": torch.rand(numel), "marked": torch.rand(numel)}
     flat, layout = laid_out(
         {"tagged": plain["tagged"].as_subclass(Tagged), "marked": plain["marked"].as_subclass(Marked)}
@@ -155,7 +155,7 @@ def test_what_two_threads_copy_is_all_there_on_return(staged: list[Staging]) -> 
     check(image, before)
 
 
-def test_images_go_round_and_none_is_given_twice(staged: list[Staging]) -> None:
+def test_buffers_rotate_and_none_is_acquired_twice(staged: list[Staging]) -> None:
     flat, layout = laid_out(some_state())
     staged.append(staging := Staging(layout))
     staging.start()
@@ -177,7 +177,7 @@ def test_images_go_round_and_none_is_given_twice(staged: list[Staging]) -> None:
     first.fill(layout.sources(flat))
 
 
-def test_a_larger_layout_keeps_fds_and_a_busy_image_stays_whole(staged: list[Staging]) -> None:
+def test_a_larger_layout_keeps_fds_and_a_busy_buffer_stays_intact(staged: list[Staging]) -> None:
     small_flat, small = laid_out(some_state())
     large_flat, large = laid_out(some_state(300))
     staged.append(staging := Staging(small))
@@ -231,7 +231,7 @@ def test_mappings_stay_few_when_layouts_change(staged: list[Staging]) -> None:
 
 
 def test_a_copy_of_another_shape_or_dtype_is_refused(staged: list[Staging]) -> None:
-    """torch would broadcast the one and convert the other without a word."""
+    """torch would silently broadcast the one and convert the other."""
     _, layout = laid_out({"w": torch.ones(3, 4)})
     staged.append(staging := Staging(layout))
     image = taken(staging)
@@ -258,7 +258,7 @@ def test_too_little_memory_is_one_error_beforehand(monkeypatch: pytest.MonkeyPat
     assert images_mapped() == 0
 
 
-def test_one_image_is_used_if_two_do_not_fit(staged: list[Staging], monkeypatch: pytest.MonkeyPatch) -> None:
+def test_one_buffer_is_used_if_two_do_not_fit(staged: list[Staging], monkeypatch: pytest.MonkeyPatch) -> None:
     _, layout = laid_out({"w": torch.ones(3000)})
     staged.append(staging := Staging(layout))
     monkeypatch.setattr(staging_module, "room", lambda: Room(20_000 - staging.images[0].allocated, "the machine"))
@@ -271,7 +271,7 @@ def test_one_image_is_used_if_two_do_not_fit(staged: list[Staging], monkeypatch:
     assert staging.acquire() is image
 
 
-def test_memory_that_cannot_be_had_later_is_told_to_who_wants_it(staged: list[Staging]) -> None:
+def test_a_later_memory_shortage_is_raised_by_acquire(staged: list[Staging]) -> None:
     _, layout = laid_out({"w": torch.ones(300_000)})
     staged.append(staging := Staging(layout))
     limits = resource.getrlimit(resource.RLIMIT_FSIZE)
@@ -287,7 +287,7 @@ def test_memory_that_cannot_be_had_later_is_told_to_who_wants_it(staged: list[St
     assert staging.acquire() is not None, "there is enough again"
 
 
-def test_memory_that_other_ranks_take_meanwhile_is_noticed_before_the_kernel_kills_somebody(
+def test_memory_taken_by_other_ranks_is_noticed_before_the_oom_killer_acts(
     staged: list[Staging], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     _, layout = laid_out({"w": torch.ones(300_000)})

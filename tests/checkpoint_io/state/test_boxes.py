@@ -19,7 +19,7 @@ def boxes(draw: st.DrawFn, shape: tuple[int, ...], empty: bool = True) -> Box:
 
 
 def marked(shape: tuple[int, ...], *some: Box) -> "numpy.ndarray[tuple[int, ...], numpy.dtype[numpy.int64]]":
-    """How many of the boxes each element is in."""
+    """Count how many of the boxes contain each element."""
     count = numpy.zeros(shape, numpy.int64)
     for box in some:
         count[tuple(slice(b, b + n) for b, n in zip(*box, strict=True))] += 1

@@ -1,4 +1,4 @@
-"""Flat names are DCP's; what could not be read back is refused by name; the signature tells layouts apart."""
+"""Flat names match DCP's, unrestorable entries are refused by name, and the signature distinguishes layouts."""
 
 from collections import OrderedDict, defaultdict
 from collections.abc import Callable, Iterator
@@ -108,7 +108,7 @@ def test_what_cannot_be_saved_is_refused_by_name() -> None:
 
 
 def test_a_tensor_whose_storage_was_freed_is_refused(four_ranks: None) -> None:
-    """To copy it would end the process, and to read into it would look like a bad shard."""
+    """Copying it would crash the process, and reading into it would look like a bad shard."""
     freed = torch.ones(8)
     state = {"whole": freed, "view": freed[3:], "shard": DTensor.from_local(freed, init_device_mesh("cpu", (4,)))}
     empty = freed[:0]
@@ -118,7 +118,7 @@ def test_a_tensor_whose_storage_was_freed_is_refused(four_ranks: None) -> None:
     assert flatten({"empty": empty}).tensors.keys() == {"empty"}
 
 
-def test_a_sharded_tensor_is_refused_with_the_way_out(four_ranks: None) -> None:
+def test_a_sharded_tensor_is_refused_with_advice(four_ranks: None) -> None:
     sharded = sharded_tensor.empty(ChunkShardingSpec(0, [f"rank:{rank}/cpu" for rank in range(4)]), 4)
     refused(TypeError, "'x' is a ShardedTensor.*DTensor", {"x": sharded})
 
@@ -129,8 +129,8 @@ def test_a_dtensor_in_a_tuple_is_refused(four_ranks: None) -> None:
     refused(TypeError, "'x' has a DTensor in a tuple", {"x": (tensor,)})
 
 
-def test_a_dtensor_whose_local_part_is_no_plain_memory(four_ranks: None) -> None:
-    """One that is still on its way is waited for; one that wraps its data in its own way is refused."""
+def test_a_dtensor_whose_local_shard_is_a_wrapper(four_ranks: None) -> None:
+    """A pending collective is waited for; a subclass that wraps its data is refused."""
     mesh = init_device_mesh("cpu", (4,))
     make: Callable[..., DTensor] = DTensor.from_local
     coming = make(AsyncCollectiveTensor(torch.arange(20_000.0)), mesh, [Shard(0)])
@@ -153,7 +153,7 @@ def signature(**state: Any) -> object:
     return made
 
 
-def test_the_signature_is_of_the_layout_and_not_of_the_contents() -> None:
+def test_the_signature_depends_on_the_layout_and_not_on_the_contents() -> None:
     assert signature(a=torch.ones(2), b=1) == signature(a=torch.zeros(2), b="other")
     assert signature(a=torch.nn.Parameter(torch.ones(2))) == signature(a=torch.ones(2))
     assert signature(a=torch.ones(4).view(2, 2).t()) == signature(a=torch.ones(2, 2))

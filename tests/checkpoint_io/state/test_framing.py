@@ -78,7 +78,7 @@ def test_torch_loads_it(dtype: torch.dtype) -> None:
 
 @pytest.mark.parametrize("dtype", DTYPES, ids=str)
 def test_it_is_what_torch_save_writes(dtype: torch.dtype) -> None:
-    """All but the checksum of the data and the id, which is made of checksums, and is checked by one itself."""
+    """The exceptions are the data's checksum, the id, which is derived from checksums, and the id's own checksum."""
     for shape in SHAPES:
         tensor = random_tensor(dtype, shape)
         if not tensor.numel():
@@ -91,7 +91,7 @@ def test_it_is_what_torch_save_writes(dtype: torch.dtype) -> None:
 
 
 def mask(archive: bytearray) -> None:
-    """Clear what differs, at both places where a zip has it."""
+    """Zero the fields that differ, in both places where a zip stores them."""
     size, begin = struct.unpack("<QQ", archive[-58:-42])
     at = begin
     while at < begin + size:
@@ -128,7 +128,7 @@ def test_data_is_where_the_reader_looks_for_it_and_aligned() -> None:
 
 @pytest.mark.parametrize("elements", [(1 << 32) - 64, (1 << 32) - 1, 1 << 32, 5 << 30])
 def test_above_4_gib_it_is_zip64_as_torch_writes_it(tmp_path: Path, elements: int) -> None:
-    """In a sparse file: torch skips the data as well, and so neither writes nor holds it."""
+    """The file is sparse: torch skips the data too, so it is neither written nor held in memory."""
     path = tmp_path / "archive"
     with torch.serialization.skip_data():
         torch.save(torch.empty(elements, dtype=torch.uint8), path)
@@ -140,7 +140,7 @@ def test_above_4_gib_it_is_zip64_as_torch_writes_it(tmp_path: Path, elements: in
         tail = file.read()
         assert theirs == made.head
         ours = made.tail
-        # Where they differ are the id and its checksum, once behind it and once in the directory.
+        # They differ in the id and its checksum, which appears after the id and in the directory.
         unlike = {at for at in range(len(tail)) if tail[at] != ours[at]}
         place = ours.index(b"0" * 40)
         crc = struct.pack("<L", 0xFFFFFFFF & int.from_bytes(ours[place + 44 : place + 48], "little"))

@@ -35,7 +35,7 @@ def state() -> dict[str, Any]:
 
 
 def image_of(layout: Layout, sources: list[torch.Tensor]) -> bytes:
-    """The file, made slowly."""
+    """Build the file for a layout in a simple, slow way."""
     image = bytearray(layout.image_bytes)
     for at, frame in layout.frames:
         image[at : at + len(frame)] = frame
@@ -95,7 +95,7 @@ def test_every_rank_stages_all_its_plain_tensors_and_only_large_ones_are_shareab
         assert [layout.items[number].fqn for number in layout.shareable] == ["large"]
 
 
-def test_an_empty_state_has_an_empty_image() -> None:
+def test_an_empty_state_has_an_empty_buffer() -> None:
     assert build_layout(flatten({}), 0, 1, atomic=True).image_bytes == 0
 
 
@@ -109,7 +109,7 @@ def on_rank(rank: int, world_size: int, look: Callable[[], Any]) -> Any:
 
 @pytest.mark.parametrize("atomic", [False, True])
 def test_dtensors_of_a_hybrid_mesh_come_out_whole(atomic: bool) -> None:
-    """2 replicas of 2 shards, uneven; a plain tensor beside it. The chunks in the images make up the tensor."""
+    """2 replicas of 2 uneven shards, and a plain tensor. The staged chunks together form the whole tensor."""
     whole = torch.arange(5 * 3.0).view(5, 3)
     rows = {0: slice(0, 3), 1: slice(3, 5)}
     plain = torch.randn(4)

@@ -23,7 +23,7 @@ def share_out(sizes, world_size):
 
 
 def on_all_ranks(world_size: int, look: Callable[[int], Any]) -> list[Any]:
-    """What `look` sees as each rank in turn. No message is sent: each sees meshes of a world that is not there."""
+    """Call `look` as each rank of a fake world in turn, without communication."""
     seen: list[Any] = []
     for rank in range(world_size):
         dist.init_process_group("fake", rank=rank, world_size=world_size, store=FakeStore())
@@ -71,7 +71,7 @@ def test_chunks_make_up_the_tensor_and_holders_know_each_other(
     for rank, chunk in enumerate(seen):
         if chunk is not None:
             by_chunk.setdefault(chunk, []).append(rank)
-    # Every holder of a chunk has the same idea of who the others are, and it is right.
+    # All holders of a chunk agree, correctly, on who the holders are.
     assert all(list(chunk.ranks) == ranks for chunk, ranks in by_chunk.items())
     covered = torch.zeros(shape, dtype=torch.int)
     for chunk in by_chunk:
@@ -92,8 +92,8 @@ def test_a_rank_outside_the_mesh_holds_nothing() -> None:
     assert (one, three) == (Chunk((0,), (2,), (1,)), Chunk((2,), (2,), (3,)))
 
 
-def test_a_mesh_of_an_earlier_round_does_not_say_who_we_are() -> None:
-    """Its ranks are right, its idea of which one this process is may be old: rank 1 of the new round was rank 0."""
+def test_a_mesh_of_an_earlier_round_does_not_determine_the_rank() -> None:
+    """The mesh's ranks are right, but its own coordinate may be stale: rank 1 of the new round was rank 0."""
 
     def look(rank: int) -> DTensor:
         return DTensor.from_local(torch.ones(2), init_device_mesh("cpu", (2,)), [Shard(0)])
@@ -108,7 +108,7 @@ def test_partial_values_are_refused() -> None:
 
 
 def test_rows_from_several_places_are_refused() -> None:
-    """DCP would save them as a block that they are not."""
+    """DCP would wrongly save them as one block."""
     with pytest.raises(ValueError, match=r"'w' of shape.*not one block"):
         chunks((8, 2), (2,), [_StridedShard(0, split_factor=2)])
 
@@ -130,7 +130,7 @@ def test_shares_are_whole_balanced_and_the_same_in_any_order(
     assert max(loads) <= sum(sizes.values()) / world_size + max(sizes.values(), default=0)
 
 
-def test_many_equal_ones_go_round() -> None:
+def test_equal_tensors_are_assigned_round_robin() -> None:
     writers = share_out({f"w{number}": 10 for number in range(100)}, 4)
     assert [list(writers.values()).count(rank) for rank in range(4)] == [25] * 4
 

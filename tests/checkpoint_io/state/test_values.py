@@ -1,4 +1,4 @@
-"""What is data is read from anybody, to the bit; what is not is not run, and named at the save and when it is read."""
+"""Data is read exactly from any checkpoint. Anything else is never run, and is named at save and at restore."""
 
 import argparse
 import collections
@@ -44,7 +44,7 @@ class Rights(enum.Flag):
 
 
 class Trainer:
-    """Of the program's own: reading one back is code. Its enum is not."""
+    """A class of the program, so unpickling it is code. Its nested enum is data."""
 
     class Phase(enum.IntEnum):
         WARM_UP = 3
@@ -147,7 +147,7 @@ nested = st.recursive(
 @settings(max_examples=80, suppress_health_check=list(HealthCheck), deadline=None)
 @given(nested)
 @pytest.mark.slow
-def test_whatever_is_made_of_them_comes_back(value: Any) -> None:
+def test_compositions_of_harmless_types_round_trip(value: Any) -> None:
     data, foreign = dump(value)
     assert not foreign
     assert repr(as_data(data)) == repr(value)
@@ -166,7 +166,7 @@ def test_whatever_is_made_of_them_comes_back(value: Any) -> None:
         ({"a": [print]}, "builtins.print"),
     ],
 )
-def test_what_is_no_data_is_named_at_both_ends(value: Any, name: str) -> None:
+def test_code_is_named_at_save_and_at_restore(value: Any, name: str) -> None:
     data, foreign = dump(value)
     assert any(name in each for each in foreign) or "Phase" in repr(value)
     with pytest.raises(NotData) as caught:
@@ -176,7 +176,7 @@ def test_what_is_no_data_is_named_at_both_ends(value: Any, name: str) -> None:
 
 
 def archive(pickled: bytes, record: str = "archive/data.pkl") -> bytes:
-    """What torch.save would have made of this pickle."""
+    """Wrap a pickle in a torch.save archive."""
     out = io.BytesIO()
     torch.save(None, out)
     again = io.BytesIO()
@@ -206,7 +206,7 @@ HOSTILE = {
 
 
 @pytest.mark.parametrize("what", HOSTILE)
-def test_a_pickle_that_is_no_data_changes_nothing(tmp_path: Path, what: str) -> None:
+def test_a_pickle_with_code_changes_nothing(tmp_path: Path, what: str) -> None:
     made = tmp_path / "made"
     pickled = HOSTILE[what]
     if b"{made}" in pickled:
@@ -220,7 +220,7 @@ def test_a_pickle_that_is_no_data_changes_nothing(tmp_path: Path, what: str) -> 
     assert "tests.checkpoint_io.never_imported" not in sys.modules
 
 
-def test_old_pickles_are_no_data() -> None:
+def test_old_pickles_are_not_data() -> None:
     old = io.BytesIO()
     torch.save(Colour.RED, old, _use_new_zipfile_serialization=False)
     for data in (old.getvalue(), pickle.dumps(Colour.RED)):
@@ -268,7 +268,7 @@ def test_an_enum_of_the_script_is_known_to_the_next_run_of_the_script(tmp_path: 
 
 
 def test_long_texts_do_not_pile_up() -> None:
-    """A state may have a text that is another one at each save."""
+    """A state may contain a text that changes at each save."""
     gc.collect()
     tracemalloc.start()
     try:

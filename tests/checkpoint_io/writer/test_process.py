@@ -37,8 +37,8 @@ def trainer() -> Iterator[Trainer]:
 # ---- what is written ------------------------------------------------------------------------------------------
 
 
-def test_the_agent_hears_of_a_shard_from_the_process_that_wrote_it(tmp_path: Path) -> None:
-    """The rank may be frozen by then. What the agent cannot take is the rank's to tell."""
+def test_the_writer_reports_a_shard_directly_to_the_agent(tmp_path: Path) -> None:
+    """The rank may be frozen by then. If the agent cannot receive the report, the rank sends it."""
     agent, rank = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     agent.settimeout(DEADLINE_S)
     with agent, rank, training(agent=rank.fileno()) as trainer:
@@ -67,7 +67,7 @@ def test_two_tiers_the_durable_one_holds_only_the_share(trainer: Trainer, tmp_pa
     trainer.write(7, tmp_path / "l", tmp_path / "d", 1, values=VALUES)
     told = trainer.finish(7)
     kinds = [(type(each), getattr(each, "tier", None)) for each in told]
-    # The image is free before the durable tier has it.
+    # The staging buffer is released before the durable tier is written.
     assert kinds == [(ImageReleased, None), (Written, Tier.LOCAL), (Written, Tier.DURABLE)]
     assert told[0] == ImageReleased(SaveId(7, 9, 4), 1)
 
@@ -97,7 +97,7 @@ def test_two_tiers_the_durable_one_holds_only_the_share(trainer: Trainer, tmp_pa
         assert 0 < written.seconds < 20
 
 
-def test_durable_alone_is_written_from_the_image(trainer: Trainer, tmp_path: Path) -> None:
+def test_a_durable_only_shard_is_written_from_the_buffer(trainer: Trainer, tmp_path: Path) -> None:
     data = trainer.images[0].fill()
     trainer.write(7, durable=tmp_path)
     assert [type(each) for each in trainer.finish(7)] == [Written, ImageReleased]
@@ -105,7 +105,7 @@ def test_durable_alone_is_written_from_the_image(trainer: Trainer, tmp_path: Pat
 
 
 def test_large_values_and_layouts_need_no_reader(trainer: Trainer, tmp_path: Path) -> None:
-    """They are handed over at once while the process does not read."""
+    """They are sent without blocking while the process is not reading."""
     os.kill(trainer.pid(), signal.SIGSTOP)
     items = tuple(item(number, number, 1) for number in range(20_000))
     trainer.writer.use_layout(UseLayout(2, items, len(items), SIZE, SIZE))
@@ -133,7 +133,7 @@ def test_a_layout_that_is_not_known_fails_the_save_only(trainer: Trainer, tmp_pa
     assert isinstance(released, ImageReleased)
 
 
-def test_what_cannot_be_asked(trainer: Trainer, tmp_path: Path) -> None:
+def test_invalid_requests(trainer: Trainer, tmp_path: Path) -> None:
     with pytest.raises(ValueError, match="no tier"):
         trainer.write(7)
     os.kill(trainer.pid(), signal.SIGSTOP)
@@ -174,7 +174,7 @@ def test_it_has_only_its_own_descriptors(trainer: Trainer, tmp_path: Path) -> No
     trainer.finish(7)
     pid = trainer.pid()
     links = [os.readlink(f"/proc/{pid}/fd/{name}") for name in os.listdir(f"/proc/{pid}/fd")]
-    # stdin, stdout, stderr, the socket and two images; not what others let be inherited.
+    # stdin, stdout, stderr, the socket and two staging buffers, but no inherited descriptors.
     assert links.count("/dev/null") == 2
     assert len(links) == 6
     assert os.readlink(f"/proc/self/fd/{write}") not in links
@@ -240,7 +240,7 @@ def test_killed_in_the_middle_of_writing_the_same_save_can_be_made_again(tmp_pat
     trainer.close()
 
 
-def test_it_is_not_started_again_and_again(trainer: Trainer, tmp_path: Path) -> None:
+def test_restarts_are_limited(trainer: Trainer, tmp_path: Path) -> None:
     os.kill(trainer.pid(), signal.SIGSTOP)
     for step in range(FREE_DEATHS):
         # Each but the first has only just been started for this save, and dies before it is ready.

@@ -1,4 +1,4 @@
-"""The writer process on disks that are full, read-only, frozen or lying; over rounds; and for long."""
+"""The writer process on disks that are full, read-only, frozen or corrupting, across rounds, and over many saves."""
 
 import fcntl
 import gc
@@ -62,7 +62,7 @@ def test_space_that_is_freed_in_time_saves_the_durable_copy(trainer: Trainer, tm
         assert [type(each) for each in trainer.finish(1)] == [Written, ImageReleased]
 
 
-def test_one_that_is_tried_again_gives_way_to_a_newer_save(trainer: Trainer, tmp_path: Path) -> None:
+def test_a_retry_gives_way_to_a_newer_checkpoint(trainer: Trainer, tmp_path: Path) -> None:
     with tmpfs(tmp_path / "small", "3m") as small:
         subprocess.run(["mount", "-o", "remount,ro", small], check=True, timeout=300)
         trainer.write(1, None, small)
@@ -76,10 +76,10 @@ def test_one_that_is_tried_again_gives_way_to_a_newer_save(trainer: Trainer, tmp
         assert isinstance(trainer.of(2)[0], Written)
 
 
-def test_the_deadline_ends_the_tries(trainer: Trainer, tmp_path: Path) -> None:
+def test_the_deadline_ends_the_retries(trainer: Trainer, tmp_path: Path) -> None:
     trainer.warm_up(tmp_path / "warm")
     with tmpfs(tmp_path / "small", "1m") as small:
-        # The pauses between tries take 1 s and 2 s: the third one would always be too late, and the second has 2 s.
+        # The pauses take 1 s and 2 s, so a third attempt would always be too late, and the second has 2 s.
         trainer.write(1, None, small, deadline_s=3.0)
         failed = trainer.finish(1)[0]
         assert isinstance(failed, Failed)
@@ -96,7 +96,7 @@ def test_a_disk_that_is_too_slow_fails_the_save_and_not_the_process(trainer: Tra
 
 
 def test_a_local_copy_that_was_damaged_is_not_passed_on(trainer: Trainer, tmp_path: Path) -> None:
-    """The disk gives back other bytes than it was given, found on the way to the durable tier."""
+    """The local disk returns corrupt bytes, which the copy to the durable tier detects."""
     with tmpfs(tmp_path / "small", "3m") as small:
         subprocess.run(["mount", "-o", "remount,ro", small], check=True, timeout=300)
         trainer.write(1, tmp_path / "l", small)
@@ -111,7 +111,7 @@ def test_a_local_copy_that_was_damaged_is_not_passed_on(trainer: Trainer, tmp_pa
         assert names(small) == []
 
 
-def test_transient_errors_are_those_that_pass() -> None:
+def test_which_errors_are_transient() -> None:
     import errno
 
     assert {errno.ENOSPC, errno.EIO, errno.ESTALE, errno.EROFS} < TRANSIENT
@@ -137,7 +137,7 @@ def test_a_process_that_does_not_answer_is_replaced_after_the_deadline(
 
 @contextmanager
 def freezable(place: Path) -> Iterator[int]:
-    """A file system of its own on `place`; its descriptor, for FREEZE and THAW."""
+    """Mount a file system on `place`, and yield its descriptor for FREEZE and THAW."""
     if os.geteuid() != 0:
         pytest.skip("a file system that can be frozen needs root")
     disk = place.with_suffix(".disk")
@@ -156,8 +156,8 @@ def freezable(place: Path) -> Iterator[int]:
 
 
 def save_and_be_stuck(trainer: Trainer, folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Save step 1 to a frozen disk, and wait until the process is given up. It has time to come to the disk: one that
-    is killed before is not stuck, but dead."""
+    """Save step 1 to a frozen disk, and wait until the process is abandoned. The process gets time to reach the disk,
+    because one that is killed earlier dies instead of hanging."""
     with monkeypatch.context() as patch:
         patch.setattr(writer_client, "GRACE_S", 0.1)
         trainer.write(1, None, folder, deadline_s=2.0)
@@ -165,7 +165,7 @@ def save_and_be_stuck(trainer: Trainer, folder: Path, monkeypatch: pytest.Monkey
 
 
 def test_a_frozen_file_system(trainer: Trainer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The process is stuck in the kernel and cannot even be killed: its image stays untouched, the other one works."""
+    """The process is stuck in the kernel and cannot be killed. Its buffer stays untouched, and the other one works."""
     trainer.warm_up(tmp_path / "warm")
     with freezable(tmp_path / "net") as disk:
         stuck = Path(f"/proc/{trainer.pid()}")
@@ -187,9 +187,7 @@ def test_a_frozen_file_system(trainer: Trainer, tmp_path: Path, monkeypatch: pyt
         assert isinstance(trainer.finish(3)[0], Written)
 
 
-def test_a_fresh_image_in_the_place_of_one_that_is_stuck(
-    trainer: Trainer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_fresh_buffer_replaces_a_stuck_one(trainer: Trainer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     trainer.warm_up(tmp_path / "warm")
     with freezable(tmp_path / "net") as disk:
         fcntl.ioctl(disk, FREEZE, 0)
@@ -204,19 +202,19 @@ def test_a_fresh_image_in_the_place_of_one_that_is_stuck(
         finally:
             fcntl.ioctl(disk, THAW, 0)
             fresh.close()
-    # Of the former one nothing is said: the number means another memory now.
+    # No release is reported for the old buffer, because its number now means other memory.
     assert not trainer.is_free(1)
 
 
 # ---- rounds ---------------------------------------------------------------------------------------------------
 
 
-def test_abandon_drops_what_is_of_another_round(trainer: Trainer, tmp_path: Path) -> None:
+def test_abandon_drops_checkpoints_of_other_rounds(trainer: Trainer, tmp_path: Path) -> None:
     os.kill(trainer.pid(), signal.SIGSTOP)
     trainer.write(1, tmp_path / "l", tmp_path / "d")
     trainer.write(2, tmp_path / "l", tmp_path / "d", 1, round=5)
     trainer.writer.abandon(9, 5)
-    # What it reads first is the write of the dropped save: it may be through with the local tier by then.
+    # The process reads the dropped checkpoint's request first, and may finish the local tier by then.
     os.kill(trainer.pid(), signal.SIGCONT)
     trainer.finish(2)
     trainer.until(lambda: trainer.is_free(1))
@@ -225,12 +223,12 @@ def test_abandon_drops_what_is_of_another_round(trainer: Trainer, tmp_path: Path
     assert not [name for name in names(tmp_path) if "tmp" in name]
 
 
-def test_abandon_ends_the_tries_and_frees_the_image(trainer: Trainer, tmp_path: Path) -> None:
+def test_abandon_ends_the_retries_and_frees_the_buffer(trainer: Trainer, tmp_path: Path) -> None:
     with tmpfs(tmp_path / "small", "1m") as small:
         trainer.write(1, None, small)
         trainer.until(lambda: trainer.notes)
         trainer.writer.abandon(9, 5)
-        trainer.until(lambda: trainer.is_free(1), 10)  # else it is tried for 15 s
+        trainer.until(lambda: trainer.is_free(1), 10)  # otherwise it is retried for 15 s
         assert [type(each) for each in trainer.of(1)] == [ImageReleased]
 
 
@@ -238,7 +236,7 @@ def test_abandon_ends_the_tries_and_frees_the_image(trainer: Trainer, tmp_path: 
 
 
 @pytest.mark.slow
-def test_a_hundred_saves_cost_nothing_that_stays(trainer: Trainer, memory: Path) -> None:
+def test_a_hundred_saves_leak_nothing(trainer: Trainer, memory: Path) -> None:
     def sizes() -> tuple[int, int, int, int]:
         gc.collect()
         pid = trainer.pid()

@@ -1,4 +1,4 @@
-"""Writing one shard: all of it or nothing, on real file systems."""
+"""Writing one shard atomically, on real file systems."""
 
 import errno
 import os
@@ -46,7 +46,7 @@ def tmpfs(tmp_path: Path) -> Iterator[Path]:
 
 
 @pytest.mark.parametrize("cores", [2, 3])
-def test_chunks_go_to_the_disk_at_once_where_a_core_is_left_for_it(
+def test_writeback_starts_at_once_if_a_core_is_free(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, cores: int
 ) -> None:
     handed = Mock(wraps=shard_file.start_writing)
@@ -56,7 +56,7 @@ def test_chunks_go_to_the_disk_at_once_where_a_core_is_left_for_it(
     assert [call.args[1:] for call in handed.call_args_list[:2]] == ([(0, CHUNK), (CHUNK, 1)] if cores == 3 else [])
 
 
-def test_files_hold_the_bytes_and_the_digests_are_theirs(tmp_path: Path) -> None:
+def test_files_hold_the_bytes_and_match_their_digests(tmp_path: Path) -> None:
     data = os.urandom(CHUNK + 12_345)
     shard = write(tmp_path / "a" / "b", data, b"values", rank=3)
     folder = tmp_path / "a" / "b"
@@ -113,7 +113,7 @@ def test_a_disk_that_is_too_small_is_named_and_nothing_is_left(tmpfs: Path) -> N
 
 
 def test_a_disk_that_fills_up_between_two_files_keeps_neither(tmpfs: Path) -> None:
-    """The space is there when it is asked for, and taken by others before it is used."""
+    """The space is free at the check, but is taken before it is used."""
     taken = tmpfs / "others"
 
     class Greedy(ByteMemory):
@@ -149,14 +149,14 @@ def test_a_limit_on_the_size_of_files_is_an_error_like_any_other(tmp_path: Path)
     assert names(tmp_path) == []
 
 
-def test_a_file_where_the_folder_should_be(tmp_path: Path) -> None:
+def test_a_file_in_place_of_the_directory(tmp_path: Path) -> None:
     (tmp_path / "f").write_bytes(b"mine")
     with pytest.raises(ShardUnwritable, match="f"):
         write(tmp_path / "f" / "g", b"data")
     assert (tmp_path / "f").read_bytes() == b"mine"
 
 
-def test_many_ranks_make_one_folder_at_once_while_some_of_them_fail(tmp_path: Path) -> None:
+def test_many_ranks_create_one_directory_while_some_of_them_fail(tmp_path: Path) -> None:
     folder = tmp_path / "a" / "b" / "c"
     failed: list[BaseException] = []
     begin = threading.Barrier(8)
