@@ -40,7 +40,7 @@ def test_ranks_save_the_same_steps_further_and_further_apart(launch: Callable[..
         both = min(len(first), len(second))
         assert first[:both] == second[:both]
     told = "\n".join(line["text"] for line in job.log() if line["text"].startswith("save_interval: "))
-    changes = re.findall(r"save_interval: (\d+) -> (\d+) steps, since a save is durable after", told)
+    changes = re.findall(r"save_interval: (\d+) -> (\d+) steps, because a checkpoint is durable after", told)
     assert changes[0][0] == "10"
     assert int(changes[0][1]) >= 20
     verified(tmp_path / "saves")

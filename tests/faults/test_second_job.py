@@ -108,7 +108,7 @@ def test_the_next_job_has_back_what_each_rank_saved(launch: Callable[..., Job], 
     assert third.wait_end(LONG_S) == 97
     reason = third.reason()
     assert "StateMismatch" in reason
-    assert "'w' has shape [5] in the state, and [4] as it was saved" in reason
+    assert "'w' has shape [5] in the state, and [4] in the checkpoint" in reason
     assert len(third.rounds()) == 1
     assert third.log("struck") == []
 
