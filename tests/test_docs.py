@@ -309,8 +309,10 @@ def test_the_tutorial_runs_as_written(tmp_path: Path) -> None:
     healthy, faulty, history, checkpoints = (run_shell(step, tmp_path) for step in steps)
     assert healthy.count("ends with weight 1830") == faulty.count("ends with weight 1830") == 2
     assert "FAULT" not in healthy
-    assert re.search(r"rank 1 .* FAULT +killed by SIGKILL", faulty)
-    assert "RECOVERED" in faulty
+    # The kernel may report the signal before or after the hot spare has taken over.
+    assert re.search(r"rank 1 .* FAULT ", faulty)
+    assert re.search(r"(FAULT|SLOT_GONE) +killed by SIGKILL", faulty)
+    assert re.search(r"RECOVERED .*/2 .*takes rank 1", faulty)
     assert "1 fault injected, 1 detected, 1 of 1 diagnosed correctly" in faulty
     # On a loaded machine the signal may arrive some steps late, so the step of the checkpoint is not fixed.
     assert len(re.findall(r"starts round 1 after step [1-6]0", faulty)) == 2
