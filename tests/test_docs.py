@@ -203,7 +203,16 @@ def render_docstring(docstring: str) -> Iterator[str]:
     yield from "\n".join(lines).strip().splitlines()
 
 
-GENERATED = {"configuration.md": (settings, rules, refused), "commands.md": (commands,), "api.md": (api,)}
+def script() -> Iterator[str]:
+    yield from ("```bash", *(ROOT / "examples" / "slurm" / "job.sbatch").read_text().splitlines(), "```")
+
+
+GENERATED = {
+    "slurm.md": (script,),
+    "configuration.md": (settings, rules, refused),
+    "commands.md": (commands,),
+    "api.md": (api,),
+}
 
 
 @pytest.mark.parametrize("name", GENERATED)
@@ -262,11 +271,6 @@ def test_links_anchors_and_paths_exist(page: Path) -> None:
 def test_the_readme_links_to_every_page() -> None:
     readme = (ROOT / "README.md").read_text()
     assert [page.name for page in DOCS.glob("*.md") if f"(docs/{page.name})" not in readme] == []
-
-
-def test_the_batch_script_is_shown_unchanged() -> None:
-    script = (ROOT / "examples" / "slurm" / "job.sbatch").read_text()
-    assert f"```bash\n{script}```\n" in (DOCS / "slurm.md").read_text()
 
 
 @pytest.mark.fault
