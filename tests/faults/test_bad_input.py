@@ -1,4 +1,4 @@
-"""Wrong configuration, hostile peers, full and forbidden folders: one clear error, or a refusal; nobody dies."""
+"""Bad settings, invalid peers, and full or unwritable directories cause a clear error and kill no healthy rank."""
 
 import json
 import os
@@ -24,7 +24,7 @@ from .harness import DEADLINE_S, PERDURE, Job
 
 
 class Answer:
-    """How a command ended that should not start anything."""
+    """Exit code and output of a command that should refuse to start."""
 
     def __init__(self, done: "subprocess.CompletedProcess[str]") -> None:
         self.code = done.returncode
@@ -48,8 +48,8 @@ def assert_refused(answer: Answer, *words: str) -> None:
 # ---- configuration --------------------------------------------------------------------------------------------
 
 
-def test_everything_that_is_wrong_comes_in_one_error(tmp_path: Path) -> None:
-    """A wrong type, an unknown knob and a contradiction, each from another source."""
+def test_all_configuration_errors_are_reported_together(tmp_path: Path) -> None:
+    """A wrong type, an unknown setting and a contradiction, from a file, the environment and flags."""
     (tmp_path / "perdure.toml").write_text('soft_timeout = "soon"\nsoft_timout = 3\n')
     answer = run(tmp_path, "--heartbeat-interval=60", "--heartbeat-timeout=30", env={"PERDURE_MAX_ITERATIONS": "many"})
     assert_refused(answer, "errors in the configuration", "soon", "soft_timout", "did you mean soft_timeout")
@@ -63,27 +63,27 @@ def test_contradictions_are_refused_by_both_commands(tmp_path: Path, command: st
     assert_refused(answer, "soft_timeout < hard_timeout", "hard_timeout < barrier_timeout")
 
 
-def test_more_active_ranks_than_there_are(tmp_path: Path) -> None:
+def test_active_world_size_above_the_rank_count_is_refused(tmp_path: Path) -> None:
     assert_refused(run(tmp_path, "--nproc=2", "--active-world-size=3"), "active_world_size", "which is 2")
 
 
-def test_no_program(tmp_path: Path) -> None:
+def test_a_missing_program_is_refused(tmp_path: Path) -> None:
     clean = {name: value for name, value in os.environ.items() if not name.startswith(("PERDURE_", "SLURM"))}
     line = [str(PERDURE), "run", "--nproc", "0"]
     done = subprocess.run(line, cwd=tmp_path, env=clean, capture_output=True, text=True, timeout=300, check=False)
     answer = Answer(done)
     assert_refused(answer, "nothing after --", "--nproc 0", "give --nproc 1 or more")
-    assert "min_world_size" not in answer.said, "which is not what is wrong"
+    assert "min_world_size" not in answer.said, "the error must not name an unrelated setting"
 
 
-def test_another_launcher_in_the_place_of_a_program(tmp_path: Path) -> None:
-    """It would start a world of its own in the place of each rank."""
+def test_another_launcher_as_the_program_is_refused(tmp_path: Path) -> None:
+    """Each rank would start its own torchrun job."""
     line = [str(PERDURE), "run", "--nproc=2", "--", "torchrun", "--nproc-per-node=2", "train.py"]
     done = subprocess.run(line, cwd=tmp_path, capture_output=True, text=True, timeout=300, check=False)
     assert_refused(Answer(done), "torchrun --nproc-per-node=2 train.py", "remove torchrun")
 
 
-def test_a_program_that_does_not_exist(tmp_path: Path) -> None:
+def test_a_nonexistent_program_exits_with_127(tmp_path: Path) -> None:
     line = [str(PERDURE), "run", "--run-dir", str(tmp_path / "run"), "--", "/no/such/program"]
     done = subprocess.run(line, cwd=tmp_path, capture_output=True, text=True, timeout=300, check=False)
     assert done.returncode == 127, done.stderr
@@ -94,7 +94,7 @@ def test_a_program_that_does_not_exist(tmp_path: Path) -> None:
 # ---- addresses ------------------------------------------------------------------------------------------------
 
 
-def test_a_port_that_is_taken(tmp_path: Path) -> None:
+def test_a_port_in_use_is_refused(tmp_path: Path) -> None:
     with socket.socket() as taken:
         taken.bind(("127.0.0.1", 0))
         taken.listen()
@@ -110,17 +110,17 @@ def test_a_port_that_is_taken(tmp_path: Path) -> None:
     assert_refused(answer, f"port {port}", "the port is already in use")
 
 
-def test_a_host_that_cannot_be_resolved(tmp_path: Path) -> None:
+def test_an_unresolvable_host_is_refused(tmp_path: Path) -> None:
     answer = run(tmp_path, "--agents=1", "--host=no-such-host.invalid", "--run-dir=r", command="controller")
     assert_refused(answer, "no-such-host.invalid")
 
 
-def test_an_address_of_another_host(tmp_path: Path) -> None:
+def test_an_address_of_another_host_is_refused(tmp_path: Path) -> None:
     answer = run(tmp_path, "--agents=1", "--host=192.0.2.7", "--run-dir=r", command="controller")
     assert_refused(answer, "192.0.2.7", "this host has no such address")
 
 
-def test_a_host_name_that_nobody_can_resolve_does_not_matter(launch: Callable[..., Job]) -> None:
+def test_a_job_runs_on_a_machine_with_an_unresolvable_hostname(launch: Callable[..., Job]) -> None:
     prefix = ["unshare", "--uts", "sh", "-c", 'hostname no-such-host.invalid; exec "$@"', "sh"]
     if subprocess.run([*prefix, "true"], capture_output=True, check=False).returncode:
         pytest.skip("no UTS namespaces can be made here")
@@ -133,7 +133,7 @@ def test_a_host_name_that_nobody_can_resolve_does_not_matter(launch: Callable[..
 
 
 def controller_on(job: Job, *words: str) -> Answer:
-    """A controller of the job's run directory, started by hand."""
+    """Run a controller on the job's run directory and return its result."""
     line = [str(PERDURE), "controller", "--run-dir", str(job.run_dir), "--agents", "2", "--host", "127.0.0.1", *words]
     return Answer(
         subprocess.run(line, env=job.env, cwd=job.folder, capture_output=True, text=True, timeout=300, check=False)
@@ -142,7 +142,7 @@ def controller_on(job: Job, *words: str) -> Answer:
 
 @pytest.fixture
 def headless(launch: Callable[..., Job]) -> Iterator[Job]:
-    """A job that runs, and has just lost its controller. It goes on with another one afterwards, to its end."""
+    """Yield a running job whose controller was just killed. Afterwards, check that a new controller completes it."""
     job = launch(nodes=("n0", "n1"), nproc=1)
     before = job.wait_round(0)
     wait_phase(job, "running")
@@ -162,14 +162,14 @@ def headless(launch: Callable[..., Job]) -> Iterator[Job]:
     job.assert_rounds(1)
 
 
-def test_the_journal_of_another_job(headless: Job) -> None:
+def test_the_journal_of_another_job_is_refused(headless: Job) -> None:
     answer = controller_on(headless, "--job", "somebody-else")
     assert_refused(answer, headless.env["PERDURE_JOB"], "somebody-else")
 
 
 def test_a_damaged_journal_is_refused_with_the_offset(headless: Job) -> None:
     path = headless.run_dir / "journal"
-    offset, payload = list(read_records(path))[1]  # there is always one behind it: the last may be half written
+    offset, payload = list(read_records(path))[1]  # not the last record, which may be torn
     content = bytearray(path.read_bytes())
     place = content.index(payload)
     content[place + len(payload) // 2] ^= 0x40
@@ -177,14 +177,14 @@ def test_a_damaged_journal_is_refused_with_the_offset(headless: Job) -> None:
     assert_refused(controller_on(headless), str(offset), str(path))
 
 
-def test_a_journal_that_is_a_fifo(headless: Job) -> None:
+def test_a_journal_that_is_a_fifo_is_refused(headless: Job) -> None:
     path = headless.run_dir / "journal"
     path.unlink()
     os.mkfifo(path)
     assert_refused(controller_on(headless), "is not a regular file")
 
 
-def test_a_journal_with_a_torn_tail_is_cut(launch: Callable[..., Job]) -> None:
+def test_a_torn_journal_tail_is_truncated(launch: Callable[..., Job]) -> None:
     job = launch(nodes=("n0", "n1"), nproc=1)
     before = job.wait_round(0)
     wait_phase(job, "running")
@@ -200,7 +200,7 @@ def test_a_journal_with_a_torn_tail_is_cut(launch: Callable[..., Job]) -> None:
 
 @pytest.fixture
 def open_folder() -> Iterator[Path]:
-    """A folder that other users reach."""
+    """Yield a directory that other users can read."""
     folder = Path(tempfile.mkdtemp(prefix="perdure-test-", dir="/tmp"))
     folder.chmod(0o755)
     yield folder
@@ -217,25 +217,25 @@ def as_nobody(folder: Path, run_dir: Path) -> Answer:
     return Answer(subprocess.run(line, cwd=folder, capture_output=True, text=True, timeout=300, check=False))
 
 
-def test_a_run_directory_of_somebody_else(open_folder: Path) -> None:
+def test_a_run_directory_of_another_user_is_refused(open_folder: Path) -> None:
     run_dir = open_folder / "run"
     run_dir.mkdir(mode=0o700)
     assert_refused(as_nobody(open_folder, run_dir), str(run_dir))
 
 
-def test_a_run_directory_that_cannot_be_made(open_folder: Path) -> None:
+def test_a_run_directory_without_permission_to_create_it_is_refused(open_folder: Path) -> None:
     assert_refused(as_nobody(open_folder, open_folder / "run"), "cannot create the run directory", "Permission denied")
 
 
 @pytest.mark.parametrize("below", ["", "/run", "/" + "x" * 300])
-def test_a_run_directory_that_can_never_be_made_is_waited_for_by_nobody(tmp_path: Path, below: str) -> None:
+def test_an_impossible_run_directory_is_refused_without_waiting(tmp_path: Path, below: str) -> None:
     place = tmp_path if len(below) > 100 else tmp_path / "file"
     (tmp_path / "file").touch()
     why = "File name too long" if len(below) > 100 else f"{place} is not a directory"
     assert_refused(run(tmp_path, "--agents=2", f"--run-dir={place}{below}"), why, "--run-dir")
 
 
-def test_a_run_directory_into_which_others_may_write(tmp_path: Path) -> None:
+def test_a_world_writable_run_directory_is_refused(tmp_path: Path) -> None:
     run_dir = tmp_path / "run"
     run_dir.mkdir()
     run_dir.chmod(0o777)
@@ -243,8 +243,8 @@ def test_a_run_directory_into_which_others_may_write(tmp_path: Path) -> None:
     assert_refused(answer, "other users can write", f"chmod go-w {run_dir}")
 
 
-def test_what_the_own_controller_refuses_ends_the_agent(tmp_path: Path) -> None:
-    """`perdure run` alone on a machine: the error is shown once, and nothing goes on without a controller."""
+def test_an_agent_exits_if_its_own_controller_refuses_to_start(tmp_path: Path) -> None:
+    """A single-node `perdure run` shows the controller's error and does not continue without a controller."""
     run_dir = tmp_path / "run"
     run_dir.mkdir()
     run_dir.chmod(0o777)
@@ -252,7 +252,7 @@ def test_what_the_own_controller_refuses_ends_the_agent(tmp_path: Path) -> None:
     assert_refused(answer, "other users can write")
 
 
-def test_what_the_controller_refuses_ends_the_agents_that_wait_for_it(tmp_path: Path) -> None:
+def test_waiting_agents_exit_if_the_controller_refuses_to_start(tmp_path: Path) -> None:
     words = ("--run-dir=run", "--job=j")
     clean = {name: value for name, value in os.environ.items() if not name.startswith(("PERDURE_", "SLURM"))}
     line = [str(PERDURE), "run", "--agents=2", *words, "--", "sleep", "1000"]
@@ -273,7 +273,7 @@ def test_what_the_controller_refuses_ends_the_agents_that_wait_for_it(tmp_path: 
 
 @pytest.fixture
 def small_disk(tmp_path: Path) -> Iterator[Path]:
-    """A file system of 2 MB."""
+    """Mount a 2 MB file system."""
     folder = tmp_path / "small"
     folder.mkdir()
     mount = ["mount", "-t", "tmpfs", "-o", "size=2m,mode=700", "perdure-test", str(folder)]
@@ -295,14 +295,14 @@ def fill(folder: Path) -> None:
                 continue
 
 
-def test_a_disk_that_is_full_at_the_start(small_disk: Path, tmp_path: Path) -> None:
+def test_a_full_disk_at_startup_is_refused(small_disk: Path, tmp_path: Path) -> None:
     fill(small_disk)
     answer = run(tmp_path, f"--run-dir={small_disk}", "--agents=1", "--host=127.0.0.1", command="controller")
     assert_refused(answer, "No space left on device", str(small_disk))
 
 
-def test_a_disk_that_fills_up_under_the_journal(small_disk: Path, launch: Callable[..., Job]) -> None:
-    """The job goes on, faults are still handled, and somebody is told."""
+def test_a_job_survives_a_full_journal_disk(small_disk: Path, launch: Callable[..., Job]) -> None:
+    """The job continues and still recovers from faults."""
     job = launch(nodes=("n0", "n1"), nproc=2, run_dir=small_disk)
     before = job.wait_round(0)
     wait_phase(job, "running")
@@ -317,7 +317,7 @@ def test_a_disk_that_fills_up_under_the_journal(small_disk: Path, launch: Callab
     assert "Traceback" not in job.output("controller")
 
 
-def test_a_full_disk_under_the_logs_of_the_ranks(small_disk: Path, launch: Callable[..., Job]) -> None:
+def test_a_job_survives_a_full_disk_under_the_rank_logs(small_disk: Path, launch: Callable[..., Job]) -> None:
     fill(small_disk)
     job = launch(
         "print('x' * 100000, file=sys.stderr)\nrun()\n", nproc=2, monitor_process_logdir=str(small_disk / "logs")
@@ -332,7 +332,7 @@ def test_a_full_disk_under_the_logs_of_the_ranks(small_disk: Path, launch: Calla
 # ---- streams --------------------------------------------------------------------------------------------------
 
 
-def test_the_reader_of_the_output_goes_away(launch: Callable[..., Job]) -> None:
+def test_a_job_survives_a_closed_output_pipe(launch: Callable[..., Job]) -> None:
     """`perdure run ... 2>&1 | head -1`"""
     job = launch(
         """
@@ -367,17 +367,17 @@ run(enter=enter, together=False)
 """
 PRINTED = 75_000
 PATIENT: dict[str, object] = {"soft_timeout": 10, "hard_timeout": 12}
-"""Whoever is blocked in `print` is so for ever; a busy machine takes its time for a hundred lines."""
+"""A blocked `print` blocks forever, so the timeouts can be long enough for a busy machine."""
 
 
 def numbers(output: bytes, rank: int) -> list[int]:
-    """Of the lines of this rank, in the order in which they came; a torn line would be missing."""
+    """Return the line numbers that `rank` printed, in order of arrival. Torn lines are omitted."""
     mine = re.findall(rb"^rank %d line (\d{6}) x{60}\r?$" % rank, output, re.MULTILINE)
     return [int(number) for number in mine]
 
 
-def test_a_paused_terminal_stops_nobody_and_shows_everything_later(launch: Callable[..., Job]) -> None:
-    """Ranks have a terminal as well, so that Python writes line by line."""
+def test_a_paused_terminal_blocks_no_rank_and_loses_no_output(launch: Callable[..., Job]) -> None:
+    """The ranks also get a terminal, so that Python buffers by line."""
     ours, theirs = os.openpty()
     try:
         shell = ["sh", "-c", f'exec "$@" > {os.ttyname(theirs)} 2>&1', "sh"]
@@ -389,7 +389,7 @@ def test_a_paused_terminal_stops_nobody_and_shows_everything_later(launch: Calla
         while count < 2 * PRINTED:
             assert select.select([ours], [], [], DEADLINE_S)[0], f"nothing is shown after {count} lines"
             shown += os.read(ours, 1 << 16)
-            # Their ends are counted, since a read may stop in the middle of the last line.
+            # Count line endings, because a read may stop in the middle of the last line.
             count = shown.count(b"x" * 60) if len(shown) > 80 * 2 * PRINTED - (1 << 16) else 0
     finally:
         os.close(theirs)
@@ -400,7 +400,7 @@ def test_a_paused_terminal_stops_nobody_and_shows_everything_later(launch: Calla
 
 
 def test_output_that_is_never_read_is_left_in_a_file(launch: Callable[..., Job], tmp_path: Path) -> None:
-    """The job ends all the same, and says where it is."""
+    """The job still ends, and logs the file's path."""
     os.mkfifo(tmp_path / "unread")
     reader = os.open(tmp_path / "unread", os.O_RDWR)
     try:
@@ -426,7 +426,7 @@ def test_output_that_is_never_read_is_left_in_a_file(launch: Callable[..., Job],
 
 
 def garbage(address: tuple[str, int]) -> None:
-    """What strangers on a network send: web requests, random bytes, pickles, and nothing at all."""
+    """Send typical stray traffic: an HTTP request, random bytes, a pickle, a bare handshake and an empty connection."""
     zmtp = b"\xff" + b"\0" * 8 + b"\x7f\x03\x00NULL" + b"\0" * 48
     for data in (b"GET / HTTP/1.0\r\n\r\n", os.urandom(5000), pickle.dumps({"rank": 0}), zmtp, b""):
         for _ in range(5):
@@ -438,7 +438,7 @@ SENT_AWAY = zmq.EVENT_DISCONNECTED | zmq.EVENT_HANDSHAKE_FAILED_AUTH | zmq.EVENT
 
 
 def knock(address: str, **options: str) -> None:
-    """A ZeroMQ peer without the job's keys, or with wrong ones."""
+    """Connect as a ZeroMQ peer with missing or wrong keys, and assert that it is rejected."""
     context = zmq.Context()
     try:
         peer = context.socket(zmq.DEALER)
@@ -451,12 +451,12 @@ def knock(address: str, **options: str) -> None:
         peer.connect(address)
         for _ in range(20):
             peer.send(pickle.dumps({"stop": True}))
-        assert events.poll(60_000), "nobody sends it away"
+        assert events.poll(60_000), "the peer was not rejected"
     finally:
         context.destroy(linger=0)
 
 
-def test_strangers_on_the_port_change_nothing(launch: Callable[..., Job]) -> None:
+def test_unauthenticated_peers_do_not_affect_the_job(launch: Callable[..., Job]) -> None:
     job = launch(nodes=("n0", "n1"), nproc=2)
     before = job.wait_round(0)
     endpoint = job.endpoint()
@@ -475,8 +475,8 @@ def test_strangers_on_the_port_change_nothing(launch: Callable[..., Job]) -> Non
     assert re.search(r"\d connections? \((invalid handshake|ended without a message)\)", totals), totals
 
 
-def test_a_peer_with_the_keys_that_talks_nonsense(launch: Callable[..., Job]) -> None:
-    """Somebody of the same user, with the job's own keys: every message is refused and counted."""
+def test_invalid_messages_from_an_authenticated_peer_are_refused(launch: Callable[..., Job]) -> None:
+    """The peer uses the job's own keys, as another process of the same user could."""
     job = launch(nodes=("n0", "n1"), nproc=2)
     before = job.wait_round(0)
     endpoint, keys = job.endpoint(), json.loads((job.run_dir / "keys.json").read_bytes())

@@ -1,4 +1,4 @@
-"""How often a job may fail, on every path, and that the same failure again and again is not retried for ever."""
+"""Restart budgets: how often a job may fail, and that repeated failures are not retried forever."""
 
 from collections.abc import Callable
 from pathlib import Path
@@ -56,7 +56,7 @@ def test_the_same_failure_without_progress_ends_the_job(launch: Callable[..., Jo
 
 
 def test_the_same_death_without_progress_ends_the_job(launch: Callable[..., Job]) -> None:
-    """Reserves take over at once, often before it is known how a rank died; that must not hide that it is the same."""
+    """A hot spare often takes over before the cause of death is known. The repetition must still be detected."""
     job = launch(
         """
         @perdure.resilient
@@ -76,8 +76,8 @@ def test_the_same_death_without_progress_ends_the_job(launch: Callable[..., Job]
     job.assert_rounds(3)
 
 
-def test_different_failures_in_turns_without_progress_end_the_job(launch: Callable[..., Job]) -> None:
-    """Each round waits longer for the next one, so that the run directory stays small however long it goes on."""
+def test_alternating_failures_without_progress_end_the_job(launch: Callable[..., Job]) -> None:
+    """The backoff grows with each round, which keeps the run directory small."""
     job = launch(
         """
         @perdure.resilient
@@ -99,15 +99,17 @@ def test_different_failures_in_turns_without_progress_end_the_job(launch: Callab
     assert "2x RuntimeError: even" in job.reason()
     ran_s = run_times_s(job)
     for index, (line, apart_ms) in enumerate(zip(job.log("recovered"), (0, 0, 250, 500, 1000), strict=True)):
-        due_ms = apart_ms - 1000 * ran_s[index] - line["phases"]["respawn_ms"]  # a slow round has waited already
+        due_ms = (
+            apart_ms - 1000 * ran_s[index] - line["phases"]["respawn_ms"]
+        )  # a slow round counts towards the backoff
         waited_ms = line["phases"]["backoff_ms"]
         assert waited_ms > due_ms - 1 if apart_ms else waited_ms == 0, line
         assert (f"backoff {waited_ms}" in line["text"]) == (waited_ms > 0)
     assert sum(file.stat().st_size for file in job.run_dir.rglob("*") if file.is_file()) < 200_000
 
 
-def test_a_slot_that_fails_again_and_again_is_left_out(launch: Callable[..., Job]) -> None:
-    """There is a reserve that can take its place."""
+def test_a_repeatedly_failing_slot_is_excluded(launch: Callable[..., Job]) -> None:
+    """A hot spare takes its place."""
     job = launch(
         """
         @perdure.resilient
@@ -131,15 +133,15 @@ def test_a_slot_that_fails_again_and_again_is_left_out(launch: Callable[..., Job
     assert "n0/1" in job.wait_log("suspect")["text"]
 
 
-def test_the_last_rank_cannot_be_done_without(launch: Callable[..., Job]) -> None:
+def test_losing_the_last_rank_ends_the_job(launch: Callable[..., Job]) -> None:
     job = launch(nproc=1, respawn=False)
     job.kill(job.wait_round(0)[0])
     assert job.wait_end() == 91
     assert "SIGKILL" in str(job.log("fault"))
 
 
-def test_attempts_share_their_count_until_one_ends_for_good(launch: Callable[..., Job], tmp_path: Path) -> None:
-    """As a scheduler starts them, one after the other, in one run directory; then somebody starts the job by hand."""
+def test_attempts_share_the_retry_count_until_a_final_failure(launch: Callable[..., Job], tmp_path: Path) -> None:
+    """A scheduler starts two attempts in one run directory. Then the user starts the job again by hand."""
     ends: list[tuple[int, str]] = []
     for _ in range(3):
         job = launch(

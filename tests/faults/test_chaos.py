@@ -1,4 +1,4 @@
-"""A live job is broken by a plan: each fault strikes once, whatever is started again, and the report says what came."""
+"""Fault injection with `perdure chaos`: each planned fault happens once, across restarts, and is reported."""
 
 import json
 import os
@@ -16,7 +16,7 @@ EXAMPLES = Path(__file__).resolve().parents[2] / "examples"
 
 
 def break_by_plan(job: Job, plan: str = "") -> tuple[int, list[dict[str, Any]], str]:
-    """Exit code, report and errors of `perdure chaos`; without a plan it only reports."""
+    """Run `perdure chaos` and return its exit code, report and stderr. Without a plan, it only reports."""
     path = job.folder / "plan.toml"
     path.write_text(plan)
     command = [str(PERDURE), "chaos", *([str(path)] if plan else []), "--run-dir", str(job.run_dir), "--json"]
@@ -24,7 +24,7 @@ def break_by_plan(job: Job, plan: str = "") -> tuple[int, list[dict[str, Any]], 
     return done.returncode, [json.loads(line) for line in done.stdout.splitlines()], done.stderr
 
 
-def test_a_rank_is_killed_at_a_step_and_the_report_says_what_came_of_it(launch: Callable[..., Job]) -> None:
+def test_a_rank_is_killed_at_a_step_and_the_outcome_is_reported(launch: Callable[..., Job]) -> None:
     job = launch(nproc=3)
     before = job.wait_round(0)
     code, (outcome,), said = break_by_plan(job, '[[fault]]\nkind = "sigkill"\nrank = 1\nstep = 5')
@@ -38,7 +38,7 @@ def test_a_rank_is_killed_at_a_step_and_the_report_says_what_came_of_it(launch: 
     job.assert_rounds(2)
 
 
-def test_simulate_fault_strikes_once_though_the_controller_is_lost_too(launch: Callable[..., Job]) -> None:
+def test_simulate_fault_fires_once_across_a_controller_restart(launch: Callable[..., Job]) -> None:
     job = launch(nproc=2, simulate_fault=True, simulated_fault_type="rank_killed", simulated_fault_rank=1)
     before, after = job.wait_round(0), job.wait_round(1)
     job.survivors(before, after, dead={1})
@@ -57,10 +57,10 @@ KINDS = {
     "endless_loop": "its missing progress",
     "controller_loss": "its successor",
 }
-"""What a rank or a controller can suffer, and by what it is known."""
+"""Fault kind -> how the fault is detected."""
 
 
-def test_each_kind_strikes_once_is_found_and_is_blamed_on_whom_it_struck(launch: Callable[..., Job]) -> None:
+def test_each_fault_kind_is_injected_once_and_attributed_to_its_target(launch: Callable[..., Job]) -> None:
     job = launch(nproc=2, num_in_job_restarts="off", **HANGS)
     job.wait_round(0)
     plan = "".join(f'[[fault]]\nkind = "{kind}"\nafter = "100ms"\n' for kind in KINDS)
@@ -74,7 +74,7 @@ def test_each_kind_strikes_once_is_found_and_is_blamed_on_whom_it_struck(launch:
     assert job.endpoint()["incarnation"] == 2
 
 
-def test_nodes_are_cut_off_and_lost_and_who_comes_back_helps_out(launch: Callable[..., Job]) -> None:
+def test_a_partitioned_node_rejoins_and_replaces_a_lost_node(launch: Callable[..., Job]) -> None:
     job = launch(nproc=1, nodes=("n0", "n1", "n2"), respawn=False)
     job.wait_round(0)
     wanted = {"found_by": "its lost connection", "rightly": True}
@@ -92,9 +92,7 @@ def test_nodes_are_cut_off_and_lost_and_who_comes_back_helps_out(launch: Callabl
     assert job.finish() == 0
 
 
-def test_disks_fail_on_purpose_and_a_flipped_bit_is_found_when_it_is_read(
-    launch: Callable[..., Job], tmp_path: Path
-) -> None:
+def test_an_injected_bit_flip_and_a_full_disk_are_detected(launch: Callable[..., Job], tmp_path: Path) -> None:
     job = launch(
         """
         from saving_kit import stand, train_and_save
@@ -107,7 +105,7 @@ def test_disks_fail_on_purpose_and_a_flipped_bit_is_found_when_it_is_read(
         save=tmp_path / "save",
         respawn=False,
     )
-    job.wait_log("checkpoint", "step 20 ")  # the last one of its round: no later save can take its place
+    job.wait_log("checkpoint", "step 20 ")  # the round's last checkpoint, so no later one supersedes it
     code, _, said = break_by_plan(job, '[[fault]]\nkind = "bit_flip"\nafter = "10ms"')
     assert code == 0, said
     job.wait_log("chaos", "fault injection: flipped")
@@ -125,7 +123,7 @@ def test_disks_fail_on_purpose_and_a_flipped_bit_is_found_when_it_is_read(
     assert "File too large" in full["found"]
 
 
-def test_the_example_finds_out_what_each_wrong_result_comes_from(launch: Callable[..., Job], tmp_path: Path) -> None:
+def test_the_example_diagnoses_each_injected_corruption(launch: Callable[..., Job], tmp_path: Path) -> None:
     source = f"""
         cores = sorted(os.sched_getaffinity(0))  # each process has another device than the one before it
         os.sched_setaffinity(0, {{cores[int(os.environ["PERDURE_SLOT"][-1]) % len(cores)]}})
@@ -149,4 +147,4 @@ def test_the_example_finds_out_what_each_wrong_result_comes_from(launch: Callabl
     assert verdicts == [(3, "transient", True), (6, "correct", True), (9, "persistent", True)]
     assert job.wait_end() == 0
     disturbed, alone = re.findall(r"final (step=12 .*)", job.output())
-    assert disturbed == alone, "to the bit"
+    assert disturbed == alone, "the results must be bit-identical"

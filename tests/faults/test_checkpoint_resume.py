@@ -1,4 +1,4 @@
-"""What is resumed from: not what is damaged, foreign, unfinished, from another round, or makes the trainer crash."""
+"""Checkpoint selection on resume: damaged, foreign, incomplete, stale and crashing checkpoints are skipped."""
 
 import json
 import os
@@ -35,15 +35,15 @@ from .test_checkpoints import (
 
 STEPS = [10, 20, 30, 40, 50]
 PATIENT = "train_and_save(patience_s=15)"
-"""For tests that count on each save being published before the next one begins, however slowly a writer starts."""
+"""For tests that need each checkpoint committed before the next one starts, even if the writer starts slowly."""
 
 of_one_job = pytest.mark.xdist_group("original")
-"""Tests that begin with the checkpoints of the same job: they run where that has run."""
+"""Runs the tests that share the `original` fixture in one xdist worker."""
 
 
 @pytest.fixture(scope="module")
 def original(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """A folder with the checkpoints of STEPS, of two ranks."""
+    """Return a directory with two-rank checkpoints of STEPS."""
     folder = tmp_path_factory.mktemp("original")
     options: dict[str, Any] = {**KIT, "save": str(folder / "saves"), "env": QUIET}
     job = Job(folder / "job", SOURCE + f"train_and_save(steps={STEPS[-1]})", **options).start()
@@ -58,7 +58,7 @@ def original(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture
 def saves(original: Path, tmp_path: Path) -> Path:
-    """A copy of it, to be damaged."""
+    """Return a copy of `original` that the test may damage."""
     return Path(shutil.copytree(original, tmp_path / "saves"))
 
 
@@ -67,20 +67,20 @@ def of(folder: Path, step: int, name: str = "") -> Path:
 
 
 def flip(path: Path) -> None:
-    """Turn one bit in the middle."""
+    """Flip one bit in the middle of a file."""
     content = bytearray(path.read_bytes())
     content[len(content) // 2] ^= 4
     path.write_bytes(content)
 
 
 def resumed_steps(job: Job) -> list[int]:
-    """Round by round, the step that its ranks told they had back; -1 for a round that got none."""
+    """Return the step that each round restored, or -1 for a round that did not complete a restore."""
     told = resumes(job)
     return [told[index][0].more["step"] if index in told else -1 for index in sorted(job.rounds())]
 
 
 def problems(folder: Path) -> str:
-    """What `perdure checkpoints verify` says of a folder with something bad in it."""
+    """Return the output of `perdure checkpoints verify`, which must fail."""
     done = subprocess.run([PERDURE, "checkpoints", "--save", folder, "verify"], capture_output=True, text=True)
     assert done.returncode == 1, done.stdout + done.stderr
     return done.stdout + done.stderr
@@ -90,13 +90,13 @@ def problems(folder: Path) -> str:
 
 
 @of_one_job
-def test_a_flipped_bit_in_any_file(launch: Callable[..., Job], saves: Path) -> None:
-    """Found when the job begins, or when it is read: told, and an older checkpoint used. Nothing bad is deleted."""
+def test_a_flipped_bit_in_any_file_falls_back_to_an_older_checkpoint(launch: Callable[..., Job], saves: Path) -> None:
+    """The damage is detected at startup or during the read, and is logged. Damaged checkpoints are not deleted."""
     flip(of(saves, 50, "__1_0.distcp"))
     flip(of(saves, 40, "manifest.json"))
     flip(of(saves, 30, "__0.shard"))
     flip(next(of(saves, 20).glob("__*_1.distcp")))
-    flip(of(saves, 10, ".metadata"))  # of which nothing is read
+    flip(of(saves, 10, ".metadata"))  # restore does not read this file
     told = problems(saves)
     for name in ("__1_0.distcp", "manifest.json", "rank 0: not a sidecar", "_1.distcp", ".metadata"):
         assert name in told, told
@@ -113,12 +113,12 @@ def test_a_flipped_bit_in_any_file(launch: Callable[..., Job], saves: Path) -> N
     assert job.finish(LONG_S) == 0
     kept = {name.partition(".")[0] for name in os.listdir(saves)}
     assert {f"iter_{step:07d}" for step in (50, 40, 30)} <= kept, kept
-    assert list(saves.glob("iter_0000050*/BAD-1")), "a later job need not read it"
+    assert list(saves.glob("iter_0000050*/BAD-1")), "a marker must keep later jobs from reading it"
     assert ".metadata" in problems(saves)
 
 
 def wait_replaced(job: Job, folder: Path, step: int) -> None:
-    """Wait until a save of this step has taken the place of the one of an earlier job, which is kept."""
+    """Wait until a new checkpoint of `step` has replaced the earlier job's, which is kept under another name."""
 
     def replaced() -> bool:
         return len(list(folder.glob(f"iter_{step:07d}.bad-*/BAD"))) == 1 and of(folder, step, "manifest.json").exists()
@@ -140,8 +140,8 @@ dcp.save({"w": torch.ones(4)}, checkpoint_id=sys.argv[1], no_dist=True)
 
 
 @of_one_job
-def test_what_is_no_checkpoint_is_not_resumed_from(launch: Callable[..., Job], saves: Path) -> None:
-    """An empty folder of a high number, one without a manifest, one with a short file, one of plain torch."""
+def test_invalid_checkpoint_directories_are_skipped(launch: Callable[..., Job], saves: Path) -> None:
+    """An empty directory with a high step, a missing manifest, a truncated file, and a plain torch checkpoint."""
     of(saves, 9999).mkdir()
     of(saves, 50, "manifest.json").unlink()
     os.truncate(of(saves, 40, "__1_0.distcp"), 1000)
@@ -157,13 +157,11 @@ def test_what_is_no_checkpoint_is_not_resumed_from(launch: Callable[..., Job], s
     went_on(job)
     wait_published(job, saves, 60)
     assert job.finish(LONG_S) == 0
-    assert {8888, 9999} <= set(published(saves)), "what is not ours is not touched"
+    assert {8888, 9999} <= set(published(saves)), "foreign directories must be left alone"
 
 
 @of_one_job
-def test_one_that_was_whole_when_everything_was_killed_and_not_published_yet(
-    launch: Callable[..., Job], saves: Path
-) -> None:
+def test_a_complete_but_uncommitted_checkpoint_is_resumed_from(launch: Callable[..., Job], saves: Path) -> None:
     manifest = json.loads(of(saves, 50, "manifest.json").read_text())
     for name in ("manifest.json", "metadata.json", ".metadata", "sidecars.bundle"):
         of(saves, 50, name).unlink()
@@ -194,7 +192,7 @@ def test_an_explicit_step_wins(launch: Callable[..., Job], saves: Path) -> None:
 
 
 @of_one_job
-def test_a_checkpoint_that_makes_the_trainer_crash(launch: Callable[..., Job], saves: Path) -> None:
+def test_a_checkpoint_that_crashes_the_trainer_is_quarantined(launch: Callable[..., Job], saves: Path) -> None:
     source = """
     def crash(round, step):
         if step == 50:
@@ -216,9 +214,10 @@ def test_a_checkpoint_that_makes_the_trainer_crash(launch: Callable[..., Job], s
 STOP = {"program": "writer", "event": "os.rename", "parts": ["__1.shard"], "to": True, "victim": "itself"}
 
 
-def test_a_save_of_a_round_that_is_over(launch: Callable[..., Job], tmp_path: Path) -> None:
-    """A writer stops just before its shard is finished, and another rank raises. The same step is saved again in the
-    next round, and the writer goes on: what it was at is never published."""
+def test_a_checkpoint_of_an_ended_round_is_never_committed(launch: Callable[..., Job], tmp_path: Path) -> None:
+    """A writer is stopped just before it finishes its shard, and another rank raises. The next round saves the same
+    step. When the writer continues, its old shard must not be committed.
+    """
     folder, here = tmp_path / "saves", Path(__file__).parent
     kill = {**STOP, "name": "stop", "after": "", "endpoint": "", "saves": str(folder), "signal": signal.SIGSTOP}
     (tmp_path / "kills.json").write_text(json.dumps([kill]))
@@ -234,14 +233,16 @@ def test_a_save_of_a_round_that_is_over(launch: Callable[..., Job], tmp_path: Pa
     """
     job = train(launch, folder, "from trainer_kit import wait_said\n" + dedent(source), env=env, save_timeout=60)
     job.wait_log("checkpoint", "step 10 ", LONG_S)
-    job.say("published")  # only from now on is a writer stopped: so it is at step 20
+    job.say("published")  # arms the injection, so the writer stops at step 20
     done = job.folder / "done-stop"
     job.wait_for(done.exists, "a writer to stop", LONG_S)
     job.wait_event("saved", round=0, rank=0, more={"step": 20})
     [stopped] = [pid for pid, name in writers(job) if name == 1]
     job.say("raise")
     again = job.wait_for(lambda: job.events("saved", round=1), "a save in round 1", LONG_S)[0].more["step"]
-    assert published(folder) == list(range(INTERVAL, again, INTERVAL)), "this one was not finished in round 0"
+    assert published(folder) == list(range(INTERVAL, again, INTERVAL)), (
+        "round 0 must not have completed this checkpoint"
+    )
     os.kill(stopped, signal.SIGCONT)
     wait_next(job, folder)
     wait_published(job, folder, again + 2 * INTERVAL)
@@ -255,11 +256,13 @@ def test_a_save_of_a_round_that_is_over(launch: Callable[..., Job], tmp_path: Pa
     assert last.finish(LONG_S) == 0
 
 
-def test_a_rank_that_freezes_while_the_last_shard_is_finished(launch: Callable[..., Job], tmp_path: Path) -> None:
-    """Its writer tells of the shard by itself, so the save is complete, and the next round resumes from it."""
+def test_a_checkpoint_completes_if_its_rank_freezes_during_the_last_shard(
+    launch: Callable[..., Job], tmp_path: Path
+) -> None:
+    """The writer reports the shard without its rank, so the next round resumes from this checkpoint."""
     folder, here = tmp_path / "saves", Path(__file__).parent
     freeze = {**STOP, "parts": ["iter_0000020.saving", "__1.shard"], "victim": "parent", "signal": signal.SIGSTOP}
-    # Not before the rank is back from `save`: in there the long limit of the section `checkpointing` counts.
+    # Wait until the rank has returned from `save`, where the long `checkpointing` section timeout applies.
     kill = {**freeze, "name": "freeze", "after": "", "endpoint": "", "saves": str(folder), "said": "at-1-21"}
     source = 'train_and_save(lambda round, step: say(f"at-{round.rank}-{step}"), patience_s=15)'
     (tmp_path / "kills.json").write_text(json.dumps([kill]))
@@ -271,14 +274,16 @@ def test_a_rank_that_freezes_while_the_last_shard_is_finished(launch: Callable[.
 
 
 def writers(job: Job) -> list[tuple[int, int]]:
-    """pid and rank of the writers of round 0."""
+    """Return the pid and rank of each writer of round 0."""
     from .test_checkpoint_trouble import writer_of
 
     return [(writer_of(job, rank), rank) for rank in (0, 1)]
 
 
-def test_everything_is_killed_in_mid_save(launch: Callable[..., Job], tmp_path: Path) -> None:
-    """Three jobs in a row, each started anew: each resumes at most one interval back, and nothing piles up."""
+def test_killing_the_whole_job_during_a_save_loses_at_most_one_interval(
+    launch: Callable[..., Job], tmp_path: Path
+) -> None:
+    """Three successive jobs are killed. Incomplete checkpoints must not accumulate."""
     folder = tmp_path / "saves"
     shared = set(os.listdir("/dev/shm"))
     killed = 0
@@ -290,7 +295,7 @@ def test_everything_is_killed_in_mid_save(launch: Callable[..., Job], tmp_path: 
         wait_next(job, folder)
         wait_next(job, folder)
         job.wait_for(lambda: list(folder.glob("*.saving-*")), "a save that is being written")
-        while processes_with(job.mark):  # one of them may just have started another one
+        while processes_with(job.mark):  # a process may have just started a child
             kill_all_with(job.mark)
         killed = max(published(folder))
         for process in job.processes():
@@ -304,6 +309,6 @@ def test_everything_is_killed_in_mid_save(launch: Callable[..., Job], tmp_path: 
     assert_good(last)
     finished(last, folder)
     of_dead = [name for name in unfinished(folder) if int(name[5:].partition(".")[0]) <= max(published(folder))]
-    assert of_dead == [], "unfinished ones of dead jobs"
+    assert of_dead == [], "incomplete checkpoints of dead jobs remain"
     assert len(published(folder)) == 3
     assert {name for name in set(os.listdir("/dev/shm")) - shared if "perdure" in name} == set()

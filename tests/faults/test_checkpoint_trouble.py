@@ -1,4 +1,4 @@
-"""Disks that fill up, refuse or stand still, and writers that stop: training goes on, and what was saved stays good."""
+"""Full, read-only or stalled disks and stopped writers: training continues and existing checkpoints stay valid."""
 
 import os
 import resource
@@ -27,17 +27,17 @@ def fault(round, step):
         stand(round, step)
 train_and_save(fault)
 """
-"""All ranks stand at step AT until they are released, and their last save is the next one."""
+"""All ranks wait at step AT until released, then save one more checkpoint."""
 SLACK = {"soft_timeout": 3, "hard_timeout": 4}
-"""Processes that write and verify besides keep a busy machine from training for a second, now and then."""
+"""Longer than HANGS, because writing and verifying can stall training for a second on a busy machine."""
 DISK_MB = 8
 CONTENT = 300_000
-"""Bytes of free space that are too few for a save, which has 480,000."""
+"""Free bytes to leave on the disk: too few for a checkpoint, which needs 480,000."""
 
 
 @pytest.fixture
 def disk(tmp_path: Path) -> Iterator[Path]:
-    """A file system of its own, of DISK_MB."""
+    """Mount a file system of DISK_MB megabytes."""
     if os.geteuid() != 0:
         pytest.skip("needs root, to mount a file system")
     folder = tmp_path / "disk"
@@ -50,7 +50,7 @@ def disk(tmp_path: Path) -> Iterator[Path]:
 
 
 def remount(folder: Path, how: str) -> None:
-    """A file that is being written holds it up for a moment."""
+    """Remount with the option `how`. Retry, because this fails while a file is open for writing."""
     end = time.monotonic() + 30
     while subprocess.run(["mount", "-o", f"remount,{how}", folder], capture_output=True).returncode != 0:
         assert time.monotonic() < end, f"{folder} cannot be remounted {how}"
@@ -58,18 +58,18 @@ def remount(folder: Path, how: str) -> None:
 
 
 def published(folder: Path) -> list[int]:
-    """The steps that have their final name."""
+    """Return the committed steps."""
     return sorted(int(each.name[5:]) for each in folder.glob("iter_*") if "." not in each.name)
 
 
 def wait_next(job: Job, folder: Path, *, after: int | None = None) -> int:
-    """Wait until a step is published that is greater than `after`, or than all that are."""
+    """Wait for the commit of a step greater than `after` (default: the newest committed step). Return it."""
     since = max(published(folder), default=0) if after is None else after
     return job.wait_for(lambda: max(published(folder), default=0) > since and max(published(folder)), "a new step")
 
 
 def unfinished(folder: Path) -> list[str]:
-    """Whatever is not published, the tracker or a claim, of files and folders."""
+    """Return all files and directories other than committed checkpoints, the tracker file and claims."""
     whole = {"latest_checkpointed_iteration.txt", *(f"iter_{step:07d}" for step in published(folder))}
     strange = [
         name for name in os.listdir(folder) if name not in whole and name != "filler" and not name.startswith(CLAIM)
@@ -83,7 +83,7 @@ def unfinished(folder: Path) -> list[str]:
 
 
 def writer_of(job: Job, rank: int) -> int:
-    """The writer process of a rank of the newest round."""
+    """Return the pid of the writer of `rank` in the newest round."""
     owner = job.rounds()[max(job.rounds())][rank].pid
     found = [pid for pid in descendants_of(owner) if "checkpoint_io.writer." in command_of(pid)]
     assert len(found) == 1, found
@@ -91,21 +91,21 @@ def writer_of(job: Job, rank: int) -> int:
 
 
 def went_on(job: Job) -> None:
-    """There was no further round, and all that was resumed was right."""
-    assert list(job.rounds()) == [0], "training has noticed"
+    """Assert that the job never restarted."""
+    assert list(job.rounds()) == [0], "training was restarted"
 
 
 def finished(job: Job, folder: Path) -> None:
-    """The job ends well, with its last step published, and leaves nothing unfinished."""
+    """Finish the job. Assert that it succeeds, commits its last step and leaves nothing incomplete."""
     assert job.finish(LONG_S) == 0
-    last = newest_saved(job, 1 << 30)  # one rank may have been let go a step later than the others
+    last = newest_saved(job, 1 << 30)  # one rank may have been released a step after the others
     assert max(published(folder)) == last, (published(folder), last)
     assert [name for name in unfinished(folder) if not is_later(name, last)] == []
     verified(folder)
 
 
 def is_later(name: str, step: int) -> bool:
-    """Whether this is the folder of a save that not all ranks have come to."""
+    """Whether `name` is an incomplete checkpoint of a step later than `step`."""
     return ".saving-" in name and int(name[5:].partition(".")[0]) > step
 
 
@@ -113,7 +113,7 @@ def is_later(name: str, step: int) -> bool:
 
 
 def wait_full(job: Job, disk: Path) -> str:
-    """Wait for a new line about a full disk, and keep the disk full meanwhile: what is pruned would make room."""
+    """Wait for a new ENOSPC log line. Keep refilling the disk, because pruning frees space."""
     since = stamp(job)
 
     def full() -> str:
@@ -126,8 +126,8 @@ def wait_full(job: Job, disk: Path) -> str:
     return job.wait_for(full, "a new line about a full disk")
 
 
-def test_a_full_disk_and_one_that_is_read_only(disk: Path, launch: Callable[..., Job]) -> None:
-    """Training goes on, the log names paths and sizes, and once it is over saves are published again."""
+def test_training_continues_on_a_full_or_read_only_disk(disk: Path, launch: Callable[..., Job]) -> None:
+    """The log names paths and sizes, and checkpoints are committed again once the disk recovers."""
     job = train(launch, disk, "train_and_save(patience_s=0.2)", most_recent_k=2, save_timeout=20)
     wait_reached(job, disk, 2 * INTERVAL)
     before = stamp(job)
@@ -135,7 +135,7 @@ def test_a_full_disk_and_one_that_is_read_only(disk: Path, launch: Callable[...,
     assert f"{disk}/iter_" in said, said
     assert "bytes are to be written" in said, said
     assert "were free when this began" in said, said
-    wait_full(job, disk)  # what was written before is published by now
+    wait_full(job, disk)  # earlier checkpoints are committed by now
     newest = max(published(disk))
     verified(disk)
     wait_full(job, disk)
@@ -153,8 +153,8 @@ def test_a_full_disk_and_one_that_is_read_only(disk: Path, launch: Callable[...,
     finished(job, disk)
 
 
-def test_a_frozen_file_system(memory: Path, launch: Callable[..., Job]) -> None:
-    """The writer of one rank and the depot stand still, longer than save_timeout."""
+def test_training_continues_on_a_stalled_file_system(memory: Path, launch: Callable[..., Job]) -> None:
+    """One rank's writer and the checkpoint daemon are stopped for longer than save_timeout."""
     folder = memory / "saves"
     job = train(launch, folder, "train_and_save(patience_s=0.2)", save_timeout=2, on_busy="skip")
     wait_next(job, folder)  # on a busy machine the first saves may take longer than save_timeout
@@ -167,15 +167,15 @@ def test_a_frozen_file_system(memory: Path, launch: Callable[..., Job]) -> None:
     assert str(folder) in said, said
     wait_new(job, before, "save_failed", "both buffers are in use")
     job.wait_for(lambda: job.events("saved", rank=1)[-1].more["step"] > newest[-1] + 5 * INTERVAL, "training to go on")
-    assert published(folder) == newest, "nobody was there to publish it"
+    assert published(folder) == newest, "nothing can be committed while the daemon is stopped"
     os.kill(stuck[1], signal.SIGCONT)
     wait_next(job, folder)
     went_on(job)
     finished(job, folder)
 
 
-def test_the_end_does_not_wait_for_ever_for_a_depot(memory: Path, launch: Callable[..., Job]) -> None:
-    """Nobody publishes the last save: the job ends all the same, and the log says which step is lost."""
+def test_the_job_ends_despite_a_stopped_checkpoint_daemon(memory: Path, launch: Callable[..., Job]) -> None:
+    """The last checkpoint is never committed, and the log names the lost step."""
     folder = memory / "saves"
     job = train(launch, folder, "train_and_save(patience_s=0.2)", save_timeout=1, nproc=1)
     wait_next(job, folder)  # on a busy machine the first saves may take longer than save_timeout
@@ -194,8 +194,8 @@ def test_the_end_does_not_wait_for_ever_for_a_depot(memory: Path, launch: Callab
 # ---- the writer -----------------------------------------------------------------------------------------------
 
 
-def test_the_end_of_the_job_waits_for_a_save(launch: Callable[..., Job], tmp_path: Path) -> None:
-    """A slow writer: its rank is waited for, longer than completion_timeout, and the step is there before the end."""
+def test_the_job_waits_for_a_checkpoint_in_progress_before_it_ends(launch: Callable[..., Job], tmp_path: Path) -> None:
+    """The job waits for a slow writer beyond completion_timeout, and commits the step before it ends."""
     folder = tmp_path / "saves"
     job = train(launch, folder, STANDS, completion_timeout=2, save_timeout=60)
     wait_published(job, folder, 2 * INTERVAL)
@@ -212,7 +212,7 @@ def test_the_end_of_the_job_waits_for_a_save(launch: Callable[..., Job], tmp_pat
     finished(job, folder)
 
 
-def test_the_end_of_the_job_says_what_is_lost(memory: Path, launch: Callable[..., Job]) -> None:
+def test_a_checkpoint_lost_at_the_end_of_the_job_is_logged(memory: Path, launch: Callable[..., Job]) -> None:
     folder = memory / "saves"
     job = train(launch, folder, STANDS, save_timeout=2)
     over = f"step {2 * INTERVAL} (round 0)"  # on a busy machine it may take longer than save_timeout
@@ -228,9 +228,10 @@ def test_the_end_of_the_job_says_what_is_lost(memory: Path, launch: Callable[...
     verified(folder)
 
 
-def test_a_stopped_writer_makes_saves_skip(launch: Callable[..., Job], tmp_path: Path) -> None:
-    """Both images of a rank are in use: its saves are skipped, and told. What not all ranks have is deleted. Then a
-    rank is killed in the section `checkpointing`, which leaves nothing behind that looks like a hang later."""
+def test_a_stopped_writer_causes_skipped_checkpoints(launch: Callable[..., Job], tmp_path: Path) -> None:
+    """While both staging buffers of a rank are in use, its checkpoints are skipped and logged. Partial ones are
+    deleted. Then a rank is killed in the `checkpointing` section, which must not cause a false hang later.
+    """
     folder = tmp_path / "saves"
     source = """
     def fault(round, step):
@@ -267,8 +268,8 @@ def test_a_stopped_writer_makes_saves_skip(launch: Callable[..., Job], tmp_path:
     finished(job, folder)
 
 
-def test_waiting_for_a_slow_writer_is_no_hang(launch: Callable[..., Job], tmp_path: Path) -> None:
-    """Both images are in use, and training waits for one of them, longer than a hang may take."""
+def test_waiting_for_a_slow_writer_is_not_a_hang(launch: Callable[..., Job], tmp_path: Path) -> None:
+    """Both staging buffers are in use, and training waits for one for longer than the hang timeout."""
     folder = tmp_path / "saves"
     job = train(launch, folder, "train_and_save(patience_s=0.1)", on_busy="wait", save_timeout=30, **SLACK)
     wait_published(job, folder, INTERVAL)
@@ -283,11 +284,10 @@ def test_waiting_for_a_slow_writer_is_no_hang(launch: Callable[..., Job], tmp_pa
     verified(folder)
 
 
-def test_ranks_whose_disks_are_too_slow_at_different_times_save_all_the_same(
-    launch: Callable[..., Job], tmp_path: Path
-) -> None:
-    """Each disk takes every second save. If each rank went on with what the other has skipped, then after step 20 one
-    would take 30, 50, 70 and so on, the other one 40, 60, 80: none would be complete."""
+def test_checkpoints_complete_when_slow_disks_are_out_of_phase(launch: Callable[..., Job], tmp_path: Path) -> None:
+    """Each disk can write only every second checkpoint. Without coordination, one rank would write steps 30, 50, 70 and
+    the other 40, 60, 80, so no checkpoint would be complete.
+    """
     folder = tmp_path / "saves"
     source = """
     def fault(round, step):
@@ -301,7 +301,7 @@ def test_ranks_whose_disks_are_too_slow_at_different_times_save_all_the_same(
     job.wait_for(lambda: len([step for step in published(folder) if step > 20]) >= 3, "three saves after step 20")
     lines = [line["text"] for line in job.log("save_failed")]
     assert len(lines) >= 2
-    assert all("skipped: both buffers are in use" in line for line in lines), "what is given up is no news"
+    assert all("skipped: both buffers are in use" in line for line in lines), "abandoned checkpoints must not be logged"
     went_on(job)
     finished(job, folder)
 
@@ -309,8 +309,8 @@ def test_ranks_whose_disks_are_too_slow_at_different_times_save_all_the_same(
 # ---- resources ------------------------------------------------------------------------------------------------
 
 
-def test_a_hundred_saves_in_a_row(launch: Callable[..., Job], tmp_path: Path) -> None:
-    """What every process of the job holds does not grow with the number of saves."""
+def test_a_hundred_checkpoints_leak_no_resources(launch: Callable[..., Job], tmp_path: Path) -> None:
+    """Descriptors, threads and memory stay flat in every process of the job."""
     folder = tmp_path / "saves"
     job = train(launch, folder, "train_and_save(step_s=0)", most_recent_k=2)
     wait_reached(job, folder, 10 * INTERVAL)
@@ -324,12 +324,12 @@ def test_a_hundred_saves_in_a_row(launch: Callable[..., Job], tmp_path: Path) ->
         assert use.descriptors <= before[pid].descriptors + 4, told
         assert use.threads <= before[pid].threads + 2, told
         assert use.memory_mb <= before[pid].memory_mb + 8, told
-    assert sum("checkpoint_io" in mine[pid] for pid in after) == 3, "two writers and a depot of ten saves ago"
+    assert sum("checkpoint_io" in mine[pid] for pid in after) == 3, "the writers and the daemon must be the originals"
     went_on(job)
     finished(job, folder)
 
 
-def test_three_thousand_tensors_and_few_descriptors(launch: Callable[..., Job], tmp_path: Path) -> None:
+def test_three_thousand_tensors_fit_a_low_descriptor_limit(launch: Callable[..., Job], tmp_path: Path) -> None:
     folder = tmp_path / "saves"
     source = "import resource\nresource.setrlimit(resource.RLIMIT_NOFILE, (1024, 1024))\ntrain_and_save(step_s=0)"
     job = train(launch, folder, source, env={"FAULTS_STATE": "3000x16"}, most_recent_k=2, respawn=True)

@@ -1,4 +1,4 @@
-"""Saves that are broken at every point of their way, and what is resumed from afterwards."""
+"""Processes are killed at every stage of a checkpoint, and the job must resume correctly."""
 
 import json
 import os
@@ -14,7 +14,7 @@ from .harness import PERDURE, Event, Job
 INTERVAL = 10
 SOURCE = "from saving_kit import train_and_save\n"
 KIT: dict[str, object] = {"nproc": 2, "save_interval": INTERVAL, "on_busy": "wait", "respawn": False}
-"""In most of these jobs no rank dies, so no process that imports torch is kept ready to take its place."""
+"""Respawn is off because most of these jobs lose no rank, which saves importing torch for a replacement."""
 QUIET = {"PYTHONWARNINGS": "ignore", "RES_OPTIONS": "use-vc"}
 LONG_S = 180.0
 
@@ -25,7 +25,7 @@ def train(launch: Callable[..., Job], folder: Path, source: str = "train_and_sav
 
 
 def resumes(job: Job) -> dict[int, list[Event]]:
-    """round -> what its ranks told of the state that they had back."""
+    """Return the `resumed` events by round."""
     found: dict[int, list[Event]] = {}
     for each in job.events("resumed"):
         found.setdefault(each.round, []).append(each)
@@ -33,7 +33,7 @@ def resumes(job: Job) -> dict[int, list[Event]]:
 
 
 def newest_saved(job: Job, before_round: int) -> int:
-    """The newest step that all ranks of one round had given to their writers, in the rounds before this one."""
+    """Return the newest step that all ranks of one round before `before_round` passed to their writers."""
     ranks: dict[tuple[int, int], set[int]] = {}
     for each in job.events("saved"):
         if each.round < before_round:
@@ -42,7 +42,7 @@ def newest_saved(job: Job, before_round: int) -> int:
 
 
 def assert_good(job: Job) -> None:
-    """Every resume was the same step on all ranks, to the bit, and at most one interval old."""
+    """Assert that in each round all ranks restored the same step, bit-exact and at most one interval old."""
     for index, told in resumes(job).items():
         assert len({each.more["step"] for each in told}) == 1, told
         assert [each.more["wrong"] for each in told] == [""] * len(told)
@@ -59,7 +59,7 @@ def wait_published(job: Job, folder: Path, step: int, deadline_s: float = LONG_S
 
 
 def wait_reached(job: Job, folder: Path, step: int) -> None:
-    """Where old saves are deleted, a step may come and go between two looks."""
+    """Wait for the commit of `step` or a later one, because pruning may delete a step between two polls."""
 
     def reached() -> bool:
         return any(int(each.name[5:]) >= step for each in folder.glob("iter_???????"))
@@ -68,7 +68,7 @@ def wait_reached(job: Job, folder: Path, step: int) -> None:
 
 
 Kill = tuple[str, str, tuple[str, ...], bool, str]
-"""The program, its file operation, parts of the path (of what is renamed, or what to), and who is killed."""
+"""Program, audit event, substrings of the path, whether to match a rename's destination, and the kill's target."""
 
 WRITER: dict[str, Kill] = {
     "folder is made": ("writer", "os.mkdir", ("saving",), False, "itself"),
@@ -97,7 +97,7 @@ DEPOT: dict[str, Kill] = {
 
 
 def injected(folder: Path, kills: dict[str, Kill]) -> dict[str, str]:
-    """The environment in which these kills happen to the first job of a test."""
+    """Return the environment that injects `kills` into the test's first job."""
     plan: list[dict[str, Any]] = []
     for name, (program, event, parts, to, victim) in kills.items():
         after = plan[-1]["name"] if plan else ""
@@ -125,8 +125,8 @@ def wait_kill(job: Job, name: str) -> None:
 
 
 @pytest.mark.timeout(300)
-def test_killed_while_shards_are_written(launch: Callable[..., Job], tmp_path: Path) -> None:
-    """The writer, its rank, or all ranks at once, at nine points of a shard's way to the disk."""
+def test_kills_while_shards_are_written(launch: Callable[..., Job], tmp_path: Path) -> None:
+    """The writer, its rank or all ranks are killed at nine points of writing a shard."""
     job = train(launch, tmp_path / "saves", env=injected(tmp_path, WRITER), most_recent_k=2, respawn=True)
     for name in WRITER:
         wait_kill(job, name)
@@ -139,8 +139,8 @@ def test_killed_while_shards_are_written(launch: Callable[..., Job], tmp_path: P
 
 
 @pytest.mark.timeout(300)
-def test_killed_while_a_save_is_published(launch: Callable[..., Job], tmp_path: Path) -> None:
-    """The depot or the controller, at eleven points from the last shard to the deletion of an old save."""
+def test_kills_while_a_checkpoint_is_committed(launch: Callable[..., Job], tmp_path: Path) -> None:
+    """The checkpoint daemon or the controller is killed at eleven points, from the last shard to pruning."""
     env = injected(tmp_path, DEPOT)
     job = train(launch, tmp_path / "saves", env=env, most_recent_k=2, nodes=("n0", "n1"), nproc=1)
     for name, each in DEPOT.items():
@@ -151,6 +151,6 @@ def test_killed_while_a_save_is_published(launch: Callable[..., Job], tmp_path: 
             job.start_controller()
     since = newest_saved(job, 1 << 30)
     wait_reached(job, tmp_path / "saves", since + 2 * INTERVAL)
-    assert list(job.rounds()) == [0], "training has not noticed"
+    assert list(job.rounds()) == [0], "training was restarted"
     assert job.finish(LONG_S) == 0
     verified(tmp_path / "saves")

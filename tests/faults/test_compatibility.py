@@ -1,4 +1,4 @@
-"""A torch or Python that perdure's patches do not fit is named in the log and by the doctor."""
+"""The log and `perdure doctor` report a torch or Python version that is incompatible with perdure's patches."""
 
 import dis
 import os

@@ -1,4 +1,4 @@
-"""The controller dies, stands still, or stays away, in every phase of a job: training goes on untouched."""
+"""The controller is killed, suspended or absent in each phase of a job, and training is not affected."""
 
 import os
 import signal
@@ -30,7 +30,7 @@ from .harness import PERDURE, Job
 TWO = {"nodes": ("n0", "n1"), "nproc": 2}
 
 
-def test_while_running_nothing_changes_and_the_next_fault_is_handled(launch: Callable[..., Job]) -> None:
+def test_a_crash_while_running_changes_nothing_and_the_next_fault_is_handled(launch: Callable[..., Job]) -> None:
     job = launch(**TWO)
     before = job.wait_round(0)
     crash_controller(job, "running")
@@ -59,7 +59,7 @@ def test_a_fault_while_there_is_no_controller_is_handled_by_the_next(launch: Cal
     assert "SIGKILL" in job.wait_log("recovered")["text"]
 
 
-def test_while_forming(launch: Callable[..., Job]) -> None:
+def test_controller_crash_while_forming(launch: Callable[..., Job]) -> None:
     job = launch("if os.environ['PERDURE_NODE'] == 'n1':\n    wait_said('come')\nrun()\n", **TWO)
     job.wait_log("agent", "n0 joined")
     job.wait_log("agent", "n1 joined")
@@ -70,8 +70,8 @@ def test_while_forming(launch: Callable[..., Job]) -> None:
     job.assert_rounds(1)
 
 
-def test_while_aborting(launch: Callable[..., Job]) -> None:
-    """One rank takes its time to leave the round."""
+def test_controller_crash_while_aborting(launch: Callable[..., Job]) -> None:
+    """One rank is slow to leave the round."""
     job = launch(
         """
         def fault(round, step):
@@ -95,8 +95,8 @@ def test_while_aborting(launch: Callable[..., Job]) -> None:
     assert "not timed because of a controller failover" in job.wait_log("recovered")["text"]
 
 
-def test_with_its_machine_and_the_fault_that_was_not_synced(launch: Callable[..., Job]) -> None:
-    """Ranks are interrupted before the journal has the fault on the disk. The next controller hears of it again."""
+def test_a_fault_lost_from_the_unsynced_journal_is_reported_again(launch: Callable[..., Job]) -> None:
+    """Ranks are interrupted before the fault is synced. Truncating the journal simulates a machine crash."""
     here = Path(__file__).parent
     job = launch(
         """
@@ -126,8 +126,8 @@ def test_with_its_machine_and_the_fault_that_was_not_synced(launch: Callable[...
     assert "ValueError" in job.wait_log("recovered")["text"]
 
 
-def test_while_planning(launch: Callable[..., Job]) -> None:
-    """The new process of a dead rank takes its time to come to the gate."""
+def test_controller_crash_while_planning(launch: Callable[..., Job]) -> None:
+    """The replacement of a dead rank is slow to reach the restart barrier."""
     job = launch(STARTED + "if os.environ['PERDURE_GENERATION'] == '2':\n    wait_said('come')\nrun()\n", **TWO)
     before = job.wait_round(0)
     job.kill(before[1])
@@ -141,7 +141,7 @@ def test_while_planning(launch: Callable[..., Job]) -> None:
     job.assert_rounds(2)
 
 
-def test_while_completing(launch: Callable[..., Job]) -> None:
+def test_controller_crash_while_completing(launch: Callable[..., Job]) -> None:
     job = launch(
         "def leave(round):\n    tell('leaving', round)\n    if round.rank == 0:\n        wait_said('leave', round)\n"
         "run(leave=leave)\n",
@@ -158,8 +158,8 @@ def test_while_completing(launch: Callable[..., Job]) -> None:
     job.assert_rounds(1)
 
 
-def test_after_the_release(launch: Callable[..., Job]) -> None:
-    """The function has returned everywhere, and the trainers still have something to do."""
+def test_controller_crash_after_the_release(launch: Callable[..., Job]) -> None:
+    """The function has returned on all ranks, but the scripts are still running."""
     job = launch("run()\nwait_said('exit')\ntell('exit')\n", **TWO)
     job.wait_round(0)
     job.say("release")
@@ -171,8 +171,8 @@ def test_after_the_release(launch: Callable[..., Job]) -> None:
     job.assert_rounds(1)
 
 
-def test_while_stopping(launch: Callable[..., Job]) -> None:
-    """The job was told to end, and a rank on each node holds it up."""
+def test_controller_crash_while_stopping(launch: Callable[..., Job]) -> None:
+    """The job has received SIGTERM, and one rank on each node delays the stop."""
     job = launch(
         """
         def fault(round, step):
@@ -194,7 +194,7 @@ def test_while_stopping(launch: Callable[..., Job]) -> None:
     assert job.wait_end() == 143
 
 
-def test_several_times_in_a_row(launch: Callable[..., Job]) -> None:
+def test_repeated_controller_crashes(launch: Callable[..., Job]) -> None:
     job = launch(**TWO)
     before = job.wait_round(0)
     for _ in range(3):
@@ -205,7 +205,7 @@ def test_several_times_in_a_row(launch: Callable[..., Job]) -> None:
     job.assert_rounds(1)
 
 
-def test_budgets_outlast_it(launch: Callable[..., Job]) -> None:
+def test_restart_budgets_survive_a_controller_crash(launch: Callable[..., Job]) -> None:
     job = launch(max_rank_faults=2, **TWO)
     for index in range(3):
         before = job.wait_round(index)
@@ -231,10 +231,10 @@ if "controller" in sys.orig_argv:
 
 
 @pytest.mark.parametrize("death", [signal.SIGKILL, signal.SIGALRM])
-def test_an_agents_own_controller_is_started_again(
+def test_an_agent_restarts_its_own_controller(
     launch: Callable[..., Job], tmp_path: Path, death: signal.Signals
 ) -> None:
-    """Killed, or ended by an exception that nobody catches."""
+    """The controller is killed, or exits with an uncaught exception."""
     (tmp_path / "sitecustomize.py").write_text(FAILS)
     job = launch(env={"PYTHONPATH": f"{Path(__file__).parent}{os.pathsep}{tmp_path}"})
     before = job.wait_round(0)
@@ -251,7 +251,7 @@ def test_an_agents_own_controller_is_started_again(
     job.assert_rounds(2)
 
 
-def test_a_stopped_controller_blames_nobody_when_it_goes_on(launch: Callable[..., Job]) -> None:
+def test_a_suspended_controller_reports_no_lost_agents_when_it_resumes(launch: Callable[..., Job]) -> None:
     job = launch(heartbeat_interval=0.5, heartbeat_timeout=3, **TWO)
     before = job.wait_round(0)
     wait_phase(job, "running")
@@ -269,7 +269,7 @@ def test_a_stopped_controller_blames_nobody_when_it_goes_on(launch: Callable[...
     assert not [x for x in job.log() if x["event"] in ("agent_lost", "node_lost")]
 
 
-def test_a_fault_while_the_controller_is_stopped_is_handled_when_it_goes_on(launch: Callable[..., Job]) -> None:
+def test_a_fault_during_a_controller_suspension_is_handled_afterwards(launch: Callable[..., Job]) -> None:
     job = launch(**TWO)
     before = job.wait_round(0)
     wait_phase(job, "running")
@@ -321,13 +321,13 @@ def test_without_a_controller_the_agents_end_the_job_in_time(launch: Callable[..
 
 @pytest.fixture
 def port() -> Iterator[int]:
-    """One that no other test gets while no controller listens on it."""
+    """Yield a port that stays reserved while no controller listens on it."""
     with closing(HeldPort()) as held:
         yield held.number
 
 
-def test_an_agent_starts_a_deputy_and_a_late_controller_stands_by(launch: Callable[..., Job], port: int) -> None:
-    """The deputy keeps settings and port, which the agents were not given; when it dies the late one leads."""
+def test_an_agent_starts_a_failover_controller_and_a_late_one_stands_by(launch: Callable[..., Job], port: int) -> None:
+    """The failover controller keeps the settings and port, which the agents lack. When it dies, the late one leads."""
     job = launch(nodes=("n0", "n1"), nproc=1, takeover_timeout=3, port=port, agent_options=())
     before = job.wait_round(0)
     wait_phase(job, "running")
@@ -343,7 +343,7 @@ def test_an_agent_starts_a_deputy_and_a_late_controller_stands_by(launch: Callab
     same_processes(before, job)
     assert job.finish() == 0
     job.assert_rounds(1)
-    assert not [line for line in job.log("settings") if " was " in line["text"]], "the deputy had other settings"
+    assert not [line for line in job.log("settings") if " was " in line["text"]], "settings changed on failover"
 
 
 def test_a_controller_that_comes_back_from_a_lost_machine_stands_by(launch: Callable[..., Job]) -> None:
@@ -352,7 +352,7 @@ def test_a_controller_that_comes_back_from_a_lost_machine_stands_by(launch: Call
     wait_phase(job, "running")
     assert job.controller is not None
     freeze(job.controller.pid)
-    (job.run_dir / "lock").unlink()  # as a file server does with the lock of a machine that it does not hear
+    (job.run_dir / "lock").unlink()  # as a file server drops an unreachable client's lock
     job.wait_for(lambda: job.endpoint()["incarnation"] == 2, "the deputy")
     wait_phase(job, "running")
     job.controller.send_signal(signal.SIGCONT)
@@ -362,7 +362,7 @@ def test_a_controller_that_comes_back_from_a_lost_machine_stands_by(launch: Call
     job.assert_rounds(1)
 
 
-def test_without_any_controller_from_the_start(launch: Callable[..., Job]) -> None:
+def test_agents_exit_if_no_controller_ever_starts(launch: Callable[..., Job]) -> None:
     job = launch(controller_timeout=2, heartbeat_timeout=1.5, prefixes={"controller": ["true"]}, **TWO)
     kill_controller(job)
     job.controller = None

@@ -1,4 +1,4 @@
-"""Ranks that die without a word, with and without somebody to take their place."""
+"""Ranks that die abruptly, with and without a replacement."""
 
 import os
 import secrets
@@ -16,7 +16,7 @@ from .processes import lives
 
 
 def started(job: Job, slot: str, generation: int = 1) -> Event:
-    """The start of a process, wherever it is now. Needs a script that begins with STARTED."""
+    """Wait until a process starts in `slot`. The script must begin with STARTED."""
     return job.wait_event("started", slot=slot, more={"generation": generation})
 
 
@@ -28,8 +28,8 @@ def reserve_slot(seats: Seats, nproc: int) -> str:
     return slot
 
 
-def test_a_reserve_takes_the_place_of_a_killed_rank(launch: Callable[..., Job]) -> None:
-    """Each rank in turn. The slot of the dead one has the next reserve."""
+def test_a_hot_spare_replaces_a_killed_rank(launch: Callable[..., Job]) -> None:
+    """Each rank is killed in turn. The process respawned in its slot becomes the next hot spare."""
     job = launch(nproc=4, active_world_size=3)
     taken: list[str] = []
     for rank in range(3):
@@ -54,8 +54,8 @@ def wait_reserve(job: Job, slot: str) -> None:
     job.wait_for(lambda: reserves(job) == {slot}, f"a process of {slot} at the gate")
 
 
-def test_without_a_reserve_the_slot_is_filled_again(launch: Callable[..., Job]) -> None:
-    """The first rank's, then the last one's."""
+def test_without_a_hot_spare_the_rank_is_respawned(launch: Callable[..., Job]) -> None:
+    """The first rank is killed, then the last."""
     job = launch(nproc=3)
     for index, rank in enumerate((0, 2)):
         before = job.wait_round(index)
@@ -69,7 +69,7 @@ def test_without_a_reserve_the_slot_is_filled_again(launch: Callable[..., Job]) 
 
 
 def test_without_respawn_the_world_shrinks(launch: Callable[..., Job]) -> None:
-    """By the first rank, then by the last one."""
+    """The first rank is killed, then the last."""
     job = launch(nproc=4, respawn=False)
     for index, rank in enumerate((0, 2)):
         before = job.wait_round(index)
@@ -81,7 +81,7 @@ def test_without_respawn_the_world_shrinks(launch: Callable[..., Job]) -> None:
     job.assert_rounds(3)
 
 
-def test_a_killed_reserve_disturbs_nobody_and_is_replaced(launch: Callable[..., Job]) -> None:
+def test_a_killed_hot_spare_is_replaced_without_a_restart(launch: Callable[..., Job]) -> None:
     job = launch(STARTED + "run()", nproc=3, active_world_size=2)
     before = job.wait_round(0)
     slot = reserve_slot(before, 3)
@@ -96,7 +96,7 @@ def test_a_killed_reserve_disturbs_nobody_and_is_replaced(launch: Callable[..., 
     job.assert_rounds(2)
 
 
-def test_when_the_reserves_are_used_up_the_world_shrinks_and_then_the_job_ends(launch: Callable[..., Job]) -> None:
+def test_without_hot_spares_left_the_world_shrinks_and_then_the_job_ends(launch: Callable[..., Job]) -> None:
     job = launch(nproc=4, active_world_size=3, min_world_size=2, respawn=False)
     worlds: list[int] = []
     for index in range(3):
@@ -112,10 +112,10 @@ def test_when_the_reserves_are_used_up_the_world_shrinks_and_then_the_job_ends(l
     assert "min_world_size" in job.reason()
 
 
-def test_two_ranks_killed_at_once_make_one_round(launch: Callable[..., Job]) -> None:
+def test_two_ranks_killed_at_once_cause_one_restart(launch: Callable[..., Job]) -> None:
     job = launch(nproc=4)
     before = job.wait_round(0)
-    freeze(before[3].pid)  # or it may be in the next round before its turn comes
+    freeze(before[3].pid)  # otherwise it may enter the next round before it is killed
     for rank in (1, 3):
         job.kill(before[rank])
     after = job.wait_round(1)
@@ -125,11 +125,11 @@ def test_two_ranks_killed_at_once_make_one_round(launch: Callable[..., Job]) -> 
     assert job.wait_log("recovered")["faults"] == 2
 
 
-def test_when_all_ranks_are_killed_new_ones_go_on(launch: Callable[..., Job]) -> None:
+def test_the_job_continues_after_all_ranks_are_killed(launch: Callable[..., Job]) -> None:
     job = launch(nproc=3)
     before = job.wait_round(0)
     for each in before.values():
-        freeze(each.pid)  # or the last may be in the next round before its turn comes
+        freeze(each.pid)  # otherwise it may enter the next round before it is killed
     for each in before.values():
         os.kill(each.pid, signal.SIGKILL)
     after = job.wait_round(1)
@@ -140,7 +140,7 @@ def test_when_all_ranks_are_killed_new_ones_go_on(launch: Callable[..., Job]) ->
     assert job.wait_log("recovered")["faults"] == 3
 
 
-def test_the_last_words_on_stderr_are_in_the_report(launch: Callable[..., Job]) -> None:
+def test_the_fault_report_includes_the_stderr_tail(launch: Callable[..., Job]) -> None:
     job = launch("""
         def fault(round, step):
             if (round.index, round.rank, step) == (0, 1, 5):
@@ -159,7 +159,7 @@ def test_the_last_words_on_stderr_are_in_the_report(launch: Callable[..., Job]) 
 
 @pytest.fixture
 def small_group() -> Iterator[Path]:
-    """A memory cgroup of 700 MB: enough for a job, its controller and its fork server, but not for a glutton."""
+    """Yield a 700 MB memory cgroup: enough for a job with its controller and fork server, but not for a leak."""
     file = count_file(1)
     if file is None:
         pytest.skip("this machine shows no OOM counts")
@@ -174,7 +174,7 @@ def small_group() -> Iterator[Path]:
     folder.rmdir()
 
 
-def test_an_out_of_memory_kill_is_told_from_sigkill(launch: Callable[..., Job], small_group: Path) -> None:
+def test_an_oom_kill_is_distinguished_from_sigkill(launch: Callable[..., Job], small_group: Path) -> None:
     join = f'echo $$ > {small_group}/cgroup.procs && exec "$@"'
     job = launch(
         """
@@ -196,11 +196,11 @@ def test_an_out_of_memory_kill_is_told_from_sigkill(launch: Callable[..., Job], 
     assert job.finish() == 0
     first, second = job.log("recovered")
     assert (first["rank"], first["kind"]) == (1, "oom")
-    assert (second["rank"], second["kind"]) == (2, "signal"), "a plain SIGKILL after it is none"
+    assert (second["rank"], second["kind"]) == (2, "signal"), "a later plain SIGKILL is not an OOM kill"
 
 
-def test_what_a_killed_rank_had_started_dies_with_it(launch: Callable[..., Job]) -> None:
-    """A child in its session, and one that forked twice into a session of its own."""
+def test_the_descendants_of_a_killed_rank_are_killed(launch: Callable[..., Job]) -> None:
+    """One child is in the rank's session. The other has daemonised into its own."""
     job = launch("""
         import subprocess
         from pathlib import Path
@@ -222,7 +222,7 @@ def test_what_a_killed_rank_had_started_dies_with_it(launch: Callable[..., Job])
     assert job.finish() == 0
 
 
-def test_a_signal_that_the_rank_dies_of_is_named(launch: Callable[..., Job]) -> None:
+def test_the_fatal_signal_is_logged(launch: Callable[..., Job]) -> None:
     job = launch(nproc=2)
     before = job.wait_round(0)
     job.kill(before[0], signal.SIGSEGV)

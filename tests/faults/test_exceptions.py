@@ -1,11 +1,11 @@
-"""The training function raises: in one rank, in all, at different moments, before the first step."""
+"""The training function raises: on one rank, on all, at different times, or before the first step."""
 
 from collections.abc import Callable
 
 from .harness import Job
 
 
-def test_one_rank(launch: Callable[..., Job]) -> None:
+def test_an_exception_on_one_rank_restarts_in_process(launch: Callable[..., Job]) -> None:
     job = launch(
         """
         def fault(round, step):
@@ -26,7 +26,7 @@ def test_one_rank(launch: Callable[..., Job]) -> None:
     assert "Traceback" in job.log("fault")[0]["detail"]
 
 
-def test_all_ranks_at_once_make_one_round(launch: Callable[..., Job]) -> None:
+def test_exceptions_on_all_ranks_cause_one_restart(launch: Callable[..., Job]) -> None:
     job = launch(
         """
         def fault(round, step):
@@ -42,8 +42,8 @@ def test_all_ranks_at_once_make_one_round(launch: Callable[..., Job]) -> None:
     job.assert_rounds(2)
 
 
-def test_two_ranks_at_different_moments_make_one_round(launch: Callable[..., Job]) -> None:
-    """The second one fails while the first one's round is being left: its clean-up raises."""
+def test_exceptions_at_different_times_cause_one_restart(launch: Callable[..., Job]) -> None:
+    """The second rank raises in its cleanup code while the round is being aborted."""
     job = launch(
         """
         def fault(round, step):
@@ -71,11 +71,11 @@ def test_two_ranks_at_different_moments_make_one_round(launch: Callable[..., Job
     assert job.events("second", round=0, rank=2)
     job.assert_rounds(2)
     story = job.wait_log("recovered")
-    assert (story["rank"], story["faults"]) == (0, 1), "what a rank raises because it is interrupted is no fault"
+    assert (story["rank"], story["faults"]) == (0, 1), "an exception caused by the interrupt is not a fault"
 
 
-def test_same_fault_seen_by_four_reporters_makes_one_round(launch: Callable[..., Job]) -> None:
-    """Rank 0, which hosts the store, dies inside a collective: its agent and three peers report it, none is blamed."""
+def test_one_fault_with_four_reporters_causes_one_restart(launch: Callable[..., Job]) -> None:
+    """Rank 0, which hosts the store, dies in a collective. Its agent and three peers report it; no peer is at fault."""
     job = launch(
         """
         def fault(round, step):
@@ -111,7 +111,7 @@ def test_import_error_before_the_first_step_is_not_retried(launch: Callable[...,
 
 
 def test_import_error_of_the_script_itself_is_not_retried(launch: Callable[..., Job]) -> None:
-    """The process dies before it has ever reached the gate."""
+    """The process dies before it reaches the restart barrier."""
     job = launch("import no_such_module_anywhere\nrun()\n", respawn=False)
     assert job.wait_end() == 1
     assert job.rounds() == {}
@@ -119,7 +119,7 @@ def test_import_error_of_the_script_itself_is_not_retried(launch: Callable[..., 
     assert "not retried" in job.reason()
 
 
-def test_what_fsdp_leaves_of_earlier_rounds_kills_no_child_and_does_not_pile_up(launch: Callable[..., Job]) -> None:
+def test_fsdp_groups_of_earlier_rounds_neither_crash_a_child_nor_accumulate(launch: Callable[..., Job]) -> None:
     job = launch(
         """
         import gc, weakref, torch

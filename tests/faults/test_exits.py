@@ -1,4 +1,4 @@
-"""Ranks that leave by themselves: with every code, in the function and before they ever reached it."""
+"""Ranks that exit by themselves, with various codes, before, in and after the training function."""
 
 from collections.abc import Callable
 
@@ -7,11 +7,11 @@ import pytest
 from .harness import Job
 
 LEAVING = {"sys.exit(0)": 0, "sys.exit(3)": 3, "os._exit(0)": 0, "os._exit(3)": 3, "sys.exit('no more')": 1}
-"""With the codes that come of it."""
+"""Statement -> its exit code."""
 
 
-def test_leaving_the_function_while_others_run_is_a_fault(launch: Callable[..., Job]) -> None:
-    """In each way, in a round of its own."""
+def test_exiting_in_the_function_while_others_run_is_a_fault(launch: Callable[..., Job]) -> None:
+    """Each round uses a different statement from LEAVING."""
     job = launch(f"""
         LEAVING = {list(LEAVING)}
         def fault(round, step):
@@ -32,7 +32,7 @@ def test_leaving_the_function_while_others_run_is_a_fault(launch: Callable[..., 
 
 
 @pytest.mark.parametrize("code", [16, 17, 75])
-def test_codes_of_policy_end_the_job_and_are_its_own(launch: Callable[..., Job], code: int) -> None:
+def test_a_policy_exit_code_ends_the_job_with_that_code(launch: Callable[..., Job], code: int) -> None:
     job = launch(
         f"""
         def fault(round, step):
@@ -47,8 +47,8 @@ def test_codes_of_policy_end_the_job_and_are_its_own(launch: Callable[..., Job],
     assert f"code {code}" in job.reason()
 
 
-def test_a_code_of_policy_counts_though_a_reserve_takes_over_at_once(launch: Callable[..., Job]) -> None:
-    """It says no last words, so that its death is known before its code."""
+def test_a_policy_exit_code_counts_even_if_a_hot_spare_takes_over_first(launch: Callable[..., Job]) -> None:
+    """`os._exit` sends no exit notice, so the death is detected before the exit code is known."""
     job = launch(
         """
         def fault(round, step):
@@ -81,8 +81,8 @@ def test_a_rank_that_exits_before_it_checks_in_is_named(launch: Callable[..., Jo
     assert "the licence server is away" in text
 
 
-def test_a_rank_that_hangs_while_it_exits_before_it_checks_in_is_named_and_ended(launch: Callable[..., Job]) -> None:
-    """Long before `startup_timeout`, and what it starts with its environment does not speak for it."""
+def test_a_rank_that_hangs_at_exit_before_it_checks_in_is_reported_and_killed(launch: Callable[..., Job]) -> None:
+    """This happens long before `startup_timeout`. The exit code of the rank's child is not taken for the rank's."""
     job = launch(
         """
         import subprocess, threading
@@ -122,7 +122,7 @@ def test_a_rank_that_is_killed_before_it_checks_in_is_started_again(launch: Call
 
 
 def test_a_slot_whose_processes_never_check_in_stays_empty(launch: Callable[..., Job]) -> None:
-    """The other ranks start without it: they are enough for min_world_size."""
+    """The other ranks start without it, because they satisfy min_world_size."""
     job = launch("""
         if os.environ["PERDURE_SLOT"] == "n0/1":
             os.kill(os.getpid(), signal.SIGKILL)
@@ -134,7 +134,7 @@ def test_a_slot_whose_processes_never_check_in_stays_empty(launch: Callable[...,
     assert "n0/1 stays empty" in job.wait_log("slot_empty")["text"]
 
 
-def test_exit_codes_after_the_function_are_the_job_s(launch: Callable[..., Job]) -> None:
+def test_an_exit_code_after_the_function_becomes_the_jobs_code(launch: Callable[..., Job]) -> None:
     job = launch(
         """
         run()
@@ -148,7 +148,7 @@ def test_exit_codes_after_the_function_are_the_job_s(launch: Callable[..., Job])
     assert "code 5" in job.reason()
 
 
-def test_a_death_after_the_function_is_no_fault_and_no_success(launch: Callable[..., Job]) -> None:
+def test_a_death_after_the_function_fails_the_job_without_a_restart(launch: Callable[..., Job]) -> None:
     job = launch(
         """
         run()
@@ -163,14 +163,14 @@ def test_a_death_after_the_function_is_no_fault_and_no_success(launch: Callable[
     assert len(job.events("left")) == 3
 
 
-def test_scripts_that_never_call_a_resilient_function_end_as_they_end(launch: Callable[..., Job]) -> None:
+def test_a_script_that_never_calls_a_resilient_function_exits_normally(launch: Callable[..., Job]) -> None:
     job = launch("tell('left')", nproc=2, respawn=False)
     assert job.wait_end() == 0
     assert len(job.events("left")) == 2
 
 
-def test_a_rank_that_leaves_and_never_gets_out_is_killed(launch: Callable[..., Job]) -> None:
-    """It hangs in its exit handlers, as libraries like to do."""
+def test_a_rank_that_hangs_while_exiting_is_killed(launch: Callable[..., Job]) -> None:
+    """The rank hangs in an atexit handler, as some libraries do."""
     job = launch(
         """
         import atexit
@@ -217,7 +217,7 @@ match os.environ["PERDURE_SLOT"]:
 
 
 def test_an_interpreter_that_does_not_exit_is_killed_and_the_job_keeps_its_code(launch: Callable[..., Job]) -> None:
-    """A handler, a thread, a child that ignores SIGTERM: each is named, and none keeps a completed job alive."""
+    """An atexit handler, a thread and a child that ignores SIGTERM are each logged, and none keeps the job alive."""
     job = launch(HANGING_EXITS, exit_timeout=3)
     job.wait_round(0)
     assert job.finish() == 0
@@ -231,14 +231,14 @@ def test_an_interpreter_that_does_not_exit_is_killed_and_the_job_keeps_its_code(
     assert killed == {"n0/0", "n0/1", "n0/2"}
 
 
-def test_an_error_after_the_function_counts_though_the_exit_hangs(launch: Callable[..., Job]) -> None:
+def test_an_error_after_the_function_counts_even_if_the_exit_hangs(launch: Callable[..., Job]) -> None:
     job = launch(HANGING_EXITS, nproc=4, exit_timeout=2, respawn=False)
     job.wait_round(0)
     assert job.finish() == 1
     assert "exited with code 1 afterwards" in job.reason()
 
 
-def test_a_code_that_was_asked_for_after_the_function_counts_though_the_exit_hangs(launch: Callable[..., Job]) -> None:
+def test_an_exit_code_after_the_function_counts_even_if_the_exit_hangs(launch: Callable[..., Job]) -> None:
     job = launch(HANGING_EXITS.replace("n0/4", "n0/0", 1).replace("n0/0", "none", 1), nproc=1, exit_timeout=2)
     job.wait_round(0)
     assert job.finish() == 7

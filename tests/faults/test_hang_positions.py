@@ -1,4 +1,4 @@
-"""Who holds up a round, and in which line: told for each way to hang, before anything is broken up."""
+"""For each way to hang, the log names the hung rank and its source line before the round is aborted."""
 
 import os
 import signal
@@ -14,19 +14,19 @@ TRAINER = Path(__file__).with_name("hanging.py")
 
 
 def lines_of_hangs() -> dict[str, int]:
-    """By way to hang, the number of the line in which the trainer does."""
+    """Map each way to hang to its line number in the trainer."""
     found: dict[str, int] = {}
     lines = TRAINER.read_text().splitlines()
     ways = lines[lines.index("WAYS: tuple[Callable[[perdure.Round, State], None], ...] = (") + 1 :]
     names = [line.strip(" ,") for line in ways[: ways.index(")")]]
     marked = [number for number, line in enumerate(lines, 1) if line.endswith("# HANGS")]
-    assert len(marked) == len(names), "each way has its line, and they are in order"
+    assert len(marked) == len(names), "each way needs exactly one marked line, in order"
     found.update(zip(names, marked, strict=True))
     return found
 
 
 def release(job: Job, way: str, who: Event) -> None:
-    """End what no interrupt ends at once."""
+    """Unblock the hangs that an interrupt cannot end at once."""
     match way:
         case "is_in_c_with_the_interpreters_lock":
             (job.folder / "release-c").write_bytes(b"x")
@@ -64,11 +64,11 @@ def test_the_rank_and_its_line_are_named_in_each_hang(launch: Callable[..., Job]
         release(job, way, who)
         told[way], expected[way] = (said["rank"], said["place"]), (rank, f"{TRAINER}:{line}")
         assert " wait" in said["text"]
-    if find_spy() is None:  # who is stopped can tell nothing of itself
+    if find_spy() is None:  # a stopped process cannot report its own stack
         expected["is_stopped"] = (expected["is_stopped"][0], "")
     assert told == expected
     assert job.finish() == 0
     assert [line["event"] for line in job.log() if line["level"] == "error"] == ["hang"] * len(expected), (
-        "victims are no errors"
+        "waiting ranks must not be logged as errors"
     )
     assert "(most recent call first):\n  File" not in job.output()

@@ -1,4 +1,4 @@
-"""Ranks that do not move any more: frozen, in a loop, in C; and their peers, who wait for them and are not to blame."""
+"""Ranks that hang (stopped, in a loop, or in C), and their waiting peers, which are not the root cause."""
 
 import os
 import signal
@@ -18,7 +18,7 @@ def lock(library):
 
 
 def detection_s(job: Job, at: float, index: int = 1) -> float:
-    """Seconds from the fault to the first rank that is in the next round."""
+    """Return the seconds from the fault at time `at` until the first rank enters round `index`."""
     return min(each.at for each in job.wait_round(index).values()) - at
 
 
@@ -39,8 +39,8 @@ def test_a_frozen_rank_is_killed_and_replaced(launch: Callable[..., Job]) -> Non
     assert ["hard_timeout=2" in line["text"] for line in job.log("killed")] == [True, True]
 
 
-def test_a_rank_that_was_frozen_and_goes_on_is_kept(launch: Callable[..., Job]) -> None:
-    """Between soft_timeout and hard_timeout: its round is lost, its process is not."""
+def test_a_frozen_rank_that_resumes_keeps_its_process(launch: Callable[..., Job]) -> None:
+    """The rank resumes between soft_timeout and hard_timeout, so the job restarts in process."""
     job = launch(soft_timeout=1, hard_timeout=15, respawn=False)
     before = job.wait_round(0)
     job.kill(before[1], signal.SIGSTOP)
@@ -52,8 +52,8 @@ def test_a_rank_that_was_frozen_and_goes_on_is_kept(launch: Callable[..., Job]) 
     job.assert_rounds(2)
 
 
-def test_a_machine_that_stood_still_blames_nobody(launch: Callable[..., Job]) -> None:
-    """`scontrol suspend`, or a paused virtual machine: everything is stopped for longer than hard_timeout."""
+def test_a_suspended_machine_causes_no_false_hang(launch: Callable[..., Job]) -> None:
+    """All processes stop for longer than hard_timeout, as with `scontrol suspend` or a paused virtual machine."""
     job = launch(**HANGS)
     before = job.wait_round(0)
     job.wait_log("running")
@@ -74,8 +74,8 @@ def test_a_machine_that_stood_still_blames_nobody(launch: Callable[..., Job]) ->
     assert {line["rank"] for line in job.log("fault")} == {1}
 
 
-def test_a_pause_suspends_judgement_and_ends(launch: Callable[..., Job]) -> None:
-    """In the pause the rank is silent for longer than hard_timeout; after another one it hangs."""
+def test_a_pause_suspends_hang_detection_until_it_expires(launch: Callable[..., Job]) -> None:
+    """The first pause lasts longer than hard_timeout. In the second one, the rank hangs."""
     job = launch(
         """
         def fault(round, step):
@@ -104,7 +104,7 @@ def test_a_pause_suspends_judgement_and_ends(launch: Callable[..., Job]) -> None
     assert job.wait_log("recovered")["rank"] == 1
 
 
-def test_a_python_livelock_is_left_in_place(launch: Callable[..., Job]) -> None:
+def test_a_python_livelock_is_recovered_in_process(launch: Callable[..., Job]) -> None:
     job = launch(
         """
         def fault(round, step):
@@ -128,8 +128,8 @@ def test_a_python_livelock_is_left_in_place(launch: Callable[..., Job]) -> None:
     assert 0.9 < detection_s(job, job.events("fault")[0].at) < 6.0
 
 
-def test_a_c_call_that_signals_end_is_left_in_place(launch: Callable[..., Job]) -> None:
-    """A read, a sleep, a lock of Python's: each in a round of its own."""
+def test_an_interruptible_c_call_is_recovered_in_process(launch: Callable[..., Job]) -> None:
+    """A read, a sleep and a Python lock, one per round."""
     job = launch(
         """
         import ctypes, threading
@@ -157,7 +157,7 @@ def test_a_c_call_that_signals_end_is_left_in_place(launch: Callable[..., Job]) 
 
 
 def test_a_c_call_that_never_returns_costs_only_its_process(launch: Callable[..., Job]) -> None:
-    """CDLL lets go of the GIL; PyDLL, in the second round, holds it, so that not even the runtime's own thread runs."""
+    """CDLL releases the GIL. PyDLL, in the second round, holds it, which also blocks the runtime's own thread."""
     job = launch(
         LOCK
         + """
@@ -179,7 +179,7 @@ run(fault)
     assert all("not executing Python" in line["text"] for line in killed)
     told = [line for line in job.log("kill") if "hard_timeout=2" in line["text"]]
     places = [(line["round"], line["rank"], line["slot"]) for line in told]
-    assert places == [(0, 1, "n0/1"), (1, 1, "n0/1")], "what an agent says is told with its place"
+    assert places == [(0, 1, "n0/1"), (1, 1, "n0/1")], "agent messages must carry round, rank and slot"
     lines = (job.folder / "train.py").read_text().splitlines()
     line = next(number for number, text in enumerate(lines, 1) if text.endswith("ends it"))
     stood = f"main thread was blocked at {job.folder}/train.py:{line} in lock"
@@ -203,7 +203,7 @@ def judge_peers(job: Job, before: Seats, after: Seats, dead: set[int]) -> None:
     assert (story["rank"], story["kind"], story["faults"]) == (1, "soft_hang", 1)
     assert set(fault_lines(job)) >= {1}
     killed = {line["rank"] for line in job.log("killed")}
-    assert killed == dead, "peers that wait in a collective are victims: nobody kills them"
+    assert killed == dead, "peers that wait in a collective must not be killed"
 
 
 def test_peers_in_a_collective_outlive_a_rank_in_a_livelock(launch: Callable[..., Job]) -> None:
@@ -219,7 +219,7 @@ def test_peers_in_a_collective_outlive_a_rank_that_hangs_in_c(launch: Callable[.
     judge_peers(job, job.wait_round(0), job.wait_round(1), {1})
 
 
-def test_a_swallowed_interrupt_is_named_and_comes_again(launch: Callable[..., Job]) -> None:
+def test_a_swallowed_interrupt_is_logged_and_repeated(launch: Callable[..., Job]) -> None:
     job = launch(
         """
         def stubborn():
@@ -250,8 +250,8 @@ def test_a_swallowed_interrupt_is_named_and_comes_again(launch: Callable[..., Jo
     assert "train.py:" in swallowed["text"]
 
 
-def test_a_rank_that_does_not_come_back_is_killed_at_the_barrier(launch: Callable[..., Job]) -> None:
-    """It moves and it pings, but it never leaves the round that is over: it swallows every interrupt."""
+def test_a_rank_that_never_reaches_the_restart_barrier_is_killed(launch: Callable[..., Job]) -> None:
+    """The rank keeps running and pinging, but swallows every interrupt and so never leaves the aborted round."""
     job = launch(
         """
         def fault(round, step):

@@ -1,4 +1,4 @@
-"""Whole jobs: many rounds, several functions, several jobs on one host, and the end of a reserve."""
+"""Whole jobs: many rounds, several functions, several jobs on one host, and the exit of unused hot spares."""
 
 import time
 from collections.abc import Callable
@@ -23,14 +23,14 @@ def fault(round, step):
 
 
 def measure(job: Job, index: int, processes: int) -> dict[str, Usage]:
-    """Of the job's processes, in a round in which all ranks stand still, and when the agent has so many descendants."""
+    """Return each process's resource usage in round `index`, once the agent has `processes` descendants."""
     seats = job.wait_round(index, "here", deadline_s=60)
     agent = job.agents["n0"].pid
     pids = {f"rank {rank}": each.pid for rank, each in seats.items()} | {"agent": agent}
     pids["controller"] = job.controller_pid()
 
     def settled() -> dict[str, Usage] | None:
-        """The last process may have been started, and not all that belongs to it be open."""
+        """Return the usage once descriptor counts are stable, because a new process may still be opening files."""
         looks: list[dict[str, Usage]] = []
         for _ in range(5):
             if len(descendants_of(agent)) != processes:
@@ -46,7 +46,7 @@ def measure(job: Job, index: int, processes: int) -> dict[str, Usage]:
 
 
 GIVEN_BACK = {"MALLOC_MMAP_THRESHOLD_": str(1 << 20)}
-"""What is large goes back to the system when it is freed. Left to itself, malloc keeps some MB after the first time."""
+"""Makes malloc return large blocks to the system. By default, it keeps several MB after the first free."""
 
 
 def assert_flat(before: dict[str, Usage], after: dict[str, Usage], grown_mb: float) -> None:
@@ -58,8 +58,8 @@ def assert_flat(before: dict[str, Usage], after: dict[str, Usage], grown_mb: flo
         assert now.memory_mb <= was.memory_mb + grown_mb, told
 
 
-def test_fifty_rounds_leave_nothing_in_ranks_agent_and_controller(launch: Callable[..., Job]) -> None:
-    lost = 'ballast = bytearray(b"x") * (8 << 20); raise ValueError("boom")'  # frames must not keep what they held
+def test_fifty_rounds_leak_nothing_in_ranks_agent_and_controller(launch: Callable[..., Job]) -> None:
+    lost = 'ballast = bytearray(b"x") * (8 << 20); raise ValueError("boom")'  # frames must release their locals
     source = MANY.replace("FAULT", lost) + "run(fault, gloo=True)\n"
     job = launch(source.replace("ROUNDS", "50"), nproc=2, respawn=False, env=GIVEN_BACK)
     before = job.wait_round(0)
@@ -71,7 +71,7 @@ def test_fifty_rounds_leave_nothing_in_ranks_agent_and_controller(launch: Callab
     assert job.log("recovered")[-1]["faults"] == 50
 
 
-def test_twenty_deaths_leave_nothing_in_agent_and_controller(launch: Callable[..., Job]) -> None:
+def test_twenty_deaths_leak_nothing_in_agent_and_controller(launch: Callable[..., Job]) -> None:
     source = MANY.replace("FAULT", "os.kill(os.getpid(), signal.SIGKILL)") + "run(fault)\n"
     job = launch(source.replace("ROUNDS", "20"), nproc=3, active_world_size=2)
     processes = 6  # three ranks, controller, guard, fork server
@@ -82,7 +82,7 @@ def test_twenty_deaths_leave_nothing_in_agent_and_controller(launch: Callable[..
 
 
 def test_two_resilient_functions_in_one_script(launch: Callable[..., Job]) -> None:
-    """Each with a fault; rounds go on counting. Who is started in the second one gets nothing from the first."""
+    """Each function has a fault, and round numbers continue. A process started during the second skips the first."""
     job = launch(
         """
         def first(round, step):
@@ -118,7 +118,7 @@ def test_two_resilient_functions_in_one_script(launch: Callable[..., Job]) -> No
     assert sorted(values) == ["None"] + ["first"] * 3 + ["second"] * 3
 
 
-def test_a_reserve_that_was_never_needed_ends_with_0(launch: Callable[..., Job]) -> None:
+def test_an_unused_hot_spare_exits_with_0(launch: Callable[..., Job]) -> None:
     job = launch(
         """
         import atexit

@@ -1,8 +1,8 @@
-"""The node-local tier in real jobs: what is resumed from it after a fault, and what happens when parts of it are gone.
+"""The node-local checkpoint tier in real jobs: resuming from it after a fault, also when parts of it are lost.
 
-Each trainer trains for a few steps in each round, then stands still (`saving_kit.stand`) until the test has seen what
-it waits for and makes the fault. In round 0 it stands after step 27: step 20 is on both tiers, step 25 only on the
-local one. Every later round goes on for seven steps, so that each resumes five steps further than the one before.
+In each round the trainer runs a few steps, then waits (`saving_kit.stand`) until the test injects a fault. In round 0
+it waits after step 27, so step 20 is on both tiers and step 25 only on the local tier. Every later round runs seven
+steps, so each round resumes five steps later than the previous one.
 """
 
 import os
@@ -26,7 +26,7 @@ QUIET = {"PYTHONWARNINGS": "ignore", "RES_OPTIONS": "use-vc"}
 QUIET_S = 0.05
 LOCAL_EVERY, DURABLE_EVERY = 5, 20
 FIRST = 25
-"""The newest step on the local tier when the first round stands still; each round after it adds LOCAL_EVERY."""
+"""The newest local step when round 0 waits. Each later round adds LOCAL_EVERY."""
 
 STANDS = """
 from saving_kit import stand, train_and_save
@@ -58,7 +58,7 @@ def train(launch: Callable[..., Job], folder: Path, source: str = STANDS, **opti
 
 
 def holders(job: Job, step: int) -> list[int]:
-    """On how many nodes each shard of the newest local save of this step is, by rank; empty if it is not complete."""
+    """Return the number of nodes that hold each rank's shard of `step`, or [] if the checkpoint is incomplete."""
     core = core_of(job)
     records = [r for r in core.state.saves.records.values() if r.step == step] if core is not None else []
     newest = max(records, key=lambda record: record.age, default=None)
@@ -68,7 +68,7 @@ def holders(job: Job, step: int) -> list[int]:
 
 
 def wait_kept(job: Job, step: int, copies: int = 1) -> None:
-    """Wait until each shard of this local save is on so many nodes. The journal is read when it grows no more."""
+    """Wait until each local shard of `step` is on `copies` nodes. Replay the journal only when it stops growing."""
     journal = job.run_dir / "journal"
     seen, since, is_read = -1, 0.0, False
 
@@ -91,7 +91,7 @@ def wait_published(job: Job, step: int) -> None:
 
 
 def assert_resumed(job: Job, index: int, step: int, *, local: bool = True) -> list[Event]:
-    """Wait for the round, and demand that all its ranks have the state of this step back, to the bit."""
+    """Wait for round `index` and assert that all its ranks restored exactly the state of `step`."""
     seats = job.wait_round(index, "resumed")
     told = list(seats.values())
     assert [each.more["wrong"] for each in told] == [""] * len(told), told
@@ -100,7 +100,7 @@ def assert_resumed(job: Job, index: int, step: int, *, local: bool = True) -> li
 
 
 def after(job: Job, before: Seats, index: int, dead: Iterable[int] = ()) -> Seats:
-    """The next round, in which everyone but the dead goes on in place."""
+    """Wait for round `index` and assert that all ranks except `dead` kept their processes."""
     seats = job.wait_round(index)
     gone = set(dead)
     assert job.survivors(before, seats, dead=gone) == len(before) - len(gone)
@@ -108,7 +108,7 @@ def after(job: Job, before: Seats, index: int, dead: Iterable[int] = ()) -> Seat
 
 
 def local_folder(folder: Path, node: str, step: int) -> Path:
-    """Of the newest save of this step there."""
+    """Return the directory of the newest local checkpoint of `step` on `node`."""
     return max((folder / "local" / node).glob(f"iter_{step:07d}.*"), key=lambda path: int(path.name.rpartition("-")[2]))
 
 
@@ -122,7 +122,7 @@ def steps_of(folder: Path, node: str) -> list[int]:
 
 
 def wait_steps(job: Job, folder: Path, node: str, steps: list[int]) -> None:
-    """Wait until this node has these steps, and nothing else, not even something that is being deleted."""
+    """Wait until `node` holds exactly these steps, with no deletion in progress."""
 
     def there() -> bool:
         return steps_of(folder, node) == steps and len(names_of(folder, node)) == len(steps)
@@ -131,7 +131,7 @@ def wait_steps(job: Job, folder: Path, node: str, steps: list[int]) -> None:
 
 
 def assert_tidy(folder: Path, nodes: Iterable[str]) -> None:
-    """After the end: on each node two saves at most, and nothing that somebody left half done."""
+    """Assert that each node holds at most two checkpoints and no partial files."""
     for node in nodes:
         root = folder / "local" / node
         assert len(names_of(folder, node)) <= 2, names_of(folder, node)
@@ -141,14 +141,14 @@ def assert_tidy(folder: Path, nodes: Iterable[str]) -> None:
 
 
 def lose(job: Job, folder: Path, node: str) -> None:
-    """A node is gone, and its local tier with it."""
+    """Kill a node and delete its local tier."""
     ranks = ranks_of(job, node)
     lose_node(job, node)
     wait_gone(job, ranks, 10)
     assert delete_tree(folder / "local" / node) == []  # its daemon may be removing its claim at the same time
 
 
-# ---- nothing but the tier ------------------------------------------------------------------------------------------
+# ---- damaged files ----
 
 
 def flip(path: Path) -> None:
@@ -169,11 +169,12 @@ DAMAGE: list[tuple[int, tuple[int, ...], str, Callable[[Path], None]]] = [
     (1, (1,), "__1.shard", Path.unlink),
     (0, (0,), "__0_0.distcp", Path.unlink),
 ]
-"""In each round: a rank, the nodes on which one of its files is damaged, that file, and what is done to it. The third
-is done to both copies of a step that is on the durable tier as well."""
+"""One entry per round: the rank, the nodes on which its file is damaged, the file, and the damage. The third entry
+damages both replicas of a step that is also on the durable tier.
+"""
 
 
-def test_resumes_from_the_newer_local_step_and_from_copies_of_what_is_damaged(
+def test_resume_uses_the_newer_local_step_and_replicas_of_damaged_shards(
     launch: Callable[..., Job], tmp_path: Path
 ) -> None:
     job = train(launch, tmp_path, replication=1, **THREE)
@@ -204,8 +205,8 @@ def test_resumes_from_the_newer_local_step_and_from_copies_of_what_is_damaged(
 # ---- nodes ---------------------------------------------------------------------------------------------------------
 
 
-def test_lost_nodes_cost_nothing_where_there_are_copies(launch: Callable[..., Job], tmp_path: Path) -> None:
-    """First the node of rank 1, then that of rank 0; a warm spare takes over, then one whose folder is empty."""
+def test_with_replicas_a_lost_node_loses_no_checkpoint(launch: Callable[..., Job], tmp_path: Path) -> None:
+    """Rank 1's node is lost and a hot spare takes over. Then rank 0's is replaced by a node with an empty tier."""
     job = train(launch, tmp_path, replication=1, active_world_size=2, **THREE)
     first = job.wait_round(0)
     assert of_node(first, "n2") == set()
@@ -215,7 +216,7 @@ def test_lost_nodes_cost_nothing_where_there_are_copies(launch: Callable[..., Jo
     assert of_node(second, "n2") == {1}
     assert_resumed(job, 1, FIRST)
     for node, rank in (("n0", 1), ("n2", 0)):
-        assert (local_folder(tmp_path, node, FIRST) / f"__{rank}.shard").exists(), "it was brought from the other node"
+        assert (local_folder(tmp_path, node, FIRST) / f"__{rank}.shard").exists(), "the shard must have been fetched"
 
     wait_kept(job, FIRST + 5, 2)
     job.start_agent("n1")
@@ -232,14 +233,14 @@ def test_lost_nodes_cost_nothing_where_there_are_copies(launch: Callable[..., Jo
     assert_resumed(job, 3, FIRST + 10)
     wait_kept(job, FIRST + 15, 2)
     for node in ("n1", "n2"):
-        wait_steps(job, tmp_path, node, [FIRST + 10, FIRST + 15])  # what was brought here is deleted like the rest
+        wait_steps(job, tmp_path, node, [FIRST + 10, FIRST + 15])  # fetched shards are pruned too
     assert job.finish() == 0
     job.assert_rounds(4)
     assert job.log("bad_save") == []
     assert_tidy(tmp_path, ("n1", "n2"))
 
 
-def test_without_copies_a_lost_node_costs_the_local_steps(launch: Callable[..., Job], tmp_path: Path) -> None:
+def test_without_replicas_a_lost_node_loses_the_local_checkpoints(launch: Callable[..., Job], tmp_path: Path) -> None:
     job = train(launch, tmp_path, nodes=("n0", "n1"), nproc=1)
     first = job.wait_round(0)
     wait_published(job, DURABLE_EVERY)
@@ -251,7 +252,7 @@ def test_without_copies_a_lost_node_costs_the_local_steps(launch: Callable[..., 
     job.assert_rounds(2)
 
 
-def test_a_smaller_world_resumes_from_the_shards_of_a_greater_one(launch: Callable[..., Job], tmp_path: Path) -> None:
+def test_a_smaller_world_resumes_from_the_shards_of_a_larger_one(launch: Callable[..., Job], tmp_path: Path) -> None:
     knobs: dict[str, Any] = {"replication": 1, "min_world_size": 2}
     job = train(launch, tmp_path, **knobs, **THREE)
     first = job.wait_round(0)
@@ -269,8 +270,8 @@ def test_a_smaller_world_resumes_from_the_shards_of_a_greater_one(launch: Callab
     assert job.log("bad_save") == []
 
 
-def test_atomic_shards_need_nobody_else(launch: Callable[..., Job], tmp_path: Path) -> None:
-    """Each rank reads what its own node has. Another rank's shard never stands in for a lost one."""
+def test_atomic_shards_are_restored_from_the_own_node_only(launch: Callable[..., Job], tmp_path: Path) -> None:
+    """Each rank reads its own node's shard. Another rank's shard never substitutes for a lost one."""
     job = train(launch, tmp_path, nodes=("n0", "n1"), nproc=1, non_persistent_local_ckpt_algo="atomic")
     first = job.wait_round(0)
     wait_kept(job, FIRST)
@@ -281,7 +282,7 @@ def test_atomic_shards_need_nobody_else(launch: Callable[..., Job], tmp_path: Pa
     assert_resumed(job, 1, FIRST)
     for node, rank in (("n0", 0), ("n1", 1)):
         found = [path.name for path in local_folder(tmp_path, node, FIRST).glob("*.shard")]
-        assert found == [f"__{rank}.shard"], "nothing was brought from the other node"
+        assert found == [f"__{rank}.shard"], "no shard may be fetched from the other node"
     wait_kept(job, FIRST + 5)
     wait_steps(job, tmp_path, "n0", [FIRST, FIRST + 5])
     shutil.rmtree(tmp_path / "local" / "n0")
@@ -311,10 +312,10 @@ train_and_save(fault, on_restored=restored, due=True)
 
 
 @pytest.mark.parametrize("always", [False, True])
-def test_a_tier_that_yields_what_cannot_be_trained_from(
+def test_checkpoints_that_repeatedly_crash_training_are_quarantined_by_tier(
     launch: Callable[..., Job], tmp_path: Path, always: bool
 ) -> None:
-    """The same error three steps after each load from the local tier; or after each load."""
+    """The same error occurs three steps after each local restore or, with `always`, after every restore."""
     source = POISONED.replace("ALWAYS", str(always))
     job = train(launch, tmp_path, source, nodes=("n0",), nproc=1, max_iterations=12)
     first = job.wait_round(0)
@@ -330,13 +331,13 @@ def test_a_tier_that_yields_what_cannot_be_trained_from(
     else:
         last = job.wait_round(5)
         assert_resumed(job, 5, DURABLE_EVERY, local=False)
-        assert job.survivors(first, last) == 1, "it went on in place"
+        assert job.survivors(first, last) == 1, "the rank must keep its process"
         assert job.finish() == 0
     told = [(each.more["step"], each.more["local"]) for each in job.events("resumed")][1:]
     spent = [(FIRST, True)] * 2 + [(DURABLE_EVERY, True)] * 2
     assert told == spent + [(DURABLE_EVERY, False)] * (2 if always else 1)
     assert len(job.log("struck")) == (3 if always else 2)
-    assert (tmp_path / "saves" / f"iter_{DURABLE_EVERY:07d}").exists(), "what is struck is not deleted"
+    assert (tmp_path / "saves" / f"iter_{DURABLE_EVERY:07d}").exists(), "quarantine must not delete a checkpoint"
 
 
 # ---- the tier alone ------------------------------------------------------------------------------------------------
@@ -368,9 +369,7 @@ train_and_save(fault, due=True, step_s=0.03)
 """
 
 
-def test_copies_that_stand_still_do_not_cost_the_last_save_that_has_its_own(
-    launch: Callable[..., Job], tmp_path: Path
-) -> None:
+def test_stalled_replication_keeps_the_last_replicated_checkpoint(launch: Callable[..., Job], tmp_path: Path) -> None:
     knobs: dict[str, Any] = {"save": None, "save_interval": None, "replication": 1, "nodes": ("n0", "n1")}
     job = train(launch, tmp_path, GOES_ON, nproc=1, **knobs)
     job.wait_round(0)
@@ -381,7 +380,7 @@ def test_copies_that_stand_still_do_not_cost_the_last_save_that_has_its_own(
     job.say("go-0")
     wait_kept(job, FIRST)
     lose_node(job, "n1")
-    job.wait_round(1)  # before that, the depot of the lost node could still hand over a shard
+    job.wait_round(1)  # until then, the lost node's daemon could still serve a shard
     for depot in depots:
         with suppress(ProcessLookupError):
             os.kill(depot, signal.SIGCONT)
@@ -390,11 +389,10 @@ def test_copies_that_stand_still_do_not_cost_the_last_save_that_has_its_own(
     assert job.finish() == 0
 
 
-def test_the_local_tier_alone_through_many_saves_a_fault_and_another_job(
+def test_the_local_tier_alone_survives_many_checkpoints_a_fault_and_a_new_job(
     launch: Callable[..., Job], tmp_path: Path
 ) -> None:
-    """It never holds more than two complete saves for long. Before the second job a node has lost its folder; it has
-    more ranks."""
+    """Pruning keeps up with saving. The second job has more ranks, and one node has lost its directory."""
     knobs: dict[str, Any] = {
         "save": None,
         "save_interval": None,

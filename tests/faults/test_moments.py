@@ -1,4 +1,4 @@
-"""Faults at bad moments: while another one is being handled, at the end of a round, at its beginning."""
+"""Faults at awkward times: during recovery from another fault, and at the start or end of a round."""
 
 import os
 import signal
@@ -28,7 +28,7 @@ def fault(round, step):
 
 
 def test_a_rank_is_killed_while_it_leaves_the_round(launch: Callable[..., Job]) -> None:
-    """ABORTING: one rank has failed, the next one dies while its clean-up is awaited."""
+    """ABORTING: one rank has failed, and a second one dies while running its cleanup."""
     job = launch(UNWIND + "run(fault)")
     before = job.wait_round(0)
     job.wait_event("unwinding", rank=2)
@@ -41,8 +41,8 @@ def test_a_rank_is_killed_while_it_leaves_the_round(launch: Callable[..., Job]) 
     assert (story["rank"], story["kind"], story["faults"]) == (1, "exception", 2)
 
 
-def test_a_rank_that_had_left_the_round_is_killed_before_the_others_have(launch: Callable[..., Job]) -> None:
-    """ABORTING: the rank that failed first is back at the gate, and dies there."""
+def test_a_rank_is_killed_at_the_restart_barrier_while_others_abort(launch: Callable[..., Job]) -> None:
+    """ABORTING: the rank that failed first reaches the restart barrier and dies there."""
     job = launch(UNWIND + "run(fault)")
     before = job.wait_round(0)
     job.wait_event("unwinding", rank=2)
@@ -55,7 +55,7 @@ def test_a_rank_that_had_left_the_round_is_killed_before_the_others_have(launch:
     job.assert_rounds(2)
 
 
-def test_a_rank_is_killed_while_another_one_s_successor_starts(launch: Callable[..., Job]) -> None:
+def test_a_rank_is_killed_while_the_replacement_of_another_starts(launch: Callable[..., Job]) -> None:
     """PLANNING: the next round waits for a process that starts, and meanwhile a second rank dies."""
     job = launch("""
         tell("started", generation=int(os.environ["PERDURE_GENERATION"]))
@@ -76,7 +76,7 @@ def test_a_rank_is_killed_while_another_one_s_successor_starts(launch: Callable[
     job.assert_rounds(2)
 
 
-def test_the_successor_is_killed_while_it_starts(launch: Callable[..., Job]) -> None:
+def test_the_replacement_is_killed_while_it_starts(launch: Callable[..., Job]) -> None:
     """PLANNING: the process that the next round waits for dies, too; another one is started."""
     job = launch("""
         tell("started", generation=int(os.environ["PERDURE_GENERATION"]))
@@ -106,7 +106,7 @@ run(leave=leave)
 
 
 def test_a_rank_is_killed_when_the_others_have_returned(launch: Callable[..., Job]) -> None:
-    """Those who had returned run again: the round was not complete."""
+    """The round was not complete, so the ranks that had returned run again."""
     job = launch(FINISH, nproc=3)
     before = job.wait_round(0)
     job.say("release")
@@ -137,7 +137,7 @@ def test_a_rank_that_had_returned_is_killed_while_it_waits_for_the_others(launch
     assert len(job.events("left")) == 3
 
 
-def test_a_rank_that_never_returns_is_left_in_place_after_completion_timeout(launch: Callable[..., Job]) -> None:
+def test_a_rank_that_never_returns_restarts_in_process_after_completion_timeout(launch: Callable[..., Job]) -> None:
     job = launch(FINISH, nproc=3, completion_timeout=3, respawn=False)
     before = job.wait_round(0)
     job.say("release")
@@ -153,7 +153,7 @@ def test_a_rank_that_never_returns_is_left_in_place_after_completion_timeout(lau
 
 @pytest.mark.parametrize("rank", [0, 1])
 def test_a_rank_is_killed_while_the_others_connect(launch: Callable[..., Job], rank: int) -> None:
-    """In the first init_process_group of round 0 and again of round 1: rank 0 hosts its store."""
+    """The kill happens during init_process_group in rounds 0 and 1. Rank 0 hosts the store."""
     job = launch(f"""
         def enter(round):
             if round.rank == {rank} and round.index < 2:
@@ -173,7 +173,7 @@ def test_a_rank_is_killed_while_the_others_connect(launch: Callable[..., Job], r
 
 
 def test_rank_0_raises_before_it_connects(launch: Callable[..., Job]) -> None:
-    """The others wait in init_process_group for a store whose host stays alive and never comes."""
+    """The other rank waits in init_process_group for a store that rank 0 never creates."""
     job = launch(
         """
         def enter(round):
@@ -194,7 +194,7 @@ def test_rank_0_raises_before_it_connects(launch: Callable[..., Job]) -> None:
 
 
 def test_a_rank_dies_on_its_way_into_the_round(launch: Callable[..., Job]) -> None:
-    """It is told to enter, and dies before it has; its peers are in the function already."""
+    """The rank dies after it is assigned to the round but before it enters. Its peers have already entered."""
     job = launch("""
         def fault(round, step):
             if (round.index, round.rank, step) == (0, 1, 5):

@@ -1,4 +1,4 @@
-"""The network between controller and agents is cut, in namespaces of the test's own: nobody may die of it."""
+"""Network partitions between the controller and the agents, in private namespaces. Healthy ranks must survive."""
 
 import os
 import secrets
@@ -16,7 +16,7 @@ pytestmark = pytest.mark.netns
 
 
 class Network:
-    """A bridge with a namespace for each of `names`; address .1, .2, ... in that order, .254 for the test."""
+    """A bridge with one namespace per name. The addresses are .1, .2, ... in order, and .254 for the test."""
 
     def __init__(self, *names: str) -> None:
         self.names = names
@@ -42,7 +42,7 @@ class Network:
         return f"{self.subnet}.{self.names.index(name) + 1}"
 
     def prefix(self, name: str) -> list[str]:
-        """A command that runs another one in the namespace `name`."""
+        """Return a command prefix that runs a program in the namespace `name`."""
         return ["ip", "netns", "exec", self.space(name)]
 
     def cut(self, name: str) -> None:
@@ -80,7 +80,7 @@ def network() -> Iterator[Network]:
 
 @pytest.fixture
 def spread(network: Network, launch: Callable[..., Job]) -> Callable[..., Job]:
-    """Launches a job whose controller and two agents live in three namespaces."""
+    """Return a function that launches a job with its controller and two agents in three namespaces."""
 
     def start(source: str = "run()", **options: object) -> Job:
         return launch(
@@ -99,7 +99,7 @@ def lost(job: Job) -> list[str]:
     return [x["text"] for x in job.log() if x["event"] in ("agent_lost", "node_lost")]
 
 
-def test_a_cut_of_ten_seconds_changes_nothing(spread: Callable[..., Job], network: Network) -> None:
+def test_a_ten_second_partition_changes_nothing(spread: Callable[..., Job], network: Network) -> None:
     job = spread(heartbeat_timeout=20)
     before = job.wait_round(0)
     wait_phase(job, "running")
@@ -115,7 +115,7 @@ def test_a_cut_of_ten_seconds_changes_nothing(spread: Callable[..., Job], networ
     assert lost(job) == []
 
 
-def test_a_fault_during_a_cut_is_handled_after_it(spread: Callable[..., Job], network: Network) -> None:
+def test_a_fault_during_a_partition_is_handled_afterwards(spread: Callable[..., Job], network: Network) -> None:
     job = spread(heartbeat_timeout=20)
     before = job.wait_round(0)
     wait_phase(job, "running")
@@ -128,10 +128,10 @@ def test_a_fault_during_a_cut_is_handled_after_it(spread: Callable[..., Job], ne
     job.assert_rounds(2)
 
 
-def test_a_node_that_is_cut_off_for_too_long_is_left_out_and_comes_back_as_reserve(
+def test_a_node_partitioned_for_too_long_is_excluded_and_rejoins_as_hot_spare(
     spread: Callable[..., Job], network: Network
 ) -> None:
-    """Its ranks are healthy, so they live on; they are only taken out of the round that goes on without them."""
+    """The node's ranks are healthy, so they keep their processes while the job continues without them."""
     job = spread(heartbeat_timeout=3, heartbeat_interval=0.5)
     before = job.wait_round(0)
     wait_phase(job, "running")
@@ -152,8 +152,8 @@ def test_a_node_that_is_cut_off_for_too_long_is_left_out_and_comes_back_as_reser
     assert job.finish() == 0
 
 
-def test_a_controller_that_nobody_reaches_blames_nobody(spread: Callable[..., Job], network: Network) -> None:
-    """All agents are silent for longer than heartbeat_timeout: it is the controller that is cut off."""
+def test_an_isolated_controller_declares_no_node_lost(spread: Callable[..., Job], network: Network) -> None:
+    """All agents are silent for longer than heartbeat_timeout, which means that the controller is cut off."""
     job = spread(heartbeat_timeout=3, heartbeat_interval=0.5)
     before = job.wait_round(0)
     wait_phase(job, "running")
@@ -170,9 +170,10 @@ def test_a_controller_that_nobody_reaches_blames_nobody(spread: Callable[..., Jo
     job.assert_rounds(2)
 
 
-def test_agents_that_are_cut_off_end_their_ranks_in_time(spread: Callable[..., Job], network: Network) -> None:
-    """The controller lives, but nobody can tell from where the agents are, unless they find its verdict: it ends the
-    job at about the same time, and the run directory is not cut off."""
+def test_partitioned_agents_end_their_ranks_in_time(spread: Callable[..., Job], network: Network) -> None:
+    """The agents either time out or find the controller's exit status in the run directory, which is still reachable.
+    Both happen at about the same time.
+    """
     job = spread(heartbeat_timeout=3, heartbeat_interval=0.5, controller_timeout=5)
     job.wait_round(0)
     wait_phase(job, "running")

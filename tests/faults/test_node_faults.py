@@ -1,4 +1,4 @@
-"""Agents and whole nodes die, come back, or collide: the others go on in their own processes."""
+"""Agents and whole nodes die, rejoin or share a name. The ranks on other nodes keep their processes."""
 
 import os
 import signal
@@ -29,7 +29,7 @@ TWO: dict[str, Any] = {"nodes": ("n0", "n1"), "nproc": 2}
 
 @pytest.mark.parametrize("granularity", ["node", "rank"])
 @pytest.mark.parametrize("node", ["n0", "n1"])
-def test_a_lost_node_is_replaced_by_reserves(launch: Callable[..., Job], node: str, granularity: str) -> None:
+def test_a_lost_node_is_replaced_by_hot_spares(launch: Callable[..., Job], node: str, granularity: str) -> None:
     """n0 is the node of rank 0."""
     job = launch(granularity=granularity, **THREE)
     before = job.wait_round(0)
@@ -45,8 +45,8 @@ def test_a_lost_node_is_replaced_by_reserves(launch: Callable[..., Job], node: s
     assert job.log("node_lost")[0]["text"].startswith(f"agent {node} is lost with 2 slots")
 
 
-def test_a_lost_node_whose_death_nobody_sees(launch: Callable[..., Job]) -> None:
-    """Its processes are in another pid namespace: only its connection tells, and may come back for a while."""
+def test_a_lost_node_is_detected_by_its_connection_alone(launch: Callable[..., Job]) -> None:
+    """The node is in another pid namespace, so the controller sees only a closed connection, which might reopen."""
     away = ["unshare", "--pid", "--fork", "--mount-proc", "--kill-child"]
     if os.geteuid() != 0 or subprocess.run([*away, "true"], capture_output=True, check=False).returncode:
         pytest.skip("no pid namespaces can be made here")
@@ -64,7 +64,7 @@ def test_a_lost_node_whose_death_nobody_sees(launch: Callable[..., Job]) -> None
 
 
 @pytest.mark.parametrize("granularity", ["node", "rank"])
-def test_without_reserves_the_world_shrinks(launch: Callable[..., Job], granularity: str) -> None:
+def test_without_hot_spares_the_world_shrinks(launch: Callable[..., Job], granularity: str) -> None:
     job = launch(granularity=granularity, **TWO)
     before = job.wait_round(0)
     lose_node(job, "n0")
@@ -100,7 +100,7 @@ def test_a_rank_that_ignores_sigterm_dies_with_its_agent(launch: Callable[..., J
 
 
 def test_a_forked_rank_dies_with_its_agent(launch: Callable[..., Job]) -> None:
-    """One that the fork server made carries the marks of any other."""
+    """A rank from the fork server carries the same environment markers as any other."""
     job = launch(**TWO)
     before = job.wait_round(0)
     job.kill(before[3])
@@ -114,8 +114,8 @@ def test_a_forked_rank_dies_with_its_agent(launch: Callable[..., Job]) -> None:
     assert job.finish() == 0
 
 
-def test_the_only_agent_is_killed(launch: Callable[..., Job]) -> None:
-    """It started the controller itself, which ends the job: nobody is left who could run it."""
+def test_the_job_ends_if_its_only_agent_is_killed(launch: Callable[..., Job]) -> None:
+    """The controller that the agent started ends the job, because no node is left."""
     job = launch()
     job.wait_round(0)
     wait_gone(job, lose_agent(job, "n0"), 10)
@@ -123,8 +123,8 @@ def test_the_only_agent_is_killed(launch: Callable[..., Job]) -> None:
     assert job.log("ended")[0]["text"].startswith("the job ended with code 91")
 
 
-def test_the_only_agent_is_killed_while_the_job_forms(launch: Callable[..., Job]) -> None:
-    """Its controller would wait for `forming_timeout`, and nobody else can ever come."""
+def test_the_job_ends_if_its_only_agent_is_killed_while_forming(launch: Callable[..., Job]) -> None:
+    """The controller must not wait for `forming_timeout`, because no other agent can join."""
     job = launch("tell('started')\ntime.sleep(1000)\n", nproc=1, forming_timeout=3600, startup_timeout=3600)
     job.wait_event("started")
     job.wait_log("agent", "n0 joined")
@@ -133,7 +133,7 @@ def test_the_only_agent_is_killed_while_the_job_forms(launch: Callable[..., Job]
     assert "the job's only agent is dead" in job.reason()
 
 
-def test_an_agent_that_is_started_again_joins_as_reserve(launch: Callable[..., Job]) -> None:
+def test_a_restarted_agent_joins_with_hot_spares(launch: Callable[..., Job]) -> None:
     job = launch(**TWO)
     before = job.wait_round(0)
     lose_node(job, "n1")
@@ -151,8 +151,8 @@ def test_an_agent_that_is_started_again_joins_as_reserve(launch: Callable[..., J
     job.assert_rounds(3)
 
 
-def test_an_agent_that_is_started_again_at_once(launch: Callable[..., Job]) -> None:
-    """Before anybody has noticed the death of the first."""
+def test_an_immediately_restarted_agent_rejoins(launch: Callable[..., Job]) -> None:
+    """The new agent starts before the death of the old one has been detected."""
     job = launch(**TWO)
     before = job.wait_round(0)
     since = stamp(job)
@@ -164,8 +164,8 @@ def test_an_agent_that_is_started_again_at_once(launch: Callable[..., Job]) -> N
     assert job.finish() == 0
 
 
-def test_an_agent_that_dies_again_and_again(launch: Callable[..., Job]) -> None:
-    """Every death of it is a round that counts, and the other node's ranks are in all of them."""
+def test_the_job_survives_an_agent_that_dies_repeatedly(launch: Callable[..., Job]) -> None:
+    """The other node's ranks keep their processes through all restarts."""
     job = launch(**TWO, max_rank_faults=40)
     before = job.wait_round(0)
     for _ in range(4):
@@ -183,8 +183,8 @@ def test_an_agent_that_dies_again_and_again(launch: Callable[..., Job]) -> None:
     assert job.finish() == 0
 
 
-def test_a_frozen_agent_comes_back_with_its_ranks_as_reserves(launch: Callable[..., Job]) -> None:
-    """Its ranks are healthy, and train on in a round that is over, until it can tell them."""
+def test_a_frozen_agent_rejoins_with_its_ranks_as_hot_spares(launch: Callable[..., Job]) -> None:
+    """Its ranks are healthy and keep training in the old round until the agent resumes and interrupts them."""
     job = launch(heartbeat_interval=0.5, heartbeat_timeout=3, **TWO)
     before = job.wait_round(0)
     freeze(job.agents["n1"].pid)
@@ -201,7 +201,7 @@ def test_a_frozen_agent_comes_back_with_its_ranks_as_reserves(launch: Callable[.
     job.assert_rounds(3)
 
 
-def test_two_agents_with_one_name(launch: Callable[..., Job]) -> None:
+def test_a_second_agent_with_the_same_name_is_refused(launch: Callable[..., Job]) -> None:
     job = launch(**TWO)
     before = job.wait_round(0)
     second = second_agent(job, "n1")
@@ -214,8 +214,8 @@ def test_two_agents_with_one_name(launch: Callable[..., Job]) -> None:
     job.assert_rounds(1)
 
 
-def test_two_agents_with_one_name_from_the_start(launch: Callable[..., Job]) -> None:
-    """One of them is refused, whichever came second, and the job waits for the one that is missing."""
+def test_one_of_two_agents_that_start_with_the_same_name_is_refused(launch: Callable[..., Job]) -> None:
+    """The later one is refused, and the job starts with the other."""
     job = launch(nodes=("n1", "n2"), nproc=1)
     second = second_agent(job, "n1")
     job.wait_for(lambda: None if second.poll() is None and job.agents["n1"].poll() is None else True, "a refusal")
@@ -249,8 +249,8 @@ run(fault, enter=compute)
 """
 
 
-def test_survivors_with_other_ranks_compute_right_numbers(launch: Callable[..., Job]) -> None:
-    """A node is lost and another joins: the world has its size again, and one that stayed has another rank in it."""
+def test_survivors_with_new_ranks_compute_correct_results(launch: Callable[..., Job]) -> None:
+    """A node is lost and another joins. The world size is restored, but one survivor has a different rank."""
     job = launch(MESHES, nodes=("n0", "n1", "n2"), nproc=1)
     before = job.wait_round(0, "computed", 90.0)
     lose_node(job, "n0")

@@ -1,4 +1,4 @@
-"""Knobs that only the controller has, with agents that were given none of them: each counts all the same."""
+"""Settings given only to the controller take effect on all agents and ranks."""
 
 import os
 import time
@@ -87,8 +87,9 @@ SET: dict[str, Any] = {
     "recovery_timeout": 33.0,
     "gpu_health_check": False,
 }
-"""Every knob, at another value than its default; but for those of which there is no other one that such a job could
-have: a step to resume from, and those without which others mean nothing."""
+"""Every setting with a non-default value, except those in AS_EVER: this job cannot change them, or other settings
+depend on them.
+"""
 
 AS_EVER = {
     "ckpt_step",
@@ -126,22 +127,22 @@ train()
 """
 
 
-def test_the_table_names_every_knob_with_another_value_than_its_default() -> None:
-    """Whoever adds a knob adds it here, and sees it arrive below."""
+def test_the_table_has_a_non_default_value_for_every_setting() -> None:
+    """A new setting must be added to SET, so that the next test covers it."""
     assert set(SET) == set(KNOBS)
     defaults = Settings()
     assert {name for name, value in SET.items() if value == getattr(defaults, name)} == AS_EVER
 
 
-def test_each_counts_on_an_agent_and_a_rank_that_were_given_none(launch: Callable[..., Job], tmp_path: Path) -> None:
-    """What a rank is told with its seat is the object that its agent acts on; some effects are looked at besides."""
+def test_every_setting_reaches_agents_and_ranks(launch: Callable[..., Job], tmp_path: Path) -> None:
+    """A rank receives the same settings object that its agent uses. The test also checks some of the effects."""
     folders = {name: str(tmp_path / str(SET[name])) for name, knob in KNOBS.items() if knob.kind is KnobKind.FOLDER}
     wanted = {**SET, **folders}
     given = {**wanted, "preload": "off", "restart_mode": None}
     job = launch(TRAINER, nproc=1, nodes=("n0", "n1"), agent_options=["--soft-timeout", "17"], **given)
     for rank in (0, 1):
         assert job.wait_event("has", 60, rank=rank).more["settings"] == wanted
-    # Agents that slept their own 30 s before the first heartbeat would be given up now.
+    # An agent that used its own 30 s heartbeat interval would be declared lost during this wait.
     entered = time.monotonic()
     job.wait_for(lambda: time.monotonic() > entered + SET["heartbeat_timeout"] + 1, "a heartbeat_timeout to pass")
     assert job.finish(90) == 0
@@ -156,7 +157,7 @@ def test_each_counts_on_an_agent_and_a_rank_that_were_given_none(launch: Callabl
         kept = sorted(
             path.name.split(".")[0] for path in (Path(folders["non_persistent_local_ckpt_dir"]) / node).glob("iter*")
         )
-        assert kept[1:] == ["iter_0000012"], "two are kept; which older one depends on how far its copies were"
+        assert kept[1:] == ["iter_0000012"], "two are kept; which older one depends on replication progress"
     assert sorted(path.name for path in Path(folders["monitor_process_logdir"]).iterdir()) == [
         "n0-0.1.stderr",
         "n1-0.1.stderr",
@@ -166,10 +167,10 @@ def test_each_counts_on_an_agent_and_a_rank_that_were_given_none(launch: Callabl
     )
 
 
-def test_what_the_only_agent_of_a_step_was_given_is_not_held_against_a_controller_apart(
+def test_a_standalone_controller_overrides_the_settings_of_a_single_agent(
     launch: Callable[..., Job],
 ) -> None:
-    """Under Slurm there may be one task, and the controller is beside it all the same."""
+    """Under Slurm, even a job with one task has a standalone controller."""
     job = launch(
         nproc=2,
         env={"SLURM_JOB_ID": "1", "SLURM_STEP_ID": "0"},
@@ -199,10 +200,8 @@ train()
 """
 
 
-def test_what_a_new_process_has_imported_and_how_often_is_tried_are_the_controllers(
-    launch: Callable[..., Job], tmp_path: Path
-) -> None:
-    """What the other job cannot have: there nothing is started anew."""
+def test_preload_and_restart_budget_come_from_the_controller(launch: Callable[..., Job], tmp_path: Path) -> None:
+    """These settings need a separate job, because the previous test never respawns a process."""
     (tmp_path / "early_bird.py").write_text("")
     job = launch(
         FAILS.replace("EARLY", '"early_bird" in sys.modules'),
@@ -219,7 +218,7 @@ def test_what_a_new_process_has_imported_and_how_often_is_tried_are_the_controll
     started = {
         each.more["generation"]: each.more["early"] for each in job.events("started", slot=job.rounds()[0][1].slot)
     }
-    # A third one may begin while the job ends.
+    # A third process may start while the job ends.
     assert (started[1], started[2]) == (False, True)
 
 
@@ -238,7 +237,7 @@ train()
 """
 
 
-def test_what_only_rank_0_saves_is_told_and_leaves_nothing(launch: Callable[..., Job], tmp_path: Path) -> None:
+def test_a_checkpoint_saved_only_by_rank_0_is_logged_and_removed(launch: Callable[..., Job], tmp_path: Path) -> None:
     save = tmp_path / "save"
     job = launch(ONLY_RANK_0, nproc=2, save=str(save), heartbeat_interval=0.5)
     said = job.wait_log("save_passed", "went past this step without saving", 90)
@@ -251,10 +250,8 @@ def test_what_only_rank_0_saves_is_told_and_leaves_nothing(launch: Callable[...,
     assert list(save.iterdir()) == []
 
 
-def test_a_folder_that_cannot_be_made_ends_the_job_before_any_rank_runs(
-    launch: Callable[..., Job], tmp_path: Path
-) -> None:
-    """On the one machine of a job before a process is started, on several before any function is entered."""
+def test_an_uncreatable_directory_ends_the_job_before_any_rank_runs(launch: Callable[..., Job], tmp_path: Path) -> None:
+    """A single-node job ends before any process starts, a multi-node job before any rank enters the function."""
     (tmp_path / "file").write_text("")
     alone = launch('tell("started")\nrun()', nproc=1, save=str(tmp_path / "file" / "x"))
     assert alone.wait_end() == ExitCode.USAGE

@@ -1,4 +1,4 @@
-"""Another round without a fault: `perdure drain` and the like against a live job, in which no step is lost."""
+"""Planned restarts: `perdure drain`, `reload` and `stop` on a running job lose no step."""
 
 import subprocess
 from collections.abc import Callable
@@ -11,11 +11,11 @@ TRAINER = """
 from saving_kit import train_and_save
 train_and_save(due=True)
 """
-"""It asks `due` in every step, and never `should_stop`."""
+"""Calls `due` in every step, but never `should_stop`."""
 
 
 def ask(job: Job, *words: str) -> str:
-    """What the command prints; it must succeed."""
+    """Run a perdure command on the job, assert that it succeeds, and return its stdout."""
     command = [str(PERDURE), *words, "--run-dir", str(job.run_dir)]
     done = subprocess.run(command, env=job.env, capture_output=True, text=True, timeout=300, check=False)
     assert done.returncode == 0, done.stderr
@@ -23,7 +23,7 @@ def ask(job: Job, *words: str) -> str:
 
 
 def resumed_after(job: Job, index: int) -> int:
-    """The step that all ranks of a round resume from: the last one that the round before it has done and saved."""
+    """Return the step that round `index` restored, and assert that it is the last step the previous round saved."""
     job.wait_for(lambda: len(job.events("resumed", round=index)) == 2, f"round {index}")
     (step,) = {each.more["step"] for each in job.events("resumed", round=index)}
     assert step == max(each.more["step"] for each in job.events("saved", round=index - 1))
@@ -31,7 +31,9 @@ def resumed_after(job: Job, index: int) -> int:
     return step
 
 
-def test_a_job_is_drained_renewed_and_stopped_without_losing_a_step(launch: Callable[..., Job], tmp_path: Path) -> None:
+def test_a_job_is_drained_reloaded_and_stopped_without_losing_a_step(
+    launch: Callable[..., Job], tmp_path: Path
+) -> None:
     job = launch(TRAINER, nproc=3, active_world_size=2, save=tmp_path / "saves", save_interval=1000, preempt_time=60)
     first = job.wait_round(0)
     job.wait_log("running")

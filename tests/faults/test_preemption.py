@@ -1,4 +1,4 @@
-"""A scheduler is going to end the job: whichever process hears of it, all ranks save one step, and nothing dies."""
+"""Preemption: whichever process receives the signal, all ranks save the same step and exit cleanly."""
 
 import os
 import re
@@ -47,7 +47,7 @@ def train(round):
 train()
 tell("left")
 """
-"""Each rank has a worker that loads its data."""
+"""Each rank has a DataLoader worker."""
 
 
 def training(launch: Callable[..., Job], folder: Path, **options: object) -> Job:
@@ -58,7 +58,7 @@ def training(launch: Callable[..., Job], folder: Path, **options: object) -> Job
 
 
 def assert_saved(job: Job, folder: Path, code: int) -> None:
-    """All ranks have left after the same step, which is published, and nothing has died of anything."""
+    """Assert that all ranks stopped after the same step, that it is committed, and that no process was killed."""
     assert job.wait_end() == code
     (step,) = {each.more["step"] for each in job.events("returned")}
     assert {each.more["step"] for each in job.events("saved")} == {step}
@@ -70,14 +70,18 @@ def assert_saved(job: Job, folder: Path, code: int) -> None:
 
 
 def test_every_process_gets_sigterm_and_none_dies_of_it(launch: Callable[..., Job], tmp_path: Path) -> None:
-    """Agents, controller, ranks, the workers of their DataLoaders and whatever else there is, twice within moments."""
+    """Agents, controller, ranks, DataLoader workers and all other processes get the signal twice in
+    quick succession.
+    """
     job = training(launch, tmp_path, nodes=("n0", "n1"), nproc=1)
     for key in 2 * processes_with(job.mark):
         send(key, signal.SIGTERM)
     assert_saved(job, tmp_path, 143)
 
 
-def test_a_slow_journal_makes_no_second_request_of_an_echo(launch: Callable[..., Job], tmp_path: Path) -> None:
+def test_a_slow_journal_does_not_turn_a_duplicate_signal_into_a_forced_stop(
+    launch: Callable[..., Job], tmp_path: Path
+) -> None:
     here = Path(__file__).parent
     job = training(launch, tmp_path, nproc=1, env={"PYTHONPATH": f"{here}/injected:{here}", "FAULTS_ECHO": "1"})
     job.say("echo")
@@ -90,7 +94,7 @@ def test_a_slow_journal_makes_no_second_request_of_an_echo(launch: Callable[...,
     ("whom", "number", "code"),
     [("rank", signal.SIGTERM, 143), ("agent", signal.SIGUSR1, 75), ("all", signal.SIGUSR1, 75)],
 )
-def test_one_process_hears_of_it(
+def test_a_signal_to_any_process_stops_the_job_with_a_checkpoint(
     launch: Callable[..., Job], tmp_path: Path, whom: str, number: signal.Signals, code: int
 ) -> None:
     job = training(launch, tmp_path)

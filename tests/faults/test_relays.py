@@ -1,4 +1,4 @@
-"""Agents speak to the controller through one of them, and nothing that happens to that one harms the others."""
+"""Agents reach the controller through a relay agent, and a failure of the relay does not harm them."""
 
 import os
 import signal
@@ -19,7 +19,7 @@ ESTABLISHED, LISTEN = "01", "0A"
 
 
 def accepted(job: Job, relay: str) -> int:
-    """How many connections the agent `relay` has accepted."""
+    """Return how many connections the agent `relay` has accepted."""
     inodes: set[str] = set()
     for descriptor in Path(f"/proc/{job.agents[relay].pid}/fd").iterdir():
         with suppress(OSError):
@@ -33,7 +33,7 @@ def wait_group(job: Job, relay: str, members: int) -> None:
     job.wait_for(lambda: accepted(job, relay) == members, f"{members} agents to connect to {relay}")
 
 
-def test_rounds_go_through_a_relay_and_on_without_it(launch: Callable[..., Job]) -> None:
+def test_restarts_work_through_a_relay_and_after_its_loss(launch: Callable[..., Job]) -> None:
     job = launch(FAILS_WHEN_TOLD, nproc=1, nodes=("n0", "n1", "n2"), relay_min_agents=3, respawn=False)
     first = job.wait_round(0)
     wait_group(job, "n2", 2)
@@ -53,7 +53,7 @@ def test_rounds_go_through_a_relay_and_on_without_it(launch: Callable[..., Job])
 
 
 def test_a_straggler_is_found_by_heartbeats_that_came_through_a_relay(launch: Callable[..., Job]) -> None:
-    """A direct one comes only every five minutes."""
+    """Direct heartbeats are sent only every five minutes."""
     source = "run(lambda round, step: time.sleep(0.3 if round.rank == 0 and is_said('slow') else 0.03))"
     knobs = {"heartbeat_interval": 0.4, "heartbeat_timeout": 600, "barrier_timeout": 700, "controller_timeout": 1200}
     job = launch(
@@ -65,7 +65,7 @@ def test_a_straggler_is_found_by_heartbeats_that_came_through_a_relay(launch: Ca
     assert job.finish() == 0
 
 
-def test_a_relay_that_stands_still_holds_nobody_up(launch: Callable[..., Job]) -> None:
+def test_a_frozen_relay_delays_no_restart(launch: Callable[..., Job]) -> None:
     knobs = {"relay_min_agents": 3, "active_world_size": 2, "heartbeat_timeout": 80, "controller_timeout": 200}
     job = launch(FAILS_WHEN_TOLD, nproc=1, nodes=("n0", "n1", "n2"), respawn=False, **knobs)
     first = job.wait_round(0)

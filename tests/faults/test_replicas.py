@@ -1,4 +1,4 @@
-"""A bit flips in a parameter of one rank: nothing fails, and the loss looks as ever."""
+"""Silent data corruption: a bit flips in one rank's parameter, without an error or a visible change in the loss."""
 
 from collections.abc import Callable
 from pathlib import Path
@@ -10,10 +10,10 @@ from .harness import Job
 KNOBS = {"save_interval": 3, "on_busy": "wait", "replica_check_interval": 3, "respawn": False}
 
 HEAD = "import trainer_kit\nfrom replicas_kit import train\n"
-"""trainer_kit comes before torch, whose import it makes cheaper."""
+"""trainer_kit is imported first, because its garbage collector settings speed up importing torch."""
 
 
-def test_a_flipped_bit_costs_some_steps_and_no_weight(launch: Callable[..., Job], tmp_path: Path) -> None:
+def test_a_flipped_bit_is_rolled_back_to_identical_weights(launch: Callable[..., Job], tmp_path: Path) -> None:
     job = launch("train(flips=False)\ntrain(flips=True)", head=HEAD, save=str(tmp_path / "save"), **KNOBS)
     for step in (6, 9):
         job.wait_for(lambda step=step: any(line["step"] == step for line in job.log("checkpoint")), f"save {step}")
@@ -24,6 +24,6 @@ def test_a_flipped_bit_costs_some_steps_and_no_weight(launch: Callable[..., Job]
     assert [each.more["resumed"] for each in job.events("entered", rank=0)] == [0, 0, 3]
     clean, mended = ({each.rank: each.more["weights"] for each in job.events("trained", round=r)} for r in (0, 2))
     assert clean.keys() == {0, 1, 2}
-    assert clean == mended, "to the bit"
+    assert clean == mended, "the weights must be bit-identical"
     certified = [each.step for each in scan_durable(tmp_path / "save") if each.certified]
     assert certified == [6, 3]

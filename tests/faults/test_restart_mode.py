@@ -107,7 +107,7 @@ train()
 
 
 @pytest.mark.parametrize(("faults", "ending"), [(1, "restarting all processes once"), (2, "falling back")])
-def test_processes_that_a_round_has_spoilt_are_replaced(launch, faults, ending):
+def test_processes_left_broken_by_a_round_are_replaced(launch, faults, ending):
     source = f"""
 rounds = []
 

@@ -1,4 +1,4 @@
-"""Results that are wrong: once, on one device, or everywhere. Each case gets its verdict in the job."""
+"""Silent data corruption that is transient, specific to a device, or reproducible. The job diagnoses each case."""
 
 from collections.abc import Callable
 from pathlib import Path
@@ -10,7 +10,7 @@ train(lambda round, step, runs: False)
 train(lambda round, step, runs: round.rank == 1 and ((step, runs) == (3, 1) or (step == 5 and SLOT == "n1/0")))
 train(lambda round, step, runs: round.rank == 0 and step == 7, megatron=True)
 """
-"""Undisturbed; with a transient and a persistent fault; and with wrong data, in a loop like Megatron's."""
+"""Three runs: clean; with a transient and a persistent fault; and with bad data in a Megatron-style loop."""
 
 FLIPS = """
 train(lambda round, step, runs: False)
@@ -20,16 +20,16 @@ train(is_wrong, flip=True)
 """
 
 HEAD = "import trainer_kit\nfrom results_kit import SLOT, train\n"
-"""trainer_kit comes before torch, whose import it makes cheaper."""
+"""trainer_kit is imported first, because its garbage collector settings speed up importing torch."""
 
 
-def test_each_wrong_result_gets_its_verdict(launch: Callable[..., Job]) -> None:
+def test_each_corrupt_result_is_diagnosed(launch: Callable[..., Job]) -> None:
     job = launch(TRAINER, head=HEAD, nproc=1, nodes=("n0", "n1", "n2", "n3"), active_world_size=2, respawn=False)
     assert job.wait_end() == 17
     assert "step 7" in job.reason()
     clean, mended = ({each.rank: each.more["weights"] for each in job.events("trained", round=r)} for r in (0, 2))
     assert clean.keys() == {0, 1}
-    assert clean == mended, "to the bit"
+    assert clean == mended, "the weights must be bit-identical"
     told = [(line["step"], line["verdict"], line["slot"]) for line in job.log("result") if line["check"] == "loss"]
     assert told == [
         (3, "transient", "n1/0"),
@@ -39,26 +39,28 @@ def test_each_wrong_result_gets_its_verdict(launch: Callable[..., Job]) -> None:
         (7, "correct", "n3/0"),
     ]
     (beside,) = (line for line in job.log("result") if line["check"] != "loss")
-    assert (beside["step"], beside["verdict"]) == (7, "inconclusive"), "and training did not go on for it"
-    assert all(line["level"] == "debug" for line in job.log("fault")), "the verdicts say it"
+    assert (beside["step"], beside["verdict"]) == (7, "inconclusive"), "a non-fatal check must not resume training"
+    assert all(line["level"] == "debug" for line in job.log("fault")), "the diagnosis replaces the fault lines"
     assert len(job.events("entered", round=4)) == 2
 
 
 def test_a_flipped_bit_of_a_gradient_is_found_by_replay(launch: Callable[..., Job]) -> None:
-    """DDP has added it to the gradients of all ranks, and yet the one is named that has computed it."""
+    """DDP has reduced the corrupt gradient into all ranks, but the log names the rank that computed it."""
     job = launch(
         FLIPS, head=HEAD, nproc=1, nodes=("n0", "n1", "n2"), active_world_size=2, respawn=False, replay_every=4
     )
     assert job.wait_end() == 0
     clean, mended = ({each.rank: each.more["weights"] for each in job.events("trained", round=r)} for r in (0, 2))
     assert clean.keys() == {0, 1}
-    assert clean == mended, "to the bit"
+    assert clean == mended, "the weights must be bit-identical"
     told = [(line["step"], line["verdict"], line["slot"]) for line in job.log("result")]
     assert told == [(4, "transient", "n1/0"), (8, "needs another device", "n1/0"), (8, "persistent", "n2/0")]
     assert "not reproducible (gradient of module.0.weight)" in job.log("result")[0]["text"]
 
 
-def test_another_learning_rate_and_data_that_begin_anew(launch: Callable[..., Job], tmp_path: Path) -> None:
+def test_a_differing_learning_rate_and_repeated_samples_are_detected(
+    launch: Callable[..., Job], tmp_path: Path
+) -> None:
     source = """
     import torch, torch.distributed as dist
 

@@ -1,4 +1,4 @@
-"""A `save_interval` that the job finds itself, by what it measures."""
+"""With `save_interval=auto`, the job derives the interval from its measurements."""
 
 import re
 from collections.abc import Callable
@@ -19,7 +19,7 @@ train_and_save(fault, due=True)
 
 
 def saved(job: Job, round: int) -> list[list[int]]:
-    """The steps that each rank has saved in a round."""
+    """Return the steps that each rank saved in `round`."""
     told = [each for each in job.events("saved") if each.round == round]
     return [[each.more["step"] for each in told if each.rank == rank] for rank in range(2)]
 
@@ -28,7 +28,7 @@ def wait_saved(job: Job, round: int, count: int) -> None:
     job.wait_for(lambda: min(map(len, saved(job, round))) >= count, f"{count} saves of round {round}")
 
 
-def test_ranks_save_the_same_steps_further_and_further_apart(launch: Callable[..., Job], tmp_path: Path) -> None:
+def test_ranks_save_the_same_steps_at_growing_intervals(launch: Callable[..., Job], tmp_path: Path) -> None:
     knobs = {"save": tmp_path / "saves", "save_interval": "auto", "most_recent_k": 3, "respawn": False}
     job = launch(SOURCE, nproc=2, env=QUIET, **knobs)
     wait_saved(job, 0, 4)

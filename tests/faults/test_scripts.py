@@ -1,4 +1,4 @@
-"""Scripts that know nothing of perdure: what torchrun can run, and what becomes of it when something breaks."""
+"""Unmodified scripts: anything that torchrun can run, and its recovery from faults."""
 
 import os
 import signal
@@ -37,7 +37,7 @@ def test_a_script_without_the_runtime_is_restarted_as_a_whole(launch: Callable[.
 
 @pytest.mark.slow
 @pytest.mark.cold
-def test_ddp_over_gloo_finds_its_group_in_each_restart_which_has_torch_already(launch: Callable[..., Job]) -> None:
+def test_ddp_over_gloo_reconnects_after_each_restart_with_torch_preloaded(launch: Callable[..., Job]) -> None:
     job = launch(
         """
         import torch
@@ -89,7 +89,7 @@ def test_a_script_keeps_its_one_thread_when_it_gets_a_resilient_function(launch:
 
 
 def has_fork_server(job: Job) -> bool:
-    """Whether one has imported everything, and waits for requests."""
+    """Whether a fork server has finished its imports and waits for requests."""
     recvmsg = "47" if os.uname().machine == "x86_64" else "212"
     for pid, _ in processes_with(job.mark):
         with suppress(OSError):
@@ -99,8 +99,8 @@ def has_fork_server(job: Job) -> bool:
 
 
 @pytest.mark.cold
-def test_a_script_with_nvidia_s_client_is_judged_by_its_sections(launch: Callable[..., Job]) -> None:
-    """One import is changed. Rank 0 sends no heartbeat at all, and is left alone."""
+def test_section_timeouts_apply_to_a_script_with_the_nvrx_client(launch: Callable[..., Job]) -> None:
+    """Only the import differs from NVRx. Rank 0 sends no heartbeats and is not considered hung."""
     job = launch(
         """
         from perdure.worker_runtime.trainers.nvrx import RankMonitorClient
@@ -137,8 +137,8 @@ def test_a_script_with_nvidia_s_client_is_judged_by_its_sections(launch: Callabl
     assert sorted(job.rounds()) == [0, 1]
 
 
-def test_who_has_finished_waits_for_the_others_and_restarts_with_them(launch: Callable[..., Job]) -> None:
-    """As under torchrun: there is no limit for the ranks that go on, and a failure of one of them restarts all."""
+def test_a_finished_rank_waits_for_the_others_and_restarts_with_them(launch: Callable[..., Job]) -> None:
+    """As under torchrun, the remaining ranks have no timeout, and a failure of one restarts all."""
     job = launch(
         """
         tell("entered")
@@ -169,7 +169,7 @@ def test_who_has_finished_waits_for_the_others_and_restarts_with_them(launch: Ca
         ("sys.exit(75)", 75, "exited with code 75"),
     ],
 )
-def test_what_cannot_heal_is_not_retried_and_gives_the_job_its_code(
+def test_a_permanent_failure_is_not_retried_and_sets_the_exit_code(
     launch: Callable[..., Job], source: str, code: int, said: str
 ) -> None:
     job = launch(source, head=SCRIPT, nproc=2)
@@ -177,7 +177,7 @@ def test_what_cannot_heal_is_not_retried_and_gives_the_job_its_code(
     assert said in job.reason()
 
 
-def test_sigterm_reaches_the_script_which_leaves_as_it_likes(launch: Callable[..., Job]) -> None:
+def test_sigterm_reaches_the_scripts_own_handler(launch: Callable[..., Job]) -> None:
     job = launch(
         """
         def leave(number, frame):
@@ -199,7 +199,7 @@ def test_sigterm_reaches_the_script_which_leaves_as_it_likes(launch: Callable[..
     assert len(job.events("saved")) == 2
 
 
-def test_a_client_for_sections_has_a_hang_noticed_and_all_restarted(launch: Callable[..., Job]) -> None:
+def test_a_hang_in_a_client_section_restarts_all_ranks(launch: Callable[..., Job]) -> None:
     job = launch(
         """
         from perdure.worker_runtime.trainers.nvrx import RankMonitorClient
@@ -224,7 +224,7 @@ def test_a_client_for_sections_has_a_hang_noticed_and_all_restarted(launch: Call
     assert job.finish() == 0
 
 
-def test_a_controller_that_dies_costs_a_script_nothing(launch: Callable[..., Job]) -> None:
+def test_a_controller_crash_does_not_affect_a_script(launch: Callable[..., Job]) -> None:
     job = launch(TRAIN, head=SCRIPT, nproc=2)
     before = job.wait_round(0)
     os.kill(job.controller_pid(), signal.SIGKILL)
@@ -235,7 +235,7 @@ def test_a_controller_that_dies_costs_a_script_nothing(launch: Callable[..., Job
     assert job.finish() == 0
 
 
-def test_silence_is_a_hang_if_that_is_asked_for(launch: Callable[..., Job]) -> None:
+def test_silence_is_a_hang_if_output_timeout_is_set(launch: Callable[..., Job]) -> None:
     job = launch(
         """
         tell("entered")
@@ -254,7 +254,7 @@ def test_silence_is_a_hang_if_that_is_asked_for(launch: Callable[..., Job]) -> N
     assert job.finish() == 0
 
 
-def test_the_time_for_which_a_node_stood_still_is_no_silence(launch: Callable[..., Job]) -> None:
+def test_a_suspension_does_not_count_towards_output_timeout(launch: Callable[..., Job]) -> None:
     source = """
         tell("entered")
         while not is_said("release"):
@@ -265,7 +265,7 @@ def test_the_time_for_which_a_node_stood_still_is_no_silence(launch: Callable[..
     stopped = job.agents["n0"].pid, job.wait_round(0)[0].pid
     for pid in stopped:
         os.kill(pid, signal.SIGSTOP)
-    for pid, seconds in zip(stopped, (6.0, 0.5), strict=True):  # the agent beats before its rank prints again
+    for pid, seconds in zip(stopped, (6.0, 0.5), strict=True):  # the agent sends a heartbeat before its rank prints
         end = time.monotonic() + seconds
         job.wait_for(lambda end=end: time.monotonic() > end, "the time of the suspension")
         os.kill(pid, signal.SIGCONT)
@@ -291,7 +291,7 @@ def test_any_command_can_run_the_script(launch: Callable[..., Job], command: tup
 
 @pytest.mark.cold
 def test_torchruns_command_line_on_two_nodes(launch: Callable[..., Job]) -> None:
-    """The first node starts the controller. They have a folder in common, and nothing else."""
+    """The first node starts the controller. The nodes share only a directory."""
 
     def options(order: int) -> list[str]:
         place = f"--nnodes=2 --nproc_per_node=1 --node_rank={order} --rdzv_id=two --rdzv-backend=c10d"
@@ -327,11 +327,11 @@ def test_two_nodes_have_torchruns_environment(launch: Callable[..., Job]) -> Non
 
 
 @pytest.mark.cold
-def test_a_resilient_function_that_was_not_seen_gets_its_seat(launch: Callable[..., Job]) -> None:
+def test_an_undetected_resilient_function_still_restarts_in_process(launch: Callable[..., Job]) -> None:
     job = launch("run()", nproc=3, active_world_size=2, agent_options=["--plain", "--granularity=rank"])
     before = job.wait_round(0)
     assert "--no-plain" in job.wait_log("program")["text"]
     job.kill(before[1])
     after = job.wait_round(1)
-    assert after[0].key == before[0].key, "the survivor has come back in its process"
+    assert after[0].key == before[0].key, "the surviving rank must keep its process"
     assert job.finish() == 0

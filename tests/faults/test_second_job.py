@@ -1,4 +1,4 @@
-"""A second job in the folder of a first one: it has back what each rank of that one saved, or ends and says why."""
+"""A second job on the same checkpoint directory restores each rank's state, or ends with an explanation."""
 
 from collections.abc import Callable
 from pathlib import Path
@@ -77,14 +77,14 @@ def train(launch: Callable[..., Job], folder: Path, *, cold: bool = False, **env
     return launch(TRAINER, nproc=2, respawn=False, cold=cold, save=str(folder), env={**env, "SAVES": str(folder)})
 
 
-def test_the_next_job_has_back_what_each_rank_saved(launch: Callable[..., Job], tmp_path: Path) -> None:
+def test_the_next_job_restores_what_each_rank_saved(launch: Callable[..., Job], tmp_path: Path) -> None:
     folder = tmp_path / "saves"
     first = train(launch, folder)
     assert first.wait_end(LONG_S) == 0
     log = [f"{line['level']}: {line['text']}" for line in first.log()]
     assert any("loader.offset" in text and "saved separately for each rank" in text for text in log), log
     [separate] = [text for text in log if "saved separately" in text and '"big"' in text]
-    assert '"loader.offset"' in separate, "the same in the first save, and another on each rank in the second"
+    assert '"loader.offset"' in separate, "it is equal on all ranks in the first checkpoint, but differs in the second"
     [told] = [text for text in log if "runs code" in text]
     assert "meter" in told
     assert "__main__.Meter" in told
@@ -101,9 +101,9 @@ def test_the_next_job_has_back_what_each_rank_saved(launch: Callable[..., Job], 
         assert back[rank] == expected
     assert second.log("bad_save") == []
     loaded = [event.more["loaded"] for event in second.events("done")]
-    assert loaded == [[], []], "a second of imports for what the state has none of; each restart would wait for it"
+    assert loaded == [[], []], "unneeded imports would add a second to every restart"
 
-    # A state that does not fit ends the job, with its own code and words, and no checkpoint is set aside for it.
+    # A mismatching state ends the job with its own exit code and message, and quarantines no checkpoint.
     third = train(launch, folder, WIDTH="5")
     assert third.wait_end(LONG_S) == 97
     reason = third.reason()
@@ -112,7 +112,7 @@ def test_the_next_job_has_back_what_each_rank_saved(launch: Callable[..., Job], 
     assert len(third.rounds()) == 1
     assert third.log("struck") == []
 
-    # Another user's, or so it seems: no word of "bad", and the knob is named.
+    # Without the key, the checkpoint looks like another user's. It is not quarantined, and the error names `trust`.
     [key] = folder.glob(".perdure-key-*")
     key.unlink()
     fourth = train(launch, folder)

@@ -1,4 +1,4 @@
-"""Ranks that say how long their work may take: who keeps to it is left alone, whoever does not is named with it."""
+"""Section timeouts: a rank within its timeout is left alone, and one that exceeds it is logged with the section."""
 
 import json
 from collections.abc import Callable
@@ -6,11 +6,11 @@ from collections.abc import Callable
 from .harness import HANGS, Job
 
 SECTIONS = {**HANGS, "section_warmup_timeout": 0, "rank_out_of_section_timeout": 30, "respawn": False}
-"""An interrupt after 1 s without progress, a kill after 2 s, where no section says otherwise."""
+"""Where no section timeout applies, interrupt after 1 s without progress and kill after 2 s."""
 
 
-def test_who_takes_longer_in_a_section_or_between_two_is_left_alone(launch: Callable[..., Job]) -> None:
-    """In Python and in C; there is a ping, too, and perdure's own limits are much shorter."""
+def test_long_work_in_or_between_sections_is_not_a_hang(launch: Callable[..., Job]) -> None:
+    """The rank works in Python and in C for longer than soft_timeout and hard_timeout, after it has pinged."""
     job = launch(
         """
         import ctypes
@@ -41,8 +41,8 @@ def test_who_takes_longer_in_a_section_or_between_two_is_left_alone(launch: Call
     assert job.log("fault") == []
 
 
-def test_a_section_that_takes_too_long_is_named_and_left_in_place(launch: Callable[..., Job]) -> None:
-    """The outer one is overdue; the inner one may take longer. In the first round in Python, in the second one in C."""
+def test_an_overdue_section_is_logged_and_recovered_in_process(launch: Callable[..., Job]) -> None:
+    """The outer section expires before the inner one. The rank hangs in Python in round 0 and in C in round 1."""
     job = launch(
         """
         import ctypes
@@ -66,7 +66,7 @@ def test_a_section_that_takes_too_long_is_named_and_left_in_place(launch: Callab
     assert all("rank_section_timeouts: step=3" in line["message"] for line in said)
 
 
-def test_limits_are_learned_from_run_to_run(launch: Callable[..., Job]) -> None:
+def test_timeouts_are_learned_across_runs(launch: Callable[..., Job]) -> None:
     job = launch(
         """
         @perdure.resilient

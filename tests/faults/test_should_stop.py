@@ -1,4 +1,4 @@
-"""A job that is asked to stop lets all ranks leave after the same step, whatever they are doing at that moment."""
+"""On a stop request, all ranks leave after the same step, whatever they are doing at the time."""
 
 import random
 import re
@@ -40,7 +40,7 @@ tell("left")
 def stepping(launch: Callable[..., Job], more: str = "pass", head: str = "", **options: object) -> Job:
     job = launch(head + STEPS % more, **{"preempt_time": 60, **options})
     job.wait_round(0, "steps")
-    job.wait_log("running")  # else they are still coming, and the job ends without a step that all have passed
+    job.wait_log("running")  # a stop while ranks are still entering has no common step
     return job
 
 
@@ -65,7 +65,7 @@ RANDOM = random.Random(20261130)
 
 @pytest.mark.parametrize("after", sorted(RANDOM.randint(6, 900) for _ in range(6)))
 def test_all_ranks_leave_after_the_same_step(launch: Callable[..., Job], after: int) -> None:
-    """SIGTERM to the agent when rank 1 has reached some step: the ranks do a few hundred in a second."""
+    """The agent gets SIGTERM when rank 1 reaches step `after`. The ranks run a few hundred steps per second."""
     job = stepping(launch, f"if step == {after} and round.rank == 1: tell('now', round)")
     job.wait_event("now")
     job.agents["n0"].send_signal(signal.SIGTERM)
@@ -80,23 +80,23 @@ def test_ctrl_c_to_the_controller_of_two_agents(launch: Callable[..., Job]) -> N
     assert_left_together(job, 4, 130)
 
 
-def test_every_agent_is_told(launch: Callable[..., Job]) -> None:
-    """As schedulers do: that is one wish, not two."""
+def test_sigterm_to_every_agent_is_one_stop_request(launch: Callable[..., Job]) -> None:
+    """Schedulers signal all agents, which must not count as a second request."""
     job = stepping(launch, nodes=("n0", "n1"), nproc=2)
     for agent in job.agents.values():
         agent.send_signal(signal.SIGTERM)
     assert_left_together(job, 4, 143)
 
 
-def test_every_process_is_told(launch: Callable[..., Job]) -> None:
-    """As `scancel` does: ranks that ignore it leave as all others."""
+def test_sigterm_to_every_process_is_one_stop_request(launch: Callable[..., Job]) -> None:
+    """`scancel` signals all processes. Ranks that ignore SIGTERM still stop together."""
     job = stepping(launch, nodes=("n0", "n1"), nproc=2, head="signal.signal(signal.SIGTERM, signal.SIG_IGN)")
     signal_all_with(job.mark, signal.SIGTERM)
     assert_left_together(job, 4, 143)
 
 
 def test_a_slow_rank_is_waited_for(launch: Callable[..., Job]) -> None:
-    """It is in the middle of a long step, the others wait for it in a collective."""
+    """One rank is in a long step, and the others wait for it in a collective."""
     slow = "if round.rank == 2 and step == 20: tell('slow', round); wait_said('faster', round)"
     job = stepping(launch, slow, preempt_time=80)
     job.wait_event("slow")
@@ -109,7 +109,7 @@ def test_a_slow_rank_is_waited_for(launch: Callable[..., Job]) -> None:
     assert {each.more["step"] for each in job.events("returned")} == {21}
 
 
-def test_who_does_not_leave_in_time_is_ended(launch: Callable[..., Job]) -> None:
+def test_a_rank_that_misses_preempt_time_is_terminated(launch: Callable[..., Job]) -> None:
     slow = "if round.rank == 2 and step == 20: tell('slow', round); wait_said('never', round)"
     job = stepping(launch, slow, preempt_time=1)
     job.wait_event("slow")
@@ -129,7 +129,7 @@ def test_a_second_signal_ends_the_job_at_once(launch: Callable[..., Job]) -> Non
     assert job.wait_end(60) == 143
 
 
-def test_a_death_meanwhile_ends_the_job_at_once(launch: Callable[..., Job]) -> None:
+def test_a_death_during_the_stop_ends_the_job_at_once(launch: Callable[..., Job]) -> None:
     slow = "if round.rank == 2 and step == 20: tell('slow', round); wait_said('never', round)"
     job = stepping(launch, slow, preempt_time=80)
     before = job.rounds()[0]
@@ -141,7 +141,7 @@ def test_a_death_meanwhile_ends_the_job_at_once(launch: Callable[..., Job]) -> N
     job.assert_rounds(1)
 
 
-def test_another_controller_finishes_what_the_first_began(launch: Callable[..., Job]) -> None:
+def test_a_new_controller_completes_a_stop_in_progress(launch: Callable[..., Job]) -> None:
     slow = "if round.rank == 2 and step == 20: tell('slow', round); wait_said('faster', round)"
     job = stepping(launch, slow, nodes=("n0", "n1"), nproc=2, preempt_time=80)
     job.wait_event("slow")

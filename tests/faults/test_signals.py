@@ -23,11 +23,11 @@ pytestmark = pytest.mark.cold
 
 CODES = {signal.SIGINT: 130, signal.SIGTERM: 143, signal.SIGHUP: 129}
 OF_PYTHON = ("KeyboardInterrupt", "Failed to import the site module", "PyCapsule_Import could not import module")
-"""In the last line of a Python that SIGINT ended in its imports. The last is what C modules make of the interrupt."""
+"""Possible last lines of an interpreter that SIGINT ended during imports. C modules produce the third one."""
 
 
 def end_of(job: Job, deadline_s: float = 60) -> set[int]:
-    """The exit codes of all processes, as a shell shows them: one that died of a signal has 128 + its number."""
+    """Wait for all processes and return their exit codes. As in a shell, death by a signal gives 128 + its number."""
     job.wait_for(lambda: all(p.poll() is not None for p in job.processes()), "the end of the job", deadline_s)
     return {128 - p.returncode if p.returncode < 0 else p.returncode for p in job.processes()}
 
@@ -40,22 +40,25 @@ def assert_quiet(job: Job) -> None:
 
 
 def insist(job: Job, number: signal.Signals) -> None:
-    """Signal the agent a second time. A SIGTERM that comes within a second of the first is the same one to it."""
+    """Signal the agent again after ECHO_S, because an earlier repeat would be ignored as a duplicate."""
     later = time.monotonic() + ECHO_S
     job.wait_for(lambda: time.monotonic() > later, "the end of the first signal's echo")
     job.agents["n0"].send_signal(number)
 
 
 def before_our_code(job: Job) -> bool:
-    """Whether the signal was a SIGINT that came while Python started (its code is 1 then) or looked for our package,
-    which takes it tens of milliseconds: nobody can take the signal there but Python, with its own traceback."""
+    """Whether SIGINT arrived before perdure could install its handler.
+
+    During the tens of milliseconds in which Python starts and finds the package, the interpreter handles SIGINT itself.
+    It prints a traceback and may exit with code 1.
+    """
     said = job.output()
     ours = rf'{re.escape(perdure.__path__[0])}/bin/main\.py", line \d+, in main\b'
     last = said.rstrip().rpartition("\n")[2]
     return any(text in last for text in OF_PYTHON) and not re.search(ours, said)
 
 
-def test_a_controller_that_starts_gets_ctrl_c_when_it_can_handle_it(capfd: pytest.CaptureFixture[str]) -> None:
+def test_a_starting_controller_defers_ctrl_c_until_it_can_handle_it(capfd: pytest.CaptureFixture[str]) -> None:
     early = "import os; os.kill(os.getpid(), 2); from perdure.bin.early_signals import end_at_once; end_at_once()"
     _, status = os.waitpid(controller_keeper._start([sys.executable, "-P", "-c", early]), 0)
     assert os.waitstatus_to_exitcode(status) == CODES[signal.SIGINT]
@@ -64,12 +67,14 @@ def test_a_controller_that_starts_gets_ctrl_c_when_it_can_handle_it(capfd: pytes
 
 RANDOM = random.Random(20261130)
 MOMENTS = [0.0, 0.02, 0.05, *sorted(round(RANDOM.uniform(0.08, 1.6), 3) for _ in range(7))]
-"""Seconds after the start: at the first the interpreter is not up yet, at the last the job has long been running."""
+"""Delays in seconds, from before the interpreter has started until the job is running."""
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
 @pytest.mark.parametrize("moment", MOMENTS)
-def test_at_any_moment_of_a_jobs_life(launch: Callable[..., Job], number: signal.Signals, moment: float) -> None:
+def test_a_signal_at_any_time_ends_the_job_cleanly(
+    launch: Callable[..., Job], number: signal.Signals, moment: float
+) -> None:
     job = launch(nproc=2)
     time.sleep(moment)
     job.agents["n0"].send_signal(number)
@@ -82,8 +87,8 @@ def test_at_any_moment_of_a_jobs_life(launch: Callable[..., Job], number: signal
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
-def test_during_a_restart(launch: Callable[..., Job], number: signal.Signals) -> None:
-    """A round is being aborted, and one rank takes its time."""
+def test_a_signal_during_a_restart(launch: Callable[..., Job], number: signal.Signals) -> None:
+    """A round is being aborted, and one rank is slow to leave it."""
     job = launch("""
         def fault(round, step):
             if round.index == 0 and round.rank == 2:
@@ -102,14 +107,14 @@ def test_during_a_restart(launch: Callable[..., Job], number: signal.Signals) ->
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
-def test_while_other_agents_are_awaited(launch: Callable[..., Job], number: signal.Signals) -> None:
+def test_a_signal_while_waiting_for_other_agents(launch: Callable[..., Job], number: signal.Signals) -> None:
     job = launch(nodes=("n0", "n1"), nproc=1)
     job.wait_log("agent", "n0 joined")
     job.agents["n0"].send_signal(number)
     assert end_of(job) == {CODES[number]}
 
 
-def test_to_the_controller(launch: Callable[..., Job]) -> None:
+def test_a_signal_to_the_controller(launch: Callable[..., Job]) -> None:
     job = launch(nodes=("n0", "n1"), nproc=2)
     job.wait_round(0)
     assert job.controller is not None
@@ -119,7 +124,7 @@ def test_to_the_controller(launch: Callable[..., Job]) -> None:
     assert_quiet(job)
 
 
-def test_to_one_agent_of_two_ends_the_whole_job(launch: Callable[..., Job]) -> None:
+def test_a_signal_to_one_of_two_agents_ends_the_whole_job(launch: Callable[..., Job]) -> None:
     job = launch(nodes=("n0", "n1"), nproc=2)
     job.wait_round(0)
     job.agents["n1"].send_signal(signal.SIGTERM)
@@ -128,8 +133,8 @@ def test_to_one_agent_of_two_ends_the_whole_job(launch: Callable[..., Job]) -> N
     assert_quiet(job)
 
 
-def test_to_everybody_at_once(launch: Callable[..., Job]) -> None:
-    """As `scancel` does it: agents, controller, ranks and whatever they started."""
+def test_a_signal_to_all_processes_at_once(launch: Callable[..., Job]) -> None:
+    """Like `scancel`, signal the agents, the controller, the ranks and their descendants."""
     job = launch(nodes=("n0", "n1"), nproc=2)
     job.wait_round(0)
     signal_all_with(job.mark, signal.SIGTERM)
@@ -137,8 +142,8 @@ def test_to_everybody_at_once(launch: Callable[..., Job]) -> None:
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
-def test_a_second_one_forces_the_end(launch: Callable[..., Job], number: signal.Signals) -> None:
-    """Ranks that do not listen to SIGTERM hold the end up for termination_grace_time."""
+def test_a_second_signal_forces_the_end(launch: Callable[..., Job], number: signal.Signals) -> None:
+    """Otherwise, ranks that ignore SIGTERM would delay the end by termination_grace_time."""
     job = launch(
         """
         signal.signal(signal.SIGTERM, signal.SIG_IGN)
@@ -164,7 +169,7 @@ def test_a_second_one_forces_the_end(launch: Callable[..., Job], number: signal.
     assert_quiet(job)
 
 
-def test_one_while_the_controller_is_away(launch: Callable[..., Job]) -> None:
+def test_a_signal_while_the_controller_is_down(launch: Callable[..., Job]) -> None:
     job = launch(nodes=("n0", "n1"), nproc=2, preempt_time=1)
     job.wait_round(0)
     wait_phase(job, "running")
@@ -201,7 +206,7 @@ def test_hangup_is_ignored_under_nohup(launch: Callable[..., Job]) -> None:
     assert job.finish() == 0
 
 
-def test_ranks_that_are_still_starting(launch: Callable[..., Job]) -> None:
+def test_a_signal_while_ranks_are_starting(launch: Callable[..., Job]) -> None:
     job = launch(STARTED + "wait_said('never')\n", nproc=2)
     started(job, "n0/0")
     started(job, "n0/1")
@@ -221,8 +226,10 @@ def needs_unshare() -> None:
 
 @pytest.mark.usefixtures("needs_unshare")
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
-def test_as_pid_1(launch: Callable[..., Job], number: signal.Signals) -> None:
-    """Orphans are reaped and signals are heard, though the kernel spares PID 1 those that it does not handle."""
+def test_an_agent_as_pid_1_reaps_orphans_and_handles_signals(
+    launch: Callable[..., Job], number: signal.Signals
+) -> None:
+    """The kernel does not deliver a signal to PID 1 unless it has a handler for it."""
     job = launch(
         """
         import subprocess
@@ -242,7 +249,7 @@ def test_as_pid_1(launch: Callable[..., Job], number: signal.Signals) -> None:
     assert_quiet(job)
 
 
-def test_survives_as_pid_1(launch: Callable[..., Job], needs_unshare: None) -> None:
+def test_an_agent_as_pid_1_recovers_from_a_killed_rank(launch: Callable[..., Job], needs_unshare: None) -> None:
     job = launch("tell('outer')\nrun()\n", prefix=PID_1)
     before = job.wait_round(0)
     agent = inner_child(job)
@@ -254,7 +261,7 @@ def test_survives_as_pid_1(launch: Callable[..., Job], needs_unshare: None) -> N
 
 
 def inner_child(job: Job) -> int:
-    """The agent, which `unshare` has forked."""
+    """Return the pid of the agent that `unshare` forked."""
     (child,) = children_of(job.agents["n0"].pid)
     return child
 
@@ -282,14 +289,14 @@ def zombies_below(pid: int) -> list[int]:
 
 
 def inner_pid(pid: int) -> int:
-    """The pid of a process in its own namespace."""
+    """Return the pid that a process has in its own namespace."""
     with open(f"/proc/{pid}/status") as file:
         line = next(line for line in file if line.startswith("NSpid:"))
     return int(line.split()[-1])
 
 
-def test_two_jobs_at_once(launch: Callable[..., Job]) -> None:
-    """With defaults, on one host: neither takes anything of the other's, and one's end is not the other's."""
+def test_a_signal_to_one_job_does_not_affect_another(launch: Callable[..., Job]) -> None:
+    """Two jobs run on one host with default settings, and recover and end independently."""
     first, second = launch(), launch()
     one, two = first.wait_round(0), second.wait_round(0)
     first.kill(one[1])
@@ -303,8 +310,8 @@ def test_two_jobs_at_once(launch: Callable[..., Job]) -> None:
     assert second.finish() == 0
 
 
-def test_the_same_job_id_and_run_directory_twice(launch: Callable[..., Job]) -> None:
-    """The second is attempt 2, with a journal of its own."""
+def test_a_rerun_in_the_same_run_directory_is_a_new_attempt(launch: Callable[..., Job]) -> None:
+    """The second run is attempt 2 and has its own journal."""
     job = launch("def enter(round):\n    tell('attempt', round)\nrun(enter=enter)\n", nproc=2)
     job.wait_round(0)
     assert job.finish() == 0

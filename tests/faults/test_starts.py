@@ -1,4 +1,4 @@
-"""Processes that come to the gate late, never, or not fit for another round."""
+"""Processes that reach the restart barrier late, never, or unfit for another round."""
 
 import errno
 import signal
@@ -19,7 +19,7 @@ pytestmark = pytest.mark.cold
 QUICK_BARRIER: dict[str, object] = {"soft_timeout": 3, "hard_timeout": 4, "heartbeat_timeout": 5, "barrier_timeout": 6}
 
 
-def test_a_process_that_hangs_before_the_gate_is_killed_and_started_again(launch: Callable[..., Job]) -> None:
+def test_a_process_that_hangs_at_startup_is_killed_and_respawned(launch: Callable[..., Job]) -> None:
     job = launch(
         """
         if os.environ["PERDURE_SLOT"] == "n0/1" and os.environ["PERDURE_GENERATION"] == "1":
@@ -38,10 +38,10 @@ def test_a_process_that_hangs_before_the_gate_is_killed_and_started_again(launch
     assert "startup_timeout" in job.wait_log("kill")["text"]
 
 
-def test_a_frozen_reserve_is_found_when_it_is_needed(launch: Callable[..., Job]) -> None:
-    """Nobody judges a reserve while it waits. Given a seat it never enters, and costs one round and itself.
+def test_a_frozen_hot_spare_is_detected_when_it_is_needed(launch: Callable[..., Job]) -> None:
+    """Idle hot spares are not checked for hangs. A frozen one never enters its round, which costs one more restart.
 
-    It dies of the kill only when the training is complete, which is then no less a success.
+    The spare ignores SIGTERM and dies only after training completes, which must not make the job fail.
     """
     source = """
         tell("started")
@@ -86,7 +86,7 @@ train()
 
 @pytest.mark.parametrize("leaving_s", [0, 1000])
 def test_a_rank_that_fails_its_health_check_leaves_and_is_replaced(launch: Callable[..., Job], leaving_s: int) -> None:
-    """If it does not leave, it is killed after barrier_timeout."""
+    """If the process does not exit, it is killed after barrier_timeout."""
     source = UNFIT.replace("LEAVING_S", str(leaving_s))
     job = launch(source, **QUICK_BARRIER)
     before = job.wait_round(0)
@@ -126,8 +126,8 @@ def test_a_finalize_hook_that_fails_costs_its_process(launch: Callable[..., Job]
     assert "a file that was still open" in str(job.log("fault"))
 
 
-def test_children_of_a_rank_may_come_and_die(launch: Callable[..., Job]) -> None:
-    """Forked workers, as a data loader makes them: their deaths are none of the rank's."""
+def test_the_death_of_a_ranks_child_is_not_a_fault(launch: Callable[..., Job]) -> None:
+    """The children are forked like DataLoader workers."""
     job = launch(
         """
         def fault(round, step):
@@ -161,8 +161,8 @@ def test_children_of_a_rank_may_come_and_die(launch: Callable[..., Job]) -> None
 WITHOUT = Path(__file__).parent / "injected" / "without_call.py"
 
 
-def test_what_the_kernel_lacks_is_told_in_one_line_before_anything_runs(tmp_path: Path) -> None:
-    """Old kernels and strict containers: each call is really forbidden."""
+def test_a_missing_system_call_is_reported_in_one_line_before_anything_runs(tmp_path: Path) -> None:
+    """A seccomp filter blocks each call in turn, as an old kernel or a strict container would."""
     ran = tmp_path / "ran"
     command = [str(PERDURE), "run", "--run-dir", str(tmp_path / "run"), "--", "touch", str(ran)]
     names = [name for name in requirements.NEEDED if not name.startswith("/proc")]
@@ -183,7 +183,7 @@ def test_what_the_kernel_lacks_is_told_in_one_line_before_anything_runs(tmp_path
     assert not (tmp_path / "run").exists()
 
 
-def test_a_kernel_without_robust_mutexes_is_good_enough(launch: Callable[..., Job]) -> None:
+def test_a_job_recovers_on_a_kernel_without_robust_mutexes(launch: Callable[..., Job]) -> None:
     job = launch(prefix=(sys.executable, str(WITHOUT), "set_robust_list", str(errno.ENOSYS)))
     before = job.wait_round(0)
     job.kill(before[1])
@@ -191,7 +191,7 @@ def test_a_kernel_without_robust_mutexes_is_good_enough(launch: Callable[..., Jo
     assert job.finish() == 0
 
 
-def test_a_limit_of_open_files_that_is_too_low_is_raised_or_told(launch: Callable[..., Job], tmp_path: Path) -> None:
+def test_a_low_open_files_limit_is_raised_or_reported(launch: Callable[..., Job], tmp_path: Path) -> None:
     done = subprocess.run(
         ["sh", "-c", 'ulimit -n 60; exec "$@"', "sh", str(PERDURE), "run", "--run-dir", str(tmp_path), "--", "true"],
         capture_output=True, text=True, timeout=300, check=False,

@@ -1,12 +1,12 @@
-"""A rank that is slow in a real job: the log names it, and not the ranks that wait for it."""
+"""In a real job, the log names a slow rank and not the ranks that wait for it."""
 
 from collections.abc import Callable
 
 from .harness import Job
 
 
-def test_a_slow_rank_is_named_with_its_section_until_it_is_as_fast_as_the_others(launch: Callable[..., Job]) -> None:
-    """All wait in the same collective, which DistributedDataParallel calls at the end of `backward`."""
+def test_a_straggler_is_logged_with_its_section_until_it_recovers(launch: Callable[..., Job]) -> None:
+    """All ranks wait in the collective that DistributedDataParallel runs at the end of `backward`."""
     job = launch(
         """
         import torch

@@ -1,4 +1,4 @@
-"""Jobs that NeMo-Run and submitit submit, by the examples, recover inside their processes as any other."""
+"""Jobs submitted with the NeMo-Run and submitit examples recover in process."""
 
 import re
 from pathlib import Path

@@ -1,6 +1,6 @@
-"""Training on a real Slurm cluster with the batch script of the documentation (examples/slurm/job.sbatch).
+"""Training on a real Slurm cluster with the documented batch script, examples/slurm/job.sbatch.
 
-The nodes of the cluster are daemons on this machine, each with its own name; so they share its addresses.
+The cluster's nodes are daemons on this machine. They have different names but share its addresses.
 """
 
 import os
@@ -49,8 +49,8 @@ def test_one_task_for_each_rank(submit: Callable[..., SlurmJob]) -> None:
     assert job.finish() == ("COMPLETED", "0:0")
 
 
-def test_the_script_that_is_made_for_a_job_runs(submit: Callable[..., SlurmJob], tmp_path: Path) -> None:
-    """And Slurm is asked what it thinks of it."""
+def test_a_generated_batch_script_runs(submit: Callable[..., SlurmJob], tmp_path: Path) -> None:
+    """`perdure slurm` also validates the script with sbatch."""
     command = [Path(sys.executable).with_name("perdure"), "slurm", "--nodes=1", "--reserves=1", "--no-respawn"]
     made = subprocess.run([*command, "--", "true"], cwd=tmp_path, capture_output=True, text=True, timeout=60)
     assert made.returncode == 0, made.stderr
@@ -67,7 +67,7 @@ def test_the_script_that_is_made_for_a_job_runs(submit: Callable[..., SlurmJob],
     assert "sbatch failed: allocation failure" in refused.stderr
 
 
-def test_the_doctor_looks_at_all_nodes_and_where_they_differ(tmp_path: Path) -> None:
+def test_the_doctor_checks_all_nodes_and_reports_differences(tmp_path: Path) -> None:
     script = tmp_path / "look"
     perdure = Path(sys.executable).with_name("perdure")
     script.write_text(f"#!/bin/bash\n[ $SLURM_NODEID != 2 ] || export NCCL_DEBUG=INFO\nexec {perdure} doctor\n")
@@ -91,8 +91,8 @@ def test_rank_0_is_killed(submit: Callable[..., SlurmJob]) -> None:
 
 
 @pytest.mark.parametrize("slurm_knows", [True, False])
-def test_a_node_is_lost_and_reserves_take_over(submit: Callable[..., SlurmJob], slurm_knows: bool) -> None:
-    """Slurm learns of it long after perdure: then it must leave the job alone, and before that srun waits for ever."""
+def test_hot_spares_replace_a_lost_node(submit: Callable[..., SlurmJob], slurm_knows: bool) -> None:
+    """Slurm notices the loss long after perdure. Until then srun keeps waiting; afterwards Slurm must keep the job."""
     if node_daemon("n1") is None:
         pytest.skip("the nodes of this cluster are not daemons on this machine")
     job = submit(active_world_size=6, respawn="false")
@@ -114,8 +114,8 @@ def test_a_node_is_lost_and_reserves_take_over(submit: Callable[..., SlurmJob], 
         heal(list(NODES))
 
 
-def test_nodes_with_the_controller_are_lost_one_after_the_other(submit: Callable[..., SlurmJob]) -> None:
-    """An agent starts another controller, a reserve takes over, and the job that nobody's end would end is ended."""
+def test_the_job_survives_losing_the_controllers_node_twice(submit: Callable[..., SlurmJob]) -> None:
+    """An agent starts a failover controller and hot spares take over. The job ends although its batch host is lost."""
     if node_daemon("n0") is None:
         pytest.skip("the nodes of this cluster are not daemons on this machine")
     tasks = ("--ntasks-per-node=2", "--cpus-per-task=4")
@@ -129,7 +129,7 @@ def test_nodes_with_the_controller_are_lost_one_after_the_other(submit: Callable
         until(lambda: job.slurm_state()["NumNodes"] == "3", job.story)
         assert job.slurm_state()["JobState"] == "RUNNING"
 
-        # It is n1's turn, but on a busy machine a later node may be quicker. n3 has only reserves.
+        # n1 is first in line, but on a busy machine a later node may be faster. n3 has only hot spares.
         (leads,) = [node for node in NODES if job.endpoint()["process"][1] in processes(SLURMD_NODENAME=node)]
         kill_node(leads)
         until(lambda: job.endpoint()["incarnation"] == 3, job.story)
@@ -137,9 +137,9 @@ def test_nodes_with_the_controller_are_lost_one_after_the_other(submit: Callable
         places = [" ".join(seats[rank]["SLURMD_NODENAME"] for rank in range(4)) for seats in rounds]
         assert places == ["n0 n0 n1 n1", "n2 n2 n1 n1", "n2 n2 n1 n1".replace(leads, "n3")]
         seen = {(rank, seat["SLURMD_NODENAME"], seat["pid"]) for seats in rounds for rank, seat in seats.items()}
-        assert len(seen) == len({each[:2] for each in seen}), "the others are in their own processes"
+        assert len(seen) == len({each[:2] for each in seen}), "surviving ranks must keep their processes"
         (job.folder / "finish").touch()
-        # Until Slurm knows that the node is lost, it waits for the end of the job there.
+        # Until Slurm notices that the node is lost, it waits for the job to end there.
         until(lambda: job.slurm_state()["JobState"] in ("COMPLETING", "CANCELLED"), job.story)
         assert job.verdict()["code"] == 0
     finally:
@@ -148,7 +148,7 @@ def test_nodes_with_the_controller_are_lost_one_after_the_other(submit: Callable
 
 
 def test_the_controller_is_killed(submit: Callable[..., SlurmJob]) -> None:
-    """Training does not notice; the controller is back, and later faults are handled as ever."""
+    """Training is not affected. The controller is restarted and handles later faults."""
     job = submit(**IN_PLACE)
     before = job.wait_round(0, size=8)
     until(lambda: job.log("running"), job.story)
@@ -165,8 +165,8 @@ def test_the_controller_is_killed(submit: Callable[..., SlurmJob]) -> None:
     assert job.endpoint()["incarnation"] == 2
 
 
-def test_jobs_are_preempted_and_go_on_later(submit: Callable[..., SlurmJob]) -> None:
-    """With a GraceTime Slurm tells the tasks alone, and does not queue the job again if it ends within that time."""
+def test_preempted_jobs_are_requeued_and_resume(submit: Callable[..., SlurmJob]) -> None:
+    """With a GraceTime, Slurm signals only the tasks, and does not requeue a job that ends within that time."""
     if not {"gr", "hi"} <= set(slurm("sinfo", "-h", "-o", "%R").split()):
         pytest.skip("this cluster has no partitions gr (with a GraceTime) and hi (that preempts)")
     at_once = submit(options=("--nodes=3", "--partition=lo"), ranks=1, respawn="false")
@@ -187,7 +187,7 @@ def test_jobs_are_preempted_and_go_on_later(submit: Callable[..., SlurmJob]) -> 
     assert f"resumes from step {step} " in with_grace.log("running")[0]["text"]
 
 
-def test_a_suspended_job_goes_on_and_ends_with_its_step(submit: Callable[..., SlurmJob]) -> None:
+def test_a_suspended_job_continues_and_ends_with_its_slurm_step(submit: Callable[..., SlurmJob]) -> None:
     limits = {"soft_timeout": 2, "hard_timeout": 3, "heartbeat_interval": 1, "heartbeat_timeout": 3}
     job = submit(
         options=("--nodes=2",), ranks=1, takeover_timeout=2, num_job_retries_on_failure=0, **limits, **IN_PLACE
@@ -200,14 +200,14 @@ def test_a_suspended_job_goes_on_and_ends_with_its_step(submit: Callable[..., Sl
     slurm("scontrol", "resume", job.id)
     until(lambda: [line for line in job.log("frozen") if "this agent" in line["text"]], job.story)
     os.kill(before[0]["pid"], signal.SIGKILL)
-    assert job.wait_round(1, size=1)[0]["pid"] == before[1]["pid"], "nobody was blamed for the suspension"
+    assert job.wait_round(1, size=1)[0]["pid"] == before[1]["pid"], "the suspension must not cost a process"
     assert job.endpoint()["incarnation"] == 1
     slurm("scancel", f"{job.id}.0")
-    assert job.wait_end() in (("FAILED", "91:0"), ("FAILED", "137:0")), "as after a kill of srun"
+    assert job.wait_end() in (("FAILED", "91:0"), ("FAILED", "137:0")), "expected the same result as for a killed srun"
 
 
-def test_orphans_of_a_killed_slurmstepd_work_on_and_end_with_the_job(submit: Callable[..., SlurmJob]) -> None:
-    """Slurm does not know them any more, so no `scancel` reaches them; here the controller is killed as well."""
+def test_orphans_of_a_killed_slurmstepd_keep_working_and_end_with_the_job(submit: Callable[..., SlurmJob]) -> None:
+    """Slurm no longer tracks the orphans, so `scancel` does not reach them. The controller is killed too."""
     if node_daemon("n0") is None:
         pytest.skip("the nodes of this cluster are not daemons on this machine")
     job = submit(options=("--nodes=3",), ranks=1, takeover_timeout=3, **IN_PLACE)
@@ -226,8 +226,8 @@ def test_orphans_of_a_killed_slurmstepd_work_on_and_end_with_the_job(submit: Cal
         heal(list(NODES))
 
 
-def test_one_job_of_an_array_is_queued_again_alone(submit: Callable[..., SlurmJob]) -> None:
-    """The job whose id is that of the whole array asks for it, while the other one runs."""
+def test_only_one_job_of_an_array_is_requeued(submit: Callable[..., SlurmJob]) -> None:
+    """The job that shares its id with the array requests a requeue while the other job runs."""
     train = """
 def train(round):
     environ, again = os.environ, Path("again")
@@ -255,8 +255,8 @@ def test_a_heterogeneous_job_is_one_world(submit: Callable[..., SlurmJob]) -> No
     assert job.finish() == ("COMPLETED", "0:0")
 
 
-def test_a_rank_s_exit_code_reaches_a_job_with_one_task(submit: Callable[..., SlurmJob]) -> None:
-    """The controller is beside srun there as well, though the one agent is alone."""
+def test_a_ranks_exit_code_reaches_a_job_with_one_task(submit: Callable[..., SlurmJob]) -> None:
+    """The controller runs beside srun even if there is only one agent."""
     job = submit(options=("--nodes=1",), ranks=4, respawn="false")
     job.wait_round(0, size=4)
     job.let_rank_exit(2, 16)
@@ -264,8 +264,8 @@ def test_a_rank_s_exit_code_reaches_a_job_with_one_task(submit: Callable[..., Sl
     assert job.verdict()["code"] == 16
 
 
-def test_a_warning_ends_nothing_and_scancel_ends_everything(submit: Callable[..., SlurmJob]) -> None:
-    """A trainer may want to handle warnings by itself."""
+def test_a_warning_signal_can_be_ignored_and_scancel_ends_the_job(submit: Callable[..., SlurmJob]) -> None:
+    """A trainer may want to handle the warning signal itself."""
     job = submit(options=("--nodes=2",), respawn="false", exit_signal_handler="false")
     before = job.wait_round(0, size=4)
     until(lambda: job.log("running"), job.story)
@@ -283,8 +283,8 @@ def test_a_warning_ends_nothing_and_scancel_ends_everything(submit: Callable[...
     assert not alive & set(processes(SLURM_JOB_ID=job.id))
 
 
-def test_a_requeued_job_starts_anew(submit: Callable[..., SlurmJob]) -> None:
-    """Nothing of the first attempt is taken for the second one's: address, keys, journal, verdict."""
+def test_a_requeued_job_starts_with_fresh_state(submit: Callable[..., SlurmJob]) -> None:
+    """The second attempt does not reuse the first one's address, keys, journal or exit status."""
     job = submit(options=("--nodes=2",), respawn="false")
     job.wait_round(0, size=4)
     first = job.endpoint()
@@ -298,7 +298,7 @@ def test_a_requeued_job_starts_anew(submit: Callable[..., SlurmJob]) -> None:
     assert job.slurm_state()["Restarts"] == "1"
 
 
-def test_a_job_that_fails_is_queued_again_until_its_retries_are_used_up(submit: Callable[..., SlurmJob]) -> None:
+def test_a_failing_job_is_requeued_until_its_retries_are_used_up(submit: Callable[..., SlurmJob]) -> None:
     train = "def train(round):\n    round.ping(1)\n    raise ValueError('a broken device')"
     trainer = ("python", "-c", f"import perdure\n{train}\nperdure.resilient(train)()")
     job = submit(*trainer, options=("--nodes=1",), ranks=1, num_in_job_restarts=0, num_job_retries_on_failure=1)
@@ -315,14 +315,14 @@ def test_agents_that_cannot_start_end_the_job(submit: Callable[..., SlurmJob]) -
 
 
 def test_srun_is_killed(submit: Callable[..., SlurmJob]) -> None:
-    """Slurm ends the step. On its own machine the controller sees that agents are dead; elsewhere the script acts."""
+    """Slurm ends the step. The controller detects dead agents on its own machine; otherwise the batch script acts."""
     job = submit(options=("--nodes=2",), respawn="false", num_job_retries_on_failure=0)
     job.wait_round(0, size=4)
     os.kill(job.srun(), signal.SIGKILL)
     assert job.wait_end() in (("FAILED", "91:0"), ("FAILED", "137:0"))
 
 
-def test_a_real_training_loses_rank_0(submit: Callable[..., SlurmJob]) -> None:
+def test_the_gpt_example_recovers_from_losing_rank_0(submit: Callable[..., SlurmJob]) -> None:
     trainer = ("python", str(ROOT / "examples" / "train_gpt.py"), "--steps=40")
     job = submit(*trainer, ranks=1, active_world_size=3, save_interval="5", **IN_PLACE)
     plan = job.folder / "plan.toml"
@@ -335,7 +335,7 @@ def test_a_real_training_loses_rank_0(submit: Callable[..., SlurmJob]) -> None:
     output = job.output.read_text()
     assert len(job.log("recovered")) == 1
     steps = [(int(step), int(round)) for step, round in re.findall(r"step=(\d+) loss=\S+ round=(\d+)", output)]
-    # Saves may still be on their way when the rank is killed, and the job may be some steps further.
+    # Checkpoints may still be in progress when the rank is killed, and training may be a few steps further.
     resumed = job.log("recovered")[0].get("resume_step") or 0
     assert steps[:2] == [(5, 0), (10, 0)]
     assert [step for step, round in steps if round == 1] == list(range(resumed + 5, 41, 5))
