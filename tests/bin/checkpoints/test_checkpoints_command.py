@@ -15,7 +15,7 @@ import pytest
 from perdure.bin.checkpoints.listing import read_rows, span
 from perdure.bin.checkpoints.verifying import verify
 from perdure.bin.main import main
-from perdure.checkpoint_io.depot.orders import carry_out, durable_stock
+from perdure.checkpoint_io.depot.orders import carry_out, durable_inventory
 from perdure.checkpoint_io.folder.catalog import mark_bad
 from perdure.checkpoint_io.folder.publish import publish
 from perdure.checkpoint_io.format.names import TRACKER, data_name, local_name, saving_name, sidecar_name
@@ -53,7 +53,7 @@ def test_the_table_has_both_tiers_the_newest_last(save: Path, local: Path, capsy
     assert lines[0].endswith(" s  iter_0000010")
     assert lines[2].split()[2:9] == ["8.3", "kB", "yes", "-", "-", "2", "2"]
     assert lines[2].endswith(" s  n0/iter_0000025.abc-1 (+1)")
-    assert " no: not published: " in lines[5]
+    assert " no: not committed: " in lines[5]
     assert " no: 1 of 2 shards not here (rank 0)  " in lines[6]
     for words in (["list", "--save", save, "--local", local], ["--save", save, "--local", local]):
         assert without_ages(call(capsys, *words)[1]) == without_ages(out)
@@ -65,10 +65,10 @@ def test_a_certified_checkpoint_is_marked(tmp_path: Path, capsys: pytest.Capture
     begin = Begin("n0", "127.0.0.1", str(tmp_path), None, 60.0, None, durable=True)
     (told,) = carry_out(Certify(save_of(10)), begin, print, print)
     assert told.event is SaveEvent.CERTIFIED
-    with pytest.raises(BadFormat, match="by now"):  # another checkpoint has taken its name
+    with pytest.raises(BadFormat, match="has been replaced by"):  # another checkpoint has taken its name
         carry_out(Certify(save_of(20, round=0)), begin, print, print)
     assert [each["certified"] for each in objects(capsys, "--save", tmp_path)] == [True, False]
-    found = [(report.save.step, report.event) for report in durable_stock(begin).reports]
+    found = [(report.save.step, report.event) for report in durable_inventory(begin).reports]
     assert found == [(20, SaveEvent.PUBLISHED), (10, SaveEvent.PUBLISHED), (10, SaveEvent.CERTIFIED)]
 
 

@@ -209,7 +209,7 @@ def test_a_failed_fetch_raises_and_the_process_is_reused(site: Site) -> None:
         made.fetch(SAVE, site.places[1])
         first = helpers()
         with pytest.raises(
-            OSError, match=f"shard 9 of step 100 .* from the depot at {site.places[0].address}: .*No such"
+            OSError, match=f"shard 9 of step 100 .* from the checkpoint daemon at {site.places[0].address}: .*No such"
         ):
             made.fetch(SAVE, ShardPlace(9, "n0", site.places[0].address))
         made.fetch(SAVE, site.places[2])
@@ -220,7 +220,7 @@ def test_a_failed_fetch_raises_and_the_process_is_reused(site: Site) -> None:
 def test_an_unresponsive_checkpoint_daemon_times_out(silent: Site, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(fetching, "GRACE_S", 60.0)  # for the process to start, on a busy machine
     with silent.fetching(limit_s=0.5) as made:
-        with pytest.raises(OSError, match="not here within the time given"):
+        with pytest.raises(OSError, match="the transfer timed out"):
             made.fetch(SAVE, silent.places[0])
         first = helpers()
         made._limit_s = 20.0
@@ -296,7 +296,7 @@ def test_a_process_that_does_not_start(site: Site, monkeypatch: pytest.MonkeyPat
 
 def test_an_invalid_reply_fails_the_fetch(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(fetching, "COMMAND", ("/bin/sh", "-c", "echo nonsense >&0; exec cat"))
-    with site.fetching() as made, pytest.raises(OSError, match="sent an invalid reply: 9 bytes that are no answer"):
+    with site.fetching() as made, pytest.raises(OSError, match="sent an invalid reply: 9 bytes are not a valid answer"):
         made.fetch(SAVE, site.places[0])
 
 
