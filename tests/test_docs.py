@@ -177,7 +177,8 @@ def describe_definition(target: object, name: str, level: str, *, is_error: bool
             yield from (f"`{node.name}({parameters}){returns}`", "")
     elif is_error:
         yield from (f"Bases: {', '.join(f'`{ast.unparse(base)}`' for base in node.bases)}", "")
-    if docstring := ast.get_docstring(node):
+    # An overriding method inherits its docstring.
+    if docstring := inspect.getdoc(target) if inspect.isfunction(target) else ast.get_docstring(node):
         yield from (*render_docstring(docstring), "")
     if isinstance(node, ast.ClassDef) and not is_error:
         public = [each.name for each in node.body if isinstance(each, ast.FunctionDef) and each.name[0] != "_"]
