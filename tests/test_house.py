@@ -59,7 +59,7 @@ IMPURE = frozenset(
 )
 """Standard modules that the core must not import, because they involve clocks, IO, randomness or threads."""
 
-of_one_reading = pytest.mark.xdist_group("house")
+shares_parsed_files = pytest.mark.xdist_group("house")
 """Runs the whole-tree checks in one xdist worker, so that they share the parsed files."""
 
 NESTING = 4
@@ -101,7 +101,7 @@ def imports_of(path: Path) -> Iterator[str]:
             yield from (f"{module}.{alias.name}" for alias in node.names) if node.level else [module]
 
 
-@of_one_reading
+@shares_parsed_files
 def test_packages_import_only_allowed_layers() -> None:
     wrong: list[str] = []
     for path in files_of(*PACKAGE_FOLDERS):
@@ -113,7 +113,7 @@ def test_packages_import_only_allowed_layers() -> None:
     assert wrong == []
 
 
-@of_one_reading
+@shares_parsed_files
 def test_protocol_host_imports_no_other_perdure_module() -> None:
     allowed = sys.stdlib_module_names | {"msgspec"}
     wrong = [
@@ -125,7 +125,7 @@ def test_protocol_host_imports_no_other_perdure_module() -> None:
     assert wrong == []
 
 
-@of_one_reading
+@shares_parsed_files
 def test_imports_within_the_package_are_relative() -> None:
     wrong: list[str] = []
     for path in files_of(*PACKAGE_FOLDERS):
@@ -147,11 +147,11 @@ def test_the_core_is_pure() -> None:
     assert wrong == []
 
 
-Arrows = dict[Path, set[Path]]
+ImportGraph = dict[Path, set[Path]]
 """Import graph: file -> the files that it imports, including under TYPE_CHECKING."""
 
 
-def arrows_in(folder: str) -> Arrows:
+def import_graph(folder: str) -> ImportGraph:
     """Return the import graph of the files under `folder`."""
     files = {".".join(("perdure", *path.relative_to(ROOT).with_suffix("").parts)): path for path in files_of(folder)}
     files = {name.removesuffix(".__init__"): path for name, path in files.items()}
@@ -166,7 +166,7 @@ def arrows_in(folder: str) -> Arrows:
     }
 
 
-def circles(arrows: Arrows) -> list[list[str]]:
+def import_cycles(arrows: ImportGraph) -> list[list[str]]:
     left = dict(arrows)
     while leaves := [path for path, targets in left.items() if not targets & left.keys()]:
         for path in leaves:
@@ -174,25 +174,25 @@ def circles(arrows: Arrows) -> list[list[str]]:
     return [[name_of(path), *sorted(map(name_of, targets & left.keys()))] for path, targets in sorted(left.items())]
 
 
-@of_one_reading
+@shares_parsed_files
 @pytest.mark.parametrize("folder", PACKAGE_FOLDERS)
 def test_no_import_cycles_between_files(folder: str) -> None:
-    assert circles(arrows_in(folder)) == []
+    assert import_cycles(import_graph(folder)) == []
 
 
-@of_one_reading
+@shares_parsed_files
 @pytest.mark.parametrize("folder", PACKAGE_FOLDERS)
 def test_no_import_cycles_between_directories(folder: str) -> None:
     """Imports between a directory and its subdirectories do not count."""
-    between: Arrows = {}
-    for path, targets in arrows_in(folder).items():
+    between: ImportGraph = {}
+    for path, targets in import_graph(folder).items():
         others = {target.parent for target in targets}
         apart = {each for each in others if not (each in path.parents or path.parent in each.parents)}
         between.setdefault(path.parent, set()).update(apart)
-    assert circles(between) == []
+    assert import_cycles(between) == []
 
 
-@of_one_reading
+@shares_parsed_files
 def test_no_two_classes_have_the_same_name() -> None:
     """Distinct concepts get distinct names, like a rank's `Round` and the controller's `RoundState`."""
     homes: dict[str, list[str]] = {}
@@ -203,7 +203,7 @@ def test_no_two_classes_have_the_same_name() -> None:
     assert {name: places for name, places in homes.items() if len(places) > 1} == {}
 
 
-@of_one_reading
+@shares_parsed_files
 def test_every_member_of_an_enum_is_used() -> None:
     """An unused member, such as a fault kind that is never reported, is dead code."""
     attributes, members = set[str](), dict[str, str]()
@@ -217,7 +217,7 @@ def test_every_member_of_an_enum_is_used() -> None:
     assert {name: home for name, home in members.items() if name not in attributes} == {}
 
 
-@of_one_reading
+@shares_parsed_files
 @pytest.mark.parametrize(
     ("messages", "reader"),
     [
@@ -241,7 +241,7 @@ def test_every_message_has_a_reader(messages: UnionType, reader: str) -> None:
     assert {each.__name__ for each in get_args(messages)} - known == set()
 
 
-@of_one_reading
+@shares_parsed_files
 def test_every_word_of_the_heartbeat_page_is_read() -> None:
     """Each index constant is used somewhere other than in an assignment target."""
     nodes = [node for path in files_of("worker_runtime") for node in nodes_of(path)]
@@ -271,7 +271,7 @@ def depth(node: ast.AST, around: int = 0) -> int:
     return deepest
 
 
-@of_one_reading
+@shares_parsed_files
 def test_nesting_is_shallow() -> None:
     wrong: list[str] = []
     for path in files_of(*CODE_FOLDERS):
@@ -281,7 +281,7 @@ def test_nesting_is_shallow() -> None:
     assert wrong == []
 
 
-@of_one_reading
+@shares_parsed_files
 def test_every_module_has_a_docstring() -> None:
     wrong = [name_of(path) for path in files_of(*CODE_FOLDERS) if ast.get_docstring(parsed(path)) is None]
     assert wrong == []

@@ -163,7 +163,7 @@ def _ask(template: socket.socket, request: dict[str, Any], descriptors: list[int
         prctl(SET_SUBREAPER, was.value, 0, 0, 0)
 
 
-# ---- code that runs in the template and its children ----
+# ---- code that runs in the template and its children ------------------------------------------------------------
 
 
 def _serve(asked: socket.socket) -> list[str]:

@@ -253,7 +253,7 @@ class Job:
         if number == signal.SIGKILL:
             self.wait_for(lambda: not lives(who.key), f"the death of pid {who.pid}")
 
-    # ---- trainer events ----
+    # ---- trainer events -----------------------------------------------------------------------------------------
 
     def events(self, event: str | None = None, **wanted: object) -> list[Event]:
         """Return the trainer events so far, filtered by name and by the values in `wanted` (round=1, rank=0, ...)."""
@@ -284,13 +284,13 @@ class Job:
             whole = found and len(found) == next(iter(found.values())).world
             return found if whole else None
 
-        return self.wait_for(seats, f"every rank to tell {event!r} in round {index}", deadline_s)
+        return self.wait_for(seats, f"every rank to record {event!r} in round {index}", deadline_s)
 
     def wait_event(self, event: str, deadline_s: float = DEADLINE_S, **wanted: object) -> Event:
-        found = self.wait_for(lambda: self.events(event, **wanted), f"a trainer to tell {event} {wanted}", deadline_s)
+        found = self.wait_for(lambda: self.events(event, **wanted), f"a trainer to record {event} {wanted}", deadline_s)
         return found[0]
 
-    # ---- job output ----
+    # ---- job output ---------------------------------------------------------------------------------------------
 
     def log(self, event: str | None = None) -> list[dict[str, Any]]:
         """Return the records of perdure.jsonl, optionally only those of type `event`."""
@@ -322,19 +322,19 @@ class Job:
         process = self.endpoint()["process"]
         return int(process[1] if isinstance(process, list) else process["pid"])
 
-    # ---- assertions ----
+    # ---- assertions ---------------------------------------------------------------------------------------------
 
-    def survivors(self, before: Seats, after: Seats, dead: Collection[int] = (), *, all_seated: bool = True) -> int:
+    def survivors(self, before: Seats, after: Seats, dead: Collection[int] = (), *, all_assigned: bool = True) -> int:
         """Assert that of the processes in `before`, exactly the ranks in `dead` have died. Return how many survive.
 
-        With `all_seated`, each survivor must also have a rank in `after`: the same rank, if the world size is
+        With `all_assigned`, each survivor must also have a rank in `after`: the same rank, if the world size is
         unchanged.
         """
         healthy = {rank: each for rank, each in before.items() if rank not in dead}
         for rank, each in healthy.items():
             assert lives(each.key), self._explain(f"rank {rank} (pid {each.pid}) was healthy and is dead")
         seated = {each.key: rank for rank, each in after.items()}
-        for rank, each in healthy.items() if all_seated else ():
+        for rank, each in healthy.items() if all_assigned else ():
             now = seated.get(each.key)
             assert now is not None, self._explain(f"rank {rank} (pid {each.pid}) has no seat in the next round")
             assert now == rank or len(before) != len(after), self._explain(f"rank {rank} became rank {now}")

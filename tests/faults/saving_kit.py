@@ -64,7 +64,7 @@ def train_and_save(
                 fault(round, step)
             if round.checkpointer.due(step) if due else step % INTERVAL == 0:
                 if not due:
-                    await_published(round, step - INTERVAL, patience_s)
+                    await_committed(round, step - INTERVAL, patience_s)
                 saving = round.checkpointer.save(step, state)
                 if saving is not None:
                     tell("saved", round, step=step)
@@ -83,13 +83,13 @@ def stand(round: perdure.Round, step: int) -> bool:
         if round.rank == 0 and is_said(f"go-{round.index}"):
             return True
         if time.monotonic() > end:
-            raise TimeoutError(f"nobody said what is to come after step {step} within {LIMIT_S} s")
+            raise TimeoutError(f"the test did not release step {step} within {LIMIT_S} s")
         round.ping(step)
         time.sleep(0.005)
     return False
 
 
-def await_published(round: perdure.Round, step: int, patience_s: float) -> None:
+def await_committed(round: perdure.Round, step: int, patience_s: float) -> None:
     """Wait until the checkpoint of `step` is committed, so that a fault in the next one loses at most one interval.
 
     Give up after `patience_s`, because a fault may have hit this checkpoint too.

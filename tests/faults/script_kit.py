@@ -20,7 +20,7 @@ def wait_said(name: str) -> None:
     end = time.monotonic() + LIMIT_S
     while not is_said(name):
         if time.monotonic() > end:
-            raise TimeoutError(f"nobody said {name!r} within {LIMIT_S} s")
+            raise TimeoutError(f"the flag {name!r} was not set within {LIMIT_S} s")
         time.sleep(0.005)
 
 

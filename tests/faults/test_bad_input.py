@@ -434,7 +434,7 @@ def garbage(address: tuple[str, int]) -> None:
                 stranger.sendall(data)
 
 
-SENT_AWAY = zmq.EVENT_DISCONNECTED | zmq.EVENT_HANDSHAKE_FAILED_AUTH | zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL
+REJECTED_EVENTS = zmq.EVENT_DISCONNECTED | zmq.EVENT_HANDSHAKE_FAILED_AUTH | zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL
 
 
 def knock(address: str, **options: str) -> None:
@@ -447,7 +447,7 @@ def knock(address: str, **options: str) -> None:
             peer.setsockopt(zmq.CURVE_PUBLICKEY, public)
             peer.setsockopt(zmq.CURVE_SECRETKEY, secret)
             peer.setsockopt(zmq.CURVE_SERVERKEY, options["server_public"].encode())
-        events = peer.get_monitor_socket(SENT_AWAY)
+        events = peer.get_monitor_socket(REJECTED_EVENTS)
         peer.connect(address)
         for _ in range(20):
             peer.send(pickle.dumps({"stop": True}))

@@ -128,7 +128,7 @@ def test_a_repeatedly_failing_slot_is_excluded(launch: Callable[..., Job]) -> No
     )
     last = job.wait_round(3)
     assert {each.slot for each in last.values()} == {"n0/0", "n0/2"}
-    assert job.survivors(job.wait_round(2), last, all_seated=False) == 2
+    assert job.survivors(job.wait_round(2), last, all_assigned=False) == 2
     assert job.finish() == 0
     assert "n0/1" in job.wait_log("suspect")["text"]
 

@@ -15,7 +15,7 @@ from .harness import HANGS, PERDURE, Job
 EXAMPLES = Path(__file__).resolve().parents[2] / "examples"
 
 
-def break_by_plan(job: Job, plan: str = "") -> tuple[int, list[dict[str, Any]], str]:
+def run_chaos(job: Job, plan: str = "") -> tuple[int, list[dict[str, Any]], str]:
     """Run `perdure chaos` and return its exit code, report and stderr. Without a plan, it only reports."""
     path = job.folder / "plan.toml"
     path.write_text(plan)
@@ -27,7 +27,7 @@ def break_by_plan(job: Job, plan: str = "") -> tuple[int, list[dict[str, Any]], 
 def test_a_rank_is_killed_at_a_step_and_the_outcome_is_reported(launch: Callable[..., Job]) -> None:
     job = launch(nproc=3)
     before = job.wait_round(0)
-    code, (outcome,), said = break_by_plan(job, '[[fault]]\nkind = "sigkill"\nrank = 1\nstep = 5')
+    code, (outcome,), said = run_chaos(job, '[[fault]]\nkind = "sigkill"\nrank = 1\nstep = 5')
     assert code == 0, said
     job.survivors(before, job.wait_round(1), dead={1})
     assert outcome["step"] >= 5
@@ -64,7 +64,7 @@ def test_each_fault_kind_is_injected_once_and_attributed_to_its_target(launch: C
     job = launch(nproc=2, num_in_job_restarts="off", **HANGS)
     job.wait_round(0)
     plan = "".join(f'[[fault]]\nkind = "{kind}"\nafter = "100ms"\n' for kind in KINDS)
-    code, found, said = break_by_plan(job, "seed = 1\n" + plan)
+    code, found, said = run_chaos(job, "seed = 1\n" + plan)
     assert code == 0, said
     assert {each["kind"]: each["found_by"] for each in found} == KINDS, job.output()
     assert [each["rightly"] for each in found] == [True] * 5 + [None]
@@ -79,12 +79,12 @@ def test_a_partitioned_node_rejoins_and_replaces_a_lost_node(launch: Callable[..
     job.wait_round(0)
     wanted = {"found_by": "its lost connection", "rightly": True}
     cut = '[[fault]]\nkind = "network_cut"\nrank = 2\nafter = "10ms"\nlasts = "2s"'
-    code, (outcome,), said = break_by_plan(job, cut)
+    code, (outcome,), said = run_chaos(job, cut)
     assert code == 0, said
     assert outcome.items() >= {"whom": "node n2", **wanted}.items()
     job.wait_log("agent", "n2 is back")
 
-    code, (outcome,), said = break_by_plan(job, '[[fault]]\nkind = "node_loss"\nrank = 1\nafter = "10ms"')
+    code, (outcome,), said = run_chaos(job, '[[fault]]\nkind = "node_loss"\nrank = 1\nafter = "10ms"')
     assert code == 0, said
     assert outcome.items() >= {"whom": "node n1", **wanted}.items()
     assert job.agents.pop("n1").wait(60) == -9
@@ -106,16 +106,16 @@ def test_an_injected_bit_flip_and_a_full_disk_are_detected(launch: Callable[...,
         respawn=False,
     )
     job.wait_log("checkpoint", "step 20 ")  # the round's last checkpoint, so no later one supersedes it
-    code, _, said = break_by_plan(job, '[[fault]]\nkind = "bit_flip"\nafter = "10ms"')
+    code, _, said = run_chaos(job, '[[fault]]\nkind = "bit_flip"\nafter = "10ms"')
     assert code == 0, said
     job.wait_log("chaos", "fault injection: flipped")
     job.say("go-0")
     assert {(each.more["step"], each.more["wrong"]) for each in job.wait_round(2, "resumed").values()} == {(10, "")}
-    _, (flipped,), _ = break_by_plan(job)
+    _, (flipped,), _ = run_chaos(job)
     assert "is bad" in flipped["found"]
 
     with ThreadPoolExecutor() as thread:
-        breaking = thread.submit(break_by_plan, job, '[[fault]]\nkind = "disk_full"\nafter = "10ms"\nlasts = "200s"')
+        breaking = thread.submit(run_chaos, job, '[[fault]]\nkind = "disk_full"\nafter = "10ms"\nlasts = "200s"')
         job.wait_for(lambda: any("File too large" in line["text"] for line in job.log()), "a save to fail")
         assert job.finish() == 0
     code, (full,), said = breaking.result()
@@ -138,7 +138,7 @@ def test_the_example_diagnoses_each_injected_corruption(launch: Callable[..., Jo
     job.wait_log("listening")
     plan = re.sub(r"step = (\d)0", r"step = \1", (EXAMPLES / "wrong_results.toml").read_text())
     with ThreadPoolExecutor() as pool:
-        report = pool.submit(break_by_plan, job, plan)
+        report = pool.submit(run_chaos, job, plan)
         job.wait_log("chaos_plan")
         job.say("planned")
         code, found, said = report.result()

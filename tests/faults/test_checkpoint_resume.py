@@ -19,7 +19,7 @@ from perdure.protocol.checkpoints import SaveId
 from ..warm import run_warm
 from .harness import PERDURE, Job
 from .processes import kill_all_with, processes_with
-from .test_checkpoint_trouble import finished, published, unfinished, wait_next, went_on
+from .test_checkpoint_trouble import assert_no_restart, finished, published, unfinished, wait_next
 from .test_checkpoints import (
     INTERVAL,
     KIT,
@@ -30,14 +30,14 @@ from .test_checkpoints import (
     resumes,
     train,
     verified,
-    wait_published,
+    wait_committed,
 )
 
 STEPS = [10, 20, 30, 40, 50]
 PATIENT = "train_and_save(patience_s=15)"
 """For tests that need each checkpoint committed before the next one starts, even if the writer starts slowly."""
 
-of_one_job = pytest.mark.xdist_group("original")
+shares_original_job = pytest.mark.xdist_group("original")
 """Runs the tests that share the `original` fixture in one xdist worker."""
 
 
@@ -89,7 +89,7 @@ def problems(folder: Path) -> str:
 # ---- damage ---------------------------------------------------------------------------------------------------
 
 
-@of_one_job
+@shares_original_job
 def test_a_flipped_bit_in_any_file_falls_back_to_an_older_checkpoint(launch: Callable[..., Job], saves: Path) -> None:
     """The damage is detected at startup or during the read, and is logged. Damaged checkpoints are not deleted."""
     flip(of(saves, 50, "__1_0.distcp"))
@@ -139,7 +139,7 @@ dcp.save({"w": torch.ones(4)}, checkpoint_id=sys.argv[1], no_dist=True)
 """
 
 
-@of_one_job
+@shares_original_job
 def test_invalid_checkpoint_directories_are_skipped(launch: Callable[..., Job], saves: Path) -> None:
     """An empty directory with a high step, a missing manifest, a truncated file, and a plain torch checkpoint."""
     of(saves, 9999).mkdir()
@@ -154,13 +154,13 @@ def test_invalid_checkpoint_directories_are_skipped(launch: Callable[..., Job], 
     for part in ("iter_0009999", "iter_0008888", "step 50", "step 40"):
         assert part in lines, lines
     assert_good(job)
-    went_on(job)
-    wait_published(job, saves, 60)
+    assert_no_restart(job)
+    wait_committed(job, saves, 60)
     assert job.finish(LONG_S) == 0
     assert {8888, 9999} <= set(published(saves)), "foreign directories must be left alone"
 
 
-@of_one_job
+@shares_original_job
 def test_a_complete_but_uncommitted_checkpoint_is_resumed_from(launch: Callable[..., Job], saves: Path) -> None:
     manifest = json.loads(of(saves, 50, "manifest.json").read_text())
     for name in ("manifest.json", "metadata.json", ".metadata", "sidecars.bundle"):
@@ -174,7 +174,7 @@ def test_a_complete_but_uncommitted_checkpoint_is_resumed_from(launch: Callable[
     verified_step(saves, 50)
 
 
-@of_one_job
+@shares_original_job
 def test_an_explicit_step_wins(launch: Callable[..., Job], saves: Path) -> None:
     job = train(launch, saves, ckpt_step=20)
     job.wait_event("resumed", LONG_S, round=0)
@@ -191,7 +191,7 @@ def test_an_explicit_step_wins(launch: Callable[..., Job], saves: Path) -> None:
     assert "10, 20, 30, 40, 50" in reason or "10-50" in reason, reason
 
 
-@of_one_job
+@shares_original_job
 def test_a_checkpoint_that_crashes_the_trainer_is_quarantined(launch: Callable[..., Job], saves: Path) -> None:
     source = """
     def crash(round, step):
@@ -245,7 +245,7 @@ def test_a_checkpoint_of_an_ended_round_is_never_committed(launch: Callable[...,
     )
     os.kill(stopped, signal.SIGCONT)
     wait_next(job, folder)
-    wait_published(job, folder, again + 2 * INTERVAL)
+    wait_committed(job, folder, again + 2 * INTERVAL)
     finished(job, folder)
     assert json.loads(of(folder, again, "manifest.json").read_text())["round"] == 1
     assert_good(job)

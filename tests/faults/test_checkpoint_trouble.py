@@ -17,7 +17,7 @@ from perdure.checkpoint_io.folder.claim import CLAIM
 from .cluster import freeze, pids, stamp, wait_new
 from .harness import Job
 from .processes import Usage, command_of, descendants_of, processes_with, state_of
-from .test_checkpoints import INTERVAL, LONG_S, newest_saved, resumes, train, verified, wait_published, wait_reached
+from .test_checkpoints import INTERVAL, LONG_S, newest_saved, resumes, train, verified, wait_committed, wait_reached
 
 AT = 2 * INTERVAL + 5
 STANDS = f"""
@@ -90,7 +90,7 @@ def writer_of(job: Job, rank: int) -> int:
     return found[0]
 
 
-def went_on(job: Job) -> None:
+def assert_no_restart(job: Job) -> None:
     """Assert that the job never restarted."""
     assert list(job.rounds()) == [0], "training was restarted"
 
@@ -149,7 +149,7 @@ def test_training_continues_on_a_full_or_read_only_disk(disk: Path, launch: Call
     verified(disk)
     remount(disk, "rw")
     wait_next(job, disk)
-    went_on(job)
+    assert_no_restart(job)
     finished(job, disk)
 
 
@@ -170,7 +170,7 @@ def test_training_continues_on_a_stalled_file_system(memory: Path, launch: Calla
     assert published(folder) == newest, "nothing can be committed while the daemon is stopped"
     os.kill(stuck[1], signal.SIGCONT)
     wait_next(job, folder)
-    went_on(job)
+    assert_no_restart(job)
     finished(job, folder)
 
 
@@ -198,7 +198,7 @@ def test_the_job_waits_for_a_checkpoint_in_progress_before_it_ends(launch: Calla
     """The job waits for a slow writer beyond completion_timeout, and commits the step before it ends."""
     folder = tmp_path / "saves"
     job = train(launch, folder, STANDS, completion_timeout=2, save_timeout=60)
-    wait_published(job, folder, 2 * INTERVAL)
+    wait_committed(job, folder, 2 * INTERVAL)
     slow = writer_of(job, 1)
     freeze(slow)
     job.say("release")
@@ -208,7 +208,7 @@ def test_the_job_waits_for_a_checkpoint_in_progress_before_it_ends(launch: Calla
     )
     assert published(folder) == [INTERVAL, 2 * INTERVAL]
     os.kill(slow, signal.SIGCONT)
-    went_on(job)
+    assert_no_restart(job)
     finished(job, folder)
 
 
@@ -224,7 +224,7 @@ def test_a_checkpoint_lost_at_the_end_of_the_job_is_logged(memory: Path, launch:
     last = 3 * INTERVAL
     assert any(f"step {last} was not durable 2 s after the end" in line["text"] for line in job.log()), job.output()
     assert last not in published(folder)
-    went_on(job)
+    assert_no_restart(job)
     verified(folder)
 
 
@@ -248,7 +248,7 @@ def test_a_stopped_writer_causes_skipped_checkpoints(launch: Callable[..., Job],
         respawn=True,
         **SLACK,
     )
-    wait_published(job, folder, INTERVAL)
+    wait_committed(job, folder, INTERVAL)
     stopped = writer_of(job, 1)
     before = stamp(job)
     freeze(stopped)
@@ -257,7 +257,7 @@ def test_a_stopped_writer_causes_skipped_checkpoints(launch: Callable[..., Job],
     os.kill(stopped, signal.SIGCONT)
     wait_next(job, folder, after=skipped)
     assert skipped not in published(folder)
-    went_on(job)
+    assert_no_restart(job)
 
     job.say("die")
     after = job.wait_round(1, "resumed", LONG_S)
@@ -272,14 +272,14 @@ def test_waiting_for_a_slow_writer_is_not_a_hang(launch: Callable[..., Job], tmp
     """Both staging buffers are in use, and training waits for one for longer than the hang timeout."""
     folder = tmp_path / "saves"
     job = train(launch, folder, "train_and_save(patience_s=0.1)", on_busy="wait", save_timeout=30, **SLACK)
-    wait_published(job, folder, INTERVAL)
+    wait_committed(job, folder, INTERVAL)
     stopped = writer_of(job, 1)
     freeze(stopped)
     last = job.wait_for(lambda: time.monotonic() > job.events("saved", rank=1)[-1].at + 6, "training to wait")
     os.kill(stopped, signal.SIGCONT)
     assert last
     wait_next(job, folder)
-    went_on(job)
+    assert_no_restart(job)
     assert job.finish(LONG_S) == 0
     verified(folder)
 
@@ -302,7 +302,7 @@ def test_checkpoints_complete_when_slow_disks_are_out_of_phase(launch: Callable[
     lines = [line["text"] for line in job.log("save_failed")]
     assert len(lines) >= 2
     assert all("skipped: both buffers are in use" in line for line in lines), "abandoned checkpoints must not be logged"
-    went_on(job)
+    assert_no_restart(job)
     finished(job, folder)
 
 
@@ -325,7 +325,7 @@ def test_a_hundred_checkpoints_leak_no_resources(launch: Callable[..., Job], tmp
         assert use.threads <= before[pid].threads + 2, told
         assert use.memory_mb <= before[pid].memory_mb + 8, told
     assert sum("checkpoint_io" in mine[pid] for pid in after) == 3, "the writers and the daemon must be the originals"
-    went_on(job)
+    assert_no_restart(job)
     finished(job, folder)
 
 

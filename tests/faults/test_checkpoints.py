@@ -54,7 +54,7 @@ def verified(folder: Path) -> None:
     assert done.returncode == 0, done.stdout + done.stderr
 
 
-def wait_published(job: Job, folder: Path, step: int, deadline_s: float = LONG_S) -> None:
+def wait_committed(job: Job, folder: Path, step: int, deadline_s: float = LONG_S) -> None:
     job.wait_for(lambda: (folder / f"iter_{step:07d}").exists(), f"step {step} to be published", deadline_s)
 
 

@@ -23,7 +23,7 @@ def started(job: Job, slot: str, generation: int = 1) -> Event:
 STARTED = 'tell("started", generation=int(os.environ["PERDURE_GENERATION"]))\n'
 
 
-def reserve_slot(seats: Seats, nproc: int) -> str:
+def spare_slot(seats: Seats, nproc: int) -> str:
     (slot,) = {f"n0/{index}" for index in range(nproc)} - {each.slot for each in seats.values()}
     return slot
 
@@ -34,8 +34,8 @@ def test_a_hot_spare_replaces_a_killed_rank(launch: Callable[..., Job]) -> None:
     taken: list[str] = []
     for rank in range(3):
         before = job.wait_round(rank)
-        reserve = reserve_slot(before, 4)
-        wait_reserve(job, reserve)
+        reserve = spare_slot(before, 4)
+        wait_spare(job, reserve)
         job.kill(before[rank])
         after = job.wait_round(rank + 1)
         assert job.survivors(before, after, dead={rank}) == 2
@@ -50,7 +50,7 @@ def test_a_hot_spare_replaces_a_killed_rank(launch: Callable[..., Job]) -> None:
     assert all(text in each["text"] for text, each in zip(taken, stories, strict=True))
 
 
-def wait_reserve(job: Job, slot: str) -> None:
+def wait_spare(job: Job, slot: str) -> None:
     job.wait_for(lambda: reserves(job) == {slot}, f"a process of {slot} at the gate")
 
 
@@ -84,7 +84,7 @@ def test_without_respawn_the_world_shrinks(launch: Callable[..., Job]) -> None:
 def test_a_killed_hot_spare_is_replaced_without_a_restart(launch: Callable[..., Job]) -> None:
     job = launch(STARTED + "run()", nproc=3, active_world_size=2)
     before = job.wait_round(0)
-    slot = reserve_slot(before, 3)
+    slot = spare_slot(before, 3)
     job.kill(started(job, slot))
     started(job, slot, generation=2)
     job.wait_log("slot_gone", "SIGKILL")

@@ -138,7 +138,7 @@ def test_fsdp_groups_of_earlier_rounds_neither_crash_a_child_nor_accumulate(laun
                 os._exit(before - len(groups))
             tell("forked", round, status=os.waitpid(pid, 0)[1], groups=len(groups))
             round.ping(round.index)
-            if round.index > 1:  # as a trainer does that has it in a finally block
+            if round.index > 1:  # like a trainer that cleans up in a finally block
                 torch.distributed.destroy_process_group()
             if round.index < 9:
                 raise RuntimeError("again")

@@ -195,7 +195,7 @@ run(fault, gloo=True)
 """
 
 
-def judge_peers(job: Job, before: Seats, after: Seats, dead: set[int]) -> None:
+def assert_peers_survive(job: Job, before: Seats, after: Seats, dead: set[int]) -> None:
     assert job.survivors(before, after, dead) == 3 - len(dead)
     assert job.finish() == 0
     job.assert_rounds(2)
@@ -210,13 +210,13 @@ def test_peers_in_a_collective_outlive_a_rank_in_a_livelock(launch: Callable[...
     job = launch(
         "def hang():\n    while True: pass\n" + IN_A_COLLECTIVE, respawn=False, soft_timeout=3, hard_timeout=30
     )
-    judge_peers(job, job.wait_round(0), job.wait_round(1), set())
+    assert_peers_survive(job, job.wait_round(0), job.wait_round(1), set())
 
 
 def test_peers_in_a_collective_outlive_a_rank_that_hangs_in_c(launch: Callable[..., Job]) -> None:
     source = LOCK + "def hang():\n    lock(ctypes.PyDLL(None))\n" + IN_A_COLLECTIVE
     job = launch(source, soft_timeout=2.5, hard_timeout=4.5)
-    judge_peers(job, job.wait_round(0), job.wait_round(1), {1})
+    assert_peers_survive(job, job.wait_round(0), job.wait_round(1), {1})
 
 
 def test_a_swallowed_interrupt_is_logged_and_repeated(launch: Callable[..., Job]) -> None:

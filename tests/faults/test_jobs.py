@@ -45,7 +45,7 @@ def measure(job: Job, index: int, processes: int) -> dict[str, Usage]:
     return found
 
 
-GIVEN_BACK = {"MALLOC_MMAP_THRESHOLD_": str(1 << 20)}
+MALLOC_RELEASES = {"MALLOC_MMAP_THRESHOLD_": str(1 << 20)}
 """Makes malloc return large blocks to the system. By default, it keeps several MB after the first free."""
 
 
@@ -61,7 +61,7 @@ def assert_flat(before: dict[str, Usage], after: dict[str, Usage], grown_mb: flo
 def test_fifty_rounds_leak_nothing_in_ranks_agent_and_controller(launch: Callable[..., Job]) -> None:
     lost = 'ballast = bytearray(b"x") * (8 << 20); raise ValueError("boom")'  # frames must release their locals
     source = MANY.replace("FAULT", lost) + "run(fault, gloo=True)\n"
-    job = launch(source.replace("ROUNDS", "50"), nproc=2, respawn=False, env=GIVEN_BACK)
+    job = launch(source.replace("ROUNDS", "50"), nproc=2, respawn=False, env=MALLOC_RELEASES)
     before = job.wait_round(0)
     early, late = measure(job, 5, 4), measure(job, 50, 4)
     assert job.survivors(before, job.wait_round(50)) == 2

@@ -67,7 +67,7 @@ def holders(job: Job, step: int) -> list[int]:
     return [len(newest.local.holders[rank]) for rank in range(newest.world_size)]
 
 
-def wait_kept(job: Job, step: int, copies: int = 1) -> None:
+def wait_replicated(job: Job, step: int, copies: int = 1) -> None:
     """Wait until each local shard of `step` is on `copies` nodes. Replay the journal only when it stops growing."""
     journal = job.run_dir / "journal"
     seen, since, is_read = -1, 0.0, False
@@ -86,7 +86,7 @@ def wait_kept(job: Job, step: int, copies: int = 1) -> None:
     job.wait_for(kept, f"{copies} copies of step {step}")
 
 
-def wait_published(job: Job, step: int) -> None:
+def wait_committed(job: Job, step: int) -> None:
     job.wait_log("checkpoint", f"step {step} ")
 
 
@@ -148,7 +148,7 @@ def lose(job: Job, folder: Path, node: str) -> None:
     assert delete_tree(folder / "local" / node) == []  # its daemon may be removing its claim at the same time
 
 
-# ---- damaged files ----
+# ---- damaged files ----------------------------------------------------------------------------------------------
 
 
 def flip(path: Path) -> None:
@@ -179,17 +179,17 @@ def test_resume_uses_the_newer_local_step_and_replicas_of_damaged_shards(
 ) -> None:
     job = train(launch, tmp_path, replication=1, **THREE)
     seats = job.wait_round(0)
-    wait_published(job, DURABLE_EVERY)
-    wait_kept(job, FIRST, 2)
+    wait_committed(job, DURABLE_EVERY)
+    wait_replicated(job, FIRST, 2)
     job.say("go-0")
     seats = after(job, seats, 1)
     assert_resumed(job, 1, FIRST)
     assert job.log("bad_save") == []
     for index, (rank, nodes, name, damage) in enumerate(DAMAGE, 1):
         step = FIRST + index * LOCAL_EVERY
-        wait_kept(job, step, 2)
+        wait_replicated(job, step, 2)
         if step % DURABLE_EVERY == 0:
-            wait_published(job, step)
+            wait_committed(job, step)
         for node in nodes:
             damage(local_folder(tmp_path, f"n{node}", step) / name)
         job.say(f"go-{index}")
@@ -210,7 +210,7 @@ def test_with_replicas_a_lost_node_loses_no_checkpoint(launch: Callable[..., Job
     job = train(launch, tmp_path, replication=1, active_world_size=2, **THREE)
     first = job.wait_round(0)
     assert of_node(first, "n2") == set()
-    wait_kept(job, FIRST, 2)
+    wait_replicated(job, FIRST, 2)
     lose(job, tmp_path, "n1")
     second = after(job, first, 1, dead={1})
     assert of_node(second, "n2") == {1}
@@ -218,7 +218,7 @@ def test_with_replicas_a_lost_node_loses_no_checkpoint(launch: Callable[..., Job
     for node, rank in (("n0", 1), ("n2", 0)):
         assert (local_folder(tmp_path, node, FIRST) / f"__{rank}.shard").exists(), "the shard must have been fetched"
 
-    wait_kept(job, FIRST + 5, 2)
+    wait_replicated(job, FIRST + 5, 2)
     job.start_agent("n1")
     job.wait_for(lambda: reserves(job) == {"n1/0"}, "the new process of n1 at the gate")
     lose(job, tmp_path, "n0")
@@ -227,11 +227,11 @@ def test_with_replicas_a_lost_node_loses_no_checkpoint(launch: Callable[..., Job
     assert_resumed(job, 2, FIRST + 5)
     assert len(list(local_folder(tmp_path, "n1", FIRST + 5).glob("*.shard"))) == 2
 
-    wait_kept(job, FIRST + 10, 2)
+    wait_replicated(job, FIRST + 10, 2)
     job.say("go-2")
     after(job, third, 3)
     assert_resumed(job, 3, FIRST + 10)
-    wait_kept(job, FIRST + 15, 2)
+    wait_replicated(job, FIRST + 15, 2)
     for node in ("n1", "n2"):
         wait_steps(job, tmp_path, node, [FIRST + 10, FIRST + 15])  # fetched shards are pruned too
     assert job.finish() == 0
@@ -243,8 +243,8 @@ def test_with_replicas_a_lost_node_loses_no_checkpoint(launch: Callable[..., Job
 def test_without_replicas_a_lost_node_loses_the_local_checkpoints(launch: Callable[..., Job], tmp_path: Path) -> None:
     job = train(launch, tmp_path, nodes=("n0", "n1"), nproc=1)
     first = job.wait_round(0)
-    wait_published(job, DURABLE_EVERY)
-    wait_kept(job, FIRST)
+    wait_committed(job, DURABLE_EVERY)
+    wait_replicated(job, FIRST)
     lose(job, tmp_path, "n1")
     after(job, first, 1, dead={1})
     assert_resumed(job, 1, DURABLE_EVERY, local=False)
@@ -256,12 +256,12 @@ def test_a_smaller_world_resumes_from_the_shards_of_a_larger_one(launch: Callabl
     knobs: dict[str, Any] = {"replication": 1, "min_world_size": 2}
     job = train(launch, tmp_path, **knobs, **THREE)
     first = job.wait_round(0)
-    wait_kept(job, FIRST, 2)
+    wait_replicated(job, FIRST, 2)
     lose(job, tmp_path, "n0")
     second = after(job, first, 1, dead={0})
     assert sorted(second) == [0, 1]
     assert_resumed(job, 1, FIRST)
-    wait_kept(job, FIRST + 5, 2)
+    wait_replicated(job, FIRST + 5, 2)
     job.say("go-1")
     after(job, second, 2)
     assert_resumed(job, 2, FIRST + 5)
@@ -274,8 +274,8 @@ def test_atomic_shards_are_restored_from_the_own_node_only(launch: Callable[...,
     """Each rank reads its own node's shard. Another rank's shard never substitutes for a lost one."""
     job = train(launch, tmp_path, nodes=("n0", "n1"), nproc=1, non_persistent_local_ckpt_algo="atomic")
     first = job.wait_round(0)
-    wait_kept(job, FIRST)
-    wait_published(job, DURABLE_EVERY)
+    wait_replicated(job, FIRST)
+    wait_committed(job, DURABLE_EVERY)
     shutil.rmtree(tmp_path / "saves")
     job.say("go-0")
     after(job, first, 1)
@@ -283,7 +283,7 @@ def test_atomic_shards_are_restored_from_the_own_node_only(launch: Callable[...,
     for node, rank in (("n0", 0), ("n1", 1)):
         found = [path.name for path in local_folder(tmp_path, node, FIRST).glob("*.shard")]
         assert found == [f"__{rank}.shard"], "no shard may be fetched from the other node"
-    wait_kept(job, FIRST + 5)
+    wait_replicated(job, FIRST + 5)
     wait_steps(job, tmp_path, "n0", [FIRST, FIRST + 5])
     shutil.rmtree(tmp_path / "local" / "n0")
     job.say("go-1")
@@ -319,8 +319,8 @@ def test_checkpoints_that_repeatedly_crash_training_are_quarantined_by_tier(
     source = POISONED.replace("ALWAYS", str(always))
     job = train(launch, tmp_path, source, nodes=("n0",), nproc=1, max_iterations=12)
     first = job.wait_round(0)
-    wait_published(job, DURABLE_EVERY)
-    wait_kept(job, FIRST)
+    wait_committed(job, DURABLE_EVERY)
+    wait_replicated(job, FIRST)
     job.say("go-0")
     if always:
         assert job.wait_end() == 95, job.reason()
@@ -361,7 +361,7 @@ from trainer_kit import step_together
 
 def fault(round, step):
     if round.index == 0:
-        step_together(round, step)  # who runs ahead piles up saves that cannot be complete yet
+        step_together(round, step)  # a rank that runs ahead would pile up incomplete checkpoints
     if round.index == 0 and step == {MANY_STEPS} + 1 and stand(round, step):
         raise ValueError("told to fail")
 
@@ -373,12 +373,12 @@ def test_stalled_replication_keeps_the_last_replicated_checkpoint(launch: Callab
     knobs: dict[str, Any] = {"save": None, "save_interval": None, "replication": 1, "nodes": ("n0", "n1")}
     job = train(launch, tmp_path, GOES_ON, nproc=1, **knobs)
     job.wait_round(0)
-    wait_kept(job, LOCAL_EVERY, 2)
+    wait_replicated(job, LOCAL_EVERY, 2)
     depots = pids(job, "depot")
     for depot in depots:
         freeze(depot)
     job.say("go-0")
-    wait_kept(job, FIRST)
+    wait_replicated(job, FIRST)
     lose_node(job, "n1")
     job.wait_round(1)  # until then, the lost node's daemon could still serve a shard
     for depot in depots:
@@ -410,7 +410,7 @@ def test_the_local_tier_alone_survives_many_checkpoints_a_fault_and_a_new_job(
 
     job.wait_for(saved, "the last save of the round")
     assert max(counts) <= 20, f"two are complete, two are written; deleting is behind, and keeps up: {counts}"
-    wait_kept(job, MANY_STEPS, 2)
+    wait_replicated(job, MANY_STEPS, 2)
     job.wait_for(lambda: all(len(names_of(tmp_path, node)) == 2 for node in job.nodes), "two saves on each node")
     job.say("go-0")
     after(job, first, 1)

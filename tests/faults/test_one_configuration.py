@@ -87,11 +87,11 @@ SET: dict[str, Any] = {
     "recovery_timeout": 33.0,
     "gpu_health_check": False,
 }
-"""Every setting with a non-default value, except those in AS_EVER: this job cannot change them, or other settings
+"""Every setting with a non-default value, except LEFT_AT_DEFAULT: this job cannot change them, or other settings
 depend on them.
 """
 
-AS_EVER = {
+LEFT_AT_DEFAULT = {
     "ckpt_step",
     "restart_mode",
     "async_save",
@@ -131,7 +131,7 @@ def test_the_table_has_a_non_default_value_for_every_setting() -> None:
     """A new setting must be added to SET, so that the next test covers it."""
     assert set(SET) == set(KNOBS)
     defaults = Settings()
-    assert {name for name, value in SET.items() if value == getattr(defaults, name)} == AS_EVER
+    assert {name for name, value in SET.items() if value == getattr(defaults, name)} == LEFT_AT_DEFAULT
 
 
 def test_every_setting_reaches_agents_and_ranks(launch: Callable[..., Job], tmp_path: Path) -> None:
@@ -191,7 +191,7 @@ import csv
 tell("started", generation=int(os.environ["PERDURE_GENERATION"]), early=EARLY)
 @perdure.resilient
 def train(round):
-    # No step is told: one that is seen in one round and missed in another would be progress.
+    # No ping: a step that is seen in one round and missed in another would count as progress.
     tell("entered", round)
     if round.rank == 1:
         os.kill(os.getpid(), signal.SIGKILL)

@@ -43,7 +43,7 @@ def wait_said(name: str, round: perdure.Round | None = None) -> None:
     end = time.monotonic() + LIMIT_S
     while not is_said(name):
         if time.monotonic() > end:
-            raise TimeoutError(f"nobody said {name!r} within {LIMIT_S} s")
+            raise TimeoutError(f"the flag {name!r} was not set within {LIMIT_S} s")
         if round is not None:
             round.ping(_step)
         time.sleep(STEP_S)

@@ -75,7 +75,7 @@ class SlurmJob:
         self.id = done.stdout.strip()
         return self
 
-    # ---- observing the job ----
+    # ---- observing the job --------------------------------------------------------------------------------------
 
     def story(self) -> str:
         """Return the job's Slurm state and output, for failure messages."""
@@ -125,7 +125,7 @@ class SlurmJob:
         lines = path.read_text().split("\n")[:-1] if path.exists() else []  # complete lines only
         return [line for line in map(json.loads, lines) if line["event"] == event]
 
-    # ---- controlling the job ----
+    # ---- controlling the job ------------------------------------------------------------------------------------
 
     def let_rank_exit(self, rank: int, code: int) -> None:
         draft = self.folder / "draft"

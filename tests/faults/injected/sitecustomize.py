@@ -95,7 +95,7 @@ def install(kills: list[dict[str, Any]], folder: str) -> None:
             return
         for kill in mine:
             if fits(kill, event, arguments) and is_due(kill, folder) and claim(folder, kill["name"]):
-                wait_until_said(kill.get("said"))
+                wait_for_flag(kill.get("said"))
                 for pid in victims_of(kill):
                     with contextlib.suppress(ProcessLookupError):
                         os.kill(pid, kill.get("signal", signal.SIGKILL))
@@ -107,7 +107,7 @@ def install(kills: list[dict[str, Any]], folder: str) -> None:
         sys.addaudithook(hook)
 
 
-def wait_until_said(name: str | None) -> None:
+def wait_for_flag(name: str | None) -> None:
     end = time.monotonic() + 60
     while name and not os.path.exists(f"{os.environ['FAULTS_FOLDER']}/said-{name}") and time.monotonic() < end:
         time.sleep(0.005)
