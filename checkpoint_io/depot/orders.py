@@ -81,7 +81,7 @@ class OrderFailed(Exception):
     """An order cannot be executed. The message says why."""
 
 
-class _Attempt:
+class _OrderAttempt:
     """One attempt at an order. The worker thread fills in the result, and the trio thread then reads it.
 
     why: the reason for failure; empty on success.
@@ -225,7 +225,7 @@ class Work:
         """Make one attempt and return its reports, or None if the order should be retried."""
         if order in self._stuck or len(self._stuck) >= STUCK_LIMIT:
             return self._failed(order, "an earlier attempt is still blocked on the file system")
-        call = _Attempt(order)
+        call = _OrderAttempt(order)
         token = trio.lowlevel.current_trio_token()
         threading.Thread(target=self._run, args=(call, token), name=f"depot {order}", daemon=True).start()
         is_first = order not in self._until
@@ -246,7 +246,7 @@ class Work:
         self._stuck.add(order)
         return self._failed(order, f"not done within {self._begin.limit_s:g} s (save_timeout)")
 
-    def _run(self, call: _Attempt, token: trio.lowlevel.TrioToken) -> None:
+    def _run(self, call: _OrderAttempt, token: trio.lowlevel.TrioToken) -> None:
         """Execute the order. Runs in a worker thread."""
         try:
             self._check_owner(_tier_of(call.order))
@@ -266,7 +266,7 @@ class Work:
             self._differing.update(names)
             self._log("info", f"saved separately for each rank, because the contents differ: {named(names)}")
 
-    def _ended(self, call: _Attempt) -> None:
+    def _ended(self, call: _OrderAttempt) -> None:
         for differing in call.differing:
             self._log_differing(differing)
         for warning in call.warnings:
