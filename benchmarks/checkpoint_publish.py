@@ -18,9 +18,9 @@ from harness import Row, argument_parser, parse_options, report
 
 from perdure.checkpoint_io.folder.catalog import read_sidecar
 from perdure.checkpoint_io.folder.publish import publish
-from perdure.checkpoint_io.format.names import data_name, published_name, saving_name, sidecar_name
+from perdure.checkpoint_io.format.names import committed_name, data_name, saving_name, sidecar_name
 from perdure.checkpoint_io.format.sidecar import CHUNK, VERSION, DataFile, Item, Sidecar, digest_of, encode_sidecar
-from perdure.protocol.checkpoints import Publish, SaveId, digest_of_save
+from perdure.protocol.checkpoints import Publish, SaveId, checkpoint_digest
 
 SAVE = SaveId(100, 1, 0)
 FRAME = 4096
@@ -53,7 +53,7 @@ def ours(root: Path, order: Publish) -> None:
 
 def limit(root: Path, order: Publish) -> None:
     for rank in range(order.world_size):
-        read_sidecar(root / published_name(SAVE.step), rank)
+        read_sidecar(root / committed_name(SAVE.step), rank)
 
 
 def timed(side: Callable[[Path, Publish], None], root: Path, order: Publish) -> tuple[float, float, float]:
@@ -71,13 +71,13 @@ def measure(ranks: int, tensors: int, shapes: int, runs: int) -> list[Row]:
         folder = root / saving_name(SAVE)
         folder.mkdir()
         digests = [write_shard(folder, rank, ranks, tensors, shapes) for rank in range(ranks)]
-        order, written = Publish(SAVE, ranks, digest_of_save(digests)), set(folder.iterdir())
+        order, written = Publish(SAVE, ranks, checkpoint_digest(digests)), set(folder.iterdir())
         for _ in range(runs):
             os.sync()  # as the ranks' writers have done
             for side, figures in found.items():
                 with multiprocessing.get_context("spawn").Pool(1) as process:
                     figures.append(process.apply_async(timed, (side, root, order)).get(RUN_S))
-            (root / published_name(SAVE.step)).rename(folder)
+            (root / committed_name(SAVE.step)).rename(folder)
             for path in set(folder.iterdir()) - written:
                 path.unlink()
     case = f"ranks={ranks} items={tensors} shapes={shapes}"

@@ -18,10 +18,10 @@ from msgspec.structs import replace
 from perdure.bin.launch.controller_command import COLLECT_AFTER
 from perdure.controller.core.state.events import (
     Attached,
-    Beaten,
     Event,
     LinkLost,
     Opened,
+    ProgressReported,
     Reported,
     SavesReported,
     Stocked,
@@ -121,7 +121,7 @@ def save_of_one_node_only(agents: int) -> Storm:
     crowd = running(agents, save="/save")
     crowd.take([shards(crowd, 1, Tier.DURABLE)[0]])
     beats = tuple(RankBeat(index, 0, 3, ((2, 2),)) for index in range(PER_AGENT))
-    yield crowd, [Beaten(name, beats) for name in crowd.agents]
+    yield crowd, [ProgressReported(name, beats) for name in crowd.agents]
     assert crowd.job.state.saves.passed == 1
 
 
@@ -130,7 +130,7 @@ def heartbeats_of_a_plain_program(agents: int) -> Storm:
     crowd.take([*crowd.change(plain=True), *crowd.fault(0), *crowd.settle()])
     crowd.take(crowd.enter())
     assert crowd.job.wants_beats
-    yield crowd, [Beaten(name, (), 1.0) for name in 2 * crowd.agents]
+    yield crowd, [ProgressReported(name, (), 1.0) for name in 2 * crowd.agents]
 
 
 def hang(agents: int) -> Storm:

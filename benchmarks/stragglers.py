@@ -19,7 +19,7 @@ import systems
 from crowd import Crowd
 from harness import Row, argument_parser, parse_options, progress, report
 
-from perdure.controller.core.stragglers.search import StragglerSearch
+from perdure.controller.core.stragglers.search import StragglerDetector
 from perdure.protocol.reports.step_times import StepTimes
 from perdure.protocol.settings import Settings
 from perdure.worker_runtime.collectives.hooks import TorchHooks
@@ -47,7 +47,7 @@ def perdure_alarms(trace: Trace) -> Iterator[Alarm]:
     per_agent = min(ranks, 8)
     crowd = Crowd(ranks // per_agent, per_agent, Settings(granularity="rank"))
     crowd.form()
-    search, known = StragglerSearch(), set[int]()
+    search, known = StragglerDetector(), set[int]()
     at, own = np.cumsum(trace.max(axis=1)), np.cumsum(trace, axis=0)
     for step in range(HEARTBEAT - 1, steps, HEARTBEAT):
         for number, name in enumerate(crowd.agents):

@@ -32,7 +32,7 @@ from typing import Any
 import msgspec
 
 from ..protocol.config.knobs import seconds_of
-from ..protocol.control.chaos import LASTING, OF_STEPS, Change, ChaosKind, PlannedFault, Recurrence
+from ..protocol.control.chaos import LASTING, STEP_FAULTS, Change, ChaosKind, PlannedFault, Recurrence
 
 LASTS_S = 10.0
 """Default duration in seconds of a temporary fault."""
@@ -116,7 +116,7 @@ def _problems(line: FaultLine) -> list[str]:
 
 def _step_fault_problems(line: FaultLine) -> list[str]:
     wrong: list[str] = []
-    of_steps, kinds = OF_STEPS.intersection(line.kinds), ", ".join(sorted(OF_STEPS))
+    of_steps, kinds = STEP_FAULTS.intersection(line.kinds), ", ".join(sorted(STEP_FAULTS))
     if of_steps and line.step is None:
         wrong.append(f"step is needed by {kinds}: it selects the step to corrupt")
     if not of_steps and (line.change is not None or line.verdict is not None):

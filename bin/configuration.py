@@ -16,7 +16,7 @@ import msgspec
 
 from ..protocol.config.knobs import Knob, KnobKind, Unusable, Value, parse, show
 from ..protocol.config.rules import ConfigurationError, Violation, violations
-from ..protocol.host.folder_trial import TRIAL_S, try_folder, within
+from ..protocol.host.folder_trial import TRIAL_S, check_writable, within
 from ..protocol.host.text import plural
 from ..protocol.messages.controller_agent import Given
 from ..protocol.settings import KNOBS, REFUSED, Settings
@@ -193,7 +193,7 @@ def try_folders(chosen: Configuration, names: Iterable[str]) -> None:
         folder = getattr(chosen.settings, name)
         if folder is None:
             continue
-        trial = functools.partial(try_folder, Path(folder))
+        trial = functools.partial(check_writable, Path(folder))
         why = within(TRIAL_S, trial, f"{folder} has not answered for {TRIAL_S:g} s")
         if why:
             fix = f"make it writable for this user, choose another directory with {name}, or leave it out"

@@ -11,7 +11,7 @@ before_end: set[Callable[[], object]] = set()
 """Cleanup callbacks that run before an early signal ends the process. Each must finish within a second."""
 
 
-def end_at_once() -> None:
+def exit_on_signal() -> None:
     """Make termination signals exit immediately, with the job's exit code and no traceback.
 
     Use this only while no child process has been started.

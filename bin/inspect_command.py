@@ -8,8 +8,8 @@ from pathlib import Path
 
 from ..controller.journal.journal import JournalError
 from ..controller.story.json_lines import encode_round
-from ..controller.story.story import Chapter, JobStory, find_journal, read_story
-from ..controller.story.text import tell, tell_round
+from ..controller.story.story import JobHistory, RoundHistory, find_journal, read_history
+from ..controller.story.text import format_history, format_round
 from ..protocol.exit_codes import ExitCode
 
 
@@ -24,7 +24,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 def main(args: argparse.Namespace) -> int:
     """Print the job history. Returns 0, or 1 if the journal is missing or damaged."""
     try:
-        story = read_story(find_journal(args.journal))
+        story = read_history(find_journal(args.journal))
         lines = _lines(story, args)
     except (JournalError, LookupError) as error:
         print(f"perdure inspect: {error.args[0]}", file=sys.stderr)
@@ -42,14 +42,14 @@ def main(args: argparse.Namespace) -> int:
     return int(ExitCode.COMPLETED)
 
 
-def _lines(story: JobStory, args: argparse.Namespace) -> Iterator[str]:
+def _lines(story: JobHistory, args: argparse.Namespace) -> Iterator[str]:
     chapters = _selected_rounds(story, args.round)
     if args.json:
         return (encode_round(story, chapter).decode() for chapter in chapters)
-    return tell(story) if args.round is None else tell_round(story, chapters[0])
+    return format_history(story) if args.round is None else format_round(story, chapters[0])
 
 
-def _selected_rounds(story: JobStory, number: int | None) -> list[Chapter]:
+def _selected_rounds(story: JobHistory, number: int | None) -> list[RoundHistory]:
     """Return round `number`. For None, return all rounds, or the startup phase if no round has begun."""
     if number is None:
         return story.rounds or story.chapters

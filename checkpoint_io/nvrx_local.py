@@ -29,7 +29,7 @@ try:
 except ImportError as error:
     raise ImportError(
         f"perdure.checkpoint_io.nvrx_local needs nvidia-resiliency-ext ({error}), "
-        "which has no wheel for Python 3.13 and newer; for older ones: pip install perdure[nvidia]"
+        "which has no wheel for Python 3.13 and newer; for older ones: pip install nvidia-resiliency-ext"
     ) from error
 
 __all__ = ["LocalCheckpointManager"]

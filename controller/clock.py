@@ -11,7 +11,8 @@ LAG_LIMIT_S = 2.0
 
 
 class Clock:
-    """The time source for all decisions. Call `woke_late` after every wait and after the work between waits."""
+    """The time source for all decisions. Call `exclude_suspension` after every wait and after the work between
+    waits."""
 
     def __init__(self) -> None:
         self._suspended_s = 0.0
@@ -19,7 +20,7 @@ class Clock:
     def now(self) -> float:
         return time.monotonic() - self._suspended_s
 
-    def woke_late(self, expected: float) -> float:
+    def exclude_suspension(self, expected: float) -> float:
         """Exclude the time since `expected` if it exceeds LAG_LIMIT_S. Return the seconds excluded, normally 0.0."""
         lag = self.now() - expected
         if lag <= LAG_LIMIT_S:

@@ -32,7 +32,7 @@ class Peer:
     """Identifies the peer's connection."""
     session: int
     agent: AgentName
-    heard_at: float
+    last_received_at: float
     """When the last message arrived, on the controller's clock."""
     orders: LatestQueue[Directive] = field(default_factory=lambda: LatestQueue[Directive](RESEND_AFTER_S))
     reports: ReceiveWindow = field(default_factory=lambda: ReceiveWindow(ordered=True))
@@ -92,7 +92,7 @@ class Peers:
         peer = self.of(routing_id, session)
         if peer is None or peer.agent != agent:
             peer = self._by_id[routing_id] = Peer(routing_id, session, agent, now)
-        peer.heard_at = now
+        peer.last_received_at = now
         self._pending_hellos.setdefault(agent, deque()).append(peer)
         return peer
 
@@ -101,7 +101,7 @@ class Peers:
 
         If both are on the same machine, liveness is known immediately. Otherwise (a pod was rescheduled, for example),
         wait until the old process either sends a message after the first Hello of `process`, or is dropped by
-        `take_silent`.
+        `drop_timed_out`.
         """
         former = self._by_agent.get(agent)
         if (
@@ -116,7 +116,7 @@ class Peers:
         if claimant != process:
             since = now
         self._claims[agent] = process, since
-        return former.heard_at <= since
+        return former.last_received_at <= since
 
     def is_replaced(self, agent: AgentName, process: ProcessId) -> bytes | None:
         """Return the routing id of a different process that has the name `agent` and is known to be dead, or None."""
@@ -145,20 +145,22 @@ class Peers:
         self._by_agent[peer.agent] = peer
         self.version += 1
 
-    def take_silent(self, now: float, interval_s: float, timeout_s: float) -> list[Peer]:
+    def drop_timed_out(self, now: float, interval_s: float, timeout_s: float) -> list[Peer]:
         """Drop and return the peers that have sent nothing for `timeout_s`, longest silence first.
 
         The controller itself may be the one that is cut off. A peer is therefore dropped only if a message from another
         peer arrived after its heartbeat was due, or if all peers have timed out.
         """
-        latest = max((peer.heard_at for peer in self._by_agent.values()), default=now)
-        overdue = [peer for peer in self._by_agent.values() if now - peer.heard_at >= timeout_s]
+        latest = max((peer.last_received_at for peer in self._by_agent.values()), default=now)
+        overdue = [peer for peer in self._by_agent.values() if now - peer.last_received_at >= timeout_s]
         if len(overdue) < len(self._by_agent):
             max_gap_s = {False: interval_s, True: max(interval_s, timeout_s / 2)}
-            overdue = [peer for peer in overdue if peer.heard_at + max_gap_s[peer.is_member] * BEAT_SLACK < latest]
+            overdue = [
+                peer for peer in overdue if peer.last_received_at + max_gap_s[peer.is_member] * BEAT_SLACK < latest
+            ]
         for peer in overdue:
             self.drop(peer.routing_id)
-        return sorted(overdue, key=lambda peer: peer.heard_at)
+        return sorted(overdue, key=lambda peer: peer.last_received_at)
 
     def is_dead(self, routing_id: bytes) -> bool:
         """Whether the agent process on this connection is known to be dead, and so will not reconnect."""

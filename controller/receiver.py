@@ -39,7 +39,7 @@ from .core.state.events import (
     Silent,
     event_of,
 )
-from .core.stragglers.search import StragglerSearch
+from .core.stragglers.search import StragglerDetector
 from .journal.replay import ReplayedJob
 from .log.logbook import Logbook
 from .options import ControllerOptions
@@ -74,7 +74,7 @@ class MessageReceiver:
         self._log = logbook
         self._refusals = refusals
         self._authenticated = authenticated
-        self._stragglers = StragglerSearch()
+        self._stragglers = StragglerDetector()
         self._replicas = ReplicaComparison()
         self._logged_once: set[str] = set()
         self._requesters: dict[str, tuple[bytes, int]] = {}
@@ -122,7 +122,7 @@ class MessageReceiver:
     def _accept_message(self, peer: Peer, seq: int, ack: int, message: FromAgent, now: float) -> list[Event]:
         """Update the peer's session with a direct or relayed message, and return its events unless it is a
         duplicate."""
-        peer.heard_at = now
+        peer.last_received_at = now
         peer.orders.acknowledge(ack)
         if seq:
             self._peers.owe(peer, now)
@@ -142,7 +142,7 @@ class MessageReceiver:
     def _accept_heartbeats(self, members: Mapping[int, Peer], relayed: Relayed, now: float) -> list[Event]:
         beating = [*map(members.get, relayed.beating)]
         for member in filter(None, beating):
-            member.heard_at = now
+            member.last_received_at = now
         job = self._memory.job
         if not (job.wants_beats or self._stragglers.wants_times(job.state, now)):
             return []
@@ -237,12 +237,12 @@ class MessageReceiver:
         if now < self.next_silence_check:
             return []
         settings = self._options.settings
-        silent = self._peers.take_silent(now, settings.heartbeat_interval, settings.heartbeat_timeout)
-        oldest = min((peer.heard_at for peer in self._peers.all()), default=now)
+        silent = self._peers.drop_timed_out(now, settings.heartbeat_interval, settings.heartbeat_timeout)
+        oldest = min((peer.last_received_at for peer in self._peers.all()), default=now)
         self.next_silence_check = max(oldest + settings.heartbeat_timeout, now + settings.heartbeat_timeout / 100)
         if silent and not len(self._peers):
             # All agents are silent, so this controller may be the one that is cut off. The core must learn that all
             # connections are lost before it handles a silent agent.
             last = silent[-1]
-            return [*(LinkLost(peer.agent) for peer in silent), Silent(last.agent, now - last.heard_at)]
-        return [Silent(peer.agent, now - peer.heard_at) for peer in silent]
+            return [*(LinkLost(peer.agent) for peer in silent), Silent(last.agent, now - last.last_received_at)]
+        return [Silent(peer.agent, now - peer.last_received_at) for peer in silent]

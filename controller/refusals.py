@@ -43,7 +43,7 @@ class Refusals:
             self._log.line("refused", f"refused a connection: {reason}", level="warning")
         self._connections = counts
 
-    def tell_totals(self) -> None:
+    def log_totals(self) -> None:
         totals = [f"{counted(count, 'connection')} ({reason})" for reason, count in sorted(self._connections.items())]
         totals += [f"{counted(count, 'message')} ({reason})" for reason, count in sorted(self._messages.items())]
         if totals:

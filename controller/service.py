@@ -5,9 +5,9 @@ Only the abort after a rank's failure does not wait for the disk (`need_sync`). 
 
     run ─┬─ AuthenticatedRouter.run   encryption, admission, connections
          ├─ _receive                  frames and closed connections -> inbox
-         ├─ hear_signals              termination and preemption signals -> inbox
+         ├─ receive_signals              termination and preemption signals -> inbox
          ├─ _watch_owner              the death of the agent that started this controller -> inbox, or exit
-         ├─ leave_in_time             the time at which the job must save and exit -> inbox
+         ├─ enforce_time_limits             the time at which the job must save and exit -> inbox
          └─ _main_loop
 
 `receiver.py` turns frames into events, and `sender.py` delivers messages. All decisions about the job are in `core/`.
@@ -25,7 +25,7 @@ from dataclasses import dataclass, field
 import trio
 
 from ..protocol.config.section_limits import LearnedLimits
-from ..protocol.control.signal_task import hear_signals
+from ..protocol.control.signal_task import receive_signals
 from ..protocol.exit_codes import code_of_signal
 from ..protocol.host.process_id import this_process
 from ..protocol.host.signals import WARNINGS, ending_signals
@@ -59,7 +59,7 @@ from .receiver import MessageReceiver
 from .refusals import Refusals
 from .relays import Relays
 from .sender import MessageSender
-from .time_limits import leave_in_time
+from .time_limits import enforce_time_limits
 
 SHUTDOWN_TIMEOUT_S = 2.0
 """Seconds to wait for agents to acknowledge the end of the job, and for file operations that may hang."""
@@ -147,14 +147,14 @@ class Controller:
         async with trio.open_nursery() as nursery:
             await nursery.start(self._wire.run)
             wanted = (*ending_signals(), *WARNINGS)
-            await nursery.start(hear_signals, self._on_signal, wanted, self._options.signalled)
+            await nursery.start(receive_signals, self._on_signal, wanted, self._options.signalled)
             nursery.start_soon(self._receive)
             nursery.start_soon(self._watch_owner)
             self._write_endpoint()
             await self._main_loop(nursery)
             await self._await_final_acks()
             await self._store_learned_timeouts()
-            self._refusals.tell_totals()
+            self._refusals.log_totals()
             nursery.cancel_scope.cancel()
         assert self._finished is not None
         return self._finished.code
@@ -240,7 +240,7 @@ class Controller:
         await self._decide([opened])
         state = self._memory.job.state
         warn = functools.partial(self._log.line, "time_limit", level="warning")
-        nursery.start_soon(leave_in_time, state.settings, state.epoch, self._inbox.put, warn)
+        nursery.start_soon(enforce_time_limits, state.settings, state.epoch, self._inbox.put, warn)
         self._woke_at = self._clock.now()
         while self._finished is None:
             if await self._wait() or not len(self._peers):
@@ -291,7 +291,7 @@ class Controller:
     def _detect_suspension(self, expected: float) -> bool:
         """Return whether the process was suspended, given that the last wait or work should have ended at
         `expected`."""
-        gap = self._clock.woke_late(expected)
+        gap = self._clock.exclude_suspension(expected)
         if gap:
             text = f"the controller was suspended for {gap:.1f} s; this time does not count toward any timeout"
             self._log.line("frozen", text, level="warning")
@@ -345,7 +345,7 @@ class Controller:
 
     def _write_verdict(self, end: Finished) -> None:
         try:
-            self._directory.write_verdict(end.code, end.reason.partition("\n")[0], end.reason, end.safe_step)
+            self._directory.write_exit_status(end.code, end.reason.partition("\n")[0], end.reason, end.safe_step)
         except RunDirectoryError as error:  # a full disk, for example; the agents must still be notified
             self._log.line("verdict", str(error), level="error")
 

@@ -24,7 +24,7 @@ RequestStop = Callable[[StopAsked], None]
 Warn = Callable[[str], None]
 
 
-async def leave_in_time(settings: Settings, began: float, stop: RequestStop, warn: Warn) -> None:
+async def enforce_time_limits(settings: Settings, began: float, stop: RequestStop, warn: Warn) -> None:
     """Call `stop` when the job reaches a time limit. `began` is the job's start as a Unix timestamp."""
     async with trio.open_nursery() as nursery:
         if settings.exit_duration_in_mins is not None:

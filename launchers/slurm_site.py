@@ -67,7 +67,7 @@ def _run(*command: str, script: str | None = None) -> str:
     return done.stdout
 
 
-def judge(site: Site, script: str, notice_s: float) -> Iterator[str]:
+def site_warnings(site: Site, script: str, notice_s: float) -> Iterator[str]:
     """Yield a warning, with its fix, for each cluster setting that would harm the job.
 
     `notice_s` is the time in seconds that the job needs to save a checkpoint and exit.

@@ -48,7 +48,7 @@ class SaveId(msgspec.Struct, frozen=True, array_like=True, order=True, gc=False)
         return f"step {self.step} (round {self.round})"
 
 
-def left_behind(saves: Iterable[SaveId], *, youngest: int = -1) -> set[SaveId]:
+def abandoned_by_rollback(saves: Iterable[SaveId], *, youngest: int = -1) -> set[SaveId]:
     """Return the checkpoints on an abandoned branch of training.
 
     A checkpoint is abandoned if a later job saved a smaller step, which means that the user rolled back with
@@ -94,7 +94,7 @@ class SaveReport(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     node: The node, for the local tier; empty for the durable tier.
     nbytes: The shard's size.
     digest: The digest of the shard's sidecar, which holds its files' digests. For a committed checkpoint, the result of
-        `digest_of_save`.
+        `checkpoint_digest`.
     seconds: The time since `save` was called.
     function: The index of the resilient function that saved it. Set only for checkpoints found by a scan.
     alone: The checkpoint goes to no other tier. Set only by ranks, for their own shards.
@@ -185,7 +185,7 @@ class Resume(msgspec.Struct, frozen=True, omit_defaults=True):
     """The checkpoint from which all ranks of a round resume.
 
     world_size: The world size that saved the checkpoint.
-    digest: The result of `digest_of_save`; empty if an earlier job wrote the checkpoint.
+    digest: The result of `checkpoint_digest`; empty if an earlier job wrote the checkpoint.
     durable: The checkpoint is committed on the durable tier.
     local: The checkpoint is complete on the local tier. `holders` then locates the shards, except those that exist only
         on the reader's own node.
@@ -236,7 +236,7 @@ def holders_of(places: Iterable[ShardPlace]) -> tuple[ShardHolder, ...]:
 class Publish(msgspec.Struct, frozen=True, array_like=True):
     """Commit a complete durable checkpoint by giving it its final name.
 
-    digest: The result of `digest_of_save`.
+    digest: The result of `checkpoint_digest`.
     over: The checkpoint that has this name now and must be replaced even if it looks valid, because it was found
         unusable or belongs to an earlier job.
     """
@@ -293,6 +293,6 @@ class DepotOrders(msgspec.Struct, frozen=True, omit_defaults=True):
 NO_ORDERS = DepotOrders()
 
 
-def digest_of_save(sidecars: Iterable[bytes]) -> bytes:
+def checkpoint_digest(sidecars: Iterable[bytes]) -> bytes:
     """Return the digest of a whole checkpoint, given the digests of its sidecars in rank order."""
     return hashlib.blake2b(b"".join(sidecars), digest_size=16).digest()

@@ -11,7 +11,7 @@ import time
 from pathlib import Path
 
 from perdure.checkpoint_io.folder.publish import publish
-from perdure.checkpoint_io.format.sidecar import digest_of_save
+from perdure.checkpoint_io.format.sidecar import checkpoint_digest
 from perdure.protocol.checkpoints import Publish, SaveId
 
 
@@ -38,7 +38,7 @@ def main() -> None:
             shards[report["rank"]] = bytes.fromhex(report["digest"])
             if len(shards) < options.world_size:
                 continue
-            digest = digest_of_save(shards[rank] for rank in range(options.world_size))
+            digest = checkpoint_digest(shards[rank] for rank in range(options.world_size))
             save = SaveId(report["step"], options.epoch, options.round)
             if options.folder is not None:
                 publish(options.folder, Publish(save, options.world_size, digest), created=time.time())

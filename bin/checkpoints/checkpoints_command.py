@@ -18,7 +18,7 @@ import msgspec
 from tqdm import tqdm
 
 from ...checkpoint_io.folder.claim import live_owner
-from ...checkpoint_io.format.names import published_name
+from ...checkpoint_io.format.names import committed_name
 from ...protocol.config.rules import ConfigurationError
 from ...protocol.exit_codes import ExitCode
 from ...protocol.host.signals import ENDING
@@ -227,7 +227,7 @@ def do_copy(args: argparse.Namespace, folders: TierFolders) -> ExitCode:
     to = directory(args.to)
     if folders.save is None:
         raise Failure("only durable checkpoints can be copied; pass their directory with --save")
-    folder = folders.save / published_name(args.step)
+    folder = folders.save / committed_name(args.step)
     if not folder.exists():
         raise Failure(f"step {args.step} has no committed checkpoint; {steps_of(read_rows(folders.save, None))}")
     source = PublishedSource(folder)

@@ -11,12 +11,12 @@ from pathlib import Path
 
 import xxhash
 
-from ...checkpoint_io.folder.catalog import FoundKind, look_published, read_all, read_manifest
+from ...checkpoint_io.folder.catalog import FoundKind, inspect_committed, read_all, read_manifest
 from ...checkpoint_io.format import names
 from ...checkpoint_io.format.bundle import NoBundle, write_bundle
 from ...checkpoint_io.format.folder_key import NoKey, add_keys, read_keys
-from ...checkpoint_io.format.sidecar import CHUNK, BadFormat, DataFile, digest_of, digest_of_save
-from ...protocol.host.files import delete_tree, rename_durably, sync_folder, write_all, write_atomic
+from ...checkpoint_io.format.sidecar import CHUNK, BadFormat, DataFile, checkpoint_digest, digest_of
+from ...protocol.host.files import delete_tree, rename_durably, sync_directory, write_all, write_atomic
 
 Progress = Callable[[int], object]
 """A callback that receives the number of bytes read since its last call."""
@@ -31,7 +31,7 @@ class PublishedSource:
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
-        found = look_published(folder)
+        found = inspect_committed(folder)
         if found is None:
             raise CopyError(f"{folder} does not exist")
         if found.kind is FoundKind.FOREIGN:
@@ -60,7 +60,7 @@ class PublishedSource:
             content = (self.folder / name).read_bytes()
             digests.append(digest_of(content))
             yield name, content
-        if digest_of_save(digests).hex() != self.manifest.digest:
+        if checkpoint_digest(digests).hex() != self.manifest.digest:
             raise CopyError(f"the sidecars in {self.folder} were changed while they were copied")
         content = (self.folder / names.DCP_METADATA).read_bytes()
         if digest_of(content).hex() != self.manifest.metadata:
@@ -72,7 +72,7 @@ class PublishedSource:
 
 def copy(source: PublishedSource, to: Path, progress: Progress) -> Path:
     """Copy `source` into the directory `to`, and return the path of the copy. Raises CopyError."""
-    final = to / names.published_name(source.save.step)
+    final = to / names.committed_name(source.save.step)
     unfinished = to / names.saving_name(source.save)
     if to.exists() and not to.is_dir():
         raise CopyError(f"{to} is not a directory; pass the directory in which to create the copy")
@@ -88,7 +88,7 @@ def copy(source: PublishedSource, to: Path, progress: Progress) -> Path:
         raise CopyError(f"{to} cannot be written to: {error}") from error
     try:
         fill(source, unfinished, progress)
-        sync_folder(unfinished)
+        sync_directory(unfinished)
         rename_durably(unfinished, final)
     except (OSError, NoBundle) as error:
         raise CopyError(f"the copy failed and was deleted: {error}") from error

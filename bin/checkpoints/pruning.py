@@ -13,10 +13,10 @@ Rules:
 from collections.abc import Sequence
 from pathlib import Path
 
-from ...checkpoint_io.folder.catalog import FoundKind, is_unsure, read_unpublished
+from ...checkpoint_io.folder.catalog import FoundKind, is_unsure, read_uncommitted
 from ...checkpoint_io.folder.prune import prune
 from ...checkpoint_io.format.sidecar import BadFormat
-from ...protocol.checkpoints import Tier, left_behind
+from ...protocol.checkpoints import Tier, abandoned_by_rollback
 from ...protocol.host.files import delete_tree
 from .listing import Row
 
@@ -44,7 +44,7 @@ def newest(rows: Sequence[Row], count: int) -> set[int]:
     steps: set[int] = set()
     for function in {row.found[0].function for row in good}:
         mine = [row for row in good if row.found[0].function == function]
-        left = left_behind(row.save for row in mine if row.save is not None)
+        left = abandoned_by_rollback(row.save for row in mine if row.save is not None)
         mine.sort(key=lambda row: (row.save not in left, row.step))
         steps.update(list(dict.fromkeys(row.step for row in mine))[-count:])
         steps.update([row.step for row in mine if row.complete][-1:])
@@ -94,7 +94,7 @@ def awaits_commit(row: Row) -> bool:
     if row.kind is not FoundKind.SAVING or row.save is None:
         return False
     try:
-        return bool(read_unpublished(row.folder, row.save))
+        return bool(read_uncommitted(row.folder, row.save))
     except (OSError, BadFormat) as error:
         return is_unsure(error)
 

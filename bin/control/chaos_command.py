@@ -15,8 +15,8 @@ import trio
 
 from ...controller.journal.journal import JournalError
 from ...controller.log.logbook import STRUCTURED_NAME
-from ...controller.story.chaos import outcomes, tell_outcomes
-from ...controller.story.story import find_journal, read_story
+from ...controller.story.chaos import format_outcomes, outcomes
+from ...controller.story.story import find_journal, read_history
 from ...protocol.control.chaos import ChaosPlan, PlannedFault
 from ...protocol.exit_codes import ExitCode
 from ..chaos_plan import BadPlan, read_plan
@@ -50,14 +50,14 @@ def main(args: argparse.Namespace) -> int:
             since = _size_of_log(run_dir)
             trio.run(live_job.ask, run_dir, ChaosPlan(secrets.token_hex(8), faults))
             _follow(run_dir, since)
-        found = outcomes(read_story(find_journal(run_dir)))
+        found = outcomes(read_history(find_journal(run_dir)))
     except (BadPlan, OSError, UnicodeDecodeError) as error:
         print(f"perdure chaos: {args.plan}: {error}", file=sys.stderr)
         return int(ExitCode.USAGE)
     except (*live_job.UNREACHABLE, JournalError) as error:
         print(f"perdure chaos: {error}", file=sys.stderr)
         return int(ExitCode.FAILED)
-    for line in map(_encode, found) if args.json else tell_outcomes(found):
+    for line in map(_encode, found) if args.json else format_outcomes(found):
         print(line)
     injected = sum(not outcome.missed for outcome in found)
     return int(ExitCode.COMPLETED if injected >= len(faults) else ExitCode.FAILED)

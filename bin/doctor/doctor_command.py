@@ -23,8 +23,8 @@ from ..launch import torchrun_options
 from ..launch.launcher import find_place, find_run_dir, in_slurm_step
 from .directory_checks import check_folder, lock_name
 from .machine_checks import check, facts
-from .rendezvous import WITHIN_S, NotMet, gather, join
-from .report import Diagnosis, NodeReport, diagnoses_of, judge, names
+from .rendezvous import WITHIN_S, RendezvousError, gather, join
+from .report import Diagnosis, NodeReport, diagnose_nodes, diagnoses_of, names
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -49,7 +49,7 @@ def main(args: argparse.Namespace) -> int:
             trio.run(join, folder, report)
             return int(ExitCode.COMPLETED)
         reports = collect_reports(folder, report, count)
-    except (RunDirectoryError, LeaseError, LeaseHeld, NotMet) as error:
+    except (RunDirectoryError, LeaseError, LeaseHeld, RendezvousError) as error:
         reports = [report.with_diagnoses(Diagnosis(str(error)))]
     finally:
         if not (args.run_dir or "PERDURE_RUN_DIR" in os.environ):
@@ -86,7 +86,7 @@ def remove_empty(folder: Path) -> None:
 
 def print_reports(reports: list[NodeReport], count: int) -> int:
     reports = sorted(reports, key=lambda report: report.node)
-    found = list(judge(reports))
+    found = list(diagnose_nodes(reports))
     if missing := count - len(reports):
         text = f"{missing} of {count} nodes did not report within {WITHIN_S:g} s: see their own output"
         found.insert(0, ("all", Diagnosis(text)))

@@ -19,7 +19,7 @@ from ...protocol.host.text import size
 from ...protocol.settings import Settings
 from ...protocol.transport.wire import host_address
 from ...worker_runtime.agent import requirements
-from ...worker_runtime.shared.environment_rules import judge, observe, too_few_gpus
+from ...worker_runtime.shared.environment_rules import check_environment, observe, too_few_gpus
 from ..launch.torchrun_options import visible_gpus
 from .report import Diagnosis, diagnoses_of
 from .torch_check import torch_problems
@@ -59,7 +59,7 @@ def check(environ: Mapping[str, str], settings: Settings, nproc: int) -> Iterato
     """Yield the problems of this node for running `nproc` ranks."""
     yield from (Diagnosis(text) for text in (requirements.missing(), requirements.too_few_files(nproc)) if text)
     stack = observe(environ)
-    yield from diagnoses_of(judge(environ, stack, settings))
+    yield from diagnoses_of(check_environment(environ, stack, settings))
     warnings = [*torch_problems(environ), too_few_gpus(nproc, visible_gpus(environ, os.listdir("/dev")))]
     yield from (Diagnosis(text, is_error=False) for text in warnings if text)
     yield from check_memory(os.statvfs("/dev/shm"), resource.getrlimit(resource.RLIMIT_MEMLOCK)[0])

@@ -27,7 +27,7 @@ LOOK_AGAIN_S = 0.2
 LINE_LIMIT = 1 << 20
 
 
-class NotMet(Exception):
+class RendezvousError(Exception):
     """This node could not send its report to the first node. The message gives the reason and the fix."""
 
 
@@ -79,7 +79,7 @@ async def gather(folder: Path, count: int) -> list[NodeReport]:
 
 
 async def join(folder: Path, report: NodeReport) -> None:
-    """Send `report` to the first node. Raises NotMet."""
+    """Send `report` to the first node. Raises RendezvousError."""
     point = await find_point(folder)
     if lock := await trio.to_thread.run_sync(check_lock, folder):
         report = report.with_diagnoses(lock)
@@ -100,11 +100,13 @@ async def join(folder: Path, report: NodeReport) -> None:
     except (OSError, trio.BrokenResourceError, trio.TooSlowError, ValueError) as error:
         why = f"{error}" or f"no answer within {WITHIN_S:g} s"
         where = f"{point.address}:{point.port}"
-        raise NotMet(f"cannot reach the first node at {where} ({why}): open all ports between the nodes") from error
+        raise RendezvousError(
+            f"cannot reach the first node at {where} ({why}): open all ports between the nodes"
+        ) from error
 
 
 async def find_point(folder: Path) -> MeetingPoint:
-    """Wait for the first node's file and return its address. Raises NotMet."""
+    """Wait for the first node's file and return its address. Raises RendezvousError."""
     with trio.move_on_after(WITHIN_S):
         while True:
             with suppress(FileNotFoundError):
@@ -114,7 +116,9 @@ async def find_point(folder: Path) -> MeetingPoint:
             await trio.sleep(LOOK_AGAIN_S)
     mount = mount_of(folder.resolve())
     on = f" (here it is on {mount.kind} at {mount.at})" if mount else ""
-    raise NotMet(f"the first node's file did not appear in {folder}{on}: choose a --run-dir that all nodes share")
+    raise RendezvousError(
+        f"the first node's file did not appear in {folder}{on}: choose a --run-dir that all nodes share"
+    )
 
 
 async def _call_back(arrival: Arrival) -> NodeReport:

@@ -44,7 +44,7 @@ class NodeReport(msgspec.Struct, frozen=True):
         return msgspec.structs.replace(self, diagnoses=(*self.diagnoses, *diagnoses))
 
 
-def judge(reports: Sequence[NodeReport]) -> Iterator[tuple[str, Diagnosis]]:
+def diagnose_nodes(reports: Sequence[NodeReport]) -> Iterator[tuple[str, Diagnosis]]:
     """Yield each distinct diagnosis with the names of its nodes, errors first."""
     nodes: dict[Diagnosis, list[str]] = {}
     for report in reports:

@@ -172,7 +172,7 @@ def _write_startup_failure(args: argparse.Namespace, why: str) -> None:
             directory.rotate_finished()
             if not directory.journal.exists():
                 first = why.splitlines()[0]
-                directory.write_verdict(int(ExitCode.USAGE), f"the controller could not start: {first}", why)
+                directory.write_exit_status(int(ExitCode.USAGE), f"the controller could not start: {first}", why)
 
 
 def _run_controller(

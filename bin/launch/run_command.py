@@ -17,7 +17,7 @@ from ...worker_runtime.agent import requirements
 from ...worker_runtime.agent.options import AgentOptions
 from ...worker_runtime.agent.recognition import calls_resilient
 from ...worker_runtime.agent.service import Agent
-from ...worker_runtime.shared.environment_rules import judge, observe
+from ...worker_runtime.shared.environment_rules import check_environment, observe
 from .. import configuration, early_signals
 from . import torchrun_options
 from .launcher import AgentIdentity, find_place, find_run_dir
@@ -64,7 +64,7 @@ def main(args: argparse.Namespace) -> int:
         # A controller on another host has its own settings; the agent checks these rules once it receives them.
         effective = settings if place.alone else None
         plain = not calls_resilient(command, Path.cwd(), os.environ) if args.plain is None else args.plain
-        wrong = judge(os.environ, stack, effective, plain=plain)
+        wrong = check_environment(os.environ, stack, effective, plain=plain)
         wrong += _argument_violations(args.nproc, place, command) + _run_dir_violations(run_dir)
         if place.alone and args.nproc > 0:
             wrong += size_violations(settings, args.nproc)

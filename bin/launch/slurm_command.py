@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from ...launchers.batch_script import EXAMPLE, JobRequest, batch_script
-from ...launchers.slurm_site import JobRefused, NoSlurm, judge, read_site
+from ...launchers.slurm_site import JobRefused, NoSlurm, read_site, site_warnings
 from ...protocol.config.rules import ConfigurationError, Violation, size_violations
 from ...protocol.exit_codes import ExitCode
 from .. import configuration
@@ -54,7 +54,7 @@ def main(args: argparse.Namespace) -> int:
         request = request_of(args)
         script = batch_script(request, EXAMPLE.read_text())
         print(script, end="", flush=True)
-        for line in judge(read_site(script), script, request.notice_s):
+        for line in site_warnings(read_site(script), script, request.notice_s):
             print_error(line)
     except NoSlurm as error:
         print_error(f"the cluster's configuration was not checked: {error}")

@@ -12,7 +12,7 @@ from typing import Any, SupportsIndex
 from ..restore.fetch_client import Fetching
 from ..restore.plan import StateMismatch
 from ..restore.restore import Where, fill
-from ..saving.saver import Note, Saver, Tell
+from ..saving.saver import Note, OnReport, Saver
 from ..settings import CheckpointSettings
 from ..state.flatten import Uninitialized
 from ..state.round_context import RoundContext
@@ -31,9 +31,9 @@ class Checkpointer(Saver):
                 checkpointer.save(step, state)
     """
 
-    def __init__(self, settings: CheckpointSettings, tell: Tell, note: Note, agent: int = -1) -> None:
+    def __init__(self, settings: CheckpointSettings, on_report: OnReport, note: Note, agent: int = -1) -> None:
         """The arguments are those of `Saver`."""
-        super().__init__(settings, tell, note, keeps=settings.keeps, agent=agent)
+        super().__init__(settings, on_report, note, keeps=settings.keeps, agent=agent)
         self._fetching: Fetching | None = None
         self._has_restored = self._warned_rollback = False
         """Both are reset in each round."""

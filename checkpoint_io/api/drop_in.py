@@ -27,7 +27,7 @@ from torch.distributed.checkpoint.metadata import Metadata
 from ...protocol.checkpoints import Publish, SaveId
 from ...protocol.host.files import delete_tree, rename_durably
 from ..folder.publish import publish
-from ..format.names import DCP_METADATA, MANIFEST, published_name
+from ..format.names import DCP_METADATA, MANIFEST, committed_name
 from ..format.sidecar import Manifest
 from ..saving.saver import Saver
 from ..settings import CheckpointSettings
@@ -76,7 +76,7 @@ class _Group:
         self.committer = Committer(rank, world_size, connect, self._publish, LIMIT_S, self.folders.__getitem__)
         self.epoch = self._agree_on_epoch()
         self.saver = Saver(
-            CheckpointSettings(node="", on_busy="wait", save_timeout=LIMIT_S), self.committer.tell, _note
+            CheckpointSettings(node="", on_busy="wait", save_timeout=LIMIT_S), self.committer.on_report, _note
         )
         self.saver.begin(RoundContext(rank, world_size, self.epoch, 0, store=connect, group=of.ranks))
 
@@ -93,7 +93,7 @@ class _Group:
         final = self.folders[order.save]
         aside = temporary_directory(final, order.save)
         manifest = publish(aside, order, created=time())
-        _replace_checkpoint(aside / published_name(order.save.step), final)
+        _replace_checkpoint(aside / committed_name(order.save.step), final)
         delete_tree(aside)
         with suppress(OSError):
             _sweep(final)

@@ -18,7 +18,7 @@ import torch.distributed as dist
 from ...protocol.checkpoints import Resume, SaveId
 from ...protocol.host.urls import local_path
 from ..folder.catalog import newest_usable, read_manifest
-from ..format.names import MANIFEST, named, published_name, published_step
+from ..format.names import MANIFEST, committed_name, committed_step, named
 from ..format.sidecar import BadFormat, Item, Sidecar
 from ..restore.locate import Shards, dtype_of
 from ..restore.plan import Misfit
@@ -66,7 +66,7 @@ def load_from(
 ) -> int | None:
     """Load one checkpoint as `rank` of `world_size`. For `partial`, see `restore`."""
     if not (folder / MANIFEST).exists() and is_foreign(folder):
-        step = published_step(folder.name)
+        step = committed_step(folder.name)
         try:
             left_out = load_foreign(folder, state, trust=trust, partial=partial)
         except Misfit as misfit:
@@ -160,14 +160,14 @@ def _saving_world(folder: Path, rank: int) -> int:
 def _folder(path: Path, step: int | None) -> Path:
     """Return the checkpoint directory that `path` and `step` select."""
     if (path / MANIFEST).exists() or is_foreign(path):
-        if step is not None and path.name != published_name(step):
-            raise FileNotFoundError(f"{path} is a single checkpoint, and is not {published_name(step)}")
+        if step is not None and path.name != committed_name(step):
+            raise FileNotFoundError(f"{path} is a single checkpoint, and is not {committed_name(step)}")
         return path
     if step is None:
         step = newest_usable(path)
     if step is None:
         raise FileNotFoundError(f"{path} is not a checkpoint and contains no complete checkpoint")
-    folder = path / published_name(step)
+    folder = path / committed_name(step)
     if not (folder / MANIFEST).exists() and not is_foreign(folder):
         raise FileNotFoundError(f"{folder} is not a complete checkpoint: it has neither {MANIFEST} nor DCP's .metadata")
     return folder

@@ -20,8 +20,8 @@ from torch.distributed import Store  # pyright: ignore[reportPrivateImportUsage]
 
 from ...protocol.checkpoints import Publish, SaveEvent, SaveId, SaveReport, Tier
 from ...protocol.errors import PerdureError
-from ...protocol.host.forking import BetweenForks
-from ..format.sidecar import Manifest, digest_of_save
+from ...protocol.host.forking import ForkSafeProxy
+from ..format.sidecar import Manifest, checkpoint_digest
 from ..state.store_threads import FIRST_PAUSE_S, LONGEST_PAUSE_S
 
 FAILED = "failed: "
@@ -78,7 +78,7 @@ class Committer:
             self._thread.start()
         return future
 
-    def tell(self, report: SaveReport) -> None:
+    def on_report(self, report: SaveReport) -> None:
         """Receive a report from a `Saver`. Called in the writer client's thread."""
         if (
             report.tier is Tier.DURABLE
@@ -89,7 +89,7 @@ class Committer:
 
     def give_up(self, save: SaveId, why: str) -> None:
         """Report that this rank cannot write `save`, so that the other ranks do not wait for it."""
-        self.tell(SaveReport(save, SaveEvent.FAILED, Tier.DURABLE, self._rank, "", self._world_size, why=why))
+        self.on_report(SaveReport(save, SaveEvent.FAILED, Tier.DURABLE, self._rank, "", self._world_size, why=why))
 
     def wait(self, timeout: float) -> list[SaveId]:
         """Wait up to `timeout` seconds for all pending checkpoints, and return those that are still pending."""
@@ -117,12 +117,12 @@ class Committer:
         An immediate failure is reported before an earlier checkpoint finishes, so ranks that handled reports in arrival
         order could deadlock.
         """
-        told: dict[SaveId, SaveReport] = {}
+        reports: dict[SaveId, SaveReport] = {}
         while (report := self._reports.get()) is not None:
             if report.save in self._futures:
-                told.setdefault(report.save, report)
-            while (save := self._first()) in told:
-                self._commit(told.pop(save), self._futures[save])
+                reports.setdefault(report.save, report)
+            while (save := self._first()) in reports:
+                self._commit(reports.pop(save), self._futures[save])
 
     def _first(self) -> SaveId | None:
         with self._changed:
@@ -178,11 +178,11 @@ class Committer:
         return manifest
 
     def _collect(self, key: str, deadline: float) -> list[str]:
-        said: list[str] = []
+        results: list[str] = []
         for rank in range(self._world_size):
             self._wait([f"{key}/{rank}"], deadline, f"rank {rank} to write its shard")
-            said.append(self._call_store("get", f"{key}/{rank}").decode())
-        return said
+            results.append(self._call_store("get", f"{key}/{rank}").decode())
+        return results
 
     def _wait(self, keys: list[str], deadline: float, whom: str) -> None:
         pause = FIRST_PAUSE_S
@@ -197,25 +197,25 @@ class Committer:
         if not self._lost:
             try:
                 if self._store is None and self._connect is not None:
-                    self._store = BetweenForks(self._connect)
+                    self._store = ForkSafeProxy(self._connect)
                 return getattr(self._store, what)(*arguments)
             except RuntimeError as error:  # all store errors are RuntimeErrors
                 self._lost = str(error).partition("\n")[0]
         raise ConnectionError(f"lost the connection to the process group's store: {self._lost}")
 
-    def _publish(self, save: SaveId, said: list[str]) -> Manifest:
+    def _publish(self, save: SaveId, results: list[str]) -> Manifest:
         name = self._folder_of(save)
-        failed = [f"rank {rank}: {text}" for rank, text in enumerate(said) if text.startswith(FAILED)]
+        failed = [f"rank {rank}: {text}" for rank, text in enumerate(results) if text.startswith(FAILED)]
         if failed:
             raise NotPublished(f"{name} was not committed: {'; '.join(failed[:8])}")
-        written = [text.partition(" ") for text in said]
+        written = [text.partition(" ") for text in results]
         for rank, (_, _, folder) in enumerate(written):
             if folder != written[0][2]:
                 raise NotPublished(
                     f"{name} was not committed: rank {rank} was given {folder}, but all ranks must pass the same "
                     "directory (a timestamp in its name may differ between ranks)"
                 )
-        digest = digest_of_save(bytes.fromhex(each) for each, _, _ in written)
+        digest = checkpoint_digest(bytes.fromhex(each) for each, _, _ in written)
         return self._publisher(Publish(save, self._world_size, digest))
 
 

@@ -48,7 +48,7 @@ from ..folder.catalog import (
     is_unsure,
     mark_certified,
     read_sidecar,
-    read_unpublished,
+    read_uncommitted,
     reports_of,
     scan_durable,
     scan_local,
@@ -73,7 +73,7 @@ DELAYED_S = 15.0
 
 IGNORED_SHOWN = 4
 
-Tell = Callable[[tuple[SaveReport, ...]], None]
+OnReport = Callable[[tuple[SaveReport, ...]], None]
 Log = Callable[[str, str], None]
 
 
@@ -110,7 +110,7 @@ class _Lane:
 
 
 class Work:
-    """The orders of one checkpoint daemon. Tasks run in `nursery`; `tell` and `log` must not block.
+    """The orders of one checkpoint daemon. Tasks run in `nursery`; `on_report` and `log` must not block.
 
     check_owner: called in a worker thread before a tier is changed; see `Ownership.check`.
     """
@@ -119,14 +119,14 @@ class Work:
         self,
         begin: Begin,
         nursery: trio.Nursery,
-        tell: Tell,
+        on_report: OnReport,
         log: Log,
         check_owner: Callable[[Tier], None] = lambda tier: None,
     ) -> None:
         self._check_owner = check_owner
         self._begin = begin
         self._nursery = nursery
-        self._report = tell
+        self._report = on_report
         self._log = log
         self._session = 0
         self._wanted: frozenset[AnOrder] = frozenset()
@@ -296,13 +296,13 @@ def _tier_of(order: AnOrder) -> Tier:
 def carry_out(
     order: AnOrder,
     begin: Begin,
-    tell: Callable[[tuple[str, ...]], None],
+    on_report: Callable[[tuple[str, ...]], None],
     warn: Callable[[str], None],
     over: int | None = None,
 ) -> tuple[SaveReport, ...]:
     """Execute an order and return its reports.
 
-    tell: called with the names whose contents differ between ranks.
+    on_report: called with the names whose contents differ between ranks.
     warn: called with problems that do not make the order fail.
     over: a descriptor that becomes readable to cancel replication.
 
@@ -310,7 +310,7 @@ def carry_out(
     """
     match order:
         case Publish():
-            return _publish(order, begin, tell, warn)
+            return _publish(order, begin, on_report, warn)
         case Prune():
             return _prune(order, begin, warn)
         case Certify():
@@ -321,10 +321,10 @@ def carry_out(
 
 
 def _publish(
-    order: Publish, begin: Begin, tell: Callable[[tuple[str, ...]], None], warn: Callable[[str], None]
+    order: Publish, begin: Begin, on_report: Callable[[tuple[str, ...]], None], warn: Callable[[str], None]
 ) -> tuple[SaveReport, ...]:
     started = time.monotonic()
-    manifest = publish(_folder(begin.save, "save"), order, created=time.time(), tell=tell, warn=warn)
+    manifest = publish(_folder(begin.save, "save"), order, created=time.time(), on_report=on_report, warn=warn)
     save = manifest.save
     published = SaveReport(
         save,
@@ -443,7 +443,7 @@ def _unpublished(folder: Path, save: SaveId) -> list[SaveReport]:
     Report nothing if in doubt, because unfinished checkpoints are deleted.
     """
     try:
-        return read_unpublished(folder, save)
+        return read_uncommitted(folder, save)
     except (OSError, BadFormat) as error:
         if is_unsure(error) or not os.path.exists(folder):  # it may have been committed meanwhile
             return []

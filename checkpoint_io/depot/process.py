@@ -25,7 +25,7 @@ from pathlib import Path
 import trio
 
 from ...protocol.checkpoints import BadFolder, SaveEvent, SaveId, SaveReport, SaveReports, Tier
-from ...protocol.host.folder_trial import TRIAL_S, try_folder
+from ...protocol.host.folder_trial import TRIAL_S, check_writable
 from ...protocol.messages.agent_depot import (
     BadFrame,
     Begin,
@@ -198,7 +198,7 @@ class Depot:
             why = f"{where} has not answered for {TRIAL_S:g} s"
             with trio.move_on_after(TRIAL_S):
                 why = await trio.to_thread.run_sync(
-                    try_folder, Path(where), abandon_on_cancel=True, limiter=self._scan_limiter
+                    check_writable, Path(where), abandon_on_cancel=True, limiter=self._scan_limiter
                 )
             if why:
                 bad.append(BadFolder(tier, why))

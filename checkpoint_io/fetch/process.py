@@ -23,7 +23,7 @@ import xxhash
 import zmq
 
 from ...protocol.checkpoints import SaveId
-from ...protocol.host.files import sync_folder, write_all
+from ...protocol.host.files import sync_directory, write_all
 from ...protocol.messages.agent_depot import (
     FILE_LIMIT,
     READ_LIMIT,
@@ -270,7 +270,7 @@ class _Temporaries:
         """Give the files their final names, in order of creation."""
         for _, path, name in self._files:
             os.replace(path, self._folder / name)
-        sync_folder(self._folder)
+        sync_directory(self._folder)
 
     def __exit__(self, *_: object) -> None:
         for descriptor, path, _name in self._files:

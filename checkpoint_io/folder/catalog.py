@@ -22,19 +22,19 @@ from typing import Generic, NamedTuple, TypeVar
 
 import msgspec
 
-from ...protocol.checkpoints import SaveEvent, SaveId, SaveReport, Tier, left_behind
-from ...protocol.host.files import TRASH, sync_folder, write_atomic
-from ...protocol.host.threads import ThreadsIfAny
+from ...protocol.checkpoints import SaveEvent, SaveId, SaveReport, Tier, abandoned_by_rollback
+from ...protocol.host.files import TRASH, sync_directory, write_atomic
+from ...protocol.host.threads import InlineFallbackExecutor
 from ..format.checksums import Checksums
 from ..format.names import (
     DCP_METADATA,
     MANIFEST,
     bad_save,
+    committed_name,
+    committed_step,
+    committed_steps,
     data_name,
     local_save,
-    published_name,
-    published_step,
-    published_steps,
     saving_save,
     sidecar_name,
 )
@@ -44,9 +44,9 @@ from ..format.sidecar import (
     PackedSidecar,
     Sidecar,
     SidecarT,
+    checkpoint_digest,
     decode_manifest,
     decode_with_digest,
-    digest_of_save,
 )
 
 BAD = "BAD"
@@ -157,7 +157,7 @@ def read_all(folder: Path, save: SaveId, world_size: int) -> Iterator[ReadSideca
     """
     # The threads only do IO, and never while sidecars are decoded or used: contention for the GIL took a third of the
     # commit time.
-    with ThreadsIfAny(THREADS) as threads:
+    with InlineFallbackExecutor(THREADS) as threads:
 
         def for_each(ask: Callable[[_T], _R], about: list[_T]) -> list[_R]:
             if world_size <= THREADS:
@@ -199,7 +199,7 @@ def _of_save(data: bytes, rank: int, save: SaveId, world_size: int) -> ReadSidec
     return found
 
 
-def read_unpublished(folder: Path, save: SaveId) -> list[SaveReport]:
+def read_uncommitted(folder: Path, save: SaveId) -> list[SaveReport]:
     """Return a WRITTEN report for each shard of a checkpoint that is fully written but not committed.
 
     Raises OSError or BadFormat if a shard is missing or bad.
@@ -233,17 +233,17 @@ def mark_bad(folder: Path, why: str, rank: int = -1) -> None:
     mark = folder / (BAD if rank < 0 else f"{BAD}-{rank}")
     if not mark.exists():
         write_atomic(mark, why.encode("utf-8", "replace") + b"\n")
-        sync_folder(folder)
+        sync_directory(folder)
 
 
 def mark_certified(root: Path, save: SaveId) -> None:
     """Mark a committed checkpoint in `root` as certified. Raises OSError, BadFormat."""
-    folder = root / published_name(save.step)
+    folder = root / committed_name(save.step)
     there = read_manifest(folder).save
     if there != save:
         raise BadFormat(f"{folder.name} has been replaced by {there}")
     write_atomic(folder / CERTIFIED, b"")
-    sync_folder(folder)
+    sync_directory(folder)
 
 
 def bad_mark(folder: Path, rank: int = -1) -> str | None:
@@ -282,9 +282,9 @@ def is_unsure(error: Exception) -> bool:
     return isinstance(error, OSError) and not isinstance(error, FileNotFoundError | NotADirectoryError)
 
 
-def look_published(folder: Path) -> FoundSave | None:
+def inspect_committed(folder: Path) -> FoundSave | None:
     """Inspect the directory `iter_N`. Return None if it does not exist. Never raises OSError."""
-    step = published_step(folder.name)
+    step = committed_step(folder.name)
     found = FoundSave(kind=FoundKind.OTHER, path=folder, step=-1 if step is None else step)
     try:
         names = _names(folder)
@@ -334,7 +334,7 @@ def _checked(found: FoundSave) -> FoundSave:
         (folder / DCP_METADATA).stat()
     except (OSError, BadFormat) as error:
         return msgspec.structs.replace(found, why=str(error), unsure=is_unsure(error))
-    if digest_of_save(digests) != digest:
+    if checkpoint_digest(digests) != digest:
         return msgspec.structs.replace(found, why=f"its sidecars do not match {MANIFEST}")
     why = checksums.lost()
     return msgspec.structs.replace(found, complete=not why, why=why)
@@ -380,8 +380,8 @@ def scan_durable(save_dir: Path) -> list[FoundSave]:
 def _inspect_durable(path: Path) -> list[FoundSave]:
     if not path.name.startswith(("iter_", TRASH)):
         return []  # the tracker file, and the user's own files
-    if published_steps([path.name]):
-        found = look_published(path)
+    if committed_steps([path.name]):
+        found = inspect_committed(path)
         return [] if found is None else [found]
     try:
         age = _age(path)
@@ -407,18 +407,18 @@ def newest_usable(save_dir: Path, *, good: SaveId | None = None, named: int | No
 
     Raises OSError, including when a newer checkpoint is temporarily unreadable.
     """
-    steps = published_steps(_names(save_dir))
+    steps = committed_steps(_names(save_dir))
     if good is not None:
         if good.step == max(steps, default=None) and named in (None, good.step):
             return good.step  # there is no other to compare it with
         steps = [step for step in steps if step >= good.step or step == named]
-    folders = {step: save_dir / published_name(step) for step in steps}
+    folders = {step: save_dir / committed_name(step) for step in steps}
     saves = {step: good if good and step == good.step else whose(folder) for step, folder in folders.items()}
-    left = left_behind(save for save in saves.values() if save is not None)
+    left = abandoned_by_rollback(save for save in saves.values() if save is not None)
     for step in sorted(steps, key=lambda step: (saves[step] not in left, step), reverse=True):
         if good and step == good.step:
             return step
-        found = look_published(folders[step])
+        found = inspect_committed(folders[step])
         if found is not None and found.unsure and not found.bad:
             raise OSError(errno.EIO, f"{found.path} cannot be read now: {found.why}")
         if found is not None and found.usable:

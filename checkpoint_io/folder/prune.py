@@ -10,8 +10,8 @@ from pathlib import Path
 
 from ...protocol.checkpoints import SaveId, Tier
 from ...protocol.host.files import NEW, TRASH, delete_tree
-from ..format.names import bad_name, local_name, published_name, saving_name
-from .catalog import FoundKind, look_published, whose
+from ..format.names import bad_name, committed_name, local_name, saving_name
+from .catalog import FoundKind, inspect_committed, whose
 from .publish import point_tracker, read_tracker
 
 
@@ -23,12 +23,12 @@ def prune(root: Path, save: SaveId, tier: Tier, node: str = "", *, warn: Callabl
     """
     if tier is Tier.LOCAL:
         return _finish(root / node, local_name(save)) + delete_tree(root / node / local_name(save))
-    problems = _finish(root, saving_name(save), bad_name(save), published_name(save.step))
+    problems = _finish(root, saving_name(save), bad_name(save), committed_name(save.step))
     problems += delete_tree(root / saving_name(save)) + delete_tree(root / bad_name(save))
-    published = root / published_name(save.step)
+    published = root / committed_name(save.step)
     owner = whose(published)
     if owner is None:
-        found = look_published(published)
+        found = inspect_committed(published)
         if found is not None and (found.kind is FoundKind.PUBLISHED or found.unsure):
             problems.append(f"{published} was not deleted: cannot determine which checkpoint it is ({found.why})")
     elif owner == save:

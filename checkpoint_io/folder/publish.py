@@ -20,7 +20,7 @@ from msgspec import UNSET
 
 from ...protocol.checkpoints import Publish, SaveId
 from ...protocol.errors import PerdureError
-from ...protocol.host.files import NEW, delete_tree, new_file, remove_file, sync_folder, write_atomic
+from ...protocol.host.files import NEW, delete_tree, new_file, remove_file, sync_directory, write_atomic
 from ..format.bundle import new_bundle
 from ..format.dcp_metadata import write_metadata
 from ..format.names import (
@@ -29,16 +29,16 @@ from ..format.names import (
     MCORE_METADATA,
     TRACKER,
     bad_name,
-    published_name,
+    committed_name,
     saving_name,
 )
 from ..format.save_index import BadSave, SaveIndex
-from ..format.sidecar import VERSION, BadFormat, Manifest, digest_of_save, new_digest, seal_manifest
+from ..format.sidecar import VERSION, BadFormat, Manifest, checkpoint_digest, new_digest, seal_manifest
 from ..format.write_behind import WriteBehind
 from .catalog import (
     FoundKind,
     FoundSave,
-    look_published,
+    inspect_committed,
     mark_bad,
     newest_usable,
     read_all,
@@ -69,24 +69,24 @@ def publish(
     order: Publish,
     *,
     created: float,
-    tell: Callable[[tuple[str, ...]], None] = _ignore,
+    on_report: Callable[[tuple[str, ...]], None] = _ignore,
     warn: Callable[[str], None] = _ignore,
 ) -> Manifest:
     """Commit a checkpoint whose shards are all written.
 
     created: Unix time to record in the manifest.
-    tell: called with the names whose contents differ between ranks, if there are any.
+    on_report: called with the names whose contents differ between ranks, if there are any.
     warn: called if the tracker file could not be updated. The checkpoint is committed regardless.
 
     Returns the manifest of the step, which is that of another checkpoint if that one was committed first. Raises
     PublishFailed if a retry would not help, and OSError for file system errors.
     """
-    ours, final = save_dir / saving_name(order.save), save_dir / published_name(order.save.step)
-    publishing = _Publishing(order, ours, final, created, tell)
+    ours, final = save_dir / saving_name(order.save), save_dir / committed_name(order.save.step)
+    publishing = _Publishing(order, ours, final, created, on_report)
     for attempt in range(_ATTEMPTS):
         try:
             if (manifest := _publish(publishing)) is not None:
-                sync_folder(save_dir)
+                sync_directory(save_dir)
                 try:
                     point_tracker(save_dir, good=manifest.save)
                 except OSError as error:
@@ -106,21 +106,21 @@ class _Publishing(NamedTuple):
     """The arguments of one `publish` call.
 
     ours, final: the checkpoint's directory before and after the commit.
-    created, tell: see `publish`.
+    created, on_report: see `publish`.
     """
 
     order: Publish
     ours: Path
     final: Path
     created: float
-    tell: Callable[[tuple[str, ...]], None]
+    on_report: Callable[[tuple[str, ...]], None]
 
 
 def _publish(publishing: _Publishing) -> Manifest | None:
     """Make one attempt to commit. Return None if a concurrent commit interfered."""
     order, ours, final = publishing.order, publishing.ours, publishing.final
     written = ours.exists()  # checked before `final`, so that a concurrent rename cannot hide both
-    there = look_published(final) if final.exists() else None
+    there = inspect_committed(final) if final.exists() else None
     if there is not None:
         _check_replaceable(there, order.save)
         if there.usable and there.save != order.over:
@@ -172,7 +172,7 @@ def _complete(publishing: _Publishing) -> Manifest:
             digests.append(digest)
             index.add(sidecar)
             bundle(data, digest)
-        digest = digest_of_save(digests)
+        digest = checkpoint_digest(digests)
         if digest != order.digest:
             raise BadSave(
                 f"the sidecars in {ours.name} have the digest {digest.hex()}, the ranks reported {order.digest.hex()}"
@@ -183,7 +183,7 @@ def _complete(publishing: _Publishing) -> Manifest:
         with new_file(ours / DCP_METADATA) as file, WriteBehind(file, metadata.update) as behind:
             write_metadata(behind.write, order.save, entries, names)
     if differing:
-        publishing.tell(differing)
+        publishing.on_report(differing)
     manifest, manifest_file = seal_manifest(
         Manifest(
             version=VERSION,
@@ -203,7 +203,7 @@ def _complete(publishing: _Publishing) -> Manifest:
     for name in os.listdir(ours):
         if name.startswith(NEW):
             remove_file(ours / name)  # left by a process that was killed
-    sync_folder(ours)
+    sync_directory(ours)
     return manifest
 
 
@@ -237,7 +237,7 @@ def point_tracker(save_dir: Path, *, good: SaveId | None = None) -> None:
         if newest is None or named == newest:
             return
         write_atomic(tracker, str(newest).encode())
-        sync_folder(save_dir)
+        sync_directory(save_dir)
 
 
 def read_tracker(save_dir: Path) -> int | None:

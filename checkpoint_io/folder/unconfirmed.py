@@ -11,7 +11,7 @@ import threading
 from contextlib import suppress
 from pathlib import Path
 
-from ...protocol.host.files import remove_file, sync_folder
+from ...protocol.host.files import remove_file, sync_directory
 from ..format.names import local_save
 
 UNCONFIRMED = ".perdure-unconfirmed"
@@ -41,7 +41,7 @@ class UnconfirmedMarker:
         with self._mutex, suppress(OSError):
             self._is_confirmed = True
             os.unlink(self._directory / UNCONFIRMED)
-            sync_folder(self._directory)
+            sync_directory(self._directory)
 
     def _is_empty(self) -> bool:
         return not any(local_save(name) is not None for name in os.listdir(self._directory))

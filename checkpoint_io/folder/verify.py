@@ -17,8 +17,8 @@ import xxhash
 
 from ..format.bundle import Bundle, NoBundle
 from ..format.checksums import Checksums
-from ..format.names import DCP_METADATA, MANIFEST, MCORE_METADATA, data_name, published_step
-from ..format.sidecar import CHUNK, BadFormat, Manifest, Sidecar, digest_of, digest_of_save
+from ..format.names import DCP_METADATA, MANIFEST, MCORE_METADATA, committed_step, data_name
+from ..format.sidecar import CHUNK, BadFormat, Manifest, Sidecar, checkpoint_digest, digest_of
 from .catalog import THREADS, read_manifest, read_sidecar
 from .publish import MCORE
 
@@ -59,7 +59,7 @@ def verify_save(folder: Path) -> Iterator[ReadProgress]:
             problems.append(f"rank {rank}: {error}")
     problems += _verify_folder(folder, manifest)
     problems += _verify_bundle(folder, manifest)
-    if not problems and digest_of_save(digests).hex() != manifest.digest:
+    if not problems and checkpoint_digest(digests).hex() != manifest.digest:
         problems.append(f"the sidecars do not match {MANIFEST}")
     problems += _verify_belonging(sidecars, manifest)
     problems += verify_replicas(sidecars)
@@ -80,7 +80,7 @@ def verify_replicas(sidecars: Iterable[Sidecar]) -> list[str]:
 
 def _verify_folder(folder: Path, manifest: Manifest) -> list[str]:
     problems: list[str] = []
-    step = published_step(folder.name)
+    step = committed_step(folder.name)
     if step is not None and step != manifest.step:
         problems.append(f"{folder.name} has the {MANIFEST} of step {manifest.step}")
     for name, wanted in ((DCP_METADATA, manifest.metadata), (MCORE_METADATA, digest_of(MCORE).hex())):

@@ -15,7 +15,7 @@ from pathlib import Path
 
 from ...protocol.host.files import new_file
 from .names import BUNDLE, sidecar_name
-from .sidecar import DIGEST, digest_of, digest_of_save
+from .sidecar import DIGEST, checkpoint_digest, digest_of
 from .write_behind import WriteBehind
 
 _MAGIC = b"perdure sidecars 1\n"
@@ -71,7 +71,7 @@ class Bundle:
             raise NoBundle(f"{self.path} is not the bundle of {world_size} sidecars")
         entries = list(_ENTRY.iter_unpack(index[_HEAD.size :]))
         self.digests = tuple(each for _, each in entries)
-        if digest_of_save(self.digests) != digest:
+        if checkpoint_digest(self.digests) != digest:
             raise NoBundle(
                 f"{self.path} is damaged, or belongs to another checkpoint: its digests are not those that were "
                 "committed"

@@ -24,7 +24,7 @@ from pathlib import Path
 import msgspec
 
 from ...protocol.checkpoints import SaveId
-from ...protocol.host.files import sync_folder, write_atomic
+from ...protocol.host.files import sync_directory, write_atomic
 from .sidecar import Item, Sidecar
 
 _HEAD = b"perdure key 1"
@@ -109,7 +109,7 @@ def add_keys(folder: Path, keys: Iterable[bytes]) -> None:
 def _write(path: Path, keys: list[bytes], *, replace: bool) -> None:
     data = b"\n".join([_HEAD, *(key.hex().encode() for key in keys)]) + b"\n"
     write_atomic(path, data, 0o600, replace=replace)
-    sync_folder(path.parent)
+    sync_directory(path.parent)
 
 
 def contents(save: SaveId, rank: int, world_size: int, items: Iterable[Item]) -> bytes:

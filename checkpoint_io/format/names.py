@@ -30,7 +30,7 @@ _NAMES_SHOWN = 5
 _SAVE = re.compile(r"iter_(\d{7,18})(?:\.(saving-|bad-|)([0-9a-f]{1,16})-(\d{1,9}))?")
 
 
-def published_name(step: int) -> str:
+def committed_name(step: int) -> str:
     return f"iter_{step:07d}"
 
 
@@ -48,16 +48,16 @@ def local_name(save: SaveId) -> str:
     return f"iter_{save.step:07d}.{save.epoch:x}-{save.round}"
 
 
-def published_step(name: str) -> int | None:
+def committed_step(name: str) -> int | None:
     """Return the step in a committed checkpoint's name, or None for any other name."""
     found = _SAVE.fullmatch(name)
     return int(found[1]) if found and found[3] is None else None
 
 
-def published_steps(names: Iterable[str]) -> list[int]:
+def committed_steps(names: Iterable[str]) -> list[int]:
     """Return the steps of the names that are exactly perdure's. `iter_00000100`, with an extra zero, is not."""
-    steps = ((name, published_step(name)) for name in names)
-    return [step for name, step in steps if step is not None and published_name(step) == name]
+    steps = ((name, committed_step(name)) for name in names)
+    return [step for name, step in steps if step is not None and committed_name(step) == name]
 
 
 def _save(name: str, kind: str) -> SaveId | None:

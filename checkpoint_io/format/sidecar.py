@@ -12,7 +12,7 @@ from typing import Generic, TypeVar
 import msgspec
 
 from ...protocol.checkpoints import SaveId
-from ...protocol.checkpoints import digest_of_save as digest_of_save  # read here by whoever reads the formats
+from ...protocol.checkpoints import checkpoint_digest as checkpoint_digest  # read here by whoever reads the formats
 from ...protocol.errors import PerdureError
 
 VERSION = 2
@@ -149,7 +149,7 @@ class Manifest(msgspec.Struct, frozen=True):
     """The summary of a committed checkpoint. Digests are in hex.
 
     nbytes: the total size of the data files.
-    digest: `digest_of_save` of all sidecars.
+    digest: `checkpoint_digest` of all sidecars.
     metadata: `digest_of` DCP's .metadata.
     created: Unix time, for display.
     function: as in the sidecars; omitted if it is 0.

@@ -5,7 +5,7 @@ from concurrent.futures import Future
 from typing import BinaryIO, Self
 
 from ...protocol.host.files import start_writing
-from ...protocol.host.threads import ThreadsIfAny
+from ...protocol.host.threads import InlineFallbackExecutor
 
 BLOCK = 4 << 20
 """Bytes per write. A smaller file is written without a thread."""
@@ -19,7 +19,7 @@ class WriteBehind:
         self._file, self._digest = file, digest
         self._pieces: list[bytes] = []
         self._nbytes = 0
-        self._thread = ThreadsIfAny(1, "perdure-write")
+        self._thread = InlineFallbackExecutor(1, "perdure-write")
         self._writing: Future[None] | None = None
 
     def __enter__(self) -> Self:

@@ -28,9 +28,9 @@ from ...protocol.errors import PerdureError
 from ..folder.catalog import mark_bad, read_manifest
 from ..format.bundle import Bundle, NoBundle
 from ..format.folder_key import NoKey, contents_of, is_seal, read_keys
-from ..format.names import local_name, published_name, sidecar_name
+from ..format.names import committed_name, local_name, sidecar_name
 from ..format.save_index import lies_in
-from ..format.sidecar import BadFormat, DataFile, Item, Sidecar, decode_sidecar, digest_of, digest_of_save
+from ..format.sidecar import BadFormat, DataFile, Item, Sidecar, checkpoint_digest, decode_sidecar, digest_of
 
 THREADS = 8
 AHEAD = 64
@@ -170,7 +170,7 @@ class Shards:
                 self._remote.setdefault(place.rank, []).append(place)
         self._durable = where.named
         if where.save and resume.durable and where.named is None:
-            self._durable = where.save / published_name(resume.save.step)
+            self._durable = where.save / committed_name(resume.save.step)
 
     # ---- choosing shards --------------------------------------------------------------------------------------
 
@@ -411,7 +411,7 @@ class Shards:
         """Return the combined digest of all shards, or empty bytes if one is missing."""
         if len(self.present) < self.resume.world_size:
             return b""
-        return digest_of_save(self.present[rank].digest for rank in range(self.resume.world_size))
+        return checkpoint_digest(self.present[rank].digest for rank in range(self.resume.world_size))
 
 
 # ---- sidecar validation ---------------------------------------------------------------------------------------

@@ -56,7 +56,7 @@ def copying(targets: Sequence[Tensor], sources: Sequence[Tensor]) -> Generator[N
     copies: list[Copy] = []
     for_torch: list[int] = []
     for number, (target, source, nbytes) in enumerate(zip(targets, sources, sizes, strict=True)):
-        if SMALL <= nbytes < LARGE and lies_plainly(source):
+        if SMALL <= nbytes < LARGE and is_plain_memory(source):
             copies.append(partial(_memcpy, target.data_ptr(), source.data_ptr(), nbytes))
         else:
             for_torch.append(number)
@@ -76,7 +76,7 @@ def _batches(targets: Sequence[Tensor], sources: Sequence[Tensor], sizes: Sequen
             begin, nbytes = end, 0
 
 
-def lies_plainly(source: Tensor) -> bool:
+def is_plain_memory(source: Tensor) -> bool:
     """Whether the tensor's memory holds exactly the bytes to save."""
     return source.is_contiguous() and not source.is_conj() and not source.is_neg()
 

@@ -26,7 +26,7 @@ from ..settings import CheckpointSettings
 from ..state.flatten import Flat, flatten
 from ..state.round_context import RoundContext
 from ..state.statefuls import unwrapped
-from ..state.store_threads import await_tries
+from ..state.store_threads import join_connecting_threads
 from ..state.values import dump_each
 from ..writer.messages import Damaged, Failed, Hashed, ImageReleased, WriteSave, Written
 from .buffers import Buffers, Prepared, Unavailable
@@ -37,7 +37,7 @@ from .image import Image, StagingError
 from .replicas import ReplicaFinder
 from .writer_client import Outcome, Writer
 
-Tell = Callable[[SaveReport], None]
+OnReport = Callable[[SaveReport], None]
 Note = Callable[[str, str], None]
 """Receives the level and the text of a log line."""
 LOG_WAIT_AFTER_S = 10.0
@@ -84,15 +84,16 @@ class Saver:
     """
 
     def __init__(
-        self, settings: CheckpointSettings, tell: Tell, note: Note, *, keeps: bool = True, agent: int = -1
+        self, settings: CheckpointSettings, on_report: OnReport, note: Note, *, keeps: bool = True, agent: int = -1
     ) -> None:
-        """tell: receives reports about this rank's shards, in the main thread or the writer client's thread.
+        """on_report: receives reports about this rank's shards, in the main thread or the writer client's thread.
         keeps: False if there is no checkpoint directory; nothing is then saved or prepared.
-        agent: the descriptor of this rank's socket to its agent. Reports that the writer sends there bypass `tell`.
+        agent: the descriptor of this rank's socket to its agent. Reports that the writer sends there bypass
+        `on_report`.
         """
         self.context: RoundContext | None = None
         self._settings = settings
-        self._send_report = tell
+        self._send_report = on_report
         self._log = note
         self._keeps = keeps
         self._writer = Writer(self._on_outcome, note, agent)
@@ -414,7 +415,7 @@ class Saver:
         self.end_round()
         self._writer.close()
         self._buffers.close()
-        if not await_tries():
+        if not join_connecting_threads():
             self._log("warning", STUCK)
 
     # ---- messages from the writer, in the writer client's thread ----------------------------------------------

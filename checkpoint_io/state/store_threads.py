@@ -7,7 +7,8 @@ These threads must end with their round (`StoreThreads.end`). An interpreter tha
 client may abort, and a job that has completed would then fail. So the threads never use the store's blocking `wait`:
 they poll, and sleep in Python between polls. If the server stops in the middle of a reply, `end` shuts the connection
 down. A connection attempt cannot be cancelled, and takes seconds if the server has died. The next round does not wait
-for such a thread: the thread makes no request afterwards, and the process joins it before exiting (`await_tries`).
+for such a thread: the thread makes no request afterwards, and the process joins it before exiting
+(`join_connecting_threads`).
 """
 
 import os
@@ -21,7 +22,7 @@ from time import monotonic
 
 from torch.distributed import Store  # pyright: ignore[reportPrivateImportUsage]
 
-from ...protocol.host.forking import BetweenForks
+from ...protocol.host.forking import ForkSafeProxy
 
 FIRST_PAUSE_S = 0.005
 LONGEST_PAUSE_S = 0.5
@@ -53,7 +54,7 @@ class StoreThreads:
         if self.over.is_set():
             event.set()
 
-    def connect(self, connect: Callable[[], Store], until: float = inf) -> BetweenForks | None:
+    def connect(self, connect: Callable[[], Store], until: float = inf) -> ForkSafeProxy | None:
         """Connect to the store, retrying because it may start late. Return None if the round ends first.
 
         Raises RuntimeError if an attempt fails after `until`.
@@ -65,7 +66,7 @@ class StoreThreads:
         try:
             while store is None and not self.over.is_set():
                 try:
-                    store = BetweenForks(connect)
+                    store = ForkSafeProxy(connect)
                 except RuntimeError:
                     if monotonic() >= until:
                         raise
@@ -117,7 +118,7 @@ _left_to_try: list[threading.Thread] = []
 """Threads that were still connecting when their rounds ended."""
 
 
-def await_tries() -> bool:
+def join_connecting_threads() -> bool:
     """Wait for the threads that were connecting when their rounds ended; False if one is stuck in the client."""
     return _join(_left_to_try, END_S)
 

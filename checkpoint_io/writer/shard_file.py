@@ -19,7 +19,7 @@ from typing import NamedTuple, Protocol
 
 from xxhash import xxh3_64, xxh3_64_intdigest
 
-from ...protocol.host.files import FULL, reserve, start_writing, sync_folder
+from ...protocol.host.files import FULL, reserve, start_writing, sync_directory
 from ..format.names import data_name, sidecar_name
 from ..format.sidecar import CHUNK, DataFile, digest_of
 
@@ -171,7 +171,7 @@ class _Attempt:
         for name in (*names, sidecar_name(rank)):
             self._rename(name)
         self.at = self._folder
-        sync_folder(self._folder)
+        sync_directory(self._folder)
         return WrittenShard(files, digest_of(summary))
 
     def undo(self) -> str:
@@ -200,7 +200,7 @@ class _Attempt:
         os.makedirs(self._folder, exist_ok=True)
         self._made_folder = bool(made)
         for each in made:
-            sync_folder(os.path.dirname(each) or ".")
+            sync_directory(os.path.dirname(each) or ".")
 
     def _clear(self, names: Sequence[str]) -> None:
         for name in names:

@@ -43,20 +43,20 @@ from .saves import copies, folders, ledger, passing
 from .state.commands import Command
 from .state.events import (
     Attached,
-    Beaten,
+    DirectoriesUnwritable,
     Event,
-    FoldersUnwritable,
     LinkLost,
     Missed,
     Opened,
     OperatorAsked,
     Orphaned,
     Planned,
+    ProgressReported,
     ReplicasCompared,
     Reported,
     SavesReported,
     Silent,
-    StepWronged,
+    StepFaultInjected,
     Stocked,
     StopAsked,
     StragglersSearched,
@@ -75,12 +75,12 @@ HANDLERS: dict[type[Event], Callable[..., None]] = {
     Orphaned: links.orphaned,
     SavesReported: ledger.saved,
     Stocked: ledger.stocked,
-    FoldersUnwritable: folders.unwritable,
-    Beaten: output_timeout.on_heartbeat,
+    DirectoriesUnwritable: folders.unwritable,
+    ProgressReported: output_timeout.on_heartbeat,
     Planned: chaos.on_plan,
     OperatorAsked: operator_requests.on_request,
     Missed: chaos.missed,
-    StepWronged: chaos.on_step_fault,
+    StepFaultInjected: chaos.on_step_fault,
     TimesReported: learned_limits.on_times,
     StragglersSearched: stragglers.on_search,
     ReplicasCompared: replica_mismatch.on_comparison,
@@ -153,7 +153,7 @@ class Job:
                 (job.deaths and deaths.decide(job))
                 or (job.links and links.shorten_grace(job))
                 or ((job.round.checkpoints.awaited or _SAVES in job.timers) and passing.expire(job))
-                or (job.settings.replication and copies.make_up(job))
+                or (job.settings.replication and copies.order_missing_replicas(job))
                 or ((job.stop.request or job.stop.planned) and stopping.agree(job))
             )
             for timer, rule in RULES[job.phase]:

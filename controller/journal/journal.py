@@ -20,7 +20,7 @@ import time
 from collections.abc import Generator, Iterator
 from pathlib import Path
 
-from ...protocol.host.files import FULL, describe_space, reserve, sync_folder, write_atomic
+from ...protocol.host.files import FULL, describe_space, reserve, sync_directory, write_atomic
 from .format import FORMAT, JournalError, JournalHeader, RecordReader, encode_header, frame
 
 __all__ = ["MEMORY_LIMIT", "Journal", "JournalError", "JournalHeader", "read_header", "read_records"]
@@ -256,7 +256,7 @@ def _open_regular(path: Path, flags: int) -> int:
 
 def _create(path: Path, header: JournalHeader) -> None:
     write_atomic(path, frame(0, encode_header(header)), 0o600, alone=True)
-    sync_folder(path.parent)
+    sync_directory(path.parent)
 
 
 def _cannot_open(path: Path, error: OSError) -> JournalError:

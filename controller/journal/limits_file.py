@@ -12,7 +12,7 @@ from pathlib import Path
 import msgspec
 
 from ...protocol.config.section_limits import LearnedLimits
-from ...protocol.host.files import rename_durably, sync_folder, write_atomic
+from ...protocol.host.files import rename_durably, sync_directory, write_atomic
 
 NAME = "ft_state.json"
 MAX_ENTRIES = 32
@@ -55,7 +55,7 @@ class LimitsFile:
         content = _Content((*others, *(msgspec.structs.replace(new, learned=now) for new in limits))[-MAX_ENTRIES:])
         try:
             write_atomic(self.path, msgspec.json.format(msgspec.json.encode(content)) + b"\n")
-            sync_folder(self.path.parent)
+            sync_directory(self.path.parent)
         except OSError as error:
             self._warn(f"the learned timeouts were not saved: cannot write {self.path}: {error.strerror}")
 

@@ -19,8 +19,8 @@ from pathlib import Path
 import msgspec
 
 from ...protocol.exit_codes import ExitCode
-from ...protocol.host.files import remove_file, rename_durably, sync_folder, write_atomic
-from ...protocol.host.folder_trial import TRIAL, TRIAL_S, try_folder, within
+from ...protocol.host.files import remove_file, rename_durably, sync_directory, write_atomic
+from ...protocol.host.folder_trial import TRIAL, TRIAL_S, check_writable, within
 from ...protocol.run_files.verdict import JobEnd
 from ..log.logbook import READABLE_NAME, STRUCTURED_NAME
 from .journal import JournalError, read_header
@@ -78,11 +78,11 @@ class RunDirectory:
         """Atomically write a file in this directory, readable only by its owner."""
         try:
             write_atomic(path, content, 0o600, alone=True)
-            sync_folder(self.path)
+            sync_directory(self.path)
         except OSError as error:
             raise RunDirectoryError(f"cannot write {path}: {error.strerror}") from error
 
-    def write_verdict(self, code: int, reason: str, cause: str = "", safe_step: int = -1) -> JobEnd:
+    def write_exit_status(self, code: int, reason: str, cause: str = "", safe_step: int = -1) -> JobEnd:
         """Write this attempt's exit status. `reason` is one line and `cause` the full text; see `JobEnd`."""
         verdict = JobEnd(code, reason, cause, time.time(), safe_step)
         self.write_file(self.verdict, msgspec.json.format(msgspec.json.encode(verdict)) + b"\n")
@@ -135,7 +135,7 @@ class RunDirectory:
                 os.rename(path, moving / path.name)
         # The attempt's keys are no longer needed.
         self.keys.unlink(missing_ok=True)
-        sync_folder(self.path)
+        sync_directory(self.path)
         rename_durably(self.verdict, moving / self.verdict.name)
 
 
@@ -169,7 +169,7 @@ def _check_ownership(path: Path) -> None:
 
 def _check_writable(path: Path) -> None:
     # Try a real write, because permission bits do not apply to root and do not reveal a read-only file system.
-    why = try_folder(path)
+    why = check_writable(path)
     if why:
         raise RunDirectoryError(f"the run directory cannot be used: {why}; choose another")
 
@@ -193,6 +193,6 @@ def attempt_number(directory: RunDirectory, environ: Callable[[str], str | None]
         reason = (
             f"attempt {left} ended without an exit status: the scheduler has started attempt {scheduled} of the job"
         )
-        directory.write_verdict(int(ExitCode.CONTROLLER_LOST), reason)
+        directory.write_exit_status(int(ExitCode.CONTROLLER_LOST), reason)
         counted = directory.rotate_finished()
     return max(counted, scheduled)

@@ -7,12 +7,12 @@ from collections.abc import Iterator
 
 import msgspec
 
-from ...protocol.control.chaos import OF_NODES, OF_STEPS, ChaosKind
+from ...protocol.control.chaos import NODE_FAULTS, STEP_FAULTS, ChaosKind
 from ...protocol.faults import FaultKind
 from ...protocol.host.text import counted
 from ..core.state import wording
 from ..core.state.blame import Finding
-from .story import Chapter, JobStory, Said
+from .story import JobHistory, LoggedLine, RoundHistory
 
 INJECTION_EVENT = "chaos"
 """Log event that records a fault injection; see `controller/core/policies/chaos.py`."""
@@ -66,7 +66,7 @@ class Outcome(msgspec.Struct, frozen=True):
     lost_steps: int | None = None
 
 
-def outcomes(story: JobStory) -> list[Outcome]:
+def outcomes(story: JobHistory) -> list[Outcome]:
     """Return the outcome of each fault in the job's most recent plan, in order."""
     notes = [(note, chapter) for chapter in story.chapters for note in chapter.notes]
     notes.sort(key=lambda each: each[0].at)
@@ -79,7 +79,7 @@ def outcomes(story: JobStory) -> list[Outcome]:
         after = [each for each, _ in logged[place + 1 : following]]
         if note.log.fields["kind"] == ChaosKind.BIT_FLIP:  # detected only when the checkpoint is read
             after = [each for each, _ in logged[place + 1 :] if each.log.event in BAD_CHECKPOINT_EVENTS]
-        if note.log.fields["kind"] in OF_STEPS:  # the diagnosis may come after the next injection
+        if note.log.fields["kind"] in STEP_FAULTS:  # the diagnosis may come after the next injection
             after = [each for each, _ in logged[place + 1 :] if _is_diagnosis_of(note, each)] or after
         outcome = _outcome(story, note, chapter, after)
         # if the injection failed, a second log line reports that and replaces the first
@@ -89,17 +89,17 @@ def outcomes(story: JobStory) -> list[Outcome]:
     return list(found.values())
 
 
-def _is_diagnosis_of(injection: Said, note: Said) -> bool:
+def _is_diagnosis_of(injection: LoggedLine, note: LoggedLine) -> bool:
     line, injected = note.log, injection.log
     return line.event == "result" and (line.rank, line.fields["step"]) == (injected.rank, injected.fields["step"])
 
 
-def _outcome(story: JobStory, injection: Said, chapter: Chapter, after: list[Said]) -> Outcome:
+def _outcome(story: JobHistory, injection: LoggedLine, chapter: RoundHistory, after: list[LoggedLine]) -> Outcome:
     fields, round = injection.log.fields, chapter.round
     assert round is not None, "faults are injected only during a round"
     kind = ChaosKind(fields["kind"])
     whom = f"rank {injection.log.rank}" + (f" ({injection.log.slot})" if injection.log.slot else "")
-    if kind in OF_NODES:
+    if kind in NODE_FAULTS:
         whom = f"node {fields['node']}"
     if kind is ChaosKind.CONTROLLER_LOSS:
         whom = "the controller"
@@ -110,7 +110,7 @@ def _outcome(story: JobStory, injection: Said, chapter: Chapter, after: list[Sai
     if warning is not None:
         found_ms = _ms(injection.at, warning.at)
         outcome = msgspec.structs.replace(outcome, found=warning.log.text, found_ms=found_ms)
-    if kind in OF_STEPS:
+    if kind in STEP_FAULTS:
         return _with_diagnosis(outcome, injection, after)
     if kind in (ChaosKind.BIT_FLIP, ChaosKind.DISK_FULL, ChaosKind.DISK_FROZEN):
         return outcome
@@ -128,7 +128,7 @@ def _outcome(story: JobStory, injection: Said, chapter: Chapter, after: list[Sai
     return _with_root_cause(story, outcome, injection, chapter, verdict.cause)
 
 
-def _with_diagnosis(outcome: Outcome, injection: Said, after: list[Said]) -> Outcome:
+def _with_diagnosis(outcome: Outcome, injection: LoggedLine, after: list[LoggedLine]) -> Outcome:
     """Add the diagnosis of a corrupted step, if the target rank's own check produced one.
 
     Otherwise `outcome` is returned as it is. It may already name a warning about a later step.
@@ -146,13 +146,15 @@ def _with_diagnosis(outcome: Outcome, injection: Said, after: list[Said]) -> Out
     )
 
 
-def _with_root_cause(story: JobStory, outcome: Outcome, injection: Said, chapter: Chapter, cause: Finding) -> Outcome:
+def _with_root_cause(
+    story: JobHistory, outcome: Outcome, injection: LoggedLine, chapter: RoundHistory, cause: Finding
+) -> Outcome:
     """Add the root cause, recovery time and lost steps of a fault that ended its round."""
     round, following = chapter.round, story.chapter(outcome.round + 1)
     assert round is not None
     blamed = round.seats[cause.rank]
     rightly = blamed.slot == injection.log.slot
-    if outcome.kind in OF_NODES:
+    if outcome.kind in NODE_FAULTS:
         rightly = blamed.agent.node == injection.log.fields["node"]
     back = following.entered if following is not None else None
     lost = None
@@ -177,7 +179,7 @@ def _ms(since: float, until: float) -> float:
 # ---- text report ----------------------------------------------------------------------------------------------------
 
 
-def tell_outcomes(found: list[Outcome]) -> Iterator[str]:
+def format_outcomes(found: list[Outcome]) -> Iterator[str]:
     """Yield the text report: two lines per fault, then a summary line."""
     for each in found:
         place = f": {each.whom}, in round {each.round}" if each.round >= 0 else ""

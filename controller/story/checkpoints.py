@@ -4,7 +4,7 @@ from collections.abc import Iterator
 from typing import Any
 
 from ...protocol.host.text import counted
-from .story import Chapter, Said
+from .story import LoggedLine, RoundHistory
 
 MAX_LISTED = 6
 """Maximum number of checkpoints listed for one round, unless `--round` selects that round."""
@@ -12,11 +12,11 @@ MAX_LISTED = 6
 EVENT = "checkpoint"
 
 
-def published(chapter: Chapter) -> list[Said]:
+def published(chapter: RoundHistory) -> list[LoggedLine]:
     return [note for note in chapter.notes if note.log.event == EVENT]
 
 
-def resumed_from(chapter: Chapter) -> str:
+def resumed_from(chapter: RoundHistory) -> str:
     """Describe the checkpoint that the round resumed from, or return "" if the round started from scratch.
 
     Example: `step 100 (round 2), local tier, saved by 8 ranks`.
@@ -29,7 +29,7 @@ def resumed_from(chapter: Chapter) -> str:
     return f"{resume.save}, {plan.tier.value} tier{both}, saved by {counted(resume.world_size, 'rank')}"
 
 
-def lines(chapter: Chapter, *, full: bool) -> Iterator[tuple[float, str]]:
+def lines(chapter: RoundHistory, *, full: bool) -> Iterator[tuple[float, str]]:
     """Yield the time and log text of each committed checkpoint. Unless `full`, a long list is cut in the middle."""
     notes = published(chapter)
     shown = notes if full or len(notes) <= MAX_LISTED else [*notes[: MAX_LISTED // 2], *notes[-MAX_LISTED // 2 :]]
@@ -39,7 +39,7 @@ def lines(chapter: Chapter, *, full: bool) -> Iterator[tuple[float, str]]:
         yield note.at, note.log.text
 
 
-def resume_record(chapter: Chapter) -> dict[str, Any] | None:
+def resume_record(chapter: RoundHistory) -> dict[str, Any] | None:
     """Return the checkpoint that the round resumed from as a JSON object, or None if there was none."""
     plan = chapter.round.resumes_from if chapter.round is not None else None
     if plan is None:

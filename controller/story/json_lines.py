@@ -9,14 +9,14 @@ from ...protocol.config.timeout_advice import advice_for
 from ..core.state import wording
 from ..core.state.blame import Finding
 from .checkpoints import published, resume_record
-from .story import Chapter, JobStory
+from .story import JobHistory, RoundHistory
 
 
-def encode_round(story: JobStory, chapter: Chapter) -> bytes:
+def encode_round(story: JobHistory, chapter: RoundHistory) -> bytes:
     return msgspec.json.encode(round_record(story, chapter))
 
 
-def round_record(story: JobStory, chapter: Chapter) -> dict[str, Any]:
+def round_record(story: JobHistory, chapter: RoundHistory) -> dict[str, Any]:
     """Return everything that is known about one round. `end` describes the job, and is set only in the last round."""
     round, root_cause, settings = chapter.round, chapter.verdict, story.job.state.settings
     return {
@@ -60,7 +60,7 @@ def round_record(story: JobStory, chapter: Chapter) -> dict[str, Any]:
     }
 
 
-def _seats(story: JobStory, chapter: Chapter) -> dict[int, dict[str, Any]]:
+def _seats(story: JobHistory, chapter: RoundHistory) -> dict[int, dict[str, Any]]:
     round = chapter.round
     if round is None:
         return {}
@@ -75,7 +75,7 @@ def _seats(story: JobStory, chapter: Chapter) -> dict[int, dict[str, Any]]:
     }
 
 
-def _finding(story: JobStory, chapter: Chapter, finding: Finding) -> dict[str, Any]:
+def _finding(story: JobHistory, chapter: RoundHistory, finding: Finding) -> dict[str, Any]:
     fault = finding.fault
     process = chapter.process_of(finding)
     assert chapter.round is not None
@@ -90,7 +90,7 @@ def _finding(story: JobStory, chapter: Chapter, finding: Finding) -> dict[str, A
     }
 
 
-def _end(story: JobStory) -> dict[str, Any] | None:
+def _end(story: JobHistory) -> dict[str, Any] | None:
     return None if story.ended is None else {"code": story.ended.code, "reason": story.ended.reason}
 
 

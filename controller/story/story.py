@@ -16,7 +16,7 @@ import msgspec
 from ...protocol.messages.controller_agent import ExitRecord, SlotState, Stage
 from ...protocol.names import AgentName
 from ..core.job import Job
-from ..core.state.blame import Blame, Finding, judge
+from ..core.state.blame import Blame, Finding, find_root_cause
 from ..core.state.commands import Finished, Log
 from ..core.state.events import Attached, JournalEntry, Opened, Reported
 from ..core.state.roster import SlotRecord
@@ -29,7 +29,7 @@ Process = tuple[SlotRecord, int]
 
 
 @dataclass(slots=True)
-class Said:
+class LoggedLine:
     """A line that the controller logged."""
 
     at: float
@@ -38,7 +38,7 @@ class Said:
 
 
 @dataclass(slots=True)
-class Chapter:
+class RoundHistory:
     """The summary of one round, or of the time before the first round. All times are wall times."""
 
     round: RoundState | None
@@ -56,7 +56,7 @@ class Chapter:
     """The log line that describes the recovery into the next round."""
     phases: dict[str, float | None] = field(default_factory=dict[str, float | None])
     """The duration of each phase of that recovery, in milliseconds."""
-    notes: list[Said] = field(default_factory=list[Said])
+    notes: list[LoggedLine] = field(default_factory=list[LoggedLine])
     evidence: dict[tuple[str, int], float] = field(default_factory=dict[tuple[str, int], float])
     """When each process's fault was first detected, by (slot, generation)."""
     deaths: set[Process] = field(default_factory=set[Process])
@@ -77,10 +77,10 @@ class Chapter:
     def verdict(self) -> Blame | None:
         """The root cause of the fault that ended the round, or None if no fault did."""
         findings = list(self.round.faults.findings.values()) if self.round is not None else []
-        return judge(findings) if findings and self.fault is not None else None
+        return find_root_cause(findings) if findings and self.fault is not None else None
 
 
-class JobStory:
+class JobHistory:
     """The history in the journal at `path`. `job` is the core after the last event."""
 
     def __init__(self, path: Path, header: JournalHeader) -> None:
@@ -92,16 +92,16 @@ class JobStory:
         """The wall time of the last event."""
         self.ended: Finished | None = None
         self.trouble = ""
-        self.chapters = [Chapter(None, header.created)]
+        self.chapters = [RoundHistory(None, header.created)]
         self.exits: dict[Process, ExitRecord] = {}
         self.pids: dict[Process, int] = {}
         self._base: float | None = None
 
     @property
-    def rounds(self) -> list[Chapter]:
+    def rounds(self) -> list[RoundHistory]:
         return [chapter for chapter in self.chapters if chapter.round is not None]
 
-    def chapter(self, index: int) -> Chapter | None:
+    def chapter(self, index: int) -> RoundHistory | None:
         return next((c for c in self.chapters if c.round is not None and c.round.index == index), None)
 
     # ---- replay -----------------------------------------------------------------------------------------------
@@ -116,7 +116,7 @@ class JobStory:
         commands = self.job.on(event, entry.now)
         self.events += 1
         if self.job.state.round.seats and self.chapters[-1].round is not self.job.state.round:
-            self.chapters.append(Chapter(self.job.state.round, at))
+            self.chapters.append(RoundHistory(self.job.state.round, at))
         if isinstance(event, Attached):
             self._note_states(event.hello.agent, (*event.hello.pending, *event.hello.slots))
         elif isinstance(event, Reported):
@@ -137,7 +137,7 @@ class JobStory:
         elif self._base is None:
             self._base = self.header.created - entry.now
 
-    def _note_times(self, chapter: Chapter, at: float) -> None:
+    def _note_times(self, chapter: RoundHistory, at: float) -> None:
         round = chapter.round
         if round is None:
             return
@@ -168,7 +168,7 @@ class JobStory:
     def _note_log_line(self, line: Log, at: float) -> None:
         chapter = self.chapters[0] if line.round is None else self.chapter(line.round)
         assert chapter is not None, "a log line refers to a round that never started"
-        chapter.notes.append(Said(at, line))
+        chapter.notes.append(LoggedLine(at, line))
         if line.event in ("running", "recovered"):
             chapter.reserves = len(self.job.state.reserves)
         if line.event == "complete":
@@ -179,9 +179,9 @@ class JobStory:
             before.phases = dict(line.fields.get("phases", {}))
 
 
-def read_story(path: Path) -> JobStory:
+def read_history(path: Path) -> JobHistory:
     """Replay the journal at `path` as far as it is readable. Raise JournalError if no event can be read."""
-    story = JobStory(path, read_header(path))
+    story = JobHistory(path, read_header(path))
     offset = 0
     try:
         for offset, payload in read_records(path):
@@ -213,7 +213,7 @@ def _decode(path: Path, offset: int, payload: bytes) -> JournalEntry:
         ) from None
 
 
-def _replay(story: JobStory, path: Path, offset: int, entry: JournalEntry) -> None:
+def _replay(story: JobHistory, path: Path, offset: int, entry: JournalEntry) -> None:
     try:
         story.take(entry)
     except Exception as error:

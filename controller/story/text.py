@@ -24,7 +24,7 @@ from ..core.state.round import RoundState
 from ..journal.lease import Condition, read_holder
 from ..log.lines import one_line
 from . import checkpoints
-from .story import Chapter, JobStory, Said, attempts
+from .story import JobHistory, LoggedLine, RoundHistory, attempts
 
 EVENTS_WITH_OWN_ROW = frozenset({"fault", "hang", "killed", "running", "recovered", "complete", "ending", "checkpoint"})
 """Log events that a block shows in dedicated rows rather than under "events"."""
@@ -44,7 +44,7 @@ Printed = dict[object, int]
 """Texts that were already shown, such as tracebacks, with the round in which each first appeared."""
 
 
-def tell(story: JobStory) -> Iterator[str]:
+def format_history(story: JobHistory) -> Iterator[str]:
     """Yield the lines of the whole history."""
     yield from _head(story)
     printed: Printed = {}
@@ -57,7 +57,7 @@ def tell(story: JobStory) -> Iterator[str]:
     yield from _end(story, printed)
 
 
-def tell_round(story: JobStory, chapter: Chapter) -> Iterator[str]:
+def format_round(story: JobHistory, chapter: RoundHistory) -> Iterator[str]:
     """Yield the lines of one round, without shortening anything."""
     yield from _block(story, chapter, {}, full=True)
 
@@ -65,7 +65,7 @@ def tell_round(story: JobStory, chapter: Chapter) -> Iterator[str]:
 # ---- the job --------------------------------------------------------------------------------------------------
 
 
-def _head(story: JobStory) -> Iterator[str]:
+def _head(story: JobHistory) -> Iterator[str]:
     header, settings = story.header, story.job.state.settings
     began = story.chapters[0].began
     yield f"job {one_line(header.job)}, attempt {header.attempt}: {_state(story)} after {_span(story.last - began)}"
@@ -78,13 +78,13 @@ def _head(story: JobStory) -> Iterator[str]:
         yield _row("earlier", f"attempts {', '.join(map(str, old))}: inspect {story.path.parent}/attempt-N")
 
 
-def _state(story: JobStory) -> str:
+def _state(story: JobHistory) -> str:
     if story.ended is not None:
         return f"ended with code {story.ended.code} ({_code_name(story.ended.code)})"
     return f"{story.job.state.phase.value} (no end in the journal)"
 
 
-def _budget_used(story: JobStory) -> str:
+def _budget_used(story: JobHistory) -> str:
     """Describe how much of each budget the job has used."""
     settings, budget = story.job.state.settings, story.job.state.budget
     rounds = _of(len(story.rounds), settings.max_iterations, "round", "max_iterations")
@@ -106,7 +106,7 @@ def _non_default(settings: Settings) -> Iterator[str]:
             yield f"{name}={show(value)}"
 
 
-def _end(story: JobStory, printed: Printed) -> Iterator[str]:
+def _end(story: JobHistory, printed: Printed) -> Iterator[str]:
     if story.ended is None:
         phase = story.job.state.phase.value
         yield f"NO END    {_clock(story.last)}   {phase} at its last event; {_controller_status(story)}"
@@ -118,7 +118,7 @@ def _end(story: JobStory, printed: Printed) -> Iterator[str]:
         yield from _rows("detail", (_EDGE + line for line in detail.splitlines()))
 
 
-def _controller_status(story: JobStory) -> str:
+def _controller_status(story: JobHistory) -> str:
     """Describe the controller of an unfinished job, based on the lease file."""
     holder = read_holder(story.path.parent / LEASE_NAME)
     if holder is None:
@@ -142,7 +142,7 @@ def _code_name(code: int) -> str:
 # ---- a round --------------------------------------------------------------------------------------------------
 
 
-def _block(story: JobStory, chapter: Chapter, printed: Printed, *, full: bool) -> Iterator[str]:
+def _block(story: JobHistory, chapter: RoundHistory, printed: Printed, *, full: bool) -> Iterator[str]:
     round = chapter.round
     if round is None:
         yield f"FORMING   {_clock(chapter.began)}"
@@ -159,7 +159,7 @@ def _block(story: JobStory, chapter: Chapter, printed: Printed, *, full: bool) -
     yield from _rows("events", _event_lines(chapter, full=full))
 
 
-def _run(story: JobStory, chapter: Chapter) -> str:
+def _run(story: JobHistory, chapter: RoundHistory) -> str:
     """Summarize the round, for example `4 ranks, 1 hot spare; formed in 0.7 s, ran 12.3 s to step 41`."""
     round = chapter.round
     assert round is not None
@@ -177,7 +177,7 @@ def _run(story: JobStory, chapter: Chapter) -> str:
     return " ".join(parts)
 
 
-def _result(story: JobStory, chapter: Chapter) -> tuple[str, str]:
+def _result(story: JobHistory, chapter: RoundHistory) -> tuple[str, str]:
     if chapter.round is not None and chapter.verdict is not None:
         followed = "no round followed" if chapter is story.chapters[-1] else "not all ranks entered the next round"
         return "ended", one_line(chapter.story or f"{'; '.join(blamed(chapter.round, chapter.verdict))}; {followed}")
@@ -191,7 +191,7 @@ def _result(story: JobStory, chapter: Chapter) -> tuple[str, str]:
 # ---- the root cause -------------------------------------------------------------------------------------------
 
 
-def _cause(story: JobStory, chapter: Chapter, printed: Printed, *, full: bool) -> Iterator[str]:
+def _cause(story: JobHistory, chapter: RoundHistory, printed: Printed, *, full: bool) -> Iterator[str]:
     root_cause, round = chapter.verdict, chapter.round
     if root_cause is None or round is None:
         return
@@ -215,7 +215,7 @@ def _cause(story: JobStory, chapter: Chapter, printed: Printed, *, full: bool) -
     yield from _rows("killed", _killed(story, chapter, finding, full=full))
 
 
-def _killed(story: JobStory, chapter: Chapter, cause: Finding, *, full: bool) -> Iterator[str]:
+def _killed(story: JobHistory, chapter: RoundHistory, cause: Finding, *, full: bool) -> Iterator[str]:
     round = chapter.round
     assert round is not None
     printed = _death(story, chapter, cause) is not None
@@ -227,7 +227,7 @@ def _killed(story: JobStory, chapter: Chapter, cause: Finding, *, full: bool) ->
         yield f"and {len(late) - len(shown)} more: {wording.ranks(rank for rank, _ in late[len(shown) :])}"
 
 
-def _describe_process(story: JobStory, chapter: Chapter, finding: Finding) -> str:
+def _describe_process(story: JobHistory, chapter: RoundHistory, finding: Finding) -> str:
     """Identify the failed process, for example `soft_hang of rank 3: slot n0/3, generation 1, pid 4711, host n0`."""
     fault = finding.fault
     pid = story.pids.get(chapter.process_of(finding))
@@ -269,7 +269,9 @@ def _describe_exit(exit: ExitRecord) -> str:
     return f"{how}, by perdure: {exit.killed_by}" if exit.killed_by else how
 
 
-def _details(story: JobStory, chapter: Chapter, finding: Finding, printed: Printed, *, full: bool) -> Iterator[str]:
+def _details(
+    story: JobHistory, chapter: RoundHistory, finding: Finding, printed: Printed, *, full: bool
+) -> Iterator[str]:
     """Yield the traceback or the stderr tail, or refer to an earlier round that had the same text."""
     fault = finding.fault
     assert chapter.round is not None
@@ -306,7 +308,7 @@ def _clipped(lines: list[str], *, full: bool) -> list[str]:
     return [*lines[:head], f"... {gone} lines omitted, shown with --round ...", *lines[head - DETAIL_LINES :]]
 
 
-def _others(story: JobStory, chapter: Chapter, root_cause: Blame, *, full: bool) -> Iterator[str]:
+def _others(story: JobHistory, chapter: RoundHistory, root_cause: Blame, *, full: bool) -> Iterator[str]:
     for label, findings in (("also failed", root_cause.companions), ("victims", root_cause.victims)):
         groups = _group_by_text(story, chapter, findings)
         shown = _some(groups, full=full)
@@ -320,7 +322,9 @@ def _others(story: JobStory, chapter: Chapter, root_cause: Blame, *, full: bool)
                 yield from _rows("", (_EDGE + line for line in finding.fault.detail.splitlines()))
 
 
-def _group_by_text(story: JobStory, chapter: Chapter, findings: Sequence[Finding]) -> list[tuple[str, list[Finding]]]:
+def _group_by_text(
+    story: JobHistory, chapter: RoundHistory, findings: Sequence[Finding]
+) -> list[tuple[str, list[Finding]]]:
     """Group the findings that have the same description, and return each group with its line."""
     groups: dict[str, list[Finding]] = {}
     for finding in findings:
@@ -338,7 +342,7 @@ def _group_line(text: str, group: list[Finding]) -> str:
     return f"rank {group[0].rank} ({fault.slot}): {text}{step}"
 
 
-def _death(story: JobStory, chapter: Chapter, finding: Finding) -> ExitRecord | None:
+def _death(story: JobHistory, chapter: RoundHistory, finding: Finding) -> ExitRecord | None:
     """Return the process's exit record, or None if it survived the round or the fault already describes the exit."""
     fault, process = finding.fault, chapter.process_of(finding)
     exit = story.exits.get(process) if process in chapter.deaths else None
@@ -349,11 +353,11 @@ def _death(story: JobStory, chapter: Chapter, finding: Finding) -> ExitRecord | 
 # ---- other events ---------------------------------------------------------------------------------------------
 
 
-def _events(chapter: Chapter) -> list[Said]:
+def _events(chapter: RoundHistory) -> list[LoggedLine]:
     return [n for n in chapter.notes if n.log.event not in EVENTS_WITH_OWN_ROW and n.log.level != "debug"]
 
 
-def _event_lines(chapter: Chapter, *, full: bool) -> Iterator[str]:
+def _event_lines(chapter: RoundHistory, *, full: bool) -> Iterator[str]:
     notes = _events(chapter)
     shown = notes if full or len(notes) <= EVENTS else [*notes[: EVENTS // 2], *notes[-EVENTS // 2 :]]
     for number, note in enumerate(shown):
@@ -383,7 +387,7 @@ def _rows(label: str, texts: Iterator[str]) -> Iterator[str]:
         label = ""
 
 
-def _at(chapter: Chapter, finding: Finding) -> str:
+def _at(chapter: RoundHistory, finding: Finding) -> str:
     return _clock(chapter.evidence[finding.fault.slot, finding.fault.generation])
 
 

@@ -216,7 +216,7 @@ def modules_of(knob: Knob, given: object) -> str | None:
     return ",".join(dict.fromkeys(names))
 
 
-LIMITS_MOST = 16
+MAX_SECTIONS = 16
 """Maximum number of sections with a timeout, limited by the size of a rank's heartbeat page."""
 LIMIT_NAME_BYTES = 24
 LIMIT_NAME = re.compile(rf"[A-Za-z][\w.-]{{,{LIMIT_NAME_BYTES - 1}}}", re.ASCII)
@@ -242,8 +242,8 @@ def changed_limits(knob: Knob, given: object) -> str | None:
         if not isinstance(name, str) or not LIMIT_NAME.fullmatch(name) or seconds is None or seconds <= 0:
             return None
         limits[name] = seconds
-    if len(limits) > LIMITS_MOST:
-        rule = f"{knob.name} allows at most {LIMITS_MOST} names, including {', '.join(limits_of(str(knob.default)))}"
+    if len(limits) > MAX_SECTIONS:
+        rule = f"{knob.name} allows at most {MAX_SECTIONS} names, including {', '.join(limits_of(str(knob.default)))}"
         raise Unusable(rule, "use one name for similar sections")
     return written_limits(limits)
 

@@ -61,16 +61,16 @@ LASTING = frozenset(
 HARMLESS = LASTING | {ChaosKind.WRONG_RESULT, ChaosKind.CONTROLLER_LOSS, ChaosKind.BIT_FLIP}
 """Kinds that do not necessarily end a round."""
 
-OF_SAVES = frozenset({ChaosKind.DISK_FULL, ChaosKind.DISK_FROZEN, ChaosKind.BIT_FLIP})
+CHECKPOINT_FAULTS = frozenset({ChaosKind.DISK_FULL, ChaosKind.DISK_FROZEN, ChaosKind.BIT_FLIP})
 """Kinds that apply only to jobs with checkpoints."""
 
-OF_NODES = frozenset({ChaosKind.NODE_LOSS, ChaosKind.NETWORK_CUT, ChaosKind.BIT_FLIP})
+NODE_FAULTS = frozenset({ChaosKind.NODE_LOSS, ChaosKind.NETWORK_CUT, ChaosKind.BIT_FLIP})
 """Kinds that target a node. All others except CONTROLLER_LOSS target a rank."""
 
-OF_STEPS = frozenset({ChaosKind.WRONG_VALUE, ChaosKind.WRONG_PARAMETER, ChaosKind.WRONG_GRADIENTS})
+STEP_FAULTS = frozenset({ChaosKind.WRONG_VALUE, ChaosKind.WRONG_PARAMETER, ChaosKind.WRONG_GRADIENTS})
 """Kinds that corrupt one step of one rank. The rank receives them before it reaches that step."""
 
-IN_THE_TRAINER = OF_STEPS | frozenset(
+TRAINER_FAULTS = STEP_FAULTS | frozenset(
     {
         ChaosKind.EXCEPTION,
         ChaosKind.EXIT,
@@ -115,7 +115,7 @@ class PlannedFault(msgspec.Struct, frozen=True, omit_defaults=True):
     draw: A random number from which all remaining random choices are derived.
     lasts_s: The duration, for kinds in LASTING.
 
-    Kinds in OF_STEPS corrupt exactly `step`, and also use:
+    Kinds in STEP_FAULTS corrupt exactly `step`, and also use:
     check: The name of the check whose value is corrupted, for WRONG_VALUE.
     change: How the value, parameter or gradients are corrupted.
     device: The device on which the fault was first injected; empty until then.
@@ -138,7 +138,7 @@ class PlannedFault(msgspec.Struct, frozen=True, omit_defaults=True):
         return self.rank if self.rank >= 0 else self.draw % world_size
 
 
-class StepStruck(msgspec.Struct, frozen=True, tag="step_struck", omit_defaults=True):
+class StepFaultReport(msgspec.Struct, frozen=True, tag="step_struck", omit_defaults=True):
     """A rank's report on injecting a fault into one of its steps.
 
     number: The fault's number in the plan.

@@ -6,7 +6,7 @@ from collections.abc import Callable, Collection, Iterable
 import trio
 
 
-async def hear_signals(
+async def receive_signals(
     heard: Callable[[int], None],
     wanted: Collection[signal.Signals],
     early: Iterable[int],

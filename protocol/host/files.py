@@ -111,7 +111,7 @@ def remove_file(path: Path) -> None:
 # ---- directories ----------------------------------------------------------------------------------------------
 
 
-def sync_folder(path: str | Path) -> None:
+def sync_directory(path: str | Path) -> None:
     """Fsync the directory `path`, making creations, renames and deletions in it durable. Raises OSError."""
     folder = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
@@ -127,7 +127,7 @@ def sync_folder(path: str | Path) -> None:
 def rename_durably(old: Path, new: Path) -> None:
     """Rename a file or directory and make the new name durable. Raises OSError."""
     os.rename(old, new)
-    sync_folder(new.parent)
+    sync_directory(new.parent)
 
 
 def delete_tree(path: Path) -> list[str]:

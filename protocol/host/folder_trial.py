@@ -6,7 +6,7 @@ import threading
 from collections.abc import Callable
 from pathlib import Path
 
-from .files import TRASH, remove_file, sync_folder, write_all
+from .files import TRASH, remove_file, sync_directory, write_all
 
 TRIAL = f"{TRASH}trial-"
 """Name prefix of the test files. If a check is killed, the next cleanup of the directory deletes them."""
@@ -20,7 +20,7 @@ _running: set[threading.Thread] = set()
 """Threads that `within` is currently waiting for."""
 
 
-def try_folder(folder: Path) -> str:
+def check_writable(folder: Path) -> str:
     """Create `folder` and test the operations that a checkpoint needs: write, sync, read back, rename and delete.
 
     Return an error message, or an empty string on success. Blocks if the file system hangs; use `within` for a timeout.
@@ -33,7 +33,7 @@ def try_folder(folder: Path) -> str:
 
 
 def _try_once(folder: Path) -> str | None:
-    """Make one attempt of `try_folder`. Return None if the file vanished, probably in another node's cleanup."""
+    """Make one attempt of `check_writable`. Return None if the file vanished, probably in another node's cleanup."""
     content = secrets.token_bytes(TRIAL_BYTES)
     first, second = (folder / f"{TRIAL}{secrets.token_hex(8)}" for _ in range(2))
     operation, written = f"make {folder}", False
@@ -48,7 +48,7 @@ def _try_once(folder: Path) -> str | None:
                 return f"a test file in {folder} read back differently from what was written"
         operation, written = f"rename in {folder}", True
         os.rename(first, second)
-        sync_folder(folder)
+        sync_directory(folder)
         operation = f"delete from {folder}"
         os.unlink(second)
     except OSError as error:

@@ -33,7 +33,7 @@ def no_fork() -> Generator[None]:
         done.set()
 
 
-class BetweenForks:
+class ForkSafeProxy:
     """A proxy that runs the construction of an object, and every method call on it, inside `no_fork`."""
 
     def __init__(self, make: Callable[[], object]) -> None:

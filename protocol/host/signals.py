@@ -7,7 +7,7 @@ ENDING = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 WARNINGS = (signal.SIGUSR1, signal.SIGUSR2)
 """Signals with which schedulers warn that they are about to end the job."""
 
-ECHO_S = 1.0
+REPEAT_WINDOW_S = 1.0
 """Repeats of a signal within this many seconds count as one request. Slurm sends some signals two or three times."""
 
 

@@ -9,7 +9,7 @@ P = ParamSpec("P")
 T = TypeVar("T")
 
 
-class ThreadsIfAny(ThreadPoolExecutor):
+class InlineFallbackExecutor(ThreadPoolExecutor):
     """Runs a task in the calling thread if no worker thread can be started.
 
     That happens during interpreter shutdown, when the script's last checkpoint may still be in progress.

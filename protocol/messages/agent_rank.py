@@ -7,11 +7,11 @@ ordered and reliable, and each side sees at once when the other exits.
 import msgspec
 
 from ..checkpoints import NO_FAULTS, FaultRate, Resume, SaveId, SaveReports
-from ..control.chaos import PlannedFault, StepStruck
+from ..control.chaos import PlannedFault, StepFaultReport
 from ..faults import Fault
 from ..names import NO_ROUND
 from ..reports.checked_step import CheckedStep
-from ..reports.model_hash import HashedParameters, ModelHash, TellParameters
+from ..reports.model_hash import HashedParameters, ModelHash, RequestParameterHashes
 from ..reports.position import Operation
 from ..settings import Settings
 from .log_line import LogLine
@@ -248,7 +248,7 @@ class CancelSaves(msgspec.Struct, frozen=True, tag="drop"):
     saves: tuple[SaveId, ...]
 
 
-class BreakDown(msgspec.Struct, frozen=True, tag="break_down"):
+class InjectInRank(msgspec.Struct, frozen=True, tag="break_down"):
     """Inject a planned fault in the main thread, immediately or at the fault's step."""
 
     fault: PlannedFault
@@ -286,6 +286,6 @@ FromRank = (
     | Imported
     | Importing
     | Signalled
-    | StepStruck
+    | StepFaultReport
 )
-ToRank = Enter | Interrupt | HoldSteps | StopAt | Locate | TellParameters | CancelSaves | BreakDown | Finish
+ToRank = Enter | Interrupt | HoldSteps | StopAt | Locate | RequestParameterHashes | CancelSaves | InjectInRank | Finish

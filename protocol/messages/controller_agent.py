@@ -26,13 +26,13 @@ from ..checkpoints import (
     SaveReports,
 )
 from ..config.section_limits import LearnedLimits, SeenTime
-from ..control.chaos import ChaosPlan, PlannedFault, StepStruck
+from ..control.chaos import ChaosPlan, PlannedFault, StepFaultReport
 from ..control.operator_request import OperatorRequest
 from ..faults import Fault
 from ..host.process_id import ProcessId
 from ..names import NO_ROUND, AgentName, Slot
 from ..reports.checked_step import CheckedStep
-from ..reports.model_hash import HashedParameters, ModelHash, TellParameters
+from ..reports.model_hash import HashedParameters, ModelHash, RequestParameterHashes
 from ..reports.position import Position
 from ..reports.step_times import StepTimes
 from ..settings import Settings
@@ -255,7 +255,7 @@ class Unwritable(msgspec.Struct, frozen=True, tag="unwritable"):
     folders: tuple[BadFolder, ...]
 
 
-class Unharmed(msgspec.Struct, frozen=True, tag="unharmed"):
+class InjectionFailed(msgspec.Struct, frozen=True, tag="unharmed"):
     """The reply to a Harm whose fault, with plan number `number`, could not be injected."""
 
     number: int
@@ -421,7 +421,7 @@ class Unknown(msgspec.Struct, frozen=True, tag="unknown"):
 
 # ---- relays: see `controller/relays.py` -----------------------------------------------------------------------
 
-Delivered = Report | SaveReports | Stock | Unwritable | SectionTimes | StopRequest | Unharmed | StepStruck
+Delivered = Report | SaveReports | Stock | Unwritable | SectionTimes | StopRequest | InjectionFailed | StepFaultReport
 """The messages that an agent resends until they are acknowledged."""
 Relayable = Delivered | Heartbeat | Acknowledge
 
@@ -494,5 +494,5 @@ FromAgent = (
 """ChaosPlan and OperatorRequest come from commands such as `perdure chaos` and `perdure drain`, which have the job's
 keys and send no Hello."""
 FromController = (
-    Welcome | Directive | Harm | TellParameters | Refused | Unknown | Acknowledge | BeRelay | UseRelay | Forward
+    Welcome | Directive | Harm | RequestParameterHashes | Refused | Unknown | Acknowledge | BeRelay | UseRelay | Forward
 )

@@ -32,14 +32,14 @@ class Rejection(msgspec.Struct, frozen=True, omit_defaults=True):
     let_pass: bool = False
 
     @property
-    def needs_opinion(self) -> bool:
+    def needs_rerun_elsewhere(self) -> bool:
         """Whether the step must be rerun on another device, because the error matters and is not transient."""
         return bool(self.again) and not self.harmless
 
     @property
     def ends_round(self) -> bool:
         """Whether this rejection ends the round."""
-        return self.needs_opinion and not self.let_pass
+        return self.needs_rerun_elsewhere and not self.let_pass
 
 
 class CheckedStep(msgspec.Struct, frozen=True, tag="checked", omit_defaults=True):

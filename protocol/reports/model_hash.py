@@ -19,7 +19,7 @@ class ModelHash(msgspec.Struct, frozen=True, tag="model_hash"):
 
 
 class HashedParameters(msgspec.Struct, frozen=True, tag="parameters"):
-    """One hash per parameter: the reply to TellParameters.
+    """One hash per parameter: the reply to RequestParameterHashes.
 
     In a model with very many parameters, consecutive ones share an entry that is named after the first.
 
@@ -35,7 +35,7 @@ class HashedParameters(msgspec.Struct, frozen=True, tag="parameters"):
     slot: str = ""
 
 
-class TellParameters(msgspec.Struct, frozen=True, tag="tell_parameters"):
+class RequestParameterHashes(msgspec.Struct, frozen=True, tag="tell_parameters"):
     """Ask the rank in `slot` for its per-parameter hashes from the start of `step` in `round`."""
 
     slot: str

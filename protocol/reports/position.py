@@ -8,11 +8,11 @@ from collections.abc import Iterable, Sequence
 
 import msgspec
 
-BEGUN_MOST = 4
+MAX_PENDING_OPERATIONS = 4
 """Maximum number of pending operations that a rank reports, oldest first."""
-ENTERED_MOST = 16
+MAX_REPORTED_GROUPS = 16
 """Maximum number of process groups whose progress a rank reports; the most recently used ones are chosen."""
-RUNS_MOST = 32
+MAX_RUNS = 32
 """Maximum number of `Run`s that describe a group's ranks. The ranks of a group that needs more are omitted."""
 NAME_LIMIT = 64
 """Maximum characters of a group name, group description or function name."""
@@ -78,7 +78,7 @@ def _is_numbered_alike(operation: Operation, rank: int, world_size: int) -> bool
 
 
 def runs_of(ranks: Sequence[int]) -> tuple[Run, ...]:
-    """Compress ascending ranks into runs: 0, 8, 16 gives (0, 16, 8). Returns () if that takes more than RUNS_MOST."""
+    """Compress ascending ranks into runs: 0, 8, 16 gives (0, 16, 8). Returns () if that takes more than MAX_RUNS."""
     runs: list[Run] = []
     for rank in ranks:
         first, last, step = runs[-1] if runs else (rank, rank, 0)
@@ -86,7 +86,7 @@ def runs_of(ranks: Sequence[int]) -> tuple[Run, ...]:
             runs[-1] = first, rank, rank - last
         else:
             runs.append((rank, rank, 1))
-    return tuple(runs) if len(runs) <= RUNS_MOST else ()
+    return tuple(runs) if len(runs) <= MAX_RUNS else ()
 
 
 def ranks_of(runs: Iterable[Run]) -> set[int]:

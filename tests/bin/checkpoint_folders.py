@@ -10,7 +10,7 @@ import pytest
 
 from perdure.bin.main import main
 from perdure.checkpoint_io.folder.publish import publish
-from perdure.checkpoint_io.format.names import TRACKER, published_name
+from perdure.checkpoint_io.format.names import TRACKER, committed_name
 from perdure.protocol.checkpoints import SaveId
 
 from ..checkpoint_io.made_saves import written_save
@@ -25,7 +25,7 @@ def save_of(step: int, round: int = 1) -> SaveId:
 
 def published(folder: Path, step: int, world_size: int = 2) -> Path:
     publish(folder, written_save(folder, save_of(step), world_size), created=0.0)
-    return folder / published_name(step)
+    return folder / committed_name(step)
 
 
 def aged(folder: Path) -> Path:

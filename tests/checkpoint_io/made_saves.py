@@ -14,8 +14,8 @@ from perdure.checkpoint_io.format.sidecar import (
     DataFile,
     Item,
     Sidecar,
+    checkpoint_digest,
     digest_of,
-    digest_of_save,
     encode_sidecar,
 )
 from perdure.protocol.checkpoints import Publish, SaveId
@@ -74,7 +74,7 @@ def written_save(save_dir: Path, save: SaveId, world_size: int = 2) -> Publish:
     """Write all shards of a checkpoint on the durable tier, and return the order to commit it."""
     folder = save_dir / saving_name(save)
     digests = [small_shard(folder, save, rank, world_size) for rank in range(world_size)]
-    return Publish(save, world_size, digest_of_save(digests))
+    return Publish(save, world_size, checkpoint_digest(digests))
 
 
 def local_save_of(local_dir: Path, node: str, save: SaveId, ranks: Sequence[int], world_size: int = 2) -> Path:

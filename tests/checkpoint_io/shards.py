@@ -9,7 +9,7 @@ from typing import Any
 import torch
 import xxhash
 
-from perdure.checkpoint_io.format.names import DCP_METADATA, MANIFEST, data_name, published_name, sidecar_name
+from perdure.checkpoint_io.format.names import DCP_METADATA, MANIFEST, committed_name, data_name, sidecar_name
 from perdure.checkpoint_io.format.sidecar import (
     CHUNK,
     VERSION,
@@ -17,8 +17,8 @@ from perdure.checkpoint_io.format.sidecar import (
     Item,
     Manifest,
     Sidecar,
+    checkpoint_digest,
     digest_of,
-    digest_of_save,
     encode_manifest,
     encode_sidecar,
 )
@@ -125,16 +125,16 @@ def write_shard(
 
 
 def resume_of(digests: Sequence[bytes], save: SaveId = SAVE, **where: Any) -> Resume:
-    return Resume(save, len(digests), digest_of_save(digests), **where)
+    return Resume(save, len(digests), checkpoint_digest(digests), **where)
 
 
 def publish(root: Path, digests: Sequence[bytes], save: SaveId = SAVE, folder: Path | None = None) -> Path:
     """Write the manifest for the shards in `folder`. `.metadata` is a pickle that must never be opened."""
-    folder = folder or root / published_name(save.step)
+    folder = folder or root / committed_name(save.step)
     metadata = b"not to be opened"
     (folder / DCP_METADATA).write_bytes(metadata)
     manifest = Manifest(
-        VERSION, save.step, save.epoch, save.round, len(digests), 0, digest_of_save(digests).hex(),
+        VERSION, save.step, save.epoch, save.round, len(digests), 0, checkpoint_digest(digests).hex(),
         digest_of(metadata).hex(), 0.0,
     )  # fmt: skip
     (folder / MANIFEST).write_bytes(encode_manifest(manifest))

@@ -41,7 +41,7 @@ from perdure.checkpoint_io.nvrx_local import LocalCheckpointManager
 from perdure.checkpoint_io.restore.restore import RestoreError
 from perdure.checkpoint_io.settings import CheckpointSettings
 from perdure.checkpoint_io.state.round_context import RoundContext
-from perdure.protocol.checkpoints import Resume, SaveEvent, SaveId, SaveReport, Tier, digest_of_save
+from perdure.protocol.checkpoints import Resume, SaveEvent, SaveId, SaveReport, Tier, checkpoint_digest
 
 pytestmark = pytest.mark.slow
 
@@ -102,7 +102,7 @@ class Node:
     def _tell(self, report: SaveReport) -> None:
         self.reports.append(report)
         for committer in self.committers:
-            committer.tell(report)
+            committer.on_report(report)
 
     def _note(self, level: str, text: str) -> None:
         if "runs code" not in text:  # logged at the first save of each TensorAwareStateDict
@@ -125,7 +125,7 @@ class Node:
             each.finish()
         written = {report.rank: report for report in self.reports if (report.save.step, report.tier) == (step, tier)}
         assert [written[rank].event for rank in range(len(self.checkpointers))] == [SaveEvent.WRITTEN] * len(written)
-        digest = digest_of_save(written[rank].digest for rank in sorted(written))
+        digest = checkpoint_digest(written[rank].digest for rank in sorted(written))
         local = tier is Tier.LOCAL
         return Resume(written[0].save, len(written), digest, durable=not local, local=local)
 
@@ -325,7 +325,7 @@ def test_without_nvrx_the_error_names_the_extra() -> None:
     done = run_warm([sys.executable, "-W", "ignore", "-c", script])
     last = done.stderr.splitlines()[-1]
     assert last.startswith("ImportError: perdure.checkpoint_io.nvrx_local needs nvidia-resiliency-ext")
-    assert last.endswith("pip install perdure[nvidia]")
+    assert last.endswith("pip install nvidia-resiliency-ext")
 
 
 TRAINER = """

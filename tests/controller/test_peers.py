@@ -24,24 +24,24 @@ def names(silent: list[Peer]) -> list[str]:
 
 def test_a_peer_times_out_while_another_keeps_sending() -> None:
     peers = make_peers(n0=10.0, n1=7.0)
-    assert names(peers.take_silent(10.0, INTERVAL_S, TIMEOUT_S)) == ["n1"]
+    assert names(peers.drop_timed_out(10.0, INTERVAL_S, TIMEOUT_S)) == ["n1"]
     assert names(peers.all()) == ["n0"]
 
 
 def test_no_peer_is_dropped_before_the_timeout() -> None:
-    assert make_peers(n0=10.0, n1=7.1).take_silent(10.0, INTERVAL_S, TIMEOUT_S) == []
+    assert make_peers(n0=10.0, n1=7.1).drop_timed_out(10.0, INTERVAL_S, TIMEOUT_S) == []
 
 
 def test_if_all_peers_go_silent_none_is_dropped_until_all_time_out() -> None:
     """The controller may be cut off. Heartbeats are staggered, so their ages differ by up to one interval."""
     peers = make_peers(n0=7.0, n1=7.9)
-    assert peers.take_silent(10.5, INTERVAL_S, TIMEOUT_S) == []
-    assert names(peers.take_silent(10.9, INTERVAL_S, TIMEOUT_S)) == ["n0", "n1"], "the longest silence first"
+    assert peers.drop_timed_out(10.5, INTERVAL_S, TIMEOUT_S) == []
+    assert names(peers.drop_timed_out(10.9, INTERVAL_S, TIMEOUT_S)) == ["n0", "n1"], "the longest silence first"
     assert len(peers) == 0
 
 
 def test_a_single_agent_times_out() -> None:
-    assert names(make_peers(n0=7.0).take_silent(10.0, INTERVAL_S, TIMEOUT_S)) == ["n0"]
+    assert names(make_peers(n0=7.0).drop_timed_out(10.0, INTERVAL_S, TIMEOUT_S)) == ["n0"]
 
 
 def test_the_death_of_a_process_on_this_machine_is_seen() -> None:
@@ -105,7 +105,7 @@ def test_a_hello_is_deferred_while_a_process_on_another_machine_has_the_name() -
     assert not peers.must_wait(AgentName("n1"), new, 11.0), "the name is unused"
     assert peers.must_wait(name, new, 11.0)
     assert peers.must_wait(name, new, 12.0)
-    peers.all()[0].heard_at = 12.5
+    peers.all()[0].last_received_at = 12.5
     assert not peers.must_wait(name, new, 13.0), "the old process is alive, so the new one can be refused"
     other = ProcessId("boot c", 7, 1)
     assert peers.must_wait(name, other, 14.0)

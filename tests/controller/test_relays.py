@@ -75,7 +75,7 @@ def test_a_shared_directive_is_sent_once_and_each_member_gets_its_own_frame() ->
 def test_members_do_not_time_out_if_a_stuck_relay_held_their_heartbeats_when_the_controller_was_cut_off() -> None:
     peers, relays = joined(3, 2)
     (relay,) = relays.appoint(SETTLE_S)
-    relay.heard_at = 3.9
-    assert peers.take_silent(10.0, interval_s=1.0, timeout_s=10.0) == []
-    relay.heard_at = 9.0
-    assert len(peers.take_silent(10.0, interval_s=1.0, timeout_s=10.0)) == 2
+    relay.last_received_at = 3.9
+    assert peers.drop_timed_out(10.0, interval_s=1.0, timeout_s=10.0) == []
+    relay.last_received_at = 9.0
+    assert len(peers.drop_timed_out(10.0, interval_s=1.0, timeout_s=10.0)) == 2

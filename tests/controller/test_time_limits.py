@@ -8,7 +8,7 @@ import pytest
 import trio
 
 from perdure.controller.core.state.events import StopAsked
-from perdure.controller.time_limits import CLOCK, leave_in_time
+from perdure.controller.time_limits import CLOCK, enforce_time_limits
 from perdure.protocol.settings import Settings
 
 SETTINGS = Settings(preempt_time=1.0)
@@ -32,10 +32,10 @@ def stamp(at: float) -> str:
 
 
 def run_time_limits(settings: Settings = SETTINGS, began: float = 0.0) -> tuple[list[StopAsked], list[str]]:
-    """Run `leave_in_time` to completion and return its stop requests and warnings."""
+    """Run `enforce_time_limits` to completion and return its stop requests and warnings."""
     requests: list[StopAsked] = []
     warnings: list[str] = []
-    trio.run(leave_in_time, settings, began, requests.append, warnings.append)
+    trio.run(enforce_time_limits, settings, began, requests.append, warnings.append)
     return requests, warnings
 
 

@@ -17,7 +17,7 @@ from perdure.controller.journal.replay import decode_entry
 from .harness import DEADLINE_S, Event, Job, Seats
 from .processes import Key, command_of, lives, processes_with, state_of
 
-STARTED = 'tell("started", generation=int(os.environ["PERDURE_GENERATION"]))\n'
+STARTED = 'emit("started", generation=int(os.environ["PERDURE_GENERATION"]))\n'
 """First line of a script: records that the process has started, before it reaches the restart barrier."""
 
 

@@ -17,7 +17,7 @@ from collections.abc import Callable, Iterator
 import torch
 import torch.distributed as dist
 from torch.utils.data import DataLoader, Dataset
-from trainer_kit import FOLDER, is_said, tell, wait_said
+from trainer_kit import FOLDER, emit, has_flag, wait_flag
 
 import perdure
 
@@ -103,7 +103,7 @@ class Slow(Dataset[int]):
         return 1
 
     def __getitem__(self, index: int) -> int:
-        wait_said("worker-seen")  # otherwise torch waits 5 s for the worker to exit
+        wait_flag("worker-seen")  # otherwise torch waits 5 s for the worker to exit
         return index
 
 
@@ -204,18 +204,18 @@ def train(round: perdure.Round) -> None:
     torch.set_num_threads(1)
     hangs = round.rank == round.index % round.world_size
     if hangs and round.index == WAYS.index(makes_no_group):
-        tell("entered", round, way=makes_no_group.__name__)
+        emit("entered", round, way=makes_no_group.__name__)
         makes_no_group(round, {})
     dist.init_process_group("gloo")
     everybody = list(range(round.world_size))
     groups = {name: dist.new_group(everybody, group_desc=name) for name in ("dp", "tp")}
     if round.index == len(WAYS):
-        while not is_said("release"):
+        while not has_flag("release"):
             round.ping(round.index * 100)
             time.sleep(0.01)
         return
     way = WAYS[round.index]
-    tell("entered", round, way=way.__name__)
+    emit("entered", round, way=way.__name__)
     if way is not has_made_no_step:
         for step in range(3):
             round.ping(round.index * 100 + step)

@@ -41,12 +41,12 @@ PERDURE = Path(sys.executable).with_name("perdure")
 HEAD = """
 import os, signal, sys, time
 import perdure
-from trainer_kit import is_said, meet, run, say, tell, wait_said
+from trainer_kit import has_flag, meet, run, set_flag, emit, wait_flag
 """
 
 SCRIPT = """
 import os, signal, sys, time
-from script_kit import RANK, RESTART, WORLD, is_said, meet, say, tell, wait_said
+from script_kit import RANK, RESTART, WORLD, has_flag, meet, set_flag, emit, wait_flag
 """
 """Imports for an unmodified script; see script_kit.py."""
 
@@ -77,7 +77,7 @@ HANGS: dict[str, object] = {"soft_timeout": 1, "hard_timeout": 2}
 
 @dataclass(frozen=True)
 class Event:
-    """An event that a trainer recorded with `trainer_kit.tell`."""
+    """An event that a trainer recorded with `trainer_kit.emit`."""
 
     event: str
     pid: int
@@ -221,13 +221,13 @@ class Job:
                 start_new_session=True,
             )
 
-    def say(self, name: str) -> None:
-        """Set a flag, which trainers can wait for with `wait_said` or poll with `is_said`."""
+    def set_flag(self, name: str) -> None:
+        """Set a flag, which trainers can wait for with `wait_flag` or poll with `has_flag`."""
         (self.folder / f"said-{name}").touch()
 
     def finish(self, deadline_s: float = DEADLINE_S) -> int:
         """Let the trainers finish, wait for the job to end, and return its exit code."""
-        self.say("release")
+        self.set_flag("release")
         return self.wait_end(deadline_s)
 
     def wait_end(self, deadline_s: float = DEADLINE_S) -> int:

@@ -7,7 +7,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
-from trainer_kit import tell, wait_said
+from trainer_kit import emit, wait_flag
 
 import perdure
 
@@ -34,7 +34,7 @@ def train(*, flips: bool) -> None:
         model = DistributedDataParallel(nn.Sequential(nn.Linear(8, 8), nn.Linear(8, 8), nn.Dropout(0.5)))
         state = {"model": model.state_dict()}
         start = (round.checkpointer.restore(state) if flips else None) or 0
-        tell("entered", round, resumed=start)
+        emit("entered", round, resumed=start)
         model(torch.zeros(4, 8)).sum().backward()  # DDP changes its reduction order after the first pass
         data, is_first = batches(start + 1, round.rank), start == 0
         for step in range(start + 1, STEPS + 1):
@@ -56,10 +56,10 @@ def train(*, flips: bool) -> None:
                 assert saving is not None
                 assert saving.wait(30), saving.failures
             if flips and is_first and step == 9:
-                wait_said("published", round)
+                wait_flag("published", round)
             if flips and is_first and step == 10:
-                wait_said("nothing: the round is to be ended", round)
-        tell("trained", round, weights=[each.flatten().tolist() for each in model.parameters()])
+                wait_flag("nothing: the round is to be ended", round)
+        emit("trained", round, weights=[each.flatten().tolist() for each in model.parameters()])
         dist.destroy_process_group()
 
     function()

@@ -7,7 +7,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
-from trainer_kit import tell
+from trainer_kit import emit
 
 import perdure
 from perdure.worker_runtime.trainers import rerun_state_machine as rerun
@@ -44,7 +44,7 @@ def train(spoil: Spoil, *, megatron: bool = False, flip: bool = False) -> None:
 
     @perdure.resilient
     def function(round: perdure.Round) -> None:
-        tell("entered", round)
+        emit("entered", round)
         torch.set_num_threads(1)
         dist.init_process_group("gloo")
         torch.manual_seed(0)
@@ -86,7 +86,7 @@ def train(spoil: Spoil, *, megatron: bool = False, flip: bool = False) -> None:
                     each.grad = None
             round.ping(step)
         weights = [value for each in model.state_dict().values() for value in each.double().flatten().tolist()]
-        tell("trained", round, weights=weights)
+        emit("trained", round, weights=weights)
         dist.destroy_process_group()
 
     function()

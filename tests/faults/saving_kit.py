@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import Any
 
 import torch
-from trainer_kit import LIMIT_S, is_said, meet, tell
+from trainer_kit import LIMIT_S, emit, has_flag, meet
 
 import perdure
 
@@ -47,11 +47,11 @@ def train_and_save(
 
     @perdure.resilient
     def train(round: perdure.Round) -> None:
-        tell("entered", round)
+        emit("entered", round)
         state = {**state_at(0), "made_in": -1}
         start = round.checkpointer.restore(state) or 0
         local = round.resume is not None and round.resume.local
-        tell("resumed", round, step=start, wrong=differs(state, start), local=local, made_in=state["made_in"])
+        emit("resumed", round, step=start, wrong=differs(state, start), local=local, made_in=state["made_in"])
         if on_restored is not None:
             on_restored(round, start)
         meet(round)
@@ -67,11 +67,11 @@ def train_and_save(
                     await_committed(round, step - INTERVAL, patience_s)
                 saving = round.checkpointer.save(step, state)
                 if saving is not None:
-                    tell("saved", round, step=step)
-            if is_said("release") and step % INTERVAL == 0:
+                    emit("saved", round, step=step)
+            if has_flag("release") and step % INTERVAL == 0:
                 break
             time.sleep(step_s)
-        tell("returned", round)
+        emit("returned", round)
 
     train()
 
@@ -79,8 +79,8 @@ def train_and_save(
 def stand(round: perdure.Round, step: int) -> bool:
     """Keep pinging `step` until the flag `go-<round>` (rank 0 only) or `release` is set. Return whether it was `go`."""
     end = time.monotonic() + LIMIT_S
-    while not is_said("release"):
-        if round.rank == 0 and is_said(f"go-{round.index}"):
+    while not has_flag("release"):
+        if round.rank == 0 and has_flag(f"go-{round.index}"):
             return True
         if time.monotonic() > end:
             raise TimeoutError(f"the test did not release step {step} within {LIMIT_S} s")

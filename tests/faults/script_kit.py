@@ -4,7 +4,7 @@ import os
 import time
 from typing import Any
 
-from telling import append, is_said, say
+from telling import append, has_flag, set_flag
 
 LIMIT_S = 60.0
 
@@ -12,13 +12,13 @@ RANK, WORLD = int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"])
 RESTART = int(os.environ["TORCHELASTIC_RESTART_COUNT"])
 
 
-def tell(event: str, **more: Any) -> None:
+def emit(event: str, **more: Any) -> None:
     append(event, round=RESTART, rank=RANK, world=WORLD, **more)
 
 
-def wait_said(name: str) -> None:
+def wait_flag(name: str) -> None:
     end = time.monotonic() + LIMIT_S
-    while not is_said(name):
+    while not has_flag(name):
         if time.monotonic() > end:
             raise TimeoutError(f"the flag {name!r} was not set within {LIMIT_S} s")
         time.sleep(0.005)
@@ -26,6 +26,6 @@ def wait_said(name: str) -> None:
 
 def meet() -> None:
     """Wait until every rank of this restart is here."""
-    say(f"in-{RESTART}-{RANK}")
+    set_flag(f"in-{RESTART}-{RANK}")
     for rank in range(WORLD):
-        wait_said(f"in-{RESTART}-{rank}")
+        wait_flag(f"in-{RESTART}-{rank}")

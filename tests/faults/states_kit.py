@@ -10,7 +10,7 @@ import torch
 import torch.distributed as dist
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.tensor import DTensor, Replicate, Shard, distribute_tensor
-from trainer_kit import tell, wait_said
+from trainer_kit import emit, wait_flag
 
 import perdure
 
@@ -154,7 +154,7 @@ def train(seed, steps, faults, hold=False):
         state = states.at(0)
         fault("in restore")
         start = round.checkpointer.restore(state) or 0
-        tell("resumed", round, step=start, wrong=difference(state, states.at(start)))
+        emit("resumed", round, step=start, wrong=difference(state, states.at(start)))
         for step in range(start + 1, steps + 1):
             state = states.at(step)
             round.ping(step)
@@ -168,7 +168,7 @@ def train(seed, steps, faults, hold=False):
             dist.barrier()
             fault("when written", step)
         if hold:
-            tell("holding", round)
-            wait_said("release", round)
+            emit("holding", round)
+            wait_flag("release", round)
 
     function()

@@ -22,10 +22,10 @@ def append(event: str, **more: Any) -> None:
         os.close(descriptor)
 
 
-def is_said(name: str) -> bool:
-    """Whether the test or another rank has set the flag `name` with `say`."""
+def has_flag(name: str) -> bool:
+    """Whether the test or another rank has set the flag `name` with `set_flag`."""
     return (FOLDER / f"said-{name}").exists()
 
 
-def say(name: str) -> None:
+def set_flag(name: str) -> None:
     (FOLDER / f"said-{name}").touch()

@@ -362,7 +362,7 @@ def enter(round):
         if number % 100 == 0:
             round.ping(number)
     print("warned", file=sys.stderr)
-    tell("printed", round, terminal=sys.stdout.isatty())
+    emit("printed", round, terminal=sys.stdout.isatty())
 run(enter=enter, together=False)
 """
 PRINTED = 75_000

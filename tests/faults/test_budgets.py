@@ -41,7 +41,7 @@ def test_the_same_failure_without_progress_ends_the_job(launch: Callable[..., Jo
         """
         @perdure.resilient
         def train(round):
-            tell("entered", round)
+            emit("entered", round)
             round.ping(100)
             raise ValueError("always here")
         train()
@@ -61,7 +61,7 @@ def test_the_same_death_without_progress_ends_the_job(launch: Callable[..., Job]
         """
         @perdure.resilient
         def train(round):
-            tell("entered", round)
+            emit("entered", round)
             round.ping(5)
             if round.rank == 1:
                 os.kill(os.getpid(), signal.SIGSEGV)
@@ -82,7 +82,7 @@ def test_alternating_failures_without_progress_end_the_job(launch: Callable[...,
         """
         @perdure.resilient
         def train(round):
-            tell("entered", round)
+            emit("entered", round)
             for step in range(6):
                 round.ping(step)
             raise ValueError("odd") if round.index % 2 else RuntimeError("even")
@@ -114,12 +114,12 @@ def test_a_repeatedly_failing_slot_is_excluded(launch: Callable[..., Job]) -> No
         """
         @perdure.resilient
         def train(round):
-            tell("entered", round)
+            emit("entered", round)
             meet(round)
             round.ping(5)
             if os.environ["PERDURE_SLOT"] == "n0/1":
                 raise ValueError("a broken device")
-            wait_said("release", round)
+            wait_flag("release", round)
         train()
         """,
         nproc=3,

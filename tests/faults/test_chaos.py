@@ -109,7 +109,7 @@ def test_an_injected_bit_flip_and_a_full_disk_are_detected(launch: Callable[...,
     code, _, said = run_chaos(job, '[[fault]]\nkind = "bit_flip"\nafter = "10ms"')
     assert code == 0, said
     job.wait_log("chaos", "fault injection: flipped")
-    job.say("go-0")
+    job.set_flag("go-0")
     assert {(each.more["step"], each.more["wrong"]) for each in job.wait_round(2, "resumed").values()} == {(10, "")}
     _, (flipped,), _ = run_chaos(job)
     assert "is bad" in flipped["found"]
@@ -130,7 +130,7 @@ def test_the_example_diagnoses_each_injected_corruption(launch: Callable[..., Jo
         sys.path.append({str(EXAMPLES)!r})
         sys.argv = ["train_gpt.py", "--steps=12"]
         import train_gpt
-        wait_said("planned")
+        wait_flag("planned")
         train_gpt.main()
         train_gpt.main()  # left alone
         """
@@ -140,7 +140,7 @@ def test_the_example_diagnoses_each_injected_corruption(launch: Callable[..., Jo
     with ThreadPoolExecutor() as pool:
         report = pool.submit(run_chaos, job, plan)
         job.wait_log("chaos_plan")
-        job.say("planned")
+        job.set_flag("planned")
         code, found, said = report.result()
     assert code == 0, said
     verdicts = [(each["step"], each["blamed"], each["rightly"]) for each in found]

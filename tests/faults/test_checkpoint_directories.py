@@ -78,11 +78,11 @@ import torch
 @perdure.resilient
 def train(round):
     state = {f"w{round.rank}": torch.zeros(4)}
-    tell("resumed", round, step=round.checkpointer.restore(state))
+    emit("resumed", round, step=round.checkpointer.restore(state))
     if round.resume is None and str(round.rank) in os.environ["SAVING_RANKS"]:
         round.checkpointer.save(5, state).wait(60)
-    tell("saved", round)
-    wait_said("release", round)
+    emit("saved", round)
+    wait_flag("release", round)
 
 train()
 """

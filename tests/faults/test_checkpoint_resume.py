@@ -225,20 +225,20 @@ def test_a_checkpoint_of_an_ended_round_is_never_committed(launch: Callable[...,
     source = """
     def fault(round, step):
         if round.index == 0 and step == 15:
-            wait_said("published", round)
+            wait_flag("published", round)
         if round.index == 0 and round.rank == 0 and step == 25:
-            wait_said("raise", round)
+            wait_flag("raise", round)
             raise ValueError("once")
     train_and_save(fault, patience_s=10)
     """
-    job = train(launch, folder, "from trainer_kit import wait_said\n" + dedent(source), env=env, save_timeout=60)
+    job = train(launch, folder, "from trainer_kit import wait_flag\n" + dedent(source), env=env, save_timeout=60)
     job.wait_log("checkpoint", "step 10 ", LONG_S)
-    job.say("published")  # arms the injection, so the writer stops at step 20
+    job.set_flag("published")  # arms the injection, so the writer stops at step 20
     done = job.folder / "done-stop"
     job.wait_for(done.exists, "a writer to stop", LONG_S)
     job.wait_event("saved", round=0, rank=0, more={"step": 20})
     [stopped] = [pid for pid, name in writers(job) if name == 1]
-    job.say("raise")
+    job.set_flag("raise")
     again = job.wait_for(lambda: job.events("saved", round=1), "a save in round 1", LONG_S)[0].more["step"]
     assert published(folder) == list(range(INTERVAL, again, INTERVAL)), (
         "round 0 must not have completed this checkpoint"
@@ -264,7 +264,7 @@ def test_a_checkpoint_completes_if_its_rank_freezes_during_the_last_shard(
     freeze = {**STOP, "parts": ["iter_0000020.saving", "__1.shard"], "victim": "parent", "signal": signal.SIGSTOP}
     # Wait until the rank has returned from `save`, where the long `checkpointing` section timeout applies.
     kill = {**freeze, "name": "freeze", "after": "", "endpoint": "", "saves": str(folder), "said": "at-1-21"}
-    source = 'train_and_save(lambda round, step: say(f"at-{round.rank}-{step}"), patience_s=15)'
+    source = 'train_and_save(lambda round, step: set_flag(f"at-{round.rank}-{step}"), patience_s=15)'
     (tmp_path / "kills.json").write_text(json.dumps([kill]))
     env = {"PYTHONPATH": f"{here}{os.pathsep}{here / 'injected'}", "FAULTS_KILLS": str(tmp_path / "kills.json")}
     job = train(launch, folder, source, env=env, respawn=True, soft_timeout=3, hard_timeout=4)

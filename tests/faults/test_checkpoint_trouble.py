@@ -201,7 +201,7 @@ def test_the_job_waits_for_a_checkpoint_in_progress_before_it_ends(launch: Calla
     wait_committed(job, folder, 2 * INTERVAL)
     slow = writer_of(job, 1)
     freeze(slow)
-    job.say("release")
+    job.set_flag("release")
     returned = job.wait_round(0, "returned")
     job.wait_for(
         lambda: time.monotonic() > max(each.at for each in returned.values()) + 3, "completion_timeout to pass"
@@ -235,7 +235,7 @@ def test_a_stopped_writer_causes_skipped_checkpoints(launch: Callable[..., Job],
     folder = tmp_path / "saves"
     source = """
     def fault(round, step):
-        if round.index == 0 and round.rank == 1 and is_said("die"):
+        if round.index == 0 and round.rank == 1 and has_flag("die"):
             with round.section("checkpointing"):
                 os.kill(os.getpid(), signal.SIGKILL)
     train_and_save(fault, patience_s=0.1)
@@ -243,7 +243,7 @@ def test_a_stopped_writer_causes_skipped_checkpoints(launch: Callable[..., Job],
     job = train(
         launch,
         folder,
-        "import os, signal\nfrom trainer_kit import is_said\n" + dedent(source),
+        "import os, signal\nfrom trainer_kit import has_flag\n" + dedent(source),
         on_busy="skip",
         respawn=True,
         **SLACK,
@@ -259,7 +259,7 @@ def test_a_stopped_writer_causes_skipped_checkpoints(launch: Callable[..., Job],
     assert skipped not in published(folder)
     assert_no_restart(job)
 
-    job.say("die")
+    job.set_flag("die")
     after = job.wait_round(1, "resumed", LONG_S)
     assert {each.more["wrong"] for each in after.values()} == {""}
     job.wait_for(lambda: time.monotonic() > after[0].at + 5, "longer than a hang would take")
@@ -292,12 +292,12 @@ def test_checkpoints_complete_when_slow_disks_are_out_of_phase(launch: Callable[
     source = """
     def fault(round, step):
         if step % 5 == 0:
-            say(f"at-{round.rank}-{step}")
+            set_flag(f"at-{round.rank}-{step}")
     train_and_save(fault, due=True, step_s=0.03)
     """
     here = Path(__file__).parent
     env = {"PYTHONPATH": f"{here}{os.pathsep}{here / 'injected'}", "FAULTS_SLOW": "[[15, 20], [25, 20]]"}
-    job = train(launch, folder, "from trainer_kit import say\n" + dedent(source), on_busy="skip", env=env)
+    job = train(launch, folder, "from trainer_kit import set_flag\n" + dedent(source), on_busy="skip", env=env)
     job.wait_for(lambda: len([step for step in published(folder) if step > 20]) >= 3, "three saves after step 20")
     lines = [line["text"] for line in job.log("save_failed")]
     assert len(lines) >= 2

@@ -60,11 +60,11 @@ def test_a_fault_while_there_is_no_controller_is_handled_by_the_next(launch: Cal
 
 
 def test_controller_crash_while_forming(launch: Callable[..., Job]) -> None:
-    job = launch("if os.environ['PERDURE_NODE'] == 'n1':\n    wait_said('come')\nrun()\n", **TWO)
+    job = launch("if os.environ['PERDURE_NODE'] == 'n1':\n    wait_flag('come')\nrun()\n", **TWO)
     job.wait_log("agent", "n0 joined")
     job.wait_log("agent", "n1 joined")
     crash_controller(job, "forming")
-    job.say("come")
+    job.set_flag("come")
     assert len(job.wait_round(0)) == 4
     assert job.finish() == 0
     job.assert_rounds(1)
@@ -77,8 +77,8 @@ def test_controller_crash_while_aborting(launch: Callable[..., Job]) -> None:
         def fault(round, step):
             if round.index == 0 and round.rank == 2:
                 with round.atomic():
-                    tell("slow", round)
-                    wait_said("unwind", round)
+                    emit("slow", round)
+                    wait_flag("unwind", round)
         run(fault)
         """,
         **TWO,
@@ -87,7 +87,7 @@ def test_controller_crash_while_aborting(launch: Callable[..., Job]) -> None:
     job.wait_event("slow")
     job.kill(before[3])
     crash_controller(job, "aborting")
-    job.say("unwind")
+    job.set_flag("unwind")
     after = job.wait_round(1)
     assert job.survivors(before, after, dead={3}) == 3
     assert job.finish() == 0
@@ -101,12 +101,12 @@ def test_a_fault_lost_from_the_unsynced_journal_is_reported_again(launch: Callab
     job = launch(
         """
         def fault(round, step):
-            if round.index == 0 and round.rank == 3 and is_said("fail"):
+            if round.index == 0 and round.rank == 3 and has_flag("fail"):
                 raise ValueError("on purpose")
             if round.index == 0 and round.rank == 2:
                 with round.atomic():
-                    tell("slow", round)
-                    wait_said("unwind", round)
+                    emit("slow", round)
+                    wait_flag("unwind", round)
         run(fault)
         """,
         env={"PYTHONPATH": f"{here}{os.pathsep}{here / 'injected'}", "FAULTS_SYNCED": "1"},
@@ -114,12 +114,12 @@ def test_a_fault_lost_from_the_unsynced_journal_is_reported_again(launch: Callab
     )
     before = job.wait_round(0)
     job.wait_event("slow")
-    job.say("fail")
+    job.set_flag("fail")
     job.wait_for(lambda: (core := core_of(job)) and core.state.round.to_settle == {2}, "all others to have left")
     kill_controller(job)
     os.truncate(job.run_dir / "journal", int((job.folder / "synced").read_text().split()[-1]))
     assert "(running)" in replace_controller(job)
-    job.say("unwind")
+    job.set_flag("unwind")
     assert job.survivors(before, job.wait_round(1)) == 4
     assert job.finish() == 0
     job.assert_rounds(2)
@@ -128,12 +128,12 @@ def test_a_fault_lost_from_the_unsynced_journal_is_reported_again(launch: Callab
 
 def test_controller_crash_while_planning(launch: Callable[..., Job]) -> None:
     """The replacement of a dead rank is slow to reach the restart barrier."""
-    job = launch(STARTED + "if os.environ['PERDURE_GENERATION'] == '2':\n    wait_said('come')\nrun()\n", **TWO)
+    job = launch(STARTED + "if os.environ['PERDURE_GENERATION'] == '2':\n    wait_flag('come')\nrun()\n", **TWO)
     before = job.wait_round(0)
     job.kill(before[1])
     started(job, before[1].slot, generation=2)
     crash_controller(job, "planning")
-    job.say("come")
+    job.set_flag("come")
     after = job.wait_round(1)
     assert job.survivors(before, after, dead={1}) == 3
     assert len(after) == 4
@@ -143,29 +143,29 @@ def test_controller_crash_while_planning(launch: Callable[..., Job]) -> None:
 
 def test_controller_crash_while_completing(launch: Callable[..., Job]) -> None:
     job = launch(
-        "def leave(round):\n    tell('leaving', round)\n    if round.rank == 0:\n        wait_said('leave', round)\n"
+        "def leave(round):\n    emit('leaving', round)\n    if round.rank == 0:\n        wait_flag('leave', round)\n"
         "run(leave=leave)\n",
         **TWO,
     )
     before = job.wait_round(0)
-    job.say("release")
+    job.set_flag("release")
     for rank in (1, 2, 3):
         job.wait_event("returned", rank=rank)
     crash_controller(job, "completing")
     same_processes(before, job)
-    job.say("leave")
+    job.set_flag("leave")
     assert job.wait_end() == 0
     job.assert_rounds(1)
 
 
 def test_controller_crash_after_the_release(launch: Callable[..., Job]) -> None:
     """The function has returned on all ranks, but the scripts are still running."""
-    job = launch("run()\nwait_said('exit')\ntell('exit')\n", **TWO)
+    job = launch("run()\nwait_flag('exit')\nemit('exit')\n", **TWO)
     job.wait_round(0)
-    job.say("release")
+    job.set_flag("release")
     job.wait_for(lambda: len(job.events("left")) == 4, "all ranks to leave the function")
     crash_controller(job, "released")
-    job.say("exit")
+    job.set_flag("exit")
     assert job.wait_end() == 0
     assert len(job.events("exit")) == 4
     job.assert_rounds(1)
@@ -178,8 +178,8 @@ def test_controller_crash_while_stopping(launch: Callable[..., Job]) -> None:
         def fault(round, step):
             if round.rank % 2:
                 with round.atomic():
-                    tell("slow", round)
-                    wait_said("unwind", round)
+                    emit("slow", round)
+                    wait_flag("unwind", round)
         run(fault)
         """,
         termination_grace_time=15,
@@ -190,7 +190,7 @@ def test_controller_crash_while_stopping(launch: Callable[..., Job]) -> None:
         job.wait_event("slow", rank=rank)
     job.agents["n0"].send_signal(signal.SIGTERM)
     crash_controller(job, "stopping")
-    job.say("unwind")
+    job.set_flag("unwind")
     assert job.wait_end() == 143
 
 

@@ -20,7 +20,7 @@ def started(job: Job, slot: str, generation: int = 1) -> Event:
     return job.wait_event("started", slot=slot, more={"generation": generation})
 
 
-STARTED = 'tell("started", generation=int(os.environ["PERDURE_GENERATION"]))\n'
+STARTED = 'emit("started", generation=int(os.environ["PERDURE_GENERATION"]))\n'
 
 
 def spare_slot(seats: Seats, nproc: int) -> str:
@@ -205,7 +205,7 @@ def test_the_descendants_of_a_killed_rank_are_killed(launch: Callable[..., Job])
         import subprocess
         from pathlib import Path
         CHILD = Path(__file__).with_name("child.py")
-        CHILD.write_text("import sys, time, trainer_kit; trainer_kit.tell(sys.argv[1]); time.sleep(1000)")
+        CHILD.write_text("import sys, time, trainer_kit; trainer_kit.emit(sys.argv[1]); time.sleep(1000)")
         def enter(round):
             if (round.index, round.rank) == (0, 1):
                 subprocess.Popen([sys.executable, str(CHILD), "child"])

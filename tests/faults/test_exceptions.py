@@ -50,16 +50,16 @@ def test_exceptions_at_different_times_cause_one_restart(launch: Callable[..., J
             if round.index > 0 or step < 5:
                 return
             if round.rank == 0:
-                wait_said("second", round)
+                wait_flag("second", round)
                 raise ValueError("first")
             if round.rank == 2:
-                say("second")
+                set_flag("second")
                 try:
                     while True:
                         round.ping(6)
                         time.sleep(0.002)
                 finally:
-                    tell("second", round)
+                    emit("second", round)
                     raise RuntimeError("second")
         run(fault)
         """,
@@ -136,7 +136,7 @@ def test_fsdp_groups_of_earlier_rounds_neither_crash_a_child_nor_accumulate(laun
                 before = len(groups)
                 gc.collect()
                 os._exit(before - len(groups))
-            tell("forked", round, status=os.waitpid(pid, 0)[1], groups=len(groups))
+            emit("forked", round, status=os.waitpid(pid, 0)[1], groups=len(groups))
             round.ping(round.index)
             if round.index > 1:  # like a trainer that cleans up in a finally block
                 torch.distributed.destroy_process_group()

@@ -13,17 +13,17 @@ def test_all_ranks_exit_at_different_times_and_the_spare_ends(launch):
         """
         @perdure.resilient
         def train(round):
-            tell("entered", round)
+            emit("entered", round)
             round.ping(5)
             if round.rank:
-                wait_said(f"exited-{round.rank - 1}")
+                wait_flag(f"exited-{round.rank - 1}")
             try:
                 [sys.exit, lambda: sys.exit(0), lambda: exit(0)][round.rank]()
             finally:
-                say(f"exited-{round.rank}")
+                set_flag(f"exited-{round.rank}")
 
         train()
-        tell("after")
+        emit("after")
         """,
         nproc=2,
         nodes=("n0", "n1"),
@@ -55,13 +55,13 @@ def test_a_checkpoint_in_progress_is_committed(launch, tmp_path):
 
 @pytest.mark.parametrize(
     ("others", "timeout", "logged"),
-    [("pass", 60, "continued and returned"), ("wait_said('never', round)", 3, "completion_timeout")],
+    [("pass", 60, "continued and returned"), ("wait_flag('never', round)", 3, "completion_timeout")],
 )
 def test_one_rank_that_exits_alone_is_the_cause_of_a_restart(launch, others, timeout, logged):
     source = f"""
         @perdure.resilient
         def train(round):
-            tell("entered", round)
+            emit("entered", round)
             meet(round)
             if round.index == 0:
                 round.ping(3)
@@ -84,13 +84,13 @@ def test_an_exit_in_answer_to_should_stop_does_not_end_a_planned_round(launch):
     source = """
         @perdure.resilient
         def train(round):
-            tell("entered", round)
+            emit("entered", round)
             for step in range(1, 10**9):
                 time.sleep(0.002)
                 if round.should_stop(step):
                     sys.exit(0)
                 if step == 2:
-                    tell("steps", round)
+                    emit("steps", round)
 
         train()
         """

@@ -16,13 +16,13 @@ def test_exiting_in_the_function_while_others_run_is_a_fault(launch: Callable[..
         LEAVING = {list(LEAVING)}
         def fault(round, step):
             if round.index < len(LEAVING) and (round.rank, step) == (round.index % 3, 5):
-                wait_said(f"leave-{{round.index}}", round)
+                wait_flag(f"leave-{{round.index}}", round)
                 exec(LEAVING[round.index])
         run(fault)
         """)
     for index in range(len(LEAVING)):
         before = job.wait_round(index)
-        job.say(f"leave-{index}")
+        job.set_flag(f"leave-{index}")
         assert job.survivors(before, job.wait_round(index + 1), dead={index % 3}) == 2
     assert job.finish() == 0
     job.assert_rounds(len(LEAVING) + 1)
@@ -164,7 +164,7 @@ def test_a_death_after_the_function_fails_the_job_without_a_restart(launch: Call
 
 
 def test_a_script_that_never_calls_a_resilient_function_exits_normally(launch: Callable[..., Job]) -> None:
-    job = launch("tell('left')", nproc=2, respawn=False)
+    job = launch("emit('left')", nproc=2, respawn=False)
     assert job.wait_end() == 0
     assert len(job.events("left")) == 2
 
@@ -194,7 +194,7 @@ HANGING_EXITS = """
 import atexit, multiprocessing, threading
 def stuck():
     signal.signal(signal.SIGTERM, signal.SIG_IGN)
-    tell("stuck")
+    emit("stuck")
     time.sleep(1000)
 run()
 match os.environ["PERDURE_SLOT"]:

@@ -99,7 +99,7 @@ def train(round):
     state = training.state()
     start = round.checkpointer.restore(state) or 0
     training.restored(state)
-    tell("resumed", round, step=start)
+    emit("resumed", round, step=start)
     for step in range(start + 1, 11):
         if os.environ["FAULTS"] and (round.index, round.rank, step) == (0, 1, 5):
             raise RuntimeError("on purpose")
@@ -110,7 +110,7 @@ def train(round):
         if round.checkpointer.due(step):
             assert round.checkpointer.save(step, training.state()).wait(120)
     weights = b"".join(each.detach().numpy().tobytes() for each in training.model.parameters())
-    tell("trained", round, weights=hashlib.sha256(weights).hexdigest())
+    emit("trained", round, weights=hashlib.sha256(weights).hexdigest())
 
 train()
 """

@@ -24,7 +24,7 @@ sys.exit(main())
 """,
 ]
 NCCL = "{name: value for name, value in os.environ.items() if 'NCCL' in name}"
-RESILIENT = f"run(enter=lambda round: tell('has', round, nccl={NCCL}))"
+RESILIENT = f"run(enter=lambda round: emit('has', round, nccl={NCCL}))"
 
 
 @pytest.mark.parametrize("guess", [None, ["--plain"]], ids=["recognised", "taken for an unmodified script"])
@@ -44,7 +44,7 @@ def test_a_resilient_job_gets_the_defaults_in_every_process(launch, guess):
 
 @pytest.mark.parametrize(("sets", "has"), [("", {MODE: "1"}), (f"{MODE}=3 {NVLS}=1", {MODE: "3", NVLS: "1"})])
 def test_an_unmodified_script_gets_what_torchrun_gives(launch, sets, has):
-    job = launch(f"tell('has', nccl={NCCL})", head=SCRIPT, nproc=2, prefix=WITH_GPUS, env={"USER_SETS": sets})
+    job = launch(f"emit('has', nccl={NCCL})", head=SCRIPT, nproc=2, prefix=WITH_GPUS, env={"USER_SETS": sets})
     assert job.wait_end() == 0
     assert [each.more["nccl"] for each in job.events("has")] == [has, has]
     assert job.log("environment") == []

@@ -10,13 +10,13 @@ kept = []
 
 @perdure.resilient
 def train(round):
-    tell("entered", round)
+    emit("entered", round)
     device = torch.device("cuda", round.local_rank)
     if OPTION != "no set_device":
         torch.cuda.set_device(device)
     with round.section("setup"):
         if OPTION == "connecting" and (round.index, round.rank) == (0, 1):
-            wait_said("fail", round)
+            wait_flag("fail", round)
             raise ValueError("boom")
         dist.init_process_group("nccl", device_id=device)
     one = torch.ones(1, device=device)
@@ -24,15 +24,15 @@ def train(round):
         kept.append(torch.cuda.CUDAGraph())
         with torch.cuda.graph(kept[-1]):
             dist.all_reduce(torch.ones(1, device=device))
-    tell("connected", round)
+    emit("connected", round)
     for step in range(1, 100_000):
         with round.section("step"):
-            if (round.index, round.rank) == (0, 1) and is_said("fail"):
+            if (round.index, round.rank) == (0, 1) and has_flag("fail"):
                 if OPTION == "sticky":
                     torch._assert_async(torch.zeros(1, device=device))
                     one.item()
                 raise ValueError("boom")
-            flag = one * is_said("release")
+            flag = one * has_flag("release")
             dist.all_reduce(flag)
             if flag.item():
                 return
@@ -59,7 +59,7 @@ def train(launch, machine):
 def recover(job):
     """Make rank 1 fail. Returns the ranks of the next round, and those of the first whose processes are in it."""
     before = job.wait_round(0)
-    job.say("fail")
+    job.set_flag("fail")
     after = job.wait_round(1, "connected", deadline_s=60)
     assert job.finish() == 0
     job.assert_rounds(2)

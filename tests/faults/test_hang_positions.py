@@ -33,7 +33,7 @@ def release(job: Job, way: str, who: Event) -> None:
         case "is_stopped":
             os.kill(who.pid, signal.SIGCONT)
         case "waits_for_a_worker":
-            job.say("worker-seen")
+            job.set_flag("worker-seen")
         case "is_in_an_except_block":
             (job.folder / "release-except").write_bytes(b"x")
         case "saves":

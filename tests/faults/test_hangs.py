@@ -12,7 +12,7 @@ import ctypes
 def lock(library):
     mutex = ctypes.create_string_buffer(64)
     library.pthread_mutex_lock(mutex)
-    tell("locked")
+    emit("locked")
     library.pthread_mutex_lock(mutex)  # for ever, and no signal ends it
 """
 
@@ -83,8 +83,8 @@ def test_a_pause_suspends_hang_detection_until_it_expires(launch: Callable[..., 
                 if step == 5:
                     with round.pause(max=20):
                         time.sleep(2.5)
-                    tell("back", round)
-                    wait_said("seen", round)
+                    emit("back", round)
+                    wait_flag("seen", round)
                 if step == 6:
                     with round.pause(max=0.5):
                         time.sleep(1000)
@@ -96,7 +96,7 @@ def test_a_pause_suspends_hang_detection_until_it_expires(launch: Callable[..., 
     before = job.wait_round(0)
     job.wait_event("back", round=0)
     assert job.log("fault") == []
-    job.say("seen")
+    job.set_flag("seen")
     after = job.wait_round(1)
     assert job.survivors(before, after) == 3
     assert job.finish() == 0
@@ -109,7 +109,7 @@ def test_a_python_livelock_is_recovered_in_process(launch: Callable[..., Job]) -
         """
         def fault(round, step):
             if (round.index, round.rank, step) == (0, 1, 5):
-                tell("fault", round)
+                emit("fault", round)
                 while True:
                     pass
         run(fault)
@@ -189,7 +189,7 @@ run(fault)
 IN_A_COLLECTIVE = """
 def fault(round, step):
     if (round.index, round.rank, step) == (0, 1, 5):
-        tell("fault", round)
+        emit("fault", round)
         hang()
 run(fault, gloo=True)
 """
@@ -232,10 +232,10 @@ def test_a_swallowed_interrupt_is_logged_and_repeated(launch: Callable[..., Job]
             if round.index > 0 or step != 5:
                 return
             if round.rank == 2:
-                say("stubborn")
+                set_flag("stubborn")
                 stubborn()
             elif round.rank == 0:
-                wait_said("stubborn", round)
+                wait_flag("stubborn", round)
                 raise ValueError("boom")
         run(fault)
         """,
@@ -258,7 +258,7 @@ def test_a_rank_that_never_reaches_the_restart_barrier_is_killed(launch: Callabl
             if round.index > 0 or step < 5:
                 return
             if round.rank == 2:
-                say("stubborn")
+                set_flag("stubborn")
                 while True:
                     try:
                         while True:
@@ -267,7 +267,7 @@ def test_a_rank_that_never_reaches_the_restart_barrier_is_killed(launch: Callabl
                     except BaseException:
                         pass
             elif round.rank == 0:
-                wait_said("stubborn", round)
+                wait_flag("stubborn", round)
                 raise ValueError("boom")
         run(fault)
         """,

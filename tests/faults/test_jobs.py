@@ -15,8 +15,8 @@ import gc
 def fault(round, step):
     if step == 3 and round.index in (5, ROUNDS):
         gc.collect()
-        tell("here", round)
-        wait_said(f"measured-{round.index}", round)
+        emit("here", round)
+        wait_flag(f"measured-{round.index}", round)
     if step == 4 and round.index < ROUNDS and round.rank == round.index % round.world_size:
         FAULT
 """
@@ -41,7 +41,7 @@ def measure(job: Job, index: int, processes: int) -> dict[str, Usage]:
         return looks[-1] if same else None
 
     found = job.wait_for(settled, f"{processes} processes below the agent that open and close nothing")
-    job.say(f"measured-{index}")
+    job.set_flag(f"measured-{index}")
     return found
 
 
@@ -93,25 +93,25 @@ def test_two_resilient_functions_in_one_script(launch: Callable[..., Job]) -> No
                 os.kill(os.getpid(), signal.SIGKILL)
         @perdure.resilient
         def train(round, name, fault):
-            tell("entered", round)
+            emit("entered", round)
             meet(round)
             for step in range(1, 100_000):
                 round.ping(round.index * 100_000 + step)
                 fault(round, step)
                 time.sleep(0.004)
-                if is_said(name):
+                if has_flag(name):
                     return name
         for name, fault in (("first", first), ("second", second)):
-            tell("result", value=str(train(name, fault)))
+            emit("result", value=str(train(name, fault)))
         """,
     )
     start, again = job.wait_round(0), job.wait_round(1)
     assert job.survivors(start, again) == 3
-    job.say("first")
+    job.set_flag("first")
     second = job.wait_round(2)
     third = job.wait_round(3)
     assert job.survivors(second, third, dead={0}) == 2
-    job.say("second")
+    job.set_flag("second")
     assert job.wait_end() == 0
     job.assert_rounds(4)
     values = [each.more["value"] for each in job.events("result")]
@@ -122,8 +122,8 @@ def test_an_unused_hot_spare_exits_with_0(launch: Callable[..., Job]) -> None:
     job = launch(
         """
         import atexit
-        tell("started")
-        atexit.register(tell, "bye")
+        emit("started")
+        atexit.register(emit, "bye")
         run()
         """,
         nproc=4,
@@ -142,18 +142,18 @@ def test_two_jobs_on_one_host_do_not_see_each_other(launch: Callable[..., Job]) 
     source = """
         def fault(round, step):
             if (round.index, round.rank, step) == (0, 1, 5):
-                wait_said("both", round)
+                wait_flag("both", round)
                 raise ValueError("boom")
         run(fault)
         """
     one, other = launch(source, nproc=2), launch(source, nproc=2)
     before = [job.wait_round(0) for job in (one, other)]
-    one.say("both")
+    one.set_flag("both")
     assert one.survivors(before[0], one.wait_round(1)) == 2
     one.kill(one.wait_round(1)[0])
     assert one.survivors(one.wait_round(1), one.wait_round(2), dead={0}) == 1
     other.assert_rounds(1)
-    other.say("both")
+    other.set_flag("both")
     assert other.survivors(before[1], other.wait_round(1)) == 2
     assert one.finish() == 0
     other.assert_rounds(2)

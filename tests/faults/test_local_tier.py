@@ -181,7 +181,7 @@ def test_resume_uses_the_newer_local_step_and_replicas_of_damaged_shards(
     seats = job.wait_round(0)
     wait_committed(job, DURABLE_EVERY)
     wait_replicated(job, FIRST, 2)
-    job.say("go-0")
+    job.set_flag("go-0")
     seats = after(job, seats, 1)
     assert_resumed(job, 1, FIRST)
     assert job.log("bad_save") == []
@@ -192,7 +192,7 @@ def test_resume_uses_the_newer_local_step_and_replicas_of_damaged_shards(
             wait_committed(job, step)
         for node in nodes:
             damage(local_folder(tmp_path, f"n{node}", step) / name)
-        job.say(f"go-{index}")
+        job.set_flag(f"go-{index}")
         seats = after(job, seats, index + 1)
         assert_resumed(job, index + 1, step)
         for node in nodes:
@@ -228,7 +228,7 @@ def test_with_replicas_a_lost_node_loses_no_checkpoint(launch: Callable[..., Job
     assert len(list(local_folder(tmp_path, "n1", FIRST + 5).glob("*.shard"))) == 2
 
     wait_replicated(job, FIRST + 10, 2)
-    job.say("go-2")
+    job.set_flag("go-2")
     after(job, third, 3)
     assert_resumed(job, 3, FIRST + 10)
     wait_replicated(job, FIRST + 15, 2)
@@ -262,7 +262,7 @@ def test_a_smaller_world_resumes_from_the_shards_of_a_larger_one(launch: Callabl
     assert sorted(second) == [0, 1]
     assert_resumed(job, 1, FIRST)
     wait_replicated(job, FIRST + 5, 2)
-    job.say("go-1")
+    job.set_flag("go-1")
     after(job, second, 2)
     assert_resumed(job, 2, FIRST + 5)
     assert job.finish() == 0
@@ -277,7 +277,7 @@ def test_atomic_shards_are_restored_from_the_own_node_only(launch: Callable[...,
     wait_replicated(job, FIRST)
     wait_committed(job, DURABLE_EVERY)
     shutil.rmtree(tmp_path / "saves")
-    job.say("go-0")
+    job.set_flag("go-0")
     after(job, first, 1)
     assert_resumed(job, 1, FIRST)
     for node, rank in (("n0", 0), ("n1", 1)):
@@ -286,7 +286,7 @@ def test_atomic_shards_are_restored_from_the_own_node_only(launch: Callable[...,
     wait_replicated(job, FIRST + 5)
     wait_steps(job, tmp_path, "n0", [FIRST, FIRST + 5])
     shutil.rmtree(tmp_path / "local" / "n0")
-    job.say("go-1")
+    job.set_flag("go-1")
     job.wait_log("bad_save", f"step {FIRST + 5} (round 1), local tier: shard 0 on n0 is bad")
     assert job.wait_end() == 95
     assert [each.round for each in job.events("resumed", rank=0)] == [0, 1]
@@ -321,7 +321,7 @@ def test_checkpoints_that_repeatedly_crash_training_are_quarantined_by_tier(
     first = job.wait_round(0)
     wait_committed(job, DURABLE_EVERY)
     wait_replicated(job, FIRST)
-    job.say("go-0")
+    job.set_flag("go-0")
     if always:
         assert job.wait_end() == 95, job.reason()
         assert (
@@ -345,10 +345,10 @@ def test_checkpoints_that_repeatedly_crash_training_are_quarantined_by_tier(
 GOES_ON = f"""
 import time
 from saving_kit import train_and_save
-from trainer_kit import is_said
+from trainer_kit import has_flag
 
 def fault(round, step):
-    while round.index == 0 and step > ({FIRST} if is_said("go-0") else {LOCAL_EVERY}):
+    while round.index == 0 and step > ({FIRST} if has_flag("go-0") else {LOCAL_EVERY}):
         round.ping(step)
         time.sleep(0.005)
 
@@ -377,7 +377,7 @@ def test_stalled_replication_keeps_the_last_replicated_checkpoint(launch: Callab
     depots = pids(job, "depot")
     for depot in depots:
         freeze(depot)
-    job.say("go-0")
+    job.set_flag("go-0")
     wait_replicated(job, FIRST)
     lose_node(job, "n1")
     job.wait_round(1)  # until then, the lost node's daemon could still serve a shard
@@ -412,7 +412,7 @@ def test_the_local_tier_alone_survives_many_checkpoints_a_fault_and_a_new_job(
     assert max(counts) <= 20, f"two are complete, two are written; deleting is behind, and keeps up: {counts}"
     wait_replicated(job, MANY_STEPS, 2)
     job.wait_for(lambda: all(len(names_of(tmp_path, node)) == 2 for node in job.nodes), "two saves on each node")
-    job.say("go-0")
+    job.set_flag("go-0")
     after(job, first, 1)
     assert_resumed(job, 1, MANY_STEPS)
     assert job.finish() == 0

@@ -15,7 +15,7 @@ import ctypes, torch, torch.distributed as dist
 LONG_S = 6  # longer than hard_timeout
 
 def connect(round):
-    tell("entered", round)
+    emit("entered", round)
     dist.init_process_group("gloo")
 """
 
@@ -48,7 +48,7 @@ def test_a_function_that_never_pings_outlasts_the_setup_timeout_and_its_hang_is_
     source = """
     @perdure.resilient
     def train(round):
-        tell("entered", round)
+        emit("entered", round)
         if round.index == 0:
             time.sleep(1000)
         end = time.monotonic() + 5
@@ -101,14 +101,14 @@ def train(round):
     dist.barrier()
     if round.rank == 0:
         with round.pause(max=600):
-            wait_said("controller is dead")
+            wait_flag("controller is dead")
             time.sleep(LONG_S)
-            tell("halfway", round)
-            wait_said("controller is back")
+            emit("halfway", round)
+            wait_flag("controller is back")
             time.sleep(LONG_S)
     else:
         round.ping(0)
-        tell("waiting", round)
+        emit("waiting", round)
     dist.barrier()
 train()
 """
@@ -117,11 +117,11 @@ train()
     assert job.controller is not None
     job.controller.kill()
     job.controller.wait()
-    job.say("controller is dead")
+    job.set_flag("controller is dead")
     job.wait_event("halfway")
     job.start_controller()
     job.wait_log("controller_back")
-    job.say("controller is back")
+    job.set_flag("controller is back")
     assert_healthy(job)
 
 
@@ -140,7 +140,7 @@ def train(round):
     if (round.index, round.rank) == (1, 0):
         with round.pause(max=600):
             time.sleep(LONG_S)
-        tell("evaluated", round)
+        emit("evaluated", round)
         time.sleep(1000)
     if (round.index, round.rank) == (2, 0):
         with round.pause(max=1):
@@ -188,7 +188,7 @@ train()
 CLIENT = """
 from perdure.worker_runtime.trainers.nvrx import RankMonitorClient
 client = RankMonitorClient()
-tell("entered")
+emit("entered")
 """
 
 

@@ -13,17 +13,17 @@ def fault(round, step):
     if round.index > 0 or step < 5:
         return
     if round.rank == 1:
-        wait_said("waiting", round)
+        wait_flag("waiting", round)
         raise ValueError("first")
     if round.rank == 2:
         try:
-            say("waiting")
+            set_flag("waiting")
             while True:
                 round.ping(6)
                 time.sleep(0.002)
         finally:
-            tell("unwinding", round)
-            wait_said("unwound")
+            emit("unwinding", round)
+            wait_flag("unwound")
 """
 
 
@@ -48,7 +48,7 @@ def test_a_rank_is_killed_at_the_restart_barrier_while_others_abort(launch: Call
     job.wait_event("unwinding", rank=2)
     job.kill(before[1])
     job.wait_log("slot_gone", "SIGKILL")
-    job.say("unwound")
+    job.set_flag("unwound")
     after = job.wait_round(1)
     assert job.survivors(before, after, dead={1}) == 2
     assert job.finish() == 0
@@ -58,9 +58,9 @@ def test_a_rank_is_killed_at_the_restart_barrier_while_others_abort(launch: Call
 def test_a_rank_is_killed_while_the_replacement_of_another_starts(launch: Callable[..., Job]) -> None:
     """PLANNING: the next round waits for a process that starts, and meanwhile a second rank dies."""
     job = launch("""
-        tell("started", generation=int(os.environ["PERDURE_GENERATION"]))
+        emit("started", generation=int(os.environ["PERDURE_GENERATION"]))
         if os.environ["PERDURE_GENERATION"] != "1":
-            wait_said("go")
+            wait_flag("go")
         run()
         """)
     before = job.wait_round(0)
@@ -68,7 +68,7 @@ def test_a_rank_is_killed_while_the_replacement_of_another_starts(launch: Callab
     job.wait_event("started", slot=before[0].slot, more={"generation": 2})
     job.kill(before[1])
     job.wait_event("started", slot=before[1].slot, more={"generation": 2})
-    job.say("go")
+    job.set_flag("go")
     after = job.wait_round(1)
     assert job.survivors(before, after, dead={0, 1}) == 1
     assert len(after) == 3
@@ -79,9 +79,9 @@ def test_a_rank_is_killed_while_the_replacement_of_another_starts(launch: Callab
 def test_the_replacement_is_killed_while_it_starts(launch: Callable[..., Job]) -> None:
     """PLANNING: the process that the next round waits for dies, too; another one is started."""
     job = launch("""
-        tell("started", generation=int(os.environ["PERDURE_GENERATION"]))
+        emit("started", generation=int(os.environ["PERDURE_GENERATION"]))
         if os.environ["PERDURE_GENERATION"] == "2":
-            wait_said("never")
+            wait_flag("never")
         run()
         """)
     before = job.wait_round(0)
@@ -97,10 +97,10 @@ def test_the_replacement_is_killed_while_it_starts(launch: Callable[..., Job]) -
 FINISH = """
 def leave(round):
     if round.index == 0 and round.rank == 2:
-        tell("last", round)
-        wait_said("never", round)
+        emit("last", round)
+        wait_flag("never", round)
     if round.index == 1:
-        wait_said("seen", round)
+        wait_flag("seen", round)
 run(leave=leave)
 """
 
@@ -109,14 +109,14 @@ def test_a_rank_is_killed_when_the_others_have_returned(launch: Callable[..., Jo
     """The round was not complete, so the ranks that had returned run again."""
     job = launch(FINISH, nproc=3)
     before = job.wait_round(0)
-    job.say("release")
+    job.set_flag("release")
     for rank in (0, 1):
         job.wait_event("returned", round=0, rank=rank)
     job.wait_event("last", round=0)
     job.kill(before[2])
     after = job.wait_round(1)
     assert job.survivors(before, after, dead={2}) == 2
-    job.say("seen")
+    job.set_flag("seen")
     assert job.wait_end() == 0
     job.assert_rounds(2)
     assert len(job.events("left")) == 3
@@ -125,13 +125,13 @@ def test_a_rank_is_killed_when_the_others_have_returned(launch: Callable[..., Jo
 def test_a_rank_that_had_returned_is_killed_while_it_waits_for_the_others(launch: Callable[..., Job]) -> None:
     job = launch(FINISH, nproc=3)
     before = job.wait_round(0)
-    job.say("release")
+    job.set_flag("release")
     job.wait_event("last", round=0)
     job.wait_event("returned", round=0, rank=0)
     job.kill(before[0])
     after = job.wait_round(1)
     assert job.survivors(before, after, dead={0}) == 2
-    job.say("seen")
+    job.set_flag("seen")
     assert job.wait_end() == 0
     job.assert_rounds(2)
     assert len(job.events("left")) == 3
@@ -140,10 +140,10 @@ def test_a_rank_that_had_returned_is_killed_while_it_waits_for_the_others(launch
 def test_a_rank_that_never_returns_restarts_in_process_after_completion_timeout(launch: Callable[..., Job]) -> None:
     job = launch(FINISH, nproc=3, completion_timeout=3, respawn=False)
     before = job.wait_round(0)
-    job.say("release")
+    job.set_flag("release")
     after = job.wait_round(1)
     assert job.survivors(before, after) == 3
-    job.say("seen")
+    job.set_flag("seen")
     assert job.wait_end() == 0
     job.assert_rounds(2)
     story = job.wait_log("recovered")
@@ -177,9 +177,9 @@ def test_rank_0_raises_before_it_connects(launch: Callable[..., Job]) -> None:
     job = launch(
         """
         def enter(round):
-            say(f"entered-{round.rank}")
+            set_flag(f"entered-{round.rank}")
             if round.index == 0 and round.rank == 0:
-                wait_said("entered-1")
+                wait_flag("entered-1")
                 raise OSError("no device")
         run(enter=enter, gloo=True)
         """,
@@ -198,13 +198,13 @@ def test_a_rank_dies_on_its_way_into_the_round(launch: Callable[..., Job]) -> No
     job = launch("""
         def fault(round, step):
             if (round.index, round.rank, step) == (0, 1, 5):
-                say("boom")
+                set_flag("boom")
                 raise ValueError("boom")
         from perdure.worker_runtime.rank import round_run
         prepare = round_run.RoundRun._prepare
         def slow(self, port):
             if self.enter.round == 1 and self.enter.rank == 2:
-                tell("preparing", None)
+                emit("preparing", None)
                 time.sleep(60)
             prepare(self, port)
         round_run.RoundRun._prepare = slow

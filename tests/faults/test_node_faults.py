@@ -125,7 +125,7 @@ def test_the_job_ends_if_its_only_agent_is_killed(launch: Callable[..., Job]) ->
 
 def test_the_job_ends_if_its_only_agent_is_killed_while_forming(launch: Callable[..., Job]) -> None:
     """The controller must not wait for `forming_timeout`, because no other agent can join."""
-    job = launch("tell('started')\ntime.sleep(1000)\n", nproc=1, forming_timeout=3600, startup_timeout=3600)
+    job = launch("emit('started')\ntime.sleep(1000)\n", nproc=1, forming_timeout=3600, startup_timeout=3600)
     job.wait_event("started")
     job.wait_log("agent", "n0 joined")
     lose_agent(job, "n0")
@@ -240,10 +240,10 @@ def compute(round):
     tensor = distribute_tensor(torch.arange(12.0), mesh, [Replicate()]) * 2 + 1
     part = tensor.redistribute(placements=[Shard(0)])
     own = torch.equal(part.to_local(), whole.chunk(round.world_size)[round.rank])
-    tell("computed", round, right=own and torch.equal(part.full_tensor(), whole))
+    emit("computed", round, right=own and torch.equal(part.full_tensor(), whole))
 
 def fault(round, step):
-    if round.index == 1 and round.rank == 0 and is_said("fault"): raise ValueError("so that the new one gets a seat")
+    if round.index == 1 and round.rank == 0 and has_flag("fault"): raise ValueError("so that the new one gets a seat")
 
 run(fault, enter=compute)
 """
@@ -258,7 +258,7 @@ def test_survivors_with_new_ranks_compute_correct_results(launch: Callable[..., 
     assert {rank: each.slot for rank, each in between.items()} == {0: "n2/0", 1: "n1/0"}
     job.start_agent("n3")
     job.wait_for(lambda: "n3/0" in reserves(job), "the process of the new node at the gate", 90.0)
-    job.say("fault")
+    job.set_flag("fault")
     after = job.wait_round(2, "computed")
     assert [after[rank].key for rank in (0, 1)] == [before[rank].key for rank in (2, 1)]
     told = job.events("computed")

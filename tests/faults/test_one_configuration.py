@@ -108,10 +108,10 @@ import msgspec
 @perdure.resilient
 def train(round):
     settings = round._checkpoints._enter.settings
-    tell("has", round, settings=json.loads(msgspec.json.encode(settings)))
+    emit("has", round, settings=json.loads(msgspec.json.encode(settings)))
     print("a line for the logs", file=sys.stderr, flush=True)
     state, step = {"step": 0}, 0
-    while step < 12 or not is_said("release"):
+    while step < 12 or not has_flag("release"):
         step += 1
         round.ping(step)
         if step <= 12:
@@ -188,14 +188,14 @@ def test_a_standalone_controller_overrides_the_settings_of_a_single_agent(
 
 FAILS = """
 import csv
-tell("started", generation=int(os.environ["PERDURE_GENERATION"]), early=EARLY)
+emit("started", generation=int(os.environ["PERDURE_GENERATION"]), early=EARLY)
 @perdure.resilient
 def train(round):
     # No ping: a step that is seen in one round and missed in another would count as progress.
-    tell("entered", round)
+    emit("entered", round)
     if round.rank == 1:
         os.kill(os.getpid(), signal.SIGKILL)
-    wait_said("release")
+    wait_flag("release")
 train()
 """
 
@@ -227,7 +227,7 @@ import torch
 @perdure.resilient
 def train(round):
     step = round.checkpointer.restore({"step": 0}) or 0
-    while not is_said("release"):
+    while not has_flag("release"):
         step += 1
         round.ping(step)
         time.sleep(0.01)
@@ -253,7 +253,7 @@ def test_a_checkpoint_saved_only_by_rank_0_is_logged_and_removed(launch: Callabl
 def test_an_uncreatable_directory_ends_the_job_before_any_rank_runs(launch: Callable[..., Job], tmp_path: Path) -> None:
     """A single-node job ends before any process starts, a multi-node job before any rank enters the function."""
     (tmp_path / "file").write_text("")
-    alone = launch('tell("started")\nrun()', nproc=1, save=str(tmp_path / "file" / "x"))
+    alone = launch('emit("started")\nrun()', nproc=1, save=str(tmp_path / "file" / "x"))
     assert alone.wait_end() == ExitCode.USAGE
     assert alone.events("started") == []
     assert "rule: the directory must be writable: cannot make" in (alone.folder / "n0.output").read_text()

@@ -22,18 +22,18 @@ def install():
 def train(round):
     previous = install() if INSIDE else None
     try:
-        tell("entered", round)
+        emit("entered", round)
         meet(round)
         if round.index == 0:
-            wait_said("never", round) if round.rank else 1 / 0
+            wait_flag("never", round) if round.rank else 1 / 0
         while not heard:
             round.ping(1)
             time.sleep(0.005)
-        tell("heard", round)
+        emit("heard", round)
         if round.rank == 0:
             FIRST
-        wait_said("saved", round)
-        tell("saved", round, signals=len(heard))
+        wait_flag("saved", round)
+        emit("saved", round, signals=len(heard))
     finally:
         if INSIDE:
             signal.signal(signal.SIGTERM, previous)
@@ -53,7 +53,7 @@ def stop_and_outlast_the_grace(launch, *, inside, first="pass"):
     job.wait_round(1, "heard")
     end = time.monotonic() + 1.5
     job.wait_for(lambda: time.monotonic() > end, "three times termination_grace_time")
-    job.say("saved")
+    job.set_flag("saved")
     return job
 
 
@@ -78,12 +78,12 @@ SAVES_SLOWLY = """
 def train(round):
     heard = []
     signal.signal(signal.SIGTERM, lambda *_: heard.append(True))
-    tell("entered", round)
+    emit("entered", round)
     while not heard:
         round.ping(1)
         time.sleep(0.005)
     time.sleep(5)  # stands for a save that outlasts hard_timeout
-    tell("saved", round)
+    emit("saved", round)
 
 train()
 """
@@ -99,7 +99,7 @@ def test_hang_timeouts_do_not_shorten_the_time_to_save(launch):
 
 
 def test_an_unmodified_script_that_dies_of_sigterm_is_not_logged_as_complete(launch):
-    job = launch('tell("entered"); wait_said("never")', head=SCRIPT, nproc=2)
+    job = launch('emit("entered"); wait_flag("never")', head=SCRIPT, nproc=2)
     job.wait_round(0)
     job.wait_log("running")
     job.agents["n0"].send_signal(signal.SIGTERM)

@@ -29,23 +29,23 @@ def train(round):
     start = round.checkpointer.restore(state) or 0
     loader = iter(DataLoader(Data(), num_workers=1, persistent_workers=True))
     next(loader)
-    tell("entered", round, worker=loader._workers[0].pid)
+    emit("entered", round, worker=loader._workers[0].pid)
     for step in range(start + 1, 1_000_000):
         next(loader)
         step_together(round, step)
         round.ping(step)
         if step == 5:
-            tell("steps", round)
+            emit("steps", round)
         if round.checkpointer.due(step):
             round.checkpointer.save(step, state)
-            tell("saved", round, step=step)
+            emit("saved", round, step=step)
         if round.should_stop(step):
             break
-    tell("returned", round, step=step)
+    emit("returned", round, step=step)
     time.sleep(0.005)
 
 train()
-tell("left")
+emit("left")
 """
 """Each rank has a DataLoader worker."""
 
@@ -84,7 +84,7 @@ def test_a_slow_journal_does_not_turn_a_duplicate_signal_into_a_forced_stop(
 ) -> None:
     here = Path(__file__).parent
     job = training(launch, tmp_path, nproc=1, env={"PYTHONPATH": f"{here}/injected:{here}", "FAULTS_ECHO": "1"})
-    job.say("echo")
+    job.set_flag("echo")
     os.kill(job.controller_pid(), signal.SIGTERM)
     assert_saved(job, tmp_path, 143)
     assert (job.folder / "done-echo").exists()

@@ -10,22 +10,22 @@ import pytest
 from .harness import SCRIPT
 
 SOURCE = """
-from perdure.worker_runtime.shared.stderr import say
+from perdure.worker_runtime.shared.stderr import print_line
 
 descriptor = int(os.environ["BAR_FD"])
 if os.environ["PERDURE_ROUND"] == "0":
-    say("no bar yet")
+    print_line("no bar yet")
     os.write(descriptor, b"\\r 10%|#")
-    wait_said("log")
-    say("from the runtime")
-    say("and again")
-    wait_said("redraw")
+    wait_flag("log")
+    print_line("from the runtime")
+    print_line("and again")
+    wait_flag("redraw")
     os.write(descriptor, b"\\r 20%|##")
-    wait_said("fail")
+    wait_flag("fail")
     os._exit(1)
-wait_said("draw")
+wait_flag("draw")
 os.write(descriptor, b"\\r 30%|###")
-wait_said("release")
+wait_flag("release")
 """
 
 
@@ -49,13 +49,13 @@ def test_runtime_controller_and_agent_start_a_new_line_after_a_progress_bar(laun
             job.wait_for(lambda: text in output() or None, repr(text))
 
         wait_output("10%|#")
-        job.say("log")
+        job.set_flag("log")
         wait_output("and again")
-        job.say("redraw")
+        job.set_flag("redraw")
         wait_output("20%|##")
-        job.say("fail")
+        job.set_flag("fail")
         wait_output("RECOVERED")
-        job.say("draw")
+        job.set_flag("draw")
         wait_output("30%|###")
         os.kill(job.controller_pid(), signal.SIGKILL)
         wait_output("perdure agent")

@@ -11,7 +11,7 @@ from .harness import Job
 
 FAILS_WHEN_TOLD = """
 def fault(round, step):
-    if round.rank == 0 and is_said(f"fail-{round.index}"):
+    if round.rank == 0 and has_flag(f"fail-{round.index}"):
         raise RuntimeError("now")
 run(fault)
 """
@@ -37,7 +37,7 @@ def test_restarts_work_through_a_relay_and_after_its_loss(launch: Callable[..., 
     job = launch(FAILS_WHEN_TOLD, nproc=1, nodes=("n0", "n1", "n2"), relay_min_agents=3, respawn=False)
     first = job.wait_round(0)
     wait_group(job, "n2", 2)
-    job.say("fail-0")
+    job.set_flag("fail-0")
     job.survivors(first, job.wait_round(1))
 
     since = stamp(job)
@@ -54,13 +54,13 @@ def test_restarts_work_through_a_relay_and_after_its_loss(launch: Callable[..., 
 
 def test_a_straggler_is_found_by_heartbeats_that_came_through_a_relay(launch: Callable[..., Job]) -> None:
     """Direct heartbeats are sent only every five minutes."""
-    source = "run(lambda round, step: time.sleep(0.3 if round.rank == 0 and is_said('slow') else 0.03))"
+    source = "run(lambda round, step: time.sleep(0.3 if round.rank == 0 and has_flag('slow') else 0.03))"
     knobs = {"heartbeat_interval": 0.4, "heartbeat_timeout": 600, "barrier_timeout": 700, "controller_timeout": 1200}
     job = launch(
         source, nproc=1, nodes=("n0", "n1", "n2"), respawn=False, straggler_detection=True, relay_min_agents=3, **knobs
     )
     wait_group(job, "n2", 2)
-    job.say("slow")
+    job.set_flag("slow")
     job.wait_for(lambda: [line for line in job.log("straggler") if line["rank"] == 0], "rank 0 to be named")
     assert job.finish() == 0
 
@@ -72,10 +72,10 @@ def test_a_frozen_relay_delays_no_restart(launch: Callable[..., Job]) -> None:
     job.wait_for(lambda: reserves(job) == {"n2/0"}, "the relay's rank to be the reserve")
     wait_group(job, "n2", 2)
     freeze(job.agents["n2"].pid)
-    job.say("fail-0")
+    job.set_flag("fail-0")
     job.survivors(first, job.wait_round(1))
     os.kill(job.agents["n2"].pid, signal.SIGCONT)
-    job.say("fail-1")
+    job.set_flag("fail-1")
     job.survivors(first, job.wait_round(2))
     assert job.finish() == 0
     assert job.log("node_lost") == []

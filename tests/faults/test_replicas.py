@@ -17,7 +17,7 @@ def test_a_flipped_bit_is_rolled_back_to_identical_weights(launch: Callable[...,
     job = launch("train(flips=False)\ntrain(flips=True)", head=HEAD, save=str(tmp_path / "save"), **KNOBS)
     for step in (6, 9):
         job.wait_for(lambda step=step: any(line["step"] == step for line in job.log("checkpoint")), f"save {step}")
-    job.say("published")
+    job.set_flag("published")
     assert job.wait_end() == 0
     (told,) = job.log("replicas")
     assert (told["rank"], told["parameter"], told["verdict"]) == (1, "module.1.weight", "transient")

@@ -31,10 +31,10 @@ def test_a_blocked_rank_is_replaced_and_the_job_falls_back_if_that_repeats(launc
     source = """
 def fault(round, step):
     if round.index < 3 and round.rank == 0:
-        say(f"blocked-{round.index}")
+        set_flag(f"blocked-{round.index}")
         block()
     if round.index < 3 and round.rank == 1:
-        wait_said(f"blocked-{round.index}", round)
+        wait_flag(f"blocked-{round.index}", round)
         raise ValueError("boom")
 run(fault)
 """
@@ -56,25 +56,25 @@ import ctypes
 
 def slow():
     mask = signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
-    say(f"slow-{os.environ['RANK']}")
-    wait_said("raised")
+    set_flag(f"slow-{os.environ['RANK']}")
+    wait_flag("raised")
     ctypes.CDLL(None).sleep(3)
     signal.pthread_sigmask(signal.SIG_SETMASK, mask)
 
 @perdure.resilient(finalize=[lambda: os.environ["RANK"] == "3" and slow()])
 def train(round):
-    tell("entered", round)
+    emit("entered", round)
     meet(round)
     if round.index > 0:
-        return wait_said("release", round)
+        return wait_flag("release", round)
     if round.rank == 3:
         for rank in range(3):
-            wait_said(f"slow-{rank}", round)
-        say("raised")
+            wait_flag(f"slow-{rank}", round)
+        set_flag("raised")
         raise ValueError("boom")
     with (round.atomic, lambda: round.section("setup"), lambda: round.pause(max=60))[round.rank]():
         slow()
-    wait_said("never", round)
+    wait_flag("never", round)
 train()
 """
     job = launch(source, nproc=4, recovery_timeout=1)
@@ -93,11 +93,11 @@ def check():
 
 @perdure.resilient(health_check=[check])
 def train(round):
-    tell("entered", round)
+    emit("entered", round)
     meet(round)
     if (round.index, round.rank) == (0, 0):
         raise ValueError("boom")
-    wait_said("release", round)
+    wait_flag("release", round)
 train()
 """
     job = launch(DEAF + source, nproc=2, recovery_timeout=1)

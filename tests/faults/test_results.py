@@ -76,13 +76,13 @@ def test_a_differing_learning_rate_and_repeated_samples_are_detected(
                 round.validate("lr", 0.2 if (round.rank, step) == (1, 4) else 0.1, same=True)
             if step == 3:
                 round.checkpointer.save(step, state)
-                wait_said("published")
+                wait_flag("published")
 
     train()
     """
     job = launch(source, nproc=2, respawn=False, save=str(tmp_path / "save"))
     job.wait_log("checkpoint")
-    job.say("published")
+    job.set_flag("published")
     assert job.wait_end() == 97
     assert job.wait_log("fault", "step 4 has lr 0.2 here, but lr 0.1 on 1 rank")["rank"] == 1
     assert "is repeated after the restore" in job.reason()

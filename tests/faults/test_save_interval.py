@@ -11,7 +11,7 @@ SOURCE = """
 from saving_kit import train_and_save
 
 def fault(round, step):
-    if round.index == 0 and is_said("fault"):
+    if round.index == 0 and has_flag("fault"):
         raise ValueError("on purpose")
 
 train_and_save(fault, due=True)
@@ -32,7 +32,7 @@ def test_ranks_save_the_same_steps_at_growing_intervals(launch: Callable[..., Jo
     knobs = {"save": tmp_path / "saves", "save_interval": "auto", "most_recent_k": 3, "respawn": False}
     job = launch(SOURCE, nproc=2, env=QUIET, **knobs)
     wait_saved(job, 0, 4)
-    job.say("fault")
+    job.set_flag("fault")
     wait_saved(job, 1, 2)
     assert job.finish() == 0
     for round in (0, 1):

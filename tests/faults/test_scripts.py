@@ -14,11 +14,11 @@ from .harness import SCRIPT, Job
 from .processes import command_of, processes_with
 
 TRAIN = """
-tell("entered")
+emit("entered")
 meet()
-while not is_said("release"):
+while not has_flag("release"):
     time.sleep(0.002)
-tell("returned")
+emit("returned")
 """
 
 
@@ -50,10 +50,10 @@ def test_ddp_over_gloo_reconnects_after_each_restart_with_torch_preloaded(launch
         model = DistributedDataParallel(torch.nn.Linear(2, 1))
         model(torch.ones(1, 2)).sum().backward()
         forked = any(name.endswith("fork_child") for name in sys.modules)
-        tell("entered", forked=forked, threads=os.environ["OMP_NUM_THREADS"])
+        emit("entered", forked=forked, threads=os.environ["OMP_NUM_THREADS"])
         done = torch.zeros(1)
         while not done:
-            done = torch.tensor(float(is_said("release")))
+            done = torch.tensor(float(has_flag("release")))
             dist.all_reduce(done)
             time.sleep(0.02)
         dist.destroy_process_group()
@@ -77,7 +77,7 @@ def test_a_script_keeps_its_one_thread_when_it_gets_a_resilient_function(launch:
         f"""
         @perdure.resilient
         def train(round):
-            tell("has", round, values=[os.environ.get(name) for name in {names}])
+            emit("has", round, values=[os.environ.get(name) for name in {names}])
 
         train()
         """,
@@ -107,18 +107,18 @@ def test_section_timeouts_apply_to_a_script_with_the_nvrx_client(launch: Callabl
 
         client = RankMonitorClient()
         client.init_workload_monitoring()
-        tell("entered", limits=str(client.section_timeouts.section))
+        emit("entered", limits=str(client.section_timeouts.section))
         for step in range(5):
             client.start_section("step")
             if RANK == 1 and RESTART == 0 and step == 3:
                 time.sleep(1000)
             client.end_section("step")
-        while not is_said("release"):
+        while not has_flag("release"):
             client.start_section("step")
             time.sleep(0.01)
             client.end_section("step")
         client.shutdown_workload_monitoring()
-        tell("returned")
+        emit("returned")
         """,
         head=SCRIPT,
         nproc=2,
@@ -141,11 +141,11 @@ def test_a_finished_rank_waits_for_the_others_and_restarts_with_them(launch: Cal
     """As under torchrun, the remaining ranks have no timeout, and a failure of one restarts all."""
     job = launch(
         """
-        tell("entered")
+        emit("entered")
         meet()
         if RANK == 0:
             sys.exit()
-        wait_said("fail")
+        wait_flag("fail")
         if RESTART == 0:
             raise ValueError("too late")
         """,
@@ -155,7 +155,7 @@ def test_a_finished_rank_waits_for_the_others_and_restarts_with_them(launch: Cal
     )
     job.wait_round(0)
     job.wait_log("running")
-    job.say("fail")
+    job.set_flag("fail")
     job.wait_round(1)
     assert job.wait_end() == 0
     assert "ValueError: too late" in job.wait_log("fault")["text"]
@@ -181,12 +181,12 @@ def test_sigterm_reaches_the_scripts_own_handler(launch: Callable[..., Job]) -> 
     job = launch(
         """
         def leave(number, frame):
-            tell("saved")
+            emit("saved")
             sys.exit(75 if RANK else 0)
 
         signal.signal(signal.SIGTERM, leave)
-        tell("entered")
-        wait_said("never")
+        emit("entered")
+        wait_flag("never")
         """,
         head=SCRIPT,
         nproc=2,
@@ -206,13 +206,13 @@ def test_a_hang_in_a_client_section_restarts_all_ranks(launch: Callable[..., Job
 
         client = RankMonitorClient()
         client.init_workload_monitoring()
-        tell("entered")
+        emit("entered")
         meet()
         client.start_section("step")
         if (RESTART, RANK) == (0, 1):
-            wait_said("never")
+            wait_flag("never")
         client.end_section("step")
-        wait_said("release")
+        wait_flag("release")
         """,
         head=SCRIPT,
         nproc=2,
@@ -238,8 +238,8 @@ def test_a_controller_crash_does_not_affect_a_script(launch: Callable[..., Job])
 def test_silence_is_a_hang_if_output_timeout_is_set(launch: Callable[..., Job]) -> None:
     job = launch(
         """
-        tell("entered")
-        while not is_said("release"):
+        emit("entered")
+        while not has_flag("release"):
             if RESTART and RANK:
                 print("going on", flush=True)
             time.sleep(0.01)
@@ -256,8 +256,8 @@ def test_silence_is_a_hang_if_output_timeout_is_set(launch: Callable[..., Job]) 
 
 def test_a_suspension_does_not_count_towards_output_timeout(launch: Callable[..., Job]) -> None:
     source = """
-        tell("entered")
-        while not is_said("release"):
+        emit("entered")
+        while not has_flag("release"):
             print("going on", flush=True)
             time.sleep(0.05)
         """
@@ -309,8 +309,8 @@ def test_two_nodes_have_torchruns_environment(launch: Callable[..., Job]) -> Non
     names = ("LOCAL_RANK", "LOCAL_WORLD_SIZE", "GROUP_RANK", "GROUP_WORLD_SIZE", "ROLE_RANK", "MASTER_PORT")
     job = launch(
         f"""
-        tell("entered", place=[int(os.environ[name]) for name in {names}])
-        wait_said("release")
+        emit("entered", place=[int(os.environ[name]) for name in {names}])
+        wait_flag("release")
         """,
         head=SCRIPT,
         nproc=2,

@@ -33,7 +33,7 @@ WIDTH = int(os.environ.get("WIDTH", "4"))
 
 @perdure.resilient
 def train(round):
-    tell("entered", round)
+    emit("entered", round)
     rank = round.rank
     state = {
         "w": torch.zeros(WIDTH),
@@ -49,7 +49,7 @@ def train(round):
     cursor = state["parts"][0]["cursor"]
     start = round.checkpointer.restore(state) or 0
     if start:
-        tell("resumed", round, step=start, offset=state["loader"]["offset"], rng=int(state["rng"][0]),
+        emit("resumed", round, step=start, offset=state["loader"]["offset"], rng=int(state["rng"][0]),
              numpy=int(state["numpy"][1][0]), best=state["meter"].best, lr=state["args"].lr,
              mode=state["mode"] is Mode.FAST, given=cursor.given, big=float(state["big"][-1]))
     state["numpy"] = np.random.RandomState(100 + rank).get_state()
@@ -67,7 +67,7 @@ def train(round):
         while not (folder / f"iter_{step:07d}").exists() and time.monotonic() < end:
             time.sleep(0.01)
     heavy = {"torch.distributed.tensor", "torch.distributed.checkpoint"}
-    tell("done", round, loaded=sorted(heavy.intersection(sys.modules)))
+    emit("done", round, loaded=sorted(heavy.intersection(sys.modules)))
 
 train()
 """

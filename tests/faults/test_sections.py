@@ -27,7 +27,7 @@ def test_long_work_in_or_between_sections_is_not_a_hang(launch: Callable[..., Jo
                 spin(2.5)
             ctypes.CDLL(None).usleep(2_500_000)
             spin(2.5)
-            tell("done", round)
+            emit("done", round)
         run(fault)
         """,
         nproc=2,

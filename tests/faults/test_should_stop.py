@@ -20,20 +20,20 @@ from trainer_kit import step_together
 
 @perdure.resilient
 def train(round):
-    tell("entered", round)
+    emit("entered", round)
     step = 0
     while not round.should_stop(step):
         step += 1
         step_together(round, step)
         round.ping(step)
         if step == 5:
-            tell("steps", round)
+            emit("steps", round)
         %s
     with round.atomic():
-        tell("returned", round, step=step)
+        emit("returned", round, step=step)
 
 train()
-tell("left")
+emit("left")
 """
 
 
@@ -66,7 +66,7 @@ RANDOM = random.Random(20261130)
 @pytest.mark.parametrize("after", sorted(RANDOM.randint(6, 900) for _ in range(6)))
 def test_all_ranks_leave_after_the_same_step(launch: Callable[..., Job], after: int) -> None:
     """The agent gets SIGTERM when rank 1 reaches step `after`. The ranks run a few hundred steps per second."""
-    job = stepping(launch, f"if step == {after} and round.rank == 1: tell('now', round)")
+    job = stepping(launch, f"if step == {after} and round.rank == 1: emit('now', round)")
     job.wait_event("now")
     job.agents["n0"].send_signal(signal.SIGTERM)
     assert_left_together(job, 3, 143)
@@ -97,20 +97,20 @@ def test_sigterm_to_every_process_is_one_stop_request(launch: Callable[..., Job]
 
 def test_a_slow_rank_is_waited_for(launch: Callable[..., Job]) -> None:
     """One rank is in a long step, and the others wait for it in a collective."""
-    slow = "if round.rank == 2 and step == 20: tell('slow', round); wait_said('faster', round)"
+    slow = "if round.rank == 2 and step == 20: emit('slow', round); wait_flag('faster', round)"
     job = stepping(launch, slow, preempt_time=80)
     job.wait_event("slow")
     job.wait_for(lambda: (job.folder / "steps-0").read_bytes().count(21) == 2, "the others to be in step 21")
     job.agents["n0"].send_signal(signal.SIGTERM)
     job.wait_log("stop_step")
     assert job.events("returned") == []
-    job.say("faster")
+    job.set_flag("faster")
     assert_left_together(job, 3, 143)
     assert {each.more["step"] for each in job.events("returned")} == {21}
 
 
 def test_a_rank_that_misses_preempt_time_is_terminated(launch: Callable[..., Job]) -> None:
-    slow = "if round.rank == 2 and step == 20: tell('slow', round); wait_said('never', round)"
+    slow = "if round.rank == 2 and step == 20: emit('slow', round); wait_flag('never', round)"
     job = stepping(launch, slow, preempt_time=1)
     job.wait_event("slow")
     job.agents["n0"].send_signal(signal.SIGTERM)
@@ -120,7 +120,7 @@ def test_a_rank_that_misses_preempt_time_is_terminated(launch: Callable[..., Job
 
 
 def test_a_second_signal_ends_the_job_at_once(launch: Callable[..., Job]) -> None:
-    slow = "if round.rank == 2 and step == 20: tell('slow', round); wait_said('never', round)"
+    slow = "if round.rank == 2 and step == 20: emit('slow', round); wait_flag('never', round)"
     job = stepping(launch, slow, preempt_time=80)
     job.wait_event("slow")
     job.agents["n0"].send_signal(signal.SIGTERM)
@@ -130,7 +130,7 @@ def test_a_second_signal_ends_the_job_at_once(launch: Callable[..., Job]) -> Non
 
 
 def test_a_death_during_the_stop_ends_the_job_at_once(launch: Callable[..., Job]) -> None:
-    slow = "if round.rank == 2 and step == 20: tell('slow', round); wait_said('never', round)"
+    slow = "if round.rank == 2 and step == 20: emit('slow', round); wait_flag('never', round)"
     job = stepping(launch, slow, preempt_time=80)
     before = job.rounds()[0]
     job.wait_event("slow")
@@ -142,14 +142,14 @@ def test_a_death_during_the_stop_ends_the_job_at_once(launch: Callable[..., Job]
 
 
 def test_a_new_controller_completes_a_stop_in_progress(launch: Callable[..., Job]) -> None:
-    slow = "if round.rank == 2 and step == 20: tell('slow', round); wait_said('faster', round)"
+    slow = "if round.rank == 2 and step == 20: emit('slow', round); wait_flag('faster', round)"
     job = stepping(launch, slow, nodes=("n0", "n1"), nproc=2, preempt_time=80)
     job.wait_event("slow")
     job.agents["n1"].send_signal(signal.SIGTERM)
     job.wait_log("stopping")
     kill_controller(job)
     replace_controller(job)
-    job.say("faster")
+    job.set_flag("faster")
     assert_left_together(job, 4, 143)
 
 

@@ -12,7 +12,7 @@ from collections.abc import Callable
 import pytest
 
 import perdure
-from perdure.protocol.host.signals import ECHO_S
+from perdure.protocol.host.signals import REPEAT_WINDOW_S
 from perdure.worker_runtime.agent import controller_keeper
 
 from .cluster import STARTED, started, wait_phase
@@ -40,8 +40,8 @@ def assert_quiet(job: Job) -> None:
 
 
 def insist(job: Job, number: signal.Signals) -> None:
-    """Signal the agent again after ECHO_S, because an earlier repeat would be ignored as a duplicate."""
-    later = time.monotonic() + ECHO_S
+    """Signal the agent again after REPEAT_WINDOW_S, because an earlier repeat would be ignored as a duplicate."""
+    later = time.monotonic() + REPEAT_WINDOW_S
     job.wait_for(lambda: time.monotonic() > later, "the end of the first signal's echo")
     job.agents["n0"].send_signal(number)
 
@@ -59,7 +59,7 @@ def before_our_code(job: Job) -> bool:
 
 
 def test_a_starting_controller_defers_ctrl_c_until_it_can_handle_it(capfd: pytest.CaptureFixture[str]) -> None:
-    early = "import os; os.kill(os.getpid(), 2); from perdure.bin.early_signals import end_at_once; end_at_once()"
+    early = "import os; os.kill(os.getpid(), 2); from perdure.bin.early_signals import exit_on_signal; exit_on_signal()"
     _, status = os.waitpid(controller_keeper._start([sys.executable, "-P", "-c", early]), 0)
     assert os.waitstatus_to_exitcode(status) == CODES[signal.SIGINT]
     assert capfd.readouterr().err == ""
@@ -93,8 +93,8 @@ def test_a_signal_during_a_restart(launch: Callable[..., Job], number: signal.Si
         def fault(round, step):
             if round.index == 0 and round.rank == 2:
                 with round.atomic():
-                    tell("slow", round)
-                    wait_said("never", round)
+                    emit("slow", round)
+                    wait_flag("never", round)
         run(fault)
         """)
     before = job.wait_round(0)
@@ -149,8 +149,8 @@ def test_a_second_signal_forces_the_end(launch: Callable[..., Job], number: sign
         signal.signal(signal.SIGTERM, signal.SIG_IGN)
         def fault(round, step):
             with round.atomic():
-                tell("slow", round)
-                wait_said("never", round)
+                emit("slow", round)
+                wait_flag("never", round)
         run(fault)
         """,
         nproc=2,
@@ -207,7 +207,7 @@ def test_hangup_is_ignored_under_nohup(launch: Callable[..., Job]) -> None:
 
 
 def test_a_signal_while_ranks_are_starting(launch: Callable[..., Job]) -> None:
-    job = launch(STARTED + "wait_said('never')\n", nproc=2)
+    job = launch(STARTED + "wait_flag('never')\n", nproc=2)
     started(job, "n0/0")
     started(job, "n0/1")
     job.agents["n0"].send_signal(signal.SIGTERM)
@@ -236,7 +236,7 @@ def test_an_agent_as_pid_1_reaps_orphans_and_handles_signals(
         def enter(round):
             for _ in range(5):
                 subprocess.run(["sh", "-c", "true & true & exit"], check=True)
-            tell("spread", round)
+            emit("spread", round)
         run(enter=enter)
         """,
         prefix=PID_1,
@@ -250,7 +250,7 @@ def test_an_agent_as_pid_1_reaps_orphans_and_handles_signals(
 
 
 def test_an_agent_as_pid_1_recovers_from_a_killed_rank(launch: Callable[..., Job], needs_unshare: None) -> None:
-    job = launch("tell('outer')\nrun()\n", prefix=PID_1)
+    job = launch("emit('outer')\nrun()\n", prefix=PID_1)
     before = job.wait_round(0)
     agent = inner_child(job)
     victim = next(pid for pid in below(agent) if inner_pid(pid) == before[1].pid)
@@ -312,7 +312,7 @@ def test_a_signal_to_one_job_does_not_affect_another(launch: Callable[..., Job])
 
 def test_a_rerun_in_the_same_run_directory_is_a_new_attempt(launch: Callable[..., Job]) -> None:
     """The second run is attempt 2 and has its own journal."""
-    job = launch("def enter(round):\n    tell('attempt', round)\nrun(enter=enter)\n", nproc=2)
+    job = launch("def enter(round):\n    emit('attempt', round)\nrun(enter=enter)\n", nproc=2)
     job.wait_round(0)
     assert job.finish() == 0
     (job.folder / "said-release").unlink()

@@ -23,7 +23,7 @@ def test_a_process_that_hangs_at_startup_is_killed_and_respawned(launch: Callabl
     job = launch(
         """
         if os.environ["PERDURE_SLOT"] == "n0/1" and os.environ["PERDURE_GENERATION"] == "1":
-            tell("hangs")
+            emit("hangs")
             time.sleep(1000)
         run()
         """,
@@ -44,7 +44,7 @@ def test_a_frozen_hot_spare_is_detected_when_it_is_needed(launch: Callable[..., 
     The spare ignores SIGTERM and dies only after training completes, which must not make the job fail.
     """
     source = """
-        tell("started")
+        emit("started")
         signal.signal(signal.SIGTERM, signal.SIG_IGN)
         run()
         """
@@ -71,14 +71,14 @@ def healthy():
         raise RuntimeError("row remapping failed")
 @perdure.resilient(health_check=[healthy])
 def train(round):
-    tell("entered", round)
+    emit("entered", round)
     for step in range(round.index * 1000, round.index * 1000 + 999):
         round.ping(step)
         if (round.index, round.rank, step) == (0, 2, 5):
-            wait_said("all", round)
+            wait_flag("all", round)
             raise ValueError("boom")
         time.sleep(0.004)
-        if is_said("release"):
+        if has_flag("release"):
             return
 train()
 """
@@ -90,7 +90,7 @@ def test_a_rank_that_fails_its_health_check_leaves_and_is_replaced(launch: Calla
     source = UNFIT.replace("LEAVING_S", str(leaving_s))
     job = launch(source, **QUICK_BARRIER)
     before = job.wait_round(0)
-    job.say("all")
+    job.set_flag("all")
     after = job.wait_round(1)
     assert job.survivors(before, after, dead={1}) == 2
     assert len(after) == 3
@@ -106,19 +106,19 @@ def test_a_finalize_hook_that_fails_costs_its_process(launch: Callable[..., Job]
                 raise OSError("a file that was still open")
         @perdure.resilient(finalize=[finalize])
         def train(round):
-            tell("entered", round)
+            emit("entered", round)
             for step in range(round.index * 1000, round.index * 1000 + 999):
                 round.ping(step)
                 if (round.index, round.rank, step) == (0, 2, 5):
-                    wait_said("all", round)
+                    wait_flag("all", round)
                     raise ValueError("boom")
                 time.sleep(0.004)
-                if is_said("release"):
+                if has_flag("release"):
                     return
         train()
         """)
     before = job.wait_round(0)
-    job.say("all")
+    job.set_flag("all")
     after = job.wait_round(1)
     assert job.survivors(before, after, dead={0}) == 2
     assert job.finish() == 0
@@ -135,13 +135,13 @@ def test_the_death_of_a_ranks_child_is_not_a_fault(launch: Callable[..., Job]) -
                 fault.child = os.fork()
                 if fault.child == 0:
                     time.sleep(1000)
-                tell("forked", round, child=fault.child)
+                emit("forked", round, child=fault.child)
             if step == 6 and round.index == 0:
                 os.kill(fault.child, signal.SIGKILL)
                 os.waitpid(fault.child, 0)
-                tell("reaped", round)
+                emit("reaped", round)
             if step == 20 and round.index == 0 and round.rank == 1:
-                wait_said("all", round)
+                wait_flag("all", round)
                 raise ValueError("boom")
         run(fault)
         """,
@@ -150,7 +150,7 @@ def test_the_death_of_a_ranks_child_is_not_a_fault(launch: Callable[..., Job]) -
     before = job.wait_round(0)
     job.wait_round(0, "reaped")
     job.assert_rounds(1)
-    job.say("all")
+    job.set_flag("all")
     after = job.wait_round(1)
     assert job.survivors(before, after) == 3
     job.wait_round(1, "forked")

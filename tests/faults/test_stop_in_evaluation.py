@@ -22,17 +22,17 @@ def train(round):
         collective()
         round.ping(step)
         if round.should_stop(step):
-            return tell("returned", round, step=step)
+            return emit("returned", round, step=step)
         if step == 3:
             for batch in range(10**9):
                 round.ping(step)
                 if round.should_stop(step):
-                    return tell("returned", round, step=step, batch=batch)
+                    return emit("returned", round, step=step, batch=batch)
                 %s
 
 train()
 """
-ANNOUNCES = 'if batch == 5: tell("evaluates", round)'
+ANNOUNCES = 'if batch == 5: emit("evaluates", round)'
 
 
 def evaluating(launch, *lines, **options):
@@ -59,13 +59,13 @@ def test_a_rank_that_is_one_call_ahead_gets_its_collective(launch):
     """Rank 0 has passed the call of batch 6 and waits in a collective for rank 1, which then parks in that call."""
     job = evaluating(
         launch,
-        'if (round.rank, batch) == (0, 6): tell("evaluates", round)',
+        'if (round.rank, batch) == (0, 6): emit("evaluates", round)',
         "collective()",
-        'if (round.rank, batch) == (1, 5): tell("evaluates", round); wait_said("go", round)',
+        'if (round.rank, batch) == (1, 5): emit("evaluates", round); wait_flag("go", round)',
         nproc=1,
         nodes=("n0", "n1"),
     )
-    job.say("go")
+    job.set_flag("go")
     kill_controller(job)
     replace_controller(job)
     assert_left_after(job, 3)
@@ -73,10 +73,10 @@ def test_a_rank_that_is_one_call_ahead_gets_its_collective(launch):
 
 
 def test_all_go_on_to_the_next_step_if_a_rank_has_left_the_evaluation(launch):
-    lines = ANNOUNCES, 'if batch >= 5 and (round.rank == 1 or is_said("done")): break', "time.sleep(0.005)"
+    lines = ANNOUNCES, 'if batch >= 5 and (round.rank == 1 or has_flag("done")): break', "time.sleep(0.005)"
     job = evaluating(launch, *lines, preempt_time=20)
     job.wait_log("stop_waits", "rank 1 did not call should_stop(3) again")
-    job.say("done")
+    job.set_flag("done")
     assert_left_after(job, 4)
 
 
@@ -86,10 +86,10 @@ def test_a_loop_that_asks_twice_in_every_step_stops_at_a_first_call(launch):
         def train(round):
             for step in range(1, 100):
                 if round.should_stop(step):
-                    return tell("returned", round, step=step)
+                    return emit("returned", round, step=step)
                 if step == 3:
-                    tell("between", round)
-                    wait_said("go", round)
+                    emit("between", round)
+                    wait_flag("go", round)
                 assert not round.should_stop(step), "this loop would leave without saving"
 
         train()
@@ -99,7 +99,7 @@ def test_a_loop_that_asks_twice_in_every_step_stops_at_a_first_call(launch):
     job.wait_log("running")
     job.agents["n0"].send_signal(signal.SIGTERM)
     job.wait_log("stop_step")
-    job.say("go")
+    job.set_flag("go")
     assert_left_after(job, 4)
 
 
@@ -117,7 +117,7 @@ def test_the_finished_step_is_committed(launch, tmp_path, interval):
                 if round.checkpointer.due(step):
                     round.checkpointer.save(step, state)
                 round.should_stop(step)
-            tell("evaluates", round)
+            emit("evaluates", round)
             with round.pause(max=600):
                 while not round.should_stop(step):
                     time.sleep(0.005)

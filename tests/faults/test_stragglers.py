@@ -16,7 +16,7 @@ def test_a_straggler_is_logged_with_its_section_until_it_recovers(launch: Callab
             if not model:
                 model.append(DistributedDataParallel(torch.nn.Linear(8, 8)))
             with round.section("forward"):
-                time.sleep(0.2 if round.rank == 1 and not is_said("be quick") else 0.02)
+                time.sleep(0.2 if round.rank == 1 and not has_flag("be quick") else 0.02)
                 loss = model[0](torch.ones(1, 8)).sum()
             with round.section("backward"):
                 loss.backward()
@@ -30,7 +30,7 @@ def test_a_straggler_is_logged_with_its_section_until_it_recovers(launch: Callab
     assert line["ranks"] == [1]
     assert "in section forward" in line["text"]
     assert line["lost_s"] > 0
-    job.say("be quick")
+    job.set_flag("be quick")
     assert job.wait_log("straggler", "is no longer a straggler")["ranks"] == [1]
     assert {rank for each in job.log("straggler") for rank in each["ranks"]} == {1}
     assert job.finish() == 0

@@ -10,10 +10,10 @@ PREFIXES = ("RANK", "WORLD_SIZE", "LOCAL_", "GROUP_", "ROLE_", "MASTER_", "TORCH
 def variables():
     return {name: value for name, value in os.environ.items() if name.startswith(PREFIXES)}
 first = variables()
-from trainer_kit import run, tell
-tell("started", variables=first)
+from trainer_kit import run, emit
+emit("started", variables=first)
 """
-RESILIENT = 'run(enter=lambda round: tell("inside", round, variables=variables()))'
+RESILIENT = 'run(enter=lambda round: emit("inside", round, variables=variables()))'
 
 
 def started(job, event):
@@ -54,8 +54,8 @@ def test_a_use_in_a_branch_that_is_not_taken_leaves_an_unmodified_script(launch)
         import perdure
 
         def train(round=None):
-            tell("entered")
-            wait_said("release")
+            emit("entered")
+            wait_flag("release")
 
         if "RESILIENT" in os.environ:
             train = perdure.resilient(train)
@@ -71,10 +71,10 @@ def test_a_use_in_a_branch_that_is_not_taken_leaves_an_unmodified_script(launch)
 def test_a_use_in_a_branch_that_is_taken_gets_hot_spares_on_other_nodes(launch):
     source = """
         import perdure
-        tell("started")
+        emit("started")
 
         def train(round):
-            wait_said("release")
+            wait_flag("release")
 
         if "RESILIENT" not in os.environ:
             train = perdure.resilient(train)
@@ -96,8 +96,8 @@ def test_a_script_that_trains_without_calling_its_function_is_restarted_as_a_who
         dist.init_process_group("gloo")
         total = torch.ones(1)
         dist.all_reduce(total)
-        tell("entered", total=int(total))
-        wait_said("release")
+        emit("entered", total=int(total))
+        wait_flag("release")
         dist.destroy_process_group()
         """
     job = launch(source, head=SCRIPT, nproc=3, active_world_size=2)
@@ -118,13 +118,13 @@ def test_a_process_group_before_the_function_does_not_prevent_restarts_in_place(
         import torch.distributed as dist
 
         dist.init_process_group("gloo")
-        wait_said("go")
+        wait_flag("go")
         dist.barrier()
         dist.destroy_process_group()
         run(lambda round, step: 1 / (round.index or round.rank or step - 3), gloo=True)
         """
     job = launch(source, nproc=2)
     job.wait_log("program", "rendezvous")
-    job.say("go")
+    job.set_flag("go")
     assert job.survivors(job.wait_round(0, "connected"), job.wait_round(1, "connected")) == 2
     assert job.finish() == 0

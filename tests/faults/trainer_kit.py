@@ -13,7 +13,7 @@ from collections.abc import Callable
 from datetime import timedelta
 from typing import Any
 
-from telling import FOLDER, append, is_said, say
+from telling import FOLDER, append, has_flag, set_flag
 
 import perdure
 
@@ -32,16 +32,16 @@ _step = 0
 Fault = Callable[[perdure.Round, int], object]
 
 
-def tell(event: str, round: perdure.Round | None = None, **more: Any) -> None:
+def emit(event: str, round: perdure.Round | None = None, **more: Any) -> None:
     """Record an event for the test."""
     about = {} if round is None else {"round": round.index, "rank": round.rank, "world": round.world_size}
     append(event, **about, **more)
 
 
-def wait_said(name: str, round: perdure.Round | None = None) -> None:
+def wait_flag(name: str, round: perdure.Round | None = None) -> None:
     """Wait for the flag `name`. If `round` is given, keep pinging so that the wait is not taken for a hang."""
     end = time.monotonic() + LIMIT_S
-    while not is_said(name):
+    while not has_flag(name):
         if time.monotonic() > end:
             raise TimeoutError(f"the flag {name!r} was not set within {LIMIT_S} s")
         if round is not None:
@@ -71,7 +71,7 @@ def run(
     def train(round: perdure.Round) -> None:
         global _step
         _step = round.index * STEPS_OF_A_ROUND
-        tell("entered", round)
+        emit("entered", round)
         if enter is not None:
             enter(round)
         share = _gloo_step(round) if gloo else _lone_step
@@ -86,17 +86,17 @@ def run(
                 break
         if leave is not None:
             leave(round)
-        tell("returned", round)
+        emit("returned", round)
 
     train()
-    tell("left")
+    emit("left")
 
 
 def meet(round: perdure.Round) -> None:
     """Wait until every rank of the round is here."""
-    say(f"in-{round.index}-{round.rank}")
+    set_flag(f"in-{round.index}-{round.rank}")
     for rank in range(round.world_size):
-        wait_said(f"in-{round.index}-{rank}", round)
+        wait_flag(f"in-{round.index}-{rank}", round)
 
 
 def step_together(round: perdure.Round, step: int) -> None:
@@ -120,7 +120,7 @@ def step_together(round: perdure.Round, step: int) -> None:
 
 def _lone_step() -> bool:
     time.sleep(STEP_S)
-    return is_said("release")
+    return has_flag("release")
 
 
 def _gloo_step(round: perdure.Round) -> Callable[[], bool]:
@@ -130,11 +130,11 @@ def _gloo_step(round: perdure.Round) -> Callable[[], bool]:
 
     torch.set_num_threads(1)
     dist.init_process_group("gloo", timeout=timedelta(seconds=30))
-    tell("connected", round)
+    emit("connected", round)
 
     def step() -> bool:
         time.sleep(STEP_S)
-        flag = torch.tensor([1.0 if is_said("release") else 0.0, 1.0])
+        flag = torch.tensor([1.0 if has_flag("release") else 0.0, 1.0])
         dist.all_reduce(flag)
         if flag[1] != round.world_size:
             raise ValueError(f"an all_reduce over {round.world_size} ranks counted {flag[1]}")

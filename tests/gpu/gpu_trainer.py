@@ -14,7 +14,7 @@ import traceback
 import torch
 import torch.distributed as dist
 from torch import nn
-from trainer_kit import say, tell, wait_said
+from trainer_kit import emit, set_flag, wait_flag
 
 import perdure
 
@@ -57,7 +57,7 @@ class Training:
 
 def strike(round, fault, device):
     """Fail in the way that `fault` names."""
-    tell("strikes", round)
+    emit("strikes", round)
     if fault == "exception":
         raise ValueError(f"planned for round {round.index}")
     if fault == "nccl":
@@ -83,8 +83,8 @@ def announce_when_blocked(round, function):
             stack = traceback.walk_stack(sys._current_frames()[threading.main_thread().ident])
             functions = [frame.f_code.co_name for frame, _ in stack]
             del stack
-        tell("blocked", round, functions=functions)
-        say(f"blocked-{round.index}-{round.rank}")
+        emit("blocked", round, functions=functions)
+        set_flag(f"blocked-{round.index}-{round.rank}")
 
     threading.Thread(target=watch, daemon=True).start()
 
@@ -96,7 +96,7 @@ def meet_fault(round, plan, device, function):
         announce_when_blocked(round, function)
         return
     for rank in set(range(round.world_size)) - {culprit}:
-        wait_said(f"blocked-{round.index}-{rank}")
+        wait_flag(f"blocked-{round.index}-{rank}")
     strike(round, fault, device)
 
 
@@ -117,7 +117,7 @@ def wait_for_culprit(training, place, step):
             training.weights()
         finally:
             training.save_by_itself()
-    tell("went on", round)
+    emit("went on", round)
 
 
 def run(plans, *, set_device=True):
@@ -125,7 +125,7 @@ def run(plans, *, set_device=True):
 
     @perdure.resilient
     def train(round):
-        tell("entered", round, resume=round.resume and round.resume.step)
+        emit("entered", round, resume=round.resume and round.resume.step)
         plan = plans[round.index] if round.index < len(plans) else (None, None, None)
         place, device = plan[1], torch.device("cuda", round.local_rank)
         if set_device:
@@ -139,13 +139,13 @@ def run(plans, *, set_device=True):
         training.step(step)
         round.ping(step)
         round.checkpointer.save(step, training.state)
-        wait_said(f"published-{step}")
+        wait_flag(f"published-{step}")
         if place is not None:
             meet_fault(round, plan, device, "synchronize")
             wait_for_culprit(training, place, step + 1)
         reference = Training(round, device)
         for each in range(1, step + 1):
             reference.step(each)
-        tell("finished", round, step=step, weights=training.weights(), reference=reference.weights())
+        emit("finished", round, step=step, weights=training.weights(), reference=reference.weights())
 
     train()

@@ -38,7 +38,7 @@ def run_plans(launch, machine, plans, *, nproc=3, env=(), set_device=True, **set
     steps = 2 + sum(2 for _, place, _ in plans if "init" not in place)
     for step in range(2, steps + 1, 2):
         job.wait_log("checkpoint", f"step {step} (")
-        job.say(f"published-{step}")
+        job.set_flag(f"published-{step}")
     assert job.wait_end() == 0, job.output()
     job.assert_rounds(len(plans) + 1)
     assert job.events("went on") == []
@@ -110,15 +110,15 @@ def test_the_trainer_is_interrupted_before_the_abort_returns(launch, machine):
         import torch, torch.distributed as dist
         @perdure.resilient
         def train(round):
-            tell("entered", round)
+            emit("entered", round)
             dist.init_process_group("nccl", device_id=torch.device("cuda", round.local_rank))
             try:
                 meet(round)
                 if (round.index, round.rank) == (0, 1):
                     raise ValueError("planned")
-                wait_said("release")
+                wait_flag("release")
             finally:
-                tell("left", round)
+                emit("left", round)
         train()
         """,
         nproc=2,

@@ -30,7 +30,7 @@ def test_a_rank_with_a_slow_gpu_is_named(launch, machine, kind):
                 {STEPS[kind]}
                 loss.item()
                 round.ping(step)
-                released = torch.tensor(float(is_said("release")), device=device)
+                released = torch.tensor(float(has_flag("release")), device=device)
                 dist.all_reduce(released)
                 if released.item():
                     return

@@ -3,14 +3,14 @@
 import pytest
 
 from perdure.launchers.batch_script import EXAMPLE, srun_function
-from perdure.launchers.slurm_site import Site, judge
+from perdure.launchers.slurm_site import Site, site_warnings
 
 SCRIPT = EXAMPLE.read_text()
 PREEMPTS = {"PreemptType": "preempt/partition_prio", "PreemptMode": "REQUEUE", "KillWait": "30 sec"}
 
 
 def said(config: dict[str, str], partition: dict[str, str] | None = None, script: str = SCRIPT) -> str:
-    return "\n".join(judge(Site(config, partition or {}), script, 60.0))
+    return "\n".join(site_warnings(Site(config, partition or {}), script, 60.0))
 
 
 @pytest.mark.parametrize(

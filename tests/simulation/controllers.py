@@ -195,7 +195,7 @@ class SimController:
         peer = self._peers.of(_id(agent), envelope.session)
         if peer is None:
             return
-        peer.heard_at = self.clock.now
+        peer.last_received_at = self.clock.now
         peer.orders.acknowledge(envelope.ack)
         if envelope.seq:
             peer.owes_ack = True
@@ -229,7 +229,7 @@ class SimController:
             return
         limit = self.world.settings.heartbeat_timeout
         for peer in self._peers.all():
-            age = self.clock.now - peer.heard_at
+            age = self.clock.now - peer.last_received_at
             if age >= limit:
                 agent, connection = self._behind.pop(peer.routing_id)
                 self._peers.drop(peer.routing_id)

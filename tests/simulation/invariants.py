@@ -74,7 +74,7 @@ def check_indexes(world: World) -> None:
     assert roster.census.ready == sum(record.standing is Standing.READY for record in slots)
     there = {agent for agent in roster.agents.values() if not agent.lost}
     assert roster.attached == there - roster.away == {agent for agent in there if agent.attached}
-    assert roster.without_stock == {agent for agent in there if not agent.has_told}
+    assert roster.without_inventory == {agent for agent in there if not agent.has_inventory}
     assert job.round.faults.peer_errors == {
         key for key, finding in job.round.faults.findings.items() if finding.fault.peer_error
     }

@@ -23,7 +23,7 @@ from perdure.protocol.checkpoints import (
     SaveReports,
     ShardPlace,
     Tier,
-    digest_of_save,
+    checkpoint_digest,
 )
 from perdure.protocol.messages.controller_agent import Stock
 
@@ -135,7 +135,7 @@ class Storage:
         assert save.epoch == job.epoch, f"{save} is another job's"
         assert save.round in (job.round.index, job.round.index - 1), f"{save} is committed in {job.round.index}"
         assert self.written[save] == set(range(order.world_size)), f"{save} has only {self.written[save]}"
-        assert order.digest == digest_of_save(digest_of(save, rank) for rank in range(order.world_size))
+        assert order.digest == checkpoint_digest(digest_of(save, rank) for rank in range(order.world_size))
 
     def check_resume(self) -> None:
         """Check that every rank of a newly planned round can read the checkpoint that the round resumes from."""

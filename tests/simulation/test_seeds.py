@@ -9,8 +9,8 @@ from perdure.controller.core.agents import intake
 from perdure.controller.journal.format import JournalHeader
 from perdure.controller.journal.replay import decode_entry
 from perdure.controller.story.json_lines import encode_round
-from perdure.controller.story.story import JobStory
-from perdure.controller.story.text import tell, tell_round
+from perdure.controller.story.story import JobHistory
+from perdure.controller.story.text import format_history, format_round
 from perdure.worker_runtime.agent.machine import gathering
 
 from .chaos import run_in_vain, run_seed
@@ -69,13 +69,13 @@ def test_invariants_hold_when_the_journal_loses_the_reason_for_an_abort(plain: b
 @pytest.mark.slow
 def test_inspect_shows_every_round_of_every_job() -> None:
     for seed in range(FIRST, FIRST + SEEDS):
-        world, story = run_seed(seed), JobStory(Path("journal"), JournalHeader(1, "job", 1, 0.0))
+        world, story = run_seed(seed), JobHistory(Path("journal"), JournalHeader(1, "job", 1, 0.0))
         for record in world.controller.journal:
             story.take(decode_entry(record))
-        assert list(tell(story))
+        assert list(format_history(story))
         assert len(story.rounds) == world.controller.job.state.round.index + 1, f"seed {seed}"
         for chapter in story.rounds:
-            assert list(tell_round(story, chapter))
+            assert list(format_round(story, chapter))
             assert encode_round(story, chapter)
 
 

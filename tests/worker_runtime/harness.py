@@ -55,7 +55,7 @@ class Rank:
     ) -> None:
         self.settings = settings
         self.page = BeatPage.create()
-        self.page.set_terms(settings, 1)
+        self.page.write_timeouts(settings, 1)
         self.notes: list[LogLine] = []
         self.steps: list[Recovering] = []
         self.lingers: list[Lingers] = []

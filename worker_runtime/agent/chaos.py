@@ -14,10 +14,10 @@ from pathlib import Path
 
 import trio
 
-from ...protocol.control.chaos import IN_THE_TRAINER, ChaosKind, PlannedFault
-from ...protocol.messages.agent_rank import BreakDown
+from ...protocol.control.chaos import TRAINER_FAULTS, ChaosKind, PlannedFault
+from ...protocol.messages.agent_rank import InjectInRank
 from ...protocol.messages.codec import encode_rank
-from ...protocol.messages.controller_agent import Harm, Unharmed
+from ...protocol.messages.controller_agent import Harm, InjectionFailed
 from ...protocol.messages.log_line import LogLine
 from ...protocol.names import Slot
 from ...protocol.settings import Settings
@@ -57,7 +57,7 @@ async def inject(order: Harm, context: AgentContext, processes: Mapping[Slot, Ra
         else:
             await inject_into_rank(fault, process)
     except (InjectionError, OSError) as error:
-        context.link.deliver(Unharmed(fault.number, str(error)))
+        context.link.deliver(InjectionFailed(fault.number, str(error)))
 
 
 def lose_node(token: str) -> None:
@@ -68,9 +68,9 @@ def lose_node(token: str) -> None:
 
 async def inject_into_rank(fault: PlannedFault, process: RankProcess) -> None:
     """Inject a fault into one rank or its checkpoint writer. Raises `InjectionError`."""
-    if fault.kind in IN_THE_TRAINER:
+    if fault.kind in TRAINER_FAULTS:
         try:
-            process.sock.send(encode_rank(BreakDown(fault)))
+            process.sock.send(encode_rank(InjectInRank(fault)))
         except OSError as error:
             raise InjectionError(f"cannot send the fault to {process.slot}: {error.strerror}") from None
         return

@@ -44,7 +44,7 @@ class AgentContext:
 
     async def close_output(self) -> None:
         """Flush the ranks' remaining output while its reader makes progress, and log what could not be written."""
-        for text in self.output.held_up():  # before the wait, because the controller may be gone afterwards
+        for text in self.output.stall_warnings():  # before the wait, because the controller may be gone afterwards
             self.log(LogLine("output", text, "warning"))
         for text in await trio.to_thread.run_sync(self.output.close, abandon_on_cancel=True):
             self.log(LogLine("output", text, "warning"))

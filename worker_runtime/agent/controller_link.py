@@ -46,7 +46,7 @@ from ...protocol.messages.controller_agent import (
     Welcome,
 )
 from ...protocol.messages.log_line import LogLine
-from ...protocol.reports.model_hash import HashedParameters, ModelHash, TellParameters
+from ...protocol.reports.model_hash import HashedParameters, ModelHash, RequestParameterHashes
 from ...protocol.run_files.endpoint import Endpoint
 from ...protocol.run_files.keys import JobKeys
 from ...protocol.transport.dealer import AgentEvent, AgentSocket
@@ -86,7 +86,7 @@ class Handlers:
     """Called with the controller's incarnation and the desired state."""
     harm: Callable[[Harm], None]
     """Called with a fault to inject."""
-    ask: Callable[[TellParameters], None]
+    ask: Callable[[RequestParameterHashes], None]
     """Called with a request to forward to a rank."""
     refused: Callable[[str], None]
     """Called with the reason and the fix if this agent can never join the job."""
@@ -376,7 +376,7 @@ class ControllerLink:
     def _dispatch(self, envelope: Envelope, message: FromController) -> None:
         if isinstance(message, Harm):
             self._on.harm(message)
-        elif isinstance(message, TellParameters):
+        elif isinstance(message, RequestParameterHashes):
             self._on.ask(message)
         elif isinstance(message, BeRelay | UseRelay | Forward) and self._relaying is not None:
             self._relaying.handle(message, self.address)

@@ -279,7 +279,7 @@ class DepotLink:
         self._deliver(SaveReports(reports))
 
 
-def begin_of(
+def depot_begin_message(
     options: AgentOptions, settings: Settings, host: str, keys: JobKeys | None, job: JobIdentity | None = None
 ) -> Begin | None:
     """Return the first message for this agent's daemon, or None if the job saves no checkpoints.

@@ -2,7 +2,7 @@
 
     run ─┬─ keep_guard          runs the guard, which kills the remaining processes if this agent is killed
          ├─ reaper              collects dead orphans (this agent is a subreaper)
-         ├─ hear_signals        the first signal asks the job to stop, and a second one forces it
+         ├─ receive_signals        the first signal asks the job to stop, and a second one forces it
          ├─ ControllerLink      the connection to the controller
          ├─ ControllerHost      if this agent starts the controller, or a failover controller
          ├─ ForkServer.serve    once the first round runs
@@ -21,7 +21,7 @@ import trio
 
 from ...protocol.checkpoints import SaveReport, SaveReports
 from ...protocol.config.rules import ConfigurationError
-from ...protocol.control.signal_task import hear_signals
+from ...protocol.control.signal_task import receive_signals
 from ...protocol.host.process_id import this_process
 from ...protocol.host.signals import WARNINGS, ending_signals
 from ...protocol.messages.controller_agent import (
@@ -37,14 +37,14 @@ from ...protocol.messages.controller_agent import (
 )
 from ...protocol.messages.log_line import LogLine
 from ...protocol.names import Slot
-from ...protocol.reports.model_hash import TellParameters
+from ...protocol.reports.model_hash import RequestParameterHashes
 from ...protocol.settings import Settings
-from ..shared.environment_rules import judge
+from ..shared.environment_rules import check_environment
 from .chaos import inject
 from .context import AgentContext
 from .controller_host import ControllerHost
 from .controller_link import ControllerLink, Handlers
-from .depot_link import DepotLink, begin_of
+from .depot_link import DepotLink, depot_begin_message
 from .heartbeats import HeartbeatReader
 from .machine.actions import (
     Action,
@@ -121,7 +121,7 @@ class Agent:
                 context.nursery = nursery
                 await nursery.start(reaper)
                 wanted = (*ending_signals(), *WARNINGS)
-                await nursery.start(hear_signals, self._signalled, wanted, self._options.signalled)
+                await nursery.start(receive_signals, self._signalled, wanted, self._options.signalled)
                 if self._options.controller and not self._leaving.is_set():
                     nursery.start_soon(self._controllers.run)
                 nursery.start_soon(self._link.run)
@@ -227,7 +227,7 @@ class Agent:
         if settings.heartbeat_interval != former.heartbeat_interval or not machine.table.begun:
             self._heartbeats.interval_changed.set()
         self._depot.begin_session()
-        begin = begin_of(self._options, settings, self._link.address, self._link.keys, welcome.job)
+        begin = depot_begin_message(self._options, settings, self._link.address, self._link.keys, welcome.job)
         if begin is not None and self._depot.begun:
             self._depot.change(begin)
         elif begin is not None:
@@ -237,7 +237,7 @@ class Agent:
         """Return why this node cannot run the job with the controller's settings; empty if it can."""
         if self._machine.table.begun:
             return ""
-        violations = judge(self._options.environ, self._options.stack, settings, plain=self._options.plain)
+        violations = check_environment(self._options.environ, self._options.stack, settings, plain=self._options.plain)
         return f"agent {self._options.agent}: {ConfigurationError(violations)}" if violations else ""
 
     def _directed(self, incarnation: int, directive: Directive) -> None:
@@ -254,6 +254,6 @@ class Agent:
     def _inject_fault(self, order: Harm) -> None:
         self._context.nursery.start_soon(inject, order, self._context, self._ranks.processes, self._token)
 
-    def _forward_request(self, request: TellParameters) -> None:
+    def _forward_request(self, request: RequestParameterHashes) -> None:
         if (process := self._ranks.processes.get(Slot(request.slot))) is not None:
             self._ranks.do(SendToRank(process.slot, process.generation, request))

@@ -6,7 +6,7 @@ import time
 import msgspec
 import trio
 
-from ...protocol.control.chaos import StepStruck
+from ...protocol.control.chaos import StepFaultReport
 from ...protocol.messages.agent_rank import (
     RANK_MESSAGE_LIMIT,
     Enter,
@@ -264,14 +264,14 @@ class RankSupervisor:
         context, machine = self._context, self._machine
         match message:
             case Located():
-                process.question.hear(message)
+                process.question.set_answer(message)
             case Imported():
-                self.forks.told(process.slot, message)
+                self.forks.on_imports_reported(process.slot, message)
             case Importing():
                 self.forks.importing(process.slot, process.generation, message)
             case ModelHash() | HashedParameters():
                 context.link.send_unreliable(msgspec.structs.replace(message, slot=process.slot))
-            case StepStruck():
+            case StepFaultReport():
                 context.link.deliver(message)
             case Signalled():
                 if not machine.table.kill_reason(process.slot, process.generation):

@@ -97,7 +97,7 @@ class RoundAbort:
             for step in self._steps:
                 self._attempt(step)
             with self._deadlines.step("the abort of its communicators"):
-                self._break_off()
+                self._start_aborts()
                 self._backends.wait(self._deadlines.backstop_s)
             self._deadlines.aborted = True
             self.seconds = monotonic() - began
@@ -106,13 +106,13 @@ class RoundAbort:
     def again(self) -> None:
         """Repeat the non-blocking steps, because new connections may have been opened. Also ends gloo's lost waits,
         which are too rare to look for in `run`. Never raises."""
-        self._break_off()
+        self._start_aborts()
         try:
             self._waits.end()
         except Exception as error:
             self._note("error", f"abort of gloo's waits failed: {type(error).__name__}: {error}")
 
-    def _break_off(self) -> None:
+    def _start_aborts(self) -> None:
         try:
             self._backends.begin()
         except Exception as error:

@@ -29,7 +29,7 @@ from typing import Any, cast
 
 from ...protocol.config.rules import ConfigurationError
 from ...protocol.settings import Settings
-from ..shared.environment_rules import LEGACY_BACKENDS, NCCL2_BACKENDS, judge_process_group
+from ..shared.environment_rules import LEGACY_BACKENDS, NCCL2_BACKENDS, check_process_group
 from .gloo import GlooConnections
 from .teardown import note_group
 
@@ -252,7 +252,7 @@ def check_nccl_group(made: Any, hard_s: float) -> float:
     if name not in LEGACY_BACKENDS | NCCL2_BACKENDS:
         return 0.0
     timeout_s: float = backend.options._timeout.total_seconds()
-    if wrong := judge_process_group(name, timeout_s, os.environ, Settings(hard_timeout=hard_s)):
+    if wrong := check_process_group(name, timeout_s, os.environ, Settings(hard_timeout=hard_s)):
         raise ConfigurationError(wrong)
     return timeout_s
 

@@ -22,7 +22,14 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from ...protocol.reports.position import BEGUN_MOST, ENTERED_MOST, NAME_LIMIT, Operation, Run, runs_of
+from ...protocol.reports.position import (
+    MAX_PENDING_OPERATIONS,
+    MAX_REPORTED_GROUPS,
+    NAME_LIMIT,
+    Operation,
+    Run,
+    runs_of,
+)
 from .backends import backends
 from .devices import has_queued_work
 
@@ -89,8 +96,8 @@ def operations(since_ns: int, *, ask_device: bool = False) -> Operations:
     making, made = _making(c10d), int(c10d._world.group_count)
     of_groups = _of_groups(c10d, since_ns, ask_device)
     return Operations(
-        (*making, *of_groups.begun)[:BEGUN_MOST],
-        (*([("", made)] if made else []), *of_groups.entered)[:ENTERED_MOST],
+        (*making, *of_groups.begun)[:MAX_PENDING_OPERATIONS],
+        (*([("", made)] if made else []), *of_groups.entered)[:MAX_REPORTED_GROUPS],
     )
 
 
@@ -120,7 +127,9 @@ def _of_groups(c10d: Any, since_ns: int, ask_device: bool) -> Operations:
         counts = {name: count for name, group in groups.items() if (count := _count(group))}
         if not called and ask_device and on_gpu and has_queued_work():
             called = tuple(_last_collective(groups[name], counts[name]) for name in counts if name in on_gpu)
-        return Operations(called, tuple((name[:NAME_LIMIT], count) for name, count in counts.items())[:ENTERED_MOST])
+        return Operations(
+            called, tuple((name[:NAME_LIMIT], count) for name, count in counts.items())[:MAX_REPORTED_GROUPS]
+        )
     for entry in entries:
         name, description = entry.process_group
         if name in on_gpu and entry.profiling_name.startswith("gloo:"):
@@ -136,7 +145,7 @@ def _of_groups(c10d: Any, since_ns: int, ask_device: bool) -> Operations:
         if not entry.retired and entry.state != "completed":
             first.setdefault((entry.process_group[0], entry.is_p2p), entry)
     begun = [_operation(entry, groups) for entry in first.values()] + [each for each in called if not each.number]
-    return Operations(tuple(dict.fromkeys(begun))[:BEGUN_MOST], tuple(last.items())[:ENTERED_MOST])
+    return Operations(tuple(dict.fromkeys(begun))[:MAX_PENDING_OPERATIONS], tuple(last.items())[:MAX_REPORTED_GROUPS])
 
 
 def _groups(c10d: Any) -> Iterator[KnownGroup]:

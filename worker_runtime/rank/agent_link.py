@@ -26,18 +26,18 @@ from typing import Generic, Protocol, TypeVar
 import msgspec
 
 from ...protocol.checkpoints import SaveId
-from ...protocol.control.chaos import OF_STEPS, PlannedFault
+from ...protocol.control.chaos import STEP_FAULTS, PlannedFault
 from ...protocol.exit_codes import ExitCode
 from ...protocol.faults import DETAIL_LIMIT
 from ...protocol.host.text import clean, clip
 from ...protocol.messages.agent_rank import (
     RANK_MESSAGE_LIMIT,
-    BreakDown,
     CancelSaves,
     Enter,
     Finish,
     FromRank,
     HoldSteps,
+    InjectInRank,
     Interrupt,
     Locate,
     Located,
@@ -46,13 +46,13 @@ from ...protocol.messages.agent_rank import (
 )
 from ...protocol.messages.log_line import LogLine
 from ...protocol.names import RESERVE
-from ...protocol.reports.model_hash import HashedParameters, TellParameters
+from ...protocol.reports.model_hash import HashedParameters, RequestParameterHashes
 from ...protocol.settings import Settings
 from ..collectives.operations import Operations, operations
-from ..shared.beat_page import W_AUTO, W_LISTENS, W_STACKS_FILE
+from ..shared.beat_page import W_AUTO, W_RUNTIME_RAN, W_STACKS_FILE
 from ..shared.environment_rules import add_missing
 from ..shared.stacks import print_now
-from ..shared.stderr import say
+from ..shared.stderr import print_line
 from .blocked import BlockedWatch
 from .chaos import inject_fault
 from .interrupt import FunctionCall, Interrupter
@@ -102,7 +102,7 @@ class AgentLink(Generic[RunT]):
         self.interrupter = Interrupter(self.wake, self.note)
         self.on_drop: Callable[[tuple[SaveId, ...]], None] = lambda saves: None
         """Called with checkpoints that can no longer be completed."""
-        self.on_question: Callable[[TellParameters], HashedParameters] = lambda asked: HashedParameters(
+        self.on_question: Callable[[RequestParameterHashes], HashedParameters] = lambda asked: HashedParameters(
             asked.round, asked.step, ""
         )
         """Called when the controller asks for parameter hashes."""
@@ -182,7 +182,7 @@ class AgentLink(Generic[RunT]):
         try:
             self._socket.send(self._encoder.encode(LogLine("rank", text, level, once=level == "info")))
         except OSError:
-            say(text)
+            print_line(text)
 
     def warn_once(self, text: str) -> None:
         """Send a warning that the job's log shows once, however many ranks send it."""
@@ -219,7 +219,7 @@ class AgentLink(Generic[RunT]):
                     self._receive()
 
     def _stamp(self) -> None:
-        self._page.words[W_LISTENS] = monotonic_ns()
+        self._page.words[W_RUNTIME_RAN] = monotonic_ns()
         self.on_stamp()
         if ran_python := _queue_call():
             self._page.words[W_AUTO] = monotonic_ns()
@@ -257,13 +257,13 @@ class AgentLink(Generic[RunT]):
         elif isinstance(order, Locate):
             self._start_locate(order.question)
             return
-        elif isinstance(order, TellParameters):
+        elif isinstance(order, RequestParameterHashes):
             self.send(self.on_question(order))
             return
         elif isinstance(order, CancelSaves):
             self.on_drop(order.saves)
             return
-        elif isinstance(order, BreakDown):
+        elif isinstance(order, InjectInRank):
             self._inject(order.fault)
             return
         elif order.rank != RESERVE:
@@ -287,7 +287,7 @@ class AgentLink(Generic[RunT]):
             self.send(Located(question, (), ()))
 
     def _inject(self, fault: PlannedFault) -> None:
-        if fault.kind in OF_STEPS:
+        if fault.kind in STEP_FAULTS:
             self.on_step_fault(fault)
         else:
             self.interrupter.break_down(lambda: inject_fault(fault, self.note))
@@ -303,7 +303,7 @@ class AgentLink(Generic[RunT]):
     def _exit_process(self, why: str) -> None:
         if self._closing:
             return
-        say(f"{why}: this process (pid {os.getpid()}) exits with code {int(ExitCode.CONTROLLER_LOST)}")
+        print_line(f"{why}: this process (pid {os.getpid()}) exits with code {int(ExitCode.CONTROLLER_LOST)}")
         # Flush in another thread with a timeout, because a hung main thread may hold a stream's lock.
         flush = threading.Thread(target=_flush, name="perdure-flush", daemon=True)
         flush.start()

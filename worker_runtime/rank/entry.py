@@ -22,14 +22,14 @@ from ..collectives.health import HealthChecks
 from ..collectives.store import Port
 from ..collectives.teardown import await_released
 from ..shared import beat_page as beats
-from ..shared.stderr import say
+from ..shared.stderr import print_line
 from ..shared.torchrun_variables import FIRST_PORT
 from .checkpoints import Checkpoints
-from .imports import take_notes
+from .imports import take_recorded_imports
 from .interrupt import FunctionCall
 from .results import Results
 from .round import Round, end_round
-from .round_run import Hooks, RoundRun, Surroundings, is_unfit
+from .round_run import Hooks, RankRuntime, RoundRun, is_unfit
 from .supervision import NotSupervised, Supervision, refuse_thread, report_early_exit, supervision
 from .training_function import TrainingFunction
 
@@ -152,7 +152,7 @@ def _refuse_nesting(name: str) -> Generator[None]:
 
 
 def _run_once(function: Callable[[Round], Any]) -> Any:
-    round = _lone_round()
+    round = _unsupervised_round()
     try:
         return function(round)
     finally:
@@ -163,7 +163,7 @@ def _supervised() -> Supervision | None:
     try:
         return supervision()
     except NotSupervised as error:
-        say(f"not supervised, so the training function runs once and is not restarted: {error}")
+        print_line(f"not supervised, so the training function runs once and is not restarted: {error}")
         return None
 
 
@@ -175,7 +175,7 @@ class _NoAbort:
     def again(self) -> None: ...
 
 
-def _lone_round() -> Round:
+def _unsupervised_round() -> Round:
     """Return round 0 for a process without an agent. Its heartbeat page is private memory."""
     words = memoryview(bytearray(beats.PAGE_BYTES)).cast("q")
     rank, world_size = int(os.environ.get("RANK", 0)), int(os.environ.get("WORLD_SIZE", 1))
@@ -186,15 +186,15 @@ def _lone_round() -> Round:
         world_size=world_size,
         local_rank=int(os.environ.get("LOCAL_RANK", rank)),
         local_world_size=int(os.environ.get("LOCAL_WORLD_SIZE", world_size)),
-        checkpoints=Checkpoints(lambda report: None, lambda level, text: say(text)),
-        results=Results(_print_rejected, lambda level, text: say(text)),
+        checkpoints=Checkpoints(lambda report: None, lambda level, text: print_line(text)),
+        results=Results(_print_rejected, lambda level, text: print_line(text)),
     )
 
 
 def _print_rejected(checked: CheckedStep) -> None:
     for each in checked.rejected:
         came = f"{each.value or 'accepted'}, then {each.again or 'accepted'}"
-        say(f"step {checked.step} ran again: {each.check} was {came}")
+        print_line(f"step {checked.step} ran again: {each.check} was {came}")
 
 
 class _SupervisedCall:
@@ -202,7 +202,7 @@ class _SupervisedCall:
 
     def __init__(self, supervised: Supervision, hooks: Hooks) -> None:
         self._exit_watch = supervised.exit_watch
-        self._around = Surroundings(supervised, hooks)
+        self._around = RankRuntime(supervised, hooks)
         self._page = self._around.page
         self._link = self._around.link
         self._port: Port | None = None
@@ -215,7 +215,7 @@ class _SupervisedCall:
             around.waits.install()
             around.stop_signal.take(Settings())
             link.open()
-            imported = take_notes()
+            imported = take_recorded_imports()
             if imported is not None:
                 link.send(imported)
             try:
@@ -254,7 +254,7 @@ class _SupervisedCall:
                     raise round_run.exit
                 return round_run.value if next_order.code == 0 else _exit_with(next_order)
             round_run.exit_if_asked()
-            ready = round_run.come_back()
+            ready = round_run.clean_up()
             if is_unfit(ready):
                 self._exit_unhealthy(ready)
             order = next_order or self._wait_at_barrier(ready)
@@ -286,7 +286,7 @@ class _SupervisedCall:
     def _report_ctrl_c(self) -> None:
         # `RoundRun` has already reported a Ctrl-C that arrived inside the training function.
         if os.getpid() == self._around.pid and self._page.read().dying != beats.EXITING:
-            self._page.last_words(beats.EXITING, ExitCode.INTERRUPTED)
+            self._page.record_ending(beats.EXITING, ExitCode.INTERRUPTED)
             self._link.send(Leaving(ExitCode.INTERRUPTED))
 
     def _close_port(self) -> None:
@@ -296,15 +296,15 @@ class _SupervisedCall:
 
     def _exit_unhealthy(self, ready: Ready) -> NoReturn:
         assert ready.fault is not None
-        self._page.last_words(beats.EXITING, ExitCode.FAILED)
+        self._page.record_ending(beats.EXITING, ExitCode.FAILED)
         self._link.send(ready)
         self._link.send(Leaving(ExitCode.FAILED, ready.fault))
-        say(f"this process is exiting: {ready.fault.message}")
+        print_line(f"this process is exiting: {ready.fault.message}")
         raise SystemExit(int(ExitCode.FAILED))
 
 
 def _exit_with(order: Finish) -> NoReturn:
     if os.environ.get("PERDURE_SLOT", "").endswith("/0"):  # print once per agent
         reason = order.reason.partition("\n")[0].removesuffix(":")
-        say(f"the job ends with code {order.code}: {reason}")
+        print_line(f"the job ends with code {order.code}: {reason}")
     raise SystemExit(order.code)

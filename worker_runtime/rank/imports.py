@@ -13,7 +13,7 @@ Changes = Iterable[tuple[bytes, bytes | None]]
 LIMIT = RANK_MESSAGE_LIMIT // 2
 
 
-def take_notes() -> Imported | None:
+def take_recorded_imports() -> Imported | None:
     """Stop recording imports, and return the record.
 
     Returns None in a forked process, in a second resilient function, and in a process that was started as an unmodified

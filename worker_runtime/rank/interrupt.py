@@ -478,8 +478,8 @@ class Interrupter:
         self._aborting: FunctionCall | None = None
         self._aborted: FunctionCall | None = None
         """The latest call whose abort has returned."""
-        self._told = 0
-        self._remarks_told = 0
+        self._swallowed_logged = 0
+        self._remarks_logged = 0
         self._kicked_at = 0.0
         self._breakdown: Callable[[], None] | None = None
         """The injected fault that the main thread is to execute."""
@@ -550,10 +550,10 @@ class Interrupter:
 
     def begin(self, call: FunctionCall) -> None:
         if self.call is not None:
-            self._tell(self.call)
+            self._log_delays(self.call)
         self.call = call
         self._next = None
-        self._told = self._remarks_told = 0
+        self._swallowed_logged = self._remarks_logged = 0
 
     def request(self, index: int | None, cause: str) -> bool:
         """Interrupt round `index`, or the current round if None. Returns False if its function has already exited."""
@@ -586,7 +586,7 @@ class Interrupter:
         if self._next is None or call is None:
             return
         if call.closed:
-            self._tell(call)
+            self._log_delays(call)
             self._next = None
         elif self._aborting is call:
             self._repeat(call)
@@ -627,7 +627,7 @@ class Interrupter:
             # The main thread may have opened new connections since the abort.
             call.abort.again()
         self._kick(call)
-        self._tell(call)
+        self._log_delays(call)
         if now - call.wanted_at > EAGER_S:
             self._repeat_s = min(self._repeat_s * 2, LAST_REPEAT_S)
         self._next = monotonic() + self._repeat_s  # not `now`: with many sockets the abort outlasts the interval
@@ -640,15 +640,15 @@ class Interrupter:
                 self._kicked_at = monotonic()
                 signal.pthread_kill(self._main, self._signal)
 
-    def _tell(self, call: FunctionCall) -> None:
-        for place in call.swallowed[self._told :]:
+    def _log_delays(self, call: FunctionCall) -> None:
+        for place in call.swallowed[self._swallowed_logged :]:
             self._note(
                 "warning", f"{place} caught RoundInterrupted of round {call.index} and continued; re-raise it there"
             )
-            self._told += 1
-        for text in call.remarks[self._remarks_told :]:
+            self._swallowed_logged += 1
+        for text in call.remarks[self._remarks_logged :]:
             self._note("warning", text)
-            self._remarks_told += 1
+            self._remarks_logged += 1
         if call.kicks > 1 and not call.closed and self._signal not in self._lost:
             handler = signal.getsignal(self._signal)
             if handler != self._on_signal:

@@ -4,10 +4,10 @@ from collections import defaultdict
 from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING, ClassVar, TypeVar
 
-from ...protocol.control.chaos import StepStruck
+from ...protocol.control.chaos import StepFaultReport
 from ...protocol.messages.agent_rank import Enter
 from ...protocol.reports.checked_step import CheckedStep
-from ...protocol.reports.model_hash import HashedParameters, ModelHash, TellParameters
+from ...protocol.reports.model_hash import HashedParameters, ModelHash, RequestParameterHashes
 from ...protocol.settings import Settings
 from ..results.step_faults import StepFaults
 
@@ -32,7 +32,7 @@ class Results:
         self,
         report_step: Callable[[CheckedStep], None],
         note: Callable[[str, str], None],
-        send_injection: Callable[[StepStruck], None] = lambda struck: None,
+        send_injection: Callable[[StepFaultReport], None] = lambda struck: None,
     ) -> None:
         """Set up the callbacks.
 
@@ -119,7 +119,7 @@ class Results:
             else:
                 self._send_hash(model_hash)
 
-    def answer(self, question: TellParameters) -> HashedParameters:
+    def answer(self, question: RequestParameterHashes) -> HashedParameters:
         """Return the parameter hashes that the controller asks for. Runs in the runtime thread."""
         hashes = self._hashes
         return HashedParameters(question.round, question.step, "") if hashes is None else hashes.answer(question)

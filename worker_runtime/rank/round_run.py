@@ -52,7 +52,7 @@ from ..collectives.wait_probe import WaitProbe
 from ..collectives.waits import Waits
 from ..shared import beat_page as beats
 from ..shared.beat_page import W_STEP, note_save
-from ..shared.stderr import say
+from ..shared.stderr import print_line
 from ..shared.torchrun_variables import SPARE, round_variables
 from .agent_link import AgentLink
 from .blocked import BlockedWatch
@@ -82,7 +82,7 @@ class Hooks(NamedTuple):
     health: HealthChecks
 
 
-class Surroundings:
+class RankRuntime:
     """The objects that all rounds of one call of a resilient function share."""
 
     def __init__(self, supervised: Supervision, hooks: Hooks) -> None:
@@ -157,7 +157,7 @@ class Surroundings:
 class RoundRun:
     """One round. The runtime thread creates it on `Enter`, so that an immediately following `Interrupt` finds it."""
 
-    def __init__(self, enter: Enter, around: Surroundings) -> None:
+    def __init__(self, enter: Enter, around: RankRuntime) -> None:
         self.enter = enter
         self.returned = False
         """Whether the training function returned without an interrupt being requested."""
@@ -280,7 +280,7 @@ class RoundRun:
         if wanted is None:
             self.fault = self._around.faults.exception(error, self.enter.round, self._step, entered=entered)
             self._around.link.send(Raised(self.fault))
-            self._around.page.last_words(beats.RAISED, 0)
+            self._around.page.record_ending(beats.RAISED, 0)
         elif not isinstance(error, RoundInterrupted) and not self.call.where:
             self.call.where = self._around.faults.exception(error, self.enter.round, self._step).place
         self._around.graphs.destroy()
@@ -296,7 +296,7 @@ class RoundRun:
         same = text == around.shown
         around.shown = text
         who = f"rank {self.enter.rank} failed in round {self.enter.round}"
-        say(f"{who} as before: {shortened(fault.message, USER_TEXT_LIMIT)}" if same else f"{who}:\n{text}")
+        print_line(f"{who} as before: {shortened(fault.message, USER_TEXT_LIMIT)}" if same else f"{who}:\n{text}")
 
     def _is_caused_by_interrupt(self, error: SystemExit) -> bool:
         # `except RuntimeError: sys.exit(1)` around an aborted collective is a consequence of the interrupt.
@@ -304,7 +304,7 @@ class RoundRun:
 
     def _report_exit(self, error: BaseException) -> None:
         code = exit_status(error)
-        self._around.page.last_words(beats.EXITING, code)
+        self._around.page.record_ending(beats.EXITING, code)
         fault = self._around.faults.exit(error, code, self.enter.round, self._step)
         self._around.link.send(Leaving(code, fault))
 
@@ -324,7 +324,7 @@ class RoundRun:
             self._report_exit(self.exit)
             raise self.exit
 
-    def come_back(self) -> Ready:
+    def clean_up(self) -> Ready:
         """Clean up after the round, and run the health checks. The caller adds `port` to the result."""
         began = monotonic()
         call, around = self.call, self._around

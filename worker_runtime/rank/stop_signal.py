@@ -19,7 +19,7 @@ from typing import Any
 
 from ...protocol.host.signals import WARNINGS
 from ...protocol.settings import Settings
-from ..shared.beat_page import W_OUTLIVES
+from ..shared.beat_page import W_HANDLES_SIGTERM
 
 LOADER_SIGNALS = "torch.utils.data._utils.signal_handling"
 """The torch module that installs the signal handlers of a DataLoader worker."""
@@ -61,7 +61,9 @@ class StopSignal:
 
     def watch(self) -> None:
         """Record for the agent whether perdure still handles SIGTERM. The trainer may have replaced the handler."""
-        self._words[W_OUTLIVES] = self._number == signal.SIGTERM and signal.getsignal(signal.SIGTERM) == self._on_stop
+        self._words[W_HANDLES_SIGTERM] = (
+            self._number == signal.SIGTERM and signal.getsignal(signal.SIGTERM) == self._on_stop
+        )
 
     def handled_by_trainer(self) -> int:
         """Return `exit_signal` or else SIGTERM if the trainer has its own handler for that signal, and 0 otherwise."""

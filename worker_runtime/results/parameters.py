@@ -11,7 +11,7 @@ from torch import nn
 from xxhash import xxh3_64_intdigest
 
 from ...protocol.host.text import shortened
-from ...protocol.reports.model_hash import HashedParameters, ModelHash, TellParameters
+from ...protocol.reports.model_hash import HashedParameters, ModelHash, RequestParameterHashes
 from .device import compute_device, kind_of, name_of
 from .reading import read
 from .signature import signature
@@ -66,7 +66,7 @@ class ParameterHashes:
         layout = [f"{name} {each.dtype} {tuple(each.shape)}" for name, each in named]
         return ModelHash(self._round, step, _hash(f"{layout} {values}"), kind=kind_of(device))
 
-    def answer(self, question: TellParameters) -> HashedParameters:
+    def answer(self, question: RequestParameterHashes) -> HashedParameters:
         """Return the per-parameter hashes that the controller requests. Safe to call from any thread."""
         known = next((each for each in self._known if each.step == question.step), None)
         if known is None or question.round != self._round:

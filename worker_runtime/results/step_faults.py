@@ -4,13 +4,13 @@ from collections.abc import Callable
 
 import msgspec
 
-from ...protocol.control.chaos import PlannedFault, Recurrence, StepStruck
+from ...protocol.control.chaos import PlannedFault, Recurrence, StepFaultReport
 
 
 class StepFaults:
     """The pending step faults of the current round. The runtime thread may add one while the main thread reads them."""
 
-    def __init__(self, report: Callable[[StepStruck], None] = lambda outcome: None) -> None:
+    def __init__(self, report: Callable[[StepFaultReport], None] = lambda outcome: None) -> None:
         self._report = report
         self._faults: list[PlannedFault] = []
 
@@ -34,13 +34,13 @@ class StepFaults:
         if fault.verdict is not Recurrence.TRANSIENT:
             self._faults.append(msgspec.structs.replace(fault, device=fault.device or device))
         if not fault.device:
-            self._report(StepStruck(fault.number, device))
+            self._report(StepFaultReport(fault.number, device))
 
     def miss(self, fault: PlannedFault, why: str) -> None:
         """Drop `fault`, and report why it cannot be injected."""
         self._faults.remove(fault)
         if not fault.device:
-            self._report(StepStruck(fault.number, missed=why))
+            self._report(StepFaultReport(fault.number, missed=why))
 
     def miss_all(self, why: str) -> None:
         for fault in list(self._faults):

@@ -30,7 +30,7 @@ import os
 from time import monotonic_ns
 from typing import NamedTuple
 
-from ...protocol.config.knobs import LIMIT_NAME_BYTES, LIMITS_MOST, limits_of
+from ...protocol.config.knobs import LIMIT_NAME_BYTES, MAX_SECTIONS, limits_of
 from ...protocol.config.section_limits import shortest_timeout
 from ...protocol.messages.controller_agent import SAVES_REMEMBERED
 from ...protocol.settings import Settings
@@ -84,18 +84,18 @@ W_STACKS = 120
 """The signal that makes the rank dump its stacks, or 0 if there is none."""
 W_STACKS_FILE = 121
 """The rank's descriptor of the file that receives stack dumps, or 0 if there is none."""
-W_LISTENS = 122
+W_RUNTIME_RAN = 122
 """When the runtime thread last ran. It cannot run while another thread holds the GIL."""
-W_OUTLIVES = 124
+W_HANDLES_SIGTERM = 124
 """1 while the rank handles SIGTERM as a request to stop the whole job, instead of dying."""
 W_NAMES = 128
 """The start of the section names, NAME_WORDS words each. With them a reader of the page needs no settings."""
 NAME_WORDS = LIMIT_NAME_BYTES // 8
-W_ENTRIES = W_NAMES + LIMITS_MOST * NAME_WORDS
+W_ENTRIES = W_NAMES + MAX_SECTIONS * NAME_WORDS
 """The start of one word per name: how many such sections this process has completed, over all rounds."""
-W_LIMITS = W_ENTRIES + LIMITS_MOST
+W_LIMITS = W_ENTRIES + MAX_SECTIONS
 """The start of one word per name: its timeout in nanoseconds, or 0 if it has none."""
-W_OUTSIDE_LIMIT = W_LIMITS + LIMITS_MOST
+W_OUTSIDE_LIMIT = W_LIMITS + MAX_SECTIONS
 W_FIRST_HEARTBEAT_LIMIT = W_OUTSIDE_LIMIT + 1
 W_HEARTBEAT_LIMIT = W_OUTSIDE_LIMIT + 2
 W_LEARNS = W_OUTSIDE_LIMIT + 3
@@ -117,16 +117,16 @@ W_STAGE = W_SPENT + 3
 """The rank's pipeline stage, starting at 1, or 0 if none is known. This word is not a time."""
 W_IN_SECTIONS = W_SPENT + 8
 """The start of one word per name: time spent in such sections, excluding waits for other ranks."""
-SPENT_WORDS = 8 + LIMITS_MOST
+SPENT_WORDS = 8 + MAX_SECTIONS
 W_SPENT_THEN = W_SPENT + SPENT_WORDS
 """The start of a copy of the W_SPENT words, made at the last ping."""
 
 W_TIMES = 512
 """The start of one duration histogram per name, with TIME_STEPS buckets each; see `section_times.py`."""
 TIME_STEPS = 28
-W_FIRST = W_TIMES + LIMITS_MOST * TIME_STEPS
+W_FIRST = W_TIMES + MAX_SECTIONS * TIME_STEPS
 """The start of one word per name: the longest of this process's warm-up sections."""
-W_FIRST_OUTSIDE = W_FIRST + LIMITS_MOST
+W_FIRST_OUTSIDE = W_FIRST + MAX_SECTIONS
 W_OUTSIDE = W_FIRST_OUTSIDE + 1
 """The longest time between two sections, during warm-up (W_FIRST_OUTSIDE) and after it (W_OUTSIDE)."""
 W_FIRST_GAP = W_FIRST_OUTSIDE + 2
@@ -307,7 +307,7 @@ class BeatPage:
         now = monotonic_ns()
         words[W_DEPTH] = words[W_LEFT] = words[W_USED] = 0
         words[W_HEARTBEAT] = words[W_WATCHED] = 0
-        self.set_terms(settings, world_size)
+        self.write_timeouts(settings, world_size)
         words[W_PAUSE_UNTIL] = words[W_RESUMED] = words[W_PAUSE_MAX] = words[W_IN_COLLECTIVE] = 0
         words[W_SAVES] = 0
         for at in range(W_SPENT, W_SPENT_THEN + SPENT_WORDS):
@@ -318,20 +318,20 @@ class BeatPage:
         words[W_DYING] = ALIVE
         words[W_ROUND] = index
 
-    def set_terms(self, settings: Settings, world_size: int) -> None:
+    def write_timeouts(self, settings: Settings, world_size: int) -> None:
         """Write the section names and all timeouts.
 
         Counts and measured durations carry over between rounds. They are reset if the names change, or if the world
         size changes, which alters the duration of the work.
         """
         words, sections = self.words, limits_of(settings.rank_section_timeouts)
-        end = W_NAMES + LIMITS_MOST * NAME_WORDS
+        end = W_NAMES + MAX_SECTIONS * NAME_WORDS
         table = b"".join(name.encode().ljust(LIMIT_NAME_BYTES, b"\0") for name in sections)
         new = memoryview(table.ljust(8 * (end - W_NAMES), b"\0")).cast("q")
         if words[W_NAMES:end] != new or words[W_WORLD] != world_size:
             words[W_NAMES:end] = new
             words[W_WORLD] = world_size
-            for at in (*range(W_ENTRIES, W_ENTRIES + LIMITS_MOST), *range(W_TIMES, TIMES_END)):
+            for at in (*range(W_ENTRIES, W_ENTRIES + MAX_SECTIONS), *range(W_TIMES, TIMES_END)):
                 words[at] = 0
         for at, limit_s in enumerate(sections.values(), W_LIMITS):
             words[at] = _nanoseconds(limit_s)
@@ -350,7 +350,7 @@ class BeatPage:
         """Record the rank's zero-based pipeline stage."""
         self.words[W_STAGE] = stage + 1
 
-    def last_words(self, dying: int, code: int) -> None:
+    def record_ending(self, dying: int, code: int) -> None:
         """Record how the training function ended: `dying` is RAISED, or EXITING with the exit code `code`."""
         self.words[W_CODE] = code
         self.words[W_DYING] = dying
@@ -362,7 +362,7 @@ class BeatPage:
         depth = min(max(words[W_DEPTH], 0), SECTIONS_RECORDED)
         left_ns = words[W_LEFT]
         sections = tuple(
-            OpenSection(self.section_name(words[at]), words[at + 1], words[W_ENTRIES + words[at] % LIMITS_MOST])
+            OpenSection(self.section_name(words[at]), words[at + 1], words[W_ENTRIES + words[at] % MAX_SECTIONS])
             for at in range(W_SECTIONS, W_SECTIONS + 2 * depth, 2)
         )
         return BeatReading(
@@ -387,7 +387,7 @@ class BeatPage:
 
     def section_name(self, number: int) -> str:
         # The modulo keeps the index in range even if a faulty rank has overwritten its page.
-        at = W_NAMES + number % LIMITS_MOST * NAME_WORDS
+        at = W_NAMES + number % MAX_SECTIONS * NAME_WORDS
         return self.words[at : at + NAME_WORDS].tobytes().rstrip(b"\0").decode("ascii", "replace")
 
     def detach_after_fork(self) -> None:

@@ -117,7 +117,7 @@ def describe_defaults(defaults: Mapping[str, str], environ: Mapping[str, str]) -
     return text
 
 
-def judge(
+def check_environment(
     environ: Mapping[str, str], stack: Stack, settings: Settings | None, *, plain: bool = False
 ) -> list[Violation]:
     """Return every rule that the user's environment breaks.
@@ -190,7 +190,7 @@ def check_nccl_monitor(environ: Mapping[str, str], settings: Settings) -> list[V
     ]
 
 
-def judge_process_group(
+def check_process_group(
     backend: str, timeout_s: float, environ: Mapping[str, str], settings: Settings
 ) -> list[Violation]:
     """Check a new process group, given its backend's `name()` and the timeout of its collectives."""

@@ -13,7 +13,7 @@ The controller learns timeouts from these durations. Each section name has a his
 
 from ...protocol.config.section_limits import BETWEEN_HEARTBEATS, ENOUGH, OUTSIDE, SeenTime
 from .beat_page import (
-    LIMITS_MOST,
+    MAX_SECTIONS,
     TIME_STEPS,
     W_DEPTH,
     W_ENTRIES,
@@ -77,7 +77,7 @@ def seen_times(page: BeatPage, returned_ns: int = 0) -> tuple[int, tuple[SeenTim
         # Include the work after the last section, because the next run will repeat it.
         outside = max(outside, returned_ns - max(words[W_LEFT], words[W_RESUMED]))
     found = [
-        *(_seen_of(words, number, page.section_name(number)) for number in range(LIMITS_MOST)),
+        *(_seen_of(words, number, page.section_name(number)) for number in range(MAX_SECTIONS)),
         _seen(BETWEEN_HEARTBEATS, words[W_HEARTBEATS], words[W_GAP], words[W_FIRST_GAP]),
     ]
     if words[W_USED]:  # perdure's own `checkpointing` sections do not enable the out-of-section timeout

@@ -9,7 +9,7 @@ from ...protocol.host.text import clean
 PREFIX = b"perdure: "
 
 
-def say(text: str) -> None:
+def print_line(text: str) -> None:
     """Write a message to stderr on a line of its own, bypassing Python's buffers and locks."""
     with contextlib.suppress(OSError):
         os.write(2, (b"\n" if _may_be_mid_line() else b"") + PREFIX + f"{clean(text)}\n".encode())

@@ -21,7 +21,7 @@ from ...protocol.errors import PerdureError
 from ..collectives.wait_probe import WaitProbe
 from ..rank.supervision import NotSupervised, supervision
 from ..shared.beat_page import (
-    LIMITS_MOST,
+    MAX_SECTIONS,
     W_AUTO,
     W_DEPTH,
     W_ENTRIES,
@@ -238,7 +238,7 @@ class RankMonitorClient:
         if words[W_AUTO] and get_ident() != main_thread().ident:
             raise RankMonitorClientError("in a resilient function, call RankMonitorClient from the main thread only")
         if words[W_ROUND] != self._round:
-            names = (self._page.section_name(number) for number in range(LIMITS_MOST))
+            names = (self._page.section_name(number) for number in range(MAX_SECTIONS))
             self._names = tuple(name for name in names if name)
             self._interrupted, self._open = self._interrupted | self._open, set()
             self._round = words[W_ROUND]

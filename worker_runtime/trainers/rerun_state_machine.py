@@ -23,7 +23,7 @@ from ..results.agreement import PeerResultRejected, place
 from ..results.checks import Rule
 from ..results.step_snapshot import Batches, Conditions, check_modules
 from ..results.steps import CPU, CheckedSteps, ResultRejected
-from ..shared.stderr import say
+from ..shared.stderr import print_line
 
 _logger = logging.getLogger("RerunStateMachine")
 
@@ -199,7 +199,7 @@ class RerunStateMachine:
         self._save, self._restore = state_save_func, state_restore_func
         self._spike_baseline = spike_baseline
         self._modules: tuple[torch.nn.Module, ...] = ()
-        self._outside = Results(_log_nonfatal_rejections, lambda level, text: say(text))
+        self._outside = Results(_log_nonfatal_rejections, lambda level, text: print_line(text))
         self._run: Iterator[None] | None = None
         self._iterators: list[RerunDataIterator] = []
         self._has_failed = False
@@ -272,7 +272,7 @@ class RerunStateMachine:
         except (ResultRejected, PeerResultRejected) as error:
             if Results.present is not None:
                 raise
-            say(str(error))
+            print_line(str(error))
             self._has_failed = True
         finally:
             if not should_run:
@@ -435,7 +435,7 @@ def _log_nonfatal_rejections(checked: CheckedStep) -> None:
     for each in checked.rejected:
         if each.harmless or not each.again:
             again = "and the rerun was rejected too" if each.again else "but the rerun was accepted"
-            say(f"{each.check} is {each.why} in step {checked.step}, {again}")
+            print_line(f"{each.check} is {each.why} in step {checked.step}, {again}")
 
 
 _greatest: dict[str, dict[int, float]] = {}

@@ -29,11 +29,11 @@ HOPS = {
     },
     "perdure.worker_runtime.agent.processes.tree": {"family": "looks for orphans"},
     "perdure.worker_runtime.agent.processes.fork_child": {"_become": "becomes a rank"},
-    "perdure.worker_runtime.collectives.abort": {"RoundAbort._break_off": "aborts"},
+    "perdure.worker_runtime.collectives.abort": {"RoundAbort._start_aborts": "aborts"},
     "perdure.worker_runtime.rank.round_run": {
-        "Surroundings.__init__": "sets up the runtime",
+        "RankRuntime.__init__": "sets up the runtime",
         "RoundRun._judge": "leaves the function",
-        "RoundRun.come_back": "cleans up",
+        "RoundRun.clean_up": "cleans up",
         "RoundRun._prepare": "prepares the round",
     },
     "torch.distributed.distributed_c10d": {

@@ -38,7 +38,7 @@ def opened(job: JobState, settings: Settings, sources: Mapping[str, str], *, fir
             text += f": keeping {show(was)}, because a running job cannot change where or how it saves"
         else:
             text += f": {show(now)} applies from the next round"
-        job.tell("settings", text, level="warning")
+        job.log("settings", text, level="warning")
 
 
 def refusal(job: JobState, hello: Hello) -> str:
@@ -63,7 +63,7 @@ def compare(job: JobState, hello: Hello) -> None:
         if effective == given.value:
             continue
         job.other_settings.add(given)
-        job.tell(
+        job.log(
             "settings",
             f"agent {hello.agent} was given {given.name} = {show(given.value)} ({given.source}); "
             f"using the controller's {show(effective)} ({job.sources.get(given.name, 'default')})",

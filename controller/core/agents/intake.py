@@ -269,7 +269,7 @@ def _record_rank_exit(job: JobState, record: SlotRecord, rank: int, fault: Fault
     if killed_by:
         round.faults.killed[rank] = killed_by
         text = f"rank {rank} ({record.slot}) was killed: {killed_by}"
-        job.tell("killed", text, rank=rank, slot=record.slot, level="warning")
+        job.log("killed", text, rank=rank, slot=record.slot, level="warning")
         if known is not None:
             return
     if known is not None and known.fault.kind not in (fault.kind, FaultKind.SIGNAL):
@@ -303,7 +303,7 @@ def _add_finding(
     rank = round.rank_of[record]
     if not round.faults.add(fault, rank, job.now, answered=answered) or job.phase in ENDING:
         return
-    job.tell(
+    job.log(
         "fault",
         wording.describe(fault, rank, short=True),
         level=level,
@@ -319,7 +319,7 @@ def _add_finding(
 
 
 def _log_exit(job: JobState, record: SlotRecord, fault: Fault, rank: int | None = None) -> None:
-    job.tell(
+    job.log(
         "slot_gone",
         wording.describe(fault, rank),
         level="warning",
@@ -380,9 +380,9 @@ def lose_agent(job: JobState, agent: AgentRecord, why: str) -> None:
     where = f", at step {step} or later" if step >= 0 else ""
     text = f"agent {agent.name} is lost with {counted(len(agent.slots), 'slot')}{where}: {why}"
     if agent.drained and not agent.busy:
-        job.tell("agent", f"agent {agent.name} left after it was drained: {why}", host=agent.host)
+        job.log("agent", f"agent {agent.name} left after it was drained: {why}", host=agent.host)
     else:
-        job.tell(kind.value, text, level="error", host=agent.host)
+        job.log(kind.value, text, level="error", host=agent.host)
     lose_slots(job, agent.slots.values(), kind, f"agent {agent.name} is lost: {why}")
 
 

@@ -43,9 +43,9 @@ def attached(job: JobState, event: Attached) -> None:
         text = (
             f"agent {known.name} is lost with {counted(len(known.slots), 'slot')}: another process has taken its name"
         )
-        job.tell(FaultKind.AGENT_LOST.value, text, level="error", host=known.host)
+        job.log(FaultKind.AGENT_LOST.value, text, level="error", host=known.host)
     agent, replaced = job.roster.admit(hello)
-    orders.agent_came(job, agent, anew=known is not agent)
+    orders.agent_attached(job, agent, anew=known is not agent)
     intake.lose_slots(job, replaced, FaultKind.AGENT_LOST, f"agent {agent.name} was replaced by another process")
     job.links.pop(agent.name, None)
     job.expected = job.expected or hello.expected
@@ -54,7 +54,7 @@ def attached(job: JobState, event: Attached) -> None:
         job.timers.setdefault(Timer.NEWCOMERS, job.now + NEWCOMERS_S)
     else:
         word = "joined" if known is None else "is back"
-        job.tell("agent", f"agent {agent.name} {word} with {counted(len(hello.slots), 'slot')}", host=hello.host)
+        job.log("agent", f"agent {agent.name} {word} with {counted(len(hello.slots), 'slot')}", host=hello.host)
     configuration.compare(job, hello)
     ledger.take(job, agent, hello.saves, stock=False)
     intake.take(job, agent, (*hello.pending, *hello.slots))
@@ -71,7 +71,7 @@ def log_newcomers(job: JobState) -> bool:
         there = f"{job.roster.agents_not_lost()} of {job.expected} present"
         if len(job.roster.agents) < job.expected:
             there += f" (the others have forming_timeout={job.settings.forming_timeout:g})"
-        job.tell("agents", f"{counted(len(names), 'agent')} joined, {there}: {wording.listing(names)}", agents=names)
+        job.log("agents", f"{counted(len(names), 'agent')} joined, {there}: {wording.listing(names)}", agents=names)
     return False
 
 
@@ -114,7 +114,7 @@ def lost(job: JobState, event: LinkLost) -> None:
     if job.round.faults.peer_errors:
         grace = min(grace, LINK_GRACE_WITH_PEER_ERRORS_S)
     job.links[agent.name] = job.now + grace
-    job.tell(
+    job.log(
         "link",
         f"connection to agent {agent.name} closed; it has {grace:g} s to reconnect",
         host=agent.host,
@@ -204,7 +204,7 @@ def _give_up(job: JobState, agent: AgentRecord, why: str) -> None:
             job.roster.set_lost(other, lost=False)  # probably lost moments ago for the same reason
     await_agents(job)
     text = f"no agent is reachable (last: {agent.name}: {why}). Either all are dead or this controller is cut off"
-    job.tell("isolated", f"{text}: waiting {job.settings.heartbeat_timeout:g} s for them", level="error")
+    job.log("isolated", f"{text}: waiting {job.settings.heartbeat_timeout:g} s for them", level="error")
 
 
 def _lose(job: JobState, agent: AgentRecord, why: str) -> None:

@@ -53,7 +53,7 @@ def _log(job: JobState, record: SlotRecord, key: CaseKey, case: Case, device: st
     if alike in job.round.validation.logged:
         level = "debug"
     job.round.validation.logged.add(alike)
-    job.tell(
+    job.log(
         "result",
         f"{shortened(key.check, USER_TEXT_LIMIT)} of step {key.step} {_describe(case, device, found)}",
         level=level,

@@ -8,7 +8,7 @@ from ..policies import learned_limits, rerun_elsewhere, round_summary
 from ..saves import certified, quarantine
 from ..state import wording
 from ..state.blame import Blame
-from ..state.budget import cannot_restore, is_hopeless
+from ..state.budget import cannot_restore, is_deterministic_error
 from ..state.job_state import JobState
 from ..state.phase import JobPhase, Timer
 from ..state.roster import LEAVING, Standing
@@ -41,7 +41,7 @@ def close_when_all_left(job: JobState) -> bool:
         if text := job.budget.recovery.close(
             round.index, round.faults.attribute().cause, job.settings, has_steps=has_steps
         ):
-            job.tell("restart_mode", text, level="warning")
+            job.log("restart_mode", text, level="warning")
         planning.await_ranks(job)
         job.move(JobPhase.PLANNING)
     return True
@@ -69,7 +69,7 @@ def _needs_exit_status(job: JobState, round: RoundState) -> bool:
 
 def _close(job: JobState, round: RoundState) -> bool:
     """Charge the budgets for a round whose ranks have all left. Return whether the job ends."""
-    certified.go_back(job)
+    certified.drop_uncertified(job)
     blame = round.faults.attribute()
     cause = blame.cause.fault
     culprits = 1 + len(blame.companions)
@@ -82,7 +82,7 @@ def _close(job: JobState, round: RoundState) -> bool:
     if cannot_restore(cause):
         why = f"{_describe_cause(blame)}; not retried, and no checkpoint was changed:\n{cause.detail}"
         return job.end(ExitCode.STATE_MISMATCH, why)
-    if not job.budget.sound and is_hopeless(cause):
+    if not job.budget.sound and is_deterministic_error(cause):
         code = cause.code if cause.kind is FaultKind.EXIT else ExitCode.FAILED
         return job.end(code, wording.hopeless(cause, blame.cause.rank))
     if spent:
@@ -92,7 +92,7 @@ def _close(job: JobState, round: RoundState) -> bool:
     if job.settings.num_in_job_restarts == 0:
         why = f"{_describe_cause(blame)}; no restart is allowed (num_in_job_restarts=0)"
         return job.end(ExitCode.BUDGET_SPENT, why, retry=True)
-    if quarantine.judge(job, round, cause):
+    if quarantine.check_failed_resume(job, round, cause):
         job.budget.forgive()  # the next round resumes from another checkpoint
         return False
     if job.budget.loops() and _break_loop(job, round, blame):
@@ -114,7 +114,7 @@ def _break_loop(job: JobState, round: RoundState, blame: Blame) -> bool:
     fault = blame.cause.fault
     record = round.seats.get(blame.cause.rank)
     count = job.budget.same_failures
-    if record is not None and not record.suspect and job.budget.same_slot and job.has_stand_in(record):
+    if record is not None and not record.suspect and job.budget.same_slot and job.has_spare_for(record):
         job.leave_out(
             job.excluded_with(record), f"{counted(count, 'identical failure')} in {fault.slot} without progress"
         )

@@ -12,14 +12,14 @@ from ..state.roster import has_process
 
 def finish_when_stopped(job: JobState) -> bool:
     """End the job once all processes have exited and all commits are done, or the deadline has passed."""
-    if orders.is_publishing(job) or job.roster.has_any(has_process):
+    if orders.is_committing(job) or job.roster.has_any(has_process):
         if not job.is_due(Timer.STOP):
             return False
         busy = [agent.name for agent in job.roster.agents.values() if agent.busy]
         late = f"stop their ranks in time: {wording.listing(busy)}" if busy else "commit all checkpoints in time"
-        job.tell("stop_late", f"agents did not {late}", level="error")
-    passing.tell_at_the_end(job)
-    copies.tell_at_the_end(job)
+        job.log("stop_late", f"agents did not {late}", level="error")
+    passing.log_final_summary(job)
+    copies.log_final_summary(job)
     job.timers.clear()
     job.links.clear()
     job.move(JobPhase.ENDED)
@@ -65,4 +65,4 @@ def _log_resume_step(job: JobState, safe_step: int) -> None:
         text = f"the ranks had agreed to stop after step {step}; {text}"
     elif step <= 0 and job.budget.reached > kept:
         text = f"{text}; ranks had reached step {job.budget.reached}"
-    job.tell("stopped", text, level="info" if step == kept else "warning", step=safe_step)
+    job.log("stopped", text, level="info" if step == kept else "warning", step=safe_step)

@@ -35,14 +35,14 @@ def on_opened(job: JobState, event: Opened) -> None:
         job.roster.detach(agent)
     job.round.times.untimed = True  # `links` resets this if the agents report no fault
     if job.phase in IN_THE_FUNCTION and job.round.times.runs_since is not None:
-        fault_rate.note_takeover(job)
+        fault_rate.note_failover(job)
         job.round.times.runs_since = job.now  # the old value is on the previous controller's clock
     job.sent.clear()  # the previous controller's directives may not have arrived
     job.touch_all()
     _restart_timers(job)
     if former != job.node:
         links.expect_no_return(job, former)
-    job.tell(
+    job.log(
         "controller_back",
         f"controller incarnation {event.incarnation} took over from the journal ({job.phase.value}); "
         f"waiting for {counted(len(job.roster.agents), 'agent')}",
@@ -77,7 +77,7 @@ def _restart_timers(job: JobState) -> None:
         planning.await_ranks(job)
     if job.stop.holds and job.phase in (*IN_THE_FUNCTION, JobPhase.RELEASED):
         stopping.start_deadline(job)
-    if job.saves.put_off:
+    if job.saves.deferred_shards:
         copies.pause(job)
     for record in job.round.checkpoints.awaited.values():
         record.reported_at = job.now

@@ -7,7 +7,7 @@ from ....protocol.host.text import counted
 from ..agents.intake import exit_status
 from ..agents.links import log_newcomers
 from ..saves import folders, orders
-from ..saves.resume_wait import STOCK_TIMEOUT_S, give_up_inventories
+from ..saves.resume_wait import INVENTORY_TIMEOUT_S, give_up_inventories
 from ..state import wording
 from ..state.job_state import JobState
 from ..state.phase import JobPhase, Timer
@@ -41,7 +41,7 @@ def on_forming_timeout(job: JobState) -> bool:
         return job.end(ExitCode.NOT_FORMED, text, retry=True)
     if _durable_tier_unknown(job):
         return _end_without_scan(job)
-    job.tell("forming_late", f"starting with {counted(ready, 'rank')}; {text}", level="warning")
+    job.log("forming_late", f"starting with {counted(ready, 'rank')}; {text}", level="warning")
     return _begin(job)
 
 
@@ -61,7 +61,7 @@ def start_after_elastic_wait(job: JobState) -> bool:
     ready, needed = job.roster.census.ready, max(job.settings.min_world_size, 1)
     if Timer.ENOUGH in job.timers or ready < needed or orders.publishers(job):
         return False
-    for agent in job.roster.without_stock if job.keeps_saves else ():
+    for agent in job.roster.without_inventory if job.keeps_saves else ():
         ready -= sum(record.standing is Standing.READY for record in agent.slots.values())
         if ready < needed:
             return False
@@ -69,7 +69,7 @@ def start_after_elastic_wait(job: JobState) -> bool:
         job.arm(Timer.ENOUGH, limit)
         return False
     text = f"starting with {counted(ready, 'rank')}: no more joined within {limit:g} s (elastic_wait)"
-    job.tell("forming_late", text, level="warning")
+    job.log("forming_late", text, level="warning")
     return _begin(job)
 
 
@@ -83,7 +83,7 @@ def start_when_complete(job: JobState) -> bool:
     if _durable_tier_unknown(job):
         job.timers.pop(Timer.STOCK, None)
         return job.is_due(Timer.FORMING) and _end_without_scan(job)
-    return _inventories_done(job) and (folders.refuse_useless_tier(job) or _begin(job))
+    return _inventories_done(job) and (folders.refuse_unwritable_local_tier(job) or _begin(job))
 
 
 def _end_if_function_not_called(job: JobState) -> bool:
@@ -128,19 +128,19 @@ def _end_without_scan(job: JobState) -> bool:
 
 def _inventories_done(job: JobState) -> bool:
     """Whether all inventories are in and an earlier job's pending commits are done, or that wait has timed out."""
-    missing = job.roster.without_stock
+    missing = job.roster.without_inventory
     if not job.keeps_saves or not (missing or orders.publishers(job)):
         return True
     if Timer.STOCK not in job.timers:
-        job.arm(Timer.STOCK, STOCK_TIMEOUT_S)
+        job.arm(Timer.STOCK, INVENTORY_TIMEOUT_S)
     if not job.is_due(Timer.STOCK) and not job.is_due(Timer.FORMING):
         return False
     if missing:
         give_up_inventories(job)
     else:
         saves = wording.listing(map(str, job.saves.publications))
-        text = f"an earlier job's {saves} could not be committed within {STOCK_TIMEOUT_S:g} s; starting anyway"
-        job.tell("stock_late", text, level="warning")
+        text = f"an earlier job's {saves} could not be committed within {INVENTORY_TIMEOUT_S:g} s; starting anyway"
+        job.log("stock_late", text, level="warning")
     return True
 
 

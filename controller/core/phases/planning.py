@@ -7,7 +7,7 @@ from ..policies import learned_limits, replacing
 from ..policies.placement import CannotPlace, place, world_size
 from ..policies.round_summary import NO_CHECKPOINT
 from ..saves import fault_rate, orders, resume_wait, retention
-from ..saves.choose import NoCheckpoint, choose, tell_if_too_wide, tell_out_of_reach
+from ..saves.choose import NoCheckpoint, choose, log_unreachable_checkpoint, warn_if_too_wide
 from ..state import wording
 from ..state.job_state import JobState, StopState
 from ..state.phase import JobPhase, Timer
@@ -24,7 +24,7 @@ def start_next_round(job: JobState) -> bool:
     target = job.settings.active_world_size or roster.size
     may_wait = Timer.RESPAWN in job.timers and not job.is_due(Timer.RESPAWN)
     # Before revision 1 a round waited for a commit only after a controller restart.
-    is_old_wait = not job.revision and may_wait and job.round.times.untimed and orders.is_publishing(job)
+    is_old_wait = not job.revision and may_wait and job.round.times.untimed and orders.is_committing(job)
     if Timer.ATTACH in job.timers or resume_wait.continues(job) or is_old_wait:
         return False
     # Thousands of reports may arrive during the wait, so scan for candidates only if that can change the result.
@@ -61,9 +61,9 @@ def _plan(job: JobState, index: int, ready: list[SlotRecord], target: int) -> bo
     except NoCheckpoint as error:
         return job.end(error.code, f"{error}{_last_cause(job)}")
     if plan is None and index == 0 and job.keeps_saves:
-        job.tell("no_resume", f"{NO_CHECKPOINT}; the trainer may still load one of its own")
+        job.log("no_resume", f"{NO_CHECKPOINT}; the trainer may still load one of its own")
     _warn_of_higher_step(job, plan, index)
-    tell_out_of_reach(job, plan, first=index == 0)
+    log_unreachable_checkpoint(job, plan, first=index == 0)
     _open_round(job, index, seats, plan)
     return True
 
@@ -89,7 +89,7 @@ def _reuse_excluded(job: JobState, missing: int) -> bool:
         record.left_out = frozenset()
         job.roster.dismiss(record, "")
     text = f"too few ranks are left without {wording.listing(record.slot for record in out)}: using them again"
-    job.tell("suspect", text, level="warning")
+    job.log("suspect", text, level="warning")
     return True
 
 
@@ -102,7 +102,7 @@ def _warn_of_higher_step(job: JobState, plan: ResumePlan | None, index: int) -> 
     if last > plan.resume.step:
         text = f"resuming from step {plan.resume.step}, not step {last}, because a more recent job wrote it"
         fix = f"ckpt_step={last} resumes from the older job's checkpoint; `perdure checkpoints prune` deletes it"
-        job.tell("older_branch", f"{text}; {fix}", level="warning")
+        job.log("older_branch", f"{text}; {fix}", level="warning")
 
 
 def _refusal(job: JobState, index: int) -> str:
@@ -150,7 +150,7 @@ def _open_round(job: JobState, index: int, seats: dict[int, SlotRecord], plan: R
         moved=moved,
     )
     if index == 0:
-        tell_if_too_wide(job)
+        warn_if_too_wide(job)
     job.stop = StopState()  # any planned restart has now happened
     replacing.end_drained(job)
     if job.learning.known:

@@ -51,7 +51,7 @@ def plan_restart(
     stop.planned = f"{stop.planned}, {why}" if stop.planned else why
     if job.phase in IN_THE_FUNCTION:
         stopping.start_deadline(job)
-        job.tell("planned", f"{why}: restarting after all ranks have stopped at the same step")
+        job.log("planned", f"{why}: restarting after all ranks have stopped at the same step")
         job.touch_all()
     return ""
 
@@ -89,17 +89,17 @@ def end_round(job: JobState) -> bool:
     During a drain, also wait for the checkpoint's replicas, because the drained node may be switched off next.
     """
     round, stop = job.round, job.stop
-    if orders.is_publishing(job) or (not round.to_return and copies.are_awaited(job) and job.depots.drained()):
+    if orders.is_committing(job) or (not round.to_return and copies.are_awaited(job) and job.depots.drained()):
         if Timer.GRACE in job.timers:
             return False
-        job.tell("publish_late", copies.what_is_late(job, f"{stopping.lead_s(job):g} s (save_timeout)"), level="error")
+        job.log("publish_late", copies.describe_late(job, f"{stopping.lead_s(job):g} s (save_timeout)"), level="error")
     round.times.quiesced = job.now
     for timer in (Timer.GRACE, Timer.ENTRY, Timer.COMPLETION, Timer.LOCATE):
         job.timers.pop(timer, None)
     for record in round.seats.values():
         record.rank = None  # a later death of the process is not a fault of this round
     text = f"round {round.index} is over" + (f": its ranks stopped after step {stop.step}" if stop.step else "")
-    job.tell("left", text, step=stop.step)
+    job.log("left", text, step=stop.step)
     stragglers.conclude(job)
     planning.await_ranks(job)
     job.move(JobPhase.PLANNING)
@@ -108,7 +108,7 @@ def end_round(job: JobState) -> bool:
 
 def cancel(job: JobState) -> None:
     """Cancel the planned restart, because the training function has completed and must not run again."""
-    job.tell("planned", f"{job.stop.planned}: restart cancelled, because the training function is complete")
+    job.log("planned", f"{job.stop.planned}: restart cancelled, because the training function is complete")
     job.stop = StopState()
     job.timers.pop(Timer.GRACE, None)
 
@@ -124,9 +124,9 @@ def restart_after_checkpoint(job: JobState) -> bool:
     ):
         return False
     is_copying = job.saves.copying or copies.may_follow(job)
-    if is_copying and job.depots.drained() and not copies.one_is_through(job, stop.saved_before):
+    if is_copying and job.depots.drained() and not copies.has_protected_checkpoint(job, stop.saved_before):
         return False
-    return not orders.is_publishing(job) and end_round(job)  # the next round needs the committed checkpoint
+    return not orders.is_committing(job) and end_round(job)  # the next round needs the committed checkpoint
 
 
 def on_stop_timeout(job: JobState) -> bool:
@@ -140,5 +140,5 @@ def on_stop_timeout(job: JobState) -> bool:
         intake.give_up(job, round.to_return, f"did not stop within {limit} for a planned restart", kill=False)
         return True  # if all ranks have stopped, only the commit is late, and `end_round` stops waiting for it
     text = f"no rank stopped within {limit}: training continues, and restarts when the ranks stop or a fault occurs"
-    job.tell("planned", text, level="warning")
+    job.log("planned", text, level="warning")
     return False

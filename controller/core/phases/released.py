@@ -44,14 +44,14 @@ def _was_cut_off(job: JobState, record: SlotRecord) -> bool:
 
 def _awaits_last_checkpoints(job: JobState) -> bool:
     """Whether the last checkpoints are still being committed or replicated, within `save_timeout`."""
-    if not orders.is_publishing(job) and not copies.are_awaited(job):
+    if not orders.is_committing(job) and not copies.are_awaited(job):
         return False
     limit = job.settings.save_timeout
     if Timer.PUBLISH not in job.timers:
         job.arm(Timer.PUBLISH, limit)
     if not job.is_due(Timer.PUBLISH):
         return True
-    job.tell("publish_late", copies.what_is_late(job, f"{limit:g} s (save_timeout)"), level="error")
+    job.log("publish_late", copies.describe_late(job, f"{limit:g} s (save_timeout)"), level="error")
     return False
 
 

@@ -94,9 +94,7 @@ def complete_when_all_returned(job: JobState) -> bool:
     job.timers.pop(Timer.COMPLETION, None)
     _log_outcome(job)
     if late := [record.slot for record in job.roster.slots() if record.standing is Standing.STARTING]:
-        job.tell(
-            "waiting", f"waiting for hot spares that are still starting (startup_timeout): {wording.listing(late)}"
-        )
+        job.log("waiting", f"waiting for hot spares that are still starting (startup_timeout): {wording.listing(late)}")
     job.completed += 1
     job.chaos.lasting.clear()  # the next function has other steps
     job.budget.function_completed(round.index + 1)
@@ -120,12 +118,12 @@ def _log_outcome(job: JobState) -> None:
     everyone = wording.ranks(round.seats)
     if cut := [rank for rank in round.exited if round.seats[rank].state.exit_code not in (0, ExitCode.REQUEUE)]:
         text = f"round {round.index} was cut short: {wording.ranks(cut)} ended by a signal or with an error"
-        job.tell("terminated", f"{text}; work after the last checkpoint is lost", level="warning")
+        job.log("terminated", f"{text}; work after the last checkpoint is lost", level="warning")
     elif job.stop.request is not None and (round.is_plain or job.stop.own_handlers):
-        job.tell("complete", f"round {round.index} is over: {everyone} stopped on request")
+        job.log("complete", f"round {round.index} is over: {everyone} stopped on request")
     else:
         how = "called sys.exit(0)" if len(round.exited) == round.size else "returned"
-        job.tell("complete", f"round {round.index} is complete: {everyone} {how}")
+        job.log("complete", f"round {round.index} is complete: {everyone} {how}")
 
 
 def on_completion_timeout(job: JobState) -> bool:

@@ -76,7 +76,7 @@ def _can_help(job: JobState, straggler: Straggler) -> bool:
     else:
         return True
     job.round.stragglers.staying.add(rank)
-    job.tell("straggler", f"not replaced: {why}", rank=rank, slot=record.slot, level="warning")
+    job.log("straggler", f"not replaced: {why}", rank=rank, slot=record.slot, level="warning")
     return False
 
 
@@ -92,7 +92,7 @@ def _swap(job: JobState, straggler: Straggler, record: SlotRecord, why: str) -> 
     refusal = reconfiguring.plan_restart(job, f"{why} (on_straggler=swap)", [record])
     if refusal:
         job.round.stragglers.staying.add(straggler.rank)
-        job.tell("straggler", f"not replaced: {refusal}", rank=straggler.rank, slot=record.slot, level="warning")
+        job.log("straggler", f"not replaced: {refusal}", rank=straggler.rank, slot=record.slot, level="warning")
         return False
     job.swapped[straggler.rank] = record.slot
     return True

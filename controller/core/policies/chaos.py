@@ -5,11 +5,11 @@ import math
 import msgspec
 
 from ....protocol.control.chaos import (
+    CHECKPOINT_FAULTS,
     HARMLESS,
-    IN_THE_TRAINER,
-    OF_NODES,
-    OF_SAVES,
-    OF_STEPS,
+    NODE_FAULTS,
+    STEP_FAULTS,
+    TRAINER_FAULTS,
     ChaosKind,
     PlannedFault,
     Recurrence,
@@ -18,7 +18,7 @@ from ....protocol.host.text import counted
 from ..state import wording
 from ..state.chaos import LastInjection
 from ..state.commands import Answer, Strike
-from ..state.events import Missed, Planned, StepWronged
+from ..state.events import Missed, Planned, StepFaultInjected
 from ..state.job_state import JobState
 from ..state.phase import ENDING, JobPhase, Timer
 from ..state.roster import SlotRecord
@@ -55,7 +55,7 @@ def on_plan(job: JobState, event: Planned) -> None:
             job.commands.append(Answer(plan.name, why))
             return
         chaos.plan, chaos.waiting, chaos.ran_s = plan.name, list(plan.faults), 0.0
-        job.tell("chaos_plan", f"{counted(len(plan.faults), 'fault')} will be injected into this job", level="warning")
+        job.log("chaos_plan", f"{counted(len(plan.faults), 'fault')} will be injected into this job", level="warning")
     job.commands.append(Answer(plan.name))
 
 
@@ -72,14 +72,14 @@ def missed(job: JobState, event: Missed) -> None:
         _log(job, fault, f"did not strike: {event.why}", rank, job.round.seats.get(rank), missed=True)
 
 
-def on_step_fault(job: JobState, event: StepWronged) -> None:
+def on_step_fault(job: JobState, event: StepFaultInjected) -> None:
     """Log that a step fault was injected. Unless it is transient, it recurs whenever its step runs."""
     fault, chaos = _pop_step_fault(job, event.number), job.chaos
     if fault is None:
         return
     if fault.verdict is not Recurrence.TRANSIENT:
         chaos.lasting.append(msgspec.structs.replace(fault, device=event.device))
-    if chaos.last is None or chaos.last.fault.kind in OF_STEPS:
+    if chaos.last is None or chaos.last.fault.kind in STEP_FAULTS:
         chaos.last = LastInjection(fault, job.round.index, math.inf)
     rank = fault.rank_in(job.round.size)
     what = f"{fault.check} of step {fault.step}" if fault.check else f"step {fault.step}"
@@ -89,7 +89,7 @@ def on_step_fault(job: JobState, event: StepWronged) -> None:
 
 def _pop_step_fault(job: JobState, number: int) -> PlannedFault | None:
     """Remove a step fault from the plan and return it. Return None if no such fault is pending."""
-    found = next((f for f in job.chaos.waiting if f.number == number and f.kind in OF_STEPS), None)
+    found = next((f for f in job.chaos.waiting if f.number == number and f.kind in STEP_FAULTS), None)
     if found is not None:
         job.chaos.waiting.remove(found)
     return found
@@ -109,9 +109,9 @@ def _refusal(job: JobState, faults: tuple[PlannedFault, ...]) -> str:
     nodes = {agent.node for agent in job.roster.agents.values()}
     if ChaosKind.NODE_LOSS in kinds and (len(nodes) == 1 or job.expected == 1):
         why.append("node_loss: the job has one node, and would end with it")
-    if (kind := next(iter(sorted(kinds & OF_SAVES)), None)) is not None and not job.keeps_saves:
+    if (kind := next(iter(sorted(kinds & CHECKPOINT_FAULTS)), None)) is not None and not job.keeps_saves:
         why.append(f"{kind.value}: the job has no checkpoint directory")
-    if (inside := sorted(kinds & IN_THE_TRAINER)) and any(record.state.plain for record in job.roster.slots()):
+    if (inside := sorted(kinds & TRAINER_FAULTS)) and any(record.state.plain for record in job.roster.slots()):
         why.append(f"{inside[0].value}: this fault needs a resilient function, and the job has none")
     return "; ".join(why)
 
@@ -126,7 +126,7 @@ def inject_when_due(job: JobState) -> bool:
     if runs and chaos.last is not None and _has_recovered(job, chaos.last):
         chaos.last = None
         if chaos.is_over:
-            job.tell("chaos_over", "all faults of the plan have been injected")
+            job.log("chaos_over", "all faults of the plan have been injected")
     if runs:
         _announce(job)
     if runs and chaos.last is None and (fault := next((f for f in chaos.waiting if _is_due(job, f)), None)):
@@ -139,7 +139,7 @@ def inject_when_due(job: JobState) -> bool:
 def _announce(job: JobState) -> None:
     """Send the ranks the step faults that they did not get with the round. Each rank injects them at their step."""
     round = job.round
-    for fault in [fault for fault in job.chaos.waiting if fault.kind in OF_STEPS]:
+    for fault in [fault for fault in job.chaos.waiting if fault.kind in STEP_FAULTS]:
         rank = fault.rank_in(round.size)
         record = round.seats.get(rank)
         if record is None or record.state.plain:
@@ -158,13 +158,13 @@ def _why_not_injectable(rank: int, size: int, record: SlotRecord | None) -> str:
 def _has_recovered(job: JobState, last: LastInjection) -> bool:
     if job.chaos.ran_s >= last.until_s:
         return True
-    if last.fault.kind in OF_STEPS:  # a later step implies that the diagnosis is known
+    if last.fault.kind in STEP_FAULTS:  # a later step implies that the diagnosis is known
         return job.round.checkpoints.furthest_beat > last.fault.step
     return job.round.index > last.round
 
 
 def _is_due(job: JobState, fault: PlannedFault) -> bool:
-    if fault.kind in OF_STEPS:
+    if fault.kind in STEP_FAULTS:
         return False
     if fault.step < 0:
         return job.chaos.ran_s >= fault.after_s
@@ -174,8 +174,8 @@ def _is_due(job: JobState, fault: PlannedFault) -> bool:
 def _watch(job: JobState, *, runs: bool) -> None:
     """Set the timer and the watched step at which the next fault may be due."""
     chaos = job.chaos
-    steps = [fault.step for fault in chaos.waiting if fault.step >= 0 and fault.kind not in OF_STEPS]
-    if chaos.last is not None and chaos.last.fault.kind in OF_STEPS:
+    steps = [fault.step for fault in chaos.waiting if fault.step >= 0 and fault.kind not in STEP_FAULTS]
+    if chaos.last is not None and chaos.last.fault.kind in STEP_FAULTS:
         steps.append(chaos.last.fault.step + 1)
     step = min(steps, default=-1)
     if step != chaos.watched_step:
@@ -197,7 +197,7 @@ def _inject(job: JobState, fault: PlannedFault) -> None:
     job.chaos.last = LastInjection(fault, round.index, job.chaos.ran_s + lasts_s)
     rank = fault.rank_in(round.size)
     record = round.seats.get(rank)
-    if record is None or (record.state.plain and fault.kind in IN_THE_TRAINER):
+    if record is None or (record.state.plain and fault.kind in TRAINER_FAULTS):
         missed(job, Missed(fault.number, _why_not_injectable(rank, round.size, record)))
     elif fault.kind is ChaosKind.CONTROLLER_LOSS:
         _log(job, fault, f"kills controller incarnation {job.incarnation}")
@@ -205,7 +205,7 @@ def _inject(job: JobState, fault: PlannedFault) -> None:
     elif fault.kind is ChaosKind.NODE_LOSS:
         _inject_into_node(job, fault, rank, record)
     else:
-        target = f"node {record.agent.node}" if fault.kind in OF_NODES else f"rank {rank} ({record.slot})"
+        target = f"node {record.agent.node}" if fault.kind in NODE_FAULTS else f"rank {rank} ({record.slot})"
         _log(job, fault, f"injected into {target}", rank, record)
         job.commands.append(Strike(fault, record.agent.name, record.slot, record.state.generation))
 
@@ -232,8 +232,8 @@ def _log(
     missed: bool = False,
 ) -> None:
     """Log an injected fault. The report of `perdure chaos` is built from these lines."""
-    of_step = fault.kind in OF_STEPS
-    job.tell(
+    of_step = fault.kind in STEP_FAULTS
+    job.log(
         "chaos",
         f"fault injection: {fault.kind.value} {text}",
         level="warning",

@@ -9,7 +9,7 @@ from ....protocol.exit_codes import POLICY_CODES, ExitCode
 from ....protocol.faults import DEVICE_FAULT, FaultKind
 from ....protocol.names import NO_ROUND
 from ..state import wording
-from ..state.budget import is_hopeless
+from ..state.budget import is_deterministic_error
 from ..state.job_state import Claim, Death, JobState
 from ..state.phase import ENDING, JobPhase
 
@@ -41,7 +41,7 @@ def _end(job: JobState, claim: Claim) -> bool:
     is_better = claim.place < _AFTER_POLICY if known is None else claim < known
     if job.phase is JobPhase.STOPPING and is_better:
         job.claim = claim
-        job.end_otherwise(claim.code, claim.reason)
+        job.override_end(claim.code, claim.reason)
     return False
 
 
@@ -53,7 +53,7 @@ def _claim_of(job: JobState, death: Death) -> Claim | None:
         place = POLICY_CODES.index(ExitCode(fault.code))
         return Claim(place, record.slot, fault.code, wording.describe(fault, death.rank))
     # Once a round exists, other processes have started successfully, so the program is not the cause.
-    if not job.round.seats and fault.generation == 1 and is_hopeless(fault):
+    if not job.round.seats and fault.generation == 1 and is_deterministic_error(fault):
         return Claim(_AFTER_POLICY, record.slot, fault.code or ExitCode.FAILED, wording.hopeless(fault))
     return None
 
@@ -83,7 +83,7 @@ def _replace(job: JobState, death: Death) -> None:
         why = why or f"{record.failed_starts} processes in a row died before they joined a round"
         if record.served and job.settings.granularity == "node":
             why += f"; so node {record.agent.node} is excluded from the next round (granularity=node)"
-        job.tell("slot_empty", f"{record.slot} stays empty: {why}", level="error", slot=record.slot)
+        job.log("slot_empty", f"{record.slot} stays empty: {why}", level="error", slot=record.slot)
         return
     record.await_generation(fault.generation + 1)
     job.touch(record.agent)

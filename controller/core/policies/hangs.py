@@ -63,7 +63,7 @@ def log_diagnosis(job: JobState) -> None:
     round.hang.diagnosis = _format_diagnosis(job, found, first, position) + timeout
     round.hang.shown = tuple(round.seats[rank].slot for rank in dict.fromkeys((first, *found.waiting[:1])))
     record = round.seats[first] if found.culprits else None
-    job.tell(
+    job.log(
         "hang",
         round.hang.diagnosis,
         level="error",

@@ -26,7 +26,7 @@ def apply(job: JobState, before: LearnedLimits | None) -> None:
     others = {name: limit for name, limit in limits.limits.items() if limit != limit_set(job.settings, name)}
     if others:
         listed = ", ".join(f"{name} {show(limit)}" for name, limit in others.items())
-        job.tell("limits", f"timeouts learned by earlier runs with {counted(round.size, 'rank')}: {listed}")
+        job.log("limits", f"timeouts learned by earlier runs with {counted(round.size, 'rank')}: {listed}")
 
 
 def discard_after_hang(job: JobState, cause: Fault) -> None:
@@ -37,7 +37,7 @@ def discard_after_hang(job: JobState, cause: Fault) -> None:
     if job.round.limits is None or cause.kind not in HANGS:
         return
     job.learning.known = ()
-    job.tell("limits", "a rank hung while learned timeouts were in use: switching to the configured timeouts")
+    job.log("limits", "a rank hung while learned timeouts were in use: switching to the configured timeouts")
 
 
 def store(job: JobState) -> None:
@@ -48,6 +48,6 @@ def store(job: JobState) -> None:
     for limits, changes in job.learning.learned(job.round.seats[0].agent.program, job.settings):
         found.append(limits)
         for change in changes:
-            job.tell("learned", f"timeout for the next run with {counted(limits.world_size, 'rank')}: {change}")
+            job.log("learned", f"timeout for the next run with {counted(limits.world_size, 'rank')}: {change}")
     if found:
         job.commands.append(KeepLimits(tuple(found)))

@@ -8,7 +8,7 @@ cause is unknown, so the fault is attributed to rank 0.
 from ....protocol.config.knobs import OFF
 from ....protocol.faults import Fault, FaultKind
 from ..saves import passing
-from ..state.events import Beaten
+from ..state.events import ProgressReported
 from ..state.job_state import JobState
 from ..state.phase import IN_THE_FUNCTION
 
@@ -18,7 +18,7 @@ def wants_beats(job: JobState) -> bool:
     return job.settings.output_timeout != OFF and job.phase in IN_THE_FUNCTION and job.round.is_plain
 
 
-def on_heartbeat(job: JobState, event: Beaten) -> None:
+def on_heartbeat(job: JobState, event: ProgressReported) -> None:
     round = job.round
     if wants_beats(job) and event.agent in round.seats_of:
         round.hang.heartbeat_at[event.agent] = job.now

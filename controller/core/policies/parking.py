@@ -36,7 +36,7 @@ def decide(job: JobState, lead_s: float) -> None:
     elif len(stop.parked) == round.size:
         stop.step -= 1
         _close(job)
-        job.tell("stop_step", f"all ranks stop after step {stop.step}, which they have finished", step=stop.step)
+        job.log("stop_step", f"all ranks stop after step {stop.step}, which they have finished", step=stop.step)
     elif Timer.PARKED not in job.timers:
         job.arm(Timer.PARKED, min(SHARE * lead_s, ANY_CALL_S if stop.park_stage == ANY_CALL else SAME_CALL_S))
     elif not job.is_due(Timer.PARKED):
@@ -57,7 +57,7 @@ def _give_up(job: JobState, why: str) -> None:
     job.stop.repeats = ALL_CALLS
     _close(job)
     step = job.stop.step
-    job.tell("stop_waits", f"cannot stop at step {step - 1}: {why}; all ranks continue to step {step}", level="warning")
+    job.log("stop_waits", f"cannot stop at step {step - 1}: {why}; all ranks continue to step {step}", level="warning")
 
 
 def _close(job: JobState) -> None:

@@ -41,7 +41,7 @@ def announce(job: JobState) -> bool:
         if slots < needed:
             text = f"{text}; ready: {counted(slots, 'rank')}, needed: at least {needed}"
             return job.end(ExitCode.NOT_FORMED, text, retry=True)
-        job.tell("forming_late", f"starting with {counted(slots, 'rank')}; {text}", level="warning")
+        job.log("forming_late", f"starting with {counted(slots, 'rank')}; {text}", level="warning")
         return _announce(job)
     if slots < max(settings.min_world_size, 1) or settings.elastic_wait >= settings.forming_timeout:
         job.timers.pop(Timer.PREVIEW, None)
@@ -49,7 +49,7 @@ def announce(job: JobState) -> bool:
         job.arm(Timer.PREVIEW, settings.elastic_wait)
     elif job.is_due(Timer.PREVIEW):
         text = f"no more joined within {settings.elastic_wait:g} s (elastic_wait)"
-        job.tell("forming_late", f"starting with {counted(slots, 'rank')}: {text}", level="warning")
+        job.log("forming_late", f"starting with {counted(slots, 'rank')}: {text}", level="warning")
         return _announce(job)
     return False
 
@@ -80,11 +80,11 @@ def adopt_unmodified_script(job: JobState) -> bool:
         return False  # only a hot spare may be missing
     if job.preview.seats[0] not in starting:
         return False
-    if job.keeps_saves and (roster.without_stock or orders.publishers(job)):
+    if job.keeps_saves and (roster.without_inventory or orders.publishers(job)):
         return False  # the round could not be planned at once
     for record in list(starting):
         state = record.state
         record.take(msgspec.structs.replace(state, stage=Stage.GATE, plain=True, change=state.change + 1))
     job.plain = True
-    job.tell("program", "the script has opened its rendezvous outside a resilient function: it runs unmodified")
+    job.log("program", "the script has opened its rendezvous outside a resilient function: it runs unmodified")
     return True

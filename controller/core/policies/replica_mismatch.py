@@ -52,7 +52,7 @@ def _warn_of_restored_mismatch(job: JobState, step: int, dispute: Dispute) -> No
     plan = job.round.resumes_from
     saved = f"the checkpoint of step {plan.resume.step}" if plan is not None else "their initial state"
     fix = "Find a certified checkpoint with `perdure checkpoints`, and resume from it with ckpt_step"
-    job.tell(
+    job.log(
         "replicas", f"{who}{than}: the mismatch is in {saved}. {fix}", level="warning", step=step, ranks=dispute.ranks
     )
 
@@ -73,7 +73,7 @@ def _handle_mismatch(job: JobState, round: RoundState, step: int, dispute: Dispu
         results.readmit_cleared(job)
         return
     round.validation.dispute = dispute
-    certified.go_back(job)
+    certified.drop_uncertified(job)
     text = "has parameters that differ from its replicas"
     if not dispute.peers:
         text += ", and no value has a majority"
@@ -106,7 +106,7 @@ def _log(job: JobState, step: int, dispute: Dispute, record: SlotRecord, device:
         Verdict.CORRECT: "as before: the program causes the difference, so replicas are no longer compared",
     }[verdict]
     back = f"; rolling back to before step {job.round.validation.agreed_step}" if verdict is not Verdict.CORRECT else ""
-    job.tell(
+    job.log(
         "replicas",
         f"{who} {what} {where}, {why}{back}",
         level="error" if back else "warning",

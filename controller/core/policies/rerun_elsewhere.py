@@ -88,7 +88,7 @@ def _try_another_checkpoint(job: JobState, round: RoundState, keys: list[CaseKey
         if verdicts.cases[key].is_open:
             verdicts.cases[key] = msgspec.structs.replace(verdicts.cases[key], from_other_checkpoint=True)
     # Digests were checked when it was read, so the other tier has the same bytes.
-    quarantine.set_aside(job, plan, (Tier.LOCAL, Tier.DURABLE), "steps after it fail validation", cause)
+    quarantine.quarantine_checkpoint(job, plan, (Tier.LOCAL, Tier.DURABLE), "steps after it fail validation", cause)
     job.budget.forgive()
     return True
 
@@ -108,7 +108,7 @@ def _replace_with_spares(job: JobState, suspects: list[SlotRecord], step: int, *
         record.left_out |= {LeftOut.DOUBTED}
         job.verdicts.left_out.append(record)
     slots = wording.listing(record.slot for record in suspects)
-    job.tell("suspect", f"rerunning step {step} on another device: a hot spare replaces {slots}")
+    job.log("suspect", f"rerunning step {step} on another device: a hot spare replaces {slots}")
     return True
 
 

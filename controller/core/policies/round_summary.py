@@ -20,7 +20,7 @@ def log_running(job: JobState) -> None:
     ranks = f"round {round.index} runs with {counted(round.size, 'rank')} and {counted(reserves, 'hot spare')}"
     resume_step = round.resumes_from.resume.step if round.resumes_from else None
     text = "; ".join(filter(None, (ranks, _resumes(job, round), _planned(round))))
-    job.tell("running", text, world_size=round.size, resume_step=resume_step)
+    job.log("running", text, world_size=round.size, resume_step=resume_step)
 
 
 def _planned(round: RoundState) -> str:
@@ -40,7 +40,7 @@ def _log_recovered(job: JobState, old: RoundState, new: RoundState, reserves: in
     phases = phase_times(old, new)
     details = (timing(phases), world(old, new, reserves), _resumes(job, new), wording.moves(old, new))
     parts = [*filter(None, (*details, _budget_use(job, new.index))), *blamed(old, verdict)]
-    job.tell(
+    job.log(
         "recovered",
         "; ".join(parts),
         rank=cause.rank,

@@ -17,7 +17,7 @@ Rules:
 """
 
 from ....protocol.exit_codes import POLICY_CODES, ExitCode
-from ....protocol.host.signals import ECHO_S
+from ....protocol.host.signals import REPEAT_WINDOW_S
 from ....protocol.messages.controller_agent import Stage
 from ..agents import links
 from ..saves import copies, orders, passing
@@ -35,7 +35,7 @@ ASKED = "warning"
 
 def on_request(job: JobState, event: StopAsked) -> None:
     stop = job.stop
-    echo_s = 0.0 if event.code == ExitCode.INTERRUPTED else ECHO_S  # a second Ctrl-C is never a duplicate
+    echo_s = 0.0 if event.code == ExitCode.INTERRUPTED else REPEAT_WINDOW_S  # a second Ctrl-C is never a duplicate
     at = job.now if event.at is None else event.at
     # An agent sends only one request, so a repeat from it is a resend after a failover.
     again = not event.agent and at - stop.reasons.setdefault(event.reason, at) >= echo_s
@@ -51,7 +51,7 @@ def on_request(job: JobState, event: StopAsked) -> None:
     elif stop.request.code == ExitCode.REQUEUE != event.code:
         stop.request = event
         if job.phase is JobPhase.STOPPING and job.code == ExitCode.REQUEUE:
-            job.end_otherwise(event.code, event.reason, level=ASKED)
+            job.override_end(event.code, event.reason, level=ASKED)
     elif again:
         end(job)
 
@@ -61,7 +61,7 @@ def _begin(job: JobState, request: StopAsked) -> None:
     links.limit_wait(job, lead_s(job) if job.roster.attached else job.settings.termination_grace_time)
     start_deadline(job)
     how = "get SIGTERM" if job.round.is_plain else "stop after the same step"
-    job.tell("stopping", f"{request.reason}: all ranks {how}, within {_limit(job)}")
+    job.log("stopping", f"{request.reason}: all ranks {how}, within {_limit(job)}")
     job.touch_all()
 
 
@@ -90,7 +90,7 @@ def end(job: JobState) -> bool:
         code, reason = job.late_code, f"{reason}; a process exited with code {job.late_code} afterwards"
     links.limit_wait(job, job.settings.termination_grace_time)
     ended = job.end(code, reason, level=ASKED)
-    if ended and orders.is_publishing(job):
+    if ended and orders.is_committing(job):
         job.arm(Timer.STOP, max(lead_s(job), job.settings.termination_grace_time + STOP_GRACE_S))
     return ended
 
@@ -118,7 +118,7 @@ def agree(job: JobState) -> bool:
     if stop.request is None:
         return False
     if job.is_due(Timer.GRACE):
-        stop.last_saves = passing.steps_under_way(job)
+        stop.last_saves = passing.pending_steps(job)
         if job.now < stop.until and _is_saving(job):
             job.arm(Timer.GRACE, stop.until - job.now)
             _await_last_save(job)
@@ -130,7 +130,7 @@ def agree(job: JobState) -> bool:
 
 def _await_last_save(job: JobState) -> None:
     job.stop.saves_last = True
-    job.tell("stop_waits", f"a checkpoint is being saved: the job ends after it, within {_limit(job)}")
+    job.log("stop_waits", f"a checkpoint is being saved: the job ends after it, within {_limit(job)}")
 
 
 def start_deadline(job: JobState) -> None:
@@ -154,7 +154,7 @@ def _set_stop_step(job: JobState) -> None:
             grace_s = job.settings.termination_grace_time
             text = f"{text}, within {grace_s:g} s (termination_grace_time)"
             job.arm(Timer.GRACE, min(grace_s, max(stop.until - job.now, 0.0)))
-    job.tell("stop_step", text, step=stop.step)
+    job.log("stop_step", text, step=stop.step)
     job.touch_all()
 
 
@@ -167,17 +167,17 @@ def _is_saving(job: JobState) -> bool:
     """Whether a checkpoint that the stop waits for is in progress."""
     if job.phase is JobPhase.RELEASED and copies.are_awaited(job):
         return True
-    return bool(job.stop.last_saves & passing.steps_under_way(job)) or orders.is_publishing(job)
+    return bool(job.stop.last_saves & passing.pending_steps(job)) or orders.is_committing(job)
 
 
 def _log_late_ranks(job: JobState) -> None:
     if job.phase is JobPhase.RELEASED:
         late = wording.missing(r for r in job.roster.slots() if r.standing in ALIVE)
         what = f"left the training function, but did not exit within {_limit(job)}: {late}"
-        text = what if late else copies.what_is_late(job, _limit(job))
+        text = what if late else copies.describe_late(job, _limit(job))
     else:
         text = f"did not leave the training function within {_limit(job)}: {wording.ranks(job.round.to_return)}"
-    job.tell("stop_late", text, level="warning")
+    job.log("stop_late", text, level="warning")
 
 
 def _owes_an_answer(record: SlotRecord, round: RoundState) -> bool:

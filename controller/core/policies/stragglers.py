@@ -47,7 +47,7 @@ def _log(job: JobState, stragglers: Iterable[Straggler], describe: Callable[[Str
         if severe and job.settings.on_straggler == "log" and not job.warned_of_straggler:
             text = f"{text}; not replaced (on_straggler=log)"
             job.warned_of_straggler = True
-        job.tell(
+        job.log(
             "straggler",
             text,
             level="warning" if severe else "info",
@@ -90,7 +90,7 @@ def _log_scores(job: JobState, scores: Scores) -> None:
     lost = f"stragglers cost {lasting(scores.lost_s)} in {lasting(scores.seconds)}"
     slowest, fastest = (", ".join(map(_format_score, each)) for each in (scores.slowest, scores.fastest))
     normal = all((each.relative or 1.0) > NORMAL and (each.individual or 1.0) > NORMAL for each in scores.slowest)
-    job.tell(
+    job.log(
         "scores",
         f"{lost}; speed of ranks: {slowest}{' ... ' if fastest else ''}{fastest}",
         level="debug" if normal and not scores.lost_s else "info",

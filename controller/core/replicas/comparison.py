@@ -13,7 +13,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 
 from ....protocol.names import NO_ROUND, AgentName, Slot
-from ....protocol.reports.model_hash import HashedParameters, ModelHash, TellParameters
+from ....protocol.reports.model_hash import HashedParameters, ModelHash, RequestParameterHashes
 from ..state.events import ReplicasCompared
 from ..state.job_state import JobState
 from ..state.phase import IN_THE_FUNCTION
@@ -41,7 +41,7 @@ class ReplicaComparison:
     """Compares replicas during the current round."""
 
     def __init__(self) -> None:
-        self.questions: list[tuple[AgentName, TellParameters]] = []
+        self.questions: list[tuple[AgentName, RequestParameterHashes]] = []
         """Requests for per-parameter hashes, with the agent to send each to. The caller sends and clears them."""
         self._reset(NO_ROUND)
 
@@ -87,7 +87,7 @@ class ReplicaComparison:
         self._request = _DetailRequest(step, dispute, (dispute.ranks[0], _differing_rank(dispute, hashes)))
         for rank in self._request.asked:
             slot = job.round.seats[rank]
-            self.questions.append((slot.agent.name, TellParameters(slot.slot, self._round, step)))
+            self.questions.append((slot.agent.name, RequestParameterHashes(slot.slot, self._round, step)))
         return None
 
     def _find_replicas(self, job: JobState, step: int, hashes: Hashes) -> ReplicasCompared | None:

@@ -9,13 +9,13 @@ nothing here, and each cancellation is broadcast once.
 """
 
 from ..state.job_state import JobState
-from ..state.saves import OnTier, SaveRecord
+from ..state.saves import CheckpointRecord, OnTier
 
 LISTED = 16
 """Only this many of the newest cancellations are sent. A rank has two buffers, so it is writing at most two."""
 
 
-def consider(job: JobState, record: SaveRecord) -> None:
+def consider(job: JobState, record: CheckpointRecord) -> None:
     """After a rank failed to write or skipped its shard, cancel the checkpoint if it can complete on no tier."""
     listed = job.round.checkpoints.cancelled
     lacking = all(tier.dropped or (tier.failed and not tier.complete) for tier in _target_tiers(job, record))
@@ -26,12 +26,12 @@ def consider(job: JobState, record: SaveRecord) -> None:
             job.touch_all()
 
 
-def _is_awaited(job: JobState, record: SaveRecord | None) -> bool:
+def _is_awaited(job: JobState, record: CheckpointRecord | None) -> bool:
     """Whether some ranks have yet to report on the checkpoint. It is dropped once all have."""
     return record is not None and any(not tier.dropped for tier in _target_tiers(job, record))
 
 
-def _target_tiers(job: JobState, record: SaveRecord) -> list[OnTier]:
+def _target_tiers(job: JobState, record: CheckpointRecord) -> list[OnTier]:
     if record.alone is not None:
         return [record.on[record.alone]]
     settings = job.settings

@@ -11,7 +11,7 @@
 """
 
 from ..state.job_state import JobState
-from ..state.saves import SaveRecord
+from ..state.saves import CheckpointRecord
 from . import orders, retention
 
 
@@ -29,7 +29,7 @@ def certify(job: JobState) -> None:
                 orders.certify(job, record.save)
 
 
-def go_back(job: JobState) -> None:
+def drop_uncertified(job: JobState) -> None:
     """At the end of a round, delete the checkpoints that may contain corrupted state."""
     round = job.round
     dispute, is_compared = (
@@ -61,6 +61,6 @@ def _interval(job: JobState) -> int:
     return job.settings.replica_check_interval or 0
 
 
-def _recent_history(job: JobState) -> list[SaveRecord]:
+def _recent_history(job: JobState) -> list[CheckpointRecord]:
     """Return the recent checkpoints that led to the current training state."""
-    return [record for record in job.saves.records.values() if retention.leads_to_present(job, record)]
+    return [record for record in job.saves.records.values() if retention.is_recent_history(job, record)]

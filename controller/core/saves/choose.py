@@ -13,14 +13,22 @@ from collections.abc import Iterable
 
 import msgspec
 
-from ....protocol.checkpoints import Resume, SaveId, ShardHolder, ShardPlace, digest_of_save, holders_of, left_behind
+from ....protocol.checkpoints import (
+    Resume,
+    SaveId,
+    ShardHolder,
+    ShardPlace,
+    abandoned_by_rollback,
+    checkpoint_digest,
+    holders_of,
+)
 from ....protocol.exit_codes import ExitCode
 from ....protocol.host.text import plural
 from ..state import wording
 from ..state.depots import Depots
 from ..state.job_state import JobState
 from ..state.resume_plan import PLACES_LIMIT, ResumePlan
-from ..state.saves import SaveRecord, age_of
+from ..state.saves import CheckpointRecord, age_of
 from . import partial
 
 PLACES_BYTES = 100_000
@@ -74,17 +82,19 @@ def choose(job: JobState, *, first: bool) -> ResumePlan | None:
     return None
 
 
-def _best_first(job: JobState, records: Iterable[SaveRecord], allowed: list[SaveRecord]) -> list[SaveRecord]:
+def _best_first(
+    job: JobState, records: Iterable[CheckpointRecord], allowed: list[CheckpointRecord]
+) -> list[CheckpointRecord]:
     """Sort `records` by preference: the current branch first, then the greatest step, then the newest."""
     were_good = (record.save for record in allowed if record.durable.complete or record.local.complete or record.spent)
-    left = left_behind(were_good, youngest=job.epoch)
+    left = abandoned_by_rollback(were_good, youngest=job.epoch)
     return sorted(records, key=lambda record: (record.save not in left, record.step, *record.age), reverse=True)
 
 
-def better_if_committed(job: JobState) -> SaveRecord | None:
+def better_if_committed(job: JobState) -> CheckpointRecord | None:
     """Return the checkpoint whose pending commit would let the next round resume from a later step, if there is one."""
     allowed, reachable = _allowed(job, first=False), job.depots.reachable()
-    pending: SaveRecord | None = None
+    pending: CheckpointRecord | None = None
     for record in _best_first(job, allowed, allowed):
         if pending is not None and record.step != pending.step:
             break
@@ -103,7 +113,7 @@ def lacks_local_shards(job: JobState) -> bool:
     return bool(complete) and not (complete[0].durable_is_good or complete[0].local_is_good(job.depots.reachable()))
 
 
-def tell_out_of_reach(job: JobState, plan: ResumePlan | None, *, first: bool) -> None:
+def log_unreachable_checkpoint(job: JobState, plan: ResumePlan | None, *, first: bool) -> None:
     """Log the newest local checkpoint that is later than `plan` and lacks shards. Bad ones are logged elsewhere."""
     step = -1 if plan is None else plan.resume.step
     later = [r for r in _allowed(job, first=first) if r.step > step and not r.spent]
@@ -117,7 +127,7 @@ def tell_out_of_reach(job: JobState, plan: ResumePlan | None, *, first: bool) ->
     reachable = job.depots.reachable()
     if not any(each.is_partial for each in whole):
         text = f"step {record.step} of the local tier was never finished by the job that saved it, and is ignored"
-        job.tell("save_unfinished", text, step=record.step)
+        job.log("save_unfinished", text, step=record.step)
         return
     if missing := partial.missing_ranks(record, reachable):
         text = (
@@ -128,17 +138,17 @@ def tell_out_of_reach(job: JobState, plan: ResumePlan | None, *, first: bool) ->
     else:
         return
     left = "no other checkpoint is left" if plan is None else f"falling back to step {step}"
-    job.tell("save_lost", f"{text}; {left}", level="error" if plan is None else "warning", step=record.step)
+    job.log("save_lost", f"{text}; {left}", level="error" if plan is None else "warning", step=record.step)
 
 
-def tell_if_too_wide(job: JobState) -> None:
+def warn_if_too_wide(job: JobState) -> None:
     """Warn at the first round, rather than at the first fault, if the job is too large for local-only checkpoints."""
     if job.settings.non_persistent_local_ckpt_dir is None:
         return
     if not _fits_in_packet(ShardHolder(node, job.depots.address(node), ((0, 1),)) for node in job.round.ranks_on):
         text = f"with {len(job.round.ranks_on)} nodes, the job can resume only from checkpoints on the durable tier"
         fix = "set save, and do not set non_persistent_save_interval"
-        job.tell("too_wide", f"{text}: {_TOO_WIDE}; {fix}", level="warning" if job.settings.save else "error")
+        job.log("too_wide", f"{text}: {_TOO_WIDE}; {fix}", level="warning" if job.settings.save else "error")
 
 
 def _fits_in_packet(holders: Iterable[ShardHolder]) -> bool:
@@ -154,14 +164,14 @@ def has_other(job: JobState, save: SaveId) -> bool:
     return any(other.durable_is_good or other.local_is_good(reachable) for other in others)
 
 
-def _allowed(job: JobState, *, first: bool) -> list[SaveRecord]:
+def _allowed(job: JobState, *, first: bool) -> list[CheckpointRecord]:
     """Return the checkpoints that the next round may resume from, without checking that they are usable."""
-    records, wanted, rests_on = job.saves.records.values(), job.settings.ckpt_step, job.saves.rests_on
+    records, wanted, base_age = job.saves.records.values(), job.settings.ckpt_step, job.saves.base_age
     return [
         record
         for record in records
         if record.function == job.completed
-        and (rests_on is None or record.age > rests_on)
+        and (base_age is None or record.age > base_age)
         and (wanted is None or record.step == wanted or (record.save.epoch == job.epoch and not first))
     ]
 
@@ -177,21 +187,21 @@ def _note_result(job: JobState) -> None:
         resumed = SaveId(round.checkpoints.saved_step, job.epoch, round.index)
     if resumed is not None:
         age = age_of(resumed, ours=resumed.epoch == job.epoch)
-        job.saves.rests_on = age if job.saves.rests_on is None else max(age, job.saves.rests_on)
+        job.saves.base_age = age if job.saves.base_age is None else max(age, job.saves.base_age)
 
 
 def _steps(steps: set[int]) -> str:
     return f"{plural(len(steps), 'step')} {wording.listing(sorted(steps))}"
 
 
-def _resume(record: SaveRecord, digest: bytes) -> Resume:
+def _resume(record: CheckpointRecord, digest: bytes) -> Resume:
     known = digest if record.seen else b""
     return Resume(record.save, record.world_size, known, durable=record.durable_is_good)
 
 
-def _on_local(record: SaveRecord, depots: Depots, reachable: frozenset[str]) -> ResumePlan | None:
+def _on_local(record: CheckpointRecord, depots: Depots, reachable: frozenset[str]) -> ResumePlan | None:
     """Return a plan to resume from the local tier, or None if the shard locations do not fit into a packet."""
-    digest = digest_of_save(record.local.digests[rank] for rank in range(record.world_size)) if record.seen else b""
+    digest = checkpoint_digest(record.local.digests[rank] for rank in range(record.world_size)) if record.seen else b""
     plan = ResumePlan(msgspec.structs.replace(_resume(record, digest), local=True))
     addresses = {node: depots.address(node) for node in reachable}
     for rank in range(record.world_size):

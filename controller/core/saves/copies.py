@@ -18,7 +18,7 @@ from ....protocol.checkpoints import Replicate, SaveId, ShardPlace
 from ..state import wording
 from ..state.job_state import JobState
 from ..state.phase import ENDING, IN_THE_FUNCTION, JobPhase, Timer
-from ..state.saves import SaveRecord
+from ..state.saves import CheckpointRecord
 from . import orders
 
 MANY_AWAY = 64
@@ -31,12 +31,12 @@ MANY_RANKS = 1_000
 # ---- ordering replicas ----------------------------------------------------------------------------------------
 
 
-def order_first(job: JobState, record: SaveRecord, rank: int) -> None:
+def order_first(job: JobState, record: CheckpointRecord, rank: int) -> None:
     """Order the replicas of the newly written shard of `rank`."""
     if len(job.roster.away) <= MANY_AWAY:
         _order_missing(job, record, rank)
     else:
-        job.saves.put_off.append((record, rank))
+        job.saves.deferred_shards.append((record, rank))
         pause(job)
 
 
@@ -45,7 +45,7 @@ def pause(job: JobState) -> None:
         job.timers.setdefault(Timer.COPIES, job.now + job.round.size * PAUSE_S)
 
 
-def _order_missing(job: JobState, record: SaveRecord, rank: int, ordered: Collection[str] = ()) -> None:
+def _order_missing(job: JobState, record: CheckpointRecord, rank: int, ordered: Collection[str] = ()) -> None:
     """Order the missing replicas of the shard of `rank`. The nodes in `ordered` already have an order."""
     depots, wanted = job.depots, job.settings.replication + 1
     sources = [node for node in record.local.usable_holders(rank) if depots.address(node)]
@@ -59,7 +59,7 @@ def _order_missing(job: JobState, record: SaveRecord, rank: int, ordered: Collec
         orders.replicate(job, order, node)
 
 
-def make_up(job: JobState) -> bool:
+def order_missing_replicas(job: JobState) -> bool:
     """Order the replicas that are missing because nodes have joined or left.
 
     This scans every shard, so it waits until the set of agents has settled, and never runs during a restart.
@@ -67,10 +67,10 @@ def make_up(job: JobState) -> bool:
     saves = job.saves
     if not job.is_due(Timer.COPIES) and Timer.COPIES in job.timers:
         return False
-    for record, rank in saves.put_off:
+    for record, rank in saves.deferred_shards:
         if not record.local.dropped:
             _order_missing(job, record, rank)
-    saves.put_off.clear()
+    saves.deferred_shards.clear()
     if saves.copied_for == job.roster.version or job.links or Timer.ATTACH in job.timers:
         return False
     if job.phase not in (*IN_THE_FUNCTION, JobPhase.RELEASED) or job.round.to_enter or job.round.faults.findings:
@@ -104,13 +104,13 @@ def _warn_if_too_few(job: JobState, nodes: int) -> None:
     were_too_few, job.saves.lacks_nodes = job.saves.lacks_nodes, nodes <= wanted
     if job.saves.lacks_nodes and not were_too_few:
         text = f"replication={wanted} needs {wanted + 1} nodes, and the job has {nodes}: shards get fewer replicas"
-        job.tell("uncopied", text, level="warning")
+        job.log("uncopied", text, level="warning")
 
 
 # ---- retention ------------------------------------------------------------------------------------------------
 
 
-def kept_for_a_lost_node(job: JobState, good: list[SaveRecord]) -> list[SaveRecord]:
+def kept_for_node_loss(job: JobState, good: list[CheckpointRecord]) -> list[CheckpointRecord]:
     """Return the checkpoints that rule 2 keeps. `good` holds the usable local checkpoints, newest first."""
     newer = _not_yet_durable(job, good) if job.settings.replication else []
     if not newer:
@@ -124,23 +124,23 @@ def kept_for_a_lost_node(job: JobState, good: list[SaveRecord]) -> list[SaveReco
     return [safest, *finished[:1], *pending[-1:]]  # daemons replicate the oldest first
 
 
-def _safety(record: SaveRecord, nodes: set[str], wanted: int) -> tuple[int, int]:
+def _safety(record: CheckpointRecord, nodes: set[str], wanted: int) -> tuple[int, int]:
     """Return a key that is greater for safer checkpoints: the fewest replicas of any shard, then fewer sole holders."""
     holders = [nodes.intersection(record.local.usable_holders(rank)) for rank in range(record.world_size)]
     return min(wanted, *map(len, holders)), -len({node for each in holders if len(each) == 1 for node in each})
 
 
-def _not_yet_durable(job: JobState, records: list[SaveRecord]) -> list[SaveRecord]:
+def _not_yet_durable(job: JobState, records: list[CheckpointRecord]) -> list[CheckpointRecord]:
     """Return those of `records` that `ckpt_step` allows and that are newer than every durable checkpoint."""
 
-    def counts(record: SaveRecord) -> bool:
+    def counts(record: CheckpointRecord) -> bool:
         return record.ours or job.settings.ckpt_step in (None, record.step)
 
     published = max((r.age for r in job.saves.records.values() if r.durable_is_good and counts(r)), default=None)
     return [record for record in records if counts(record) and (published is None or record.age > published)]
 
 
-def log_lag(job: JobState, record: SaveRecord) -> None:
+def log_lag(job: JobState, record: CheckpointRecord) -> None:
     """Warn, once per job, if a local checkpoint is about to be deleted before it has been replicated."""
     if job.saves.lag_logged or record.save not in job.saves.copying or not _not_yet_durable(job, [record]):
         return
@@ -151,7 +151,7 @@ def log_lag(job: JobState, record: SaveRecord) -> None:
         f"replication is falling behind: step {record.step} is deleted before it reaches {_destinations(job, record)}"
     )
     cost = "losing a node may lose more steps than non_persistent_save_interval (logged only once)"
-    job.tell("copies_lag", f"{text}; {cost}", level="warning", step=record.step)
+    job.log("copies_lag", f"{text}; {cost}", level="warning", step=record.step)
 
 
 # ---- waiting for replicas -------------------------------------------------------------------------------------
@@ -159,7 +159,9 @@ def log_lag(job: JobState, record: SaveRecord) -> None:
 
 def may_follow(job: JobState) -> bool:
     """Whether more replication orders may follow when the current pause ends."""
-    return Timer.COPIES in job.timers and (bool(job.saves.put_off) or job.saves.copied_for != job.roster.version)
+    return Timer.COPIES in job.timers and (
+        bool(job.saves.deferred_shards) or job.saves.copied_for != job.roster.version
+    )
 
 
 def are_awaited(job: JobState) -> bool:
@@ -170,7 +172,7 @@ def are_awaited(job: JobState) -> bool:
     )
 
 
-def one_is_through(job: JobState, after: int) -> bool:
+def has_protected_checkpoint(job: JobState, after: int) -> bool:
     """Whether the current round has a checkpoint beyond step `after` that is durable or fully replicated."""
     return any(
         record.durable_is_good or (record.local.sound and save not in job.saves.copying and not may_follow(job))
@@ -179,22 +181,22 @@ def one_is_through(job: JobState, after: int) -> bool:
     )
 
 
-def what_is_late(job: JobState, limit: str) -> str:
+def describe_late(job: JobState, limit: str) -> str:
     """Describe the commits or replications that did not finish within `limit`."""
     last = job.saves.last_local
-    if last is not None and are_awaited(job) and not orders.is_publishing(job):
+    if last is not None and are_awaited(job) and not orders.is_committing(job):
         return f"checkpoint written but not replicated within {limit}: step {last.step}, to {_destinations(job, last)}"
     steps = wording.listing(sorted(save.step for save in job.saves.publications))
     return f"checkpoints written but not committed within {limit}: steps {steps}"
 
 
-def tell_at_the_end(job: JobState) -> None:
+def log_final_summary(job: JobState) -> None:
     last = job.saves.last_local
     if last is not None and are_awaited(job):
         text = f"the job is ending before step {last.step} is replicated to {_destinations(job, last)}"
-        job.tell("uncopied", f"{text}: losing a node may lose that checkpoint", level="warning", step=last.step)
+        job.log("uncopied", f"{text}: losing a node may lose that checkpoint", level="warning", step=last.step)
 
 
-def _destinations(job: JobState, record: SaveRecord) -> str:
+def _destinations(job: JobState, record: CheckpointRecord) -> str:
     nodes = (node for node, shards in job.saves.replicas.items() if any(save == record.save for save, _ in shards))
     return wording.listing(sorted(nodes) or ["other nodes"])

@@ -19,7 +19,7 @@ def note_round(job: JobState) -> None:
     job.fault_rate = FaultRate(faults, rate.worked_s + round.times.ran_s, recovery_s)
 
 
-def note_takeover(job: JobState) -> None:
+def note_failover(job: JobState) -> None:
     """After a failover, add the current round's run time so far, which the previous controller's clock measured."""
     _add_run_time(job, job.round.times.runs_since, job.before)
 

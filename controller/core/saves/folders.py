@@ -12,14 +12,14 @@ that has no rank in a running job: that node is excluded.
 from ....protocol.checkpoints import BadFolder, Tier
 from ....protocol.exit_codes import ExitCode
 from ....protocol.settings import LOCAL, SAVE
-from ..state.events import FoldersUnwritable
+from ..state.events import DirectoriesUnwritable
 from ..state.job_state import JobState
 from ..state.roster import AgentRecord
 
 SETTING_OF_TIER = {Tier.DURABLE: SAVE, Tier.LOCAL: LOCAL}
 
 
-def unwritable(job: JobState, event: FoldersUnwritable) -> None:
+def unwritable(job: JobState, event: DirectoriesUnwritable) -> None:
     agent = job.roster.agents.get(event.agent)
     if agent is None or agent.lost:
         return
@@ -29,12 +29,12 @@ def unwritable(job: JobState, event: FoldersUnwritable) -> None:
             continue
         text = f"{SETTING_OF_TIER[folder.tier]} on node {agent.node}: {folder.why}"
         if folder.tier is Tier.LOCAL:
-            agent.bad_folder = text
+            agent.directory_error = text
         if not job.round.seats and (folder.tier is Tier.DURABLE or job.settings.save is None):
             _refuse(job, text)
             return
         text = f"{text}; while this node runs ranks, no checkpoint can complete on the {folder.tier.value} tier"
-        job.tell("unwritable", text, level="warning", host=agent.host)
+        job.log("unwritable", text, level="warning", host=agent.host)
 
 
 def _in_use(job: JobState, agent: AgentRecord, folder: BadFolder) -> None:
@@ -46,13 +46,13 @@ def _in_use(job: JobState, agent: AgentRecord, folder: BadFolder) -> None:
     rule = "two jobs in one checkpoint directory would delete and resume from each other's checkpoints"
     text = f"{text}; {rule}: give this job its own directory with {setting}, or stop the other job first"
     if not job.end(ExitCode.DIRECTORY_IN_USE, text) and job.code in (ExitCode.COMPLETED, ExitCode.REQUEUE):
-        job.end_otherwise(ExitCode.DIRECTORY_IN_USE, text)  # its last checkpoints cannot be committed
+        job.override_end(ExitCode.DIRECTORY_IN_USE, text)  # its last checkpoints cannot be committed
 
 
-def refuse_useless_tier(job: JobState) -> bool:
+def refuse_unwritable_local_tier(job: JobState) -> bool:
     """End a job that is about to start if no node can write to the local tier. Return whether it was ended."""
     present = [agent for agent in job.roster.agents.values() if not agent.lost]
-    bad = [agent.bad_folder for agent in present if agent.bad_folder]
+    bad = [agent.directory_error for agent in present if agent.directory_error]
     return len(bad) == len(present) and bool(bad) and _refuse(job, bad[0])
 
 

@@ -6,13 +6,13 @@ Both durations are known after two commits, usually long before any preemption.
 import math
 
 from ..state.job_state import JobState
-from ..state.saves import SaveRecord
+from ..state.saves import CheckpointRecord
 
 MARGIN = 1.5
 """Safety factor for the advised time, because only the mean step time is known and disks are busier at preemption."""
 
 
-def judge(job: JobState, record: SaveRecord, durable_s: float) -> None:
+def check_lead_time(job: JobState, record: CheckpointRecord, durable_s: float) -> None:
     """Warn once if a step plus `durable_s`, the seconds that this checkpoint took to commit, exceed the lead time."""
     settings = job.settings
     step_s = _step_s(job, record)
@@ -22,10 +22,10 @@ def judge(job: JobState, record: SaveRecord, durable_s: float) -> None:
     taken = f"a step takes {step_s:.1f} s and a checkpoint {durable_s:.1f} s"
     advised = math.ceil((step_s + durable_s) * MARGIN / 10) * 10
     text = f"{taken}: with preempt_time={settings.preempt_time:g} a preempted job loses its last steps"
-    job.tell("preempt_time", f"{text}; set it to {advised}, if the scheduler allows that", level="warning")
+    job.log("preempt_time", f"{text}; set it to {advised}, if the scheduler allows that", level="warning")
 
 
-def _step_s(job: JobState, record: SaveRecord) -> float | None:
+def _step_s(job: JobState, record: CheckpointRecord) -> float | None:
     """Return the mean step time in seconds between the round's last two checkpoints, or None if it is unknown."""
     before = [
         other

@@ -15,14 +15,14 @@ from ....protocol.checkpoints import (
     SaveEvent,
     SaveReport,
     Tier,
-    digest_of_save,
+    checkpoint_digest,
 )
 from ....protocol.host.text import counted, size
 from ..state.events import SavesReported, Stocked
 from ..state.job_state import JobState
 from ..state.roster import AgentRecord
 from ..state.round import RoundState
-from ..state.saves import SaveRecord, TierState
+from ..state.saves import CheckpointRecord, TierState
 from . import cancelled, copies, lead_time, orders, retention
 
 MAX_LOGGED_ERRORS = 4
@@ -63,7 +63,7 @@ def take(job: JobState, agent: AgentRecord, reports: tuple[SaveReport, ...], *, 
                 retention.pruned(job, report)
 
 
-def _record_of(job: JobState, report: SaveReport) -> SaveRecord:
+def _record_of(job: JobState, report: SaveReport) -> CheckpointRecord:
     """Return the record of the checkpoint that `report` is about, creating it if necessary."""
     saves, save = job.saves, report.save
     record = saves.records.get(save)
@@ -72,7 +72,9 @@ def _record_of(job: JobState, report: SaveReport) -> SaveRecord:
         world_size = round.size if round else report.world_size
         ours = save.epoch == job.epoch
         function = job.function_of(save) if ours else report.function
-        record = saves.records[save] = SaveRecord(save, world_size, ours, seen=round is not None, function=function)
+        record = saves.records[save] = CheckpointRecord(
+            save, world_size, ours, seen=round is not None, function=function
+        )
         for tier, on in record.on.items():
             if (save, tier) in saves.dropped:
                 on.move_to(TierState.DELETED)
@@ -123,7 +125,7 @@ def _written(job: JobState, report: SaveReport, agent: AgentRecord, *, stock: bo
         retention.drop(job, record, report.tier)
 
 
-def _note_rank_report(job: JobState, record: SaveRecord, report: SaveReport) -> None:
+def _note_rank_report(job: JobState, record: CheckpointRecord, report: SaveReport) -> None:
     """Record that a rank of the current round has reported on its own shard."""
     job.saves.asked.add((report.tier, record.step))
     if report.alone:
@@ -133,7 +135,7 @@ def _note_rank_report(job: JobState, record: SaveRecord, report: SaveReport) -> 
         job.round.checkpoints.awaited[record.save] = record
 
 
-def _add_holder(job: JobState, record: SaveRecord, report: SaveReport) -> None:
+def _add_holder(job: JobState, record: CheckpointRecord, report: SaveReport) -> None:
     """Record that a node has a shard, either its own or a replica."""
     holders = record.local.holders.setdefault(report.rank, [])
     if report.node in holders:
@@ -149,7 +151,7 @@ def _end_replication(job: JobState, report: SaveReport) -> bool:
     """End the replication order that `report` answers. Return False if there was none."""
     was_ordered = orders.end_replication(job, report.save, report.rank, report.node)
     if was_ordered and report.save not in job.saves.copying and job.saves.records[report.save].local.complete:
-        retention.drop_surplus(job, Tier.LOCAL)
+        retention.drop_superseded(job, Tier.LOCAL)
     return was_ordered
 
 
@@ -165,7 +167,9 @@ def _written_late(job: JobState, report: SaveReport) -> None:
         retention.drop_again(job, report)
 
 
-def _complete(job: JobState, record: SaveRecord, tier: Tier, round: RoundState | None, agent: AgentRecord) -> None:
+def _complete(
+    job: JobState, record: CheckpointRecord, tier: Tier, round: RoundState | None, agent: AgentRecord
+) -> None:
     """Handle a checkpoint whose shards are all written on `tier`. `agent` reported the last one."""
     record.on[tier].move_to(TierState.COMPLETE)
     if round is not None:
@@ -173,7 +177,7 @@ def _complete(job: JobState, record: SaveRecord, tier: Tier, round: RoundState |
         round.checkpoints.saved_step = max(round.checkpoints.saved_step, record.step)
     if tier is Tier.DURABLE:
         digests = record.durable.digests
-        record.digest = digest_of_save(digests[rank] for rank in range(record.world_size))
+        record.digest = checkpoint_digest(digests[rank] for rank in range(record.world_size))
         _commit_if_wanted(job, record, agent)
         return
     if job.saves.last_local is None:
@@ -184,8 +188,8 @@ def _complete(job: JobState, record: SaveRecord, tier: Tier, round: RoundState |
         job.saves.kept.add((tier, record.step))
     amount = f"{counted(record.world_size, 'rank')}, {size(record.local.nbytes)}"
     text = f"{record.save} is complete on the local tier: {amount}; after {record.local.seconds:.2f} s"
-    job.tell("local_save", text, level="debug", step=record.step)
-    retention.drop_surplus(job, tier)
+    job.log("local_save", text, level="debug", step=record.step)
+    retention.drop_superseded(job, tier)
 
 
 # ---- failed and damaged shards --------------------------------------------------------------------------------
@@ -228,10 +232,10 @@ def _log_failure(job: JobState, report: SaveReport, logged: int, *, copy: bool) 
     if logged == MAX_LOGGED_ERRORS - 1:
         after = "; further errors for this checkpoint are not logged"
     text = f"{report.save}, {report.tier.value} tier: {what}: {report.why}{after}"
-    job.tell("save_failed", text, level="warning", rank=report.rank, step=report.save.step, tier=report.tier.value)
+    job.log("save_failed", text, level="warning", rank=report.rank, step=report.save.step, tier=report.tier.value)
 
 
-def give_up(job: JobState, record: SaveRecord, ranks: list[int]) -> None:
+def give_up(job: JobState, record: CheckpointRecord, ranks: list[int]) -> None:
     """Record that `ranks` will never write their shards of the checkpoint."""
     job.round.checkpoints.awaited.pop(record.save, None)
     for tier, on in record.on.items():
@@ -256,13 +260,13 @@ def _bad(job: JobState, report: SaveReport) -> None:
             f" on {node}" if node else ""
         )
         text = f"{report.save}, {report.tier.value} tier: {which} is bad: {report.why}; it will not be used again"
-        job.tell("bad_save", text, level="warning", step=report.save.step, tier=report.tier.value)
+        job.log("bad_save", text, level="warning", step=report.save.step, tier=report.tier.value)
 
 
 # ---- commits --------------------------------------------------------------------------------------------------
 
 
-def _commit_if_wanted(job: JobState, record: SaveRecord, agent: AgentRecord) -> None:
+def _commit_if_wanted(job: JobState, record: CheckpointRecord, agent: AgentRecord) -> None:
     """Order the commit, unless the step's committed checkpoint stays or another commit of the step is pending.
 
     `agent` reported on the checkpoint last, so it is known to have access to it.
@@ -283,7 +287,7 @@ def _commit_if_wanted(job: JobState, record: SaveRecord, agent: AgentRecord) -> 
     orders.publish(job, Publish(record.save, record.world_size, record.digest, over), agent)
 
 
-def _warn_if_last_of_function(job: JobState, record: SaveRecord, replaced: SaveRecord) -> None:
+def _warn_if_last_of_function(job: JobState, record: CheckpointRecord, replaced: CheckpointRecord) -> None:
     """Warn if `replaced` is the last checkpoint of another function, which a resubmitted job would need."""
     function = replaced.function
     others = (other for other in job.saves.records.values() if other.function == function and other is not replaced)
@@ -291,23 +295,23 @@ def _warn_if_last_of_function(job: JobState, record: SaveRecord, replaced: SaveR
         return
     text = f"{record.save} of function {record.function} replaces the last checkpoint of function {function}"
     fix = "a resubmitted job would need that checkpoint: continue the step numbers from one function to the next"
-    job.tell("name_taken", f"{text}; {fix} (docs/checkpoints.md)", level="warning", step=record.step)
+    job.log("name_taken", f"{text}; {fix} (docs/checkpoints.md)", level="warning", step=record.step)
 
 
-def _keeps_name(job: JobState, published: SaveRecord, other: SaveRecord) -> bool:
+def _keeps_name(job: JobState, published: CheckpointRecord, other: CheckpointRecord) -> bool:
     """Whether `published` keeps its name against `other` of the same step: it is newer, or of the same function."""
     is_of_one_function = published.ours and job.function_of(published.save) == job.function_of(other.save)
     return is_of_one_function or published.age > other.age
 
 
-def _drop_duplicate(job: JobState, record: SaveRecord, kept: SaveRecord) -> None:
+def _drop_duplicate(job: JobState, record: CheckpointRecord, kept: CheckpointRecord) -> None:
     """Delete `record`, because `kept` has the final name of its step."""
     text = f"deleting the duplicate checkpoint of {record.save}: {kept.save} is already committed and usable"
-    job.tell("superfluous", text, step=record.step)
+    job.log("superfluous", text, step=record.step)
     retention.drop(job, record, Tier.DURABLE)
 
 
-def _of_step(job: JobState, record: SaveRecord) -> list[SaveRecord]:
+def _of_step(job: JobState, record: CheckpointRecord) -> list[CheckpointRecord]:
     """Return the other checkpoints of the same step, from other rounds or jobs."""
     return [other for other in job.saves.records.values() if other.step == record.step and other is not record]
 
@@ -329,7 +333,7 @@ def _committed(job: JobState, report: SaveReport, agent: AgentRecord, *, stock: 
     record.durable.move_to(TierState.COMMITTED)
     record.durable.digests = {}  # 10 MB with 100,000 ranks, and the job may keep thousands of saves
     record.durable.nbytes = record.durable.nbytes or report.nbytes
-    orders.end_publication(job, record.save)
+    orders.end_commit(job, record.save)
     if record.ours:
         job.saves.kept.add((Tier.DURABLE, record.step))
     if record.certified and not was_published and not stock:
@@ -339,11 +343,11 @@ def _committed(job: JobState, report: SaveReport, agent: AgentRecord, *, stock: 
     durable_s = max(record.durable.seconds, report.seconds)
     _log_commit(job, record, durable_s)
     if record.ours:
-        lead_time.judge(job, record, durable_s)
+        lead_time.check_lead_time(job, record, durable_s)
     _retry_queued(job, record.step, agent)
-    retention.drop_surplus(job, Tier.DURABLE)
+    retention.drop_superseded(job, Tier.DURABLE)
     if job.settings.replication:  # a newer durable checkpoint makes those kept for their replicas unnecessary
-        retention.drop_surplus(job, Tier.LOCAL)
+        retention.drop_superseded(job, Tier.LOCAL)
 
 
 def _certified(job: JobState, report: SaveReport) -> None:
@@ -353,7 +357,7 @@ def _certified(job: JobState, report: SaveReport) -> None:
         job.saves.records[report.save].certified = True
 
 
-def _cancel_rival_commits(job: JobState, record: SaveRecord, agent: AgentRecord) -> None:
+def _cancel_rival_commits(job: JobState, record: CheckpointRecord, agent: AgentRecord) -> None:
     """Drop the checkpoints of this step that `agent` was to commit, because it found `record` under that name."""
     if not record.durable_is_good:
         return
@@ -363,12 +367,12 @@ def _cancel_rival_commits(job: JobState, record: SaveRecord, agent: AgentRecord)
             _drop_duplicate(job, other, record)
 
 
-def _log_commit(job: JobState, record: SaveRecord, durable_s: float) -> None:
+def _log_commit(job: JobState, record: CheckpointRecord, durable_s: float) -> None:
     local, durable = record.local, record.durable
     times = [f"local after {local.seconds:.2f} s"] if local.complete else []
     times.append(f"durable after {durable_s:.2f} s")
     amount = f"{counted(record.world_size, 'rank')}, {size(durable.nbytes)}"
-    job.tell(
+    job.log(
         "checkpoint",
         f"{record.save} is committed: {amount}; {', '.join(times)}",
         step=record.step,
@@ -397,7 +401,7 @@ def _commit_failed(job: JobState, report: SaveReport, agent: AgentRecord, *, sto
     publication = job.saves.publications.get(report.save)
     if publication is None or publication.agent != agent.name:
         return  # already done, or reassigned
-    ask = orders.take_turns if report.event is SaveEvent.DELAYED else orders.try_another
+    ask = orders.rotate_committer if report.event is SaveEvent.DELAYED else orders.reassign_commit
     again = ask(job, publication)
     if again and publication.agent == agent.name:
         return  # no other agent is available, so this one keeps trying
@@ -406,7 +410,7 @@ def _commit_failed(job: JobState, report: SaveReport, agent: AgentRecord, *, sto
         text = f"{text}; retrying on agent {publication.agent}"
     else:
         text = f"{text}; giving up: the shards are kept, but the job will not resume from them"
-    job.tell("unpublished", text, level="warning" if again else "error", host=agent.host, step=report.save.step)
+    job.log("unpublished", text, level="warning" if again else "error", host=agent.host, step=report.save.step)
     if not again:
         if (record := job.saves.records.get(report.save)) and not record.durable.dropped:
             record.durable.move_to(TierState.COMMIT_FAILED)

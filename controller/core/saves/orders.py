@@ -10,7 +10,7 @@ from ....protocol.checkpoints import Publish, Replicate, SaveId, Tier
 from ....protocol.names import AgentName
 from ..state.job_state import JobState
 from ..state.roster import AgentRecord
-from ..state.saves import NO_AGENT, Publication
+from ..state.saves import NO_AGENT, PendingCommit
 
 MAX_COMMIT_AGENTS = 3
 """A commit is abandoned after this many agents have failed permanently."""
@@ -22,32 +22,32 @@ MAX_COMMIT_AGENTS = 3
 def publish(job: JobState, order: Publish, finder: AgentRecord) -> None:
     """Order a commit from the agent of rank 0, or from `finder` if no agent has rank 0 yet."""
     agent = _assigned(job, first_rank(job) or finder)
-    job.saves.publications[order.save] = Publication(order, job.now, agent)
+    job.saves.publications[order.save] = PendingCommit(order, job.now, agent)
 
 
-def end_publication(job: JobState, save: SaveId) -> None:
+def end_commit(job: JobState, save: SaveId) -> None:
     """Remove the commit order, because it is done or no longer wanted."""
     publication = job.saves.publications.pop(save, None)
     if publication is not None:
         _touch(job, publication.agent)
 
 
-def try_another(job: JobState, publication: Publication) -> bool:
+def reassign_commit(job: JobState, publication: PendingCommit) -> bool:
     """Reassign a commit that failed permanently on its agent. Return False if the commit is abandoned."""
     publication.tried.add(publication.agent)
     other = job.depots.first(frozenset(publication.tried))
     if other is None or len(publication.tried) >= MAX_COMMIT_AGENTS:
-        end_publication(job, publication.order.save)
+        end_commit(job, publication.order.save)
         return False
     _touch(job, publication.agent)
     publication.agent = _touch(job, other.name)
     return True
 
 
-def take_turns(job: JobState, publication: Publication) -> bool:
+def rotate_committer(job: JobState, publication: PendingCommit) -> bool:
     """Pass a delayed commit to the next agent, if there is one. Return False once `save_timeout` has passed."""
     if job.now - publication.since >= job.settings.save_timeout:
-        end_publication(job, publication.order.save)
+        end_commit(job, publication.order.save)
         return False
     other = job.depots.after(publication.agent)
     if other is not None and other.name != publication.agent:
@@ -62,7 +62,7 @@ def publishers(job: JobState) -> list[AgentRecord]:
     return [agent for agent in agents if agent is not None and not agent.lost]
 
 
-def is_publishing(job: JobState) -> bool:
+def is_committing(job: JobState) -> bool:
     """Whether an attached agent has a pending commit."""
     return any(agent.attached for agent in publishers(job))
 
@@ -155,7 +155,7 @@ def end_prune(job: JobState, save: SaveId, tier: Tier, node: str) -> None:
 # ---- agents that join or leave --------------------------------------------------------------------------------
 
 
-def agent_came(job: JobState, agent: AgentRecord, *, anew: bool) -> None:
+def agent_attached(job: JobState, agent: AgentRecord, *, anew: bool) -> None:
     """Reassign orders after `agent` attached.
 
     `anew` means that the agent is a new process, perhaps on another machine of the same name. The node's shards are

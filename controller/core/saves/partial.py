@@ -9,7 +9,7 @@ from ....protocol.host.text import plural
 from ....protocol.settings import LOCAL
 from ..state import wording
 from ..state.job_state import JobState
-from ..state.saves import SaveRecord
+from ..state.saves import CheckpointRecord
 
 _FIX = (
     "to resume, mount the missing disks or start the job on the nodes that have them; to start over from step 0, "
@@ -17,19 +17,19 @@ _FIX = (
 )
 
 
-def missing_ranks(record: SaveRecord, reachable: frozenset[str]) -> list[int]:
+def missing_ranks(record: CheckpointRecord, reachable: frozenset[str]) -> list[int]:
     """Return the ranks whose local shards are on no reachable node."""
     return [rank for rank in range(record.world_size) if reachable.isdisjoint(record.local.usable_holders(rank))]
 
 
-def may_have_been_complete(job: JobState, record: SaveRecord) -> bool:
+def may_have_been_complete(job: JobState, record: CheckpointRecord) -> bool:
     """Return False if the local checkpoint is known to be unfinished or unusable."""
     if record.local.complete or record.ours:
         return record.local.sound
     return record.confirmed and not record.local.dropped and not _has_all_disks(job, record)
 
 
-def _has_all_disks(job: JobState, record: SaveRecord) -> bool:
+def _has_all_disks(job: JobState, record: CheckpointRecord) -> bool:
     """Whether the same job's checkpoint of an earlier resilient function is complete, which shows that no disk is
     missing. Such a checkpoint has confirmed the directories before this function saved anything."""
     reachable = job.depots.reachable()
@@ -37,7 +37,7 @@ def _has_all_disks(job: JobState, record: SaveRecord) -> bool:
     return any(other.save.epoch == record.save.epoch and other.local_is_good(reachable) for other in earlier)
 
 
-def refusal(job: JobState, allowed: list[SaveRecord]) -> str:
+def refusal(job: JobState, allowed: list[CheckpointRecord]) -> str:
     """Explain why the job must not start from step 0, or return an empty string if it may.
 
     Args:
@@ -57,7 +57,7 @@ def refusal(job: JobState, allowed: list[SaveRecord]) -> str:
     return ""
 
 
-def _nodes(job: JobState, record: SaveRecord, reachable: frozenset[str]) -> str:
+def _nodes(job: JobState, record: CheckpointRecord, reachable: frozenset[str]) -> str:
     holders = record.local.held.keys()
     present = {agent.node for agent in job.roster.attached}
     groups = {
@@ -68,7 +68,7 @@ def _nodes(job: JobState, record: SaveRecord, reachable: frozenset[str]) -> str:
     return "; ".join(f"{label}: {wording.listing(sorted(nodes))}" for label, nodes in groups.items() if nodes)
 
 
-def log_deletion(job: JobState, record: SaveRecord) -> None:
+def log_deletion(job: JobState, record: CheckpointRecord) -> None:
     """Log that retention deletes the remaining shards of a checkpoint that the job could not resume from."""
     text = f"deleting the remaining shards of the incomplete local checkpoint of step {record.step}"
-    job.tell("partial_deleted", f"{text}: newer local checkpoints are complete", level="warning", step=record.step)
+    job.log("partial_deleted", f"{text}: newer local checkpoints are complete", level="warning", step=record.step)

@@ -16,18 +16,18 @@ processes have exited.
 
 from ....protocol.messages.controller_agent import SAVES_REMEMBERED, RankBeat
 from ..state import wording
-from ..state.events import Beaten
+from ..state.events import ProgressReported
 from ..state.job_state import JobState
 from ..state.phase import IN_THE_FUNCTION, Timer
 from ..state.round import RoundState
-from ..state.saves import SaveRecord
+from ..state.saves import CheckpointRecord
 from . import ledger
 
 BUFFERS = 2
 """The number of checkpoints that a rank can have in progress. It reports any further one as skipped."""
 
 
-def beaten(job: JobState, event: Beaten) -> None:
+def beaten(job: JobState, event: ProgressReported) -> None:
     round, agent = job.round, job.roster.agents.get(event.agent)
     if agent is None:
         return
@@ -49,9 +49,9 @@ def beaten(job: JobState, event: Beaten) -> None:
             _give_up(job, record, _unreported_ranks(record), "went past this step without saving")
 
 
-def _may_get_a_shard(round: RoundState, record: SaveRecord) -> bool:
+def _may_get_a_shard(round: RoundState, record: CheckpointRecord) -> bool:
     """Whether some rank has neither reported nor passed the checkpoint. A cache avoids a scan per heartbeat."""
-    ranks = record.hoped_for
+    ranks = record.pending_ranks
     while ranks and (record.has_reported(ranks[-1]) or _has_passed(round, ranks[-1], record)):
         ranks.pop()
     if not ranks:
@@ -80,7 +80,7 @@ def conclude(job: JobState) -> None:
         _give_up(job, record, _unreported_ranks(record), "exited without saving")
 
 
-def tell_at_the_end(job: JobState) -> None:
+def log_final_summary(job: JobState) -> None:
     """Warn about ranks that never save, if the job ends before heartbeats have revealed them.
 
     With more than BUFFERS checkpoints pending, a rank that does call `save` would have reported at least a skip.
@@ -94,7 +94,7 @@ def tell_at_the_end(job: JobState) -> None:
     if not silent:
         return
     text = f"{first.save}: {wording.ranks(silent)} did not save this step or later ones; every rank must call save()"
-    job.tell("save_passed", text, level="warning", step=first.step, ranks=silent)
+    job.log("save_passed", text, level="warning", step=first.step, ranks=silent)
 
 
 def wants_beats(job: JobState) -> bool:
@@ -102,12 +102,12 @@ def wants_beats(job: JobState) -> bool:
     return bool(job.round.checkpoints.awaited) and bool(_pending(job))
 
 
-def steps_under_way(job: JobState) -> set[int]:
+def pending_steps(job: JobState) -> set[int]:
     """Return the steps of the pending checkpoints."""
     return {record.step for record in _pending(job)}
 
 
-def _pending(job: JobState) -> list[SaveRecord]:
+def _pending(job: JobState) -> list[CheckpointRecord]:
     """Return the pending checkpoints, and forget those that are no longer pending."""
     awaited = job.round.checkpoints.awaited
     for save in [save for save, record in awaited.items() if not _is_pending(record)]:
@@ -115,7 +115,7 @@ def _pending(job: JobState) -> list[SaveRecord]:
     return list(awaited.values())
 
 
-def _is_pending(record: SaveRecord) -> bool:
+def _is_pending(record: CheckpointRecord) -> bool:
     """Whether some ranks have reported on the checkpoint and others have not."""
     tiers = (record.durable, record.local)
     if any(tier.complete for tier in tiers) or not any(tier.in_use and not tier.dropped for tier in tiers):
@@ -123,11 +123,11 @@ def _is_pending(record: SaveRecord) -> bool:
     return all(len(tier.digests) + len(tier.failed) < record.world_size for tier in tiers)
 
 
-def _unreported_ranks(record: SaveRecord) -> list[int]:
+def _unreported_ranks(record: CheckpointRecord) -> list[int]:
     return [rank for rank in range(record.world_size) if not record.has_reported(rank)]
 
 
-def _has_passed(round: RoundState, rank: int, record: SaveRecord) -> bool:
+def _has_passed(round: RoundState, rank: int, record: CheckpointRecord) -> bool:
     beat, step = round.checkpoints.beats.get(rank), record.step
     if beat is None:
         return False
@@ -141,16 +141,16 @@ def _has_passed(round: RoundState, rank: int, record: SaveRecord) -> bool:
     return bool(beyond) and beat.step > min(beyond)
 
 
-def _give_up(job: JobState, record: SaveRecord, ranks: list[int], why: str) -> None:
+def _give_up(job: JobState, record: CheckpointRecord, ranks: list[int], why: str) -> None:
     job.saves.passed += 1
     text = f"{record.save}: {wording.ranks(ranks)} {why}; every rank must call save(); deleting the checkpoint"
     # Warn only once: the reason stays the same, and the final summary gives the count.
     level = "warning" if job.saves.passed == 1 else "debug"
-    job.tell("save_passed", text, level=level, step=record.step, ranks=ranks)
+    job.log("save_passed", text, level=level, step=record.step, ranks=ranks)
     ledger.give_up(job, record, ranks)
 
 
-def _since(record: SaveRecord) -> float:
+def _since(record: CheckpointRecord) -> float:
     """Return when the first rank reported on the pending checkpoint `record`."""
     assert record.reported_at is not None
     return record.reported_at

@@ -33,11 +33,11 @@ _CRASHES = frozenset({signal.SIGSEGV, signal.SIGBUS, signal.SIGABRT, signal.SIGF
 
 RESTORE_ERROR = "RestoreError"
 
-TIMES_LEFT_OUT = 3
+MAX_EXCLUSIONS = 3
 """How often nodes may be excluded for failing to read checkpoints, without progress in between."""
 
 
-def judge(job: JobState, round: RoundState, cause: Fault) -> bool:
+def check_failed_resume(job: JobState, round: RoundState, cause: Fault) -> bool:
     """Apply the rules to a failed round. Return whether its checkpoint was quarantined or its readers excluded."""
     suspicions, plan = job.saves.suspicions, round.resumes_from
     last, suspicions.last = suspicions.last, None
@@ -49,14 +49,14 @@ def judge(job: JobState, round: RoundState, cause: Fault) -> bool:
         suspicions.excused.clear()
     if progressed or round.checkpoints.saved_step >= 0:
         suspicions.unread.clear()
-        suspicions.times_left_out = 0
+        suspicions.exclusion_count = 0
     if plan is None or not _may_come_from_state(cause):
         return False
     if cause.error == RESTORE_ERROR:
         if round.faults.lost_agents:
             return False  # the shards may have been on the lost nodes
         if not _exclude_failed_readers(job, round, plan):
-            set_aside(job, plan, (Tier.LOCAL, Tier.DURABLE), "a rank could not read it", cause)
+            quarantine_checkpoint(job, plan, (Tier.LOCAL, Tier.DURABLE), "a rank could not read it", cause)
         return True
     signature = cause.signature
     if round.checkpoints.saved_step > plan.resume.step:
@@ -67,7 +67,7 @@ def judge(job: JobState, round: RoundState, cause: Fault) -> bool:
     if last != here or progressed or _has_other_cause(job, round, plan, cause):
         return False
     suspicions.last = None
-    set_aside(job, plan, (plan.tier,), "two rounds that resumed from it failed in the same way", cause)
+    quarantine_checkpoint(job, plan, (plan.tier,), "two rounds that resumed from it failed in the same way", cause)
     return True
 
 
@@ -85,12 +85,12 @@ def _exclude_failed_readers(job: JobState, round: RoundState, plan: ResumePlan) 
     only_these_nodes = [each for each, readers in unread.items() if readers <= nodes]
     if save not in only_these_nodes or (len(only_these_nodes) < 2 and has_other(job, save)):
         return False
-    if suspicions.times_left_out == TIMES_LEFT_OUT or not _can_do_without(job, round, nodes):
+    if suspicions.exclusion_count == MAX_EXCLUSIONS or not _can_do_without(job, round, nodes):
         return False
     for each in only_these_nodes:
         if each in records:
             records[each].durable.quarantined = False
-    suspicions.times_left_out += 1
+    suspicions.exclusion_count += 1
     # Forget the excluded nodes, so that the next node with a broken file system counts as the first.
     suspicions.unread = {each: rest for each, readers in unread.items() if (rest := readers - nodes)}
     which = " and ".join(str(each) for each in only_these_nodes)
@@ -128,12 +128,12 @@ def _slot_is_tried_first(job: JobState, round: RoundState) -> bool:
     record = round.seats.get(round.faults.attribute().cause.rank)
     return (
         record is not None
-        and job.has_stand_in(record)
+        and job.has_spare_for(record)
         and not any(LeftOut.FAILS in each.left_out for each in job.roster.slots())
     )
 
 
-def set_aside(job: JobState, plan: ResumePlan, tiers: tuple[Tier, ...], why: str, cause: Fault) -> None:
+def quarantine_checkpoint(job: JobState, plan: ResumePlan, tiers: tuple[Tier, ...], why: str, cause: Fault) -> None:
     """Quarantine the checkpoint of `plan` on those of `tiers` that the round used."""
     save = plan.resume.save
     record = job.saves.records.get(save)
@@ -143,7 +143,7 @@ def set_aside(job: JobState, plan: ResumePlan, tiers: tuple[Tier, ...], why: str
             record.on[tier].quarantined = True
     job.saves.suspicions.known.append(Suspicion(save, cause.signature, cause.step))
     where = " and ".join(tier.value for tier in used)
-    job.tell(
+    job.log(
         "struck",
         f"{save}, {where} tier, is quarantined, not deleted: {why} ({wording.what(cause, short=True)})",
         level="warning",

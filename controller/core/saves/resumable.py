@@ -1,6 +1,6 @@
 """Finds the checkpoint that a later attempt of the job would resume from, if this attempt ended now."""
 
-from ....protocol.checkpoints import SaveId, left_behind
+from ....protocol.checkpoints import SaveId, abandoned_by_rollback
 from ..state.job_state import JobState
 
 
@@ -11,5 +11,5 @@ def last_step(job: JobState) -> int:
     """
     function = job.function_of(SaveId(0, job.epoch, job.round.index)) if job.round.seats else 0
     good = [r for r in job.saves.records.values() if r.durable_is_good and r.function == function]
-    left = left_behind((record.save for record in good), youngest=job.epoch)
+    left = abandoned_by_rollback((record.save for record in good), youngest=job.epoch)
     return max((record.step for record in good if record.save not in left), default=-1)

@@ -15,7 +15,7 @@ from ..state.job_state import JobState
 from ..state.phase import Timer
 from . import choose, orders
 
-STOCK_TIMEOUT_S = 30.0
+INVENTORY_TIMEOUT_S = 30.0
 """How long a round waits for the checkpoint inventories of agents."""
 
 
@@ -27,14 +27,16 @@ def begin(job: JobState) -> bool:
     if saves.publications and orders.publishers(job) and (record := choose.better_if_committed(job)):
         limit_s, setting = _commit_limit(job)
         text = f"waiting up to {limit_s:g} s ({setting}) for the commit of {record.save}, which all ranks have written"
-        job.tell("commit_wait", text, step=record.step)
+        job.log("commit_wait", text, step=record.step)
         return _wait(job, record.save, limit_s)
-    if roster.without_stock <= saves.late_agents:
+    if roster.without_inventory <= saves.late_agents:
         return False
-    if len(roster.without_stock) < roster.agents_not_lost() and not choose.lacks_local_shards(job):
+    if len(roster.without_inventory) < roster.agents_not_lost() and not choose.lacks_local_shards(job):
         return False
-    job.tell("stock_wait", f"waiting up to {STOCK_TIMEOUT_S:g} s for the checkpoint inventory of {_without_stock(job)}")
-    return _wait(job, None, STOCK_TIMEOUT_S)
+    job.log(
+        "stock_wait", f"waiting up to {INVENTORY_TIMEOUT_S:g} s for the checkpoint inventory of {_without_stock(job)}"
+    )
+    return _wait(job, None, INVENTORY_TIMEOUT_S)
 
 
 def _wait(job: JobState, commit: SaveId | None, limit_s: float) -> bool:
@@ -52,7 +54,7 @@ def continues(job: JobState) -> bool:
     if Timer.RESUME not in job.timers:
         return False
     commit = job.saves.awaited_commit
-    if not (job.roster.without_stock if commit is None else commit in job.saves.publications):
+    if not (job.roster.without_inventory if commit is None else commit in job.saves.publications):
         del job.timers[Timer.RESUME]
         return False
     if not job.is_due(Timer.RESUME):
@@ -63,7 +65,7 @@ def continues(job: JobState) -> bool:
     limit_s, setting = _commit_limit(job)
     agent = job.saves.publications[commit].agent
     text = f"agent {agent} did not commit {commit} within {limit_s:g} s ({setting}); continuing without that checkpoint"
-    job.tell("commit_late", text, level="warning", step=commit.step)
+    job.log("commit_late", text, level="warning", step=commit.step)
     for publication in job.saves.publications.values():
         publication.is_late = True
     return False
@@ -71,9 +73,9 @@ def continues(job: JobState) -> bool:
 
 def give_up_inventories(job: JobState) -> None:
     """Stop waiting for the agents that have not reported their checkpoints, in later rounds too."""
-    job.saves.late_agents = set(job.roster.without_stock)
-    text = f"starting without the checkpoints of {_without_stock(job)}: not reported within {STOCK_TIMEOUT_S:g} s"
-    job.tell("stock_late", text, level="warning")
+    job.saves.late_agents = set(job.roster.without_inventory)
+    text = f"starting without the checkpoints of {_without_stock(job)}: not reported within {INVENTORY_TIMEOUT_S:g} s"
+    job.log("stock_late", text, level="warning")
 
 
 def _commit_limit(job: JobState) -> tuple[float, str]:
@@ -81,4 +83,4 @@ def _commit_limit(job: JobState) -> tuple[float, str]:
 
 
 def _without_stock(job: JobState) -> str:
-    return wording.listing(agent.name for agent in job.roster.agents.values() if agent in job.roster.without_stock)
+    return wording.listing(agent.name for agent in job.roster.agents.values() if agent in job.roster.without_inventory)

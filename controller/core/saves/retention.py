@@ -12,19 +12,19 @@ more than two only while replication is in progress.
 
 from ....protocol.checkpoints import SaveId, SaveReport, Tier
 from ..state.job_state import JobState
-from ..state.saves import OnTier, SaveRecord, TierState
+from ..state.saves import CheckpointRecord, OnTier, TierState
 from . import copies, orders, partial
 
 LOCAL_KEPT = 2
 """Complete checkpoints kept on the local tier. Two, because the newest may turn out to be bad."""
 
 
-def drop(job: JobState, record: SaveRecord, tier: Tier) -> None:
+def drop(job: JobState, record: CheckpointRecord, tier: Tier) -> None:
     """Order the deletion of a checkpoint from `tier`. No round will resume from it there."""
     record.on[tier].drop()
     job.saves.dropped.add((record.save, tier))
     if tier is Tier.DURABLE:
-        orders.end_publication(job, record.save)
+        orders.end_commit(job, record.save)
         orders.end_certification(job, record.save)
         orders.prune_durable(job, record.save)
         return
@@ -70,7 +70,7 @@ def pruned(job: JobState, report: SaveReport) -> None:
     _forget_if_gone(job, record)
 
 
-def _forget_if_gone(job: JobState, record: SaveRecord) -> None:
+def _forget_if_gone(job: JobState, record: CheckpointRecord) -> None:
     durable, local = record.durable, record.local
     exists = durable.in_use or local.held or (local.in_use and not local.dropped)
     if not exists and (is_over(job, record.save) or record.save.epoch != job.epoch):
@@ -80,7 +80,7 @@ def _forget_if_gone(job: JobState, record: SaveRecord) -> None:
 # ---- superseded checkpoints -----------------------------------------------------------------------------------
 
 
-def drop_surplus(job: JobState, tier: Tier) -> None:
+def drop_superseded(job: JobState, tier: Tier) -> None:
     """Delete superseded checkpoints from `tier`, except before the first round, which may resume from any."""
     if not job.round.seats:
         return
@@ -92,14 +92,14 @@ def drop_surplus(job: JobState, tier: Tier) -> None:
         drop(job, record, tier)
 
 
-def _durable_surplus(job: JobState) -> list[SaveRecord]:
+def _durable_surplus(job: JobState) -> list[CheckpointRecord]:
     """Return the superseded checkpoints on the durable tier."""
     present = [record for record in job.saves.records.values() if record.durable.in_use and not record.durable.dropped]
     functions = {record.function for record in present}
     return [record for function in functions for record in _surplus_of(job, present, function)]
 
 
-def _surplus_of(job: JobState, present: list[SaveRecord], function: int) -> list[SaveRecord]:
+def _surplus_of(job: JobState, present: list[CheckpointRecord], function: int) -> list[CheckpointRecord]:
     present = [record for record in present if record.function == function]
     good = sorted((record for record in present if record.durable_is_good), key=lambda record: record.age, reverse=True)
     if not good:
@@ -109,7 +109,7 @@ def _surplus_of(job: JobState, present: list[SaveRecord], function: int) -> list
     agreed = _mismatch_fallback(job, good)
     waiting = {save.step for save in job.saves.publications}
 
-    def is_surplus(record: SaveRecord) -> bool:
+    def is_surplus(record: CheckpointRecord) -> bool:
         if record in kept or record is agreed or _may_be_in_use(job, record):
             return False
         if record.step in waiting and not record.published:
@@ -121,7 +121,7 @@ def _surplus_of(job: JobState, present: list[SaveRecord], function: int) -> list
     return [record for record in present if is_surplus(record)]
 
 
-def _local_surplus(job: JobState) -> list[SaveRecord]:
+def _local_surplus(job: JobState) -> list[CheckpointRecord]:
     """Return the superseded checkpoints on the local tier."""
     present = [record for record in job.saves.records.values() if record.local.in_use and not record.local.dropped]
     reachable = job.depots.reachable()
@@ -129,7 +129,7 @@ def _local_surplus(job: JobState) -> list[SaveRecord]:
     good = [record for record in newest if record.local_is_good(reachable)]
     if len(good) < LOCAL_KEPT:
         return []
-    needed = {record.save for record in (good[0], *copies.kept_for_a_lost_node(job, good))}
+    needed = {record.save for record in (good[0], *copies.kept_for_node_loss(job, good))}
     spare = [record.save for record in good if record.save not in needed]
     displaced = spare[max(LOCAL_KEPT - len(needed), 0) :]
     # A durable tier keeps the fallback if there is one, because local storage has no room for a third checkpoint.
@@ -145,26 +145,26 @@ def _local_surplus(job: JobState) -> list[SaveRecord]:
     ]
 
 
-def _mismatch_fallback(job: JobState, good: list[SaveRecord]) -> SaveRecord | None:
+def _mismatch_fallback(job: JobState, good: list[CheckpointRecord]) -> CheckpointRecord | None:
     """Return the checkpoint to fall back to after a replica mismatch. `good` is sorted newest first."""
-    known = [each for each in good if leads_to_present(job, each) and each.step < job.round.validation.agreed_step]
+    known = [each for each in good if is_recent_history(job, each) and each.step < job.round.validation.agreed_step]
     return next((each for each in known if each.certified), known[0] if known else None)
 
 
-def leads_to_present(job: JobState, record: SaveRecord) -> bool:
+def is_recent_history(job: JobState, record: CheckpointRecord) -> bool:
     """Whether the checkpoint was written by the current or previous round, or the current round resumed from it."""
     plan, save = job.round.resumes_from, record.save
     is_recent = save.epoch == job.epoch and save.round >= job.round.index - 1
     return is_recent or (plan is not None and plan.resume.save == save)
 
 
-def _may_be_in_use(job: JobState, record: SaveRecord) -> bool:
+def _may_be_in_use(job: JobState, record: CheckpointRecord) -> bool:
     """Whether a rank may still be reading the checkpoint."""
     plan = job.round.resumes_from
     return plan is not None and job.round.checkpoints.saved_step < 0 and plan.resume.save == record.save
 
 
-def _is_in_flight(job: JobState, record: SaveRecord, tier: OnTier) -> bool:
+def _is_in_flight(job: JobState, record: CheckpointRecord, tier: OnTier) -> bool:
     """Whether the checkpoint may still complete on `tier`."""
     here = (record.save.epoch, record.save.round) == (job.epoch, job.round.index)
     return here and not tier.complete and not tier.failures

@@ -72,7 +72,7 @@ class Blame:
     victims: tuple[Finding, ...]
 
 
-def judge(findings: Sequence[Finding]) -> Blame:
+def find_root_cause(findings: Sequence[Finding]) -> Blame:
     """Attribute the findings of one round. `findings` must not be empty.
 
     If all ranks are victims, for example after a brief network outage, the first one counts as the root cause.

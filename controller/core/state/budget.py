@@ -258,7 +258,7 @@ def cannot_restore(cause: Fault) -> bool:
     return cause.kind is FaultKind.EXCEPTION and cause.error in NO_RESTORE
 
 
-def is_hopeless(cause: Fault) -> bool:
+def is_deterministic_error(cause: Fault) -> bool:
     """Whether the fault is a bug that a retry cannot fix. Valid only for a job that has never worked."""
     if cause.kind is FaultKind.EXCEPTION:
         return cause.error in _DETERMINISTIC_ERRORS

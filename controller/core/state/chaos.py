@@ -7,7 +7,7 @@ is skipped.
 
 from dataclasses import dataclass, field
 
-from ....protocol.control.chaos import OF_STEPS, PlannedFault
+from ....protocol.control.chaos import STEP_FAULTS, PlannedFault
 
 
 @dataclass(slots=True)
@@ -47,7 +47,7 @@ class Chaos:
 
     def of_steps(self) -> tuple[PlannedFault, ...]:
         """Return the step faults to send to the ranks of a new round."""
-        return (*(fault for fault in self.waiting if fault.kind in OF_STEPS), *self.lasting)
+        return (*(fault for fault in self.waiting if fault.kind in STEP_FAULTS), *self.lasting)
 
     def pass_time(self, now: float, *, runs: bool) -> None:
         """Add the running time since the last call. `runs` is whether all ranks are running now."""

@@ -4,7 +4,7 @@ import msgspec
 
 from ....protocol.checkpoints import BadFolder, SaveReport
 from ....protocol.config.section_limits import LearnedLimits
-from ....protocol.control.chaos import ChaosPlan, StepStruck
+from ....protocol.control.chaos import ChaosPlan, StepFaultReport
 from ....protocol.control.operator_request import OperatorRequest
 from ....protocol.messages import controller_agent as messages
 from ....protocol.messages.controller_agent import Hello, RankBeat, SectionTimes, SlotState
@@ -119,14 +119,14 @@ class Stocked(msgspec.Struct, frozen=True, tag="stocked"):
     last: bool = True
 
 
-class FoldersUnwritable(msgspec.Struct, frozen=True, tag="unwritable"):
+class DirectoriesUnwritable(msgspec.Struct, frozen=True, tag="unwritable"):
     """An agent's node cannot write checkpoint directories, or another job owns them."""
 
     agent: AgentName
     folders: tuple[BadFolder, ...]
 
 
-class Beaten(msgspec.Struct, frozen=True, tag="beaten"):
+class ProgressReported(msgspec.Struct, frozen=True, tag="beaten"):
     """The progress of an agent's ranks. Heartbeats are frequent, so they become events only while `Job.wants_beats`."""
 
     agent: AgentName
@@ -153,7 +153,7 @@ class Missed(msgspec.Struct, frozen=True, tag="missed"):
     why: str
 
 
-class StepWronged(msgspec.Struct, frozen=True, tag="step_wronged"):
+class StepFaultInjected(msgspec.Struct, frozen=True, tag="step_wronged"):
     """A planned step fault was injected on `device`."""
 
     number: int
@@ -208,12 +208,12 @@ Event = (
     | StopAsked
     | SavesReported
     | Stocked
-    | FoldersUnwritable
-    | Beaten
+    | DirectoriesUnwritable
+    | ProgressReported
     | Planned
     | OperatorAsked
     | Missed
-    | StepWronged
+    | StepFaultInjected
     | TimesReported
     | StragglersSearched
     | ReplicasCompared
@@ -240,15 +240,15 @@ def event_of(agent: AgentName, message: messages.FromAgent) -> Event | None:
         case messages.Stock():
             return Stocked(agent, message.address, message.reports, message.durable, message.last)
         case messages.Unwritable():
-            return FoldersUnwritable(agent, message.folders)
-        case messages.Unharmed():
+            return DirectoriesUnwritable(agent, message.folders)
+        case messages.InjectionFailed():
             return Missed(message.number, message.why)
-        case StepStruck():
+        case StepFaultReport():
             missed = message.missed
-            return Missed(message.number, missed) if missed else StepWronged(message.number, message.device)
+            return Missed(message.number, missed) if missed else StepFaultInjected(message.number, message.device)
         case messages.SectionTimes():
             return TimesReported(agent, message)
         case messages.Heartbeat() if message.ranks:
-            return Beaten(agent, message.ranks, message.quiet_s)
+            return ProgressReported(agent, message.ranks, message.quiet_s)
         case _:
             return None

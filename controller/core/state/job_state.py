@@ -249,14 +249,14 @@ class JobState:
         self.move(JobPhase.STOPPING)
         return True
 
-    def end_otherwise(self, code: int, reason: str, *, level: str = "error") -> None:
+    def override_end(self, code: int, reason: str, *, level: str = "error") -> None:
         """Replace the exit code and reason of a job that is already ending."""
         self._set_end(code, reason, level)
         self.touch_all()
 
     def _set_end(self, code: int, reason: str, level: str) -> None:
         self.code, self.reason, self.level = int(code), reason, level
-        self.tell("ending", f"ending the job with code {int(code)}: {reason}", level=level)
+        self.log("ending", f"ending the job with code {int(code)}: {reason}", level=level)
 
     def excluded_with(self, record: SlotRecord) -> list[SlotRecord]:
         """Return the slots that are excluded together with `record` under `granularity`, including `record`."""
@@ -264,7 +264,7 @@ class JobState:
         by_node = self.settings.granularity == "node"
         return [r for agent in agents for r in agent.slots.values() if r is record or by_node]
 
-    def has_stand_in(self, record: SlotRecord) -> bool:
+    def has_spare_for(self, record: SlotRecord) -> bool:
         """Whether a hot spare could replace `record` if it were excluded."""
         taken_out = self.excluded_with(record)
         return any(not reserve.suspect and reserve not in taken_out for reserve in self.reserves)
@@ -274,9 +274,9 @@ class JobState:
         suspects = list(suspects)
         for suspect in suspects:
             suspect.left_out |= {LeftOut.FAILS}
-        self.tell("suspect", f"{why}: excluding {wording.listing(s.slot for s in suspects)}", level="error")
+        self.log("suspect", f"{why}: excluding {wording.listing(s.slot for s in suspects)}", level="error")
 
-    def tell(self, event: str, text: str, *, level: str = "info", rank: int | None = None, **fields: object) -> None:
+    def log(self, event: str, text: str, *, level: str = "info", rank: int | None = None, **fields: object) -> None:
         """Write a log line. `fields` go to the JSON log; `slot` and `host` also fill the columns of those names."""
         slot = fields.pop("slot", None)
         host = fields.pop("host", None)

@@ -141,9 +141,9 @@ class AgentRecord:
         """Whether the agent was declared lost, with all its ranks."""
         self.depot = ""
         """The address at which the node's checkpoint daemon serves shards; empty if none is known."""
-        self.has_told = False
+        self.has_inventory = False
         """Whether the agent has reported its complete checkpoint inventory."""
-        self.bad_folder = ""
+        self.directory_error = ""
         """Why the node cannot write to its local checkpoint directory; empty if it can."""
         self.slots: dict[Slot, SlotRecord] = {}
         self.has_slot_orders = False
@@ -299,7 +299,7 @@ class Roster:
         self.attached: set[AgentRecord] = set()
         self.away: set[AgentRecord] = set()
         """Agents that are disconnected but not yet declared lost."""
-        self.without_stock: set[AgentRecord] = set()
+        self.without_inventory: set[AgentRecord] = set()
         """Agents that have not reported their checkpoint inventory yet."""
         self._scanned_durable: set[AgentRecord] = set()
         self._by_node: dict[str, list[AgentRecord]] = {}
@@ -405,7 +405,7 @@ class Roster:
         kinds = (
             (self.attached, agent.attached),
             (self.away, not agent.attached),
-            (self.without_stock, not agent.has_told),
+            (self.without_inventory, not agent.has_inventory),
         )
         for agents, is_one in kinds:
             if is_one and not agent.lost:
@@ -436,7 +436,7 @@ class Roster:
         """
         self.version += depot != agent.depot
         agent.depot = depot
-        agent.has_told = agent.has_told or last
+        agent.has_inventory = agent.has_inventory or last
         self._sort_in(agent)
         if durable and last:
             self._scanned_durable.add(agent)

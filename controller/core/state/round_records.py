@@ -9,10 +9,10 @@ from ....protocol.messages.controller_agent import RankBeat
 from ....protocol.names import AgentName, Slot
 from ....protocol.reports.checked_step import CheckedStep
 from ....protocol.reports.position import Position
-from .blame import HANGS, Blame, Finding, is_bare_death, judge
+from .blame import HANGS, Blame, Finding, find_root_cause, is_bare_death
 from .replicas import Dispute
 from .roster import AgentRecord
-from .saves import SaveRecord
+from .saves import CheckpointRecord
 from .stragglers import Straggler
 from .verdicts import CaseKey, Verdict
 
@@ -94,7 +94,7 @@ class RoundFaults:
     def attribute(self) -> Blame:
         """Return the root cause, the concurrent failures and the victims among the findings so far."""
         if self.blame is None:
-            self.blame = judge(list(self.findings.values()))
+            self.blame = find_root_cause(list(self.findings.values()))
         return self.blame
 
 
@@ -150,7 +150,7 @@ class RoundCheckpoints:
     """The highest step with a complete checkpoint from this round, on any tier."""
     shard_steps: dict[int, int] = field(default_factory=dict[int, int])
     """The highest step for which each rank has written a shard. It can exceed the rank's last reported step."""
-    awaited: dict[SaveId, SaveRecord] = field(default_factory=dict[SaveId, SaveRecord])
+    awaited: dict[SaveId, CheckpointRecord] = field(default_factory=dict[SaveId, CheckpointRecord])
     """Checkpoints for which only some ranks have reported their shards."""
     cancelled: tuple[SaveId, ...] = ()
     """Checkpoints that the ranks must abandon, sorted; see `saves/cancelled.py`."""

@@ -155,7 +155,7 @@ class OnTier:
 
 
 @dataclass(slots=True)
-class SaveRecord:
+class CheckpointRecord:
     """One checkpoint, on both tiers."""
 
     save: SaveId
@@ -180,7 +180,7 @@ class SaveRecord:
     """The only tier that the checkpoint goes to, or None for all configured tiers."""
     reported_at: float | None = None
     """When the first rank reported on its shard."""
-    hoped_for: list[int] = field(default_factory=list[int])
+    pending_ranks: list[int] = field(default_factory=list[int])
     """Cache of the ranks that may still write their shards, after other ranks went past the step without saving."""
     on: dict[Tier, OnTier] = field(init=False, repr=False)
     """`local` and `durable`, by tier."""
@@ -239,7 +239,7 @@ class SaveRecord:
 
 
 @dataclass(slots=True)
-class Publication:
+class PendingCommit:
     """A pending order to commit a checkpoint, that is, to give it its final name on the durable tier."""
 
     order: Publish
@@ -276,7 +276,7 @@ class Suspicions:
     """Signatures of failures that recurred regardless of the checkpoint."""
     unread: dict[SaveId, set[str]] = field(default_factory=dict[SaveId, set[str]])
     """For each checkpoint not known to be damaged, the nodes that failed to read it since the last progress."""
-    times_left_out: int = 0
+    exclusion_count: int = 0
     """How often nodes were excluded for failing to read, since the last progress."""
 
 
@@ -284,7 +284,7 @@ class Suspicions:
 class Saves:
     """All checkpoints, and all pending orders about them. An order stays pending until a report ends it."""
 
-    records: dict[SaveId, SaveRecord] = field(default_factory=dict[SaveId, SaveRecord])
+    records: dict[SaveId, CheckpointRecord] = field(default_factory=dict[SaveId, CheckpointRecord])
     dropped: set[tuple[SaveId, Tier]] = field(default_factory=set[tuple[SaveId, Tier]])
     """Every checkpoint whose deletion was ever ordered. One that reappears is deleted again."""
     asked: set[tuple[Tier, int]] = field(default_factory=set[tuple[Tier, int]])
@@ -295,10 +295,10 @@ class Saves:
     """Whether the warning that `preempt_time` is too short has been logged."""
     passed: int = 0
     """The number of checkpoints abandoned because some ranks did not save them."""
-    rests_on: Age | None = None
+    base_age: Age | None = None
     """The age of the newest checkpoint on which the results of completed functions depend, or None if there is none."""
     suspicions: Suspicions = field(default_factory=Suspicions)
-    publications: dict[SaveId, Publication] = field(default_factory=dict[SaveId, Publication])
+    publications: dict[SaveId, PendingCommit] = field(default_factory=dict[SaveId, PendingCommit])
     awaited_commit: SaveId | None = None
     """While `Timer.RESUME` runs: the commit that the next round waits for; None if it waits for inventories."""
     late_agents: set[AgentRecord] = field(default_factory=set[AgentRecord])
@@ -321,11 +321,11 @@ class Saves:
         default_factory=dict[str, dict[tuple[SaveId, int, str], None]]
     )
     """The replication orders by source node, as (checkpoint, rank, destination node)."""
-    put_off: list[tuple[SaveRecord, int]] = field(default_factory=list[tuple[SaveRecord, int]])
+    deferred_shards: list[tuple[CheckpointRecord, int]] = field(default_factory=list[tuple[CheckpointRecord, int]])
     """Shards, as (checkpoint, rank), whose replication is ordered when `Timer.COPIES` expires."""
     copied_for: int = -1
     """The roster version for which all missing replicas were last ordered."""
-    last_local: SaveRecord | None = None
+    last_local: CheckpointRecord | None = None
     """The newest checkpoint that completed on the local tier."""
     lacks_nodes: bool = False
     """Whether the job has too few nodes for `replication`. The warning is logged when this becomes true."""

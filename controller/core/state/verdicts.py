@@ -112,7 +112,7 @@ def begin(slot: str, device: str, found: Rejection) -> Case:
 
 def follow(case: Case, slot: str, device: str, found: Rejection | None) -> Case:
     """Return the updated case after a later round computed the result again. `found` is None if it was accepted."""
-    rejected = found if found is not None and found.needs_opinion else None
+    rejected = found if found is not None and found.needs_rerun_elsewhere else None
     if case.went_on and rejected is not None:
         return msgspec.structs.replace(begin(slot, device, rejected), rounds=case.rounds + 1)
     if case.is_known_of(device):

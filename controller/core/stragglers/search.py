@@ -87,7 +87,7 @@ class Track:
         return max(by_peers or 0.0, self.by_past if self.past_evidence else 0.0)
 
 
-class StragglerSearch:
+class StragglerDetector:
     """Tracks the step times of all ranks in the current round and detects stragglers."""
 
     def __init__(self) -> None:

@@ -26,6 +26,6 @@ def test_the_job_must_be_named(plan: str, capsys: pytest.CaptureFixture[str]) ->
 
 def test_a_job_that_has_ended_is_not_waited_for(plan: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     run_dir = RunDirectory(tmp_path / "run")
-    run_dir.write_verdict(0, "completed")
+    run_dir.write_exit_status(0, "completed")
     assert main(["chaos", plan, "--run-dir", str(run_dir.path)]) == 1
     assert "has ended" in capsys.readouterr().err

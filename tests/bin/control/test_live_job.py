@@ -42,7 +42,7 @@ def test_running_jobs_are_suggested_if_none_is_named(capsys: pytest.CaptureFixtu
         run_dir = RunDirectory(Path("perdure-runs", job))
         Endpoint(job, 1, 1, "tcp://127.0.0.1:1", this_process()).publish(run_dir.endpoint)
         if job == "done":
-            run_dir.write_verdict(0, "completed")
+            run_dir.write_exit_status(0, "completed")
     assert said(capsys, "stop").endswith("--run-dir perdure-runs/b\n")
 
 

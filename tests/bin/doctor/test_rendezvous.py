@@ -10,7 +10,7 @@ import trio
 
 from perdure.bin.doctor import rendezvous
 from perdure.bin.doctor.directory_checks import lock_name
-from perdure.bin.doctor.rendezvous import NotMet, find_point, gather, join, meeting_file
+from perdure.bin.doctor.rendezvous import RendezvousError, find_point, gather, join, meeting_file
 from perdure.bin.doctor.report import NodeReport
 from perdure.controller.journal.lease import Lease
 
@@ -63,5 +63,5 @@ def test_a_node_that_cannot_be_called_back_is_named(tmp_path: Path) -> None:
 def test_waiting_for_missing_nodes_times_out(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(rendezvous, "WITHIN_S", 0.1)
     assert trio.run(gather, tmp_path, 1) == []
-    with pytest.raises(NotMet, match="choose a --run-dir that all nodes share"):
+    with pytest.raises(RendezvousError, match="choose a --run-dir that all nodes share"):
         trio.run(partial(join, tmp_path, node(1)))

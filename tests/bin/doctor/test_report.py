@@ -1,6 +1,6 @@
 """Merging the reports of several nodes: no duplicates, errors first, and differences between nodes."""
 
-from perdure.bin.doctor.report import Diagnosis, NodeReport, judge
+from perdure.bin.doctor.report import Diagnosis, NodeReport, diagnose_nodes
 
 FACTS = {"torch": "2.13.0", "Linux": "6.1"}
 
@@ -10,7 +10,10 @@ def report(node: int, *diagnoses: Diagnosis, ahead_s: float = 0.0, **facts: str)
 
 
 def said(*reports: NodeReport) -> list[str]:
-    return [f"{'E' if diagnosis.is_error else 'w'} {where}: {diagnosis.text}" for where, diagnosis in judge(reports)]
+    return [
+        f"{'E' if diagnosis.is_error else 'w'} {where}: {diagnosis.text}"
+        for where, diagnosis in diagnose_nodes(reports)
+    ]
 
 
 def test_identical_healthy_nodes_give_no_diagnosis() -> None:

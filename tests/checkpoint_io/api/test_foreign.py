@@ -19,7 +19,7 @@ from torch.testing._internal.distributed.fake_pg import FakeStore
 
 from perdure.checkpoint_io.api.foreign import NotTrusted
 from perdure.checkpoint_io.api.load import load, read_back
-from perdure.checkpoint_io.format.names import DCP_METADATA, published_name
+from perdure.checkpoint_io.format.names import DCP_METADATA, committed_name
 from perdure.checkpoint_io.restore.restore import StateMismatch, Where, restore
 
 from ...warm import WarmPopen
@@ -77,11 +77,11 @@ def test_dtensors_of_a_mesh_of_four(tmp_path: Path, seat: Any, placements: list[
     else:
         parts = split(FULL, 3, dim=1)
         digests = [
-            write_shard(tmp_path / published_name(SAVE.step), rank, 3, {"w": parts[rank]}, {"step": 3})
+            write_shard(tmp_path / committed_name(SAVE.step), rank, 3, {"w": parts[rank]}, {"step": 3})
             for rank in range(2)
         ]
         last = {"w": parts[2], **whole({"small": small})}
-        digests.append(write_shard(tmp_path / published_name(SAVE.step), 2, 3, last))
+        digests.append(write_shard(tmp_path / committed_name(SAVE.step), 2, 3, last))
     for rank in range(4):
         mesh = seat(rank)
         expected = {name: local_part(rank, placements, (2, 2), full) for name, full in (("w", FULL), ("small", small))}
@@ -98,7 +98,7 @@ def test_dtensors_of_a_mesh_of_four(tmp_path: Path, seat: Any, placements: list[
 
 
 def test_tensors_that_cannot_be_filled_are_refused(tmp_path: Path, seat: Any) -> None:
-    digest = write_shard(tmp_path / published_name(SAVE.step), 0, 1, {"w": part(FULL, 0, 0, 7)})
+    digest = write_shard(tmp_path / committed_name(SAVE.step), 0, 1, {"w": part(FULL, 0, 0, 7)})
     mesh = seat(0)
     state = {"w": placed(torch.zeros_like(FULL), mesh, [Replicate(), Partial()], FULL)}
     with pytest.raises(StateMismatch, match=r"'w' has the placement"):
@@ -187,7 +187,7 @@ RANK = """
 
 @pytest.mark.slow
 def test_two_ranks_load_with_another_sharding(tmp_path: Path) -> None:
-    folder = tmp_path / published_name(SAVE.step)
+    folder = tmp_path / committed_name(SAVE.step)
     for rank, (chunk, values) in enumerate(zip(split(FULL, 2), ({"step": 3}, {}), strict=True)):
         write_shard(folder, rank, 2, {"w": chunk}, values)
     with warnings.catch_warnings(action="ignore"):

@@ -10,7 +10,7 @@ import torch
 
 from perdure.checkpoint_io.api.load import load, read_back
 from perdure.checkpoint_io.format.bundle import write_bundle
-from perdure.checkpoint_io.format.names import MANIFEST, data_name, published_name, sidecar_name
+from perdure.checkpoint_io.format.names import MANIFEST, committed_name, data_name, sidecar_name
 from perdure.checkpoint_io.format.sidecar import BadFormat, digest_of
 from perdure.checkpoint_io.restore.restore import RestoreError, StateMismatch
 from perdure.protocol.checkpoints import SaveId
@@ -23,7 +23,7 @@ FULL = torch.arange(63, dtype=torch.float32).reshape(9, 7)
 
 def make(root: Path, step: int, add: float = 0.0, values: dict[str, Any] | None = None) -> Path:
     save = SaveId(step, 5, 1)
-    folder = root / published_name(step)
+    folder = root / committed_name(step)
     parts = split(FULL + add, 2)
     given = {"step": step, "groups.0.lr": 0.5, **(values or {})}
     digests = [
@@ -37,25 +37,25 @@ def make(root: Path, step: int, add: float = 0.0, values: dict[str, Any] | None 
 def test_load_selects_the_newest_a_step_or_a_directory(tmp_path: Path) -> None:
     for step, add in ((100, 0.0), (200, 1.0)):
         make(tmp_path, step, add)
-    (tmp_path / published_name(300)).mkdir()
+    (tmp_path / committed_name(300)).mkdir()
     for arguments, step, add in (
         ((tmp_path, None), 200, 1.0),
         ((tmp_path, 100), 100, 0.0),
-        ((tmp_path / published_name(100), None), 100, 0.0),
-        ((str(tmp_path / published_name(200)), 200), 200, 1.0),
+        ((tmp_path / committed_name(100), None), 100, 0.0),
+        ((str(tmp_path / committed_name(200)), 200), 200, 1.0),
     ):
         state: dict[str, Any] = {"m": {"w": torch.zeros(9, 7)}, "step": 0}
         assert load(arguments[0], state, step=arguments[1]) == step
         assert torch.equal(state["m"]["w"], FULL + add)
         assert state["step"] == step
-    copied = tmp_path / published_name(100)
+    copied = tmp_path / committed_name(100)
     copied.rename(tmp_path / "best")
     assert load(tmp_path / "best", {"step": 0}) == 100
     for path, step in (
         (tmp_path, 100),
         (tmp_path, 300),
         (tmp_path / "none", None),
-        (tmp_path / published_name(200), 5),
+        (tmp_path / committed_name(200), 5),
     ):
         with pytest.raises(FileNotFoundError):
             load(path, {"step": 0}, step=step)

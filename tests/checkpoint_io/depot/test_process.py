@@ -17,9 +17,9 @@ from perdure.checkpoint_io.folder.verify import verify_save
 from perdure.checkpoint_io.format.names import (
     MANIFEST,
     TRACKER,
+    committed_name,
     data_name,
     local_name,
-    published_name,
     saving_name,
     sidecar_name,
 )
@@ -34,7 +34,7 @@ from perdure.protocol.checkpoints import (
     SaveReports,
     ShardPlace,
     Tier,
-    digest_of_save,
+    checkpoint_digest,
 )
 from perdure.protocol.host.files import TRASH
 from perdure.protocol.host.folder_trial import TRIAL
@@ -80,12 +80,12 @@ def test_a_checkpoint_is_committed_and_the_oldest_is_pruned(tmp_path: Path) -> N
             (OLD, SaveEvent.PUBLISHED, first.digest),
             (SAVE, SaveEvent.PUBLISHED, second.digest),
         ]
-        assert told[0].nbytes == read_manifest(tmp_path / published_name(100)).nbytes > 0
+        assert told[0].nbytes == read_manifest(tmp_path / committed_name(100)).nbytes > 0
         assert (tmp_path / TRACKER).read_text() == "200"
-        assert not [each for each in verify_save(tmp_path / published_name(200)) if each.problem]
+        assert not [each for each in verify_save(tmp_path / committed_name(200)) if each.problem]
         depot.order(DepotOrders(prune=(Prune(OLD, Tier.DURABLE),)))
         assert depot.reports() == (SaveReport(OLD, SaveEvent.PRUNED, Tier.DURABLE),)
-        assert sorted(os.listdir(tmp_path)) == [published_name(200), TRACKER]
+        assert sorted(os.listdir(tmp_path)) == [committed_name(200), TRACKER]
 
 
 def test_a_finished_order_is_repeated_only_if_it_is_given_again(tmp_path: Path) -> None:
@@ -143,7 +143,7 @@ def unreadable(folder: Path) -> Path:
 
 def test_a_transient_error_is_retried_without_blocking_other_checkpoints(tmp_path: Path) -> None:
     first, second = written_save(tmp_path, OLD), written_save(tmp_path, SAVE)
-    there = unreadable(tmp_path / published_name(100))
+    there = unreadable(tmp_path / committed_name(100))
     with DepotProcess("n0", KEYS, save=tmp_path, durable=False) as depot:
         depot.order(DepotOrders(publish=(first, second)))
         assert whats(depot.reports()) == [(str(SAVE), SaveEvent.PUBLISHED)]
@@ -155,7 +155,7 @@ def test_a_transient_error_is_retried_without_blocking_other_checkpoints(tmp_pat
 
 def test_retries_end_at_the_timeout(tmp_path: Path) -> None:
     order = written_save(tmp_path, SAVE)
-    unreadable(tmp_path / published_name(200))
+    unreadable(tmp_path / committed_name(200))
     with DepotProcess("n0", KEYS, save=tmp_path, limit_s=3.0, durable=False) as depot:
         depot.order(DepotOrders(publish=(order,)))
         (report,) = depot.reports()
@@ -165,7 +165,7 @@ def test_retries_end_at_the_timeout(tmp_path: Path) -> None:
 
 def test_a_withdrawn_order_is_not_retried(tmp_path: Path) -> None:
     order = written_save(tmp_path, SAVE)
-    unreadable(tmp_path / published_name(200))
+    unreadable(tmp_path / committed_name(200))
     with DepotProcess("n0", KEYS, save=tmp_path, limit_s=600.0, durable=False) as depot:
         depot.order(DepotOrders(publish=(order,)))
         depot.hear(LogLine)
@@ -180,7 +180,7 @@ def test_an_unreadable_newer_checkpoint_fails_no_order(tmp_path: Path) -> None:
     with DepotProcess("n0", KEYS, save=tmp_path, durable=False) as depot:
         depot.order(DepotOrders(publish=(written_save(tmp_path, NEXT),)))
         depot.reports()
-        unreadable(tmp_path / published_name(300))
+        unreadable(tmp_path / committed_name(300))
         depot.order(DepotOrders(publish=(written_save(tmp_path, SAVE),)))
         assert whats(depot.reports()) == [(str(SAVE), SaveEvent.PUBLISHED)]
         assert "may name an older step than 200" in depot.hear(LogLine).text
@@ -228,7 +228,7 @@ def test_inventory_of_both_tiers(tmp_path: Path) -> None:
         depot.order(DepotOrders(publish=(written_save(save, OLD), written_save(save, SAVE))))
         depot.reports()
         depot.reports()
-    flip_bit(save / published_name(200) / sidecar_name(1), 999)
+    flip_bit(save / committed_name(200) / sidecar_name(1), 999)
     folder = local_save_of(local, "n0", NEXT, [0, 1])
     mark_bad(folder, "for a test", 1)
     (local / "n0" / f"{TRASH}1").mkdir()
@@ -257,10 +257,10 @@ def test_a_checkpoint_that_starts_during_a_scan_is_kept(tmp_path: Path) -> None:
         depot.order(DepotOrders(publish=(written_save(tmp_path, OLD),)))
         depot.reports()
         depot.hear(FoundSaves)
-        with frozen_sidecar(tmp_path / published_name(100)) as thaw:
+        with frozen_sidecar(tmp_path / committed_name(100)) as thaw:
             depot.order(session=2)
             looking = os.open(
-                tmp_path / published_name(100) / sidecar_name(1), os.O_WRONLY
+                tmp_path / committed_name(100) / sidecar_name(1), os.O_WRONLY
             )  # returns once the daemon reads
             written_save(tmp_path, SAVE)
             thaw()
@@ -283,7 +283,7 @@ def test_inventory_of_uncommitted_checkpoints(tmp_path: Path) -> None:
     assert [(shard.save, shard.event, shard.rank, shard.world_size) for shard in shards] == [
         (SAVE, SaveEvent.WRITTEN, rank, 2) for rank in (0, 1)
     ]
-    assert digest_of_save(shard.digest for shard in shards) == order.digest
+    assert checkpoint_digest(shard.digest for shard in shards) == order.digest
     assert (left.save, left.event) == (OLD, SaveEvent.UNPUBLISHED)
     assert left.why == "unfinished: 1 of 2 shards in it are finished"
 

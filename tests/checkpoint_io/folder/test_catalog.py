@@ -12,7 +12,7 @@ from perdure.checkpoint_io.folder.catalog import (
     FoundKind,
     FoundSave,
     bad_mark,
-    look_published,
+    inspect_committed,
     mark_bad,
     newest_usable,
     read_sidecar,
@@ -144,7 +144,7 @@ def test_an_unreadable_checkpoint_is_not_reported_as_bad(tmp_path: Path) -> None
     published(tmp_path, 80)
     (folder / "__1.shard").rename(tmp_path / "kept")
     os.symlink("__1.shard", folder / "__1.shard")
-    found = look_published(folder)
+    found = inspect_committed(folder)
     assert found is not None
     assert (found.complete, found.unsure) == (False, True)
     assert "symbolic links" in found.why

@@ -12,7 +12,7 @@ from perdure.checkpoint_io.folder import prune as pruning
 from perdure.checkpoint_io.folder.catalog import mark_bad
 from perdure.checkpoint_io.folder.prune import sweep
 from perdure.checkpoint_io.folder.publish import publish, read_tracker
-from perdure.checkpoint_io.format.names import local_name, published_name
+from perdure.checkpoint_io.format.names import committed_name, local_name
 from perdure.protocol.checkpoints import SaveId, Tier
 from perdure.protocol.host.files import delete_tree
 
@@ -157,7 +157,7 @@ def test_a_second_try_deletes_what_the_first_has_only_renamed(tmp_path: Path, ti
     """For example, the disk was briefly read-only. The order is done only when the space is free."""
     save, local = SaveId(10, 1, 0), tier is Tier.LOCAL
     folder = tmp_path / "n0" if local else tmp_path
-    (folder / f".trash-1-{local_name(save) if local else published_name(10)}" / "shard").mkdir(parents=True)
-    (folder / f".trash-2-{published_name(20)}").mkdir()
+    (folder / f".trash-1-{local_name(save) if local else committed_name(10)}" / "shard").mkdir(parents=True)
+    (folder / f".trash-2-{committed_name(20)}").mkdir()
     assert prune(tmp_path, save, tier, "n0") == []
-    assert os.listdir(folder) == [f".trash-2-{published_name(20)}"]
+    assert os.listdir(folder) == [f".trash-2-{committed_name(20)}"]

@@ -13,13 +13,13 @@ import msgspec
 import pytest
 
 from perdure.checkpoint_io.folder import catalog
-from perdure.checkpoint_io.folder.catalog import look_published, mark_bad, scan_durable
+from perdure.checkpoint_io.folder.catalog import inspect_committed, mark_bad, scan_durable
 from perdure.checkpoint_io.folder.prune import sweep
 from perdure.checkpoint_io.folder.publish import PublishFailed, point_tracker, publish, read_tracker
 from perdure.checkpoint_io.folder.verify import verify_save
-from perdure.checkpoint_io.format.names import bad_name, published_name, saving_name
+from perdure.checkpoint_io.format.names import bad_name, committed_name, saving_name
 from perdure.checkpoint_io.format.sidecar import BadFormat, decode_manifest, encode_manifest
-from perdure.protocol.checkpoints import Publish, SaveId, digest_of_save
+from perdure.protocol.checkpoints import Publish, SaveId, checkpoint_digest
 
 from ..made_saves import chunk, small_shard, write_shard, written_save
 
@@ -79,7 +79,7 @@ def test_little_memory_is_kept_per_chunk(tmp_path: Path) -> None:
         digests.append(write_shard(tmp_path / saving_name(A), A, rank, ranks, items, b""))
     tracemalloc.start()
     try:
-        publish(tmp_path, Publish(A, ranks, digest_of_save(digests)), created=1.0)
+        publish(tmp_path, Publish(A, ranks, checkpoint_digest(digests)), created=1.0)
         peak = tracemalloc.get_traced_memory()[1]
     finally:
         tracemalloc.stop()
@@ -276,7 +276,7 @@ def only_whole_ones(folder: Path, named: int | None) -> None:
     good = {each.step for each in scan_durable(folder) if each.usable}
     for name in names(folder):
         if name.startswith("iter_") and "." not in name:
-            whole = look_published(folder / name)
+            whole = inspect_committed(folder / name)
             assert whole is not None
             assert whole.bad or problems(folder / name) == []
     assert read_tracker(folder) in good | {named}
@@ -327,7 +327,7 @@ def test_concurrent_commits_survive_kills(tmp_path: Path, replaced: bool) -> Non
             assert read_tracker(folder) == 120, "the older one's publishers do not have the last word"
         for order in orders:
             publish(folder, order, created=2.0)
-            assert problems(folder / published_name(order.save.step)) == []
+            assert problems(folder / committed_name(order.save.step)) == []
         assert read_tracker(folder) == 120
 
 

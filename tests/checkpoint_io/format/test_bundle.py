@@ -12,8 +12,8 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from perdure.checkpoint_io.format.bundle import Bundle, NoBundle, write_bundle
-from perdure.checkpoint_io.format.names import BUNDLE, data_name, local_name, published_name, sidecar_name
-from perdure.checkpoint_io.format.sidecar import digest_of_save
+from perdure.checkpoint_io.format.names import BUNDLE, committed_name, data_name, local_name, sidecar_name
+from perdure.checkpoint_io.format.sidecar import checkpoint_digest
 from perdure.checkpoint_io.restore import locate
 from perdure.checkpoint_io.restore.restore import Restored, RestoreError, StateMismatch, Where, restore
 from perdure.protocol.checkpoints import Resume, SaveId, SaveReport, ShardPlace, Tier, holders_of
@@ -36,7 +36,7 @@ class Site:
 
     def __init__(self, root: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         self.root = root
-        self.folder = root / published_name(SAVE.step)
+        self.folder = root / committed_name(SAVE.step)
         parts = split(FULL, WORLD)
         self.digests: list[bytes] = []
         for rank in range(WORLD):
@@ -119,7 +119,7 @@ def test_a_user_class_needs_no_other_sidecars(site: Site) -> None:
     assert isinstance(state["mine"], Mine)
     assert site.opened == [0]
     # Another job's digest: neither the bundle nor the sidecars are those that were committed.
-    other = Resume(SAVE, WORLD, digest_of_save([b"x" * 16] * WORLD), durable=True)
+    other = Resume(SAVE, WORLD, checkpoint_digest([b"x" * 16] * WORLD), durable=True)
     with pytest.raises(RestoreError, match="the committed digest is"):
         site.restore({"mine": None}, rank=0, resume=other)
 
@@ -257,7 +257,7 @@ def outcome(state: dict[str, Any], resume: Resume, where: Where) -> str:
 @given(data=st.data())
 def test_starting_with_the_own_shard_changes_only_which_files_are_opened(tmp_path: Path, data: st.DataObject) -> None:
     root = tmp_path / f"{random.getrandbits(60):x}"
-    folder = root / published_name(SAVE.step)
+    folder = root / committed_name(SAVE.step)
     world = data.draw(st.integers(1, 4))
     digests, full = save_at_random(folder, data, world)
     write_bundle(folder, digests)

@@ -11,7 +11,7 @@ import msgspec
 import pytest
 import torch
 
-from perdure.checkpoint_io.format.names import data_name, local_name, published_name, sidecar_name
+from perdure.checkpoint_io.format.names import committed_name, data_name, local_name, sidecar_name
 from perdure.checkpoint_io.format.sidecar import CHUNK
 from perdure.checkpoint_io.restore.locate import Shards
 from perdure.checkpoint_io.restore.restore import Restored, RestoreError, Where, restore
@@ -29,7 +29,7 @@ class Site:
     """A checkpoint on both tiers. Rank 0's shard is local to n0, where the reader runs, and rank 1's to n1."""
 
     def __init__(self, root: Path) -> None:
-        self.durable = root / "durable" / published_name(SAVE.step)
+        self.durable = root / "durable" / committed_name(SAVE.step)
         self.here, self.there = (root / "local" / node / local_name(SAVE) for node in ("n0", "n1"))
         parts = split(FULL, WORLD)
         digests = [write_shard(self.durable, rank, WORLD, {"w": parts[rank]}, {f"v{rank}": rank}) for rank in range(2)]
@@ -198,7 +198,7 @@ def test_a_durable_shard_that_is_unreadable_here_is_not_reported_as_bad(site: Si
 
 
 def test_another_shard_with_the_same_elements_is_as_good(tmp_path: Path) -> None:
-    folder = tmp_path / published_name(SAVE.step)
+    folder = tmp_path / committed_name(SAVE.step)
     digests = [write_shard(folder, rank, 2, whole({"w": FULL})) for rank in range(2)]
     flip(folder / data_name(0, 0), 9000)
     state = {"w": torch.zeros_like(FULL)}
@@ -236,7 +236,7 @@ def test_an_intact_shard_that_was_not_committed_is_refused(site: Site) -> None:
 
 def test_nothing_is_taken_from_a_tier_that_is_refused(tmp_path: Path) -> None:
     """The own shard is already in the plan when reading all sidecars shows that they are not the committed ones."""
-    folders = tmp_path / "local" / local_name(SAVE), tmp_path / published_name(SAVE.step)
+    folders = tmp_path / "local" / local_name(SAVE), tmp_path / committed_name(SAVE.step)
     for folder, full in zip(folders, (FULL + 1, FULL), strict=True):
         parts = split(full, 3)
         digests = [write_shard(folder, rank, 3, {"w": parts[rank]}) for rank in range(3)]
@@ -264,7 +264,7 @@ def test_a_user_class_on_the_local_tier(site: Site) -> None:
 
 
 def test_bits_in_any_chunk_of_a_large_file(tmp_path: Path) -> None:
-    folder = tmp_path / published_name(SAVE.step)
+    folder = tmp_path / committed_name(SAVE.step)
     big = torch.zeros(CHUNK * 5 // 2, dtype=torch.uint8)
     digest = write_shard(folder, 0, 1, whole({"big": big}))
     path = folder / data_name(0, 0)

@@ -14,7 +14,7 @@ import torch
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from perdure.checkpoint_io.format.names import data_name, local_name, published_name, sidecar_name
+from perdure.checkpoint_io.format.names import committed_name, data_name, local_name, sidecar_name
 from perdure.checkpoint_io.format.sidecar import CHUNK, decode_sidecar, digest_of, encode_sidecar
 from perdure.checkpoint_io.restore.restore import RestoreError, StateMismatch, Where, restore
 from perdure.protocol.checkpoints import Resume, Tier, holders_of
@@ -45,7 +45,7 @@ class Hostile:
 
 
 def durable(root: Path) -> Path:
-    return root / published_name(SAVE.step)
+    return root / committed_name(SAVE.step)
 
 
 def numbers(*shape: int, dtype: torch.dtype = torch.float32) -> torch.Tensor:

@@ -8,7 +8,7 @@ import pytest
 import torch
 
 from perdure.checkpoint_io.format.folder_key import contents_of, make_key, path_of, seal
-from perdure.checkpoint_io.format.names import published_name, sidecar_name
+from perdure.checkpoint_io.format.names import committed_name, sidecar_name
 from perdure.checkpoint_io.format.sidecar import decode_sidecar, digest_of, encode_sidecar
 from perdure.checkpoint_io.restore.plan import loses, overlaps_itself
 from perdure.checkpoint_io.restore.restore import RestoreError, StateMismatch, Untrusted, Where, restore
@@ -242,5 +242,5 @@ def test_the_seal_of_another_shard_is_invalid(tmp_path: Path) -> None:
     with pytest.raises(Untrusted):
         restore({"x": None}, Resume(SAVE, 1, durable=True), Where(save=tmp_path))
     assert not made.exists()
-    assert published_name(SAVE.step) in str(path)
+    assert committed_name(SAVE.step) in str(path)
     assert issubclass(Untrusted, RestoreError)

@@ -11,7 +11,7 @@ import torch.distributed.checkpoint as dcp
 from perdure.checkpoint_io import load, read_back
 from perdure.checkpoint_io.folder.catalog import read_manifest
 from perdure.checkpoint_io.folder.publish import PublishFailed
-from perdure.checkpoint_io.format.names import published_name, sidecar_name
+from perdure.checkpoint_io.format.names import committed_name, sidecar_name
 from perdure.checkpoint_io.format.save_index import SaveIndex
 from perdure.checkpoint_io.format.sidecar import decode_sidecar, packed
 from perdure.checkpoint_io.restore.restore import Restored, RestoreError, StateMismatch, Where, restore
@@ -50,14 +50,14 @@ def blank(size: int) -> dict[str, Any]:
 
 
 def back(folder: Path, step: int, rank: int, world_size: int, state: dict[str, Any]) -> Restored:
-    manifest = read_manifest(folder / published_name(step))
+    manifest = read_manifest(folder / committed_name(step))
     save = SaveId(manifest.step, manifest.epoch, manifest.round)
     resume = Resume(save, manifest.world_size, bytes.fromhex(manifest.digest), durable=True)
     return restore(state, resume, Where(save=folder, rank=rank, world_size=world_size))
 
 
 def sidecars_of(folder: Path, step: int):
-    return [decode_sidecar((folder / published_name(step) / sidecar_name(rank)).read_bytes()) for rank in range(2)]
+    return [decode_sidecar((folder / committed_name(step) / sidecar_name(rank)).read_bytes()) for rank in range(2)]
 
 
 def save(both: list[Rank], step: int, states: list[dict[str, Any]]) -> None:
@@ -92,7 +92,7 @@ def test_each_rank_gets_its_own_back(tmp_path: Path, pair: tuple[Any, list[Rank]
     assert index.checksums.differing() == ("loader.offset", "loader.order", "rng")
     assert sum("weights" in {item.fqn for item in sidecar.items} for sidecar in sidecars) == 1, "shared out"
     plain = {"rng": torch.zeros(5056, dtype=torch.uint8), "loader": {"offset": 0}}
-    dcp.load(plain, checkpoint_id=tmp_path / published_name(4), no_dist=True)
+    dcp.load(plain, checkpoint_id=tmp_path / committed_name(4), no_dist=True)
     assert plain["loader"]["offset"] == 1000, "plain torch gets those of the lowest rank"
 
 
@@ -131,7 +131,7 @@ def test_a_damaged_shard_is_never_replaced_by_another_ranks_data(tmp_path: Path,
     _master, both = pair
     save(both, 4, [state_of(0, big=1.0), state_of(1, big=2.0)])
     for file, wanted in (("__1_0.distcp", {"big": torch.zeros(LARGE)}), ("__1_1.distcp", {"loader": {}})):
-        flip(tmp_path / published_name(4) / file, 100)
+        flip(tmp_path / committed_name(4) / file, 100)
         with pytest.raises(RestoreError, match="shard 1") as caught:
             back(tmp_path, 4, 1, 2, wanted)
         assert not isinstance(caught.value, StateMismatch)
@@ -165,13 +165,13 @@ def test_a_checkpoint_that_lacks_a_ranks_data_is_not_committed(tmp_path: Path, p
     monkeypatch.setattr(replicas, "assign", lambda lists, _: {name: [0] * len(lists[name][0]) for name in lists})
     with pytest.raises(PublishFailed, match='lacks rank 1\'s data for "big"'):
         save(both, 4, [state_of(0, big=1.0), state_of(1, big=2.0)])
-    assert not (tmp_path / published_name(4)).exists()
+    assert not (tmp_path / committed_name(4)).exists()
 
 
 def test_with_one_rank_nothing_is_compared(tmp_path: Path, ranks: Callable[..., Rank]) -> None:  # noqa: F811
     rank = ranks(tmp_path)
     rank.saved(4, state_of(0))
-    sidecar = decode_sidecar((tmp_path / published_name(4) / sidecar_name(0)).read_bytes())
+    sidecar = decode_sidecar((tmp_path / committed_name(4) / sidecar_name(0)).read_bytes())
     assert sidecar.checks == {}
     assert [item.fqn for item in sidecar.items if item.digest] == ["loader.offset", "lr"]
 

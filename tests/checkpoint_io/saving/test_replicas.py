@@ -15,7 +15,7 @@ from torch.distributed import HashStore, PrefixStore, TCPStore
 from perdure.checkpoint_io.saving import replicas
 from perdure.checkpoint_io.saving.replicas import ReplicaFinder
 from perdure.checkpoint_io.state.round_context import RoundContext
-from perdure.checkpoint_io.state.store_threads import await_tries
+from perdure.checkpoint_io.state.store_threads import join_connecting_threads
 from perdure.checkpoint_io.writer.messages import Hashed
 from perdure.protocol.checkpoints import SaveId
 
@@ -59,7 +59,7 @@ def world(server):
 
     yield make
     assert all([rank.finder.end() for rank in made])  # noqa: C419
-    assert await_tries()
+    assert join_connecting_threads()
     assert set(threading.enumerate()) <= before
 
 

@@ -23,7 +23,7 @@ from perdure.checkpoint_io.api.load import load, read_back
 from perdure.checkpoint_io.api.store_commit import Committer
 from perdure.checkpoint_io.folder.catalog import newest_usable, reports_of, scan_durable, scan_local
 from perdure.checkpoint_io.folder.publish import publish
-from perdure.checkpoint_io.format.names import MANIFEST, published_name
+from perdure.checkpoint_io.format.names import MANIFEST, committed_name
 from perdure.checkpoint_io.format.sidecar import Manifest, decode_sidecar
 from perdure.checkpoint_io.saving import staging
 from perdure.checkpoint_io.saving.saver import Saver
@@ -52,7 +52,7 @@ class Rank:
 
     def _tell(self, report: SaveReport) -> None:
         self.reports.append(report)
-        self.committer.tell(report)
+        self.committer.on_report(report)
 
     def publish(self, step: int, state: dict[str, Any]) -> Any:
         """Save, overwrite the state at once, and return what to wait for."""
@@ -118,7 +118,7 @@ def test_what_is_changed_after_the_call_is_not_saved(tmp_path: Path, ranks: Call
         future = rank.publish(step, state)
         spoil(state)
         assert future.result(DEADLINE_S).step == step
-        found = read_back(tmp_path / published_name(step))
+        found = read_back(tmp_path / committed_name(step))
         assert torch.equal(found["model"]["layer.3"], torch.full(LARGE, float(step)))
         assert found["optimizer"] == {"lr": step, "groups": [{"params": [0, 1]}]}
         assert found["step"] == step
@@ -325,7 +325,7 @@ def test_an_incompatible_torch_is_logged_and_does_not_stop_a_save(
     (warning,) = rank.notes
     assert warning.startswith("warning: checkpoints: torch.distributed.checkpoint may not be able to load")
     assert "_StorageInfo" in warning
-    assert torch.equal(read_back(tmp_path / published_name(2))["w"], torch.ones(4))
+    assert torch.equal(read_back(tmp_path / committed_name(2))["w"], torch.ones(4))
 
 
 def test_in_the_foreground(tmp_path: Path, ranks: Callable[..., Rank]) -> None:
@@ -419,7 +419,7 @@ def test_what_all_ranks_hold_is_written_once(tmp_path: Path, ranks: Callable[...
         rank.saver.prepare(state_of(4))
     futures = [rank.publish(4, state_of(4)) for rank in both]
     assert [future.result(DEADLINE_S) is not None for future in futures] == [True, False]
-    folder = tmp_path / published_name(4)
+    folder = tmp_path / committed_name(4)
     sidecars = [decode_sidecar((folder / f"__{rank}.shard").read_bytes()) for rank in range(2)]
     names = [{item.fqn for item in sidecar.items} for sidecar in sidecars]
     assert names[0] & names[1] == {"step", "optimizer.lr", "optimizer.groups.0.params"}, "values are kept by each"
@@ -441,7 +441,7 @@ def test_per_rank_data_does_not_prevent_sharing_the_rest(tmp_path: Path, ranks: 
     assert found["stage0"].tolist() == [0, 0, 0]
     assert found["stage1"].tolist() == [1, 1, 1]
     assert len(found["model"]) == 5
-    folder = tmp_path / published_name(4)
+    folder = tmp_path / committed_name(4)
     names = [{item.fqn for item in decode_sidecar((folder / f"__{n}.shard").read_bytes()).items} for n in range(2)]
     assert {name for name in names[0] & names[1] if name.startswith("model")} == set()
     assert [rank.notes for rank in both] == [[], []]
@@ -455,7 +455,7 @@ def test_a_failed_shard_prevents_the_commit(tmp_path: Path, ranks: Callable[...,
         future.result(DEADLINE_S)
     futures = [rank.committer.expect(SaveId(5, 7, 0)) for rank in both]
     assert both[0].saver.save(5, state_of(5)) is not None
-    both[1].committer.tell(SaveReport(SaveId(5, 7, 0), SaveEvent.FAILED, Tier.DURABLE, 1, why="ENOSPC"))
+    both[1].committer.on_report(SaveReport(SaveId(5, 7, 0), SaveEvent.FAILED, Tier.DURABLE, 1, why="ENOSPC"))
     for future in futures:
         with pytest.raises(OSError, match="rank 1: failed: ENOSPC"):
             future.result(DEADLINE_S)
@@ -478,7 +478,7 @@ def test_a_checkpoint_records_its_function(tmp_path: Path, ranks: Callable[..., 
     """On both tiers. The first function is not recorded, as in earlier formats."""
     rank = ranks(tmp_path / "d", local=str(tmp_path / "l/n0"))
     rank.saved(1, state_of(1))
-    assert b"function" not in (tmp_path / "d" / published_name(1) / MANIFEST).read_bytes()
+    assert b"function" not in (tmp_path / "d" / committed_name(1) / MANIFEST).read_bytes()
     rank.context = RoundContext(0, 1, 7, 1, function=2)
     rank.saver.begin(rank.context)
     rank.saved(2, state_of(2))

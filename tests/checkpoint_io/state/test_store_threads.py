@@ -5,7 +5,7 @@ import threading
 from torch.distributed import HashStore
 
 from perdure.checkpoint_io.state import store_threads
-from perdure.checkpoint_io.state.store_threads import StoreThreads, await_tries
+from perdure.checkpoint_io.state.store_threads import StoreThreads, join_connecting_threads
 
 
 def test_only_the_exit_waits_for_a_connection_attempt(monkeypatch) -> None:
@@ -22,10 +22,10 @@ def test_only_the_exit_waits_for_a_connection_attempt(monkeypatch) -> None:
         assert threads.end()
         with monkeypatch.context() as patch:
             patch.setattr(store_threads, "END_S", 0.0)
-            assert not await_tries()
+            assert not join_connecting_threads()
     finally:
         connects.set()
-    assert await_tries()
+    assert join_connecting_threads()
     assert stores == [None], "a thread of a finished round gets no store"
 
 

@@ -24,7 +24,7 @@ from perdure.controller.core.state.phase import JobPhase
 from perdure.controller.core.state.retries import Past
 from perdure.protocol.faults import Fault, FaultKind
 from perdure.protocol.host.process_id import ProcessId
-from perdure.protocol.host.signals import ECHO_S
+from perdure.protocol.host.signals import REPEAT_WINDOW_S
 from perdure.protocol.messages.controller_agent import PROTOCOL_VERSION, Directive, ExitRecord, Hello, SlotState, Stage
 from perdure.protocol.names import AgentName, Slot, slot_name
 from perdure.protocol.reports.position import Position
@@ -33,7 +33,7 @@ from perdure.protocol.settings import Settings
 RANK = Settings(granularity="rank", respawn=False, num_job_retries_on_failure=0)
 """The simplest settings: a dead rank excludes only itself, is not respawned, and the job is not requeued."""
 
-LATER_S = ECHO_S + 0.1
+LATER_S = REPEAT_WINDOW_S + 0.1
 """After this long, a repeated stop request counts as a second one."""
 
 

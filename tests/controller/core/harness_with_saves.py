@@ -57,7 +57,7 @@ class SavingHarness(CoreHarness):
         save_report = SaveReport(save, event, tier, rank, node, size, 1000, f"{save}{rank}".encode(), 0.5)
         return msgspec.structs.replace(save_report, **rest)
 
-    def say(self, agent: str, *reports: SaveReport) -> None:
+    def report_saves(self, agent: str, *reports: SaveReport) -> None:
         self.do(SavesReported(AgentName(agent), reports))
 
     def written(self, step: int, tier: Tier, ranks: Iterable[int] | None = None, round: int | None = None) -> SaveId:
@@ -66,14 +66,14 @@ class SavingHarness(CoreHarness):
         for rank in range(self.state.round.size) if ranks is None else ranks:
             agent = self.seats[rank].split("/")[0]
             node = self.nodes[agent] if tier is LOCAL else ""
-            self.say(agent, self.save_report(save, SaveEvent.WRITTEN, tier, rank, node))
+            self.report_saves(agent, self.save_report(save, SaveEvent.WRITTEN, tier, rank, node))
         return save
 
     def published(self, step: int, agent: str = "n0", round: int | None = None) -> SaveId:
         """Write all shards to the durable tier, and let the assigned daemon commit the checkpoint."""
         save = self.written(step, DURABLE, round=round)
         assert [order.save for order in self.orders(agent).publish] == [save]
-        self.say(agent, self.save_report(save, SaveEvent.PUBLISHED, DURABLE))
+        self.report_saves(agent, self.save_report(save, SaveEvent.PUBLISHED, DURABLE))
         return save
 
     def found(self, step: int, epoch: int = 1, **rest: object) -> SaveReport:
@@ -83,7 +83,7 @@ class SavingHarness(CoreHarness):
         )
 
     def bad(self, save: SaveId, tier: Tier, rank: int = -1, node: str = "") -> None:
-        self.say("n0", self.save_report(save, SaveEvent.BAD, tier, rank, node, why="a flipped bit"))
+        self.report_saves("n0", self.save_report(save, SaveEvent.BAD, tier, rank, node, why="a flipped bit"))
 
     # ---- rounds -----------------------------------------------------------------------------------------------
 

@@ -9,12 +9,12 @@ import pytest
 from perdure.controller.core.job import Job
 from perdure.controller.core.state.events import (
     Attached,
-    Beaten,
+    DirectoriesUnwritable,
     Event,
-    FoldersUnwritable,
     LinkLost,
     Opened,
     Orphaned,
+    ProgressReported,
     Reported,
     SavesReported,
     Silent,
@@ -97,10 +97,12 @@ EVENTS: dict[str, Callable[[CoreHarness], Event]] = {
     "saved": lambda core: SavesReported(AgentName("n0"), reports_of_everything()),
     "saved by a stranger": lambda core: SavesReported(AgentName("n9"), reports_of_everything()),
     "stocked": lambda core: Stocked(AgentName("n1"), "tcp://n1", reports_of_everything()),
-    "unwritable": lambda core: FoldersUnwritable(
+    "unwritable": lambda core: DirectoriesUnwritable(
         AgentName("n0"), (BadFolder(Tier.LOCAL, "no"), BadFolder(Tier.DURABLE, "no"))
     ),
-    "beaten": lambda core: Beaten(AgentName("n0"), (RankBeat(0, 0, 900), RankBeat(1, 0, 900, ((7, 7), (8, 8))))),
+    "beaten": lambda core: ProgressReported(
+        AgentName("n0"), (RankBeat(0, 0, 900), RankBeat(1, 0, 900, ((7, 7), (8, 8))))
+    ),
     "stragglers": lambda core: StragglersSearched(
         0,
         (Straggler(0, 2.0, by_past=False, lost_s=9.0, slow_s=60.0),),

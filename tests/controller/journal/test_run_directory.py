@@ -102,7 +102,7 @@ def test_a_permission_error_is_reported(open_path: Path) -> None:
 def test_the_exit_status_round_trips(tmp_path: Path) -> None:
     run = RunDirectory(tmp_path / "run")
     assert JobEnd.read(run.verdict) is None
-    written = run.write_verdict(90, "max_iterations=3 used up", "rank 3 (n2/1):\nkilled by SIGKILL")
+    written = run.write_exit_status(90, "max_iterations=3 used up", "rank 3 (n2/1):\nkilled by SIGKILL")
     assert JobEnd.read(run.verdict) == written
     assert (written.code, written.reason) == (90, "max_iterations=3 used up")
     assert run.verdict.stat().st_mode & 0o777 == 0o600
@@ -119,7 +119,7 @@ def test_a_kill_at_any_point_leaves_no_partial_exit_status(tmp_path: Path) -> No
             try:
                 os.write(writing, b"x")
                 for count in range(100_000):
-                    run.write_verdict(turn, f"reason {count}", "c" * (count * 977 % 50_000))
+                    run.write_exit_status(turn, f"reason {count}", "c" * (count * 977 % 50_000))
             finally:
                 os._exit(1)
         os.close(writing)
@@ -135,10 +135,10 @@ def test_a_kill_at_any_point_leaves_no_partial_exit_status(tmp_path: Path) -> No
 
 def test_a_full_disk_keeps_the_older_file(small_disk: Path, fill: Callable[[Path], Path]) -> None:
     run = RunDirectory(small_disk)
-    first = run.write_verdict(0, "completed")
+    first = run.write_exit_status(0, "completed")
     fill(small_disk)
     with pytest.raises(RunDirectoryError, match="No space left"):
-        run.write_verdict(1, "failed", "x" * 10_000)
+        run.write_exit_status(1, "failed", "x" * 10_000)
     assert JobEnd.read(run.verdict) == first
     assert set(os.listdir(small_disk)) == {"verdict.json", "filler"}
 
@@ -153,7 +153,7 @@ def test_a_finished_attempt_is_archived(tmp_path: Path) -> None:
         assert run.rotate_finished() == number
         assert JobEnd.read(run.verdict) is None
         assert set(os.listdir(run.path)) - {"lock"} == {f"attempt-{n}" for n in range(1, number)}
-        run_an_attempt(run.path, number).write_verdict(number, "done")
+        run_an_attempt(run.path, number).write_exit_status(number, "done")
     assert RunDirectory(tmp_path / "run").rotate_finished() == 4
     old = RunDirectory(tmp_path / "run" / "attempt-2")
     assert set(os.listdir(old.path)) == FILES - {"lock", "keys.json"}
@@ -167,7 +167,7 @@ def test_a_finished_attempt_is_archived(tmp_path: Path) -> None:
 def test_an_attempt_is_archived_under_the_number_in_its_journal(tmp_path: Path) -> None:
     """A scheduler also counts attempts that ended before they created a run directory."""
     run = run_an_attempt(tmp_path / "run", 4)
-    run.write_verdict(75, "preempted")
+    run.write_exit_status(75, "preempted")
     assert run.rotate_finished() == 5
     assert read_header(run.path / "attempt-4" / "journal").attempt == 4
 
@@ -192,7 +192,7 @@ def test_archiving_can_be_interrupted_at_any_point(
     tmp_path: Path, crash_at: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     run = run_an_attempt(tmp_path / "run", 1)
-    run.write_verdict(0, "completed")
+    run.write_exit_status(0, "completed")
     rename, count = os.rename, 0
 
     def rename_or_crash(source: Path, target: Path) -> None:

@@ -46,7 +46,7 @@ def test_a_restarted_controller_continues_the_current_attempt(tmp_path: Path) ->
 
 def test_a_finished_attempt_is_archived(tmp_path: Path) -> None:
     run = make_run_directory(tmp_path, attempt=1)
-    run.write_verdict(75, "preempted")
+    run.write_exit_status(75, "preempted")
     assert attempt_number(run, restarted(1).get) == 2
     assert not run.journal.exists()
 
@@ -89,7 +89,7 @@ def past_after(path: Path, code: int | None) -> Past:
         first.take([event], now)
     first.journal.close()
     if code is not None:
-        run.write_verdict(code, "it failed")
+        run.write_exit_status(code, "it failed")
     assert attempt_number(run, restarted(1).get) == 2
     try:
         return past_of(run, logbook)
@@ -125,7 +125,7 @@ def test_a_journal_that_crashed_its_controller_does_not_crash_the_next_attempt(t
 
 def test_a_damaged_journal_of_the_previous_attempt_only_resets_the_retry_count(tmp_path: Path) -> None:
     run = make_run_directory(tmp_path, attempt=1)
-    run.write_verdict(ExitCode.REQUEUE, "it failed")
+    run.write_exit_status(ExitCode.REQUEUE, "it failed")
     assert attempt_number(run, restarted(1).get) == 2
     (run.path / "attempt-1" / "journal").write_bytes(b"x" * 100)
     output = io.StringIO()

@@ -3,9 +3,9 @@
 import msgspec
 import pytest
 
-from perdure.controller.core.state.events import Missed, Opened, Planned, StepWronged
-from perdure.controller.story.chaos import Outcome, outcomes, tell_outcomes
-from perdure.controller.story.story import read_story
+from perdure.controller.core.state.events import Missed, Opened, Planned, StepFaultInjected
+from perdure.controller.story.chaos import Outcome, format_outcomes, outcomes
+from perdure.controller.story.story import read_history
 from perdure.protocol.control.chaos import ChaosKind, ChaosPlan, PlannedFault, Recurrence
 from perdure.protocol.messages.controller_agent import Stage
 from perdure.protocol.reports.checked_step import CheckedStep, Rejection
@@ -22,7 +22,7 @@ def plan(past: Past, *kinds: ChaosKind, rank: int = 1) -> None:
 
 def report(past: Past) -> list[Outcome]:
     past.close()
-    return outcomes(read_story(past.path))
+    return outcomes(read_history(past.path))
 
 
 def test_report_has_detection_time_root_cause_and_cost(past: Past) -> None:
@@ -33,7 +33,7 @@ def test_report_has_detection_time_root_cause_and_cost(past: Past) -> None:
     (outcome,) = found = report(past)
     assert (outcome.found_ms, outcome.back_ms, outcome.lost_steps) == (2.0, 12.0, 8)
     assert (outcome.whom, outcome.found_by, outcome.rightly) == ("rank 1 (n0/1)", "its own report", True)
-    first, second, last = tell_outcomes(found)
+    first, second, last = format_outcomes(found)
     assert first == "   1  exception: rank 1 (n0/1), in round 0"
     assert second.strip().startswith("detected after 2.0 ms by its own report: rank 1 (n0/1): ValueError: boom")
     assert second.endswith("; diagnosed correctly; recovered after 12.0 ms; 8 steps lost")
@@ -47,7 +47,7 @@ def test_wrong_root_cause_is_reported(past: Past) -> None:
     past.entered(1, 0, 1, 2)
     (outcome,) = found = report(past)
     assert outcome.rightly is False
-    assert "MISDIAGNOSED as: rank 2 (n0/2)" in "".join(tell_outcomes(found))
+    assert "MISDIAGNOSED as: rank 2 (n0/2)" in "".join(format_outcomes(found))
 
 
 def test_undetected_and_uninjected_faults_are_reported(past: Past) -> None:
@@ -58,13 +58,13 @@ def test_undetected_and_uninjected_faults_are_reported(past: Past) -> None:
     found = report(past)
     assert [each.found for each in found] == ["", "", ""]
     assert [each.missed for each in found] == ["", "it is another process by now", ""]
-    assert "2 faults injected, 0 detected, 0 of 0 diagnosed correctly" in list(tell_outcomes(found))[-1]
+    assert "2 faults injected, 0 detected, 0 of 0 diagnosed correctly" in list(format_outcomes(found))[-1]
 
 
 def test_corrupted_step_reports_its_diagnosis(past: Past) -> None:
     wrong = PlannedFault(1, ChaosKind.WRONG_VALUE, step=5, rank=1, verdict=Recurrence.PERSISTENT)
     past.write(Planned(ChaosPlan("a", (wrong,))), 1.0)
-    past.write(StepWronged(1, "gpu-a"), 0.0)
+    past.write(StepFaultInjected(1, "gpu-a"), 0.0)
     checked = CheckedStep(0, 5, "gpu-a", (NAN,))
     past.reported(past.state("n0", 1, Stage.RUNNING, round=0, checked=checked))
     (outcome,) = report(past)
@@ -73,7 +73,7 @@ def test_corrupted_step_reports_its_diagnosis(past: Past) -> None:
 
 def test_corruption_that_shows_in_a_later_step_counts_as_detected(past: Past) -> None:
     past.write(Planned(ChaosPlan("a", (PlannedFault(1, ChaosKind.WRONG_GRADIENTS, step=5, rank=1),))), 1.0)
-    past.write(StepWronged(1, "gpu-a"), 0.0)
+    past.write(StepFaultInjected(1, "gpu-a"), 0.0)
     past.reported(past.state("n0", 0, Stage.RUNNING, round=0, checked=CheckedStep(0, 6, "gpu-b", (NAN,))))
     (outcome,) = report(past)
     assert "loss of step 6" in outcome.found

@@ -9,8 +9,8 @@ import pytest
 from perdure.controller.core.state.events import Stocked, StopAsked
 from perdure.controller.journal.journal import Journal, JournalError
 from perdure.controller.story.json_lines import encode_round
-from perdure.controller.story.story import JobStory, attempts, find_journal, read_story
-from perdure.controller.story.text import tell, tell_round
+from perdure.controller.story.story import JobHistory, attempts, find_journal, read_history
+from perdure.controller.story.text import format_history, format_round
 from perdure.protocol.faults import FaultKind
 from perdure.protocol.messages.controller_agent import Stage
 from perdure.protocol.names import AgentName
@@ -18,9 +18,9 @@ from perdure.protocol.names import AgentName
 from .past import Past
 
 
-def render(story: JobStory, round: int | None = None) -> str:
+def render(story: JobHistory, round: int | None = None) -> str:
     chapter = None if round is None else story.chapter(round)
-    return "\n".join(tell(story) if chapter is None else tell_round(story, chapter))
+    return "\n".join(format_history(story) if chapter is None else format_round(story, chapter))
 
 
 def recover(past: Past) -> None:
@@ -41,7 +41,7 @@ def complete(past: Past, round: int) -> None:
 def test_round_shows_its_root_cause_and_times(past: Past) -> None:
     recover(past)
     complete(past, 1)
-    story = read_story(past.path)
+    story = read_history(past.path)
     text = render(story)
     assert "job llama, attempt 1: ended with code 0 (COMPLETED)" in text
     assert "budget      2 rounds, 1 rank fault\n" in text
@@ -63,7 +63,7 @@ def test_times_use_the_wall_clock_recorded_by_each_controller(past: Past) -> Non
     past.now = 5.0  # another machine's clock
     past.opened(wall=1_800_000_100.0)
     past.close()
-    story = read_story(past.path)
+    story = read_history(past.path)
     assert story.chapters[1].began == pytest.approx(1_800_000_000.5)
     assert story.last == pytest.approx(1_800_000_100.0)
     assert "2 controller incarnations" in render(story)
@@ -75,7 +75,7 @@ def test_node_replaced_while_no_controller_was_running(past: Past) -> None:
     past.opened()
     past.attached(pid=200)
     past.close()
-    story = read_story(past.path)
+    story = read_history(past.path)
     assert "agent_lost of rank 0: slot n0/0, generation 1, pid 100," in render(story)
     assert [note.log.event for note in story.rounds[0].notes if note.log.level == "error"] == ["agent_lost"]
 
@@ -83,7 +83,7 @@ def test_node_replaced_while_no_controller_was_running(past: Past) -> None:
 def test_killed_process_shows_its_signal_and_stderr_tail(past: Past) -> None:
     past.died(0, 2, stderr="terminate called\nwithout reason")
     past.close()
-    text = render(read_story(past.path))
+    text = render(read_history(past.path))
     assert "signal of rank 2" in text
     assert "killed by SIGKILL" in text
     assert "stderr      | terminate called\n              | without reason" in text
@@ -96,7 +96,7 @@ def test_process_killed_by_perdure_shows_the_reason(past: Past) -> None:
     past.died(0, 1, code=-15, killed_by="no progress for 4 s (hard_timeout=4)")
     past.gathered(0, 0, 2)
     past.close()
-    text = render(read_story(past.path))
+    text = render(read_history(past.path))
     assert "2.00 s without progress at detection" in text
     assert "process     killed by SIGTERM, by perdure: no progress for 4 s (hard_timeout=4)" in text
     assert "killed: rank 1 (hard_timeout=4)" in text
@@ -107,7 +107,7 @@ def test_concurrent_failures_and_victims_are_listed_separately(past: Past) -> No
     past.failed(0, 1, after=0.001)
     past.failed(0, 2, after=0.001, message="KeyError: 'k'")
     past.close()
-    text = render(read_story(past.path), 0)
+    text = render(read_history(past.path), 0)
     assert "exception of rank 1" in text
     assert "also failed" in text
     assert "rank 2 (n0/2): KeyError: 'k'" in text
@@ -119,7 +119,7 @@ def test_repeated_root_cause_is_abbreviated_unless_its_round_is_selected(past: P
     recover(past)
     past.failed(1, 1)
     past.close()
-    story = read_story(past.path)
+    story = read_history(past.path)
     assert render(story).count("Traceback") == 1
     assert "root cause  the same as in round 0; exception of rank 1" in render(story)
     assert "Traceback" in render(story, 1)
@@ -128,7 +128,7 @@ def test_repeated_root_cause_is_abbreviated_unless_its_round_is_selected(past: P
 def test_long_traceback_is_shortened_unless_its_round_is_selected(past: Past) -> None:
     past.failed(0, 1, detail="\n".join(f"frame {number}" for number in range(100)))
     past.close()
-    story = read_story(past.path)
+    story = read_history(past.path)
     assert "70 lines omitted, shown with --round" in render(story)
     assert "frame 99" in render(story)
     assert "frame 50" not in render(story)
@@ -142,7 +142,7 @@ def test_budgets_are_counted_against_their_limits(tmp_path: Path) -> None:
     past.entered(0, 0, 1, 2)
     recover(past)
     past.close()
-    text = render(read_story(past.path))
+    text = render(read_history(past.path))
     assert "budget      2 of 8 rounds (max_iterations), 1 of 5 rank faults (max_rank_faults)" in text
     assert "rank fault 1 of 5, round 2 of 8" in text
 
@@ -150,14 +150,14 @@ def test_budgets_are_counted_against_their_limits(tmp_path: Path) -> None:
 def test_text_from_ranks_cannot_control_the_terminal(past: Past) -> None:
     past.failed(0, 1, message="bad\x1b[2J", detail="a\x1b[31m\nb\x07")
     past.close()
-    text = render(read_story(past.path))
+    text = render(read_history(past.path))
     assert text.replace("\n", "").isprintable()
 
 
 def test_json_output_has_one_complete_object_per_round(past: Past) -> None:
     recover(past)
     complete(past, 1)
-    story = read_story(past.path)
+    story = read_history(past.path)
     first, second = [json.loads(encode_round(story, chapter)) for chapter in story.rounds]
     assert (first["round"], first["outcome"], first["world_size"], first["end"]) == (0, "fault", 3, None)
     assert first["phases"] == {
@@ -180,7 +180,7 @@ def test_job_that_never_ran_shows_its_exit_status(tmp_path: Path) -> None:
     past.write(StopAsked(143, "SIGTERM to the controller"))
     past.tick(20.0)
     past.close()
-    story = read_story(past.path)
+    story = read_history(past.path)
     assert "code 143 (TERMINATED): SIGTERM to the controller" in render(story)
     assert json.loads(encode_round(story, story.chapters[0]))["end"]["code"] == 143
 
@@ -196,7 +196,7 @@ def test_damaged_record_reports_its_offset_and_keeps_the_earlier_history(past: P
     content = bytearray(past.path.read_bytes())
     content[offset + 20] ^= 0xFF
     past.path.write_bytes(content)
-    story = read_story(past.path)
+    story = read_history(past.path)
     assert f"damaged at offset {offset}" in story.trouble
     assert "ROUND 1" in render(story)
 
@@ -206,7 +206,7 @@ def test_partial_last_record_is_not_an_error(past: Past) -> None:
     past.close()
     whole = past.path.read_bytes()
     past.path.write_bytes(whole[:-3])
-    story = read_story(past.path)
+    story = read_history(past.path)
     assert story.trouble == ""
     assert "ROUND 0" in render(story)
     assert past.path.read_bytes() == whole[:-3], "reading must not modify the journal"
@@ -216,7 +216,7 @@ def test_undecodable_record_is_reported(past: Past) -> None:
     journal = Journal.open(past.path, "llama", 1)
     offset = journal.append(msgspec.msgpack.encode(["not", "an", "event"]))
     journal.close()
-    story = read_story(past.path)
+    story = read_history(past.path)
     assert f"the record at offset {offset} is not an event that this version" in story.trouble
 
 
@@ -224,7 +224,7 @@ def test_event_that_cannot_be_replayed_is_reported(past: Past) -> None:
     gone = past.state("n0", 0, Stage.GONE, round=0)  # without an exit record, which no agent ever sends
     past.reported(gone)
     past.close()
-    assert "Reported at offset" in read_story(past.path).trouble
+    assert "Reported at offset" in read_history(past.path).trouble
 
 
 @pytest.mark.parametrize(("write", "why"), [
@@ -237,7 +237,7 @@ def test_file_that_is_not_a_job_journal_is_rejected(tmp_path: Path, write: objec
     assert callable(write)
     write(tmp_path / "journal")
     with pytest.raises(JournalError, match=why):
-        read_story(tmp_path / "journal")
+        read_history(tmp_path / "journal")
 
 
 def test_journal_that_does_not_start_with_opened_is_rejected(tmp_path: Path) -> None:
@@ -245,7 +245,7 @@ def test_journal_that_does_not_start_with_opened_is_rejected(tmp_path: Path) -> 
     past.attached()
     past.close()
     with pytest.raises(JournalError, match="not a valid journal: its first event, at offset"):
-        read_story(past.path)
+        read_history(past.path)
 
 
 def test_a_journal_is_found_in_a_run_directory_and_in_old_attempts(tmp_path: Path) -> None:
@@ -276,7 +276,7 @@ def test_committed_and_resumed_checkpoints_are_listed(tmp_path: Path) -> None:
         past.saved(step, 0)
     recover(past)
     complete(past, 1)
-    story = read_story(past.path)
+    story = read_history(past.path)
     text = render(story)
     assert text.count("resumed     from step 80 (round 0), durable tier, saved by 3 ranks\n") == 1
     assert "step 10 (round 0) is committed: 3 ranks, 3.0 kB; durable after 0.25 s\n" in text

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from perdure.checkpoint_io.folder.prune import sweep
-from perdure.protocol.host.files import delete_tree, new_file, remove_file, reserve, sync_folder, write_atomic
+from perdure.protocol.host.files import delete_tree, new_file, remove_file, reserve, sync_directory, write_atomic
 
 
 class FakeFsync:
@@ -26,24 +26,24 @@ class FakeFsync:
 def test_a_directory_is_synced(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     fake_fsync = FakeFsync()
     monkeypatch.setattr(os, "fsync", fake_fsync)
-    sync_folder(tmp_path)
-    sync_folder(str(tmp_path))
+    sync_directory(tmp_path)
+    sync_directory(str(tmp_path))
     assert fake_fsync.synced == [str(tmp_path)] * 2
     with pytest.raises(FileNotFoundError):
-        sync_folder(tmp_path / "none")
+        sync_directory(tmp_path / "none")
 
 
 @pytest.mark.parametrize("code", [errno.EINVAL, errno.EOPNOTSUPP, errno.ENOSYS])
 def test_unsupported_directory_fsync_is_ignored(code: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(os, "fsync", FakeFsync(code))
-    sync_folder(tmp_path)
+    sync_directory(tmp_path)
 
 
 def test_a_failing_disk_is_an_error(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(os, "fsync", FakeFsync(errno.EIO))
     before = os.listdir("/proc/self/fd")
     with pytest.raises(OSError, match="Input/output"):
-        sync_folder(tmp_path)
+        sync_directory(tmp_path)
     assert len(os.listdir("/proc/self/fd")) == len(before)
 
 

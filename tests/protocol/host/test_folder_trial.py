@@ -7,20 +7,20 @@ from pathlib import Path
 import pytest
 
 from perdure.checkpoint_io.folder.prune import sweep
-from perdure.protocol.host.folder_trial import MAX_ATTEMPTS, try_folder, within
+from perdure.protocol.host.folder_trial import MAX_ATTEMPTS, check_writable, within
 
 
 def test_a_writable_directory_is_created_and_left_empty(tmp_path: Path) -> None:
     folder = tmp_path / "a" / "b"
-    assert try_folder(folder) == ""
+    assert check_writable(folder) == ""
     assert list(folder.iterdir()) == []
 
 
 def test_the_error_names_the_failed_operation(tmp_path: Path) -> None:
     (tmp_path / "file").write_text("")
-    assert try_folder(tmp_path / "file" / "x") == f"cannot make {tmp_path}/file/x: Not a directory"
-    assert try_folder(Path("/proc/self")).startswith("cannot write into /proc/self: ")
-    assert try_folder(Path("/proc/nothing")).startswith("cannot make /proc/nothing: ")
+    assert check_writable(tmp_path / "file" / "x") == f"cannot make {tmp_path}/file/x: Not a directory"
+    assert check_writable(Path("/proc/self")).startswith("cannot write into /proc/self: ")
+    assert check_writable(Path("/proc/nothing")).startswith("cannot make /proc/nothing: ")
 
 
 def test_the_check_is_retried_after_a_concurrent_cleanup(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -35,11 +35,11 @@ def test_the_check_is_retried_after_a_concurrent_cleanup(tmp_path: Path, monkeyp
             assert sweep(tmp_path) == []
 
     monkeypatch.setattr(os, "fsync", sync_and_sweep)
-    assert try_folder(tmp_path) == ""
+    assert check_writable(tmp_path) == ""
     assert swept == max_sweeps
     assert list(tmp_path.iterdir()) == []
     swept, max_sweeps = 0, 1000
-    assert try_folder(tmp_path) == f"cannot keep a file in {tmp_path}: another process keeps deleting it"
+    assert check_writable(tmp_path) == f"cannot keep a file in {tmp_path}: another process keeps deleting it"
     assert swept == MAX_ATTEMPTS
 
 

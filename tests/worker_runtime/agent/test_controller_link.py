@@ -257,7 +257,7 @@ def test_a_job_that_ends_while_an_agent_looks_for_its_controller(tmp_path: Path)
         nursery.start_soon(recorder.link(tmp_path, {}).run)
         await trio.sleep(TWICE_THE_LONGEST_LOOK_S)
         assert recorder.ends == []
-        RunDirectory(tmp_path).write_verdict(130, "SIGINT to agent n0")
+        RunDirectory(tmp_path).write_exit_status(130, "SIGINT to agent n0")
         await recorder.until(lambda: recorder.ends == [(130, "SIGINT to agent n0")], 5.0)
 
     run(test)
@@ -272,7 +272,7 @@ def test_an_agent_that_comes_after_the_end_of_its_job_waits_a_moment_for_another
     monkeypatch.setattr(link, "PATIENCE_S", 0.1)
     publish(tmp_path, 1, NOBODY, create_keys(tmp_path / "keys.json"), 1)
     directory = RunDirectory(tmp_path)
-    directory.write_verdict(3, "out of luck")
+    directory.write_exit_status(3, "out of luck")
     an_hour_ago = time.time() - 3600
     os.utime(directory.verdict, (an_hour_ago, an_hour_ago))
 
@@ -294,12 +294,12 @@ def test_an_agent_that_comes_after_the_end_of_its_job_waits_a_moment_for_another
 
 def test_an_exit_status_counts_only_if_it_is_newer_than_the_agent(tmp_path: Path) -> None:
     directory = RunDirectory(tmp_path)
-    directory.write_verdict(3, "before the agent started")
+    directory.write_exit_status(3, "before the agent started")
     an_hour_ago = time.time() - 3600
     os.utime(directory.verdict, (an_hour_ago, an_hour_ago))
     ending = JobEndWatch(tmp_path)
     assert ending.poll() is None
-    directory.write_verdict(4, "after it had looked")
+    directory.write_exit_status(4, "after it had looked")
     verdict = ending.poll()
     assert verdict is not None
     assert verdict.code == 4
@@ -385,7 +385,7 @@ def test_the_run_directory_of_another_job(tmp_path: Path, ended: bool) -> None:
     publish(tmp_path, 1, NOBODY, create_keys(tmp_path / "keys.json"), job="another")
     (tmp_path / "journal").touch()
     if ended:
-        RunDirectory(tmp_path).write_verdict(0, "completed")
+        RunDirectory(tmp_path).write_exit_status(0, "completed")
 
     async def test(nursery: trio.Nursery) -> None:
         recorder = Recorder()

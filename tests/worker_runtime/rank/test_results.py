@@ -3,7 +3,7 @@
 import pytest
 from torch import nn
 
-from perdure.protocol.control.chaos import ChaosKind, PlannedFault, StepStruck
+from perdure.protocol.control.chaos import ChaosKind, PlannedFault, StepFaultReport
 from perdure.protocol.messages.agent_rank import Enter
 from perdure.protocol.reports.checked_step import CheckedStep
 from perdure.protocol.settings import Settings
@@ -17,7 +17,7 @@ WRONG = PlannedFault(1, ChaosKind.WRONG_GRADIENTS, step=30)
     ("mode", "why"), [("validate_results", "without round.replayable"), ("disabled", "rerun_mode is disabled")]
 )
 def test_step_faults_are_reported_as_missed_without_replayable(mode: str, why: str) -> None:
-    struck: list[StepStruck] = []
+    struck: list[StepFaultReport] = []
     results = Results(lambda checked: None, lambda level, text: None, struck.append)
     results.begin(
         Enter(0, 0, 1, 0, 1, "", 0, "job", settings=Settings(rerun_mode=mode), chaos=(WRONG,)), lambda told: None

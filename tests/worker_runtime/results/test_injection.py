@@ -6,7 +6,7 @@ import pytest
 import torch
 from torch import Tensor, nn
 
-from perdure.protocol.control.chaos import Change, ChaosKind, PlannedFault, Recurrence, StepStruck
+from perdure.protocol.control.chaos import Change, ChaosKind, PlannedFault, Recurrence, StepFaultReport
 from perdure.protocol.reports.checked_step import CheckedStep
 from perdure.worker_runtime.results.baseline import Baseline
 from perdure.worker_runtime.results.checks import Rule
@@ -32,7 +32,7 @@ def fault(
 
 class Trainer:
     def __init__(self, *faults: PlannedFault) -> None:
-        self.fault_reports: list[StepStruck] = []
+        self.fault_reports: list[StepFaultReport] = []
         self.reports: list[CheckedStep] = []
         self.faults = StepFaults(self.fault_reports.append)
         self.faults.begin(faults)

@@ -5,7 +5,7 @@ import torch
 from torch import Tensor, nn
 
 from perdure.protocol.messages.agent_rank import RANK_MESSAGE_LIMIT
-from perdure.protocol.reports.model_hash import HashedParameters, TellParameters
+from perdure.protocol.reports.model_hash import HashedParameters, RequestParameterHashes
 from perdure.worker_runtime.results.parameters import ParameterHashes
 
 
@@ -52,7 +52,7 @@ def test_the_reply_fits_into_a_message_and_identifies_the_differing_parameter() 
     answers: list[HashedParameters] = []
     for step in (1, 2):
         hashes.read(step, (layers,))
-        answers.append(hashes.answer(TellParameters("n0/0", 2, step)))
+        answers.append(hashes.answer(RequestParameterHashes("n0/0", 2, step)))
         with torch.no_grad():
             layers[f"1000{'x' * 200}"].bias += 1
     before, after = answers
@@ -60,4 +60,4 @@ def test_the_reply_fits_into_a_message_and_identifies_the_differing_parameter() 
     differing = [name for name, one, other in each if one != other]
     assert [name[:4] for name in differing] == ["0999"]
     assert len(msgspec.msgpack.encode(answers[0])) < RANK_MESSAGE_LIMIT
-    assert hashes.answer(TellParameters("n0/0", 1, 1)).values == (), "the request is for another round"
+    assert hashes.answer(RequestParameterHashes("n0/0", 1, 1)).values == (), "the request is for another round"

@@ -85,12 +85,12 @@ print(reports, runs, probe.differing, first_difference(before, Recorder([model])
 
 def test_parameter_hashes_see_one_changed_element_and_name_the_gpu(machine):
     source = """
-from perdure.protocol.reports.model_hash import TellParameters
+from perdure.protocol.reports.model_hash import RequestParameterHashes
 from perdure.worker_runtime.results.parameters import ParameterHashes
 model, hashes = nn.Linear(64, 64).to("cuda:3", torch.bfloat16), ParameterHashes(0, 1)
 first, same = hashes.read(1, [model]), hashes.read(1, [model])
 model.weight.data[63, 5] += 1
-answer = hashes.answer(TellParameters("n0/0", round=0, step=1))
+answer = hashes.answer(RequestParameterHashes("n0/0", round=0, step=1))
 print(first == same, first == hashes.read(1, [model]), first.kind, answer.device)
 """
     assert run(machine, source) == ["True", "False", "Simulated", "GPU", f"GPU-{machine.uuid(3)}"]

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from perdure.protocol.settings import Settings
-from perdure.worker_runtime.agent.machine.hang import Limits, judge, progress_of
+from perdure.worker_runtime.agent.machine.hang import Limits, check_hang, progress_of
 from perdure.worker_runtime.rank.checkpoints import Checkpoints
 from perdure.worker_runtime.rank.interrupt import FunctionCall
 from perdure.worker_runtime.rank.results import Results
@@ -76,7 +76,7 @@ def test_the_agent_reads_what_the_rank_writes(page: BeatPage, round: Round) -> N
     assert [each.name for each in beat.sections] == ["setup", "step"]
     assert before <= beat.sections[0].entered_ns <= beat.sections[1].entered_ns
     assert reader.read().sections == ()
-    page.last_words(EXITING, 16)
+    page.record_ending(EXITING, 16)
     assert (reader.read().dying, reader.read().code) == (EXITING, 16)
     page.begin_round(4, Settings())
     assert (reader.read().step, reader.read().ping_ns, reader.read().round) == (-1, 0, 4)
@@ -138,10 +138,10 @@ def test_the_time_in_a_pause_is_forgotten_with_the_pause(page: BeatPage, round: 
             page.words[word] = 1
         with round.pause(max=100):
             pass
-        verdict = judge(progress_of(page.read()), time.monotonic(), limits, with_ping=True)
+        verdict = check_hang(progress_of(page.read()), time.monotonic(), limits, with_ping=True)
         assert not verdict.soft
     page.words[W_LEFT] = 1
-    assert not judge(progress_of(page.read()), time.monotonic(), limits, with_ping=True).soft
+    assert not check_hang(progress_of(page.read()), time.monotonic(), limits, with_ping=True).soft
 
 
 def test_sections_are_restricted_to_the_main_thread(round: Round) -> None:

@@ -6,9 +6,9 @@ from perdure.protocol.settings import OFF, Settings
 from perdure.worker_runtime.shared.environment_rules import (
     Stack,
     add_missing,
+    check_environment,
+    check_process_group,
     describe_defaults,
-    judge,
-    judge_process_group,
     nccl_defaults,
     observe,
     too_few_gpus,
@@ -21,18 +21,18 @@ NCCL2_GOOD = {"TORCH_NCCL_ASYNC_ERROR_HANDLING": "0"}
 
 
 def test_a_job_without_cuda_needs_nothing() -> None:
-    assert judge({}, Stack(torch="1.0"), Settings()) == []
+    assert check_environment({}, Stack(torch="1.0"), Settings()) == []
     assert nccl_defaults({}, Stack(torch="2.13.0"), Settings()) == {}
 
 
 @pytest.mark.parametrize("level", ["error", "INFO"])
 def test_a_good_nccl_environment(level: str) -> None:
-    assert judge(GOOD | {"TORCH_CPP_LOG_LEVEL": level}, GPU, Settings()) == []
+    assert check_environment(GOOD | {"TORCH_CPP_LOG_LEVEL": level}, GPU, Settings()) == []
 
 
 @pytest.mark.parametrize("stack", [GPU, NCCL2])
 def test_an_empty_environment_gets_defaults_that_its_process_groups_accept(stack: Stack) -> None:
-    assert judge({}, stack, Settings()) == []
+    assert check_environment({}, stack, Settings()) == []
     defaults = nccl_defaults({}, stack, Settings())
     assert defaults == GOOD | {
         "TORCH_NCCL_WAIT_TIMEOUT_DUMP_MILSEC": "100",
@@ -40,13 +40,13 @@ def test_an_empty_environment_gets_defaults_that_its_process_groups_accept(stack
         "TORCH_NCCL_USE_COMM_NONBLOCKING": "1",
     }
     for backend in ("nccl", "nccl2"):
-        assert judge_process_group(backend, 600, defaults, Settings()) == []
+        assert check_process_group(backend, 600, defaults, Settings()) == []
 
 
 def test_values_that_only_slow_down_a_recovery_are_kept_and_accepted() -> None:
     """NVIDIA's containers set the first variable."""
     environ = {"TORCH_NCCL_USE_COMM_NONBLOCKING": "0", "TORCH_NCCL_DUMP_ON_TIMEOUT": "1"}
-    assert judge(environ, GPU, Settings()) == []
+    assert check_environment(environ, GPU, Settings()) == []
     assert not nccl_defaults(environ, GPU, Settings()).keys() & environ.keys()
 
 
@@ -57,20 +57,20 @@ def test_communicators_stay_blocking_with_the_nccl_that_hangs_otherwise() -> Non
 def test_a_job_that_restarts_processes_may_use_nvls() -> None:
     settings = Settings(restart_mode="process")
     assert "NCCL_NVLS_ENABLE" not in nccl_defaults({}, GPU, settings)
-    assert judge({"NCCL_NVLS_ENABLE": "1"}, GPU, settings) == []
-    assert judge({"NCCL_NVLS_ENABLE": "1"}, GPU, None) == []
+    assert check_environment({"NCCL_NVLS_ENABLE": "1"}, GPU, settings) == []
+    assert check_environment({"NCCL_NVLS_ENABLE": "1"}, GPU, None) == []
 
 
 def test_a_long_hard_timeout_raises_the_timeout_of_torchs_monitor() -> None:
     settings = Settings(hard_timeout=480.0, barrier_timeout=900.0)
     assert nccl_defaults({}, GPU, settings)["TORCH_NCCL_HEARTBEAT_TIMEOUT_SEC"] == "960"
-    assert judge({}, GPU, settings) == []
+    assert check_environment({}, GPU, settings) == []
 
 
 def test_no_nccl_rule_applies_to_an_unmodified_script() -> None:
     environ = {"TORCH_NCCL_ASYNC_ERROR_HANDLING": "1", "NCCL_NVLS_ENABLE": "1"}
-    assert judge(environ, Stack(cuda=True, torch="2.4.0"), Settings(), plain=True) == []
-    assert len(judge({"SLURM_STEP_ID": "0", "SLURM_WAIT": "30"}, GPU, Settings(), plain=True)) == 1
+    assert check_environment(environ, Stack(cuda=True, torch="2.4.0"), Settings(), plain=True) == []
+    assert len(check_environment({"SLURM_STEP_ID": "0", "SLURM_WAIT": "30"}, GPU, Settings(), plain=True)) == 1
 
 
 def test_the_log_names_a_deprecated_variable_that_loses_its_effect() -> None:
@@ -104,7 +104,7 @@ def test_more_slots_than_gpus(slots: int, gpus: int, warns: bool) -> None:
     ],
 )
 def test_each_rule(environ: dict[str, str], stack: Stack, settings: Settings, rule: str) -> None:
-    (found,) = judge(GOOD | environ, stack, settings)
+    (found,) = check_environment(GOOD | environ, stack, settings)
     assert found.rule.startswith(rule)
     assert found.given
     assert found.fix
@@ -112,9 +112,9 @@ def test_each_rule(environ: dict[str, str], stack: Stack, settings: Settings, ru
 
 def test_rules_that_need_settings_wait_for_the_controller() -> None:
     environ = GOOD | {"TORCH_NCCL_HEARTBEAT_TIMEOUT_SEC": "60"}
-    assert judge(environ, GPU, None) == []
-    assert len(judge(environ, GPU, Settings())) == 1
-    assert judge(environ, GPU, Settings(soft_timeout=20.0, hard_timeout=30.0)) == []
+    assert check_environment(environ, GPU, None) == []
+    assert len(check_environment(environ, GPU, Settings())) == 1
+    assert check_environment(environ, GPU, Settings(soft_timeout=20.0, hard_timeout=30.0)) == []
 
 
 @pytest.mark.parametrize(
@@ -127,7 +127,7 @@ def test_rules_that_need_settings_wait_for_the_controller() -> None:
     ],
 )
 def test_accepted_environments(environ: dict[str, str], settings: Settings) -> None:
-    assert judge(GOOD | environ, GPU, settings) == []
+    assert check_environment(GOOD | environ, GPU, settings) == []
 
 
 @pytest.mark.parametrize(
@@ -145,7 +145,7 @@ def test_the_variables_are_those_of_the_class_that_nccl_means(torch: str, chosen
     """Each class has its own watchdog, so the other class's variables are not checked."""
     choice = {} if chosen is None else {"TORCH_DIST_USE_NCCL2": chosen}
     stack = Stack(cuda=True, torch=torch, nccl="2.28.9")
-    found = judge({"TORCH_NCCL_RETHROW_CUDA_ERRORS": "1"} | choice, stack, Settings())
+    found = check_environment({"TORCH_NCCL_RETHROW_CUDA_ERRORS": "1"} | choice, stack, Settings())
     assert [each.fix for each in found] == ([] if nccl2 else ["export TORCH_NCCL_RETHROW_CUDA_ERRORS=0"])
 
 
@@ -153,27 +153,30 @@ def test_the_variables_are_those_of_the_class_that_nccl_means(torch: str, chosen
 @pytest.mark.parametrize("mode", ["1", "2", "3"])
 def test_a_watchdog_that_aborts_or_ends_the_process_is_refused(mode: str, stack: Stack, backend: str) -> None:
     environ = GOOD | {"TORCH_NCCL_ASYNC_ERROR_HANDLING": mode}
-    for (found,) in (judge(environ, stack, Settings()), judge_process_group(backend, 600, environ, Settings())):
+    for (found,) in (
+        check_environment(environ, stack, Settings()),
+        check_process_group(backend, 600, environ, Settings()),
+    ):
         assert found.given == f"TORCH_NCCL_ASYNC_ERROR_HANDLING={mode}"
 
 
 def test_a_process_group_outlives_hard_timeout() -> None:
-    assert judge_process_group("nccl", 91, GOOD, Settings()) == []
-    assert judge_process_group("nccl", 5, GOOD, Settings(hard_timeout=OFF)) == []
-    (found,) = judge_process_group("nccl", 90, GOOD, Settings())
+    assert check_process_group("nccl", 91, GOOD, Settings()) == []
+    assert check_process_group("nccl", 5, GOOD, Settings(hard_timeout=OFF)) == []
+    (found,) = check_process_group("nccl", 90, GOOD, Settings())
     assert found.given == "hard_timeout = 90 s, process group timeout = 90 s"
     assert "timedelta(seconds=180)" in found.fix
 
 
 def test_a_process_group_of_the_class_that_nccl_does_not_mean() -> None:
     """A group may name its backend: nccl2, nccl-lazy or nccl-legacy. Only the group itself then knows its class."""
-    assert judge_process_group("nccl2", 5, NCCL2_GOOD, Settings()) == []
-    assert [each.fix for each in judge_process_group("nccl-lazy", 5, {}, Settings())] == [
+    assert check_process_group("nccl2", 5, NCCL2_GOOD, Settings()) == []
+    assert [each.fix for each in check_process_group("nccl-lazy", 5, {}, Settings())] == [
         "export TORCH_NCCL_ASYNC_ERROR_HANDLING=0, and do not set it in the script"
     ]
-    (found,) = judge_process_group("nccl", 91, NCCL2_GOOD, Settings())
+    (found,) = check_process_group("nccl", 91, NCCL2_GOOD, Settings())
     assert found.fix == "export TORCH_NCCL_RETHROW_CUDA_ERRORS=0"
-    assert judge_process_group("gloo", 5, {}, Settings()) == []
+    assert check_process_group("gloo", 5, {}, Settings()) == []
 
 
 @pytest.mark.parametrize(

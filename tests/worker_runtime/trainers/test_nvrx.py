@@ -11,7 +11,7 @@ import pytest
 
 from perdure.protocol.messages.agent_rank import HoldSteps, Returned
 from perdure.protocol.settings import Settings
-from perdure.worker_runtime.agent.machine.hang import Limits, judge, progress_of
+from perdure.worker_runtime.agent.machine.hang import Limits, check_hang, progress_of
 
 from ..harness import Rank, trainer
 
@@ -52,7 +52,7 @@ class Script:
 
     def hangs(self, after_s: float) -> str:
         """Return the hang that the agent would report after this much inactivity, or an empty string."""
-        verdict = judge(
+        verdict = check_hang(
             progress_of(self.rank.page.read()), monotonic() + after_s, Limits(self.rank.settings), with_ping=True
         )
         return verdict.text if verdict.soft else ""

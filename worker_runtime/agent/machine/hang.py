@@ -312,7 +312,7 @@ class HangCheck:
     """A description of the most overdue timeout, for the log."""
 
 
-def judge(
+def check_hang(
     progress: RankProgress,
     now: float,
     limits: Limits,

@@ -19,7 +19,7 @@ from dataclasses import replace
 from ....protocol.messages.controller_agent import Activity, Directive, Phase, Report, Stage
 from ....protocol.names import Slot
 from .actions import Action
-from .hang import Limits, RankProgress, judge
+from .hang import Limits, RankProgress, check_hang
 from .slot import LocalSlot
 
 ASK_SHARE = 0.5
@@ -88,7 +88,7 @@ def _activity(local: LocalSlot, progress: RankProgress, limits: Limits, now: flo
     if not in_collective:
         return Activity.NONE
     progress = replace(progress, pause_until=max(progress.pause_until, local.waited_until))
-    is_late = local.covered or judge(progress, now, limits, with_ping=True, share=ASK_SHARE).soft
+    is_late = local.covered or check_hang(progress, now, limits, with_ping=True, share=ASK_SHARE).soft
     return Activity.WAITING if is_late else Activity.NONE
 
 
@@ -96,7 +96,7 @@ def _long_work(progress: RankProgress, limits: Limits, now: float) -> Activity:
     """Return the kind of long work that a rank is doing within its timeout, or NONE."""
     if progress.pause_until > now:
         return Activity.DECLARED
-    result = judge(progress, now, limits, with_ping=True)
+    result = check_hang(progress, now, limits, with_ping=True)
     if result.soft or result.hard:
         return Activity.NONE
     # A pause may end before the waiting ranks are reported, so the pause counts until the step after it is complete.

@@ -1,7 +1,7 @@
 """Decides how and when the agent stops: after a signal, at the end of the job, or without a controller. Pure."""
 
 from ....protocol.exit_codes import ExitCode
-from ....protocol.host.signals import ECHO_S
+from ....protocol.host.signals import REPEAT_WINDOW_S
 from ....protocol.messages.controller_agent import Directive, Phase, StopRequest
 from ....protocol.messages.log_line import LogLine
 from ....protocol.names import NO_ROUND
@@ -39,7 +39,7 @@ class Shutdown:
     def request(self, code: int, reason: str, now: float, *, warns: bool, forces: bool) -> None:
         """Handle a signal; see `AgentMachine.stop`."""
         job, table, since = self._job, self._table, self._first_signal_at
-        is_second = forces and since is not None and (now - since >= ECHO_S or code == ExitCode.INTERRUPTED)
+        is_second = forces and since is not None and (now - since >= REPEAT_WINDOW_S or code == ExitCode.INTERRUPTED)
         if forces and not warns and since is None:
             self._first_signal_at = now
         self._is_requested = True

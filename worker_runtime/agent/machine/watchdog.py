@@ -12,7 +12,7 @@ from ....protocol.names import Slot
 from .actions import Action
 from .desired_state import DesiredState
 from .gathering import Outbox
-from .hang import NEARLY, RankProgress, judge
+from .hang import NEARLY, RankProgress, check_hang
 from .lingering import check_lingering, deadline
 from .recovery import check_step, step_deadline, step_limit_s
 from .slot import LocalSlot
@@ -92,7 +92,7 @@ class SlotWatchdog:
         start = local.interrupted_at if not with_ping and (progress.has_own_limits or progress.is_starting) else 0.0
         progress = replace(progress, pause_until=max(progress.pause_until, self._resumed_at, start, local.waited_until))
         since = local.hangs_since if is_hung and is_interrupted else None
-        result = judge(progress, now, limits, with_ping=with_ping, hangs_since=since, share=share)
+        result = check_hang(progress, now, limits, with_ping=with_ping, hangs_since=since, share=share)
         # Check again by then at the latest, because the rank may start another activity or leave a pause early.
         soonest = now + limits.shortest_s
         local.check_at = None if local.killing else min(result.again_at, soonest)

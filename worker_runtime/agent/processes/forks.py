@@ -38,7 +38,7 @@ class Forks:
         """How many times the unmodified scripts appeared to have finished importing."""
         self._warned: set[tuple[Slot, str]] = set()
 
-    def told(self, slot: Slot, imported: Imported) -> None:
+    def on_imports_reported(self, slot: Slot, imported: Imported) -> None:
         """Record the imports that the first process of `slot` reported at the restart barrier."""
         self._reported[slot] = imported
         server = self._server

@@ -106,9 +106,9 @@ class AgentOutput:
                 while data and select.select([], [2], [], 0)[1]:
                     data = data[writer.write(data[: select.PIPE_BUF - 1]) :]
 
-    def held_up(self) -> list[str]:
+    def stall_warnings(self) -> list[str]:
         """Return a warning for each stream whose reader is far behind. Call this before `close`, which may wait."""
-        return [warning for screen in self._screens.values() if (warning := screen.held_up())]
+        return [warning for screen in self._screens.values() if (warning := screen.stall_warnings())]
 
     def close(self) -> list[str]:
         """Flush all buffers, blocking for a limited time. Return warnings about output that was not shown."""

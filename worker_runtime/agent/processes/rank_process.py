@@ -23,7 +23,7 @@ from ....protocol.host.signals import WARNINGS
 from ....protocol.messages.agent_rank import Located
 from ....protocol.names import Slot
 from ....protocol.settings import Settings
-from ...shared.beat_page import W_OUTLIVES, BeatPage
+from ...shared.beat_page import W_HANDLES_SIGTERM, BeatPage
 from ...shared.death_watch import DeathWatch
 from .fork_child import target_of
 from .fork_server import ForkRefused, ForkServer
@@ -67,7 +67,7 @@ class Question:
         self.answer: Located | None = None
         self.answered = trio.Event()
 
-    def hear(self, answer: Located) -> None:
+    def set_answer(self, answer: Located) -> None:
         if answer.question == self.number:  # ignore late replies to earlier requests
             self.answer = answer
             self.answered.set()
@@ -179,7 +179,7 @@ async def spawn(
         beats = BeatPage.create()
         on_error.callback(beats.close)
         if settings is not None:
-            beats.set_terms(settings, world_size)
+            beats.write_timeouts(settings, world_size)
         streams = Streams.open(f"{slot.replace('/', '-')}.{generation}", outlets)
         always.callback(streams.close_theirs)
         on_error.callback(streams.close_ours)
@@ -360,7 +360,9 @@ async def kill(process: RankProcess, grace_s: float) -> str:
             return TERMINATED
         for key in members:
             # Send SIGTERM before SIGCONT, so that a stopped process runs its handler before any other code.
-            send(key, signal.SIGKILL if key == process.key and process.beats.words[W_OUTLIVES] else signal.SIGTERM)
+            send(
+                key, signal.SIGKILL if key == process.key and process.beats.words[W_HANDLES_SIGTERM] else signal.SIGTERM
+            )
             send(key, signal.SIGCONT)
         await _wait_gone(members, grace_s)
         if not process.family():

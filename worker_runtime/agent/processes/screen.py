@@ -129,7 +129,7 @@ class Screen:
                     self._spiller = spiller
             self._changed.notify_all()
 
-    def held_up(self) -> str:
+    def stall_warnings(self) -> str:
         """Return a warning for the end of the job if the reader is far behind, else an empty string."""
         with self._changed:
             left = self._pending_bytes()

@@ -6,7 +6,7 @@ from itertools import combinations_with_replacement
 import msgspec
 import pytest
 
-from perdure.controller.core.state.blame import judge
+from perdure.controller.core.state.blame import find_root_cause
 from perdure.controller.core.state.events import Reported
 from perdure.controller.core.state.phase import ENDING, JobPhase
 from perdure.protocol.faults import FaultKind
@@ -43,7 +43,7 @@ def play(*reports: tuple[str, str]) -> CoreHarness:
 def outcome(core: CoreHarness) -> dict[str, object]:
     """Return the job's state after the reports, including the next round if there is one."""
     job = core.state
-    verdict = judge(list(job.round.faults.findings.values())) if job.round.faults.findings else None
+    verdict = find_root_cause(list(job.round.faults.findings.values())) if job.round.faults.findings else None
     seen: dict[str, object] = {
         "phase": job.phase,
         "code": job.code,

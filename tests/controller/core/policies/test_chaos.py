@@ -7,7 +7,7 @@ import pytest
 
 from perdure.controller.core.job import Job
 from perdure.controller.core.state.commands import Answer, Strike
-from perdure.controller.core.state.events import Beaten, Missed, Opened, Planned, StepWronged
+from perdure.controller.core.state.events import Missed, Opened, Planned, ProgressReported, StepFaultInjected
 from perdure.controller.core.state.retries import Past
 from perdure.protocol.control.chaos import ChaosKind, ChaosPlan, PlannedFault, Recurrence
 from perdure.protocol.faults import FaultKind
@@ -32,7 +32,7 @@ def struck(core: CoreHarness) -> list[tuple[int, str]]:
 
 
 def reach(core: CoreHarness, step: int) -> None:
-    core.do(Beaten(AgentName("n0"), (RankBeat(0, core.index, step),)))
+    core.do(ProgressReported(AgentName("n0"), (RankBeat(0, core.index, step),)))
 
 
 def get_over(core: CoreHarness, slot: str) -> None:
@@ -179,7 +179,7 @@ def test_a_step_fault_recurs_only_as_planned() -> None:
     plan(core, *often)
     core.form()
     for number in (1, 2, 3, 3):
-        core.do(StepWronged(number, "gpu-a"))
+        core.do(StepFaultInjected(number, "gpu-a"))
     assert len(core.told("chaos")) == 3
     get_over(core, "n0/0")
     assert told_with_the_round(core) == [(2, "gpu-a"), (3, "gpu-a")]

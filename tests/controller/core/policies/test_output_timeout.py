@@ -3,7 +3,7 @@
 import msgspec
 import pytest
 
-from perdure.controller.core.state.events import Beaten, Opened
+from perdure.controller.core.state.events import Opened, ProgressReported
 from perdure.controller.core.state.phase import JobPhase
 from perdure.protocol.names import AgentName
 
@@ -21,13 +21,13 @@ def started(*, plain: bool = True) -> CoreHarness:
 def test_the_round_ends_when_no_rank_of_any_agent_prints() -> None:
     core = started()
     assert core.job.wants_beats
-    core.do(Beaten(N0, (), 70.0), after_s=70.0)
+    core.do(ProgressReported(N0, (), 70.0), after_s=70.0)
     assert core.phase is JobPhase.RUNNING, "the other agent has not reported"
-    core.do(Beaten(N1, (), 3.0))
+    core.do(ProgressReported(N1, (), 3.0))
     assert core.phase is JobPhase.RUNNING, "it prints"
-    core.do(Beaten(N1, (), 65.0), after_s=62.0)
+    core.do(ProgressReported(N1, (), 65.0), after_s=62.0)
     assert not core.job.state.round.faults.findings, "the first agent may have heard something since"
-    core.do(Beaten(N0, (), 132.0))
+    core.do(ProgressReported(N0, (), 132.0))
     core.wait()  # ranks may report their positions
     assert core.phase is JobPhase.ABORTING
     assert "no rank has printed anything for 65 s (output_timeout=60)" in core.told("hang")[0]
@@ -37,14 +37,14 @@ def test_the_round_ends_when_no_rank_of_any_agent_prints() -> None:
 def test_the_timeout_restarts_with_each_round_and_ignores_resilient_functions(plain: bool) -> None:
     core = started(plain=plain)
     for agent in (N0, N1):
-        core.do(Beaten(agent, (), 1000.0), after_s=10.0 if plain else 100.0)
+        core.do(ProgressReported(agent, (), 1000.0), after_s=10.0 if plain else 100.0)
     assert core.phase is JobPhase.RUNNING
 
 
 def test_a_round_whose_last_rank_returns_after_a_long_silence_is_complete() -> None:
     core = started()
     for agent in (N0, N1):
-        core.do(Beaten(agent, (), 50.0), after_s=25.0)
+        core.do(ProgressReported(agent, (), 50.0), after_s=25.0)
     core.returns("n0/0")
     core.now += 30.0
     core.returns("n1/0")
@@ -54,7 +54,7 @@ def test_a_round_whose_last_rank_returns_after_a_long_silence_is_complete() -> N
 def test_time_without_a_controller_does_not_count() -> None:
     core = started()
     for agent in (N0, N1):
-        core.do(Beaten(agent, (), 1.0), after_s=10.0)
+        core.do(ProgressReported(agent, (), 1.0), after_s=10.0)
     core.do(Opened("job", 1, 2, 2, core.job.state.settings), after_s=100.0)
     core.attach()
     assert not core.job.state.round.faults.findings

@@ -184,7 +184,7 @@ def test_checkpoint_is_certified_when_replicas_agree_more_than_an_interval_later
     core.published(8)
     job.report(11, "aaa")
     assert [order.save.step for order in core.orders("n0").certify] == [5]
-    core.say("n0", core.save_report(core.save(5), SaveEvent.CERTIFIED, Tier.DURABLE))
+    core.report_saves("n0", core.save_report(core.save(5), SaveEvent.CERTIFIED, Tier.DURABLE))
     assert core.orders("n0").certify == ()
     core.published(12)
     job.report(16, "aaa", {2: 0})

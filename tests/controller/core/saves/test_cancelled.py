@@ -34,7 +34,7 @@ def failed(
     agent = core.seats[rank].split("/")[0]
     for tier in tiers:
         node = core.nodes[agent] if tier is LOCAL else ""
-        core.say(agent, core.save_report(save, SaveEvent.FAILED, tier, rank, node, why=why, alone=alone))
+        core.report_saves(agent, core.save_report(save, SaveEvent.FAILED, tier, rank, node, why=why, alone=alone))
     return save
 
 
@@ -108,7 +108,7 @@ def test_no_broadcast_if_all_ranks_have_already_failed() -> None:
 def test_a_failed_replication_cancels_nothing() -> None:
     core = SavingHarness((1, 1), msgspec.structs.replace(BOTH, save=None, replication=1)).open()
     save = core.written(100, LOCAL, ranks=(0,))
-    core.say("n1", core.save_report(save, SaveEvent.FAILED, LOCAL, 0, "host1", world_size=0, why="refused"))
+    core.report_saves("n1", core.save_report(save, SaveEvent.FAILED, LOCAL, 0, "host1", world_size=0, why="refused"))
     assert cancelled(core) == []
 
 

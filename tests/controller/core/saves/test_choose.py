@@ -5,7 +5,7 @@ import pytest
 
 from perdure.controller.core.state.events import Attached, Opened
 from perdure.controller.core.state.resume_plan import PLACES_LIMIT
-from perdure.protocol.checkpoints import Resume, SaveEvent, SaveId, ShardPlace, digest_of_save, holders_of
+from perdure.protocol.checkpoints import Resume, SaveEvent, SaveId, ShardPlace, checkpoint_digest, holders_of
 from perdure.protocol.exit_codes import ExitCode
 from perdure.protocol.faults import Fault, FaultKind
 from perdure.protocol.host.process_id import ProcessId
@@ -33,7 +33,7 @@ def test_a_newer_local_checkpoint_beats_an_older_durable_one() -> None:
     assert resume is not None
     assert not resume.durable
     assert resume.world_size == 4
-    assert resume.digest == digest_of_save(f"{save}{rank}".encode() for rank in range(4))
+    assert resume.digest == checkpoint_digest(f"{save}{rank}".encode() for rank in range(4))
 
 
 def test_a_newer_durable_checkpoint_beats_an_older_local_one() -> None:
@@ -69,7 +69,7 @@ def test_a_node_receives_the_replica_locations_of_its_own_shards() -> None:
     """The node's own file may turn out to be bad. Its own location is sent too."""
     core = SavingHarness(settings=msgspec.structs.replace(BOTH, replication=1)).open()
     save = core.written(100, LOCAL)
-    core.say("n1", core.save_report(save, SaveEvent.WRITTEN, LOCAL, 0, "host1"))
+    core.report_saves("n1", core.save_report(save, SaveEvent.WRITTEN, LOCAL, 0, "host1"))
     core.restart()
     resume = core.resume("n0")
     assert resume is not None
@@ -82,7 +82,7 @@ def test_shards_of_a_lost_node_are_read_from_replicas() -> None:
     save = core.written(100, LOCAL)
     core.published(50)
     for rank in (4, 5):
-        core.say("n0", core.save_report(save, SaveEvent.WRITTEN, LOCAL, rank, "host0"))
+        core.report_saves("n0", core.save_report(save, SaveEvent.WRITTEN, LOCAL, rank, "host0"))
     core.silent("n2")
     core.settle()
     assert core.resumed == (100, "local")
@@ -132,7 +132,7 @@ def test_a_bad_shard_falls_back_to_its_replica_then_the_other_tier_then_an_older
     core.published(50)
     core.published(100)
     save = core.written(100, LOCAL)
-    core.say("n1", core.save_report(save, SaveEvent.WRITTEN, LOCAL, 0, "host1"))
+    core.report_saves("n1", core.save_report(save, SaveEvent.WRITTEN, LOCAL, 0, "host1"))
     core.bad(save, LOCAL, 0, "host0")
     core.restart()
     resume = core.resume("n0")
@@ -159,14 +159,14 @@ def test_in_a_large_job_a_node_receives_only_the_locations_for_its_own_ranks() -
     assert (resume.local, resume.partial, len(resume.places)) == (True, False, 4 * slots), (
         "not committed, so all locations are sent"
     )
-    core.say("n0", core.save_report(save, SaveEvent.PUBLISHED, DURABLE))
+    core.report_saves("n0", core.save_report(save, SaveEvent.PUBLISHED, DURABLE))
     core.restart("n1/1")
     resume = core.resume("n1")
     assert resume is not None
     assert (resume.local, resume.durable, resume.partial, resume.places) == (True, True, True, ())
     # A lost node returns empty, and receives the locations of the replicas of its shards.
     first = slots
-    core.say(
+    core.report_saves(
         "n2", *(core.save_report(save, SaveEvent.WRITTEN, LOCAL, rank, "host2") for rank in range(first, 2 * slots))
     )
     core.link_lost("n1")

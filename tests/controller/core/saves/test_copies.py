@@ -23,7 +23,7 @@ def copy(core: SavingHarness, *agents: str, event: SaveEvent = SaveEvent.WRITTEN
     """Finish the oldest replication order of the given daemons, or of all."""
     for agent in agents or core.nodes:
         for order in core.orders(agent).replicate[:1]:
-            core.say(agent, core.save_report(order.save, event, LOCAL, order.place.rank, core.nodes[agent]))
+            core.report_saves(agent, core.save_report(order.save, event, LOCAL, order.place.rank, core.nodes[agent]))
 
 
 def save(core: SavingHarness, *steps: int) -> None:

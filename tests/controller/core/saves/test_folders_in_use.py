@@ -3,7 +3,7 @@
 import msgspec
 import pytest
 
-from perdure.controller.core.state.events import FoldersUnwritable
+from perdure.controller.core.state.events import DirectoriesUnwritable
 from perdure.controller.core.state.phase import JobPhase
 from perdure.protocol.checkpoints import BadFolder
 
@@ -11,7 +11,7 @@ from ..harness_with_saves import BOTH, DURABLE, LOCAL, SavingHarness
 
 
 def conflict(core, agent, tier):
-    core.do(FoldersUnwritable(agent, (BadFolder(tier, "job other owns it", in_use=True),)))
+    core.do(DirectoriesUnwritable(agent, (BadFolder(tier, "job other owns it", in_use=True),)))
 
 
 @pytest.mark.parametrize("tier", [DURABLE, LOCAL])

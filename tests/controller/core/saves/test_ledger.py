@@ -4,10 +4,18 @@ import msgspec
 import pytest
 
 from perdure.controller.core.job import Job
-from perdure.controller.core.phases.forming import STOCK_TIMEOUT_S
+from perdure.controller.core.phases.forming import INVENTORY_TIMEOUT_S
 from perdure.controller.core.state.events import Opened, Stocked
 from perdure.controller.core.state.phase import JobPhase
-from perdure.protocol.checkpoints import NO_ORDERS, DepotOrders, Publish, SaveEvent, SaveId, SaveReport, digest_of_save
+from perdure.protocol.checkpoints import (
+    NO_ORDERS,
+    DepotOrders,
+    Publish,
+    SaveEvent,
+    SaveId,
+    SaveReport,
+    checkpoint_digest,
+)
 from perdure.protocol.exit_codes import ExitCode
 from perdure.protocol.messages.controller_agent import Phase, Stage
 from perdure.protocol.names import AgentName
@@ -21,10 +29,10 @@ def test_the_last_shard_triggers_a_commit_by_the_agent_of_rank_0() -> None:
     save = core.written(100, DURABLE, ranks=(3, 1, 0))
     assert core.orders("n0") == NO_ORDERS
     core.written(100, DURABLE, ranks=(2,))
-    digest = digest_of_save(f"{save}{rank}".encode() for rank in range(4))
+    digest = checkpoint_digest(f"{save}{rank}".encode() for rank in range(4))
     assert core.orders("n0").publish == (Publish(save, 4, digest),)
     assert core.orders("n1") == NO_ORDERS
-    core.say("n1", core.save_report(save, SaveEvent.PUBLISHED, DURABLE))
+    core.report_saves("n1", core.save_report(save, SaveEvent.PUBLISHED, DURABLE))
     assert core.orders("n0") == NO_ORDERS
     assert core.told("checkpoint") == ["step 100 (round 0) is committed: 4 ranks, 4.0 kB; durable after 0.50 s"]
 
@@ -36,7 +44,7 @@ def test_reports_may_arrive_twice_and_in_any_order() -> None:
     save = core.save(100)
     assert len(core.orders("n0").publish) == 1
     for _ in range(2):
-        core.say("n0", core.save_report(save, SaveEvent.PUBLISHED, DURABLE))
+        core.report_saves("n0", core.save_report(save, SaveEvent.PUBLISHED, DURABLE))
     core.written(100, DURABLE)
     assert core.orders("n0") == NO_ORDERS
     assert len(core.told("checkpoint")) == 1
@@ -48,7 +56,7 @@ def test_reports_from_another_world_complete_nothing(missing: str) -> None:
     save = core.written(100, DURABLE, ranks=(0, 1, 2))
     changes = {"rank": {"rank": 4}, "world": {"rank": 3, "world_size": 8}, "epoch": {"rank": 3}}[missing]
     other = SaveId(100, 9, 0) if missing == "epoch" else save
-    core.say("n1", msgspec.structs.replace(core.save_report(other, SaveEvent.WRITTEN, DURABLE), **changes))
+    core.report_saves("n1", msgspec.structs.replace(core.save_report(other, SaveEvent.WRITTEN, DURABLE), **changes))
     assert core.orders("n0") == NO_ORDERS
 
 
@@ -57,12 +65,12 @@ def test_a_report_from_a_finished_round_never_triggers_a_commit() -> None:
     core.written(100, DURABLE, ranks=(0, 1, 2))
     core.restart()
     assert core.pruned("n0", DURABLE) == [100]
-    core.say("n0", core.save_report(core.save(100, 0), SaveEvent.PRUNED, DURABLE))
+    core.report_saves("n0", core.save_report(core.save(100, 0), SaveEvent.PRUNED, DURABLE))
     assert core.orders("n0") == NO_ORDERS
     late = core.written(100, DURABLE, ranks=(3,), round=0)
     assert core.orders("n0").publish == ()
     assert core.pruned("n0", DURABLE) == [100], "a late writer recreated the directory"
-    core.say("n0", core.save_report(late, SaveEvent.PRUNED, DURABLE))
+    core.report_saves("n0", core.save_report(late, SaveEvent.PRUNED, DURABLE))
     core.published(100)
     assert core.told("checkpoint")[0].startswith("step 100 (round 1) is committed")
 
@@ -78,7 +86,7 @@ def test_a_checkpoint_complete_before_the_next_plan_is_committed_after_its_round
     assert core.index == 1
     assert [order.save for order in core.orders("n0").publish] == [save]
     assert core.resumed is None, "the wait for the commit has timed out"
-    core.say("n0", core.save_report(save, SaveEvent.PUBLISHED, DURABLE))
+    core.report_saves("n0", core.save_report(save, SaveEvent.PUBLISHED, DURABLE))
     core.restart()
     assert core.resumed == (100, "durable")
 
@@ -89,7 +97,7 @@ def test_the_commit_is_reassigned_when_its_agent_is_lost() -> None:
     core.silent("n0")
     assert [order.save for order in core.orders("n1").publish] == [save]
     core.settle()
-    core.say("n1", core.save_report(save, SaveEvent.PUBLISHED, DURABLE))
+    core.report_saves("n1", core.save_report(save, SaveEvent.PUBLISHED, DURABLE))
     assert core.orders("n1") == NO_ORDERS
     assert core.told("checkpoint")
 
@@ -98,7 +106,7 @@ def test_a_failed_commit_is_retried_on_two_other_agents_then_abandoned() -> None
     core = SavingHarness((1, 1, 1, 1)).open()
     save = core.written(100, DURABLE)
     for agent in ("n0", "n0", "n1", "n2"):
-        core.say(agent, core.save_report(save, SaveEvent.UNPUBLISHED, DURABLE, why="EIO"))
+        core.report_saves(agent, core.save_report(save, SaveEvent.UNPUBLISHED, DURABLE, why="EIO"))
     assert all(core.orders(agent).publish == () for agent in core.nodes)
     told = core.told("unpublished")
     assert [line.rpartition("; ")[2] for line in told[:2]] == ["retrying on agent n1", "retrying on agent n2"]
@@ -128,10 +136,10 @@ def test_a_later_function_replaces_the_same_steps_of_an_earlier_one() -> None:
     save = core.written(500, DURABLE)
     assert [(order.save, order.over) for order in core.orders("n0").publish] == [(late, None), (save, old)]
     waits = core.written(1000, DURABLE)
-    core.say("n0", core.save_report(late, SaveEvent.PUBLISHED, DURABLE))
+    core.report_saves("n0", core.save_report(late, SaveEvent.PUBLISHED, DURABLE))
     assert [(order.save, order.over) for order in core.orders("n0").publish] == [(save, old), (waits, late)]
     for each in (save, waits):
-        core.say("n0", core.save_report(each, SaveEvent.PUBLISHED, DURABLE))
+        core.report_saves("n0", core.save_report(each, SaveEvent.PUBLISHED, DURABLE))
     core.restart()
     assert core.resumed == (1000, "durable")
     assert core.pruned("n0", DURABLE) == [], "what the first function has saved stays, under another name"
@@ -161,7 +169,7 @@ def test_the_last_checkpoint_of_a_later_function_is_committed_after_all_ranks_re
     else:
         last = core.written(1000, DURABLE)
         core.returns(*core.seats)
-        core.say("n0", core.save_report(first, SaveEvent.PUBLISHED, DURABLE))
+        core.report_saves("n0", core.save_report(first, SaveEvent.PUBLISHED, DURABLE))
     assert core.phase is JobPhase.RELEASED
     assert [(order.save, order.over) for order in core.orders("n0").publish] == [(last, first)]
     assert core.orders("n0").prune == ()
@@ -175,7 +183,7 @@ def test_a_second_checkpoint_of_a_step_is_queued_and_committed_if_the_first_fail
     core.enter(*core.seats)
     second = core.written(100, DURABLE)
     assert [order.save for order in core.orders("n0").publish] == [first]
-    core.say("n0", core.save_report(first, SaveEvent.UNPUBLISHED, DURABLE, why="EIO"))
+    core.report_saves("n0", core.save_report(first, SaveEvent.UNPUBLISHED, DURABLE, why="EIO"))
     assert [order.save for order in core.orders("n0").publish] == [second]
 
 
@@ -185,7 +193,7 @@ def test_a_checkpoint_is_dropped_if_one_of_an_earlier_job_has_its_name() -> None
     core.open()
     ours = core.written(100, DURABLE)
     assert [order.save for order in core.orders("n0").publish] == [ours]
-    core.say("n0", core.found(100))
+    core.report_saves("n0", core.found(100))
     assert core.orders("n0").publish == ()
     assert core.told("checkpoint") == []
 
@@ -194,7 +202,7 @@ def test_a_checkpoint_is_dropped_if_one_of_an_earlier_job_has_its_name() -> None
 
 
 def delayed(core: SavingHarness, save: SaveId, agent: str) -> None:
-    core.say(agent, core.save_report(save, SaveEvent.DELAYED, DURABLE, why="ESTALE"))
+    core.report_saves(agent, core.save_report(save, SaveEvent.DELAYED, DURABLE, why="ESTALE"))
 
 
 def test_delayed_commits_rotate_among_agents_until_save_timeout() -> None:
@@ -226,11 +234,11 @@ def test_each_distinct_error_is_logged_once() -> None:
     core = SavingHarness((2, 2)).open()
     save = core.save(100)
     for rank in range(4):
-        core.say("n0", core.save_report(save, SaveEvent.FAILED, DURABLE, rank, why="ENOSPC"))
+        core.report_saves("n0", core.save_report(save, SaveEvent.FAILED, DURABLE, rank, why="ENOSPC"))
     assert len(core.told("save_failed")) == 1
     assert "rank 0 could not write its shard: ENOSPC" in core.told("save_failed")[0]
     for rank in range(40):
-        core.say("n0", core.save_report(save, SaveEvent.FAILED, DURABLE, rank % 4, why=f"EIO in file {rank}"))
+        core.report_saves("n0", core.save_report(save, SaveEvent.FAILED, DURABLE, rank % 4, why=f"EIO in file {rank}"))
     assert len(core.told("save_failed")) == 4
 
 
@@ -243,7 +251,7 @@ def test_a_failed_or_skipped_checkpoint_is_deleted_once_all_ranks_have_reported(
         assert core.pruned("n0", DURABLE) == []
         for rank in ranks:
             if rank == 3:
-                core.say("n1", core.save_report(save, SaveEvent.FAILED, DURABLE, rank, why="skipped"))
+                core.report_saves("n1", core.save_report(save, SaveEvent.FAILED, DURABLE, rank, why="skipped"))
             else:
                 core.written(100, DURABLE, (rank,))
     assert core.pruned("n0", DURABLE) == [100]
@@ -303,7 +311,7 @@ def test_a_brief_disconnect_does_not_end_the_wait_for_a_commit() -> None:
     core.link_lost("n0")
     assert core.phase is JobPhase.FORMING
     core.attach("n0")
-    core.say("n0", core.save_report(SaveId(200, 6, 2), SaveEvent.PUBLISHED, DURABLE))
+    core.report_saves("n0", core.save_report(SaveId(200, 6, 2), SaveEvent.PUBLISHED, DURABLE))
     assert core.resumed == (200, "durable")
 
 
@@ -318,7 +326,7 @@ def test_the_first_round_waits_for_all_parts_of_an_inventory() -> None:
     assert core.phase is JobPhase.FORMING
     core.do(Stocked(AgentName("n0"), "tcp://n0", (second,)))
     assert core.phase is JobPhase.FORMING
-    core.say("n0", core.save_report(first.save, SaveEvent.PUBLISHED, DURABLE))
+    core.report_saves("n0", core.save_report(first.save, SaveEvent.PUBLISHED, DURABLE))
     assert core.resumed == (200, "durable")
 
 
@@ -330,7 +338,7 @@ def test_an_uncommitted_checkpoint_of_an_earlier_job_is_committed_and_resumed_fr
     assert core.phase is JobPhase.FORMING, "the round waits for the commit"
     (order,) = core.orders("n0").publish
     assert order.save == SaveId(200, 6, 2)
-    core.say("n0", core.save_report(order.save, SaveEvent.PUBLISHED, DURABLE))
+    core.report_saves("n0", core.save_report(order.save, SaveEvent.PUBLISHED, DURABLE))
     assert core.phase is JobPhase.RUNNING
     assert core.resumed == (100, "durable"), "ckpt_step names it: the new one has not taken its place"
 
@@ -390,7 +398,7 @@ def test_checkpoints_written_during_a_controller_outage_are_awaited_after_a_faul
     core.gate(*core.states)
     core.attach()
     if is_published:
-        core.say("n0", core.save_report(save, SaveEvent.PUBLISHED, DURABLE))
+        core.report_saves("n0", core.save_report(save, SaveEvent.PUBLISHED, DURABLE))
     else:
         core.wait()
     assert core.resumed == (step, "durable")
@@ -430,7 +438,7 @@ def test_the_wait_for_inventories_times_out() -> None:
     began = core.now
     core.wait()
     assert core.phase is JobPhase.RUNNING
-    assert core.now - began == pytest.approx(STOCK_TIMEOUT_S, abs=0.1)
+    assert core.now - began == pytest.approx(INVENTORY_TIMEOUT_S, abs=0.1)
     assert "starting without the checkpoints of n1" in core.told("stock_late")[0]
 
 
@@ -462,7 +470,7 @@ def test_the_job_does_not_end_before_its_last_checkpoint_is_committed() -> None:
     leave(core)
     assert core.phase is JobPhase.RELEASED
     assert core.order("n0").phase is Phase.RELEASE
-    core.say("n0", core.save_report(save, SaveEvent.PUBLISHED, DURABLE))
+    core.report_saves("n0", core.save_report(save, SaveEvent.PUBLISHED, DURABLE))
     assert core.ending == (0, "completed")
 
 
@@ -491,7 +499,7 @@ def test_shards_are_replicated_to_another_group_with_even_load() -> None:
         assert core.groups[source] != core.groups[agent]
         assert order.place.address == f"tcp://{source}"
     (order,) = copies["n0"]
-    core.say("n0", core.save_report(save, SaveEvent.WRITTEN, LOCAL, order.place.rank, core.nodes["n0"]))
+    core.report_saves("n0", core.save_report(save, SaveEvent.WRITTEN, LOCAL, order.place.rank, core.nodes["n0"]))
     assert core.orders("n0") == DepotOrders(confirmed=True)
 
 
@@ -505,7 +513,9 @@ def test_a_failed_replication_is_logged_and_not_retried_forever() -> None:
     core = SavingHarness((1, 1), msgspec.structs.replace(BOTH, replication=1)).open()
     save = core.written(100, LOCAL)
     for _ in range(2):
-        core.say("n1", core.save_report(save, SaveEvent.FAILED, LOCAL, 0, "host1", world_size=0, why="refused"))
+        core.report_saves(
+            "n1", core.save_report(save, SaveEvent.FAILED, LOCAL, 0, "host1", world_size=0, why="refused")
+        )
     assert core.orders("n1") == DepotOrders(confirmed=True)
     assert len(core.told("save_failed")) == 1
 
@@ -514,7 +524,7 @@ def test_an_obsolete_replication_failure_does_not_count_against_the_rank() -> No
     core = SavingHarness((1, 1), msgspec.structs.replace(BOTH, replication=1)).open()
     _, save, _ = (core.written(step, LOCAL) for step in (10, 20, 30))
     assert save not in [order.save for order in core.orders("n1").replicate], "it is being deleted"
-    core.say("n1", core.save_report(save, SaveEvent.FAILED, LOCAL, 0, "host1", world_size=0, why="it is gone"))
+    core.report_saves("n1", core.save_report(save, SaveEvent.FAILED, LOCAL, 0, "host1", world_size=0, why="it is gone"))
     assert core.told("save_failed") == []
 
 
@@ -522,7 +532,7 @@ def test_a_shard_fetched_during_restore_is_tracked_and_deleted_as_a_replica() ->
     core = SavingHarness((1, 1)).open()
     save = core.written(10, LOCAL)
     core.restart()
-    core.say("n1", core.save_report(save, SaveEvent.WRITTEN, LOCAL, 0, "host1"))
+    core.report_saves("n1", core.save_report(save, SaveEvent.WRITTEN, LOCAL, 0, "host1"))
     core.restart()
     resume = core.resume("n0")
     assert resume is not None
@@ -575,7 +585,7 @@ def test_a_commit_during_a_controller_outage_is_logged_whichever_report_comes_fi
     core.stock["n1"] = [core.save_report(save, SaveEvent.PUBLISHED, DURABLE)]
     core.take_stock("n1")
     core.attach("n0")
-    core.say("n0", core.save_report(save, SaveEvent.PUBLISHED, DURABLE))
+    core.report_saves("n0", core.save_report(save, SaveEvent.PUBLISHED, DURABLE))
     assert len(core.told("checkpoint")) == 1
     assert "step 100 (round 0) is committed: 4 ranks" in core.told("checkpoint")[0]
 
@@ -585,9 +595,9 @@ def test_per_rank_data_is_freed_once_a_checkpoint_is_committed_and_locally_delet
     save = core.written(100, DURABLE)
     for step in (100, 200, 300):
         core.written(step, LOCAL)
-    core.say("n0", core.save_report(save, SaveEvent.PUBLISHED, DURABLE))
+    core.report_saves("n0", core.save_report(save, SaveEvent.PUBLISHED, DURABLE))
     for number in range(2):
-        core.say(f"n{number}", core.save_report(save, SaveEvent.PRUNED, LOCAL, -1, f"host{number}"))
+        core.report_saves(f"n{number}", core.save_report(save, SaveEvent.PRUNED, LOCAL, -1, f"host{number}"))
     record = core.job.state.saves.records[save]
     assert record.durable_is_good
     assert (record.durable.digests, record.local.digests, record.local.holders) == ({}, {}, {})

@@ -19,11 +19,11 @@ def test_durable_checkpoint_is_written_committed_retired_and_deleted() -> None:
     assert record.durable.state is TierState.WRITING
     core.written(10, DURABLE)
     assert record.durable.state is TierState.COMMITTING
-    core.say("n0", core.save_report(save, SaveEvent.PUBLISHED, DURABLE))
+    core.report_saves("n0", core.save_report(save, SaveEvent.PUBLISHED, DURABLE))
     assert record.durable.state is TierState.COMMITTED
     core.published(20)
     assert record.durable.state is TierState.RETIRED
-    core.say("n0", core.save_report(save, SaveEvent.PRUNED, DURABLE))
+    core.report_saves("n0", core.save_report(save, SaveEvent.PRUNED, DURABLE))
     assert record.durable.state is TierState.DELETED
 
 
@@ -46,7 +46,7 @@ def random_step(core: SavingHarness, chance: random.Random) -> None:
         save, agent = core.save(step, chance.randint(max(core.index - 1, 0), core.index)), chance.choice(("n0", "n1"))
         event = chance.choice([*SaveEvent, SaveEvent.PUBLISHED, SaveEvent.UNPUBLISHED, SaveEvent.UNPUBLISHED])
         node = core.nodes[agent] if tier is LOCAL else ""
-        core.say(agent, core.save_report(save, event, tier, chance.randint(-1, 3), node))
+        core.report_saves(agent, core.save_report(save, event, tier, chance.randint(-1, 3), node))
 
 
 def test_reports_in_any_order_cause_only_legal_transitions() -> None:
@@ -67,12 +67,12 @@ def test_commit_order_may_outlive_its_deleted_checkpoint(outcome: str) -> None:
     save = core.written(10, DURABLE)
     core.written(20, LOCAL)  # so that the next round does not wait for the commit
     core.restart()
-    core.say("n0", core.save_report(save, SaveEvent.PRUNED, DURABLE))
+    core.report_saves("n0", core.save_report(save, SaveEvent.PRUNED, DURABLE))
     assert save not in core.state.saves.records
     if outcome == "fails":
         for agent in ("n0", "n1"):
-            core.say(agent, core.save_report(save, SaveEvent.UNPUBLISHED, DURABLE))
+            core.report_saves(agent, core.save_report(save, SaveEvent.UNPUBLISHED, DURABLE))
         assert "giving up" in core.told("unpublished")[-1]
     else:
-        core.say("n0", core.found(10), core.found(10))
+        core.report_saves("n0", core.found(10), core.found(10))
         assert core.state.saves.records[core.found(10).save].durable_is_good

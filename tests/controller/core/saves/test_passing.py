@@ -3,7 +3,7 @@
 import msgspec
 import pytest
 
-from perdure.controller.core.state.events import Beaten
+from perdure.controller.core.state.events import ProgressReported
 from perdure.protocol.checkpoints import SaveEvent
 from perdure.protocol.messages.controller_agent import RankBeat, abridged
 from perdure.protocol.names import AgentName
@@ -20,7 +20,7 @@ def beat(core: SavingHarness, rank: int, step: int, *saves: tuple[int, int], rou
     """Send a heartbeat with the progress of one rank."""
     agent, _, index = core.seats[rank].partition("/")
     beats = (RankBeat(int(index), core.index if round is None else round, step, saves),)
-    core.do(Beaten(AgentName(agent), beats))
+    core.do(ProgressReported(AgentName(agent), beats))
 
 
 def only_rank_0(core: SavingHarness, *steps: int) -> None:
@@ -182,7 +182,7 @@ def test_a_checkpoint_skipped_by_all_ranks_counts_as_missing() -> None:
     core = SavingHarness((2, 2), DURABLE_ONLY).open()
     for rank in range(4):
         agent = core.seats[rank].split("/")[0]
-        core.say(agent, core.save_report(core.save(100), SaveEvent.FAILED, DURABLE, rank, why="skipped"))
+        core.report_saves(agent, core.save_report(core.save(100), SaveEvent.FAILED, DURABLE, rank, why="skipped"))
     complete(core)
     leave(core)
     assert core.finished is not None
@@ -194,5 +194,5 @@ def test_an_abridged_heartbeat_applies_to_each_rank() -> None:
     once, twice = ((10, 10),), ((10, 10), (20, 20))
     beats = [RankBeat(index, core.index, 25, saves) for index, saves in enumerate((twice, twice, (), once, once))]
     assert [each.saves for each in abridged(beats)] == [twice, None, (), once, None]
-    core.do(Beaten(AgentName("n0"), abridged(beats)))
+    core.do(ProgressReported(AgentName("n0"), abridged(beats)))
     assert list(core.job.state.round.checkpoints.beats.values()) == beats

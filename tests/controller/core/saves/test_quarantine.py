@@ -3,7 +3,7 @@
 import msgspec
 import pytest
 
-from perdure.controller.core.saves.quarantine import TIMES_LEFT_OUT
+from perdure.controller.core.saves.quarantine import MAX_EXCLUSIONS
 from perdure.controller.core.state.events import OperatorAsked
 from perdure.protocol.checkpoints import SaveEvent
 from perdure.protocol.control.operator_request import Action, OperatorRequest
@@ -115,7 +115,7 @@ def test_a_crash_counts_against_a_checkpoint_but_a_sigkill_does_not(code: int, s
 def test_a_restore_error_immediately_quarantines_every_tier_tried() -> None:
     core = saved()
     save = core.save(100, 0)
-    core.say("n0", core.save_report(save, SaveEvent.BAD, LOCAL, 0, "host0", why="a flipped bit"))
+    core.report_saves("n0", core.save_report(save, SaveEvent.BAD, LOCAL, 0, "host0", why="a flipped bit"))
     fail(core, 1, error="RestoreError")
     assert core.resumed == (50, "durable")
 
@@ -219,10 +219,10 @@ def test_nodes_that_lose_their_mount_in_turn_are_each_excluded() -> None:
 
 def test_checkpoints_that_no_node_can_read_do_not_use_up_the_spares() -> None:
     core = with_spare(50, 100, 150, layout=(1,) * 12, active=3)
-    for _ in range(2 * TIMES_LEFT_OUT + 2):
+    for _ in range(2 * MAX_EXCLUSIONS + 2):
         unreadable(core, core.seats[1])
     assert core.resumed == (50, "durable")
-    assert len(core.told("suspect")) == TIMES_LEFT_OUT
+    assert len(core.told("suspect")) == MAX_EXCLUSIONS
 
 
 def test_a_checkpoint_that_the_spare_cannot_read_either_is_quarantined() -> None:

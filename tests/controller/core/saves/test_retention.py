@@ -18,7 +18,7 @@ def test_the_newest_k_committed_checkpoints_are_kept() -> None:
     for step in (100, 200, 300, 400):
         core.published(step)
     assert core.pruned("n0", DURABLE) == [100, 200]
-    core.say("n0", core.save_report(core.save(100), SaveEvent.PRUNED, DURABLE))
+    core.report_saves("n0", core.save_report(core.save(100), SaveEvent.PRUNED, DURABLE))
     assert core.pruned("n0", DURABLE) == [200]
 
 
@@ -35,7 +35,7 @@ def test_an_uncommitted_checkpoint_supersedes_nothing() -> None:
     save = core.written(200, DURABLE)
     assert core.pruned("n0", DURABLE) == []
     for agent in ("n0", "n1"):
-        core.say(agent, core.save_report(save, SaveEvent.UNPUBLISHED, DURABLE, why="EIO"))
+        core.report_saves(agent, core.save_report(save, SaveEvent.UNPUBLISHED, DURABLE, why="EIO"))
     assert core.pruned("n0", DURABLE) == [] == core.pruned("n1", DURABLE)
 
 
@@ -69,7 +69,7 @@ def test_the_resumed_checkpoint_is_kept_until_the_round_has_saved() -> None:
     core.wait()  # for the commit, until the limit
     core.enter(*core.seats)
     assert core.resumed == (100, "durable")
-    core.say("n0", core.save_report(late, SaveEvent.PUBLISHED, DURABLE))
+    core.report_saves("n0", core.save_report(late, SaveEvent.PUBLISHED, DURABLE))
     assert core.pruned("n0", DURABLE) == [], "ranks are reading step 100"
     core.published(300)
     assert core.pruned("n0", DURABLE) == [100, 200]
@@ -89,7 +89,7 @@ def test_retention_orders_by_age_not_by_step() -> None:
 def test_a_failed_checkpoint_is_deleted_when_a_newer_one_is_committed() -> None:
     core = keeping(None).open()
     core.written(100, DURABLE, ranks=(0, 1))
-    core.say("n1", core.save_report(core.save(100), SaveEvent.FAILED, DURABLE, 2, why="ENOSPC"))
+    core.report_saves("n1", core.save_report(core.save(100), SaveEvent.FAILED, DURABLE, 2, why="ENOSPC"))
     core.written(150, DURABLE, ranks=(0, 1))  # still being written
     core.published(200)
     assert core.pruned("n0", DURABLE) == [100]
@@ -103,7 +103,7 @@ def test_two_complete_checkpoints_are_kept_on_the_local_tier() -> None:
     assert core.pruned("n0", LOCAL) == []
     core.written(30, LOCAL)
     assert core.pruned("n0", LOCAL) == core.pruned("n1", LOCAL) == [10], "step 25 may still be finished"
-    core.say("n1", core.save_report(core.save(10), SaveEvent.PRUNED, LOCAL, node="host1"))
+    core.report_saves("n1", core.save_report(core.save(10), SaveEvent.PRUNED, LOCAL, node="host1"))
     assert core.pruned("n0", LOCAL) == [10]
     assert core.pruned("n1", LOCAL) == []
 
@@ -138,7 +138,7 @@ def test_a_stale_inventory_does_not_revive_a_deleted_checkpoint() -> None:
     core = keeping(1).open()
     core.published(100)
     core.published(200)
-    core.say("n0", core.save_report(core.save(100), SaveEvent.PRUNED, DURABLE))
+    core.report_saves("n0", core.save_report(core.save(100), SaveEvent.PRUNED, DURABLE))
     core.stock["n1"] = [SavingHarness.found(core, 100, save=SaveId(100, 0, 0))]
     core.take_stock("n1")
     core.bad(core.save(200), DURABLE)

@@ -2,7 +2,7 @@
 
 import pytest
 
-from perdure.controller.core.state.blame import Finding, judge
+from perdure.controller.core.state.blame import Finding, find_root_cause
 from perdure.protocol.faults import Fault, FaultKind
 from perdure.protocol.names import Slot
 
@@ -100,7 +100,7 @@ def test_blame(name: str) -> None:
     findings, cause, companions, victims = CASES[name]
     for number, finding in enumerate(findings):
         finding.at = float(number)
-    verdict = judge(findings)
+    verdict = find_root_cause(findings)
     assert verdict.cause.rank == cause
     assert [f.rank for f in verdict.companions] == companions
     assert [f.rank for f in verdict.victims] == victims

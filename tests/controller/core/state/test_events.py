@@ -30,8 +30,8 @@ MEANT: list[tuple[FromAgent, Event]] = [
     (Report(()), events.Reported(AGENT, ())),
     (StopRequest(143, "SIGTERM"), events.StopAsked(143, "SIGTERM", AGENT)),
     (SaveReports(REPORTS), events.SavesReported(AGENT, REPORTS)),
-    (Unwritable(BAD), events.FoldersUnwritable(AGENT, BAD)),
-    (Heartbeat(BEATS), events.Beaten(AGENT, BEATS)),
+    (Unwritable(BAD), events.DirectoriesUnwritable(AGENT, BAD)),
+    (Heartbeat(BEATS), events.ProgressReported(AGENT, BEATS)),
     (Stock("tcp://10.0.0.1:7", REPORTS), events.Stocked(AGENT, "tcp://10.0.0.1:7", REPORTS)),
 ]
 

@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from perdure.controller.core.state.events import StragglersSearched
-from perdure.controller.core.stragglers.search import StragglerSearch
+from perdure.controller.core.stragglers.search import StragglerDetector
 from perdure.protocol.names import AgentName
 from perdure.protocol.reports.step_times import StepTimes
 from perdure.protocol.settings import OFF, Settings
@@ -20,7 +20,7 @@ STEPS = 30
 
 
 class TrainingRanks:
-    """Simulated ranks that report to a `StragglerSearch`.
+    """Simulated ranks that report to a `StragglerDetector`.
 
     layout: number of ranks on each agent.
     noise: relative standard deviation of the step time.
@@ -33,7 +33,7 @@ class TrainingRanks:
         settings = Settings(**{"granularity": "rank", "straggler_report_time_interval": OFF, **knobs})
         self.core = CoreHarness(layout, settings).form()
         self.layout = layout
-        self.search = StragglerSearch()
+        self.search = StragglerDetector()
         self.found: list[StragglersSearched] = []
         self.step = 0
         self._stages = stages or {}

@@ -4,7 +4,7 @@ import msgspec
 import pytest
 
 from perdure.protocol.settings import OFF, Settings
-from perdure.worker_runtime.agent.machine.hang import Limits, RankProgress, RankSection, judge
+from perdure.worker_runtime.agent.machine.hang import Limits, RankProgress, RankSection, check_hang
 
 SETTINGS = Settings(rank_section_timeouts="setup=600,step=180,checkpointing=420,eval=off")
 LIMITS = Limits(SETTINGS)
@@ -12,7 +12,7 @@ LIMITS = Limits(SETTINGS)
 
 
 def found(progress: RankProgress, now: float, limits: Limits = LIMITS, *, works: bool = True) -> str:
-    verdict = judge(progress, now, limits, with_ping=works)
+    verdict = check_hang(progress, now, limits, with_ping=works)
     return "kill" if verdict.hard else "interrupt" if verdict.soft else ""
 
 
@@ -47,7 +47,7 @@ def test_a_section_has_its_own_timeout_regardless_of_the_timestamps() -> None:
 def test_every_open_section_is_checked_and_the_most_overdue_is_named(names: tuple[str, ...]) -> None:
     progress = RankProgress(0, 0, 0, step=7, sections=sections(*names))
     assert limit(progress) == (180, 210)
-    text = judge(progress, 181.5, LIMITS, with_ping=True).text
+    text = check_hang(progress, 181.5, LIMITS, with_ping=True).text
     state = "not executing Python (in native code, or frozen)"
     assert text == f"in section 'step' for 181.50 s: {state} (rank_section_timeouts: step=180)"
 
@@ -66,7 +66,7 @@ def test_a_trainer_with_sections_has_the_out_of_section_timeout() -> None:
         assert limit(progress) == (400, 430)
     later = RankProgress(auto=0, ping=150, pause_until=0, left=100, uses_sections=True)
     assert limit(later) == (450, 480)
-    assert "outside of sections" in judge(later, 451, LIMITS, with_ping=True).text
+    assert "outside of sections" in check_hang(later, 451, LIMITS, with_ping=True).text
 
 
 def test_a_perdure_checkpoint_does_not_change_later_timeouts() -> None:
@@ -87,7 +87,7 @@ def test_heartbeats_have_their_own_timeouts() -> None:
         assert limit(RankProgress(auto, None, 0, watched=10)) == (1810, 1840), "until the first one"
         assert limit(RankProgress(auto, None, 0, watched=10, heartbeat=500)) == (800, 830)
         assert limit(RankProgress(auto, None, 600, watched=10, heartbeat=500)) == (900, 930), "it was in a pause"
-    text = judge(RankProgress(None, None, 0, watched=10), 1810.5, LIMITS, with_ping=True).text
+    text = check_hang(RankProgress(None, None, 0, watched=10), 1810.5, LIMITS, with_ping=True).text
     assert text.startswith("no first heartbeat or section for 1800.50 s")
     assert text.endswith("(initial_rank_heartbeat_timeout=1800)")
 
@@ -97,8 +97,8 @@ def test_a_trainer_is_hung_only_when_all_kinds_of_progress_are_overdue() -> None
     for auto in (None, 0.0):
         only_sections = RankProgress(auto, None, 0, left=5000, uses_sections=True, watched=10)
         assert limit(only_sections)[0] == OFF, "far beyond initial_rank_heartbeat_timeout"
-        assert not judge(only_sections, 5299, LIMITS, with_ping=True).soft
-        assert judge(only_sections, 5300, LIMITS, with_ping=True).soft
+        assert not check_hang(only_sections, 5299, LIMITS, with_ping=True).soft
+        assert check_hang(only_sections, 5300, LIMITS, with_ping=True).soft
         one_heartbeat = RankProgress(auto, None, 0, left=1000, uses_sections=True, watched=10, heartbeat=20)
         assert limit(one_heartbeat) == (1300, 1330)
         in_section = RankProgress(auto, None, 0, sections=sections("step", entered=1000), watched=10, heartbeat=20)
@@ -109,7 +109,9 @@ def test_a_trainer_is_hung_only_when_all_kinds_of_progress_are_overdue() -> None
 
 def test_a_process_without_the_runtime_is_checked_after_its_first_report() -> None:
     assert limit(RankProgress(None, None, 0)) == (OFF, OFF)
-    assert judge(RankProgress(None, None, 0), 5.0, LIMITS, with_ping=True).again_at == 65, "a hang may begin at once"
+    assert check_hang(RankProgress(None, None, 0), 5.0, LIMITS, with_ping=True).again_at == 65, (
+        "a hang may begin at once"
+    )
 
 
 def test_an_interrupted_rank_must_leave_its_sections() -> None:
@@ -122,7 +124,9 @@ def test_a_rank_that_stays_hung_after_the_interrupt_is_killed() -> None:
         RankProgress(auto=0, ping=0, pause_until=0, sections=sections("setup")),
         RankProgress(auto=0, ping=0, pause_until=0, left=95, uses_sections=True),
     ):
-        verdicts = [judge(progress, float(now), LIMITS, with_ping=True, hangs_since=100.0) for now in range(100, 200)]
+        verdicts = [
+            check_hang(progress, float(now), LIMITS, with_ping=True, hangs_since=100.0) for now in range(100, 200)
+        ]
         assert [verdict.hard for verdict in verdicts].index(True) == 30, "hard_timeout - soft_timeout"
 
 
@@ -153,7 +157,7 @@ def test_the_next_check_is_never_later_than_a_timeout() -> None:
     ):
         at, seen = 1.0, [""]
         while seen[-1] != "kill":
-            verdict = judge(progress, at, LIMITS, with_ping=True)
+            verdict = check_hang(progress, at, LIMITS, with_ping=True)
             assert verdict.again_at > at
             at = verdict.again_at
             seen.append(found(progress, at))

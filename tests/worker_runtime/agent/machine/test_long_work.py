@@ -8,7 +8,7 @@ import pytest
 from perdure.protocol.messages.controller_agent import Activity, Directive, Phase, Seat, Stage
 from perdure.protocol.names import Slot
 from perdure.protocol.settings import OFF, Settings
-from perdure.worker_runtime.agent.machine.hang import Limits, RankProgress, RankSection, judge
+from perdure.worker_runtime.agent.machine.hang import Limits, RankProgress, RankSection, check_hang
 from perdure.worker_runtime.agent.machine.long_work import sample
 from perdure.worker_runtime.agent.machine.slot import LocalSlot
 
@@ -22,7 +22,7 @@ IN_SETUP = RankProgress(auto=600, ping=None, pause_until=0, entered=600)
 
 
 def interrupted_at(progress, limits=LIMITS):
-    return next((now for now in range(3000) if judge(progress, now, limits, with_ping=True).soft), OFF)
+    return next((now for now in range(3000) if check_hang(progress, now, limits, with_ping=True).soft), OFF)
 
 
 def sampled(*pages, connected=True, **directive):
@@ -42,8 +42,8 @@ def is_covered(*pages, **options):
 def test_the_setup_timeout_applies_until_the_first_ping():
     starting = RankProgress(auto=10, ping=None, pause_until=0, entered=10)
     assert interrupted_at(starting) == 610
-    assert not judge(starting, 639, LIMITS, with_ping=True).hard
-    assert judge(starting, 640, LIMITS, with_ping=True).hard
+    assert not check_hang(starting, 639, LIMITS, with_ping=True).hard
+    assert check_hang(starting, 640, LIMITS, with_ping=True).hard
     assert interrupted_at(replace(starting, ping=10)) == 70
     assert interrupted_at(replace(starting, pause_until=100)) == 700
     assert interrupted_at(replace(starting, stopped=True)) == 70

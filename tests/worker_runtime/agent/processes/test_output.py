@@ -217,7 +217,7 @@ def test_unread_output_is_saved_on_close(shown: ScreenReader) -> None:
     """Nothing is lost or duplicated, whether it was in memory, in the spill file or being written."""
     printed = lines_of(0, 60_000)
     shown.put(printed)
-    assert "are not shown yet" in shown.screen.held_up()
+    assert "are not shown yet" in shown.screen.stall_warnings()
     read = shown.take(5000)
     assert str(shown.screen.unshown) in shown.screen.close()
     os.set_blocking(shown.read, False)
@@ -242,7 +242,7 @@ def test_output_that_is_being_spilled_counts_as_pending(shown: ScreenReader, mon
     shown.put(printed)
     assert begun.wait(60)
     try:
-        warning = shown.screen.held_up()
+        warning = shown.screen.stall_warnings()
     finally:
         go_on.set()
     assert "are not shown yet" in warning
@@ -284,10 +284,10 @@ def test_a_line_after_a_long_silence_is_not_reported_as_stalled(shown: ScreenRea
     shown.until(lambda: not shown.screen._pending_bytes())  # pyright: ignore[reportPrivateUsage]
     an_hour_later()
     shown.screen.put("n0/0", b"the end\n")
-    assert shown.screen.held_up() == ""
+    assert shown.screen.stall_warnings() == ""
     shown.until(lambda: bytes(shown.screen._rest) == b"the end\n")  # pyright: ignore[reportPrivateUsage]
     an_hour_later()
-    assert "8 bytes of stdout are not shown yet" in shown.screen.held_up()
+    assert "8 bytes of stdout are not shown yet" in shown.screen.stall_warnings()
 
 
 def test_output_is_dropped_if_the_spill_fails_or_the_reader_exits(shown: ScreenReader, tmp_path: Path) -> None:

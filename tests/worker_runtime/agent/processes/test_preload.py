@@ -36,8 +36,8 @@ SLOT = Slot("n0/0")
 
 NOTES = """
 import json, os, sys
-from perdure.worker_runtime.rank.imports import take_notes
-notes = take_notes()
+from perdure.worker_runtime.rank.imports import take_recorded_imports
+notes = take_recorded_imports()
 """
 
 
@@ -245,15 +245,15 @@ def test_a_differing_slot_uses_exec_until_the_server_matches_no_slot(
 
     async def main() -> None:
         forks = Forks(env, [sys.executable, "a.py"], lines.append)
-        forks.told(Slot("n0/0"), one)
-        forks.told(Slot("n0/1"), two)
+        forks.on_imports_reported(Slot("n0/0"), one)
+        forks.on_imports_reported(Slot("n0/1"), two)
         async with trio.open_nursery() as nursery:
             forks.start(nursery, AUTO)
             first = forks.server_for(Slot("n0/0"))
             assert first is not None
             for _ in range(2):
                 assert forks.server_for(Slot("n0/1")) is None
-            forks.told(Slot("n0/0"), two)  # it was started by exec, and the script has changed
+            forks.on_imports_reported(Slot("n0/0"), two)  # it was started by exec, and the script has changed
             second = forks.server_for(Slot("n0/0"))
             assert second not in (None, first)
             assert forks.server_for(Slot("n0/1")) is second
