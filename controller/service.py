@@ -133,7 +133,7 @@ class Controller:
             advertise=options.advertise,
             heartbeat_timeout_s=options.settings.heartbeat_timeout,
             expected_agents=max(options.expected, len(memory.job.state.roster.agents)),
-            told=lambda level, text: logbook.line("connections", text, level=level),
+            log=lambda level, text: logbook.line("connections", text, level=level),
         )
         shared = self._peers, self._relays, self._clock, logbook
         self._sender = MessageSender(options, self._incarnation, self._wire, *shared, self._inbox.put)

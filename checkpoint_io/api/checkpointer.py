@@ -4,7 +4,7 @@
 (`round.resume`).
 """
 
-from collections.abc import MutableMapping
+from collections.abc import Iterable, MutableMapping
 from contextlib import suppress
 from pathlib import Path
 from typing import Any, SupportsIndex
@@ -126,6 +126,9 @@ class Checkpointer(Saver):
         if self._keeps:
             self._buffers.prepare(flat, context)
         return restored.save.step
+
+    def keep(self, names: Iterable[str]) -> None:
+        """Do nothing; kept for compatibility. Tensors that differ between ranks are always saved for each rank."""
 
     # ---- for the runtime --------------------------------------------------------------------------------------
 

@@ -48,7 +48,7 @@ class DepotServer:
             advertise=host,
             heartbeat_timeout_s=HEARTBEAT_S,
             expected_agents=CLIENTS,
-            told=lambda level, text: log(level, f"checkpoint daemon: {text}"),
+            log=lambda level, text: log(level, f"checkpoint daemon: {text}"),
         )
         self._folder = folder
         self._log = log

@@ -12,7 +12,7 @@ from typing import Generic, TypeVar
 import msgspec
 
 from ...protocol.checkpoints import SaveId
-from ...protocol.checkpoints import checkpoint_digest as checkpoint_digest  # read here by whoever reads the formats
+from ...protocol.checkpoints import checkpoint_digest as checkpoint_digest  # re-exported for readers of the format
 from ...protocol.errors import PerdureError
 
 VERSION = 2

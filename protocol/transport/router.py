@@ -60,7 +60,7 @@ class AuthenticatedRouter(MonitoredSocket[ControllerEvent]):
         advertise: str = "",
         heartbeat_timeout_s: float,
         expected_agents: int,
-        told: Callable[[str, str], None] = lambda level, text: None,
+        log: Callable[[str, str], None] = lambda level, text: None,
     ) -> None:
         """
         Args:
@@ -70,7 +70,7 @@ class AuthenticatedRouter(MonitoredSocket[ControllerEvent]):
             advertise: The name or address that agents use to reach this host. Detected if empty.
             heartbeat_timeout_s: See `probe_peers`.
             expected_agents: Raise WireError unless the open-file limit allows this many connections.
-            told: Called with the level and text of each log message.
+            log: Called with the level and text of each log message.
         """
         if not 0 <= port < 65_536:
             raise WireError(f"port {port}: it must be from 0 (any free port) to 65535")
@@ -81,7 +81,7 @@ class AuthenticatedRouter(MonitoredSocket[ControllerEvent]):
         self._host, self._port, self._advertise = host, port, advertise
         self._admission: Admission | None = None
         self._connections = RouterConnections()
-        self._log = told
+        self._log = log
         self._listener: Listener | None = None
         self._exhausted = trio.Event()
         raw = self._socket.raw

@@ -32,7 +32,7 @@ class Results:
         self,
         report_step: Callable[[CheckedStep], None],
         note: Callable[[str, str], None],
-        send_injection: Callable[[StepFaultReport], None] = lambda struck: None,
+        send_injection: Callable[[StepFaultReport], None] = lambda report: None,
     ) -> None:
         """Set up the callbacks.
 

@@ -45,7 +45,7 @@ def attached(job: JobState, event: Attached) -> None:
         )
         job.log(FaultKind.AGENT_LOST.value, text, level="error", host=known.host)
     agent, replaced = job.roster.admit(hello)
-    orders.agent_attached(job, agent, anew=known is not agent)
+    orders.agent_attached(job, agent, is_new=known is not agent)
     intake.lose_slots(job, replaced, FaultKind.AGENT_LOST, f"agent {agent.name} was replaced by another process")
     job.links.pop(agent.name, None)
     job.expected = job.expected or hello.expected

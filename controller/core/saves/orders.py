@@ -155,13 +155,13 @@ def end_prune(job: JobState, save: SaveId, tier: Tier, node: str) -> None:
 # ---- agents that join or leave --------------------------------------------------------------------------------
 
 
-def agent_attached(job: JobState, agent: AgentRecord, *, anew: bool) -> None:
+def agent_attached(job: JobState, agent: AgentRecord, *, is_new: bool) -> None:
     """Reassign orders after `agent` attached.
 
-    `anew` means that the agent is a new process, perhaps on another machine of the same name. The node's shards are
+    `is_new` means that the agent is a new process, perhaps on another machine of the same name. The node's shards are
     then forgotten until its inventory arrives.
     """
-    if anew:
+    if is_new:
         for record in job.saves.records.values():
             record.leave_node(agent.node)
         _stop_copies_to(job, agent.node)

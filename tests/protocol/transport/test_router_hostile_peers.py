@@ -210,7 +210,7 @@ def test_accepting_pauses_at_the_open_file_limit_and_then_resumes() -> None:
             host="127.0.0.1",
             heartbeat_timeout_s=60,
             expected_agents=10,
-            told=lambda level, text: logged.append(text),
+            log=lambda level, text: logged.append(text),
         )
         async with controller.listening(), make_agent().running() as first, make_agent().running() as late:
             await join(controller, first)

@@ -129,7 +129,7 @@ def test_a_controller_reachable_only_on_loopback_logs_a_warning(
             advertise=advertise,
             heartbeat_timeout_s=4,
             expected_agents=10,
-            told=lambda _, text: logged.append(text),
+            log=lambda _, text: logged.append(text),
         )
         async with controller.listening():
             assert ["other machines cannot reach" in text for text in logged] == [True] * warned

@@ -113,8 +113,8 @@ class Forks:
             return None
         # A slot that has not run the unmodified script yet uses the imports of another slot, which runs the same
         # script.
-        told = self._reported.get(slot) or next((each for _, each in self._importing.values()), None)
-        why = disagreement(server.preload, told)
+        imported = self._reported.get(slot) or next((each for _, each in self._importing.values()), None)
+        why = disagreement(server.preload, imported)
         if why and (slot, why) not in self._warned:
             self._warned.add((slot, why))
             self._log(f"{slot} starts without the fork server, which is slower: {why}")
