@@ -68,7 +68,7 @@ def bounded(
 
 
 class RoundAbort:
-    """The abort of one round."""
+    """Aborts the communicators of one round, so that no thread stays blocked in a collective."""
 
     def __init__(
         self, steps: Sequence[Hook], connections: GlooConnections, note: Note, deadlines: StepDeadlines | None = None
@@ -85,11 +85,11 @@ class RoundAbort:
 
     @property
     def quick(self) -> bool:
-        """Whether there are only sockets to shut down, so that `run` returns at once and needs no thread of its own."""
+        """Whether the abort only has sockets to shut down, so that `run` returns at once and needs no extra thread."""
         return not self._steps and not backends()
 
     def run(self) -> None:
-        """Run the abort once. A concurrent call waits for the first one. Never raises."""
+        """Abort the round's communicators, once. A concurrent call waits for the first one. Never raises."""
         with self._lock:
             if self._done:
                 return
@@ -104,7 +104,7 @@ class RoundAbort:
             self._done = True
 
     def again(self) -> None:
-        """Repeat the non-blocking steps, because new connections may have been opened. Also ends gloo's lost waits,
+        """Repeat the abort's non-blocking steps for newly opened connections. Also ends gloo's lost waits,
         which are too rare to look for in `run`. Never raises."""
         self._start_aborts()
         try:

@@ -39,7 +39,7 @@ class Backend(NamedTuple):
 
 
 def backends() -> list[Backend]:
-    """Return the backends of this process that need an abort."""
+    """Return this process's torch.distributed backends that need an abort."""
     distributed: Any = sys.modules.get("torch.distributed")
     # A module that is still being imported is already in sys.modules, but lacks most of its contents.
     c10d: Any = sys.modules.get("torch.distributed.distributed_c10d")
@@ -103,7 +103,7 @@ def can_abort(backend: Any) -> bool:
 
 
 class BackendAborts:
-    """The backend aborts of one round. Failures are reported, because they can leave the rank blocked."""
+    """Aborts one round's process group backends. Failures are reported, because they can leave the rank blocked."""
 
     def __init__(self, report: Callable[[str], None]) -> None:
         self._report = report
@@ -139,7 +139,7 @@ class BackendAborts:
         self._failed[key] = why
 
     def wait(self, limit_s: float) -> None:
-        """Wait for the aborts for at most `limit_s` seconds, and log the failures in one line."""
+        """Wait at most `limit_s` seconds for the backends' aborts, and log the failures in one line."""
         deadline = monotonic() + limit_s
         for key, thread in list(self._threads.items()):
             thread.join(max(deadline - monotonic(), 0))

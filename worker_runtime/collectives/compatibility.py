@@ -32,7 +32,7 @@ EFFECTS = {
 
 
 class Compatibility:
-    """Runs the checks in one process. `warn` receives each problem as a log line."""
+    """Checks that the internals of torch and CPython are as perdure expects. `warn` receives each problem as text."""
 
     def __init__(self, warn: Callable[[str], None]) -> None:
         self._warn = warn

@@ -19,7 +19,7 @@ BACKSTOP_MARGIN_S = 5.0
 
 
 class StepDeadlines:
-    """The steps that are under way in one round's recovery. Any thread may call any method."""
+    """Deadlines for the steps of an in-process recovery, which the agent enforces. Any thread may call any method."""
 
     def __init__(self, send: Callable[[Recovering], None], limit_s: float) -> None:
         """`limit_s` is the setting `recovery_timeout`."""
@@ -35,7 +35,7 @@ class StepDeadlines:
 
     @contextmanager
     def step(self, what: str) -> Generator[None]:
-        """Run a block under the deadline. `what` names it in the log, as in "the abort of its communicators"."""
+        """Run a block under `recovery_timeout`. `what` names it in the log, as in "the abort of its communicators"."""
         self.begin(what)
         if uses_cuda() or backends():
             self.flush()
@@ -45,7 +45,7 @@ class StepDeadlines:
             self.end(what)
 
     def begin(self, what: str) -> None:
-        """Open a step, unless it is open already."""
+        """Start the deadline of a recovery step, unless it is running already."""
         with self._lock:
             self._began.setdefault(what, monotonic())
 
@@ -57,11 +57,11 @@ class StepDeadlines:
             self.flush()
 
     def fail(self, why: str) -> None:
-        """Have the process replaced now."""
+        """Report that the recovery has failed, so that the agent replaces this process now."""
         self._send(Recovering(why, failed=True))
 
     def flush(self) -> None:
-        """Report the oldest open step to the agent, if that has changed."""
+        """Report the oldest unfinished recovery step to the agent, if that has changed."""
         with self._lock:
             what = next(iter(self._began), "")
             if what != self._reported:

@@ -17,7 +17,7 @@ MAX_PENDING_PAIRS = 1000
 
 
 class DeviceWaits:
-    """The waits of the GPU that holds most of this process's memory.
+    """Measures how long the GPU that holds most of this process's memory waits for other ranks.
 
     Args:
         add: Called with the nanoseconds of each wait, some steps later.
@@ -46,7 +46,7 @@ class DeviceWaits:
             self._stream = _cuda().current_stream(self._stream.device)
 
     def begin(self, stream: Any = None) -> Any:
-        """Record an event before a wait of `stream`, by default the current one. None: the wait is not measured."""
+        """Record and return a CUDA event before `stream` (default: current) waits. None: the wait is not measured."""
         if (
             not self.in_use
             or self._broken
@@ -58,7 +58,7 @@ class DeviceWaits:
         return self._record() if waiting == self._stream else None
 
     def end(self, began: Any) -> None:
-        """Record an event after the wait, and collect completed pairs. `began` is the event from `begin`."""
+        """Record a CUDA event after a stream's wait, and collect finished measurements. `began` comes from `begin`."""
         try:
             self._pairs.append((began, self._record()))
             while self._pairs and self._pairs[0][1].query():

@@ -15,7 +15,7 @@ def uses_cuda() -> bool:
 
 
 def used_devices() -> list[int]:
-    """Return the devices on which torch holds memory, the one with the most first; none if CUDA is not initialised.
+    """Return the GPUs on which torch holds memory, the one with the most first; none if CUDA is not initialised.
 
     The current device is only the fallback.
     """
@@ -28,7 +28,7 @@ def used_devices() -> list[int]:
 
 
 def devices_with_context() -> list[int]:
-    """Return the devices on which this process has a context. This is much cheaper than `used_devices`."""
+    """Return the GPUs on which this process has a CUDA context. This is much cheaper than `used_devices`."""
     if not uses_cuda():
         return []
     torch: Any = sys.modules["torch"]
@@ -36,7 +36,7 @@ def devices_with_context() -> list[int]:
 
 
 def await_queued_work() -> bool:
-    """Wait for the work that the calling thread has queued on its current streams. An abort ends the wait.
+    """Wait for the work that the calling thread has queued on its current CUDA streams. An abort ends the wait.
 
     Other streams are not waited for: a receive that is pending there may depend on what this rank does next.
 

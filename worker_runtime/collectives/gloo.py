@@ -66,7 +66,7 @@ class GlooConnections:
 
     @contextlib.contextmanager
     def opening(self) -> Generator[None]:
-        """Record the listeners that appear during the block as gloo's. Wrap torch's creation of a group in this."""
+        """Record listening sockets that appear during the block as gloo's. Wrap torch's creation of a group in this."""
         before = _socket_inodes()
         self._opening.append(before)
         try:
@@ -81,7 +81,7 @@ class GlooConnections:
             self._closed = True
 
     def shut_down(self) -> int:
-        """Shut down every connection of this round, and return their number."""
+        """Shut down every gloo and store connection of this round, and return their number."""
         with self._lock:
             if self._closed:
                 return 0

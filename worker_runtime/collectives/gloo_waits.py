@@ -65,7 +65,7 @@ class LostWaits:
         self._library: Any = None
 
     def end(self) -> int:
-        """End the waits that have lasted since the previous call, and return their number."""
+        """End the gloo waits that have lasted since the previous call, and return their number."""
         if futex.NUMBER is None or "torch" not in sys.modules:
             return 0
         sleepers = set(_sleepers())

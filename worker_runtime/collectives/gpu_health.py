@@ -23,7 +23,7 @@ SYSFS = Path("/sys")
 
 
 class LinkBaseline(NamedTuple):
-    """The state of one GPU's links when the process started."""
+    """The state of one GPU's NVLinks and nearest NICs when the process started."""
 
     nvlinks: frozenset[int] = frozenset()
     """The indices of the active NVLinks."""
@@ -32,7 +32,7 @@ class LinkBaseline(NamedTuple):
 
 
 class GpuMonitor:
-    """The GPUs of this machine. The constructor takes the baselines, and raises if NVML cannot be initialised."""
+    """Checks this machine's GPUs and NICs. The constructor records their link states, and raises if NVML fails."""
 
     def __init__(self, nvml: Any, sysfs: Path = SYSFS) -> None:
         self._nvml = nvml
@@ -82,7 +82,7 @@ class GpuMonitor:
         return f"GPU {gpu.removeprefix('GPU-')} {problem}" if problem else ""
 
     def nic_problem(self, gpu: str) -> str:
-        """Return which link of the NICs nearest to `gpu` has gone down since the baseline, or an empty string."""
+        """Return which link of the NICs nearest to `gpu` went down since the process started, or an empty string."""
         for counter, before in self._baselines.get(gpu, LinkBaseline()).link_downs.items():
             if (now := _read_counter(counter)) is not None and now > before:
                 port, nic = counter.parents[1].name, counter.parents[3].name

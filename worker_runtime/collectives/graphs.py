@@ -21,7 +21,7 @@ COMPILED = "torch._inductor.cudagraph_trees"
 
 
 class CapturedGraphs:
-    """The graphs that may refer to the communicators of the current round."""
+    """The CUDA graphs that may refer to the communicators of the current round."""
 
     def __init__(self) -> None:
         self._graphs: weakref.WeakSet[Any] = weakref.WeakSet()
@@ -39,13 +39,13 @@ class CapturedGraphs:
         return capture_begin
 
     def destroy(self) -> None:
-        """Reset the graphs, after the main thread has left the training function. A later replay raises an error."""
+        """Reset the captured CUDA graphs once the main thread has left the training function. A later replay raises."""
         while self._graphs:
             self._any_destroyed = True
             self._graphs.pop().reset()
 
     def forget_compiled(self) -> None:
-        """Make `torch.compile` capture its graphs again, if any were destroyed. Call this after the abort."""
+        """Make `torch.compile` capture its CUDA graphs again, if any were destroyed. Call this after the abort."""
         destroyed, self._any_destroyed = self._any_destroyed, False
         if destroyed and COMPILED in sys.modules:
             sys.modules["torch._dynamo"].reset()

@@ -28,7 +28,7 @@ class DeviceFault(Unfit):
 
 
 class HealthChecks:
-    """The user's checks, which fail by raising or returning False, and the built-in ones for GPUs."""
+    """The user's health checks, which fail by raising or returning False, and the built-in ones for GPUs."""
 
     def __init__(self, users: Sequence[Hook]) -> None:
         self._users = users
@@ -36,7 +36,7 @@ class HealthChecks:
         self._opened = False
 
     def run_first(self, local_rank: int, warn: Callable[[str], None]) -> None:
-        """Take the baselines, and check the GPU that a process with `local_rank` is expected to use.
+        """Record the state of the GPUs' links, and check the GPU that a process with `local_rank` is expected to use.
 
         Does nothing unless the script has imported a torch that sees a GPU. Does not initialise CUDA.
 
@@ -56,7 +56,7 @@ class HealthChecks:
                 raise DeviceFault(f"{problem}; a job that uses no GPU can set gpu_health_check=false")
 
     def run_users(self) -> None:
-        """Run the user's checks. Raises Unfit."""
+        """Run the user's health checks. Raises Unfit if one fails."""
         for hook in self._users:
             if _call(name_of(hook), hook) is False:
                 raise Unfit(f"health check {name_of(hook)} failed")

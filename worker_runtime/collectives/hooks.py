@@ -69,7 +69,7 @@ class TorchHooks:
         makers: Mapping[tuple[str, str], Maker] | None = None,
         note_stage: Callable[[int], None] = lambda stage: None,
     ) -> None:
-        """Prepare the patches without applying them.
+        """Prepare the patches of torch without applying them.
 
         Args:
             watchers: Callbacks by module name. Each is called with its module once that is imported.
@@ -119,7 +119,7 @@ class TorchHooks:
     def find_spec(
         self, fullname: str, path: Sequence[str] | None, target: ModuleType | None = None
     ) -> importlib.machinery.ModuleSpec | None:
-        """Find the module as usual, and arrange to patch it after it has been executed."""
+        """Find a module that needs patches as usual, and arrange to patch it after it has been executed."""
         if fullname not in self._modules():
             return None
         spec = importlib.machinery.PathFinder.find_spec(fullname, path, target)

@@ -47,7 +47,7 @@ ROUND_METHODS = (
 
 @dataclass(frozen=True, slots=True)
 class GlobalCache:
-    """One global cache that outlives a round."""
+    """A global cache of torch or another package that outlives a round, and how to reset it."""
 
     what: str
     """The cache's name in the log."""
@@ -250,7 +250,7 @@ CODE = (GlobalCache("compiled code", "torch._dynamo", _reset_compiled_code),)
 
 
 class GlobalCaches:
-    """Resets the global caches between rounds. All resilient functions share one instance: see `of_process`."""
+    """Resets the global caches of torch and other packages between rounds. One per process: see `of_process`."""
 
     _one: "ClassVar[GlobalCaches | None]" = None
 
@@ -264,14 +264,14 @@ class GlobalCaches:
 
     @classmethod
     def of_process(cls, note: Note) -> "GlobalCaches":
-        """Return this process's instance. `note` receives the level and text of a log line."""
+        """Return this process's only `GlobalCaches`. `note` receives the level and text of a log line."""
         if cls._one is None:
             cls._one = cls(note)
         cls._one._note = note
         return cls._one
 
     def watch(self, module: ModuleType) -> None:
-        """Start tracking new meshes. `module` is torch's `device_mesh`."""
+        """Start tracking new DeviceMesh objects. `module` is torch's `device_mesh`."""
         self._meshes.watch(module)
 
     def unwatch(self) -> None:
@@ -280,13 +280,13 @@ class GlobalCaches:
         self._tag.restore()
 
     def forget(self) -> None:
-        """Reset the caches after a round's process groups have been destroyed."""
+        """Reset the global caches of torch and other packages after a round's process groups have been destroyed."""
         self._reset_all(CACHES)
         self._meshes.retire()
         self._is_reset = True
 
     def enter(self, round: int, rank: int, world_size: int) -> None:
-        """Prepare for a round. Its environment variables must already be set."""
+        """Reset stale caches and expire old device meshes before a round. Its environment variables must be set."""
         assignment = RankAssignment(round, rank, world_size)
         moved = self._assignment is not None and not self._assignment.same_place(assignment)
         if not self._is_reset:
@@ -358,7 +358,7 @@ class RankAssignment:
 
 
 class _Meshes:
-    """Tracks the meshes that this process creates."""
+    """Tracks the DeviceMesh objects that this process creates."""
 
     def __init__(self) -> None:
         self._kind: Any = None
@@ -444,12 +444,12 @@ class _Meshes:
 
 
 def _itself(mesh: Any, *memo: object) -> Any:
-    """Copy an expired mesh by returning it, because a real copy would not be expired."""
+    """Copy a DeviceMesh of an earlier round by returning it, because a real copy would not be marked as expired."""
     return mesh
 
 
 def _reduced(mesh: Any, kind: Any, protocol: int) -> Any:
-    """Pickle an expired mesh as a normal one, because expiry has no meaning in the process that loads it."""
+    """Pickle a DeviceMesh of an earlier round as a normal one, because expiry has no meaning where it is loaded."""
     state = {**mesh.__getstate__(), "_thread_id": None}
     state.pop("_perdure_assignment", None)
     make: Any = vars(copyreg)["_reconstructor"]  # `__newobj__` needs the class that the mesh has now
@@ -466,7 +466,7 @@ class _Now:
 
 
 def _guard_expired(original: Callable[..., Any], now: _Now) -> Callable[..., Any]:
-    """Wrap the DeviceMesh method `original` so that it raises or warns when called on an expired mesh."""
+    """Wrap the DeviceMesh method `original` so that it raises or warns when called on a mesh of an earlier round."""
 
     @functools.wraps(original)
     def look(mesh: Any, *args: Any, **kwargs: Any) -> Any:

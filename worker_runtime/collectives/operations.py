@@ -41,7 +41,7 @@ _PAIR = re.compile(r"(send|recv) \d+(?:->|<-)(\d+)$")
 
 
 class Entry(msgspec.Struct):
-    """One operation in the Flight Recorder.
+    """One torch.distributed operation in torch's Flight Recorder.
 
     Attributes:
         process_group: The group's name and description.
@@ -64,7 +64,7 @@ class Record(msgspec.Struct):
 
 
 class Operations(NamedTuple):
-    """See `Position`."""
+    """A rank's pending torch.distributed operations and its progress in each process group; see `Position`."""
 
     begun: tuple[Operation, ...] = ()
     entered: tuple[tuple[str, int], ...] = ()
@@ -84,7 +84,7 @@ class KnownGroup(NamedTuple):
 
 
 def operations(since_ns: int, *, ask_device: bool = False) -> Operations:
-    """Return the operations of the groups that exist now.
+    """Return this rank's pending torch.distributed operations, and its progress in each existing process group.
 
     Args:
         since_ns: The wall time at which the round began. A group of an earlier round may have had the same name.
@@ -102,7 +102,7 @@ def operations(since_ns: int, *, ask_device: bool = False) -> Operations:
 
 
 def _making(c10d: Any) -> tuple[Operation, ...]:
-    """Return the group creation in which the main thread waits for other ranks, if any."""
+    """Return the process group creation in which the main thread waits for other ranks, if any."""
     for frame in _frames():
         name, given = frame.f_code.co_name, frame.f_locals
         if name == "_new_group_with_tag" and not given.get("use_local_synchronization"):  # torch does not count those
@@ -161,7 +161,7 @@ def _last_collective(group: KnownGroup, number: int) -> Operation:
 
 
 def _entries() -> list[Entry]:
-    """Return the entries of all recorders, those of each one in order."""
+    """Return the entries of all of torch's Flight Recorders, those of each one in order."""
     bindings: Any = sys.modules["torch"]._C._distributed_c10d
     # From torch 2.15 on, a backend without a recorder of its own, such as nccl2, gets one under its name.
     names = {str(each.backend.name()) for each in backends() if hasattr(each.backend, "name")} - {"nccl"}

@@ -146,7 +146,7 @@ def _restore_excepthook() -> None:
 
 
 def run_finalize(hooks: Sequence[Hook]) -> None:
-    """Run the user's hooks in the main thread. `recovery_timeout` does not limit them. Raises Unfit."""
+    """Run the user's finalize hooks in the main thread. `recovery_timeout` does not limit them. Raises Unfit."""
     for hook in hooks:
         try:
             hook()

@@ -49,7 +49,7 @@ PROBES_PER_LIMIT = 16
 
 
 class WaitProbe:
-    """Probes the main thread of this process."""
+    """Records in the heartbeat page whether this process's main thread is waiting for other ranks."""
 
     def __init__(self, page: BeatPage) -> None:
         self._page = page
@@ -62,7 +62,7 @@ class WaitProbe:
         self._thread: threading.Thread | None = None
 
     def probe(self) -> None:
-        """Probe the main thread if that is due. Never raises."""
+        """Check whether the main thread waits for other ranks, if a check is due. Never raises."""
         words, now = self._page.words, monotonic_ns()
         limit_ns = words[W_SHORTEST_LIMIT]
         last_sign = max(words[W_ENTERED], words[W_PING], words[W_LEFT], words[W_HEARTBEAT])
@@ -94,7 +94,7 @@ class WaitProbe:
         return bool(operations(round_began_ns).begun)
 
     def start(self) -> None:
-        """Probe from a thread of its own until `stop`, for a process that has no runtime thread."""
+        """Call `probe` from a new thread until `stop`, for a process that has no runtime thread."""
         self._thread = threading.Thread(target=self._run, name="perdure-probe", daemon=True)
         self._thread.start()
         atexit.register(self.stop)  # the interpreter must not exit while the thread is in torch's C++ code
@@ -115,7 +115,7 @@ class WaitProbe:
 
 
 def _shadowed_iterations(frame: FrameType | None) -> int | None:
-    """Return how many iterations a thread has shadowed in `Join.__exit__`, or None if the thread is not there."""
+    """Return how many iterations a thread has shadowed other ranks in torch's `Join.__exit__`; None if not there."""
     while frame is not None:
         if frame.f_code.co_name == "__exit__" and frame.f_globals.get("__name__") == _JOIN:
             return frame.f_locals.get("i", 0)

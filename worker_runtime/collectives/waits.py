@@ -41,7 +41,7 @@ COLLECTIVES = (
 
 
 class Waits:
-    """Measures waits. `makers` holds the wrappers that `TorchHooks` installs."""
+    """Measures waits for other ranks, data and garbage collection. `TorchHooks` installs the wrappers in `makers`."""
 
     def __init__(self, page: BeatPage) -> None:
         self._page = page
@@ -88,7 +88,7 @@ class Waits:
         return _untraced(wait, original)
 
     def _is_measured(self) -> bool:
-        """Return whether a wait of the calling thread counts. On a GPU the backward pass runs in autograd's thread."""
+        """Whether to measure the calling thread's waits. On a GPU the backward pass runs in autograd's thread."""
         if self._autograd_ends:
             return False
         return get_ident() == self._main or sys.modules["torch"]._C._current_graph_task_id() != -1
@@ -119,7 +119,7 @@ class Waits:
         return _untraced(stream_wait, original)
 
     def _around_first_use(self, original: Callable[..., Any]) -> Callable[..., Any]:
-        """Wrap `trigger_wait`, which every use of the tensor calls. Only the first call waits."""
+        """Wrap `AsyncCollectiveTensor.trigger_wait`, which every use of the tensor calls. Only the first waits."""
         wait = self._around_wait(original)
 
         def trigger_wait(tensor: Any) -> Any:
@@ -163,7 +163,7 @@ class Waits:
         return _untraced(backward, original)
 
     def _waited(self, event: Any, began: int) -> None:
-        """End a wait: on the device if `event` was recorded before it, or else on the host, from the time `began`."""
+        """Finish measuring a wait: on the GPU if `event` was recorded before it, or else on the host, from `began`."""
         if event is None:
             self._add(W_WAITED, began)
         else:

@@ -93,7 +93,7 @@ def _queue_call() -> bool:
 
 
 class AgentLink(Generic[RunT]):
-    """The connection to the agent. The `on_*` callbacks run in the runtime thread and must not block."""
+    """A rank's connection to its agent. The `on_*` callbacks run in the runtime thread and must not block."""
 
     def __init__(self, supervised: Supervision, new_run: Callable[[Enter], RunT]) -> None:
         """`new_run` creates the object that runs a round. It is called in the runtime thread."""
@@ -159,7 +159,7 @@ class AgentLink(Generic[RunT]):
     # ---- sending, from any thread ---------------------------------------------------------------------------
 
     def send(self, message: FromRank) -> None:
-        """Send `message`. If the agent is gone, the message is dropped and the runtime thread ends this process."""
+        """Send `message` to the agent. If the agent is gone, drop it; the runtime thread then ends this process."""
         packet = self._encoder.encode(message)
         deadline = monotonic() + SEND_LIMIT_S
         while True:
@@ -312,7 +312,7 @@ class AgentLink(Generic[RunT]):
 
 
 def stamp_interval(settings: Settings) -> float:
-    """Return the stamp interval in seconds: a twentieth of `soft_timeout`, between 10 and 250 ms."""
+    """Return the seconds between automatic heartbeats: a twentieth of `soft_timeout`, between 10 and 250 ms."""
     return min(max(settings.soft_timeout / 20, 0.01), 0.25)
 
 

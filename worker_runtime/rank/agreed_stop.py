@@ -33,7 +33,7 @@ FIRST_USUAL_CALLS = 2
 
 
 class AgreedStop:
-    """The state of the stop agreement in one round."""
+    """One rank's state, for one round, in the agreement on the step after which all ranks stop."""
 
     __slots__ = (
         "_answer",
@@ -84,7 +84,7 @@ class AgreedStop:
     # ---- the trainer's thread ---------------------------------------------------------------------------------
 
     def passes(self, step: int) -> bool:
-        """Count a call and pass `step`. Returns False if this rank is held, or at its limit."""
+        """Count a `should_stop` or `due` call. Pass `step`, or return False if a stop is pending or at `limit`."""
         if step != self._asked:
             if 0 < self._reached < self._usual:
                 self._usual = self._reached
@@ -97,11 +97,11 @@ class AgreedStop:
         return not self.held
 
     def uncount(self) -> None:
-        """Discount the latest call, which came from `due`, so that the next `should_stop` gives the same answer."""
+        """Discount the latest call, from `checkpointer.due`, so that the next `should_stop` gives the same answer."""
         self._calls -= 1
 
     def ends_with(self, step: int) -> bool:
-        """Return whether all ranks leave after `step`. A repeated call may park first."""
+        """Return whether all ranks stop after `step`. A repeated call may first wait for the controller's decision."""
         repeat = self._calls - 1
         if self.park is not None and self._reached > self._reached_before and self.parks(step, repeat):
             self.park(repeat, repeat >= (FIRST_USUAL_CALLS if self._usual == inf else self._usual))
@@ -111,7 +111,7 @@ class AgreedStop:
         return True
 
     def parks(self, step: int, repeat: int) -> bool:
-        """Return whether repeated call number `repeat` with `step` has to wait for the controller's decision."""
+        """Return whether repeat number `repeat` of `should_stop(step)` has to wait for the controller's decision."""
         return self.step == step + 1 and repeat > self.allowed
 
     def sleep(self) -> None:
@@ -121,7 +121,7 @@ class AgreedStop:
     # ---- the runtime thread -----------------------------------------------------------------------------------
 
     def hold(self) -> int:
-        """Stop passing steps. Returns the last passed step, which is the same on every call."""
+        """Keep the trainer from passing further steps. Return the last step that it passed, the same on every call."""
         self.held = True
         if self._answer is None:
             self._answer = max(-1, min(self.passed, STEP_MAX - 1))
@@ -129,11 +129,11 @@ class AgreedStop:
 
     @property
     def repeats(self) -> int:
-        """How many calls with the last passed step followed the first one."""
+        """How many `should_stop` or `due` calls with the last passed step followed the first one."""
         return max(self._calls - 1, 0) if self._asked == self.passed else 0
 
     def settle(self, step: int, allowed: int = 0) -> None:
-        """Apply the controller's decision. A later decision may lower the step or allow more repeated calls."""
+        """Apply the controller's choice of the last step. A later one may lower it or allow more repeated calls."""
         self.step = step if self.step is None else min(step, self.step)
         self.allowed = max(allowed, self.allowed)
         self.wake()

@@ -34,7 +34,7 @@ DDP_SETUP = frozenset({"_verify_param_shape_across_processes", "_sync_params_and
 
 
 class BlockedWatch:
-    """Watches the main thread in one round. Used by the runtime thread only."""
+    """Detects a main thread that stays blocked after a round's abort. Used by the runtime thread only."""
 
     def __init__(self, call: FunctionCall, deadlines: StepDeadlines, page: BeatPage, settings: Settings) -> None:
         self._call = call
@@ -45,7 +45,7 @@ class BlockedWatch:
         self._probe: threading.Thread | None = None
 
     def look(self, *, ran_python: bool) -> None:
-        """Update the deadlines. `ran_python` is whether the main thread has run Python since the last call."""
+        """Start or end the blocked main thread's deadline. `ran_python`: it has run Python since the last call."""
         step = self._blocked_step(ran_python)
         if step != self._step:
             self._deadlines.end(self._step)

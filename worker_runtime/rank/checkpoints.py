@@ -67,7 +67,7 @@ class Checkpoints:
         called: Callable[[int], object] = lambda step: None,
         agent: int = -1,
     ) -> None:
-        """Set up the callbacks.
+        """Store the callbacks for the checkpointer, which is created at its first use.
 
         Args:
             report_save: Receives the outcome of each save, unless the writer process has sent it to the agent directly.

@@ -10,7 +10,7 @@ from .failure import chain
 
 
 def renew_workers(error: BaseException) -> None:
-    """Discard the workers of each loader whose start of an epoch was cut short by `error`."""
+    """Discard the persistent workers of each DataLoader whose start of an epoch was cut short by `error`."""
     for each in chain(error):
         for frame, _ in traceback.walk_tb(each.__traceback__):
             if frame.f_code.co_name != "_reset":

@@ -78,7 +78,7 @@ def at_exit(begins: Callable[[], None]) -> None:
 
 
 class ExitWatch:
-    """Watches one process. Only the main thread calls `rest` and `resume`."""
+    """Watches a rank's process outside its resilient functions. Only the main thread calls `rest` and `resume`."""
 
     def __init__(self, socket_fd: int, page: BeatPage) -> None:
         self._fd = socket_fd
@@ -90,14 +90,14 @@ class ExitWatch:
         at_exit(self.begins)
 
     def rest(self) -> None:
-        """Stop watching, because a resilient function is starting."""
+        """Stop watching for the process's exit, because a resilient function is starting."""
         thread, self._thread = self._thread, None
         self._changed.set()
         if thread is not None and os.getpid() == self._pid:
             thread.join()
 
     def resume(self) -> None:
-        """Start watching again after a resilient function has exited."""
+        """Watch for the process's exit again, after a resilient function has ended."""
         at_exit(self.begins)
         record_exit_codes()
         _RequestedExit.code = None

@@ -14,7 +14,7 @@ LIMIT = RANK_MESSAGE_LIMIT // 2
 
 
 def take_recorded_imports() -> Imported | None:
-    """Stop recording imports, and return the record.
+    """Stop recording the script's imports, and return those recorded so far.
 
     Returns None in a forked process, in a second resilient function, and in a process that was started as an unmodified
     script, which has already sent each import.
@@ -40,7 +40,7 @@ def imported_of(
     paths: tuple[str, ...],
     cut: str,
 ) -> Imported:
-    """Return the library imports, each with the environment changes since the previous one."""
+    """Return the library imports among `steps`, each with the changes to `os.environ` since the previous one."""
     last = {name: index for index, (name, _) in enumerate(steps)}
     kept: list[Step] = []
     before: dict[bytes, bytes | None] = {}

@@ -130,7 +130,7 @@ class AllLeave(RoundInterrupted):
 
 
 class Abortable(Protocol):
-    """The interface of `RoundAbort`. No method raises an exception."""
+    """The interface of `RoundAbort`, which aborts a round's communicators. No method raises an exception."""
 
     @property
     def quick(self) -> bool: ...
@@ -215,7 +215,7 @@ class FunctionCall:
             self._outer = None
 
     def request(self, cause: str) -> bool:
-        """Request an interrupt. Returns False if the function has already exited."""
+        """Request an interrupt of the training function. Returns False if the function has already exited."""
         with self._lock:
             if self.closed:
                 return False
@@ -234,13 +234,13 @@ class FunctionCall:
             self.in_collective = frame_in_collective(frame)
 
     def close(self) -> str | None:
-        """Refuse further requests, because the function has exited. Returns the cause of an earlier request, if any."""
+        """Refuse further interrupts once the training function has exited. Return an earlier one's cause, if any."""
         with self._lock:
             self.closed = True
             return self.wanted
 
     def enter_atomic(self) -> None:
-        """Open an atomic section. On a GPU, first wait for queued work and refuse if its results may be incomplete."""
+        """Enter a `Round.atomic` block. On a GPU, first wait for queued work, and refuse if it may be incomplete."""
         if not self.depth and await_queued_work():
             if self.aborts_backends:  # even in an `except` or `finally` block, which might save those results
                 raise RoundInterrupted(self.wanted)
@@ -299,7 +299,7 @@ class FunctionCall:
         return hold(_past_ours(frame), FunctionCall.run.__code__, codes_of_handlers()) is None
 
     def _look_for_a_place(self, frame: FrameType | None) -> bool | None:
-        """Return None if the interrupt may be raised in `frame`, or else whether the handler should re-arm itself."""
+        """Return None if the interrupt may be raised in `frame`, or else whether to re-arm the signal handler."""
         # True for a new signal from the runtime thread, False if the handler has re-armed itself.
         kicked = self._looked_kicks != self.kicks
         self._looked_kicks = self.kicks
@@ -325,7 +325,7 @@ class FunctionCall:
         return None
 
     def _follows(self, kicked: bool) -> bool:
-        """Return whether the handler may re-arm itself once more. Each new signal renews the budget."""
+        """Return whether the signal handler may re-arm itself once more. Each new signal renews the budget."""
         self._steps_left = STEPS_FOLLOWED if kicked else self._steps_left - 1
         return self._steps_left > 0
 
@@ -499,13 +499,13 @@ class Interrupter:
             signal.signal(number, signal.SIG_DFL)
 
     def ensure(self) -> None:
-        """Reinstall the handler if the trainer has replaced it, and unblock the signal. Called before each round."""
+        """Before a round, reinstall the interrupt handler if the trainer replaced it, and unblock its signal."""
         if signal.getsignal(self._signal) != self._on_signal:
             self._take()
         signal.pthread_sigmask(signal.SIG_UNBLOCK, {self._signal})
 
     def _take(self) -> None:
-        """Install the handler on the highest real-time signal that has none."""
+        """Install the interrupt handler on the highest real-time signal that has no handler."""
         for number in range(signal.SIGRTMAX, signal.SIGRTMIN - 1, -1):
             if signal.getsignal(number) is signal.SIG_DFL:
                 signal.signal(number, self._on_signal)
@@ -515,7 +515,7 @@ class Interrupter:
         raise RuntimeError("every real-time signal has a handler already; leave one of SIGRTMIN..SIGRTMAX to perdure")
 
     def after_fork(self) -> None:
-        """Remove the handler and cancel a requested interrupt, in a forked child."""
+        """Remove the interrupt's signal handler and cancel a requested interrupt, in a forked child."""
         if self._signal and signal.getsignal(self._signal) == self._on_signal:
             signal.signal(self._signal, signal.SIG_DFL)
         self._signal = 0

@@ -34,7 +34,7 @@ class Results:
         note: Callable[[str, str], None],
         send_injection: Callable[[StepFaultReport], None] = lambda report: None,
     ) -> None:
-        """Set up the callbacks.
+        """Store the callbacks through which result validation reports.
 
         Args:
             report_step: Receives the report on a checked step, for the controller.
@@ -74,7 +74,7 @@ class Results:
         self.faults.begin(enter.chaos)
 
     def look(self, step: int) -> None:
-        """Report step faults as missed if the trainer advances without checked steps. Runs in the runtime thread."""
+        """Report faults to inject as missed if the trainer's steps are unchecked. Runs in the runtime thread."""
         if self._steps is None and step >= 0:
             if 0 <= self._pinged < step:
                 off = self._mode == "disabled"

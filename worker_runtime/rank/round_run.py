@@ -155,7 +155,7 @@ class RankRuntime:
 
 
 class RoundRun:
-    """One round. The runtime thread creates it on `Enter`, so that an immediately following `Interrupt` finds it."""
+    """Runs one round on this rank. The runtime thread creates it on `Enter`, so that any `Interrupt` finds it."""
 
     def __init__(self, enter: Enter, around: RankRuntime) -> None:
         self.enter = enter
@@ -311,12 +311,12 @@ class RoundRun:
     # ---- after the function ---------------------------------------------------------------------------------
 
     def report_of_return(self) -> Returned:
-        """Return the message for the agent after the function has returned or raised a deferred exit."""
+        """Return the message that tells the agent that the training function has returned or asked to exit."""
         code = None if self.exit is None else exit_status(self.exit)
         return Returned(self.enter.round, left=self.call.stop.left, exit_code=code)
 
     def exit_if_asked(self) -> None:
-        """Carry out a deferred exit and report it as a fault, because the round ended without completing.
+        """Raise the training function's deferred exit, if any, and report it as a fault: the round did not complete.
 
         An exit in response to `should_stop` is dropped, because the rank is needed in the next round.
         """
@@ -325,7 +325,7 @@ class RoundRun:
             raise self.exit
 
     def clean_up(self) -> Ready:
-        """Clean up after the round, and run the health checks. The caller adds `port` to the result."""
+        """Clean up after a round, run the health checks, and return the `Ready` message. The caller adds its `port`."""
         began = monotonic()
         call, around = self.call, self._around
         timings: dict[str, float] = {}

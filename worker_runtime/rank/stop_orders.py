@@ -18,7 +18,7 @@ ORDINARY_SECTIONS = frozenset({"setup", "step", "checkpointing"})
 
 
 class StopOrders:
-    """`obey` and `signal_trainer` run in the runtime thread, and `park` in the thread that calls `should_stop`."""
+    """Carries out an orderly stop. `park` runs in the caller of `should_stop`, the rest in the runtime thread."""
 
     def __init__(
         self,

@@ -28,7 +28,7 @@ _PID_BYTES = 4
 
 
 class StopSignal:
-    """Only the main thread calls `take` and `restore_handler`. Any thread may call the other methods."""
+    """Handles the scheduler's `exit_signal`. Only the main thread calls `take` and `restore_handler`."""
 
     def __init__(self, words: "memoryview[int]", report: Callable[[int], object]) -> None:
         """`words` is the heartbeat page. `report` is called with the signal number when the signal arrives."""
@@ -99,7 +99,7 @@ class LoaderWorkers:
         self._undo: list[Callable[[], None]] = []
 
     def watch(self, module: ModuleType) -> None:
-        """Patch the workers' signal setup in `module` (LOADER_SIGNALS), and record which children are terminated."""
+        """Patch the DataLoader workers' signal setup in `module`, and record which children are terminated."""
         original: Callable[[], None] | None = getattr(module, _TAKE_SIGNALS, None)
         if original is None or self._undo:
             return
@@ -124,7 +124,7 @@ class LoaderWorkers:
         ]
 
     def unwatch(self) -> None:
-        """Undo the patches, and let SIGTERM kill the remaining workers again, as Python's exit requires."""
+        """Undo `watch`, and let SIGTERM kill the remaining DataLoader workers again, as Python's exit requires."""
         for undo in self._undo:
             undo()
         self._undo.clear()
@@ -136,7 +136,7 @@ class LoaderWorkers:
         self._count += 1
 
     def _on_worker_sigterm(self, parent: int) -> None:
-        """Handle SIGTERM in a worker: exit only if the rank has sent it or has died."""
+        """Handle SIGTERM in a DataLoader worker: exit only if its rank has sent the signal or has died."""
         pids = memoryview(self._ended[:]).cast("i")
         if os.getppid() != parent or parent in pids or os.getpid() in pids:
             os._exit(0)  # as torch's own handler does

@@ -37,7 +37,7 @@ class NotSupervised(PerdureError, RuntimeError):
 
 
 class Supervision:
-    """The resources inherited from the agent, kept for the life of the process. Raises NotSupervised."""
+    """The heartbeat page and socket inherited from the agent, kept until the process exits. Raises NotSupervised."""
 
     def __init__(self, environ: Mapping[str, str]) -> None:
         try:
@@ -64,7 +64,7 @@ class Supervision:
         os.set_inheritable(page_fd, False)
 
     def release_after_fork(self) -> None:
-        """Release the heartbeat page and the socket in a forked child."""
+        """Release the heartbeat page and the socket to the agent, in a forked child."""
         self.page.detach_after_fork()
         if self.on_fork is not None:
             self.on_fork()

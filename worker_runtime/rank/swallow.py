@@ -28,7 +28,7 @@ class Spot(NamedTuple):
 
 
 def spots(frame: FrameType | None) -> list[Spot]:
-    """Return the locations of all frames, innermost first."""
+    """Return the locations of a frame and all its callers, innermost first."""
     found: list[Spot] = []
     while frame is not None:
         found.append(Spot(id(frame), frame.f_code, frame.f_lasti, name_of_frame(frame)))

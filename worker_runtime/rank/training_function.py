@@ -22,7 +22,7 @@ _LAZY = (
 
 
 class TrainingFunction:
-    """One decorated function."""
+    """A function that is decorated with `resilient`, and how it receives its `Round` argument."""
 
     def __init__(self, function: Callable[..., Any]) -> None:
         self.name = _name_of(function)

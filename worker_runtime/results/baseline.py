@@ -21,7 +21,7 @@ DEVIATION_TO_SPREAD = 1.4826
 
 
 class Baseline:
-    """The recent values of one check."""
+    """The recent values of one checked result, such as the loss, against which spikes are detected."""
 
     def __init__(self) -> None:
         self._values: deque[float] = deque(maxlen=KEPT)
@@ -38,7 +38,7 @@ class Baseline:
         return self._limit
 
     def limit_at(self, scale: float) -> float:
-        """Return the limit for a step with this loss scale.
+        """Return the absolute value above which a result is a spike, in a step with the loss scale `scale`.
 
         A checked value may or may not be proportional to the scale, so a spike must exceed the limit of both readings.
         """

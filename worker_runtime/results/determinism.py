@@ -12,7 +12,7 @@ def relative_difference(first: float, second: float) -> float:
 
 
 class Determinism:
-    """The number and size of differences for each check, over one round or one probe."""
+    """How often and how much each checked value differed between runs of a step, in one round or determinism probe."""
 
     def __init__(self) -> None:
         self.steps = 0
@@ -32,7 +32,7 @@ class Determinism:
 
     @property
     def differing(self) -> dict[str, float]:
-        """The largest relative difference of each check that has differed."""
+        """The largest relative difference between runs of a step, for each checked value that has differed."""
         return {check: greatest for check, greatest in self._greatest.items() if greatest}
 
     def __str__(self) -> str:

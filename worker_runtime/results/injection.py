@@ -66,7 +66,7 @@ class Injection:
             undo()
 
     def finish(self, checks: Iterable[str]) -> None:
-        """Inject the remaining gradient faults after the run, and report all other remaining faults as missed.
+        """Inject the remaining gradient faults after a run of a step, and report all other remaining faults as missed.
 
         `checks` are the names of the checks that the run made.
         """
@@ -102,7 +102,7 @@ class Injection:
         self._undo.append(partial(_restore_element, parameter, at, original))
 
     def _hook(self, parameter: Any, fault: PlannedFault) -> RemovableHandle:
-        """Corrupt the gradient during the backward pass, so that the trainer's checks see the corruption."""
+        """Corrupt a parameter's gradient during the backward pass, so that the trainer's checks see the corruption."""
         if parameter in self._sharded:  # the only hook that FSDP calls on a shard
             return parameter.register_post_accumulate_grad_hook(partial(self._change_summed, fault))
         return parameter.register_hook(partial(self._gradient, fault))

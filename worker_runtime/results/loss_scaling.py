@@ -68,7 +68,7 @@ class LossScaling:
         return max((scaler.get_scale() for scaler in self._scalers), default=1.0)
 
     def overflowed(self, suspected: bool, modules: Iterable[nn.Module], device: torch.device) -> bool:
-        """Return whether the run that has just ended overflowed. This is a collective call.
+        """Return whether scaled gradients overflowed in the latest run of the step. This is a collective call.
 
         Args:
             suspected: Whether this rank has a checked value that an overflow could explain.
@@ -101,7 +101,7 @@ def _copied(states: dict[int, dict[str, Any]]) -> dict[int, dict[str, Any]]:
 
 
 def _instrument(kind: type[GradScaler]) -> None:
-    """Wrap the methods of `kind` and its subclasses, once. The wrappers stay, so that compiled code stays valid."""
+    """Make GradScaler class `kind` and its subclasses record calls, for good, so that compiled code stays valid."""
     for name in ("scale", "unscale_"):
         method = vars(kind).get(name)
         if callable(method) and not hasattr(method, "records_scaler"):

@@ -33,7 +33,7 @@ LOCAL_GRADIENT = "gradient of "
 
 @dataclass(frozen=True, slots=True)
 class Run:
-    """The results of one run of a step. `outcome` is empty unless `replay_every` selected the step."""
+    """The checked values of one run of a step. `outcome` holds its hashes if `replay_every` selected the step."""
 
     results: Mapping[str, Result]
     outcome: Outcome
@@ -66,7 +66,7 @@ class Recorder:
         self._hooks.clear()
 
     def outcome(self, results: Mapping[str, Result]) -> Outcome:
-        """Return the outcome of the run that has just ended, including the `results` of its checks."""
+        """Return hashes of the gradients, buffers and RNG state after a run of a step, and its checked `results`."""
         summed = {
             f"summed gradient of {name}": signature(gradient)
             for name, parameter in self._named(nn.Module.named_parameters)
@@ -95,7 +95,7 @@ class Recorder:
 
 
 def first_difference(one: Outcome, other: Outcome) -> str:
-    """Return the name of the first entry that differs, or an empty string."""
+    """Return the name of the first entry that differs between the outcomes of two runs, or an empty string."""
     return next((name for name in {**one, **other} if one.get(name) != other.get(name)), "")
 
 

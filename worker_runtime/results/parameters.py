@@ -45,7 +45,7 @@ class ParameterHashes:
         self._known: tuple[_StepHashes, ...] = ()
 
     def is_due(self, step: int) -> bool:
-        """Return whether to compare the parameters with which `step` began.
+        """Return whether to compare across ranks the parameters with which `step` began.
 
         The first two steps of a round are always compared, because they show which ranks train the same model. If
         several models run with the same step number, only the first is compared.

@@ -20,7 +20,7 @@ CONSEQUENCES = {
 
 
 class PeriodicReruns:
-    """Schedules and compares the periodic reruns of one round."""
+    """Selects the steps of one round that `replay_every` runs twice, and compares their runs."""
 
     def __init__(self, every: int | None, doubted: tuple[int, ...], note: Callable[[str, str], None]) -> None:
         """See `RerunSchedule` for `every` and `doubted`. `note` receives the level and text of a log line."""

@@ -50,7 +50,7 @@ class MismatchCause(Enum):
 
 
 class RerunSchedule:
-    """The rerun schedule and the recent differences of one round."""
+    """Selects the steps of one round that `replay_every` reruns, and remembers recent differences between runs."""
 
     def __init__(self, every: int | None, doubted: tuple[int, ...]) -> None:
         """Rerun one step in `every` (None: no reruns), and the `doubted` steps, in which a device was suspected."""

@@ -29,7 +29,7 @@ def local_part(tensor: Tensor) -> Tensor:
 
 
 def signature(tensor: Tensor) -> Tensor:
-    """Return the signature as one int64 on the tensor's device, without synchronizing. Uses a DTensor's local shard."""
+    """Hash the bits of a tensor, or a DTensor's local shard, to one int64 on its device, without synchronizing."""
     tensor = local_part(tensor)
     if tensor.layout is not torch.strided:
         tensor = tensor.to_dense()

@@ -8,21 +8,21 @@ from ...protocol.control.chaos import PlannedFault, Recurrence, StepFaultReport
 
 
 class StepFaults:
-    """The pending step faults of the current round. The runtime thread may add one while the main thread reads them."""
+    """The faults to inject into this round's steps. The runtime thread may add one while the main thread reads."""
 
     def __init__(self, report: Callable[[StepFaultReport], None] = lambda outcome: None) -> None:
         self._report = report
         self._faults: list[PlannedFault] = []
 
     def begin(self, faults: tuple[PlannedFault, ...]) -> None:
-        """Start a round with these faults."""
+        """Start a round with the faults that are to be injected into its steps."""
         self._faults = list(faults)
 
     def add(self, fault: PlannedFault) -> None:
         self._faults.append(fault)
 
     def of(self, step: int) -> list[PlannedFault]:
-        """Return the faults for `step`, which is starting, and report those for earlier steps as missed."""
+        """Return the faults to inject into `step`, which is starting, and report those for earlier steps as missed."""
         for fault in list(self._faults):
             if fault.step < step:
                 self.miss(fault, f"step {fault.step} has passed and the rank is at step {step}: choose a later step")

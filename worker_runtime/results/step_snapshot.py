@@ -36,7 +36,7 @@ class CannotReplay(PerdureError, TypeError):
 
 
 def check_modules(call: str, modules: Sequence[object]) -> None:
-    """Raise CannotReplay unless `call` received the model. Without the model, a rerun would add its gradients twice."""
+    """Raise CannotReplay unless `modules` are one or more `nn.Module`s, whose gradients a rerun must clear."""
     given = [type(each).__name__ for each in modules if not isinstance(each, nn.Module)]
     if given or not modules:
         raise CannotReplay(f"{call} takes the model as a torch.nn.Module, not {given[0] if given else 'nothing'}")
@@ -46,7 +46,7 @@ class Batches(Generic[T]):
     """An iterator over the batches of one step, which yields the same batches again after `rewind`."""
 
     def __init__(self, data: Iterator[T], gpus: Sequence[torch.device] | None = None) -> None:
-        """See `RandomNumbers` for `gpus`."""
+        """Record the batches of `data`. `gpus` are the GPUs whose RNG state is kept with each; see `RandomNumbers`."""
         if not hasattr(data, "__next__"):
             what = type(data).__name__
             raise CannotReplay(f"round.replayable takes an iterator, not a {what}: call iter() before the loop")

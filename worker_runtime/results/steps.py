@@ -58,7 +58,7 @@ class Inputs(Protocol):
 
 
 class Restorable(Protocol):
-    """A snapshot of the other state that a step depends on; see `Conditions`."""
+    """A snapshot of the state besides its data that a step depends on, such as RNG state; see `Conditions`."""
 
     def restore(self) -> None: ...
 
@@ -73,7 +73,7 @@ class ResultRejected(PerdureError, RuntimeError):
 
 
 class CheckedSteps:
-    """Runs and checks the steps of one round."""
+    """Runs the training steps of one round, checks their results, and reruns a step if one is rejected."""
 
     def __init__(
         self,
@@ -174,7 +174,7 @@ class CheckedSteps:
     def _report_rejections(
         self, step: int, results: Mapping[str, Result], rejected: tuple[Rejection, ...], device: torch.device
     ) -> None:
-        """Report the rejections. Raise ResultRejected or PeerResultRejected if one on any rank ends the round."""
+        """Report a step's rejected results. Raise ResultRejected or PeerResultRejected if one ends the round."""
         if rejected:
             self._report(self._checked(step, results, device, rejected))
         final = [each for each in rejected if each.ends_round]
@@ -242,7 +242,7 @@ def _any_rank_rejects(step: int, run: Run, device: torch.device) -> bool:
 
 
 def _without_overflow(run: Run, scaling: LossScaling, modules: Iterable[nn.Module], device: torch.device) -> Run | None:
-    """Return `run` with its overflowed values accepted, or None if it has not overflowed. This is a collective call."""
+    """Accept the values of `run` that overflowed through loss scaling; None without an overflow. A collective call."""
     suspects = {check: replace(result, why="") for check, result in run.results.items() if result.may_be_overflow}
     if not scaling.overflowed(bool(suspects), modules, device):
         return None

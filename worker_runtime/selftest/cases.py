@@ -19,7 +19,7 @@ MARK = "_PERDURE_SELFTEST"
 
 @dataclass(frozen=True, slots=True)
 class SelftestCase:
-    """One row of the result table.
+    """One test case of `perdure selftest`, which is one row of its result table.
 
     Attributes:
         name: The name for `--cases`.
@@ -44,7 +44,7 @@ class SelftestCase:
     optional: str = ""
 
     def victim(self, world_size: int) -> int:
-        """Return the rank that the fault hits."""
+        """Return the rank into which this self-test case injects its fault."""
         return 0 if self.hits_rank_0 else world_size - 1
 
 
@@ -91,6 +91,6 @@ class SelftestJob(msgspec.Struct, frozen=True):
 
 
 def schedule(names: Sequence[str]) -> list[tuple[SelftestCase, bool]]:
-    """Return, for each round, its case and whether the round is the last one of that case."""
+    """Return, for each round of a self-test job, its test case and whether the round is that case's last one."""
     cases = [BY_NAME[name] for name in names]
     return [(case, number == case.rounds - 1) for case in cases for number in range(case.rounds)]

@@ -12,7 +12,7 @@ T = TypeVar("T")
 
 
 class RankObservation(msgspec.Struct):
-    """What one rank has found since its last report."""
+    """The problems and measurements that one rank of a self-test has collected since its last report."""
 
     process: str
     """Identifies the process across rounds."""
@@ -23,7 +23,7 @@ class RankObservation(msgspec.Struct):
 
 
 class RoundRecord(msgspec.Struct, frozen=True):
-    """The observations of all ranks, in rank order. Rank 0 appends it to `RECORDS_NAME` in the run directory."""
+    """One self-test report of all ranks, in rank order. Rank 0 appends it to `RECORDS_NAME` in the run directory."""
 
     round: int
     stage: Literal["ready", "armed"]

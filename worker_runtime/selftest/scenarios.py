@@ -96,7 +96,7 @@ def _environment(trial: Trial) -> Blocking:
 
 
 def _devices(trial: Trial) -> Blocking:
-    """The health checks run after the fault. If one fails, its process is replaced, which fails the case."""
+    """Check that this process uses no other GPU. A failed health check after the fault also fails the test case."""
     _save_and_commit(trial, _weights(trial, trial.next_step(), SMALL_STATE))  # background threads use CUDA too
     has_context = cast(Any, torch._C)._cuda_hasPrimaryContext  # pyright: ignore[reportPrivateUsage]
     others = [index for index in range(torch.cuda.device_count()) if index != trial.device.index and has_context(index)]
@@ -164,7 +164,7 @@ def _straggler(kind: str, trial: Trial) -> Blocking:
 
 
 def _leaks(trial: Trial) -> Blocking:
-    """Use subgroups and point-to-point operations. `workload.py` measures the resources in every round."""
+    """Use subgroups and point-to-point operations, to expose leaks. `workload.py` measures resources in every round."""
     rank, size = trial.round.rank, trial.round.world_size
     halves = [list(range(parity, size, 2)) for parity in (0, 1)]
     groups = [dist.new_group(ranks) for ranks in halves]

@@ -34,7 +34,7 @@ class SelftestFault(RuntimeError):
 
 
 class Trial:
-    """The state of one rank in one round."""
+    """The state of one rank in one round of `perdure selftest`."""
 
     def __init__(self, round: Round, job: SelftestJob) -> None:
         self.round = round
@@ -74,7 +74,7 @@ class Trial:
         return self.step
 
     def expect(self, holds: bool, problem: str) -> None:
-        """Fail the case with `problem` unless `holds`."""
+        """Fail the current self-test case with the message `problem` unless `holds` is true."""
         if not holds:
             self.found.problems.append(problem)
 

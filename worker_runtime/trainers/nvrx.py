@@ -224,7 +224,7 @@ class RankMonitorClient:
             self.end_section(section)
 
     def _number(self, section: str) -> int:
-        """Return the section's index in the heartbeat page."""
+        """Return the index of a section name in the heartbeat page."""
         if section not in self._names:
             known, fix = ", ".join(self._names), f"add it to rank_section_timeouts, as in {section}=90"
             raise RankMonitorClientError(f"section {section!r} has no timeout (known sections: {known}): {fix}")
@@ -322,7 +322,7 @@ class RankMonitorClient:
         return ready and learns
 
     def state_dict(self) -> dict[str, Any]:
-        """Return the timeouts in effect, which are the same on all ranks.
+        """Return the heartbeat and section timeouts in effect, which are the same on all ranks.
 
         Heartbeat and section timeouts are each included only after their `calculate_and_set_*` method returned True.
         """

@@ -239,7 +239,7 @@ class RerunStateMachine:
 
     @property
     def _results(self) -> Results:
-        """The validation state of the current round, or this object's own outside a resilient function."""
+        """The current round's result validation state, or the state machine's own outside a resilient function."""
         return Results.present or self._outside
 
     @property
@@ -403,7 +403,7 @@ class RerunStateMachine:
 
 
 def _listed(data_iterator: DataIterators) -> list[RerunDataIterator]:
-    """Return the iterators as a list without None. Raise TypeError for one that cannot be rewound."""
+    """Return the data iterators as a list without None. Raise TypeError for one that cannot be rewound."""
     if data_iterator is None:
         return []
     given = list(data_iterator) if isinstance(data_iterator, list | tuple) else [data_iterator]
@@ -444,7 +444,7 @@ _machine: RerunStateMachine | None = None
 
 
 def initialize_rerun_state_machine(**arguments: Any) -> None:
-    """Create this process's state machine, replacing any earlier one. Call this at the start of every round.
+    """Create this process's `RerunStateMachine`, replacing any earlier one. Call this at the start of every round.
 
     Args:
         **arguments: The arguments of `RerunStateMachine`.
@@ -454,7 +454,7 @@ def initialize_rerun_state_machine(**arguments: Any) -> None:
 
 
 def get_rerun_state_machine() -> RerunStateMachine:
-    """Return this process's state machine. If there is none, create one in the mode `DISABLED`."""
+    """Return this process's `RerunStateMachine`. If there is none, create one in the mode `DISABLED`."""
     if _machine is None:
         initialize_rerun_state_machine()
     assert _machine is not None
@@ -462,6 +462,6 @@ def get_rerun_state_machine() -> RerunStateMachine:
 
 
 def destroy_rerun_state_machine() -> None:
-    """Discard this process's state machine."""
+    """Discard this process's `RerunStateMachine`."""
     global _machine
     _machine = None
