@@ -33,7 +33,7 @@ class JobRequest(msgspec.Struct, frozen=True):
 
 
 def batch_script(request: JobRequest, example: str) -> str:
-    """Return the batch script for `request`. `example` is the text of EXAMPLE."""
+    """Return the Slurm batch script for `request`. `example` is the text of `examples/slurm/job.sbatch`."""
     options = {
         "--nodes": f"{request.nodes}",
         "--cpus-per-task": f"{request.nproc * CPUS_OF_A_RANK}",

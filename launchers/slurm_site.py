@@ -33,7 +33,7 @@ class Site(msgspec.Struct, frozen=True):
 
 
 def read_site(script: str) -> Site:
-    """Read the configuration of the cluster and of the script's partition. Raises NoSlurm, JobRefused."""
+    """Read the Slurm configuration of the cluster and of the batch script's partition. Raises NoSlurm, JobRefused."""
     config = _fields(_run("scontrol", "show", "config").splitlines())
     found = re.search(r"in partition (\S+)", _run("sbatch", "--test-only", script=script))
     record = _run("scontrol", "show", "--oneliner", "partition", found[1]) if found else ""

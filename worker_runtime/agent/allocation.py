@@ -38,7 +38,7 @@ class Allocation:
         self._preempted = False
 
     async def is_over(self) -> str | None:
-        """Return why this attempt is over on this node; empty if it is running, None if Slurm does not respond."""
+        """Return why Slurm no longer runs the job's attempt on this node; empty if it does, None if Slurm fails."""
         where = (f"--jobs={self._job}", f"--nodelist={self._node}", "--states=RUNNING")
         stdout, stderr = await _run("squeue", "--noheader", *where, "--Format=RestartCnt,PreemptTime")
         restarts, _, preempted = stdout.partition(" ")

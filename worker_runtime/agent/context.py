@@ -14,7 +14,7 @@ from .processes.output import AgentOutput
 
 
 class AgentContext:
-    """Gives the agent's tasks access to the machine, the controller link and the log."""
+    """Gives the agent's tasks access to its state machine, its connection to the controller and the job's log."""
 
     nursery: trio.Nursery
     """Owns the agent's tasks. Set by `Agent.run`."""
@@ -22,7 +22,7 @@ class AgentContext:
     def __init__(
         self, options: AgentOptions, machine: AgentMachine, link: ControllerLink, do: Callable[[list[Action]], None]
     ) -> None:
-        """do: executes the actions that the machine returns"""
+        """do: executes the actions that the agent's state machine returns"""
         self.options, self.machine, self.link, self.do = options, machine, link, do
         self.output = AgentOutput(options.run_dir, options.agent, self._log_from_thread)
         self.trio_token: trio.lowlevel.TrioToken | None = None

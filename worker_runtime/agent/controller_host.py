@@ -27,7 +27,7 @@ class ControllerHost:
         """The agent's exit code, once the machine has decided to exit."""
 
     async def run(self) -> None:
-        """Keep the job's own controller running."""
+        """Keep the controller running, in a job whose first controller is started by this agent."""
         await self._keep(self._context.options.controller, self._controller_exited)
 
     async def fail_over(self) -> None:

@@ -77,7 +77,7 @@ async def keep_controller(
 
 
 def _start(command: Sequence[str]) -> int:
-    """Start with SIGINT blocked: during startup, Python would print a traceback for it or lose it."""
+    """Start the controller with SIGINT blocked, because a starting Python would print a traceback for it or lose it."""
     return start(command, env={**os.environ, VARIABLE: state_path()}, own_session=True, blocking={signal.SIGINT})
 
 

@@ -77,7 +77,7 @@ HELLO_SAVES_BYTES = 1 << 19
 
 @dataclass(frozen=True, slots=True)
 class Handlers:
-    """The link's callbacks. They run in the agent's trio thread and must not block."""
+    """The callbacks of an agent's controller connection. They run in the agent's trio thread and must not block."""
 
     hello: Callable[[str, tuple[SlotState, ...], tuple[SaveReport, ...]], Hello]
     """Builds the Hello from this host's address and the unacknowledged slot states and checkpoint reports."""
@@ -151,12 +151,12 @@ class ControllerLink:
 
     @property
     def awaits_welcome(self) -> bool:
-        """Whether a Hello has been sent and not yet answered."""
+        """Whether the agent has sent its `Hello` handshake and the controller has not answered yet."""
         return self._hello_at is not None
 
     @property
     def idle(self) -> bool:
-        """Whether all messages have been delivered."""
+        """Whether all of the agent's messages have been delivered to the controller."""
         return len(self._queue) == 0 and not self._pending and not self._saves and not self._other
 
     def deliver(self, message: Delivered) -> None:
@@ -185,7 +185,7 @@ class ControllerLink:
             self._send(0, encode_body(message))
 
     def beat(self, message: Heartbeat) -> None:
-        """Send the periodic heartbeat."""
+        """Send the agent's periodic heartbeat to the controller."""
         self.acknowledge(by_relay=True)  # separately, because a relay delays heartbeats
         if self.up:
             self._send(0, encode_body(message), by_relay=self._beat_route.may_be_relayed(message, time.monotonic()))
@@ -198,12 +198,12 @@ class ControllerLink:
         return min(wanted, default=None) if self.up else None
 
     def acknowledge(self, *, by_relay: bool = False) -> None:
-        """Send the pending acknowledgement, if there is one."""
+        """Acknowledge the messages received from the controller, if an acknowledgement is pending."""
         if self._acknowledge_at is not None and self.up:
             self._send(0, encode_body(Acknowledge()), by_relay=by_relay)
 
     def send_due(self, *, by_relay: bool = False) -> None:
-        """Send all messages that are due. by_relay: use the relay, unless there are retransmissions"""
+        """Send the controller all due messages. by_relay: use the relay, unless there are retransmissions"""
         now = time.monotonic()
         if self._acknowledge_at is not None and now >= self._acknowledge_at:
             self.acknowledge(by_relay=True)
@@ -217,7 +217,7 @@ class ControllerLink:
     # ---- finding a controller ---------------------------------------------------------------------------------
 
     async def run(self) -> None:
-        """Connect and reconnect until cancelled."""
+        """Connect and reconnect to the controller until cancelled."""
         while True:
             self._endpoint, self.keys = endpoint, keys = await self._find()
             try:
@@ -419,7 +419,7 @@ class ControllerLink:
             self._send(seq, body, by_relay=True)
 
     def _send(self, seq: int, body: bytes, *, by_relay: bool = False) -> bool:
-        """Send one frame. by_relay: use the relay if one is connected"""
+        """Send one frame to the controller. by_relay: use the relay if one is connected"""
         if self._wire is None or not self._session:
             return False
         self._acknowledge_at = None

@@ -109,7 +109,7 @@ class DepotLink:
         return self._begin is not None
 
     def order(self, orders: DepotOrders) -> None:
-        """Replace the daemon's orders."""
+        """Replace the checkpoint daemon's orders, such as which checkpoints to commit and replicate."""
         self._orders = orders
         self._publishing = set(orders.publish)
         self._wakeup.set()
@@ -120,7 +120,7 @@ class DepotLink:
         self._wakeup.set()
 
     def change(self, begin: Begin) -> None:
-        """Restart the daemon if a new controller has changed its settings or this host's address."""
+        """Restart the checkpoint daemon if a new controller has changed its settings or this host's address."""
         if begin == self._begin or self._finishing:
             return
         self._begin, self._changed = begin, True
@@ -128,7 +128,7 @@ class DepotLink:
             os.kill(self.pid, signal.SIGKILL)  # the next daemon gets the same orders
 
     async def serve(self, begin: Begin) -> None:
-        """Keep a daemon running until `finish` or cancellation."""
+        """Keep a checkpoint daemon running until `finish` or cancellation."""
         self._begin = begin
         try:
             await self._keep_serving()
@@ -136,7 +136,7 @@ class DepotLink:
             self._over.set()
 
     async def finish(self) -> None:
-        """At the end of the job, give the daemon up to FINISH_S for its last orders, and wait for it to exit."""
+        """At the end of the job, give the checkpoint daemon up to FINISH_S for its last orders, and await its exit."""
         if self._begin is None:
             return
         self._finishing = True
@@ -170,7 +170,7 @@ class DepotLink:
             await trio.sleep(RESTART_PAUSE_S)
 
     async def _back_off(self, why: str) -> None:
-        """Report every order as failed for BACKOFF_S seconds, so that the controller does not wait for a reply."""
+        """Report commit and replication orders as failed for BACKOFF_S, so that the controller does not wait."""
         pause = f"restarting it in {BACKOFF_S:g} s; until then this agent cannot commit or replicate checkpoints"
         self._write("error", f"{why}; {pause}")
         assert self._begin is not None
@@ -187,7 +187,7 @@ class DepotLink:
                 await self._wakeup.wait()
 
     async def _serve_once(self, begin: Begin) -> str:
-        """Run one daemon until it exits, and describe how it ended."""
+        """Run one checkpoint daemon until it exits, and describe how it ended."""
         self._drained = trio.Event()
         try:
             self.pid, ours = self._launch()
@@ -213,7 +213,7 @@ class DepotLink:
         return f"was killed by signal {-code}" if code is not None and code < 0 else f"exited with code {code}"
 
     def _launch(self) -> tuple[int, socket.socket]:
-        """Start and claim a daemon. Return its pid and the agent's end of its socket. Raises OSError."""
+        """Start a checkpoint daemon. Return its pid and the agent's end of its socket. Raises OSError."""
         ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_STREAM)
         try:
             pid = start(
@@ -231,7 +231,7 @@ class DepotLink:
         return claim_child(pid), ours
 
     async def _send_orders(self, stream: trio.SocketStream, begin: Begin) -> None:
-        """Send the orders whenever they change."""
+        """Send the checkpoint daemon its orders whenever they change."""
         sent: Order | None = None
         try:
             await send_frame(stream, encode(begin))

@@ -22,7 +22,7 @@ READ_TIMEOUT_S = 5.0
 
 
 class ControllerFinder:
-    """Reads the run directory, and decides when the agent can no longer join the job."""
+    """Finds the controller through the run directory, and decides when the agent can no longer join the job."""
 
     def __init__(
         self,
@@ -98,9 +98,9 @@ class ControllerFinder:
         )
 
     def _read_files(self) -> tuple[tuple[Endpoint, JobKeys | None] | None, JobEnd | None, bool]:
-        """Return the endpoint with its keys, this attempt's exit status, and whether another job is unfinished here.
+        """Return the controller's endpoint and keys, this attempt's exit status, and whether another job is unfinished.
 
-        This method blocks, so call it in a thread.
+        This method reads the run directory and blocks, so call it in a thread.
         """
         end = self._ending.poll()
         ended = self._ending.is_there()

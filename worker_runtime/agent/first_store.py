@@ -12,7 +12,7 @@ POLL_S = 0.1
 
 
 class FirstStore:
-    """The two ports of `EarlyPorts`, from `open` until `close`."""
+    """Reserves the port of the first round's torch store and the hot spares' MASTER_PORT, from `open` until `close`."""
 
     def __init__(self) -> None:
         self._held: list[HeldPort] = []
@@ -22,7 +22,7 @@ class FirstStore:
         return EarlyPorts(*(port.number for port in self._held))
 
     async def is_opened_while(self, is_starting: Callable[[], bool]) -> bool:
-        """Return True as soon as the script listens on the store's port, or False when `is_starting` turns false."""
+        """Return True once the script listens on the torch store's port, or False when `is_starting` turns false."""
         listened = False
         while is_starting():
             # Twice in a row, because the runtime also listens there just before it reports `Ready`.

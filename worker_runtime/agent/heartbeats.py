@@ -23,7 +23,7 @@ WATCH_S = 0.01
 
 
 class HeartbeatReader:
-    """Reads the pages of `processes`, which the `RankSupervisor` keeps up to date."""
+    """Reads the heartbeat pages of the ranks in `processes`, a mapping that the `RankSupervisor` keeps up to date."""
 
     def __init__(self, context: AgentContext, processes: Mapping[Slot, RankProcess]) -> None:
         self._context, self._machine, self._processes = context, context.machine, processes
@@ -32,7 +32,7 @@ class HeartbeatReader:
         """The round and the step that a chaos plan waits for."""
 
     def progress(self, slots: Iterable[Slot]) -> dict[Slot, RankProgress]:
-        """Return the progress of those `slots` that have a process."""
+        """Return the progress timestamps from the heartbeat pages of those `slots` that have a process."""
         pages: dict[Slot, RankProgress] = {}
         for slot in slots:
             if (process := self._processes.get(slot)) is not None and not process.finished:
@@ -47,7 +47,7 @@ class HeartbeatReader:
                 self._context.do(actions)
 
     async def send_heartbeats(self) -> None:
-        """Send heartbeats at the interval that the controller has set."""
+        """Send the agent's heartbeats to the controller, at the interval that the controller has set."""
         interval, resumed_at = None, 0.0
         while True:
             pause_s = float("inf") if interval is None else until_next_beat_s(interval, time.time())
@@ -65,7 +65,7 @@ class HeartbeatReader:
             self._context.link.beat(Heartbeat(abridged(self._rank_beats()), quiet_s, tuple(self._step_times())))
 
     def watch_step(self, round: int, step: int) -> None:
-        """Send an extra heartbeat when a rank reaches `step`. This polls the pages, and only a chaos plan needs it."""
+        """Send an extra agent heartbeat when a rank reaches `step`, for fault injection. Polls the heartbeat pages."""
         if self._watched != (round, step):
             self._watched = round, step
             self._context.nursery.start_soon(self._poll_step, round, step)

@@ -1,4 +1,4 @@
-"""Detects from `end.json` in the run directory that the job ended while this agent was disconnected.
+"""Detects from `verdict.json` in the run directory that the job ended while this agent was disconnected.
 
 A file that exists when the agent starts may be left from the previous attempt, if the new controller has not archived
 it yet. The file belongs to this attempt if it was written after the agent started. Clocks differ between hosts, so both
@@ -21,17 +21,17 @@ MARGIN_S = 0.02
 
 
 class JobEndWatch:
-    """Polls for the exit status of one agent's attempt. The methods block, so call them in a thread."""
+    """Polls the run directory for the exit status of the job's attempt. The methods block, so call them in a thread."""
 
     def __init__(self, run_dir: Path) -> None:
         self._run_dir = run_dir
         self._path = run_dir / "verdict.json"
         self._began_ns: int | None = None
-        """When this process started; only set if `end.json` existed at the first poll."""
+        """When this process started; only set if `verdict.json` existed at the first poll."""
         self._was_there: bool | None = None
-        """Whether `end.json` has existed at every poll so far."""
+        """Whether `verdict.json` has existed at every poll so far."""
         self.former: JobEnd | None = None
-        """The exit status in `end.json`, if the file is older than this process."""
+        """The exit status in `verdict.json`, if the file is older than this process."""
 
     def poll(self) -> JobEnd | None:
         """Return the exit status of this attempt; None if it has not ended."""
@@ -52,7 +52,7 @@ class JobEndWatch:
         return end
 
     def is_there(self) -> bool:
-        """Whether `end.json` exists, from any attempt or job."""
+        """Whether the exit status file `verdict.json` exists, from any attempt or job."""
         return self._path.exists()
 
     def _begin(self) -> int | None:

@@ -29,7 +29,7 @@ class RankEnvironment:
         """The environment with which processes are started."""
 
     def settle(self, settings: Settings) -> list[LogLine]:
-        """Compute `base` from the job's settings, before the first process starts. Returns the lines to log."""
+        """Compute the ranks' common environment, `base`, before the first process starts. Return the lines to log."""
         options = self._options
         self.base = {**(TORCHRUN_DEFAULTS if options.plain else self._defaults(settings)), **self._common}
         self.base.pop(HEALTH_CHECK, None)
@@ -44,7 +44,7 @@ class RankEnvironment:
         return lines
 
     def missing(self, settings: Settings) -> dict[str, str]:
-        """Return the variables that a resilient function needs and `base` lacks."""
+        """Return the environment variables that a resilient function needs and the ranks' common environment lacks."""
         return {name: value for name, value in self._defaults(settings).items() if self.base.get(name) != value}
 
     def announce(self, settings: Settings) -> list[LogLine]:

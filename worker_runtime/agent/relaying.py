@@ -55,7 +55,7 @@ class Relaying:
         """The socket to the relay; None while it is not connected."""
 
     def handle(self, order: BeRelay | UseRelay | Forward, host: str) -> None:
-        """Take the assigned role, or forward frames to members. host: this host's address for other agents"""
+        """Become a relay, use one, or forward frames to its members. host: this host's address for other agents"""
         if isinstance(order, Forward):
             self._forward(order)
             return
@@ -67,7 +67,7 @@ class Relaying:
             self._nursery.start_soon(self._run_role, self._scope, partial(self._use, order.address))
 
     def leave(self) -> None:
-        """Give up the current role."""
+        """Stop being a relay or sending through one."""
         self._scope.cancel()
         self._scope, self._serving, self._to_relay = trio.CancelScope(), None, None
 

@@ -70,7 +70,7 @@ DELIVERY_S = 2.0
 
 
 class Agent:
-    """Connects the machine, the controller link and the rank supervisor, and runs them until the job is over."""
+    """Runs the agent's state machine, controller connection and rank supervisor together until the job is over."""
 
     def __init__(self, options: AgentOptions) -> None:
         self._options = options
@@ -159,7 +159,7 @@ class Agent:
                 await self._context.changed.wait()
 
     def _do(self, actions: list[Action]) -> None:
-        """Execute the machine's actions."""
+        """Execute the actions that the agent's state machine has returned."""
         context = self._context
         for action in actions:
             match action:
@@ -179,7 +179,7 @@ class Agent:
         context.changed.set()
 
     async def _clock(self) -> None:
-        """Call the machine and the link at their deadlines."""
+        """Call the agent's state machine and its controller connection at their deadlines."""
         while True:
             self._context.changed = self._link.wakeup = changed = trio.Event()
             deadlines = [at for at in (self._machine.deadline(), self._link.deadline()) if at is not None]

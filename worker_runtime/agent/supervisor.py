@@ -83,7 +83,7 @@ class RankSupervisor:
     # ---- actions ----------------------------------------------------------------------------------------------
 
     def do(self, action: SendToRank | Spawn | HoldPort | KillProcess | LocateRank | LogLingering) -> None:
-        """Execute an action of the machine. An action that may block gets a task of its own."""
+        """Execute an action of the agent's state machine. An action that may block gets a task of its own."""
         match action:
             case SendToRank():
                 self._send(action)

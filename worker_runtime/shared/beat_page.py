@@ -151,7 +151,7 @@ class OpenSection(NamedTuple):
 
 
 class BeatReading(NamedTuple):
-    """A snapshot of the page. Timestamps are CLOCK_MONOTONIC nanoseconds, or 0 for "not in this round"."""
+    """A snapshot of a heartbeat page. Timestamps are CLOCK_MONOTONIC nanoseconds, or 0 for "not in this round"."""
 
     step: int
     """The last pinged step, or -1 before the first ping."""
@@ -188,12 +188,12 @@ class BeatReading(NamedTuple):
 
 
 def _nanoseconds(limit_s: float) -> int:
-    """Convert a timeout to nanoseconds. Return 0 (no timeout) if it overflows a word, at about 300 years."""
+    """Convert a timeout to nanoseconds. Return 0 (no timeout) if it overflows 64 bits, at about 300 years."""
     return 0 if limit_s * 1e9 > STEP_MAX else int(limit_s * 1e9)
 
 
 def note_save(words: "memoryview[int]", step: int) -> None:
-    """Record a call of `save` for `step` in the page."""
+    """Record in the heartbeat page that the rank has called `save` for a checkpoint of `step`."""
     count = words[W_SAVES]
     at = W_SAVES + 1 + 2 * (count % SAVES_REMEMBERED)
     words[at], words[at + 1] = step, words[W_STEP]
@@ -247,7 +247,7 @@ _MAP_FAILED = ctypes.c_void_p(-1).value
 
 
 def map_page(address: int | None, flags: int, fd: int) -> int:
-    """Map a page and return its address. Raises OSError."""
+    """Map a heartbeat page into memory and return its address. Raises OSError."""
     # Python's mmap would keep a duplicate of the descriptor open, and cannot be remapped in place after a fork.
     found = _libc.mmap(address, PAGE_BYTES, mmap.PROT_READ | mmap.PROT_WRITE, flags, fd, 0)
     if found == _MAP_FAILED:
@@ -274,7 +274,7 @@ class BeatPage:
 
     @classmethod
     def create(cls, name: str = "perdure-beat") -> "BeatPage":
-        """Create a page, in the agent. Its descriptor is not inheritable."""
+        """Create a heartbeat page, in the agent. Its descriptor is not inheritable."""
         fd = os.memfd_create(name, os.MFD_CLOEXEC | os.MFD_ALLOW_SEALING)
         try:
             os.ftruncate(fd, PAGE_BYTES)
@@ -290,7 +290,7 @@ class BeatPage:
 
     @classmethod
     def attach(cls, fd: int) -> "BeatPage":
-        """Map an inherited page, in the rank. Raises ValueError if `fd` is not a heartbeat page of this version."""
+        """Map the heartbeat page that a rank has inherited. Raises ValueError if `fd` is not one of this version."""
         size = os.fstat(fd).st_size
         if size != PAGE_BYTES:
             raise ValueError(f"fd {fd} is not a heartbeat page: it has {size} bytes, not {PAGE_BYTES}")
@@ -302,7 +302,7 @@ class BeatPage:
         return page
 
     def begin_round(self, index: int, settings: Settings, world_size: int = 1) -> None:
-        """Reset the page for a new round. The round number is written last."""
+        """Reset the heartbeat page for a new round. The round number is written last."""
         words = self.words
         now = monotonic_ns()
         words[W_DEPTH] = words[W_LEFT] = words[W_USED] = 0
@@ -319,7 +319,7 @@ class BeatPage:
         words[W_ROUND] = index
 
     def write_timeouts(self, settings: Settings, world_size: int) -> None:
-        """Write the section names and all timeouts.
+        """Write the section names and all timeouts to the heartbeat page.
 
         Counts and measured durations carry over between rounds. They are reset if the names change, or if the world
         size changes, which alters the duration of the work.
@@ -342,7 +342,7 @@ class BeatPage:
         words[W_LEARNS] = int(settings.calc_ft_timeouts)
 
     def note_group(self, timeout_s: float) -> None:
-        """Record the timeout of a new NCCL process group."""
+        """Record the timeout of a new NCCL process group in the heartbeat page, which keeps the shortest one."""
         known, new = self.words[W_GROUP_TIMEOUT], int(timeout_s * 1e9)
         self.words[W_GROUP_TIMEOUT] = min(known or new, new)
 
@@ -356,7 +356,7 @@ class BeatPage:
         self.words[W_DYING] = dying
 
     def read(self) -> BeatReading:
-        """Return a snapshot. The rank may write meanwhile, so its fields may be one update apart."""
+        """Return a snapshot of the heartbeat page. The rank may write meanwhile, so fields may be one update apart."""
         words = self.words
         pause_until = words[W_PAUSE_UNTIL]  # read first: the rank sets W_RESUMED before it clears this word
         depth = min(max(words[W_DEPTH], 0), SECTIONS_RECORDED)
@@ -391,18 +391,18 @@ class BeatPage:
         return self.words[at : at + NAME_WORDS].tobytes().rstrip(b"\0").decode("ascii", "replace")
 
     def detach_after_fork(self) -> None:
-        """In a forked child, replace the page with private memory at the same address.
+        """In a forked child, replace the heartbeat page with private memory at the same address.
 
         A `ping` in the child then has no effect, instead of counting as the parent's progress.
         """
         map_page(self._address, mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS | _MAP_FIXED, -1)
 
     def unmap(self) -> None:
-        """Unmap the page but keep the descriptor open. Accessing `words` then raises ValueError."""
+        """Unmap the heartbeat page but keep its descriptor open. Accessing `words` then raises ValueError."""
         self.words.release()
         unmap_page(self._address)
 
     def close(self) -> None:
-        """Unmap the page and close the descriptor."""
+        """Unmap the heartbeat page and close its descriptor."""
         self.unmap()
         os.close(self.fd)

@@ -26,7 +26,7 @@ _libc = ctypes.CDLL(None)
 
 
 def hold(descriptor: int) -> bool:
-    """Lock the mutex in the page `descriptor`, once, in the rank's main thread. Return False if unsupported."""
+    """Lock the heartbeat page's death-detection mutex, once, in the rank's main thread. Return False if unsupported."""
     if futex.NUMBER is None:
         return False
     address = map_page(None, MAP_SHARED, descriptor) + OFFSET  # never unmapped: the kernel uses this address at death
@@ -46,7 +46,7 @@ def hold(descriptor: int) -> bool:
 
 
 class DeathWatch:
-    """The agent's side: calls `callback` from a background thread when OWNER_DIED is set."""
+    """Calls `callback` from a background thread of the agent when a rank starts to die or calls exec."""
 
     def __init__(self, descriptor: int, callback: Callable[[], None]) -> None:
         self._callback = callback
@@ -71,7 +71,7 @@ class DeathWatch:
             unmap_page(self._base)
 
     def stop(self) -> None:
-        """Stop the thread, which calls `callback` before it exits."""
+        """Stop the thread that waits for the rank's death. It calls `callback` before it exits."""
         with self._lock:
             if not self._over:
                 ctypes.c_uint32.from_address(self._base + OFFSET).value |= OWNER_DIED

@@ -52,7 +52,7 @@ FALSE_WORDS = frozenset({"0", "n", "no", "f", "false"})
 
 
 class Stack(msgspec.Struct, frozen=True):
-    """What is installed on a machine."""
+    """A machine's torch and NCCL versions, and whether its ranks can see a GPU."""
 
     cuda: bool = False
     """Whether the ranks can see a GPU."""
@@ -62,7 +62,7 @@ class Stack(msgspec.Struct, frozen=True):
 
 
 def observe(environ: Mapping[str, str], devices: Callable[[], list[str]] = lambda: os.listdir("/dev")) -> Stack:
-    """Return the stack of this machine, without importing torch, which takes seconds."""
+    """Return this machine's torch and NCCL versions and GPU visibility, without the slow import of torch."""
     hidden = environ.get("CUDA_VISIBLE_DEVICES", "unset").strip() in ("", "-1", "NoDevFiles")
     # dxg is the GPU under WSL, and kfd is that of ROCm, whose backend is also called nccl.
     cuda = not hidden and any(re.fullmatch(r"nvidia\d+|dxg|kfd", name) for name in devices())
@@ -81,7 +81,7 @@ def installed(distribution: str) -> str | None:
 
 
 def nccl_defaults(environ: Mapping[str, str], stack: Stack, settings: Settings) -> dict[str, str]:
-    """Return the variables that a resilient job needs on this machine and that `environ` does not set."""
+    """Return the environment variables that a resilient job needs on this machine and that `environ` does not set."""
     if not stack.cuda:
         return {}
     wanted = {
@@ -110,7 +110,7 @@ def add_missing(environ: MutableMapping[str, str], defaults: Mapping[str, str]) 
 
 
 def describe_defaults(defaults: Mapping[str, str], environ: Mapping[str, str]) -> str:
-    """Return the log line that lists the result of `nccl_defaults`."""
+    """Return the log line that lists the environment variables that perdure sets by default."""
     text = "set for recovery on GPUs: " + " ".join(f"{name}={value}" for name, value in defaults.items())
     if ERROR_HANDLING in defaults and environ.get(OLD_ERROR_HANDLING, "0") != "0":
         text += f"; torch therefore ignores the deprecated {given(environ, OLD_ERROR_HANDLING)}"

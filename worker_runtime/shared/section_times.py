@@ -41,7 +41,7 @@ _FIRST_BUCKET = 59
 
 
 def note_section(words: "memoryview[int]", number: int, entered_ns: int, now: int) -> None:
-    """Record a section with the name index `number` that ended normally and took longer than SHORT_NS."""
+    """Record the duration of section `number` (a name index) after a normal end; skip short ones after warm-up."""
     took = now - max(entered_ns, words[W_RESUMED])
     if words[W_ENTRIES + number] <= WARM_UP:
         words[W_FIRST + number] = max(words[W_FIRST + number], took)
@@ -51,14 +51,14 @@ def note_section(words: "memoryview[int]", number: int, entered_ns: int, now: in
 
 
 def note_outside(words: "memoryview[int]", now: int) -> None:
-    """Record the time since the last section ended."""
+    """Record the time since the last section ended in the heartbeat page, which keeps the longest such gap."""
     if words[W_LEFT]:
         at = W_FIRST_OUTSIDE if sum(words[W_ENTRIES:W_LIMITS]) <= WARM_UP else W_OUTSIDE
         words[at] = max(words[at], now - max(words[W_LEFT], words[W_RESUMED]))
 
 
 def note_heartbeat(words: "memoryview[int]", watched_ns: int, now: int) -> None:
-    """Record a heartbeat. `watched_ns` is when the heartbeat client was created."""
+    """Record a rank's heartbeat and the gap before it. `watched_ns` is when the heartbeat client was created."""
     last = words[W_HEARTBEAT]
     at = W_GAP if last else W_FIRST_GAP
     words[at] = max(words[at], now - max(last or watched_ns, words[W_RESUMED], words[W_LEFT]))
@@ -67,7 +67,7 @@ def note_heartbeat(words: "memoryview[int]", watched_ns: int, now: int) -> None:
 
 
 def seen_times(page: BeatPage, returned_ns: int = 0) -> tuple[int, tuple[SeenTime, ...]]:
-    """Return the round's world size and the durations measured in this process.
+    """Return the round's world size and the section and heartbeat durations measured in this process.
 
     `returned_ns` is when the training function returned normally, or 0 if it did not.
     """

@@ -30,14 +30,14 @@ _LIBRARIES = (*(f"{_PACKAGE / name}/" for name in _SUBPACKAGES), *(f"{sysconfig.
 
 
 class StacksChannel(NamedTuple):
-    """The signal that triggers a dump (0 if no real-time signal was free), and the descriptor of the dump file."""
+    """The signal that dumps a rank's stacks (0 if no real-time signal was free), and the dump file's descriptor."""
 
     signal: int
     file: int
 
 
 def register() -> StacksChannel:
-    """Create the dump file, and register a dump handler for a free real-time signal."""
+    """Create an in-memory file for stack dumps, and make a free real-time signal dump all threads' stacks to it."""
     file = os.memfd_create(_FILE_NAME, os.MFD_CLOEXEC)
     # With O_APPEND the next dump starts at offset 0 after the agent has truncated the file.
     fcntl.fcntl(file, fcntl.F_SETFL, fcntl.fcntl(file, fcntl.F_GETFL) | os.O_APPEND)
@@ -49,7 +49,7 @@ def register() -> StacksChannel:
 
 
 def is_for_stacks(path: str) -> bool:
-    """Whether `/proc/PID/fd/N` is still the dump file. A script may close descriptors that it did not open."""
+    """Whether `/proc/PID/fd/N` is still the stack dump file. A script may close descriptors that it did not open."""
     try:
         return os.readlink(path).startswith(f"/memfd:{_FILE_NAME}")
     except OSError:
@@ -63,7 +63,7 @@ def print_now(file: int) -> None:
 
 
 def format_stacks(printed: str) -> str:
-    """Reorder a dump with the main thread first, and omit the thread that wrote it."""
+    """Reorder a stack dump with the main thread first, and omit the thread that wrote it."""
     begins = [match.start() for match in _THREAD.finditer(printed)]
     threads = [printed[begin:end].strip() for begin, end in pairwise([*begins, len(printed)])]
     return "\n\n".join(thread for thread in reversed(threads) if f" in {print_now.__name__}" not in thread)

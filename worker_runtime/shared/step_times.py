@@ -31,7 +31,7 @@ SPENT_THEN = slice(W_SPENT_THEN, W_SPENT_THEN + SPENT_WORDS)
 
 
 def step_times(words: "memoryview[int]", index: int = 0) -> StepTimes | None:
-    """Return the totals at the last ping of the rank in slot `index`, or None before the round's first ping.
+    """Return how the rank in slot `index` spent its time up to its last ping; None before the round's first ping.
 
     If the rank writes concurrently, some values are from the previous ping. The next reading corrects them.
     """
@@ -57,7 +57,7 @@ def step_times(words: "memoryview[int]", index: int = 0) -> StepTimes | None:
 
 
 def _total(spent: int, work: int) -> int:
-    """Return the time spent in sections of one name. `work` is the work clock at the ping."""
+    """Return the time spent in sections of one name. `work` is the ping's time minus all waits for other ranks."""
     for _ in range(SECTIONS_RECORDED):
         if spent > -work // 2:
             break

@@ -82,7 +82,7 @@ class ImportWatch:
         return spec
 
     def _send(self, packet: bytes) -> None:
-        """Send without blocking, so that a suspended agent does not stall the script."""
+        """Send `packet` to the agent without blocking, so that a suspended agent does not stall the script."""
         assert self._agent is not None
         if self._socket is None or self._identity() != self._socket:
             self.cut = "the socket to the agent was closed"
@@ -131,7 +131,7 @@ class ImportWatch:
         return origin in ("built-in", "frozen") or os.path.realpath(origin).startswith(self._folders)
 
     def changes(self) -> Changes:
-        """Return the environment changes since the last call."""
+        """Return the changes to environment variables since the last call."""
         former, self._environ = self._environ, dict(os.environb)
         now = self._environ
         gone: Changes = [(name, None) for name in former if name not in now]

@@ -40,7 +40,7 @@ class DesiredState:
         return actions
 
     def replace(self, directive: Directive) -> list[Action]:
-        """Replace the desired state. Its timeouts take effect with `update_limits`."""
+        """Replace the agent's desired state. The hang timeouts in it take effect only with `update_limits`."""
         self.directive = directive
         if directive.phase is Phase.RUN:
             self._learned = directive.limits

@@ -21,7 +21,7 @@ from .slot import LocalSlot
 
 @dataclass(frozen=True, slots=True)
 class EarlyPorts:
-    """Two ports that the agent holds as long as it runs."""
+    """The port for the first round's torch store and the hot spares' MASTER_PORT, both reserved by the agent."""
 
     store: int
     """For the first round's store, in case this agent has rank 0."""
@@ -30,7 +30,7 @@ class EarlyPorts:
 
 
 class EarlyVariables:
-    """Derives the variables from the desired states that one agent receives."""
+    """Derives the torchrun variables for processes that start before they have a rank, from the desired state."""
 
     def __init__(self) -> None:
         self.ports: EarlyPorts | None = None
@@ -42,12 +42,12 @@ class EarlyVariables:
 
     @property
     def port(self) -> int:
-        """See `Hello.port`."""
+        """The port reserved for the first round's torch store, or 0 if there is none."""
         return 0 if self.ports is None else self.ports.store
 
     @property
     def are_awaited(self) -> bool:
-        """Whether the variables are still unknown, so that no process can be started yet."""
+        """Whether the torchrun variables are still unknown, so that no process can be started yet."""
         return self.ports is not None and self._directive is None
 
     def follow(self, directive: Directive) -> None:
@@ -55,7 +55,7 @@ class EarlyVariables:
             self._directive = directive
 
     def for_process(self, local: LocalSlot, terms: JobTerms, slots: int) -> dict[str, str]:
-        """Return the variables for the process that is being started in `local`. slots: how many the agent has."""
+        """Return the torchrun variables for the process that is starting in `local`. slots: how many the agent has"""
         directive = self._directive
         if directive is None or self.ports is None:
             return {}
@@ -80,11 +80,11 @@ class EarlyVariables:
         )
 
     def may_open_store(self, local: LocalSlot) -> bool:
-        """Return whether the process is the previewed rank 0, and has not reached a resilient function so far."""
+        """Whether the process is expected to be the first round's rank 0, and has not reached a resilient function."""
         return local.stage is Stage.STARTING and self._has_first_store(local)
 
     def opened_store(self, local: LocalSlot) -> list[Action]:
-        """Report that the script serves the first round's store by itself."""
+        """Report to the controller that the user's script serves the first round's torch store by itself."""
         local.change(port=self.port)
         return [Report((local.state,))]
 

@@ -36,18 +36,18 @@ class ControllerWatch:
             self.failover_at = now + timeout_s + self._order * TURN_S
 
     def stop_waiting(self) -> None:
-        """Cancel both timers, because there is a controller or the job is over."""
+        """Cancel the controller timeout and the failover timer, because there is a controller or the job is over."""
         self.absent_since = self.failover_at = None
 
     def discount_suspension(self, gap_s: float) -> None:
-        """Postpone both timers by the time for which this agent, and perhaps the controller, was suspended."""
+        """Postpone the controller timeout and the failover by the time for which this agent was suspended."""
         if self.absent_since is not None:
             self.absent_since += gap_s
         if self.failover_at is not None:
             self.failover_at += gap_s
 
     def is_failover_due(self, now: float) -> bool:
-        """Return whether to start a controller now, and if so schedule the next attempt."""
+        """Return whether to start a failover controller now, and if so schedule the next attempt."""
         if self.failover_at is None or now < self.failover_at:
             return False
         self._pause_s = min(self._pause_s * 2, max(LONGEST_PAUSE_S, self._pause_s))

@@ -19,7 +19,7 @@ GATHER_S = 0.1
 
 
 def may_wait(message: object, local: LocalSlot, slots: Iterable[LocalSlot], directive: Directive) -> bool:
-    """Whether `message` only confirms `directive` and another local rank has yet to confirm it."""
+    """Whether a rank's `message` can be batched: it only confirms `directive`, and another local rank has yet to."""
     fault = local.state.fault
     if directive.world_size < GATHER_FROM or (fault is not None and not fault.peer_error):
         return False
@@ -32,7 +32,7 @@ def may_wait(message: object, local: LocalSlot, slots: Iterable[LocalSlot], dire
 
 
 class Outbox:
-    """Collects the actions that result from an event, and holds batched reports between events."""
+    """Collects the agent's actions for one event, and holds batched reports for the controller between events."""
 
     def __init__(self) -> None:
         self._actions: list[Action] = []
@@ -50,7 +50,7 @@ class Outbox:
         self._actions.append(Report((local.state,)))
 
     def flush_except_reports(self, now: float) -> list[Action]:
-        """Return the collected actions, but keep the reports for the next `flush`."""
+        """Return the collected actions, but keep the reports to the controller for the next `flush`."""
         if self.deadline is None:
             self.deadline = now + GATHER_S
         actions = self._actions
@@ -58,7 +58,7 @@ class Outbox:
         return [action for action in actions if not isinstance(action, Report)]
 
     def flush(self) -> list[Action]:
-        """Return the collected actions, with all reports merged into one."""
+        """Return the collected actions, with all reports to the controller merged into one."""
         actions, self._actions, self.deadline = self._actions, [], None
         reports = [action for action in actions if isinstance(action, Report)]
         if len(reports) <= 1:

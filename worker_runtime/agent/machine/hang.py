@@ -78,7 +78,7 @@ class RankProgress:
 
     @property
     def is_starting(self) -> bool:
-        """Whether the trainer has not reported any progress in this round yet."""
+        """Whether the rank's training code has not reported any progress in this round yet."""
         return self.ping is None and self.heartbeat is None and not self.sections and not self.uses_sections
 
     @property
@@ -90,12 +90,12 @@ class RankProgress:
         return self.entered if self.left else max(self.entered, self.pause_until)
 
     def in_collective(self, now: float, limits: "Limits") -> bool:
-        """Whether the main thread is in a collective. An old probe does not count: the process may be frozen."""
+        """Whether the rank's main thread was recently seen in a collective. Old probes may be of a frozen rank."""
         return self.collective is not None and now - self.collective < max(limits.shortest_s / 4, 0.5)
 
     @property
     def has_own_limits(self) -> bool:
-        """Whether timeouts other than `soft_timeout` and `hard_timeout` apply to the rank."""
+        """Whether the rank uses sections or heartbeats, which have their own timeouts, or lacks perdure's runtime."""
         reports = self.sections or self.uses_sections
         return bool(reports) or self.watched is not None or self.auto is None
 
@@ -109,7 +109,7 @@ class RankProgress:
         return self.auto is not None and now - self.auto < limits.shortest_s / 2
 
     def describe_thread(self, now: float, limits: "Limits") -> str:
-        """Return a message suffix that describes the main thread; empty if the process has no runtime."""
+        """Return a log suffix on whether the rank's main thread runs Python; empty without perdure's runtime."""
         if self.auto is None:
             return ""
         if not self.interpreter_runs(now, limits):
@@ -201,7 +201,7 @@ class RunningTimeout(NamedTuple):
 def running_timeouts(
     progress: RankProgress, limits: Limits, *, with_ping: bool, hangs_since: float | None
 ) -> list[RunningTimeout]:
-    """Return a rank's running timeouts. A process without the runtime has none until it first reports progress."""
+    """Return a rank's running hang timeouts. A process without perdure's runtime has none until it reports progress."""
     if hangs_since is not None and (progress.has_own_limits or progress.setup_since > -OFF):
         # The rank was interrupted as hung, so it must reach the restart barrier whatever its current activity is.
         hard = f"hard_timeout={limits.hard_s:g}"
@@ -257,7 +257,7 @@ def _general_timeout(last: float, limits: Limits) -> RunningTimeout:
 
 
 def _report_timeouts(progress: RankProgress, limits: Limits) -> list[RunningTimeout]:
-    """Return a timeout for each kind of progress report that the trainer uses. The rank is not in a section."""
+    """Return the hang timeouts of a rank outside sections, one for each kind of progress report that it uses."""
     timeouts: list[RunningTimeout] = []
     left = max(progress.left, progress.pause_until)
     last = max(left, progress.ping or 0.0, progress.heartbeat or 0.0)

@@ -32,7 +32,7 @@ def track_lingering(local: LocalSlot, now: float) -> None:
 
 
 def record_lingering(local: LocalSlot, message: Exiting | Lingers, now: float, limit_s: float) -> None:
-    """Record that the interpreter has started to exit, or where its main thread is."""
+    """Record that a rank's interpreter is exiting, or where its main thread is after the resilient function."""
     if isinstance(message, Lingers):
         if local.after_function is not None:
             local.after_function.where = message.where
@@ -53,7 +53,7 @@ def deadline(local: LocalSlot, limit_s: float) -> float | None:
 
 
 def check_lingering(local: LocalSlot, now: float, limit_s: float, *, observe_only: bool) -> list[Action]:
-    """Log a reminder if one is due, or kill the process if its exit has timed out."""
+    """Log a reminder about a process that is past its resilient function, or kill it if its exit has timed out."""
     state = local.after_function
     if state is None or local.killing or not local.alive:
         return []

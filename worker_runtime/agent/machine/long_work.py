@@ -27,7 +27,7 @@ ASK_SHARE = 0.5
 
 
 def sample_interval_s(limits: Limits) -> float:
-    """Return the time between two calls of `sample`."""
+    """Return the seconds between two samples of the ranks' heartbeat pages for long work."""
     return min(max(min(limits.shortest_s, limits.completion_s) / 16, 0.02), 1.0)
 
 
@@ -93,7 +93,7 @@ def _activity(local: LocalSlot, progress: RankProgress, limits: Limits, now: flo
 
 
 def _long_work(progress: RankProgress, limits: Limits, now: float) -> Activity:
-    """Return the kind of long work that a rank is doing within its timeout, or NONE."""
+    """Return whether a rank is in setup (SETUP) or a pause or section (DECLARED) within its timeout, or else NONE."""
     if progress.pause_until > now:
         return Activity.DECLARED
     result = check_hang(progress, now, limits, with_ping=True)

@@ -84,7 +84,7 @@ class AgentMachine:
         return self.job.incarnation
 
     def start(self, now: float) -> list[Action]:
-        """Create the slots. They stay empty until the first directive."""
+        """Create the agent's slots. They stay empty until the controller's first desired state arrives."""
         self._controller.absent_since = now
         self.table.create(self._agent, self._indices)
         return self._outbox.flush()
@@ -104,7 +104,7 @@ class AgentMachine:
         return self._outbox.flush()
 
     def port_held(self, slot: Slot, generation: int, port: int, now: float) -> list[Action]:
-        """Handle the result of `HoldPort`."""
+        """Handle the port that a `HoldPort` action has reserved for a slot without a process."""
         local = self.table.find(slot, generation)
         if local is not None:
             self._outbox.add(*plain.port_held(local, port))
@@ -177,7 +177,7 @@ class AgentMachine:
         return self._outbox.flush()
 
     def located(self, slot: Slot, generation: int, round: int, position: Position, stacks: str) -> list[Action]:
-        """Handle the result of `LocateRank`."""
+        """Handle the position and stack traces that a `LocateRank` action has found for a rank in a hung round."""
         local = self.table.find(slot, generation)
         if local is not None and local.state.round == round:
             local.stacks = stacks
@@ -307,7 +307,7 @@ class AgentMachine:
         return self._outbox.flush()
 
     def sampled(self, pages: Mapping[Slot, RankProgress], now: float) -> list[Action]:
-        """Handle the periodic sample of all heartbeat pages; see `long_work.py`."""
+        """Handle the periodic sample of all heartbeat pages, which shows the ranks that do or wait for long work."""
         job, connected = self.job, self._controller.is_connected
         self._outbox.add(
             *long_work.sample(self.slots.values(), pages, job.directive, job.limits, now, connected=connected)

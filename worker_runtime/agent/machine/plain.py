@@ -163,7 +163,7 @@ def adopt(local: LocalSlot, directive: Directive, check_at: float, *, fits: bool
 
 
 def enter(local: LocalSlot, directive: Directive, terms: JobTerms) -> list[Action]:
-    """Let a script that called a resilient function after all enter it, in the round that the script is running."""
+    """Let a script that seemed unmodified enter the resilient function that it has called, in its current round."""
     local.change(plain=False)
     seat = assignment_of(local, directive)
     if local.killing or directive.phase is not Phase.RUN or seat is None or local.state.round != directive.round:
@@ -173,7 +173,7 @@ def enter(local: LocalSlot, directive: Directive, terms: JobTerms) -> list[Actio
 
 
 def exited(local: LocalSlot, record: ExitRecord, directive: Directive) -> list[Action]:
-    """Record that the process has exited or could not be started."""
+    """Record that an unmodified script's process has exited or could not be started."""
     round = _round_of(local)
     current = NO_ROUND if round is None else round
     after = local.after_function

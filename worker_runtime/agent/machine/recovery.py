@@ -19,20 +19,20 @@ BEFORE_RESTART_S = 2.0
 
 
 def step_limit_s(settings: Settings, directive: Directive) -> float:
-    """Return how long one step may take."""
+    """Return how many seconds one step of a rank's in-process recovery may take."""
     limit = settings.recovery_timeout
     return min(limit, BEFORE_RESTART_S) if directive.restarts_processes else limit
 
 
 def record_step(local: LocalSlot, message: Recovering, now: float) -> None:
-    """Record the step that the process is in. A report that comes after the process has left its round is stale."""
+    """Record which recovery step a process is in. A report that comes after the process has left its round is stale."""
     if message.failed or local.stage is not Stage.GATE or local.entering is not None:
         local.recovering = message if message.step else None
         local.recovering_since = now - message.elapsed_s
 
 
 def end_steps(local: LocalSlot, message: Ready | Entered, now: float) -> None:
-    """Mark the recovery as finished. After a failed health check, start timing the process's exit instead."""
+    """Mark a rank's in-process recovery as finished. After a failed health check, start timing its exit instead."""
     fault = message.fault if isinstance(message, Ready) else None
     is_unfit = fault is not None and fault.kind is FaultKind.HEALTH_CHECK
     local.recovering = Recovering("its exit after a failed health check") if is_unfit else None
@@ -40,14 +40,14 @@ def end_steps(local: LocalSlot, message: Ready | Entered, now: float) -> None:
 
 
 def step_deadline(local: LocalSlot, limit: float) -> float | None:
-    """Return when `check_step` has to be called."""
+    """Return when the current step of a rank's in-process recovery has to be checked."""
     if local.recovering is None or local.killing or not local.alive:
         return None
     return local.recovering_since + (0.0 if local.recovering.failed else limit)
 
 
 def check_step(local: LocalSlot, now: float, limit: float, *, observe_only: bool) -> list[Action]:
-    """Kill the process if its step has failed or is overdue."""
+    """Kill the process if a step of its in-process recovery has failed or is overdue."""
     step, due = local.recovering, step_deadline(local, limit)
     if step is None or due is None or now < due:
         return []

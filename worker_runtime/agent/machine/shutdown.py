@@ -37,7 +37,7 @@ class Shutdown:
         self._has_left = False
 
     def request(self, code: int, reason: str, now: float, *, warns: bool, forces: bool) -> None:
-        """Handle a signal; see `AgentMachine.stop`."""
+        """Handle a signal that asks for the job to stop; see `AgentMachine.stop`."""
         job, table, since = self._job, self._table, self._first_signal_at
         is_second = forces and since is not None and (now - since >= REPEAT_WINDOW_S or code == ExitCode.INTERRUPTED)
         if forces and not warns and since is None:
@@ -58,7 +58,7 @@ class Shutdown:
             self._outbox.add(StopRequest(code, reason))
 
     def refuse_job(self, now: float) -> None:
-        """Act on `objection`, once: end the job if no rank runs yet, and otherwise stop only this agent."""
+        """Act, once, on why this node cannot run ranks: end the job before its first round, or else stop this agent."""
         if self._is_requested:
             return
         self._is_requested = True
@@ -70,7 +70,7 @@ class Shutdown:
             self.stop_locally(code, self.objection, now)
 
     def controller_connected(self, objection: str) -> None:
-        """Pass on a stop that this agent carried out while it had no controller."""
+        """Ask the new controller to stop the job if this agent stopped its ranks on request while disconnected."""
         self.objection = objection
         if self._job.is_over and self._is_requested and not objection:
             self._outbox.add(StopRequest(self._job.directive.code, self._job.directive.cause))

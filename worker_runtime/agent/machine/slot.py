@@ -121,7 +121,7 @@ class LocalSlot:
         return msgspec.structs.replace(fault, entered=state.round != NO_ROUND, reused=self.rounds > 1)
 
     def exit_record(self, record: ExitRecord) -> ExitRecord:
-        """Add why the process was killed. A process that was killed for a slow exit keeps its intended exit code."""
+        """Return `record` with why the process was killed. One killed for a slow exit keeps its intended exit code."""
         after = self.after_function
         if after is None or not after.overdue or after.code is None:
             return msgspec.structs.replace(record, killed_by=self.killing)

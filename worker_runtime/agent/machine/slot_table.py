@@ -18,7 +18,7 @@ from .slot import LocalSlot
 
 
 class SlotTable:
-    """Owns the slots. The methods add their actions to `outbox`."""
+    """Owns an agent's slots, and starts and kills their processes. The methods add their actions to `outbox`."""
 
     def __init__(self, job: DesiredState, outbox: Outbox, *, plain: bool) -> None:
         self._job, self._outbox = job, outbox
@@ -42,7 +42,7 @@ class SlotTable:
             self.slots[slot] = LocalSlot.new(slot, index, 1, inf, plain=self.plain)
 
     def find(self, slot: Slot, generation: int) -> LocalSlot | None:
-        """Return the slot, unless it has moved on to another generation."""
+        """Return the agent's state for `slot`, or None if the slot is unknown or has another `generation`."""
         local = self.slots.get(slot)
         return local if local is not None and local.generation == generation else None
 
@@ -61,7 +61,7 @@ class SlotTable:
             self._fill(local, spare=False)
 
     def follow_program_kind(self, now: float) -> None:
-        """Follow `Directive.plain`. A program that has called a resilient function is never unmodified again."""
+        """Adopt the controller's view of whether the script is unmodified, unless it called a resilient function."""
         job = self._job
         if job.directive.plain is None or self._is_known_resilient or job.is_over:
             return

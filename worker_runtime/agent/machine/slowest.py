@@ -13,7 +13,7 @@ class SlowestTimes:
         self._known: dict[int, SectionTimes] = {}
 
     def add(self, world_size: int, seen: Iterable[SeenTime], group_timeout_s: float) -> SectionTimes | None:
-        """Merge one process's durations. Return the merged durations to report, or None if they are unchanged."""
+        """Merge one process's section durations. Return the merged ones to report, or None if they are unchanged."""
         known = self._known.get(world_size, SectionTimes(world_size, ()))
         times = {each.name: each for each in known.seen}
         for each in seen:

@@ -20,7 +20,7 @@ from .slot_table import SlotTable
 
 
 class SlotWatchdog:
-    """Checks the slots of `table`, and adds faults, kills and log lines to `outbox`."""
+    """Enforces the hang, startup, recovery and exit timeouts of the slots in `table`. Adds its actions to `outbox`."""
 
     def __init__(self, job: DesiredState, table: SlotTable, outbox: Outbox) -> None:
         self._job, self._table, self._outbox = job, table, outbox
@@ -38,7 +38,7 @@ class SlotWatchdog:
             yield step_deadline(local, step_s)
 
     def check(self, pages: Mapping[Slot, RankProgress], now: float) -> None:
-        """Act on all expired timeouts."""
+        """Act on all expired hang, startup, recovery and exit timeouts of the agent's processes."""
         settings = self._job.settings
         self._check_hangs(pages, now)
         for local in self._table.slots.values():
@@ -69,7 +69,7 @@ class SlotWatchdog:
         return local.spawned + self._job.settings.startup_timeout if is_starting else None
 
     def _check_hangs(self, pages: Mapping[Slot, RankProgress], now: float) -> None:
-        """Check the ranks that are due. If one is hung, also report those that are close to their timeout."""
+        """Run the hang checks that are due. If a rank is hung, also report those that are close to their timeout."""
         watched = [s for s in self._table.slots.values() if s.check_at is not None and s.slot in pages]
         found = [
             self._check_hang(s, pages[s.slot], now) for s in watched if s.check_at is not None and s.check_at <= now

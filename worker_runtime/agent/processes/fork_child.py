@@ -110,7 +110,7 @@ class Request(NamedTuple):
 
 
 def main() -> None:
-    """Run the server. In a forked process, go on to run the rank."""
+    """Run the fork server. In a forked process, go on to run the rank."""
     for number in (signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR2):
         signal.signal(number, signal.SIG_IGN)  # schedulers send these to every process of the job
     sock = socket.socket(fileno=int(sys.argv[1]))
@@ -161,10 +161,10 @@ def _discard_stdout() -> Generator[None]:
 
 
 class Imports:
-    """Preloads modules, and checks that the process is still safe to fork."""
+    """Preloads modules in the fork server, and checks that the process is still safe to fork."""
 
     def __init__(self, paths: list[str]) -> None:
-        """`paths` is prepended to `sys.path` while modules other than the base modules are imported."""
+        """`paths` is prepended to `sys.path`, except while the base modules (torch, numpy, perdure) are imported."""
         self.missing: dict[str, str] = {}
         """The error for each base module that could not be imported."""
         self.failed = self.why = ""
@@ -259,7 +259,7 @@ def _reply(sock: socket.socket, message: dict[str, Any]) -> None:
 
 
 def _serve(sock: socket.socket, paths: list[str]) -> Request | None:
-    """Serve requests. Return the request in each forked process, and None in the server once the agent is gone."""
+    """Serve fork requests. Return the request in each fork, and None in the fork server once the agent is gone."""
     while True:
         try:
             data, descriptors, _, _ = socket.recv_fds(sock, LIMIT, 5)
@@ -352,7 +352,7 @@ def _fork_and_exit(write: int) -> None:
 def _become(request: Request, made: dict[str, str | None]) -> PythonTarget:
     """Set up this fork as the rank and return what it should run. Exit if the agent does not confirm the start.
 
-    `made` is `Imports.made`.
+    `made` holds the environment changes that the preloaded imports made.
     """
     signal.signal(signal.SIGTERM, signal.SIG_DFL)  # the server ignores it
     rank_socket, beat_page, error_write, *output, go = request.descriptors

@@ -48,7 +48,7 @@ class ForkRefused(Exception):
 
 
 class _PreloadFailed(Exception):
-    """Preloading failed for a module outside the base set. `module` names it, if known."""
+    """The fork server could not preload a module other than torch, numpy or perdure. `module` names it, if known."""
 
     def __init__(self, text: str, module: str = "") -> None:
         super().__init__(f"{module} {text}".strip())
@@ -75,12 +75,12 @@ class ForkServer:
         self._start = 0
 
     def can_fork(self, command: Sequence[str], env: Mapping[str, str]) -> bool:
-        """Whether this server can run `command` with the environment `env`, once preloading has finished."""
+        """Whether this fork server can run `command` with the environment `env`, once preloading has finished."""
         names = {name for name in {*env, *self._env} if not is_late(name)}
         return target_of(command, self._cwd) is not None and all(env.get(n) == self._env.get(n) for n in names)
 
     async def wait_ready(self) -> bool:
-        """Return whether the server is ready, waiting up to READY_WAIT_S because exec would repeat the same imports."""
+        """Return whether the fork server is ready. Waits up to READY_WAIT_S, because exec would repeat its imports."""
         with trio.move_on_after(READY_WAIT_S if self._serving else 0) as wait:
             await self.ready.wait()
         if wait.cancelled_caught and self._serving:
@@ -93,7 +93,7 @@ class ForkServer:
         former.set()
 
     async def serve(self) -> None:
-        """Keep a server running, replacing it up to RESTARTS times."""
+        """Keep a fork server running, replacing it up to RESTARTS times."""
         self._serving = True
         try:
             await self._keep_serving()
@@ -159,7 +159,7 @@ class ForkServer:
         )
 
     async def _preload(self) -> None:
-        """Send the modules to preload, and wait until the server has imported them."""
+        """Send the fork server the modules to preload, and wait until it has imported them."""
         assert self._sock is not None
         with trio.move_on_after(READY_S):
             try:

@@ -56,7 +56,7 @@ class Forks:
             self._nursery.start_soon(self._settle, self._settling)
 
     async def _settle(self, scope: trio.CancelScope) -> None:
-        """Start a server for the recorded imports once no new import has arrived for a while.
+        """Start a fork server for the recorded imports once no new import has arrived for a while.
 
         Starting earlier would slow down the ranks' own imports. If more imports arrive later, the server is replaced,
         and the wait doubles each time.
@@ -75,7 +75,7 @@ class Forks:
                 self._nursery.start_soon(self._stop_when_replaced, former, self._server)
 
     def start(self, nursery: trio.Nursery, wanted: str | None) -> None:
-        """Start the server. Call this once the first round runs, so that it does not slow down the ranks' imports.
+        """Start the fork server. Call this once the first round runs, so that it does not slow the ranks' imports.
 
         `wanted` is the value of the `preload` setting.
         """
@@ -95,7 +95,7 @@ class Forks:
         self._nursery.start_soon(self._serve, self._server, self._scope)
 
     async def _stop_when_replaced(self, former: trio.CancelScope, successor: ForkServer | None) -> None:
-        """Stop the previous server once its successor has finished importing."""
+        """Stop the previous fork server once its successor has finished importing."""
         while successor is not None and not successor.ready.is_set():
             await successor.ready.wait()
         former.cancel()
@@ -107,7 +107,7 @@ class Forks:
         self._servers.remove(server)
 
     def server_for(self, slot: Slot) -> ForkServer | None:
-        """Return the server that may fork a process for `slot`, or None if the process must be started by exec."""
+        """Return the fork server to use for `slot`, or None if the slot's process must be started by exec."""
         server = next((each for each in reversed(self._servers) if each.ready.is_set()), self._server)
         if server is None:
             return None

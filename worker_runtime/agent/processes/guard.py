@@ -21,7 +21,7 @@ PAUSE_S = 0.02
 
 
 def main() -> None:
-    """Run the guard. Standard input is the agent's pipe, whose first line is the token."""
+    """Kill the agent's descendants if its pipe (stdin) closes without GOODBYE. Its first line is PERDURE_TOKEN."""
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2):
         # A signal sent to every process of the job must not kill the guard before the agent.
         signal.signal(number, signal.SIG_IGN)

@@ -29,7 +29,7 @@ async def keep_guard(
     *,
     task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED,
 ) -> None:
-    """Keep a guard running for the processes whose PERDURE_TOKEN is `token`, until cancelled.
+    """Until cancelled, keep a guard running: it kills the processes whose PERDURE_TOKEN is `token` if the agent dies.
 
     Args:
         is_over: Returns whether all ranks are gone. If they are not at cancellation, the guard is left to kill them.
@@ -66,7 +66,7 @@ async def keep_guard(
 
 
 def _launch() -> tuple[int, int]:
-    """Start and claim a guard. Return its pid and the write end of its pipe. Raises OSError."""
+    """Start the guard, which kills the ranks if the agent dies. Return its pid and pipe's write end. Raises OSError."""
     read, write = os.pipe()
     try:
         pid = start(

@@ -67,7 +67,7 @@ async def locate(process: RankProcess, send_request: Callable[[Locate], None]) -
 
 
 async def _query_runtime(process: RankProcess, send_request: Callable[[Locate], None]) -> Located | None:
-    """Query the runtime thread. Return None if it does not reply in time."""
+    """Ask perdure's runtime thread in a rank where the rank is blocked. Return None if it does not reply in time."""
     if path := _stacks_file(process):
         os.truncate(path, 0)
     if process.finished:
@@ -104,7 +104,7 @@ async def _signal(process: RankProcess) -> str:
 
 
 async def _wait_for_print(process: RankProcess, number: int) -> str:
-    """Wait for the signal handler's dump. Return why there is none, or an empty string on success."""
+    """Wait for a signalled rank to dump its stacks. Return why it did not, or an empty string on success."""
     pause_s = FIRST_POLL_S
     until = time.monotonic() + PRINT_S
     while time.monotonic() < until:

@@ -65,7 +65,7 @@ class OomWatch:
         return self._counter is not None
 
     def look(self) -> None:
-        """Discard increments that the process has survived by SETTLE_S. Call this periodically while it runs."""
+        """Discard OOM kills that the process has survived by SETTLE_S. Call this periodically while it runs."""
         if self._counter is None:
             return
         now = time.monotonic()
@@ -76,7 +76,7 @@ class OomWatch:
         self._seen = (now, self._counter.read())
 
     def claim(self) -> bool:
-        """Return whether the OOM killer killed the process. Call this only once, because it consumes an increment."""
+        """Return whether the OOM killer killed the process. Call this only once, because it consumes a counted kill."""
         if self._counter is None:
             return False
         for rise in range(self._base + 1, self._counter.read() + 1):

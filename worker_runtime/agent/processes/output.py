@@ -289,7 +289,7 @@ class StderrTail(RankStream):
         super().feed(chunk)
 
     def text(self) -> str:
-        """Return the tail. Only the last state of a progress bar is included."""
+        """Return the last lines of the rank's stderr. Only the last state of a progress bar is included."""
         kept = bytes(self._kept[-KEEP_BYTES:])
         lines = [line.rstrip(b"\r").rpartition(b"\r")[2] for line in kept.split(b"\n")]
         return b"\n".join(lines[-KEEP_LINES:]).decode("utf-8", "backslashreplace").strip("\n")

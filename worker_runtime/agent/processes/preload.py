@@ -41,7 +41,7 @@ Environment = dict[str, str | None]
 
 
 class PreloadStep(msgspec.Struct, frozen=True):
-    """One import."""
+    """One import that the fork server makes, with the environment changes before it."""
 
     module: str
     environ: Environment = {}
@@ -51,7 +51,7 @@ class PreloadStep(msgspec.Struct, frozen=True):
 
 
 class Preload(msgspec.Struct, frozen=True):
-    """Everything that one server imports."""
+    """Everything that one fork server imports."""
 
     steps: tuple[PreloadStep, ...] = ()
     paths: tuple[str, ...] = ()
@@ -64,16 +64,16 @@ class Preload(msgspec.Struct, frozen=True):
 
     @property
     def rest(self) -> tuple[str, ...]:
-        """The preloaded modules outside the base set."""
+        """The preloaded modules outside the base set of torch, numpy and perdure."""
         return tuple(step.module for step in self.steps if not step.base)
 
     def without(self, module: str) -> "Preload":
-        """Return a copy that does not import `module`."""
+        """Return a copy of this preload list that does not import `module`."""
         steps = [msgspec.structs.replace(s, module="") if s.module == module else s for s in self.steps]
         return msgspec.structs.replace(self, steps=tuple(_filtered(steps, with_rest=True)))
 
     def without_rest(self) -> "Preload":
-        """Return a copy that imports only the base set, each module with an unchanged environment."""
+        """Return a copy that imports only torch, numpy and perdure, each module with the same environment as before."""
         return msgspec.structs.replace(self, steps=tuple(_filtered(self.steps)))
 
 
@@ -82,12 +82,12 @@ def is_late(name: str) -> bool:
 
 
 def plain(*modules: str) -> Preload:
-    """Return a preload of `modules` without environment changes."""
+    """Return a list of imports for the fork server: `modules`, without environment changes."""
     return Preload(tuple(PreloadStep(module) for module in modules))
 
 
 def preload_of(reported: Imported, wanted: str | None) -> Preload:
-    """Return the preload for ranks with the imports `reported`. `wanted` is the value of the `preload` setting."""
+    """Return what the fork server imports for ranks with the imports `reported`. `wanted` is the `preload` setting."""
     named = () if wanted in (None, AUTO) else tuple(str(wanted).split(","))
     steps: list[PreloadStep] = []
     for module, environ in _environments(reported):
@@ -106,7 +106,7 @@ def preload_of(reported: Imported, wanted: str | None) -> Preload:
 
 
 def _filtered(steps: Sequence[PreloadStep], *, with_rest: bool = False) -> Iterator[PreloadStep]:
-    """Yield the steps to keep, merging the environment changes of each skipped step into the next kept one."""
+    """Yield the imports to keep, merging the environment changes of each skipped import into the next kept one."""
     before: Environment = {}
     for step in steps:
         before = {**before, **step.environ}
@@ -173,7 +173,7 @@ def _at_import(steps: Any) -> dict[str, Environment]:
 
 
 def best_preload(reported: Sequence[Imported], wanted: str | None) -> Preload | None:
-    """Return the preload that is compatible with the most reports, or None if there are no reports."""
+    """Return the fork server imports that suit the most ranks' reported imports, or None if there are no reports."""
     best, most = None, 0
     for each in reported:
         preload = preload_of(each, wanted)

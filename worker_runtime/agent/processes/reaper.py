@@ -23,7 +23,7 @@ _claimed: set[int] = set()
 
 
 def claim_child(pid: int) -> int:
-    """Prevent the reaper from reaping the child `pid`, and return `pid`."""
+    """Exclude the child `pid` from the agent's reaping of orphans, and return `pid`."""
     _claimed.add(pid)
     return pid
 
@@ -33,7 +33,7 @@ def release_child(pid: int) -> None:
 
 
 async def reap(pid: int, pidfd: int) -> None:
-    """Kill and reap a claimed child, and close `pidfd`. Shielded from cancellation."""
+    """Kill and reap a child that was passed to `claim_child`, and close `pidfd`. Shielded from cancellation."""
     kill(pidfd)
     with trio.move_on_after(REAP_S, shield=True):
         await trio.lowlevel.wait_readable(pidfd)
@@ -62,12 +62,12 @@ def children() -> list[int]:
 
 
 def orphans() -> list[int]:
-    """Return the unclaimed children, including zombies."""
+    """Return the child processes that were not passed to `claim_child`, including zombies."""
     return [pid for pid in children() if pid not in _claimed]
 
 
 def reap_orphans() -> int:
-    """Reap all unclaimed children that have exited, and return their number."""
+    """Reap all exited children that were not passed to `claim_child`, and return their number."""
     count = 0
     for pid in orphans():
         with suppress(ChildProcessError):

@@ -48,7 +48,7 @@ LogCallback = Callable[[str, str], None]
 
 
 class Screen:
-    """Buffers the output for one stream."""
+    """Buffers output for the agent's stdout or stderr, in memory and then on disk, so that writers never block."""
 
     def __init__(
         self, name: str, descriptor: int, folder: Path, prefix: str, log: LogCallback, state: str = ""
@@ -130,7 +130,7 @@ class Screen:
             self._changed.notify_all()
 
     def stall_warnings(self) -> str:
-        """Return a warning for the end of the job if the reader is far behind, else an empty string."""
+        """Return a warning for the end of the job if the stream's reader is far behind, else an empty string."""
         with self._changed:
             left = self._pending_bytes()
             far = self._moving or self._file.size or time.monotonic() - self._last_read_at > STALLED_S
@@ -288,7 +288,7 @@ class Screen:
 
 
 class _SpillFile:
-    """The spill file: a FIFO queue on disk, with one reader at a time."""
+    """A FIFO queue on disk for output that does not fit in memory, with one reader at a time."""
 
     def __init__(self, path: Path) -> None:
         self.path = path

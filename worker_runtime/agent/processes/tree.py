@@ -143,7 +143,7 @@ def descendants(table: Table, root: int) -> set[int]:
 
 
 def family(root: tuple[int, int], marks: tuple[bytes, ...]) -> list[ProcessEntry]:
-    """Return the live processes in the tree of the process with the key `root`, including that process.
+    """Return the live processes in the tree of the process `root` (pid, start time), including that process.
 
     Orphans are searched only among the descendants of this process, which must be a subreaper. After `root` has been
     reaped its pid may be reused, so only the marks are used.
