@@ -21,7 +21,7 @@ class Clock:
         return time.monotonic() - self._suspended_s
 
     def exclude_suspension(self, expected: float) -> float:
-        """Exclude the time since `expected` if it exceeds LAG_LIMIT_S. Return the seconds excluded, normally 0.0."""
+        """If over LAG_LIMIT_S passed since `expected`, take that time off the clock. Return those seconds, or 0.0."""
         lag = self.now() - expected
         if lag <= LAG_LIMIT_S:
             return 0.0

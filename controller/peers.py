@@ -88,7 +88,7 @@ class Peers:
         return self._by_agent.get(name)
 
     def greeted(self, routing_id: bytes, session: int, agent: AgentName, now: float) -> Peer:
-        """Record a Hello from a new or known session and return its peer. This does not accept the peer."""
+        """Record an agent's Hello in a new or known session and return its peer. This does not accept the agent."""
         peer = self.of(routing_id, session)
         if peer is None or peer.agent != agent:
             peer = self._by_id[routing_id] = Peer(routing_id, session, agent, now)
@@ -146,7 +146,7 @@ class Peers:
         self.version += 1
 
     def drop_timed_out(self, now: float, interval_s: float, timeout_s: float) -> list[Peer]:
-        """Drop and return the peers that have sent nothing for `timeout_s`, longest silence first.
+        """Drop and return the agent sessions (peers) that have sent nothing for `timeout_s`, longest silence first.
 
         The controller itself may be the one that is cut off. A peer is therefore dropped only if a message from another
         peer arrived after its heartbeat was due, or if all peers have timed out.
@@ -180,7 +180,7 @@ class Peers:
     # There may be thousands of peers, so each loop iteration visits only those with an expired timer.
 
     def deadline(self) -> float | None:
-        """Return the time at which to call `owed` and `overdue` next, or None if nothing is pending."""
+        """Return when an acknowledgement or a resend to an agent is next due, or None if nothing is pending."""
         acknowledge = self._acknowledge_at() if self._acks_owed else None
         return min((at for at in (acknowledge, self._next_resend_at) if at is not None), default=None)
 
@@ -197,20 +197,20 @@ class Peers:
         self._acks_owed[peer.routing_id] = peer
 
     def owed(self, now: float) -> list[Peer]:
-        """Remove and return the peers whose reports must be acknowledged now."""
+        """Remove and return the agent sessions whose reports must be acknowledged now."""
         if not self._acks_owed or now < self._acknowledge_at():
             return []
         owing, self._acks_owed = self._acks_owed, {}
         return [peer for peer in owing.values() if peer.owes_ack and self.of(peer.routing_id, peer.session) is peer]
 
     def expect(self, peer: Peer) -> None:
-        """Start waiting for `peer` to acknowledge the order that was just sent."""
+        """Start waiting for `peer` to acknowledge the directive that was just sent."""
         self._awaiting_ack[peer.routing_id] = peer
         if self._next_resend_at is None or peer.orders.deadline < self._next_resend_at:
             self._next_resend_at = peer.orders.deadline
 
     def overdue(self, now: float) -> list[Peer]:
-        """Remove and return the peers whose order must be resent now."""
+        """Remove and return the agent sessions whose unacknowledged directive must be resent now."""
         if self._next_resend_at is None or now < self._next_resend_at:
             return []
         self._next_resend_at = None

@@ -82,7 +82,7 @@ class MessageReceiver:
         self.next_silence_check = clock.now() + options.settings.heartbeat_timeout
 
     def receive(self, item: Received | Disconnected) -> list[Event]:
-        """Return the events that a frame or a closed connection stands for."""
+        """Return the events that a received message or a closed connection stands for."""
         if isinstance(item, Disconnected):
             dead = self._peers.is_dead(item.peer)
             agent = self._peers.drop(item.peer)

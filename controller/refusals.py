@@ -14,7 +14,7 @@ REASONS_LIMIT = 1000
 
 
 class Refusals:
-    """Counts refusals by reason and logs them."""
+    """Counts the messages and connections that the controller refuses by reason and logs them."""
 
     def __init__(self, log: Logbook) -> None:
         self._log = log

@@ -31,7 +31,7 @@ class _Batch:
 
 
 class Relays:
-    """The relay groups of one controller. Times are on the controller's clock."""
+    """The groups of agents that each communicate through one of them, the relay. Times use the controller's clock."""
 
     def __init__(self, peers: Peers, min_agents: int | None) -> None:
         """Use relays only in jobs with at least `min_agents` agents, or never if it is None."""
@@ -51,7 +51,7 @@ class Relays:
         return self._groups.get(relay, {})
 
     def dissolve(self, now: float) -> list[Peer]:
-        """Dissolve the groups whose relay is gone. Return their members, which now communicate directly."""
+        """Dissolve the agent groups whose relay is gone. Return their members, which now communicate directly."""
         peers = self._peers
         if self._version == peers.version:
             return []
@@ -67,7 +67,7 @@ class Relays:
         return freed
 
     def appoint(self, now: float) -> list[Peer]:
-        """Group the ungrouped agents if `deadline` has passed, and return the new relays."""
+        """Put ungrouped agents into relay groups if `deadline` has passed, and return the agents that become relays."""
         if self.deadline is None or now < self.deadline:
             return []
         self.deadline = None

@@ -111,7 +111,7 @@ class MessageSender:
             self._send(peer, 0, encode_body(message))
 
     def announce_relay(self, relay: Peer, address: str) -> None:
-        """Send the address on which `relay` listens to its members."""
+        """Send the agents in the group of `relay` the address on which it listens for them."""
         for member in self._relays.members_of(relay).values():
             self._send(member, 0, encode_body(UseRelay(address)))
 

@@ -250,7 +250,7 @@ class Controller:
             self._refusals.connections(self._wire.refusals)
 
     def _drain_inbox(self) -> list[Event]:
-        """Empty the inbox, and return the events that its items stand for."""
+        """Empty the main loop's queue, and return the events that its items stand for."""
         events: list[Event] = []
         for item in self._inbox.take():
             events += self._receiver.receive(item) if isinstance(item, (Received, Disconnected)) else (item,)
@@ -298,7 +298,7 @@ class Controller:
         return gap > 0
 
     async def _decide(self, events: list[Event]) -> None:
-        """Journal the events, run the core, sync the journal, and execute the commands."""
+        """Journal the events, apply them to the job's state machine, sync the journal, and execute the commands."""
         now = self._clock.now()
         commands = self._memory.take(events, now)
         deadline = self._memory.job.deadline()

@@ -42,7 +42,7 @@ class JournalError(Exception):
 
 
 class JournalHeader(msgspec.Struct, frozen=True, array_like=True):
-    """The payload of the first record, after MAGIC."""
+    """The payload of the journal's first record, after MAGIC."""
 
     format: int
     job: str
@@ -52,7 +52,7 @@ class JournalHeader(msgspec.Struct, frozen=True, array_like=True):
 
 
 def frame(offset: int, payload: bytes) -> bytes:
-    """Encode `payload` as a record to be written at `offset`."""
+    """Encode `payload` as a journal record to be written at `offset`."""
     if not 0 < len(payload) <= RECORD_LIMIT:
         raise JournalError(f"a journal record must have 1 to {RECORD_LIMIT} bytes, this one has {len(payload)}")
     return PREFIX.pack(len(payload), _checksum(offset, payload)) + payload
@@ -67,7 +67,7 @@ def encode_header(header: JournalHeader) -> bytes:
 
 
 class RecordReader:
-    """Iterates over the (offset, payload) pairs that follow the header. Raises JournalError if the file is damaged."""
+    """Iterates over a journal's (offset, payload) pairs after the header. Raises JournalError if it is damaged."""
 
     def __init__(self, file: BinaryIO, path: Path) -> None:
         self._file = file
@@ -123,7 +123,7 @@ class RecordReader:
             raise JournalError(f"{self._path}: the header at offset 0 cannot be decoded: {error}") from error
 
     def _require_torn(self, offset: int) -> None:
-        """Raise JournalError unless the invalid record at `offset` is a torn tail."""
+        """Raise JournalError unless the invalid journal record at `offset` is an unfinished last write."""
         count = self._size - offset
         if count <= PREFIX.size + RECORD_LIMIT:
             self._file.seek(offset)
@@ -149,7 +149,7 @@ def _is_torn(tail: bytes, offset: int) -> bool:
 
 
 def _contains_record(tail: bytes, offset: int) -> bool:
-    """Whether a valid record starts anywhere in `tail` after its first byte."""
+    """Whether a valid journal record starts anywhere in `tail` after its first byte."""
     view = memoryview(tail)
     budget = _SEARCH_LIMIT
     # The high byte of a length is always zero, so only zero bytes mark candidate positions.

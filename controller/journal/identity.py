@@ -25,7 +25,7 @@ class StoredIdentity(msgspec.Struct, frozen=True):
 
 
 def job_identity(directory: RunDirectory, job: str, *, failover: bool = False) -> JobIdentity:
-    """Read the job's identity, or create it. The caller holds the lease.
+    """Read the job's identity, or create it. The caller holds the run directory's lock (lease).
 
     Args:
         failover: This controller continues a running job, perhaps on a host that mounts the directory elsewhere.

@@ -95,17 +95,17 @@ class Journal:
 
     @property
     def behind(self) -> int:
-        """The number of appended bytes that are not yet synced."""
+        """The number of bytes appended to the journal that are not yet synced to disk."""
         return self._end - self._synced
 
     @property
     def busy(self) -> bool:
-        """Whether a thread is writing or syncing, in which case `sync` would block."""
+        """Whether a thread is writing or syncing the journal, in which case `sync` would block."""
         return self._disk_lock.locked()
 
     @property
     def end(self) -> int:
-        """The offset of the next record."""
+        """The byte offset of the journal's next record."""
         return self._end
 
     def append(self, *payloads: bytes) -> int:
@@ -212,7 +212,7 @@ class Journal:
         self._reserved = start + length
 
     def _reserve_at_open(self) -> None:
-        """Preallocate _RESERVE_MINIMUM bytes or raise OSError, then a whole step if there is space."""
+        """Preallocate _RESERVE_MINIMUM journal bytes or raise OSError, then _RESERVE_STEP if there is space."""
         self._can_reserve = reserve(self._fd, self._end, _RESERVE_MINIMUM)
         self._reserved = self._end + _RESERVE_MINIMUM
         self._reserve_for(0)

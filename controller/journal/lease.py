@@ -44,11 +44,11 @@ _FLOCK = struct.Struct("@hhqqi0q")
 
 
 class LeaseError(Exception):
-    """The file cannot be locked. The message gives the reason and the fix."""
+    """The lease file, which admits one controller per job, cannot be locked. The message says why, and the fix."""
 
 
 class Condition(str, Enum):
-    """The state of the holder's process, as seen from this machine."""
+    """The state of the process that holds the job's lock (lease), as seen from this machine."""
 
     ALIVE = "alive"
     STOPPED = "stopped"
@@ -69,7 +69,7 @@ _ADVICE = {
 
 
 class LeaseHolder(msgspec.Struct, frozen=True):
-    """The content of the lease's file, written by its holder."""
+    """The content of the job's lock file (lease), written by its holder."""
 
     who: str
     host: str
@@ -113,7 +113,7 @@ class LeaseHeld(Exception):
 
 
 class Lease:
-    """A lease that this process holds until `release` or until it exits."""
+    """The lock that admits one controller per job. This process holds it until `release` or until it exits."""
 
     def __init__(self, path: Path, fd: int, holder: LeaseHolder) -> None:
         self.path = path
@@ -209,7 +209,7 @@ def local_locks(directory: Path) -> str:
 
 
 def describe_local_locks(directory: Path, options: frozenset[str]) -> str:
-    """Like `local_locks`, for a directory with the given mount options."""
+    """Return a warning if the mount `options` of `directory` limit file locks to one node, or else an empty string."""
     if not (wrong := options & LOCAL_LOCKS):
         return ""
     text = f"{directory} is mounted with {', '.join(sorted(wrong))}, so locks apply to one node only"

@@ -22,31 +22,31 @@ SIZE_LIMIT = 1 << 20
 
 
 class _Content(msgspec.Struct, frozen=True):
-    """The file's content, with the newest entry last."""
+    """The learned timeouts in `ft_state.json`, with the newest entry last."""
 
     learned_limits: tuple[LearnedLimits, ...]
 
 
 class _NvrxContent(msgspec.Struct, frozen=True):
-    """The content of nvidia-resiliency-ext's file of the same name."""
+    """The content of nvidia-resiliency-ext's own `ft_state.json`."""
 
     current_timeouts: msgspec.Raw
 
 
 class LimitsFile:
-    """Reads and updates `ft_state.json` in `folder`. Problems are passed to `warn` as log messages."""
+    """Reads and updates the learned timeouts in `folder`/ft_state.json. Problems are passed to `warn`."""
 
     def __init__(self, folder: Path, warn: Callable[[str], None]) -> None:
         self.path = folder / NAME
         self._warn = warn
 
     def read(self) -> tuple[LearnedLimits, ...]:
-        """Return the stored entries, or an empty tuple if there is no usable file."""
+        """Return the learned timeouts of earlier runs, or an empty tuple if there is no usable file."""
         found = self._read()
         return () if found is None else found
 
     def keep(self, limits: tuple[LearnedLimits, ...]) -> None:
-        """Store `limits`, replacing the entries for the same run configurations."""
+        """Store the learned timeouts `limits`, replacing the entries for the same run configurations."""
         found = self._read()  # reread, because other jobs may share the file
         if found is None:
             return
@@ -60,7 +60,7 @@ class LimitsFile:
             self._warn(f"the learned timeouts were not saved: cannot write {self.path}: {error.strerror}")
 
     def _read(self) -> tuple[LearnedLimits, ...] | None:
-        """Return the stored entries, or None if the file must not be modified."""
+        """Return the learned timeouts of earlier runs, or None if the file must not be modified."""
         try:
             with self.path.open("rb") as file:
                 text = file.read(SIZE_LIMIT + 1)

@@ -99,7 +99,7 @@ class ReplayedJob:
 
     @property
     def is_safe(self) -> bool:
-        """Whether the last `make_safe` synced all events."""
+        """Whether the last `make_safe` synced all events to the journal on disk."""
         return not self._failing
 
     async def make_safe(self) -> None:

@@ -50,7 +50,7 @@ class RunDirectory:
 
     @classmethod
     def open(cls, path: Path) -> "RunDirectory":
-        """Like the constructor, but also raise RunDirectoryError if the file system does not respond in time."""
+        """Open the run directory. Raise RunDirectoryError if it is unusable or its file system responds too late."""
         opened: list[RunDirectory] = []
         wrong: list[RunDirectoryError] = []
 
@@ -70,7 +70,7 @@ class RunDirectory:
 
     @property
     def short(self) -> str:
-        """The path relative to the working directory if it is below that, and otherwise the absolute path."""
+        """The run directory's path: relative to the working directory if it is below that, and otherwise absolute."""
         here = Path.cwd()
         return str(self.path.relative_to(here) if self.path.is_relative_to(here) else self.path)
 

@@ -31,7 +31,7 @@ _CHUNK = select.PIPE_BUF
 
 
 class LogTarget:
-    """A destination. `write` writes all data or raises OSError. After a partial write, the next starts a new line."""
+    """A destination of log lines. `write` writes all or raises OSError. After a partial write, a new line begins."""
 
     name = "the log"
 
@@ -39,11 +39,11 @@ class LogTarget:
         raise NotImplementedError
 
     def close(self) -> None:
-        """Close the destination without blocking."""
+        """Close the log destination without blocking."""
 
 
 class Descriptor(LogTarget):
-    """A file descriptor. Anything but a regular file is polled before each write."""
+    """A file descriptor for log lines. Anything but a regular file is polled before each write."""
 
     def __init__(self, name: str, fd: int) -> None:
         self.name = name
@@ -87,7 +87,7 @@ class Descriptor(LogTarget):
 
 
 class LogFile(LogTarget):
-    """A file that is opened at the first write and reopened after every error."""
+    """A log file that is opened at the first write and reopened after every error."""
 
     def __init__(self, path: Path) -> None:
         self.name = str(path)
@@ -130,7 +130,7 @@ class OpenStream(LogTarget):
 
 
 def target_of(stream: TextIO) -> LogTarget:
-    """Return the target for `stream`, preferring its descriptor because the Python object has locks and buffers."""
+    """Return a log target for `stream`, preferring its descriptor because the Python object has locks and buffers."""
     try:
         return Descriptor(str(getattr(stream, "name", "the log stream")), stream.fileno())
     except (OSError, AttributeError, ValueError):
@@ -143,7 +143,7 @@ def _line_writer(fd: int) -> LineWriter:
 
 
 class Output:
-    """A target with its queue and writer thread."""
+    """A log destination with its queue of lines and its writer thread."""
 
     def __init__(self, target: LogTarget, gap: Callable[[int], bytes]) -> None:
         """`gap` formats the line that reports a given number of dropped lines."""
@@ -171,7 +171,7 @@ class Output:
             self._changed.notify()
 
     def close(self, deadline: float) -> None:
-        """Flush the queue until `deadline` (`time.monotonic`), and count the remaining lines as lost."""
+        """Write the queued log lines until `deadline` (`time.monotonic`), and count the remaining lines as lost."""
         with self._changed:
             self._closing = True
             self._changed.notify()

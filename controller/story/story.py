@@ -68,7 +68,7 @@ class RoundHistory:
 
     @property
     def outcome(self) -> str:
-        """`fault`, `completed`, or `open` if the journal ends before either."""
+        """How the round ended: `fault`, `completed`, or `open` if the journal ends before either."""
         if self.fault is not None:
             return "fault"
         return "open" if self.completed is None else "completed"
@@ -81,7 +81,7 @@ class RoundHistory:
 
 
 class JobHistory:
-    """The history in the journal at `path`. `job` is the core after the last event."""
+    """A job's history, replayed from the journal at `path`. `job` is its state machine after the last event."""
 
     def __init__(self, path: Path, header: JournalHeader) -> None:
         self.path = path
@@ -107,7 +107,7 @@ class JobHistory:
     # ---- replay -----------------------------------------------------------------------------------------------
 
     def take(self, entry: JournalEntry) -> None:
-        """Replay one event."""
+        """Replay one journal event into the job history."""
         event = entry.event
         self._set_clock(entry)
         self.last = at = (self._base or 0.0) + entry.now

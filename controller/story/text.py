@@ -45,7 +45,7 @@ Printed = dict[object, int]
 
 
 def format_history(story: JobHistory) -> Iterator[str]:
-    """Yield the lines of the whole history."""
+    """Yield the lines of the whole job history, as `perdure inspect` prints it."""
     yield from _head(story)
     printed: Printed = {}
     for chapter in story.chapters:
@@ -58,7 +58,7 @@ def format_history(story: JobHistory) -> Iterator[str]:
 
 
 def format_round(story: JobHistory, chapter: RoundHistory) -> Iterator[str]:
-    """Yield the lines of one round, without shortening anything."""
+    """Yield the lines that describe one round of the job history, without shortening anything."""
     yield from _block(story, chapter, {}, full=True)
 
 
@@ -85,7 +85,7 @@ def _state(story: JobHistory) -> str:
 
 
 def _budget_used(story: JobHistory) -> str:
-    """Describe how much of each budget the job has used."""
+    """Describe how many of its allowed rounds and rank faults the job has used, and its controllers if several."""
     settings, budget = story.job.state.settings, story.job.state.budget
     rounds = _of(len(story.rounds), settings.max_iterations, "round", "max_iterations")
     faults = _of(budget.rank_faults, settings.max_rank_faults, "rank fault", "max_rank_faults")

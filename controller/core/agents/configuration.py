@@ -55,7 +55,7 @@ def refusal(job: JobState, hello: Hello) -> str:
 
 
 def compare(job: JobState, hello: Hello) -> None:
-    """Log the agent's settings that the controller's override."""
+    """Warn of each setting that an agent was given with another value than the controller's, which takes precedence."""
     for given in hello.given:
         if given.name not in KNOBS or given in job.other_settings:
             continue  # unknown to this version, or already logged

@@ -32,7 +32,7 @@ _CONFIRMED = DepotOrders(confirmed=True)
 
 
 def changed_directives(job: JobState) -> list[Direct]:
-    """Return a directive for each touched agent whose desired state differs from the last one sent."""
+    """Return a directive for each agent in `job.touched` whose desired state differs from the last one sent to it."""
     shared, saves = _shared(job), job.saves
     round = job.preview if shared.phase is Phase.HOLD and job.preview is not None else job.round
     seats_of = round.seats_of if shared.phase in (Phase.RUN, Phase.HOLD) else {}
@@ -58,7 +58,7 @@ def changed_directives(job: JobState) -> list[Direct]:
 
 
 def _only_aborts(before: Directive | None, abort: Directive) -> bool:
-    """Whether the only new order in `abort`, compared with `before`, is to leave the round."""
+    """Whether the directive `abort` differs from the previous one, `before`, only in its order to leave the round."""
     return (
         before is not None
         and before.phase is _RUN
@@ -68,7 +68,7 @@ def _only_aborts(before: Directive | None, abort: Directive) -> bool:
 
 
 def _shared(job: JobState) -> Directive:
-    """Return the part of the directive that is the same for all agents."""
+    """Return the part of the desired state that is the same for all agents."""
     phase, round = _PHASES[job.phase], job.round
     depot = _CONFIRMED if job.revision and job.saves.last_local is not None else NO_ORDERS
     common = Directive(
@@ -122,7 +122,7 @@ def _with_seats(directive: Directive, round: RoundState, agent: AgentRecord, sea
 
 
 def _with_slot_orders(directive: Directive, round: RoundState, agent: AgentRecord) -> Directive:
-    """Add the processes that `agent` must kill, start or dump stacks of. Return the same object if there are none."""
+    """Add to `directive` the processes that `agent` must kill, start or dump stacks of. If none, return it as is."""
     slots = agent.slots.values()
     kill = tuple(
         Kill(r.slot, r.state.generation, r.condemned, planned=r.makes_room)

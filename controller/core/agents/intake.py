@@ -42,7 +42,7 @@ def on_report(job: JobState, event: Reported) -> None:
 
 
 def _take_quickly(job: JobState, agent: AgentRecord, slots: Iterable[SlotState]) -> None:
-    """Do the same as `take`, with a fast path for the two reports of every restart: a rank leaves, and enters."""
+    """Record slot states like `take`, with a fast path for ranks that leave or enter the training function."""
     round, budget, records, census = job.round, job.budget, agent.slots, job.roster.census
     for state in slots:
         record = records.get(state.slot)
@@ -147,7 +147,7 @@ def _pass_barriers(round: RoundState, record: SlotRecord) -> None:
 
 
 def _record_stop_reply(job: JobState, record: SlotRecord) -> None:
-    """Note what a rank reports during an orderly stop, besides its last step."""
+    """Record whether a rank that is asked to stop has its own signal handler or blocks in `should_stop`."""
     stop, state = job.stop, record.state
     if state.passed is None or record.rank is None or state.round != job.round.index:
         return
@@ -279,7 +279,7 @@ def _record_rank_exit(job: JobState, record: SlotRecord, rank: int, fault: Fault
 
 
 def _was_known(job: JobState, record: SlotRecord, fault: Fault) -> bool:
-    """Attribute a late exit to the previous round if the process failed there. Return whether it did."""
+    """Attribute a late process exit to the previous round if the process failed there. Return whether it did."""
     closed = job.closed
     if closed is None or (fault.slot, fault.generation) not in closed.faults.findings:
         return False

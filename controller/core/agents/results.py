@@ -8,7 +8,7 @@ from ..state.verdicts import Case, CaseKey, Verdict, begin, follow
 
 
 def record_checks(job: JobState, record: SlotRecord, checked: CheckedStep) -> None:
-    """Process a validation report once, although it is repeated with every change of its slot."""
+    """Record a rank's checks of a step's results once, although their report is repeated with every slot change."""
     round, rank = job.round, record.rank
     if rank is None or checked.round != round.index or round.validation.checked.get(rank) == checked:
         return
@@ -35,7 +35,7 @@ def record_checks(job: JobState, record: SlotRecord, checked: CheckedStep) -> No
 
 
 def readmit_cleared(job: JobState) -> None:
-    """Readmit slots that were excluded for a rerun elsewhere, unless their case is open or their device is faulty."""
+    """Readmit slots excluded to rerun a rejected result elsewhere, unless their case is open or their device faulty."""
     if not job.verdicts.left_out:
         return
     cases = job.verdicts.cases.values()
@@ -47,7 +47,7 @@ def readmit_cleared(job: JobState) -> None:
 
 
 def _log(job: JobState, record: SlotRecord, key: CaseKey, case: Case, device: str, found: Rejection | None) -> None:
-    """Log a diagnosis. Repeats of the same diagnosis on other ranks are logged at debug level."""
+    """Log the diagnosis of a rejected result. Repeats of it on other ranks are logged at debug level."""
     alike = key.step, key.check, case.verdict
     level = "error" if case.verdict is Verdict.PERSISTENT else "warning"
     if alike in job.round.validation.logged:

@@ -68,7 +68,7 @@ def _needs_exit_status(job: JobState, round: RoundState) -> bool:
 
 
 def _close(job: JobState, round: RoundState) -> bool:
-    """Charge the budgets for a round whose ranks have all left. Return whether the job ends."""
+    """Charge the job's failure budgets for a round whose ranks have all left. Return whether the job ends."""
     certified.drop_uncertified(job)
     blame = round.faults.attribute()
     cause = blame.cause.fault

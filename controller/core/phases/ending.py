@@ -11,7 +11,7 @@ from ..state.roster import has_process
 
 
 def finish_when_stopped(job: JobState) -> bool:
-    """End the job once all processes have exited and all commits are done, or the deadline has passed."""
+    """End the job once all processes have exited and all checkpoint commits are done, or at the deadline."""
     if orders.is_committing(job) or job.roster.has_any(has_process):
         if not job.is_due(Timer.STOP):
             return False

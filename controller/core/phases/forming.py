@@ -74,7 +74,7 @@ def start_after_elastic_wait(job: JobState) -> bool:
 
 
 def start_when_complete(job: JobState) -> bool:
-    """Start once all ranks are ready and the checkpoint inventories are known."""
+    """Start the first round once all ranks are ready and the checkpoint inventories are known."""
     if Timer.ATTACH in job.timers or not _is_complete(job):
         job.timers.pop(Timer.STOCK, None)  # this timer runs only while nothing else is missing
         return False
@@ -113,7 +113,7 @@ def _end_without_function(job: JobState, slots: list[SlotRecord]) -> bool:
 
 
 def _durable_tier_unknown(job: JobState) -> bool:
-    """Whether the job has a durable tier whose contents no agent has reported yet."""
+    """Whether the job has a durable checkpoint tier whose contents no agent has reported yet."""
     return job.settings.save is not None and not job.roster.durable_scanned
 
 
@@ -127,7 +127,7 @@ def _end_without_scan(job: JobState) -> bool:
 
 
 def _inventories_done(job: JobState) -> bool:
-    """Whether all inventories are in and an earlier job's pending commits are done, or that wait has timed out."""
+    """Whether all checkpoint inventories are in and an earlier job's commits are done, or that wait has timed out."""
     missing = job.roster.without_inventory
     if not job.keeps_saves or not (missing or orders.publishers(job)):
         return True

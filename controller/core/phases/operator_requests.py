@@ -14,7 +14,7 @@ from . import reconfiguring
 
 
 def on_request(job: JobState, event: OperatorAsked) -> None:
-    """Execute each request once, and reply every time it arrives."""
+    """Execute each operator request once, and reply every time it arrives."""
     request = event.request
     if request.name not in job.operator_answers:
         job.operator_answers[request.name] = _execute(job, request)
@@ -22,7 +22,7 @@ def on_request(job: JobState, event: OperatorAsked) -> None:
 
 
 def _execute(job: JobState, request: OperatorRequest) -> str:
-    """Execute the request. Return why it is refused, or an empty string."""
+    """Execute an operator's request. Return why it is refused, or an empty string."""
     why = f"perdure {request.action.value}{f' {request.target}' if request.target else ''} by {request.who}"
     match request.action:
         case Action.STOP:

@@ -106,7 +106,7 @@ def _warn_of_higher_step(job: JobState, plan: ResumePlan | None, index: int) -> 
 
 
 def _refusal(job: JobState, index: int) -> str:
-    """Return why the budgets forbid round `index`, or an empty string."""
+    """Return why the job's failure budgets forbid round `index`, or an empty string."""
     round, limit = job.closed, job.settings.max_iterations
     if round is not None and round.faults.blame is None:  # charge ranks that failed after the round was closed
         culprits = 1 + len(round.faults.attribute().companions)

@@ -34,7 +34,7 @@ def end_when_all_exited(job: JobState) -> bool:
 
 
 def _was_cut_off(job: JobState, record: SlotRecord) -> bool:
-    """Whether the slot's agent was lost while the rest of the script ran, which may have been writing results."""
+    """Whether the slot's agent was lost while the script ran on after training, perhaps writing results."""
     state = record.state
     if not record.agent.lost or record.condemned:
         return False

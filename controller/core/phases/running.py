@@ -104,7 +104,7 @@ def complete_when_all_returned(job: JobState) -> bool:
 
 
 def _continued_after_exit(round: RoundState) -> list[int]:
-    """If some ranks have called `sys.exit(0)`, return those that returned and are not known to have the same step."""
+    """If some ranks called `sys.exit(0)`, return the other ranks that may have trained beyond the earliest exit."""
     if not round.exited:
         return []
     step = min(round.seats[rank].state.step for rank in round.exited)
@@ -127,7 +127,7 @@ def _log_outcome(job: JobState) -> None:
 
 
 def on_completion_timeout(job: JobState) -> bool:
-    """Record a fault after `completion_timeout`, unless a rank is doing declared long work."""
+    """Record a fault if ranks have not returned within `completion_timeout`, unless one does declared long work."""
     round, limit = job.round, job.settings.completion_timeout
     if round.activities.work is Activity.DECLARED:
         job.arm(Timer.COMPLETION, limit)

@@ -24,7 +24,7 @@ from . import reconfiguring
 
 
 def act_on_stragglers(job: JobState) -> bool:
-    """Swap out the most expensive straggler or stop the job, if the stragglers have changed."""
+    """Swap out the straggler that costs the most time, or stop the job, if the stragglers have changed."""
     if not job.round.stragglers.undecided:
         return False
     job.round.stragglers.undecided = False

@@ -32,7 +32,7 @@ SIMULATED = 0
 
 
 def simulate(job: JobState, *, was_injected: bool) -> None:
-    """Turn `simulate_fault` into a plan with one fault. The job's epoch serves as the random seed."""
+    """Turn the setting `simulate_fault` into a chaos plan with one fault. The job's epoch is the random seed."""
     settings, chaos = job.settings, job.chaos
     chaos.has_simulated = was_injected
     if not settings.simulate_fault or was_injected:
@@ -47,7 +47,7 @@ def simulate(job: JobState, *, was_injected: bool) -> None:
 
 
 def on_plan(job: JobState, event: Planned) -> None:
-    """Accept or refuse a plan. A plan that is sent again is only acknowledged."""
+    """Accept or refuse a fault injection plan. A plan that is sent again is only acknowledged."""
     plan, chaos = event.plan, job.chaos
     if plan.name != chaos.plan:
         why = _refusal(job, plan.faults)
@@ -73,7 +73,7 @@ def missed(job: JobState, event: Missed) -> None:
 
 
 def on_step_fault(job: JobState, event: StepFaultInjected) -> None:
-    """Log that a step fault was injected. Unless it is transient, it recurs whenever its step runs."""
+    """Log the injection of a fault that corrupts a step. Unless it is transient, it recurs whenever that step runs."""
     fault, chaos = _pop_step_fault(job, event.number), job.chaos
     if fault is None:
         return
@@ -88,7 +88,7 @@ def on_step_fault(job: JobState, event: StepFaultInjected) -> None:
 
 
 def _pop_step_fault(job: JobState, number: int) -> PlannedFault | None:
-    """Remove a step fault from the plan and return it. Return None if no such fault is pending."""
+    """Remove and return a planned fault that corrupts a step. Return None if no such fault is pending."""
     found = next((f for f in job.chaos.waiting if f.number == number and f.kind in STEP_FAULTS), None)
     if found is not None:
         job.chaos.waiting.remove(found)
@@ -96,7 +96,7 @@ def _pop_step_fault(job: JobState, number: int) -> PlannedFault | None:
 
 
 def _refusal(job: JobState, faults: tuple[PlannedFault, ...]) -> str:
-    """Return why the job cannot run the whole plan, or an empty string."""
+    """Return why the job cannot run the whole fault injection plan, or an empty string."""
     why: list[str] = []
     if job.phase in ENDING:
         return "the job is already ending"
@@ -117,7 +117,7 @@ def _refusal(job: JobState, faults: tuple[PlannedFault, ...]) -> str:
 
 
 def inject_when_due(job: JobState) -> bool:
-    """Inject the next fault if it is due. This rule runs in every phase while there is a plan."""
+    """Inject the next planned fault if it is due. Runs in every phase of a job that has a fault injection plan."""
     chaos = job.chaos
     runs = job.phase is JobPhase.RUNNING and job.round.times.entered is not None and Timer.ATTACH not in job.timers
     runs = runs and job.stop.request is None
@@ -137,7 +137,7 @@ def inject_when_due(job: JobState) -> bool:
 
 
 def _announce(job: JobState) -> None:
-    """Send the ranks the step faults that they did not get with the round. Each rank injects them at their step."""
+    """Send ranks the planned step-corrupting faults that their round began without. Each is injected at its step."""
     round = job.round
     for fault in [fault for fault in job.chaos.waiting if fault.kind in STEP_FAULTS]:
         rank = fault.rank_in(round.size)
@@ -172,7 +172,7 @@ def _is_due(job: JobState, fault: PlannedFault) -> bool:
 
 
 def _watch(job: JobState, *, runs: bool) -> None:
-    """Set the timer and the watched step at which the next fault may be due."""
+    """Set the timer and the watched step at which the next planned fault may be due."""
     chaos = job.chaos
     steps = [fault.step for fault in chaos.waiting if fault.step >= 0 and fault.kind not in STEP_FAULTS]
     if chaos.last is not None and chaos.last.fault.kind in STEP_FAULTS:

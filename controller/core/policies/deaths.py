@@ -23,7 +23,7 @@ _AFTER_POLICY = len(POLICY_CODES)
 
 
 def decide(job: JobState) -> bool:
-    """Handle the pending deaths. This rule runs in every phase."""
+    """End the job or respawn processes in response to new process deaths. Runs in every phase of the job."""
     deaths, job.deaths = job.deaths, []
     claims = [claim for death in deaths if (claim := _claim_of(job, death)) is not None]
     if claims:

@@ -21,7 +21,7 @@ LOCATE_S = 3.0
 
 
 def await_positions(job: JobState) -> bool:
-    """Request the ranks' positions if necessary. Return whether the abort must still wait for some."""
+    """Ask where the ranks of a hung round are blocked, if needed. Return whether the abort must wait for answers."""
     round = job.round
     if round.hang.to_locate is None:
         round.hang.to_locate = {rank for rank, record in round.seats.items() if _can_report(job, rank, record)}
@@ -36,7 +36,7 @@ def _can_report(job: JobState, rank: int, record: SlotRecord) -> bool:
 
 
 def on_locate_timeout(job: JobState) -> bool:
-    """Stop waiting for positions after `LOCATE_S`."""
+    """Stop waiting, after `LOCATE_S`, for the ranks of a hung round to report where they are blocked."""
     if not job.round.hang.to_locate:
         return False
     job.round.hang.to_locate.clear()

@@ -15,7 +15,7 @@ def on_times(job: JobState, event: TimesReported) -> None:
 
 
 def apply(job: JobState, before: LearnedLimits | None) -> None:
-    """Give the current round the learned timeouts, if any, and log those that differ from the configured ones.
+    """Give the round any timeouts learned from earlier runs, and log those that differ from the configured ones.
 
     before: the previous round's timeouts, which are not logged again.
     """
@@ -30,7 +30,7 @@ def apply(job: JobState, before: LearnedLimits | None) -> None:
 
 
 def discard_after_hang(job: JobState, cause: Fault) -> None:
-    """Return to the configured timeouts if `cause` is a hang.
+    """Replace the learned timeouts with the configured ones if the root cause `cause` is a hang.
 
     The apparent hang may be work that earlier runs never reached, such as an evaluation after many hours.
     """

@@ -14,7 +14,7 @@ from ..state.phase import IN_THE_FUNCTION
 
 
 def wants_beats(job: JobState) -> bool:
-    """Whether `output_timeout` is being enforced."""
+    """Whether `output_timeout` is being enforced, which needs the ranks' heartbeats."""
     return job.settings.output_timeout != OFF and job.phase in IN_THE_FUNCTION and job.round.is_plain
 
 

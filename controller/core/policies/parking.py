@@ -27,7 +27,7 @@ ALL_CALLS = 1 << 62
 
 
 def decide(job: JobState, lead_s: float) -> None:
-    """Advance through the stages. `lead_s` is how long the ranks have to stop, in seconds."""
+    """Stop a step early if all ranks block in `should_stop` at the finished step. `lead_s` is their time to stop."""
     stop, round = job.stop, job.round
     if stop.park_stage == DECIDED or not stop.parked or job.phase is not JobPhase.RUNNING:
         job.timers.pop(Timer.PARKED, None)

@@ -26,7 +26,7 @@ SlotT = TypeVar("SlotT", bound=Candidate)
 
 
 class CannotPlace(Exception):
-    """There are too few candidates. The message gives the numbers and the settings involved."""
+    """Too few slots can get a rank. The message gives the numbers and the settings involved."""
 
 
 def world_size(available: int, target: int | None, minimum: int, multiple: int) -> int:
@@ -83,7 +83,7 @@ def _nearness(place: Candidate | None) -> tuple[Hashable, ...]:
 
 
 class _Pool(Generic[SlotT]):
-    """Candidates indexed by the keys of `_nearness`, for lookup in constant time.
+    """Slots that can get a rank, indexed by the keys of `_nearness`, for lookup in constant time.
 
     At most `reserve_limit` hot spares are handed out, so that every survivor that must move still gets a rank.
     """
@@ -98,7 +98,7 @@ class _Pool(Generic[SlotT]):
                 self._by_key[key].append(candidate)
 
     def take(self, key: Hashable) -> SlotT | None:
-        """Remove and return the first available candidate that has `key`."""
+        """Remove and return the first available slot that has the `_nearness` key `key`."""
         stack = self._by_key[key] if key is not None else []
         while stack:
             slot = stack.pop()

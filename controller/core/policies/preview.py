@@ -27,7 +27,7 @@ from .placement import CannotPlace, place, world_size
 
 
 def announce(job: JobState) -> bool:
-    """Make the preview as soon as it is known which agents take part."""
+    """Predict the first round's rank assignment as soon as it is known which agents take part."""
     roster, settings = job.roster, job.settings
     if job.preview is not None or not roster.wants_preview or Timer.ATTACH in job.timers:
         return False

@@ -28,7 +28,7 @@ BLAMED = (Verdict.TRANSIENT, Verdict.PERSISTENT)
 
 
 def on_comparison(job: JobState, event: ReplicasCompared) -> None:
-    """Handle the result of a replica comparison."""
+    """Handle the result of comparing the parameters of data-parallel replicas."""
     round = job.round
     if event.round != round.index or job.phase not in IN_THE_FUNCTION or round.validation.dispute is not None:
         return
@@ -43,7 +43,7 @@ def on_comparison(job: JobState, event: ReplicasCompared) -> None:
 
 
 def _warn_of_restored_mismatch(job: JobState, step: int, dispute: Dispute) -> None:
-    """Warn that the last round's replicas differ right after the restore.
+    """Warn that the last round's data-parallel replicas differ right after the checkpoint is restored.
 
     The faulty rank can no longer be identified, and there may be no better checkpoint, so the user must decide.
     """
@@ -84,7 +84,7 @@ def _handle_mismatch(job: JobState, round: RoundState, step: int, dispute: Dispu
 
 
 def _diagnose(job: JobState, before: Case | None, device: str, dispute: Dispute, *, has_reserve: bool) -> Verdict:
-    """Diagnose a mismatch. `before` is the earlier case at the same step, if any."""
+    """Diagnose a mismatch of data-parallel replicas. `before` is the earlier case at the same step, if any."""
     if before is not None and not (before.device == device and before.verdict in BLAMED and has_reserve):
         return Verdict.CORRECT
     if not dispute.peers:

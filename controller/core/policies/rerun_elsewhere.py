@@ -38,7 +38,7 @@ CHECKPOINTS_TRIED = 2
 
 
 def choose_remedy(job: JobState, round: RoundState, cause: Fault) -> bool:
-    """Choose a remedy for the results that `round` could not accept. Return whether the job ends."""
+    """Choose a remedy for the rejected results, such as a loss, that ended `round`. Return whether the job ends."""
     keys = _narrowest(list(round.validation.unaccepted))
     known = job.verdicts.cases
     for key in round.validation.unaccepted.keys() - keys:
@@ -94,7 +94,7 @@ def _try_another_checkpoint(job: JobState, round: RoundState, keys: list[CaseKey
 
 
 def _replace_with_spares(job: JobState, suspects: list[SlotRecord], step: int, *, coming: bool) -> bool:
-    """Exclude the suspects if enough hot spares can replace them. Return whether there are enough.
+    """Exclude the slots suspected of wrong results if hot spares can replace them all. Return whether they can.
 
     coming: also count hot spares that are still starting.
     """
@@ -113,7 +113,7 @@ def _replace_with_spares(job: JobState, suspects: list[SlotRecord], step: int, *
 
 
 def _narrowest(keys: list[CaseKey]) -> list[CaseKey]:
-    """Return the keys of the check that failed on the fewest ranks."""
+    """Return the case keys of the result check that failed on the fewest ranks."""
     by_check: dict[tuple[int, str], list[CaseKey]] = {}
     for key in sorted(keys):
         by_check.setdefault((key.step, key.check), []).append(key)

@@ -64,7 +64,7 @@ def _resumes(job: JobState, round: RoundState) -> str:
 
 
 def _budget_use(job: JobState, index: int) -> str:
-    """Describe how much of each configured budget is used."""
+    """Describe how much of each configured failure budget is used."""
     settings, details = job.settings, list[str]()
     if settings.max_rank_faults is not None:
         details.append(f"rank fault {job.budget.rank_faults} of {settings.max_rank_faults}")

@@ -66,7 +66,7 @@ def _begin(job: JobState, request: StopAsked) -> None:
 
 
 def lead_s(job: JobState) -> float:
-    """Return how many seconds the ranks have to stop after the request."""
+    """Return how many seconds the ranks have to stop after a stop request or for a planned restart."""
     settings = job.settings
     if job.stop.request is None:
         return settings.save_timeout  # a planned restart has no external deadline
@@ -74,7 +74,7 @@ def lead_s(job: JobState) -> float:
 
 
 def _limit(job: JobState) -> str:
-    """Format the stop's timeout and its setting. If no rank checks whether to stop, that is the termination grace."""
+    """Format the ranks' time to stop and its setting: `termination_grace_time` if no rank checks whether to stop."""
     settings, grace_s = job.settings, job.settings.termination_grace_time
     if settings.lead_s == grace_s or (job.stop.step == 0 and not (job.stop.saves_last or job.stop.own_handlers)):
         return f"{grace_s:g} s (termination_grace_time)"
@@ -82,7 +82,7 @@ def _limit(job: JobState) -> str:
 
 
 def end(job: JobState) -> bool:
-    """End the job with the request's exit code, unless a trainer has exited with one of `POLICY_CODES`."""
+    """End the job with the stop request's exit code, unless a trainer has exited with one of `POLICY_CODES`."""
     request = job.stop.request
     assert request is not None
     code, reason = request.code, request.reason
@@ -96,7 +96,7 @@ def end(job: JobState) -> bool:
 
 
 def after_a_fault(job: JobState) -> bool:
-    """End the job, unless ranks with their own signal handler may still be saving. `Timer.GRACE` limits that wait."""
+    """End a stopping job after a fault, unless ranks' own signal handlers may still save, until `Timer.GRACE`."""
     return not (job.stop.own_handlers and job.roster.has_any(_is_working, job.round)) and end(job)
 
 
@@ -108,7 +108,7 @@ def _is_working(record: SlotRecord, round: RoundState) -> bool:
 
 
 def agree(job: JobState) -> bool:
-    """Agree on the last step and enforce the stop's deadline. This rule runs in every phase during a stop."""
+    """Agree on the ranks' last step for an orderly stop, and enforce its deadline. Runs in every phase of the job."""
     stop = job.stop
     if job.phase in ENDING:
         return False
@@ -134,14 +134,14 @@ def _await_last_save(job: JobState) -> None:
 
 
 def start_deadline(job: JobState) -> None:
-    """Start the stop's deadline, or restart it after a failover."""
+    """Start the deadline of an orderly stop, or restart it after a failover."""
     limit = lead_s(job)
     job.stop.until = job.now + limit
     job.arm(Timer.GRACE, limit)
 
 
 def _set_stop_step(job: JobState) -> None:
-    """Set the last step, now that all ranks have replied."""
+    """Set the step after which all ranks stop, now that each has reported the last step that it passed."""
     stop = job.stop
     passed = [record.state.passed for record in job.round.seats.values()]
     stop.step = max((step for step in passed if step is not None), default=-1) + 1
@@ -159,12 +159,12 @@ def _set_stop_step(job: JobState) -> None:
 
 
 def unanswered(job: JobState) -> list[int]:
-    """Return the ranks that have not reported the last step that they passed."""
+    """Return the ranks that have not answered an orderly stop with the last step that they passed."""
     return [rank for rank, record in job.round.seats.items() if _owes_an_answer(record, job.round)]
 
 
 def _is_saving(job: JobState) -> bool:
-    """Whether a checkpoint that the stop waits for is in progress."""
+    """Whether a checkpoint that the orderly stop waits for is in progress."""
     if job.phase is JobPhase.RELEASED and copies.are_awaited(job):
         return True
     return bool(job.stop.last_saves & passing.pending_steps(job)) or orders.is_committing(job)
@@ -181,5 +181,5 @@ def _log_late_ranks(job: JobState) -> None:
 
 
 def _owes_an_answer(record: SlotRecord, round: RoundState) -> bool:
-    """Whether the slot has a rank that has not reported the last step that it passed."""
+    """Whether the slot has a rank that has not answered an orderly stop with the last step that it passed."""
     return record.rank is not None and (record.state.round != round.index or record.state.passed is None)

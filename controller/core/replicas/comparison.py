@@ -38,7 +38,7 @@ class _DetailRequest:
 
 
 class ReplicaComparison:
-    """Compares replicas during the current round."""
+    """Compares the parameter hashes of data-parallel replicas during the current round."""
 
     def __init__(self) -> None:
         self.questions: list[tuple[AgentName, RequestParameterHashes]] = []
@@ -55,7 +55,7 @@ class ReplicaComparison:
         self._request: _DetailRequest | None = None
 
     def hear(self, job: JobState, name: AgentName, message: ModelHash | HashedParameters) -> ReplicasCompared | None:
-        """Record hashes from a rank of agent `name`. Return an event if they complete a comparison with a result."""
+        """Record parameter hashes from a rank of agent `name`. Return an event if a comparison now has a result."""
         round, agent = job.round, job.roster.agents.get(name)
         record = agent.slots.get(Slot(message.slot)) if agent is not None else None
         if record is None or record.rank is None or message.round != round.index or job.phase not in IN_THE_FUNCTION:
@@ -141,7 +141,7 @@ def _groups(values: Mapping[int, object]) -> list[list[int]]:
 
 
 def _find_mismatch(replicas: list[list[int]], hashes: Hashes) -> Dispute | None:
-    """Return the mismatch in the first group of replicas that has one, or None if all groups agree."""
+    """Return the mismatch in the first group of data-parallel replicas that has one, or None if all groups agree."""
     for ranks in replicas:
         (majority, count), *others = Counter(hashes[rank] for rank in ranks).most_common()
         if others and 2 * count > len(ranks):
@@ -153,5 +153,5 @@ def _find_mismatch(replicas: list[list[int]], hashes: Hashes) -> Dispute | None:
 
 
 def _differing_rank(dispute: Dispute, hashes: Hashes) -> int:
-    """Return a rank whose hash differs from that of the first suspect rank."""
+    """Return a rank whose parameter hash differs from that of the first suspect rank."""
     return next(rank for rank in (*dispute.peers, *dispute.ranks) if hashes[rank] != hashes[dispute.ranks[0]])

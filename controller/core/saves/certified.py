@@ -16,7 +16,7 @@ from . import orders, retention
 
 
 def certify(job: JobState) -> None:
-    """Certify the checkpoints that the latest agreement covers.
+    """Certify checkpoints as uncorrupted if data-parallel replicas still agreed long enough after them.
 
     Replicas compare the parameters at the start of a step, so the checkpoint of step N holds those of step N + 1.
     """

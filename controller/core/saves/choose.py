@@ -48,7 +48,7 @@ class NoCheckpoint(Exception):
 
 
 def choose(job: JobState, *, first: bool) -> ResumePlan | None:
-    """Return the plan for the next round, or None to start from scratch. `first` marks the job's first round.
+    """Return the next round's checkpoint as a plan, or None to start from scratch. `first` marks the first round.
 
     Raises:
         NoCheckpoint: `ckpt_step` does not exist, or every checkpoint is bad or lacks local shards.
@@ -85,7 +85,7 @@ def choose(job: JobState, *, first: bool) -> ResumePlan | None:
 def _best_first(
     job: JobState, records: Iterable[CheckpointRecord], allowed: list[CheckpointRecord]
 ) -> list[CheckpointRecord]:
-    """Sort `records` by preference: the current branch first, then the greatest step, then the newest."""
+    """Sort checkpoints by preference: those not abandoned by a rollback, then the greatest step, then the newest."""
     were_good = (record.save for record in allowed if record.durable.complete or record.local.complete or record.spent)
     left = abandoned_by_rollback(were_good, youngest=job.epoch)
     return sorted(records, key=lambda record: (record.save not in left, record.step, *record.age), reverse=True)

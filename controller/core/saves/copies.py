@@ -32,7 +32,7 @@ MANY_RANKS = 1_000
 
 
 def order_first(job: JobState, record: CheckpointRecord, rank: int) -> None:
-    """Order the replicas of the newly written shard of `rank`."""
+    """Order other nodes to keep replicas of the checkpoint shard that `rank` has just written."""
     if len(job.roster.away) <= MANY_AWAY:
         _order_missing(job, record, rank)
     else:
@@ -46,7 +46,7 @@ def pause(job: JobState) -> None:
 
 
 def _order_missing(job: JobState, record: CheckpointRecord, rank: int, ordered: Collection[str] = ()) -> None:
-    """Order the missing replicas of the shard of `rank`. The nodes in `ordered` already have an order."""
+    """Order the missing replicas of the checkpoint shard of `rank`, except on the nodes in `ordered`."""
     depots, wanted = job.depots, job.settings.replication + 1
     sources = [node for node in record.local.usable_holders(rank) if depots.address(node)]
     missing = wanted - len(ordered) - sum(node not in depots.drained() for node in sources)
@@ -60,7 +60,7 @@ def _order_missing(job: JobState, record: CheckpointRecord, rank: int, ordered: 
 
 
 def order_missing_replicas(job: JobState) -> bool:
-    """Order the replicas that are missing because nodes have joined or left.
+    """Order the checkpoint replicas that are missing because nodes have joined or left.
 
     This scans every shard, so it waits until the set of agents has settled, and never runs during a restart.
     """
@@ -111,7 +111,7 @@ def _warn_if_too_few(job: JobState, nodes: int) -> None:
 
 
 def kept_for_node_loss(job: JobState, good: list[CheckpointRecord]) -> list[CheckpointRecord]:
-    """Return the checkpoints that rule 2 keeps. `good` holds the usable local checkpoints, newest first."""
+    """Return the checkpoints to keep in case a node is lost. `good` holds the usable local ones, newest first."""
     newer = _not_yet_durable(job, good) if job.settings.replication else []
     if not newer:
         return []
@@ -158,7 +158,7 @@ def log_lag(job: JobState, record: CheckpointRecord) -> None:
 
 
 def may_follow(job: JobState) -> bool:
-    """Whether more replication orders may follow when the current pause ends."""
+    """Whether more orders to replicate checkpoints may follow after the pause in which they are batched."""
     return Timer.COPIES in job.timers and (
         bool(job.saves.deferred_shards) or job.saves.copied_for != job.roster.version
     )
@@ -182,7 +182,7 @@ def has_protected_checkpoint(job: JobState, after: int) -> bool:
 
 
 def describe_late(job: JobState, limit: str) -> str:
-    """Describe the commits or replications that did not finish within `limit`."""
+    """Describe the checkpoint commits or replications that did not finish within `limit`."""
     last = job.saves.last_local
     if last is not None and are_awaited(job) and not orders.is_committing(job):
         return f"checkpoint written but not replicated within {limit}: step {last.step}, to {_destinations(job, last)}"

@@ -50,7 +50,7 @@ def _in_use(job: JobState, agent: AgentRecord, folder: BadFolder) -> None:
 
 
 def refuse_unwritable_local_tier(job: JobState) -> bool:
-    """End a job that is about to start if no node can write to the local tier. Return whether it was ended."""
+    """End a job that is about to start if no node can write local checkpoints. Return whether it was ended."""
     present = [agent for agent in job.roster.agents.values() if not agent.lost]
     bad = [agent.directory_error for agent in present if agent.directory_error]
     return len(bad) == len(present) and bool(bad) and _refuse(job, bad[0])

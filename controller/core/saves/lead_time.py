@@ -13,7 +13,7 @@ MARGIN = 1.5
 
 
 def check_lead_time(job: JobState, record: CheckpointRecord, durable_s: float) -> None:
-    """Warn once if a step plus `durable_s`, the seconds that this checkpoint took to commit, exceed the lead time."""
+    """Warn once if a step plus a checkpoint's `durable_s` seconds to commit exceed the time to stop on preemption."""
     settings = job.settings
     step_s = _step_s(job, record)
     if job.saves.lead_time_logged or step_s is None or step_s + durable_s <= settings.lead_s:

@@ -44,7 +44,7 @@ def stocked(job: JobState, event: Stocked) -> None:
 
 
 def take(job: JobState, agent: AgentRecord, reports: tuple[SaveReport, ...], *, stock: bool) -> None:
-    """Apply `reports`. `stock` means that they come from the initial scan by the agent's checkpoint daemon."""
+    """Apply an agent's reports about checkpoints. `stock` means that they come from its daemon's initial scan."""
     for report in reports:
         match report.event:
             case SaveEvent.WRITTEN:
@@ -136,7 +136,7 @@ def _note_rank_report(job: JobState, record: CheckpointRecord, report: SaveRepor
 
 
 def _add_holder(job: JobState, record: CheckpointRecord, report: SaveReport) -> None:
-    """Record that a node has a shard, either its own or a replica."""
+    """Record that a node has a checkpoint shard, either its own or a replica."""
     holders = record.local.holders.setdefault(report.rank, [])
     if report.node in holders:
         return
@@ -148,7 +148,7 @@ def _add_holder(job: JobState, record: CheckpointRecord, report: SaveReport) -> 
 
 
 def _end_replication(job: JobState, report: SaveReport) -> bool:
-    """End the replication order that `report` answers. Return False if there was none."""
+    """End the order to replicate a checkpoint shard that `report` answers. Return False if there was none."""
     was_ordered = orders.end_replication(job, report.save, report.rank, report.node)
     if was_ordered and report.save not in job.saves.copying and job.saves.records[report.save].local.complete:
         retention.drop_superseded(job, Tier.LOCAL)
@@ -267,7 +267,7 @@ def _bad(job: JobState, report: SaveReport) -> None:
 
 
 def _commit_if_wanted(job: JobState, record: CheckpointRecord, agent: AgentRecord) -> None:
-    """Order the commit, unless the step's committed checkpoint stays or another commit of the step is pending.
+    """Order a checkpoint's commit, unless its step keeps an already committed one or has another commit pending.
 
     `agent` reported on the checkpoint last, so it is known to have access to it.
     """
@@ -299,7 +299,7 @@ def _warn_if_last_of_function(job: JobState, record: CheckpointRecord, replaced:
 
 
 def _keeps_name(job: JobState, published: CheckpointRecord, other: CheckpointRecord) -> bool:
-    """Whether `published` keeps its name against `other` of the same step: it is newer, or of the same function."""
+    """Whether the committed checkpoint stays in place of `other` of its step: it is newer, or of the same function."""
     is_of_one_function = published.ours and job.function_of(published.save) == job.function_of(other.save)
     return is_of_one_function or published.age > other.age
 
@@ -351,7 +351,7 @@ def _committed(job: JobState, report: SaveReport, agent: AgentRecord, *, stock: 
 
 
 def _certified(job: JobState, report: SaveReport) -> None:
-    """Handle a report that a committed checkpoint has been marked as certified."""
+    """Handle a report that a committed checkpoint has been marked as free of silent data corruption."""
     orders.end_certification(job, report.save)
     if report.save in job.saves.records:
         job.saves.records[report.save].certified = True

@@ -20,20 +20,20 @@ MAX_COMMIT_AGENTS = 3
 
 
 def publish(job: JobState, order: Publish, finder: AgentRecord) -> None:
-    """Order a commit from the agent of rank 0, or from `finder` if no agent has rank 0 yet."""
+    """Order a checkpoint commit from the agent of rank 0, or from `finder` if no agent has rank 0 yet."""
     agent = _assigned(job, first_rank(job) or finder)
     job.saves.publications[order.save] = PendingCommit(order, job.now, agent)
 
 
 def end_commit(job: JobState, save: SaveId) -> None:
-    """Remove the commit order, because it is done or no longer wanted."""
+    """Remove the order to commit a checkpoint, because it is done or no longer wanted."""
     publication = job.saves.publications.pop(save, None)
     if publication is not None:
         _touch(job, publication.agent)
 
 
 def reassign_commit(job: JobState, publication: PendingCommit) -> bool:
-    """Reassign a commit that failed permanently on its agent. Return False if the commit is abandoned."""
+    """Reassign a checkpoint commit that failed permanently on its agent. Return False if the commit is abandoned."""
     publication.tried.add(publication.agent)
     other = job.depots.first(frozenset(publication.tried))
     if other is None or len(publication.tried) >= MAX_COMMIT_AGENTS:
@@ -45,7 +45,7 @@ def reassign_commit(job: JobState, publication: PendingCommit) -> bool:
 
 
 def rotate_committer(job: JobState, publication: PendingCommit) -> bool:
-    """Pass a delayed commit to the next agent, if there is one. Return False once `save_timeout` has passed."""
+    """Pass a delayed checkpoint commit to the next agent, if any. Return False once `save_timeout` has passed."""
     if job.now - publication.since >= job.settings.save_timeout:
         end_commit(job, publication.order.save)
         return False
@@ -57,18 +57,18 @@ def rotate_committer(job: JobState, publication: PendingCommit) -> bool:
 
 
 def publishers(job: JobState) -> list[AgentRecord]:
-    """Return the agents with a pending commit, including briefly disconnected ones, which keep working."""
+    """Return the agents with a pending checkpoint commit, including briefly disconnected ones, which keep working."""
     agents = (job.roster.agents.get(each.agent) for each in job.saves.publications.values())
     return [agent for agent in agents if agent is not None and not agent.lost]
 
 
 def is_committing(job: JobState) -> bool:
-    """Whether an attached agent has a pending commit."""
+    """Whether a connected agent has a pending checkpoint commit."""
     return any(agent.attached for agent in publishers(job))
 
 
 def prune_durable(job: JobState, save: SaveId, wanted: AgentRecord | None = None) -> None:
-    """Order a deletion from the durable tier. Prefer the agent `wanted`, by default the agent of rank 0."""
+    """Order a checkpoint's deletion from the durable tier. Prefer the agent `wanted`, by default that of rank 0."""
     if save not in job.saves.durable_prunes:
         job.saves.durable_prunes[save] = _assigned(job, wanted or first_rank(job))
 
@@ -78,7 +78,7 @@ def certify(job: JobState, save: SaveId) -> None:
 
 
 def end_certification(job: JobState, save: SaveId) -> None:
-    """Remove the order to mark `save` as certified, because it is done or the checkpoint is dropped."""
+    """Remove the order to mark the checkpoint `save` as uncorrupted, because that is done or it is being deleted."""
     _touch(job, job.saves.certifications.pop(save, NO_AGENT))
 
 
@@ -113,7 +113,7 @@ def replicate(job: JobState, order: Replicate, node: str) -> None:
 
 
 def end_replication(job: JobState, save: SaveId, rank: int, node: str) -> bool:
-    """Remove a replication order that succeeded, failed or is cancelled. Return False if there was none."""
+    """Remove a checkpoint replication order that succeeded, failed or is cancelled. Return False if there was none."""
     orders = job.saves.replicas.get(node)
     if orders is None or (order := orders.pop((save, rank), None)) is None:
         return False
@@ -128,7 +128,7 @@ def end_replication(job: JobState, save: SaveId, rank: int, node: str) -> bool:
 
 
 def stop_replicating(job: JobState, is_cancelled: Callable[[Replicate], bool]) -> None:
-    """Cancel the replication orders for which `is_cancelled` returns True."""
+    """Cancel the checkpoint replication orders for which `is_cancelled` returns True."""
     for node, orders in list(job.saves.replicas.items()):
         for order in [order for order in orders.values() if is_cancelled(order)]:
             end_replication(job, order.save, order.place.rank, node)
@@ -140,7 +140,7 @@ def _stop_copies_to(job: JobState, node: str) -> None:
 
 
 def end_prune(job: JobState, save: SaveId, tier: Tier, node: str) -> None:
-    """Remove a deletion order that has been carried out."""
+    """Remove a checkpoint deletion order that has been carried out."""
     if tier is Tier.DURABLE:
         _touch(job, job.saves.durable_prunes.pop(save, NO_AGENT))
         return
@@ -156,7 +156,7 @@ def end_prune(job: JobState, save: SaveId, tier: Tier, node: str) -> None:
 
 
 def agent_attached(job: JobState, agent: AgentRecord, *, is_new: bool) -> None:
-    """Reassign orders after `agent` attached.
+    """Reassign pending checkpoint work after `agent` has connected.
 
     `is_new` means that the agent is a new process, perhaps on another machine of the same name. The node's shards are
     then forgotten until its inventory arrives.
@@ -171,7 +171,7 @@ def agent_attached(job: JobState, agent: AgentRecord, *, is_new: bool) -> None:
 
 
 def agent_lost(job: JobState, agent: AgentRecord) -> None:
-    """Reassign the orders of a lost agent. Other agents on its node take over its local work."""
+    """Reassign the checkpoint work of a lost agent. Other agents on its node take over its local work."""
     _reassign(job)
     siblings = [each for each in job.roster.on_node(agent.node) if not each.lost]
     if not any(sibling.attached for sibling in siblings):
@@ -183,7 +183,7 @@ def agent_lost(job: JobState, agent: AgentRecord) -> None:
 
 
 def _reassign(job: JobState) -> None:
-    """Move the durable-tier orders of lost agents to attached ones."""
+    """Move the work on durable checkpoints from lost agents to connected ones."""
     for publication in job.saves.publications.values():
         publication.agent = _keep_or_replace(job, publication.agent, frozenset(publication.tried))
     for orders in (job.saves.durable_prunes, job.saves.certifications):

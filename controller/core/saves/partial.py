@@ -18,7 +18,7 @@ _FIX = (
 
 
 def missing_ranks(record: CheckpointRecord, reachable: frozenset[str]) -> list[int]:
-    """Return the ranks whose local shards are on no reachable node."""
+    """Return the ranks whose local checkpoint shards are on no reachable node."""
     return [rank for rank in range(record.world_size) if reachable.isdisjoint(record.local.usable_holders(rank))]
 
 

@@ -50,7 +50,7 @@ def beaten(job: JobState, event: ProgressReported) -> None:
 
 
 def _may_get_a_shard(round: RoundState, record: CheckpointRecord) -> bool:
-    """Whether some rank has neither reported nor passed the checkpoint. A cache avoids a scan per heartbeat."""
+    """Whether a rank has neither reported on the checkpoint nor passed its step. A cache avoids repeated scans."""
     ranks = record.pending_ranks
     while ranks and (record.has_reported(ranks[-1]) or _has_passed(round, ranks[-1], record)):
         ranks.pop()
@@ -98,12 +98,12 @@ def log_final_summary(job: JobState) -> None:
 
 
 def wants_beats(job: JobState) -> bool:
-    """Whether any checkpoint is pending, so that heartbeats must be passed to the core."""
+    """Whether the ranks' heartbeats are needed, because only some ranks have reported on a checkpoint."""
     return bool(job.round.checkpoints.awaited) and bool(_pending(job))
 
 
 def pending_steps(job: JobState) -> set[int]:
-    """Return the steps of the pending checkpoints."""
+    """Return the steps of the checkpoints on which only some ranks have reported."""
     return {record.step for record in _pending(job)}
 
 

@@ -38,7 +38,7 @@ MAX_EXCLUSIONS = 3
 
 
 def check_failed_resume(job: JobState, round: RoundState, cause: Fault) -> bool:
-    """Apply the rules to a failed round. Return whether its checkpoint was quarantined or its readers excluded."""
+    """Return whether a failed round led to quarantining the checkpoint it resumed from or excluding its readers."""
     suspicions, plan = job.saves.suspicions, round.resumes_from
     last, suspicions.last = suspicions.last, None
     # The furthest step only grows, except when a new function resets it.
@@ -72,7 +72,7 @@ def check_failed_resume(job: JobState, round: RoundState, cause: Fault) -> bool:
 
 
 def _exclude_failed_readers(job: JobState, round: RoundState, plan: ResumePlan) -> bool:
-    """Exclude the nodes that could not read the checkpoint, if rule 4 applies. Return whether it did."""
+    """Exclude the nodes that could not read a checkpoint, if they seem to be at fault. Return whether it did."""
     save, records, suspicions = plan.resume.save, job.saves.records, job.saves.suspicions
     unread = suspicions.unread
     if not plan.resume.durable or save not in records or not records[save].durable_is_good:
@@ -108,7 +108,7 @@ def _can_do_without(job: JobState, round: RoundState, nodes: set[str]) -> bool:
 
 
 def _has_other_cause(job: JobState, round: RoundState, plan: ResumePlan, cause: Fault) -> bool:
-    """Whether rule 3 attributes the failure to something other than the checkpoint."""
+    """Whether a round's failure is attributed to the script or a slot, not to the checkpoint that it resumed from."""
     suspicions, signature, step = job.saves.suspicions, cause.signature, plan.resume.step
     if any(
         known.signature == signature and known.step == cause.step >= 0 and known.save.step != step

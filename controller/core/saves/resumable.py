@@ -5,7 +5,7 @@ from ..state.job_state import JobState
 
 
 def last_step(job: JobState) -> int:
-    """Return the best committed step of the current function, or -1 if there is none.
+    """Return the step of the current resilient function's best committed checkpoint, or -1 if there is none.
 
     The local tier does not count, because another attempt may run on other nodes.
     """

@@ -20,7 +20,7 @@ INVENTORY_TIMEOUT_S = 30.0
 
 
 def begin(job: JobState) -> bool:
-    """Start to wait if necessary, and return whether the round must wait. Everything else is ready for the round."""
+    """Make an otherwise ready round wait for a checkpoint commit or inventory if needed. Return whether it waits."""
     saves, roster = job.saves, job.roster
     if not job.revision or not job.keeps_saves or not job.round.seats:
         return False
@@ -50,7 +50,7 @@ def _wait(job: JobState, commit: SaveId | None, limit_s: float) -> bool:
 
 
 def continues(job: JobState) -> bool:
-    """Return whether a wait is still in progress. Takes constant time, because it runs after every event."""
+    """Whether the next round still waits for a checkpoint commit or inventory. Runs per event, in constant time."""
     if Timer.RESUME not in job.timers:
         return False
     commit = job.saves.awaited_commit

@@ -34,7 +34,7 @@ def drop(job: JobState, record: CheckpointRecord, tier: Tier) -> None:
 
 
 def drop_again(job: JobState, report: SaveReport) -> None:
-    """Order another deletion, because files of a dropped checkpoint have reappeared."""
+    """Order another deletion, because files of a deleted checkpoint have reappeared."""
     if report.tier is Tier.DURABLE:
         orders.prune_durable(job, report.save)
     else:
@@ -51,7 +51,7 @@ def drop_unfinished(job: JobState) -> None:
 
 
 def is_over(job: JobState, save: SaveId) -> bool:
-    """Whether `save` belongs to an earlier round of this job."""
+    """Whether the checkpoint `save` belongs to an earlier round of this job."""
     return save.epoch == job.epoch and save.round < job.round.index
 
 
@@ -146,7 +146,7 @@ def _local_surplus(job: JobState) -> list[CheckpointRecord]:
 
 
 def _mismatch_fallback(job: JobState, good: list[CheckpointRecord]) -> CheckpointRecord | None:
-    """Return the checkpoint to fall back to after a replica mismatch. `good` is sorted newest first."""
+    """Return the checkpoint to fall back to if data-parallel replicas differ. `good` is sorted newest first."""
     known = [each for each in good if is_recent_history(job, each) and each.step < job.round.validation.agreed_step]
     return next((each for each in known if each.certified), known[0] if known else None)
 

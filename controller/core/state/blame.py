@@ -27,7 +27,7 @@ HANGS = frozenset({FaultKind.SOFT_HANG, FaultKind.HARD_HANG, FaultKind.BARRIER_L
 
 
 def is_bare_death(fault: Fault) -> bool:
-    """Whether the fault is a death whose signal or exit code is not known yet."""
+    """Whether the fault is a process death whose signal or exit code is not known yet."""
     return fault.kind is FaultKind.SIGNAL and fault.code == 0
 
 
@@ -73,7 +73,7 @@ class Blame:
 
 
 def find_root_cause(findings: Sequence[Finding]) -> Blame:
-    """Attribute the findings of one round. `findings` must not be empty.
+    """Find the root cause among the faults of one round. `findings` must not be empty.
 
     If all ranks are victims, for example after a brief network outage, the first one counts as the root cause.
     """
@@ -86,7 +86,7 @@ def find_root_cause(findings: Sequence[Finding]) -> Blame:
 
 
 def _order(finding: Finding) -> tuple[int, bool, bool, bool, float, float, int]:
-    """Return the sort key. Ties go to the lower rank, so that the order of arrival does not matter."""
+    """Return the key that sorts the root cause first. Ties go to the lower rank, whatever the order of arrival."""
     strength, fault = finding.strength, finding.fault
     if strength in (Strength.HANG, Strength.WAITING):
         order = (not finding.accused, finding.answered, not fault.interpreter_runs, -fault.stale_s)

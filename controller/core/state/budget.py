@@ -106,7 +106,7 @@ class Budget:
 
     @property
     def reached(self) -> int:
-        """The highest step of the current function that is known from a ping or a checkpoint."""
+        """The highest step of the current resilient function that is known from a ping or a checkpoint."""
         return max(self._reached, self.furthest_step)
 
     def resumes_from(self, step: int) -> None:

@@ -46,11 +46,11 @@ class Chaos:
         return not self.waiting and self.last is None
 
     def of_steps(self) -> tuple[PlannedFault, ...]:
-        """Return the step faults to send to the ranks of a new round."""
+        """Return the planned faults that corrupt a step, to send to the ranks of a new round."""
         return (*(fault for fault in self.waiting if fault.kind in STEP_FAULTS), *self.lasting)
 
     def pass_time(self, now: float, *, runs: bool) -> None:
-        """Add the running time since the last call. `runs` is whether all ranks are running now."""
+        """Add to `ran_s` how long all ranks ran since the last call. `runs` is whether all ranks are running now."""
         if self.runs_since is not None:
             self.ran_s += max(now - self.runs_since, 0.0)
         self.runs_since = now if runs else None

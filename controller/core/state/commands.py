@@ -12,13 +12,13 @@ from ....protocol.names import AgentName, Slot
 
 
 class Accept(msgspec.Struct, frozen=True, tag="accept"):
-    """Answer an agent's Hello with Welcome."""
+    """Let an agent join the job: answer its `Hello` message with `Welcome`."""
 
     agent: AgentName
 
 
 class Refuse(msgspec.Struct, frozen=True, tag="refuse"):
-    """Answer an agent's Hello with Refused."""
+    """Keep an agent out of the job: answer its `Hello` message with `Refused`."""
 
     agent: AgentName
     reason: str

@@ -12,7 +12,7 @@ from .roster import AgentRecord, Roster
 
 
 class Depots:
-    """A cached view of the checkpoint daemons in the roster."""
+    """A cached view of the checkpoint daemons of the job's agents."""
 
     def __init__(self, roster: Roster) -> None:
         self._roster = roster
@@ -23,12 +23,12 @@ class Depots:
         return self._nodes().speaker(node)
 
     def address(self, node: str) -> str:
-        """Return the address at which other nodes can read the shards of `node`, or "" if there is none."""
+        """Return the address at which other nodes can read the checkpoint shards of `node`, or "" if there is none."""
         speaker = self._nodes().speaker(node)
         return speaker.depot if speaker is not None else ""
 
     def reachable(self) -> frozenset[str]:
-        """Return the nodes whose shards every rank can read."""
+        """Return the nodes whose checkpoint shards every rank can read."""
         speakers = self._nodes().speakers
         return frozenset(agent.node for agent in speakers if agent.depot or len(speakers) == 1)
 
@@ -37,16 +37,16 @@ class Depots:
         return self._nodes().drained
 
     def first(self, other_than: frozenset[AgentName] = frozenset()) -> AgentRecord | None:
-        """Return the first attached agent that is not in `other_than`."""
+        """Return the first connected agent that is not in `other_than`."""
         return next((agent for agent in self._nodes().attached if agent.name not in other_than), None)
 
     def after(self, name: AgentName) -> AgentRecord | None:
-        """Return the attached agent that follows `name`, wrapping around. That is `name` itself if it is alone."""
+        """Return the connected agent that follows `name`, wrapping around. That is `name` itself if it is alone."""
         order = self._roster.agents[name].order
         return next((agent for agent in self._nodes().attached if agent.order > order), self.first())
 
     def partners(self, node: str, count: int) -> tuple[str, ...]:
-        """Return the nodes that keep replicas for `node`. They are evenly loaded, and in other groups if possible."""
+        """Return the nodes that keep checkpoint replicas for `node`: evenly loaded, and in other groups if possible."""
         return self._nodes().ring.partners(node, count)
 
     def _nodes(self) -> "_Nodes":
@@ -56,7 +56,7 @@ class Depots:
 
 
 class _Nodes:
-    """Lazily computed results for one version of the roster."""
+    """Lazily computed facts about the nodes' checkpoint daemons, valid until the job's agents change."""
 
     def __init__(self, roster: Roster) -> None:
         self.version = roster.version
@@ -71,7 +71,7 @@ class _Nodes:
 
     @cached_property
     def attached(self) -> list[AgentRecord]:
-        """The attached agents, in agent order."""
+        """The connected agents, in agent order."""
         return sorted(self._roster.attached, key=lambda agent: agent.order)
 
     @cached_property

@@ -105,7 +105,7 @@ class SavesReported(msgspec.Struct, frozen=True, tag="saved"):
 
 
 class Stocked(msgspec.Struct, frozen=True, tag="stocked"):
-    """An agent's checkpoint daemon has started and reports its inventory.
+    """An agent's checkpoint daemon has started and reports the checkpoints that it has found.
 
     address: where the daemon serves shards; empty if it does not.
     durable: whether the daemon also scanned the durable tier.
@@ -154,7 +154,7 @@ class Missed(msgspec.Struct, frozen=True, tag="missed"):
 
 
 class StepFaultInjected(msgspec.Struct, frozen=True, tag="step_wronged"):
-    """A planned step fault was injected on `device`."""
+    """A planned fault that corrupts a step was injected on `device`."""
 
     number: int
     device: str
@@ -168,7 +168,7 @@ class TimesReported(msgspec.Struct, frozen=True, tag="times"):
 
 
 class StragglersSearched(msgspec.Struct, frozen=True, tag="stragglers"):
-    """The complete result of one straggler search; see `stragglers/search.py`.
+    """The complete result of one search for slow ranks; see `stragglers/search.py`.
 
     scores: the ranks' speeds, if a periodic report is due.
     start_s: the time from planning the round to its first steps, which estimates the cost of a restart.

@@ -31,7 +31,7 @@ class Explanation:
 
 @dataclass(slots=True)
 class PendingOperation:
-    """One operation, and the ranks that are in it."""
+    """One `torch.distributed` operation, and the ranks that are in it."""
 
     operation: Operation
     inside: dict[int, str] = field(default_factory=dict[int, str])
@@ -50,7 +50,7 @@ class PendingOperation:
 
     @property
     def lacks(self) -> str:
-        """What the missing ranks have failed to do, for the log."""
+        """What the ranks that are missing from this distributed operation have failed to do, for the log."""
         if self.operation.number:
             return f"never entered {self}"
         waiter = wording.ranks(self.inside)
@@ -121,7 +121,7 @@ def _partners(positions: Mapping[int, Position], pending: PendingOperation) -> s
 
 
 def _diagnose_complete_group(operations: Iterable[PendingOperation]) -> Explanation | None:
-    """Diagnose an operation that all its ranks have entered. If there are several, use the one with most ranks."""
+    """Diagnose a hang in a distributed operation that all its ranks have entered. Of several, use the largest."""
     pending = max(operations, key=lambda each: (len(each.inside), str(each)), default=None)
     if pending is None:
         return None

@@ -55,7 +55,7 @@ class Death:
 
 @dataclass(frozen=True, order=True, slots=True)
 class Claim:
-    """A death that ends the job. If there are several, the smallest determines the exit code."""
+    """A process death that ends the job. If there are several, the smallest determines the exit code."""
 
     place: int
     """The index of its exit code in POLICY_CODES, or the length of POLICY_CODES for any other code."""
@@ -101,7 +101,7 @@ class StopState:
 
 @dataclass(slots=True)
 class JobState:
-    """Everything that the core knows about a job."""
+    """Everything that the controller's state machine knows about a job."""
 
     settings: Settings = field(default_factory=Settings)
     sources: Mapping[str, str] = field(default_factory=dict[str, str])
@@ -222,7 +222,7 @@ class JobState:
     # ---- changes ----------------------------------------------------------------------------------------------
 
     def move(self, phase: JobPhase) -> None:
-        """Enter another phase.
+        """Move the job to another phase.
 
         Raises:
             IllegalTransition: If `TRANSITIONS` does not allow the change.
@@ -286,7 +286,7 @@ class JobState:
         )
 
     def touch(self, agent: AgentRecord) -> None:
-        """Mark the agent's directive for recomputation."""
+        """Mark the agent's desired state to be recomputed, and sent if it has changed."""
         self.touched[agent.name] = agent
 
     def touch_all(self) -> None:

@@ -25,7 +25,7 @@ MIN_CHANGE = 0.1
 
 
 class Learning:
-    """The durations measured in this job, and the timeouts learned by earlier runs."""
+    """This job's measured durations of sections and heartbeat intervals, and the timeouts learned by earlier runs."""
 
     def __init__(self) -> None:
         self.known: tuple[LearnedLimits, ...] = ()
@@ -35,7 +35,7 @@ class Learning:
         self._group_timeout_s = OFF
 
     def take(self, times: SectionTimes) -> None:
-        """Merge an agent's measured durations."""
+        """Merge an agent's measured durations of sections and heartbeat intervals."""
         seen = self._seen.setdefault(times.world_size, {})
         for each in times.seen:
             seen[each.name] = each.with_other(seen.get(each.name, each))

@@ -7,7 +7,7 @@ from ....protocol.messages.controller_agent import Activity
 
 
 class Activities:
-    """The reported activity of each rank in one round."""
+    """Which ranks of one round report that they wait for others or do long work."""
 
     __slots__ = ("_counts", "_of_rank")
 

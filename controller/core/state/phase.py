@@ -37,7 +37,7 @@ ENDING = frozenset({JobPhase.STOPPING, JobPhase.ENDED})
 
 
 class IllegalTransition(Exception):
-    """The core attempted a transition that `TRANSITIONS` does not allow, which is a bug. The phase is unchanged."""
+    """A job's phase or a checkpoint's state was to change in a forbidden way, which is a bug. It is unchanged."""
 
 
 class Timer(str, Enum):

@@ -18,7 +18,7 @@ FAILURES_LIMIT = 2
 
 
 class RecoveryHistory:
-    """How the job's recoveries went."""
+    """The job's failed in-process recoveries, which decide whether restarts replace the processes."""
 
     def __init__(self) -> None:
         self.fell_back = False
@@ -38,12 +38,12 @@ class RecoveryHistory:
         return self.renewed_after != round and (self._renew_after == round or self.restarts_processes(settings))
 
     def note(self, fault: Fault, rank: int) -> None:
-        """Record a fault of the current round if it is a failed recovery."""
+        """Record a fault of the current round if it is a failed in-process recovery."""
         if fault.error == RECOVERY_FAILED and len(self._failed) < 2:
             self._failed[rank] = fault.message
 
     def close(self, round: int, cause: Finding, settings: Settings, *, has_steps: bool) -> str:
-        """Evaluate the recovery after all ranks have left `round`.
+        """Count whether in-process recovery failed, after all ranks have left `round`.
 
         Args:
             round: The round's index.

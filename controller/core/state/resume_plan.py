@@ -44,11 +44,11 @@ class ResumePlan:
 
     @property
     def text(self) -> str:
-        """A description for the log."""
+        """A description of the checkpoint to resume from, for the log."""
         return f"resumes from step {self.resume.step} ({self.tier.value} tier)"
 
     def for_node(self, node: str, ranks: tuple[int, ...]) -> Resume:
-        """Return the message for `node`, whose ranks in the new round are `ranks`."""
+        """Return the `Resume` message with shard locations for `node`, whose ranks in the new round are `ranks`."""
         if not self.resume.local:
             return self.resume
         key = (node, ranks if self.resume.partial else ())

@@ -17,7 +17,7 @@ from .verdicts import Case, CaseKey
 
 
 class Past(msgspec.Struct, frozen=True, omit_defaults=True):
-    """The history that an attempt passes to the next one.
+    """The history that one attempt (run) of a requeued job passes to the next.
 
     retries: the number of the next attempt among consecutive retries; 0 if it is not a retry.
     function, step: the best progress so far: completed resilient functions, and the step in the next one.
@@ -35,7 +35,7 @@ class Past(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class Retries:
-    """The retry state of one attempt."""
+    """What one attempt (run) of a job needs to decide whether to be requeued after a failure."""
 
     def __init__(self) -> None:
         self._past = Past()

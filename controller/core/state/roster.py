@@ -318,7 +318,7 @@ class Roster:
 
     @property
     def durable_scanned(self) -> bool:
-        """Whether any agent has reported the contents of the durable tier."""
+        """Whether any agent has reported the contents of the durable checkpoint tier."""
         return bool(self._scanned_durable)
 
     def on_node(self, node: str) -> list[AgentRecord]:
@@ -379,7 +379,7 @@ class Roster:
     # ---- agents -----------------------------------------------------------------------------------------------
 
     def admit(self, hello: Hello) -> tuple[AgentRecord, list[SlotRecord]]:
-        """Process a Hello. Return the agent's record, and the slots of any earlier agent process that it replaces."""
+        """Register a connecting agent. Return its record, and the slots of any earlier agent process it replaces."""
         known = self.agents.get(hello.agent)
         replaced: list[SlotRecord] = []
         if known is None or known.process != hello.process:

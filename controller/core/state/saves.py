@@ -104,31 +104,31 @@ class OnTier:
     """The time from the call of `save` until the last shard was written."""
 
     def move_to(self, state: TierState) -> None:
-        """Enter `state`, or stay in it. Raise IllegalTransition, which indicates a bug, if the table forbids that."""
+        """Set the checkpoint's state on this tier. Raise IllegalTransition, a bug, if that change is forbidden."""
         if state is not self.state and state not in TIER_TRANSITIONS[self.state]:
             raise IllegalTransition(f"a checkpoint cannot go from {self.state.value} to {state.value}")
         self.state = state
 
     def drop(self) -> None:
-        """Record that deletion has been ordered."""
+        """Record that the checkpoint's deletion from this tier has been ordered."""
         if self.state is TierState.COMMITTED:
             self.move_to(TierState.RETIRED)
         elif not self.dropped:
             self.move_to(TierState.DISCARDED if self.complete else TierState.ABANDONED)
 
     def lose_name(self) -> None:
-        """Record that another checkpoint of the same step has the final name."""
+        """Record that another checkpoint of the same step is the committed one."""
         if self.state in _NAMED:
             self.move_to(TierState.DISCARDED if self.dropped else TierState.REPLACED)
 
     @property
     def complete(self) -> bool:
-        """Whether all shards were written before the next round was planned."""
+        """Whether all of the checkpoint's shards were written before the next round was planned."""
         return self.state not in _INCOMPLETE
 
     @property
     def dropped(self) -> bool:
-        """Whether deletion has been ordered or is done."""
+        """Whether the checkpoint's deletion from this tier has been ordered or is done."""
         return self.state in _DROPPED
 
     def cannot_complete(self, world_size: int) -> bool:
@@ -193,7 +193,7 @@ class CheckpointRecord:
         self.age = age_of(self.save, ours=self.ours)
 
     def has_reported(self, rank: int) -> bool:
-        """Whether `rank` has reported on its shard, on either tier."""
+        """Whether `rank` has reported on its shard of this checkpoint, on either tier."""
         return self.durable.has_reported(rank) or self.local.has_reported(rank)
 
     @property
@@ -203,11 +203,11 @@ class CheckpointRecord:
 
     @property
     def durable_is_good(self) -> bool:
-        """Whether every rank can resume from the durable tier."""
+        """Whether every rank can resume from this checkpoint on the durable tier."""
         return self.published and self.durable.sound and not self.durable.bad_shards
 
     def local_is_good(self, reachable: frozenset[str]) -> bool:
-        """Whether every rank can resume from the local tier, using only the nodes in `reachable`."""
+        """Whether every rank can resume from this checkpoint's local shards on the nodes in `reachable`."""
         local = self.local
         if not local.sound:
             return False
@@ -218,7 +218,7 @@ class CheckpointRecord:
         return True
 
     def leave_node(self, node: str) -> None:
-        """Forget the shards on `node`."""
+        """Forget this checkpoint's shards on `node`."""
         local = self.local
         for rank in local.held.pop(node, ()):
             local.holders[rank].remove(node)

@@ -48,7 +48,7 @@ class Verdict(str, Enum):
 
 
 class CaseKey(msgspec.Struct, frozen=True, array_like=True, order=True):
-    """Identifies one checked result.
+    """Identifies one result of a step, such as a loss, that is checked for silent data corruption.
 
     function: the index of the resilient function, from 0.
     """
@@ -92,7 +92,7 @@ class Case(msgspec.Struct, frozen=True, omit_defaults=True):
 
     @property
     def went_on(self) -> bool:
-        """Whether training continued past the result: it ended no round, or a later round accepted it in place."""
+        """Whether training went on past the rejected result: it ended no round, or the same device later passed it."""
         return self.verdict is Verdict.TRANSIENT or (self.verdict is Verdict.INCONCLUSIVE and not self.rounds)
 
     def is_known_of(self, device: str) -> bool:
@@ -101,7 +101,7 @@ class Case(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 def begin(slot: str, device: str, found: Rejection) -> Case:
-    """Return the case for a result that is rejected for the first time."""
+    """Return a new case (investigation) for a step's result that is rejected for the first time."""
     verdict = Verdict.NEEDS_OTHER_DEVICE
     if not found.again:
         verdict = Verdict.TRANSIENT
@@ -111,7 +111,7 @@ def begin(slot: str, device: str, found: Rejection) -> Case:
 
 
 def follow(case: Case, slot: str, device: str, found: Rejection | None) -> Case:
-    """Return the updated case after a later round computed the result again. `found` is None if it was accepted."""
+    """Return `case` updated after a later round recomputed its rejected result. `found` is None if it now passed."""
     rejected = found if found is not None and found.needs_rerun_elsewhere else None
     if case.went_on and rejected is not None:
         return msgspec.structs.replace(begin(slot, device, rejected), rounds=case.rounds + 1)
@@ -133,7 +133,7 @@ def follow(case: Case, slot: str, device: str, found: Rejection | None) -> Case:
 
 
 class Verdicts:
-    """The cases of a job, and of its earlier attempts."""
+    """The cases (rejected results and their diagnoses) of a job, and of its earlier attempts."""
 
     def __init__(self) -> None:
         self.cases: dict[CaseKey, Case] = {}
@@ -143,7 +143,7 @@ class Verdicts:
         """Slots that a hot spare has replaced, so that a step is rerun on another device."""
 
     def inherit(self, cases: tuple[tuple[CaseKey, Case], ...]) -> None:
-        """Take over the cases of earlier attempts. This attempt may resume from any checkpoint again."""
+        """Take over the rejected results of earlier attempts. This attempt may resume from any checkpoint again."""
         self.cases = {
             key: msgspec.structs.replace(case, inherited=True, from_other_checkpoint=False) for key, case in cases
         }
@@ -152,7 +152,7 @@ class Verdicts:
         return tuple(self.cases.items())[-CASES_KEPT:]
 
     def doubted(self, function: int, world_size: int) -> dict[tuple[int, int], tuple[str, ...]]:
-        """Return the checks with an open case, by step and rank. A closed case that will recur adds an empty entry."""
+        """Return the result checks still under investigation, by step and rank; empty for a closed case that recurs."""
         found: dict[tuple[int, int], tuple[str, ...]] = {}
         for key, case in self.cases.items():
             if case.comes_again and (key.function, key.world_size) == (function, world_size):

@@ -109,7 +109,7 @@ class Move:
     was: int | None
 
     def continues(self, last: "Move") -> bool:
-        """Whether this move directly follows `last` in rank and slot and is of the same kind, so that they merge."""
+        """Whether this rank reassignment follows `last` in rank and slot and is of its kind, so that they merge."""
         ours, theirs = self.record, last.record
         near = ours.agent is theirs.agent and (ours.state.index, self.rank) == (theirs.state.index + 1, last.rank + 1)
         was = None if last.was is None else last.was + 1
@@ -166,7 +166,7 @@ def _slots(run: list[Move]) -> str:
 
 
 def given_up(late: Mapping[int, str]) -> str:
-    """List killed ranks by the setting that ends their reason, or by the reason: `ranks 3, 5-7 (barrier_timeout)`."""
+    """List killed ranks by the setting in their reason, or else by the reason: `ranks 3, 5-7 (barrier_timeout)`."""
     by_reason: dict[str, list[int]] = {}
     for rank, why in sorted(late.items()):
         knob = why.removesuffix(")").rpartition("(")[2] if why.endswith(")") else why

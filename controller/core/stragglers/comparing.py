@@ -51,7 +51,7 @@ def sorted_median(ordered: Sequence[float]) -> float:
 
 
 def spread(ordered: Sequence[float]) -> float:
-    """Estimate the standard deviation between ranks from the faster half, so that stragglers do not inflate it."""
+    """Estimate the standard deviation of ranks' work times from the faster half, so stragglers do not inflate it."""
     if len(ordered) < MIN_RANKS_FOR_SPREAD:
         return 0.0
     half = ordered[: len(ordered) // 2]
@@ -70,7 +70,7 @@ def sample_noise(deltas: Sequence[float]) -> float:
 
 
 def update_evidence(evidence: float, slower: float, allowed: float) -> float:
-    """Return the evidence after a sample with slowdown `slower`, of which `allowed` is normal variation."""
+    """Return the evidence that a rank is a straggler after a sample with slowdown `slower`; `allowed` is normal."""
     if not evidence and slower <= allowed:
         return 0.0  # fast path for the common case
     weight = min(max((slower - max(allowed, MIN_SLOWDOWN)) / FULL_WEIGHT_MARGIN, -1.0), 1.0)

@@ -82,7 +82,7 @@ class Track:
 
     @property
     def slower(self) -> float:
-        """The larger of the two slowdowns, counting only those that have evidence."""
+        """The larger of the rank's slowdowns against its peers and its own past, counting only those with evidence."""
         by_peers = self.by_peers if self.peer_evidence else None
         return max(by_peers or 0.0, self.by_past if self.past_evidence else 0.0)
 
@@ -188,7 +188,7 @@ class StragglerDetector:
         self._lost += lost
 
     def _report(self, tracks: list[Track], settings: Settings, now: float) -> Scores | None:
-        """Return the performance scores if a report is due, else None."""
+        """Return the ranks' relative speeds if a report is due, else None."""
         seconds = now - self._reported_at
         if seconds < settings.straggler_report_time_interval or not tracks:
             return None
