@@ -181,7 +181,7 @@ class LocalCheckpointManager:
 
 
 def _named(rank: int, tensors: Sequence[Tensor], hollow: object) -> dict[str, Any]:
-    """Wrap a rank's tensors and hollow object in a state dict."""
+    """Wrap a rank's tensors, and the TensorAwareStateDict that they were taken out of, in a state dict."""
     return {"nvrx": {str(rank): {"tensors": list(tensors), "hollow": hollow}}}
 
 
@@ -200,4 +200,4 @@ def _refuse_sharded(tensors: Sequence[Tensor]) -> None:
 
 
 def _nothing() -> None:
-    """Do nothing. The queue's process needs a function to run."""
+    """Do nothing. An AsyncRequest needs a function for nvidia-resiliency-ext's background process to run."""

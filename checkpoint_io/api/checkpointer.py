@@ -53,7 +53,7 @@ class Checkpointer(Saver):
         return super().due(step)
 
     def _check_step(self, step: int, context: RoundContext) -> None:
-        """Guard against a trainer that starts over. Retention keeps the newest checkpoints, not the highest steps."""
+        """Refuse or warn about saving a step below the resumed one, because retention may then delete higher steps."""
         super()._check_step(step, context)
         resume = context.resume
         if resume is None or step >= resume.step or self._warned_rollback:

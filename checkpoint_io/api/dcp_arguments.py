@@ -38,7 +38,7 @@ def _in_greater_world() -> bool:
 
 
 def group_of(process_group: Any, *, no_dist: bool) -> Group:
-    """Return the group that the arguments select. Raises ValueError if this process is not a member."""
+    """Return the ranks that save or load together. Raises ValueError if this process is not one of them."""
     if no_dist or not (dist.is_available() and dist.is_initialized()):
         if process_group is not None:
             raise ValueError(
@@ -58,7 +58,7 @@ def group_of(process_group: Any, *, no_dist: bool) -> Group:
 
 
 def folder_to_save(checkpoint_id: str | os.PathLike[str] | None, storage_writer: Any) -> tuple[Path, bool]:
-    """Return the directory, and whether an existing checkpoint may be replaced. Raises ValueError, TypeError."""
+    """Return the directory to save to, and whether a checkpoint there may be replaced. Raises ValueError, TypeError."""
     if storage_writer is None:
         return _folder(checkpoint_id, None, "storage_writer=FileSystemWriter(path)"), True
     if type(storage_writer) is not FileSystemWriter:
@@ -70,7 +70,7 @@ def folder_to_save(checkpoint_id: str | os.PathLike[str] | None, storage_writer:
 
 
 def folder_to_load(checkpoint_id: str | os.PathLike[str] | None, storage_reader: Any) -> Path:
-    """Raises ValueError, TypeError."""
+    """Return the checkpoint directory that the arguments of torch's `load` name. Raises ValueError, TypeError."""
     if storage_reader is not None and type(storage_reader) is not FileSystemReader:
         raise TypeError(
             f"storage_reader={type(storage_reader).__name__}: perdure reads the files itself; pass "
@@ -89,7 +89,7 @@ def _folder(checkpoint_id: str | os.PathLike[str] | None, storage: Any, else_: s
 
 
 def check_save_planner(planner: Any) -> None:
-    """Raises TypeError, ValueError."""
+    """Raise TypeError or ValueError unless `planner` is None or torch's default save planner, with flattening on."""
     if planner is None:
         return
     if type(planner) is not DefaultSavePlanner:
@@ -102,7 +102,7 @@ def check_save_planner(planner: Any) -> None:
 
 
 def allows_partial_load(planner: Any) -> bool:
-    """Raises TypeError, ValueError."""
+    """Whether torch's load planner lets a state have entries that a checkpoint lacks. Raises TypeError, ValueError."""
     if planner is None:
         return False
     if type(planner) is not DefaultLoadPlanner:

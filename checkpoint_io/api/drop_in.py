@@ -81,7 +81,7 @@ class _Group:
         self.saver.begin(RoundContext(rank, world_size, self.epoch, 0, store=connect, group=of.ranks))
 
     def _agree_on_epoch(self) -> int:
-        """Agree on a new epoch, so that files and store keys of an earlier group cannot be mistaken for ours."""
+        """Agree on an epoch (a timestamp), so that an earlier process group's files and store keys differ from ours."""
         mine = int(time() * 1e6)
         if self.store is None:
             return mine
@@ -116,7 +116,7 @@ def _replace_checkpoint(new: Path, final: Path) -> None:
 
 
 class _ProcessState:
-    """State that is kept between calls."""
+    """What the drop-in `save` and `async_save` functions keep between calls in this process."""
 
     lock = threading.Lock()
     world: Any = None
@@ -392,7 +392,7 @@ def _close(limit_s: float) -> None:
 
 
 def _drop_groups() -> None:
-    """Close all groups. The futures of their unfinished checkpoints fail."""
+    """Close the saving state of all process groups. The futures of their unfinished checkpoints fail."""
     while _ProcessState.groups:
         _, group = _ProcessState.groups.popitem()
         group.saver.close()
@@ -417,7 +417,7 @@ def _forward_result(published: "Future[Manifest | None]", done: _Saved, final: P
 
 
 def _group(of: Group) -> _Group:
-    """Return the state of a group. All groups are dropped first if the default process group has changed."""
+    """Return a process group's saving state. All such states are dropped first if the default group has changed."""
     if _ProcessState.world is not (world := _world()):
         _drop_groups()
         _ProcessState.world = world

@@ -64,7 +64,7 @@ def load(
 def load_from(
     folder: Path, state: MutableMapping[str, Any], rank: int, world_size: int, *, trust: bool, partial: bool = False
 ) -> int | None:
-    """Load one checkpoint as `rank` of `world_size`. For `partial`, see `restore`."""
+    """Fill `state` from the checkpoint in `folder`, as `rank` of `world_size`. For `partial`, see `restore`."""
     if not (folder / MANIFEST).exists() and is_foreign(folder):
         step = committed_step(folder.name)
         try:
@@ -127,7 +127,7 @@ def read_back(
 
 
 def _items(resume: Resume, where: Where) -> dict[str, Item]:
-    """Return one item per name: for all ranks, or for `where.rank` if that is given."""
+    """Return one sidecar item per name that any rank saved in a checkpoint, or that `where.rank` saved if given."""
     items: dict[str, Item] = {}
     own: Sidecar | None = None
     shards = Shards(resume, where)
@@ -178,7 +178,7 @@ def _in_group() -> bool:
 
 
 def _resume_from(folder: Path) -> Resume:
-    """Raises BadFormat."""
+    """Return a `Resume` that names the committed checkpoint in `folder`, from its manifest. Raises BadFormat."""
     try:
         manifest = read_manifest(folder)
         digest = bytes.fromhex(manifest.digest)

@@ -34,7 +34,7 @@ class NotPublished(PerdureError, OSError):
 
 
 class Committer:
-    """One rank's part of the commit protocol. Store calls block only the committer's own thread.
+    """One rank's part in committing checkpoints without a controller. Store calls block only this object's thread.
 
     connect: opens a connection to the shared store; None in a world of one rank.
     publish: commits a checkpoint; called on rank 0.
@@ -98,7 +98,7 @@ class Committer:
             return list(self._futures)
 
     def close(self) -> None:
-        """Process the reports received so far, and fail all other pending checkpoints."""
+        """Process the shard reports received so far, and fail all other pending checkpoints."""
         if self._thread is not None:
             self._reports.put(None)
             self._thread.join(ACK_S)
@@ -140,7 +140,7 @@ class Committer:
             self._changed.notify_all()
 
     def _acknowledge(self, save: SaveId) -> None:
-        """Make rank 0 wait until all ranks have read the result, because the store may exit with rank 0."""
+        """Make rank 0 wait until all ranks have read a commit's result, because the store may exit with rank 0."""
         if self._store is None:
             return
         heard = f"{_key(save)}/heard"

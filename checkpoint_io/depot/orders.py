@@ -78,11 +78,11 @@ Log = Callable[[str, str], None]
 
 
 class OrderFailed(Exception):
-    """An order cannot be executed. The message says why."""
+    """The checkpoint daemon cannot execute an order from the controller. The message says why."""
 
 
 class _OrderAttempt:
-    """One attempt at an order. The worker thread fills in the result, and the trio thread then reads it.
+    """One attempt at a checkpoint daemon's order. A worker thread fills in the result; the trio thread reads it.
 
     why: the reason for failure; empty on success.
     error: the errno of the failure, or 0.
@@ -148,7 +148,7 @@ class Work:
         """The names already logged as differing between ranks."""
 
     def order(self, session: int, orders: DepotOrders) -> None:
-        """Replace the desired orders, and start the new ones."""
+        """Replace the set of orders that the controller wants this daemon to execute, and start the new ones."""
         wanted: list[AnOrder] = [*orders.publish, *orders.prune, *orders.certify, *orders.replicate]
         self._wanted = frozenset(wanted)
         self._sweeps = orders.sweep
@@ -161,7 +161,7 @@ class Work:
         self._notify_change()
 
     async def finish(self) -> None:
-        """Finish the ordered commits and deletions, cancel replication, and sweep."""
+        """Finish the ordered commits and deletions, cancel replication, and delete the job's leftover checkpoints."""
         self._wanted = frozenset(order for order in self._wanted if not isinstance(order, Replicate))
         self._finishing = True
         os.eventfd_write(self._over, 1)
@@ -222,7 +222,7 @@ class Work:
         return trio.current_time() - self._until[order] + self._begin.limit_s
 
     async def _result(self, order: AnOrder) -> tuple[SaveReport, ...] | None:
-        """Make one attempt and return its reports, or None if the order should be retried."""
+        """Try a controller's order once and return the reports about it, or None if it should be retried."""
         if order in self._stuck or len(self._stuck) >= STUCK_LIMIT:
             return self._failed(order, "an earlier attempt is still blocked on the file system")
         call = _OrderAttempt(order)
@@ -261,7 +261,7 @@ class Work:
             token.run_sync_soon(self._ended, call)
 
     def _log_differing(self, differing: tuple[str, ...]) -> None:
-        """Log each name once."""
+        """Log, once for each name, the state entries whose saved contents differ between ranks."""
         if names := [name for name in differing if name not in self._differing]:
             self._differing.update(names)
             self._log("info", f"saved separately for each rank, because the contents differ: {named(names)}")
@@ -300,7 +300,7 @@ def carry_out(
     warn: Callable[[str], None],
     over: int | None = None,
 ) -> tuple[SaveReport, ...]:
-    """Execute an order and return its reports.
+    """Execute an order to commit, delete, certify or replicate a checkpoint. Return reports for the controller.
 
     on_report: called with the names whose contents differ between ranks.
     warn: called with problems that do not make the order fail.

@@ -22,7 +22,7 @@ RELEASE_S = 0.5
 
 
 class Ownership:
-    """The claims of one checkpoint daemon.
+    """The claim files by which one checkpoint daemon marks the checkpoint directories as owned by its job.
 
     Args:
         begin: The daemon's configuration. Without `begin.job` nothing is claimed.
@@ -59,7 +59,7 @@ class Ownership:
             raise
 
     async def acquire(self, unwritable: Collection[Tier]) -> bool:
-        """Claim the directories for a new controller session. Return False if another job owns one of them."""
+        """Claim the checkpoint directories for a new controller session. Return False if another job owns one."""
         for conflict in self._conflicts.values():
             self._report(conflict)  # this may be a new controller
         # The durable directory comes first, so that a job that loses it does not block the winner's local one.
@@ -88,7 +88,7 @@ class Ownership:
             self._log("info", f"checkpoint daemon: waiting up to {EXPIRY_S:g} s until {what} expires")
 
     async def keep(self) -> None:
-        """Refresh the claims until cancelled. A file system that hangs does not delay the other tier."""
+        """Refresh the claims on the checkpoint directories until cancelled. A hung tier does not delay the other."""
         async with trio.open_nursery() as nursery:
             for tier in self._claims:
                 nursery.start_soon(self._keep, tier)
@@ -114,7 +114,7 @@ class Ownership:
             self._report(self._conflicts[tier])
 
     async def release(self) -> None:
-        """Remove the claims. One that is left behind expires."""
+        """Remove this daemon's claim files from the checkpoint directories. One that is left behind expires."""
         with trio.move_on_after(RELEASE_S):
             async with trio.open_nursery() as nursery:
                 for claim in self._claims.values():

@@ -130,7 +130,7 @@ class Depot:
         self._address = server.wire.address
 
     async def _listen(self, begin: Begin, work: Work, ownership: Ownership, nursery: trio.Nursery) -> float:
-        """Apply orders until the job ends or the agent is gone. Return the seconds allowed for finishing."""
+        """Apply the controller's orders until the job ends or the agent is gone. Return the seconds left to finish."""
         while (frame := await self._frames.next()) is not None:
             message = decode_to_depot(frame)
             if isinstance(message, FinishDepot):
@@ -151,14 +151,14 @@ class Depot:
             await trio.to_thread.run_sync(update, abandon_on_cancel=True)
 
     async def _settle_marker(self) -> None:
-        """At the end of the job, keep the marker only beside shards that are unconfirmed."""
+        """At the job's end, keep the `UnconfirmedMarker` only if local shards exist but no checkpoint was complete."""
         if self._marker is not None:
             settle = self._marker.confirm if self._is_confirmed else self._marker.remove_if_empty
             with trio.move_on_after(RELEASE_S):
                 await trio.to_thread.run_sync(settle, abandon_on_cancel=True)
 
     async def _scan_tiers(self, begin: Begin, ownership: Ownership) -> None:
-        """Claim the directories and report the checkpoints in them. Report none if another job owns a directory.
+        """Claim the tiers' directories and report the checkpoints in them. Report none if another job owns one.
 
         The report waits for the scan of the durable tier, because an empty report would start the job from step 0. It
         waits only SCAN_S for the local disk, whose checkpoints may follow later or have replicas on other nodes.

@@ -33,11 +33,11 @@ HEARTBEAT_S = 20.0
 
 
 class CannotRead(Exception):
-    """A requested piece cannot be read. The message says why."""
+    """A requested byte range of a shard's file cannot be read. The message says why."""
 
 
 class DepotServer:
-    """The shard server. Call `serve()` inside `server.wire.listening()`; clients connect to `wire.address`."""
+    """Serves local shards to other nodes. Call `serve()` inside `wire.listening()`; clients use `wire.address`."""
 
     def __init__(self, folder: Path, keys: JobKeys | None, host: str, log: Callable[[str, str], None]) -> None:
         """folder: this node's directory on the local tier.

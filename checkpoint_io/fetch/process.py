@@ -78,7 +78,7 @@ def fetch_shard(
     digest: bytes = b"",
     wanted: int | None = None,
 ) -> int:
-    """Fetch the shard of `rank` from the daemon at `address`, replacing existing files. Return its size in bytes.
+    """Fetch a rank's shard from the checkpoint daemon at `address`, replacing existing files. Return its byte count.
 
     into: this node's directory on the local tier, created if necessary.
     keys: None if the job is unencrypted.

@@ -15,7 +15,7 @@ ERROR_LIMIT = 1 << 13
 
 
 class BadFetchPacket(Exception):
-    """A message is too long or cannot be decoded."""
+    """A message between a rank and its shard-fetching process is too long or cannot be decoded."""
 
 
 class FetchTask(msgspec.Struct, frozen=True):
@@ -36,14 +36,14 @@ class FetchTask(msgspec.Struct, frozen=True):
 
 
 class FetchAnswer(msgspec.Struct, frozen=True, omit_defaults=True):
-    """The result of a task: the shard's size in `nbytes`, or a non-empty `error`."""
+    """The result of fetching a shard from another node: its size in `nbytes`, or a non-empty `error`."""
 
     nbytes: int = 0
     error: str = ""
 
 
 def encode(message: FetchTask | FetchAnswer) -> bytes:
-    """Raises BadFetchPacket."""
+    """Encode a request to fetch a shard, or its answer. Raises BadFetchPacket if it is too long."""
     data = msgspec.msgpack.encode(message)
     if len(data) > PACKET_LIMIT:
         raise BadFetchPacket(f"a {type(message).__name__} of {len(data)} bytes, at most {PACKET_LIMIT} are allowed")
@@ -51,7 +51,7 @@ def encode(message: FetchTask | FetchAnswer) -> bytes:
 
 
 def decode_task(packet: bytes) -> FetchTask:
-    """Raises BadFetchPacket."""
+    """Decode a request to fetch a shard. Raises BadFetchPacket."""
     try:
         return msgspec.msgpack.decode(packet, type=FetchTask)
     except msgspec.DecodeError as error:
@@ -59,7 +59,7 @@ def decode_task(packet: bytes) -> FetchTask:
 
 
 def decode_answer(packet: bytes) -> FetchAnswer:
-    """Raises BadFetchPacket."""
+    """Decode the answer to a request to fetch a shard. Raises BadFetchPacket."""
     try:
         return msgspec.msgpack.decode(packet, type=FetchAnswer)
     except msgspec.DecodeError as error:

@@ -76,7 +76,7 @@ class FoundKind(str, Enum):
 
 
 class FoundSave(msgspec.Struct, frozen=True, kw_only=True):
-    """One entry that a scan found.
+    """A checkpoint, shard or other entry that a scan of a checkpoint directory found.
 
     path: the sidecar of a shard; otherwise the directory.
     save: the checkpoint's id, or None if it is unknown.
@@ -126,7 +126,7 @@ class ReadSidecar(NamedTuple, Generic[SidecarT]):
 
 
 def read_sidecar(folder: Path, rank: int) -> ReadSidecar[Sidecar]:
-    """Raises OSError, BadFormat."""
+    """Read and verify the sidecar of a rank's shard in `folder`. Raises OSError, BadFormat."""
     return _decode_verified((folder / sidecar_name(rank)).read_bytes(), rank, Sidecar)
 
 
@@ -138,7 +138,7 @@ def _decode_verified(data: bytes, rank: int, kind: type[SidecarT]) -> ReadSideca
 
 
 def check_sizes(folder: Path, sidecar: Sidecar | PackedSidecar) -> str:
-    """Return which data file is missing or has the wrong size, or an empty string. Raises OSError for other errors."""
+    """Describe a shard's data file that is missing or has the wrong size; empty if none. Other errors raise OSError."""
     for number, file in enumerate(sidecar.files):
         name = data_name(sidecar.rank, number)
         try:
@@ -273,17 +273,17 @@ def _names(folder: Path) -> list[str]:
 
 
 def read_manifest(folder: Path) -> Manifest:
-    """Raises OSError, BadFormat."""
+    """Read the manifest of the committed checkpoint in `folder`. Raises OSError, BadFormat."""
     return decode_manifest((folder / MANIFEST).read_bytes())
 
 
 def is_unsure(error: Exception) -> bool:
-    """Whether the error may be transient. A missing or damaged file is not."""
+    """Whether an error from reading a checkpoint may be transient. A missing or damaged file is not."""
     return isinstance(error, OSError) and not isinstance(error, FileNotFoundError | NotADirectoryError)
 
 
 def inspect_committed(folder: Path) -> FoundSave | None:
-    """Inspect the directory `iter_N`. Return None if it does not exist. Never raises OSError."""
+    """Inspect the committed checkpoint in a directory `iter_N`; None if it does not exist. Never raises OSError."""
     step = committed_step(folder.name)
     found = FoundSave(kind=FoundKind.OTHER, path=folder, step=-1 if step is None else step)
     try:

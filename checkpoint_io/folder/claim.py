@@ -60,11 +60,11 @@ _MISSING = (errno.ENOENT, errno.ESTALE)
 
 
 class DirectoryInUse(Exception):
-    """Another job owns the directory, or has taken it over. The message names that job."""
+    """Another job owns the checkpoint directory, or has taken it over. The message names that job."""
 
 
 class ClaimRecord(msgspec.Struct, frozen=True):
-    """The content of a claim file and of an eviction notice, as JSON.
+    """The JSON in a job's claim file on a checkpoint directory, and in the notice that a claim was evicted.
 
     Attributes:
         since: Wall time at which the claim was made.
@@ -89,12 +89,12 @@ class ClaimRecord(msgspec.Struct, frozen=True):
 
     @property
     def has_visible_processes(self) -> bool:
-        """Whether /proc shows the holder's processes if they exist. It may hide those of other users."""
+        """Whether /proc shows the claim holder's processes if they exist. It may hide those of other users."""
         return (self.agent.boot, self.pid_namespace) == (boot_id(), _pid_namespace()) and os.geteuid() in (0, self.uid)
 
 
 class Liveness(Enum):
-    """What this machine can observe of a claim's holder, apart from refreshes."""
+    """What this machine can observe of the processes that claim a directory, apart from their claim's refreshes."""
 
     ALIVE = "alive"
     DEAD = "dead"
@@ -121,7 +121,7 @@ class FoundClaim:
 
 
 class ClaimWatch:
-    """Decides from repeated observations whether the claims of other jobs are alive or expired."""
+    """Decides from repeated observations whether other jobs' claims on a checkpoint directory are alive or expired."""
 
     def __init__(self) -> None:
         self._first: dict[Path, tuple[FoundClaim, float]] = {}
@@ -168,7 +168,7 @@ class DirectoryClaim:
         self._mutex = threading.Lock()
 
     def hold(self) -> None:
-        """Acquire or refresh the claim. Call this before every change to the directory.
+        """Acquire or refresh this job's claim on the checkpoint directory. Call this before every change to it.
 
         Acquiring takes up to EXPIRY_S if a job on another host has left a claim. Does nothing if the directory does not
         exist.
@@ -188,14 +188,14 @@ class DirectoryClaim:
                 raise OSError(errno.ECANCELED, f"the job has released {self.directory}")
 
     def release(self) -> None:
-        """Remove the claim permanently."""
+        """Remove this daemon's claim on the checkpoint directory permanently."""
         self._released = True
         with self._mutex:
             self._withdraw()
             remove_file(_notice_of(self._path))
 
     def _refresh(self) -> bool:
-        """Return False if the claim does not exist."""
+        """Update the modification time of this daemon's claim file. Return False if the file does not exist."""
         if self._descriptor < 0:
             return False
         try:
@@ -213,7 +213,7 @@ class DirectoryClaim:
         return f"{notice} took over {self.directory} while this job was suspended or could not reach it"
 
     def _acquire(self) -> str:
-        """Return the conflict, or an empty string on success."""
+        """Claim the checkpoint directory. Return a message that names the job that owns it instead, or else ""."""
         watch = ClaimWatch()
         while not self._released and self.directory.is_dir():
             rivals = self._rivals()
@@ -314,7 +314,7 @@ def _notice_of(claim: Path) -> Path:
 
 
 def _write(path: Path, record: ClaimRecord) -> None:
-    """Write in place, which keeps the lock. On a full disk the file stays empty; it is a valid claim all the same."""
+    """Write a claim file in place, which keeps its lock. On a full disk it stays empty, and is still a valid claim."""
     descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o644)
     try:
         with open(descriptor, "wb") as file:
@@ -325,7 +325,7 @@ def _write(path: Path, record: ClaimRecord) -> None:
 
 
 def _read_claim(path: Path) -> FoundClaim | None:
-    """Return None if the file does not exist."""
+    """Read a claim file. Return None if it does not exist."""
     try:
         try:
             # Opening the file makes NFS revalidate its cached modification time.

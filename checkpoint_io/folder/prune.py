@@ -42,7 +42,7 @@ def prune(root: Path, save: SaveId, tier: Tier, node: str = "", *, warn: Callabl
 
 
 def _finish(folder: Path, *names: str) -> list[str]:
-    """Finish interrupted deletions of these names, which were already renamed to trash. Return the errors."""
+    """Finish interrupted deletions of checkpoint directories that were already renamed to trash. Return the errors."""
     ends = tuple(f"-{name}" for name in names)
     try:
         left = [path for path in _leftovers(folder) if path.name.startswith(TRASH) and path.name.endswith(ends)]

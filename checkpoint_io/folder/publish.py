@@ -117,7 +117,7 @@ class _Publishing(NamedTuple):
 
 
 def _publish(publishing: _Publishing) -> Manifest | None:
-    """Make one attempt to commit. Return None if a concurrent commit interfered."""
+    """Try once to commit a checkpoint, and return its manifest. Return None if a concurrent commit interfered."""
     order, ours, final = publishing.order, publishing.ours, publishing.final
     written = ours.exists()  # checked before `final`, so that a concurrent rename cannot hide both
     there = inspect_committed(final) if final.exists() else None
@@ -161,7 +161,7 @@ def _check_replaceable(there: FoundSave, save: SaveId) -> None:
 
 
 def _complete(publishing: _Publishing) -> Manifest:
-    """Write the bundle, the metadata and the manifest. Each sidecar is read and verified once, and is not kept."""
+    """Write a checkpoint's sidecar bundle, `.metadata` and manifest. Each sidecar is verified once, and not kept."""
     order, ours = publishing.order, publishing.ours
     index = SaveIndex()
     digests: list[bytes] = []
@@ -241,7 +241,7 @@ def point_tracker(save_dir: Path, *, good: SaveId | None = None) -> None:
 
 
 def read_tracker(save_dir: Path) -> int | None:
-    """Return the step in the tracker file, or None if the file is missing or holds no step."""
+    """Return the step in `latest_checkpointed_iteration.txt`, or None if the file is missing or holds no step."""
     try:
         text = (save_dir / TRACKER).read_bytes().strip()
     except FileNotFoundError:

@@ -19,7 +19,7 @@ _CONTENT = b'{"version":1}\n'
 
 
 class UnconfirmedMarker:
-    """The marker in one directory. Thread-safe. Methods block, and ignore IO errors."""
+    """A file that says that no local checkpoint was complete yet. Thread-safe. Methods block, and ignore IO errors."""
 
     def __init__(self, directory: Path) -> None:
         self._directory = directory
@@ -37,7 +37,7 @@ class UnconfirmedMarker:
                 remove_file(self._directory / UNCONFIRMED)
 
     def confirm(self) -> None:
-        """Remove the marker permanently, because a local checkpoint is complete."""
+        """Permanently remove the file that says that no local checkpoint was complete yet, because one now is."""
         with self._mutex, suppress(OSError):
             self._is_confirmed = True
             os.unlink(self._directory / UNCONFIRMED)

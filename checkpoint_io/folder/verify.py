@@ -71,7 +71,7 @@ def verify_save(folder: Path) -> Iterator[ReadProgress]:
 
 
 def verify_replicas(sidecars: Iterable[Sidecar]) -> list[str]:
-    """Report tensors that a rank left to another rank although the two differ. The sidecars are of one checkpoint."""
+    """Describe the tensors that a rank left for others to write, but that no shard has with the same checksum."""
     checksums = Checksums()
     for sidecar in sidecars:
         checksums.add(sidecar)
@@ -120,7 +120,7 @@ _buffers = local()
 
 
 def _verify_data(folder: Path, sidecars: list[Sidecar]) -> Iterator[ReadProgress]:
-    """Verify all chunks of all data files, a few at a time."""
+    """Verify all chunks of a checkpoint's data files against their digests, a few at a time."""
     total = sum(sidecar.nbytes for sidecar in sidecars)
     done = 0
     waiting: deque[tuple[int, Future[str]]] = deque()

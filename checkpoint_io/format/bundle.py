@@ -25,12 +25,12 @@ _ENTRY = struct.Struct(f"<Q{DIGEST}s")
 
 
 class NoBundle(Exception):
-    """The bundle is missing, or does not match the committed digest. The message says why."""
+    """The file that bundles a checkpoint's sidecars is missing, or does not match the committed digest."""
 
 
 @contextmanager
 def new_bundle(folder: Path, world_size: int) -> Generator[Callable[[bytes, bytes], None]]:
-    """Yield a function that appends a sidecar and its digest. The file appears on exit. Raises OSError."""
+    """Yield a function that adds a sidecar and its digest to a bundle file, which appears on exit. Raises OSError."""
     index = [_HEAD.pack(_MAGIC, world_size)]
 
     def add(data: bytes, digest: bytes) -> None:
@@ -46,7 +46,7 @@ def new_bundle(folder: Path, world_size: int) -> Generator[Callable[[bytes, byte
 
 
 def write_bundle(folder: Path, digests: Sequence[bytes]) -> None:
-    """Bundle the sidecars in `folder`. Raises OSError, or NoBundle if a sidecar does not match its digest."""
+    """Copy the sidecars in `folder` into one file. Raises OSError, or NoBundle if one does not match its digest."""
     with new_bundle(folder, len(digests)) as add:
         for rank, digest in enumerate(digests):
             path = folder / sidecar_name(rank)
@@ -57,10 +57,10 @@ def write_bundle(folder: Path, digests: Sequence[bytes]) -> None:
 
 
 class Bundle:
-    """An open bundle. Thread-safe. `digests` has each rank's sidecar digest, verified against `digest`."""
+    """The open file that bundles a checkpoint's sidecars. Thread-safe. `digests` has each rank's sidecar digest."""
 
     def __init__(self, folder: Path, world_size: int, digest: bytes) -> None:
-        """Raises NoBundle."""
+        """Open the sidecar bundle in `folder`, and verify its index against the committed `digest`. Raises NoBundle."""
         self.path = folder / BUNDLE
         try:
             self._file = os.open(self.path, os.O_RDONLY | os.O_CLOEXEC)
@@ -95,7 +95,7 @@ class Bundle:
         return b"".join(parts)
 
     def damage(self) -> str:
-        """Describe the damage to the bundle, or return an empty string if it is intact."""
+        """Describe the damage to the file that bundles all shard sidecars; an empty string if it is intact."""
         bad = [rank for rank in range(len(self.digests)) if self.sidecar(rank) is None]
         if bad:
             return f"{self.path.name}: the sidecar of rank {bad[0]} is corrupt: its digest differs"

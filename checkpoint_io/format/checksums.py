@@ -12,7 +12,7 @@ from .sidecar import PackedSidecar, Sidecar
 
 
 class Checksums:
-    """Takes the sidecars of one save, in any order."""
+    """Compares the checksums that the ranks recorded in the sidecars of one checkpoint, added in any order."""
 
     def __init__(self) -> None:
         self._written: set[tuple[str, bytes]] = set()
@@ -30,7 +30,7 @@ class Checksums:
         self._left_out.update(dict.fromkeys(checks.items() - self._left_out.keys(), sidecar.rank))
 
     def differing(self) -> tuple[str, ...]:
-        """Return the names that were written with different contents by different ranks."""
+        """Return the names of the state entries that different ranks wrote with different contents."""
         first: dict[str, bytes] = {}
         return tuple(sorted({name for name, digest in self._written if first.setdefault(name, digest) != digest}))
 

@@ -57,7 +57,7 @@ def _integer(value: int) -> bytes:
 
 
 def _column(before: bytes, values: list[int], after: bytes) -> Iterable[bytes]:
-    """Encode each value between the given opcodes. Usually all are equal, because ranks share a file layout."""
+    """Pickle each value between the given opcodes. Usually all are equal, because ranks share a file layout."""
     codes = {value: before + _integer(value) + after for value in set(values)}
     return [*codes.values()] * len(values) if len(codes) == 1 else map(codes.__getitem__, values)
 
@@ -83,7 +83,7 @@ class _Pickle:
         self._infos = [info + self._text(name) for name in data_names]
 
     def metadata(self, entries: list[IndexEntry], save_id: str) -> None:
-        """Write the whole `Metadata` object."""
+        """Write the pickle of the whole `Metadata` object of `torch.distributed.checkpoint`."""
         tilings = dict.fromkeys(entry.tiling for entry in entries)
         self._write(self._object(_METADATA, "Metadata") + self._text("state_dict_metadata") + _DICT + _MARK)
         chunks = {tiling: self._chunks(tiling) for tiling in tilings}

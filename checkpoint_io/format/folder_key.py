@@ -34,7 +34,7 @@ _SEAL = 32
 
 
 class NoKey(Exception):
-    """There is no usable key. The message says why; `missing` is True if the file does not exist."""
+    """A checkpoint directory has no usable key to authenticate pickles. `missing` is True if there is no key file."""
 
     def __init__(self, why: str, *, missing: bool = False) -> None:
         super().__init__(why)
@@ -46,7 +46,7 @@ def path_of(folder: Path) -> Path:
 
 
 def read_keys(folder: Path) -> tuple[bytes, ...]:
-    """Return the directory's keys, its own first. Raises NoKey for every kind of failure."""
+    """Return the keys that authenticate a checkpoint directory's pickles, its own first. Any failure raises NoKey."""
     path = path_of(folder)
     try:
         # Do not block on a FIFO or follow a symbolic link.
@@ -85,7 +85,7 @@ def _decoded(path: Path, data: bytes) -> tuple[bytes, ...]:
 
 
 def make_key(folder: Path) -> bytes:
-    """Return the directory's own key, creating it if necessary. Raises NoKey."""
+    """Return the key that authenticates a checkpoint directory's pickles, creating it if necessary. Raises NoKey."""
     with suppress(NoKey):
         return read_keys(folder)[0]
     try:
@@ -98,7 +98,7 @@ def make_key(folder: Path) -> bytes:
 
 
 def add_keys(folder: Path, keys: Iterable[bytes]) -> None:
-    """Accept seals made with these keys in `folder` from now on. Raises NoKey, OSError."""
+    """From now on, trust pickled values in `folder` that were authenticated with these keys. Raises NoKey, OSError."""
     make_key(folder)
     known = read_keys(folder)
     more = [key for key in dict.fromkeys(keys) if key not in known]
@@ -113,7 +113,7 @@ def _write(path: Path, keys: list[bytes], *, replace: bool) -> None:
 
 
 def contents(save: SaveId, rank: int, world_size: int, items: Iterable[Item]) -> bytes:
-    """Return the digest that a seal covers: the shard's identity and its values."""
+    """Return the digest of a shard's identity and pickled values, which its seal (an authentication code) covers."""
     values = [(item.fqn, item.digest) for item in items if item.offsets is None]
     data = msgspec.msgpack.encode([save.step, save.epoch, save.round, rank, world_size, values])
     return hashlib.blake2b(data, digest_size=_SEAL).digest()

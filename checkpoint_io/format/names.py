@@ -35,7 +35,7 @@ def committed_name(step: int) -> str:
 
 
 def saving_name(save: SaveId) -> str:
-    """Return the directory name on the durable tier before the commit."""
+    """Return the name of a checkpoint's directory on the durable tier before the commit."""
     return f"iter_{save.step:07d}.saving-{save.epoch:x}-{save.round}"
 
 
@@ -44,7 +44,7 @@ def bad_name(save: SaveId) -> str:
 
 
 def local_name(save: SaveId) -> str:
-    """Return the directory name on the local tier."""
+    """Return the name of a checkpoint's directory on the local tier."""
     return f"iter_{save.step:07d}.{save.epoch:x}-{save.round}"
 
 
@@ -55,7 +55,7 @@ def committed_step(name: str) -> int | None:
 
 
 def committed_steps(names: Iterable[str]) -> list[int]:
-    """Return the steps of the names that are exactly perdure's. `iter_00000100`, with an extra zero, is not."""
+    """Return the steps of the names spelled like committed checkpoints. `iter_00000100` has a zero too many."""
     steps = ((name, committed_step(name)) for name in names)
     return [step for name, step in steps if step is not None and committed_name(step) == name]
 

@@ -43,7 +43,7 @@ class Tiling:
 
 
 class IndexEntry(NamedTuple):
-    """The index entry of one name.
+    """Where the chunks of one named tensor or value are stored in a checkpoint.
 
     item: the lowest rank's item, which gives the name, path, shape and dtype.
     tiling: its chunks; a value has one.
@@ -59,7 +59,7 @@ class IndexEntry(NamedTuple):
 
 @dataclass(slots=True)
 class _Name:
-    """The data collected so far for one name.
+    """What the sidecars added so far say about one named tensor or value.
 
     lowest, item, form: the first rank that has the name, its item, and the id of its shape and dtype.
     is_plain: the item is a value or a whole plain tensor, not a DTensor chunk.
@@ -73,7 +73,7 @@ class _Name:
 
 
 class SaveIndex:
-    """The index of one checkpoint. Sidecars must be added in rank order."""
+    """The index of where each tensor chunk and value of a checkpoint is stored. Add the sidecars in rank order."""
 
     def __init__(self) -> None:
         self._files: list[tuple[int, int]] = []
@@ -92,7 +92,7 @@ class SaveIndex:
         """For each name that was left to another writer, the lowest rank that left it."""
 
     def add(self, sidecar: PackedSidecar) -> None:
-        """Raises BadSave, BadFormat."""
+        """Add the next rank's sidecar to the checkpoint's index. Raises BadSave, BadFormat."""
         rank, names = sidecar.rank, self._names
         cuts: dict[bytes, tuple[int, int, bool, bool]] = {}
         files = {number: len(self._files) + number for number in range(len(sidecar.files))}
@@ -121,7 +121,7 @@ class SaveIndex:
                 raise BadSave(f"rank {rank} has {item.fqn!r} in none of its files: {item.unpacked()}") from None
 
     def _cut_of(self, item: Item) -> tuple[int, int, bool, bool]:
-        """Return the item's tile id and form id, whether it is the whole tensor, and whether it is empty."""
+        """Return ids for a chunk's box and its tensor's shape and dtype, and whether it is whole and is empty."""
         tile = self._tiles.setdefault((item.offsets or (), item.sizes), len(self._tiles))
         form = self._forms.setdefault((item.shape, item.dtype), len(self._forms))
         is_whole = item.offsets is not None and item.sizes == item.shape and not any(item.offsets)
@@ -132,7 +132,7 @@ class SaveIndex:
         return [data_name(*each) for each in self._files]
 
     def entries(self) -> list[IndexEntry]:
-        """Return the entry of every name. Call this after adding all sidecars. Raises BadSave."""
+        """Return the index entry of every saved tensor and value. Add all sidecars first. Raises BadSave."""
         if unwritten := self._empty.difference(self._names):
             raise BadSave(f"{min(unwritten)!r} has only empty shards")
         if unwritten := self._held.keys() - self._names.keys():
@@ -168,7 +168,7 @@ def _disagree(one: tuple[int, Item], other: tuple[int, Item]) -> str:
 
 
 class _Part(NamedTuple):
-    """A tile, and the rank that wrote it."""
+    """A chunk of a tensor, and the rank that wrote it."""
 
     rank: int
     offsets: tuple[int, ...]
@@ -209,7 +209,7 @@ def _check_covered(fqn: str, shape: tuple[int, ...], parts: list[_Part]) -> None
 
 
 def lies_in(offsets: tuple[int, ...], sizes: tuple[int, ...], shape: tuple[int, ...]) -> bool:
-    """Whether the tile lies within a tensor of `shape`."""
+    """Whether a chunk, given by its offsets and sizes, lies within a tensor of `shape`."""
     if not len(offsets) == len(sizes) == len(shape):
         return False
     for begin, length, whole in zip(offsets, sizes, shape, strict=True):

@@ -83,7 +83,7 @@ class PackedItem(msgspec.Struct, frozen=True, array_like=True, gc=False):
     digest: bytes = b""
 
     def unpacked(self) -> Item:
-        """Raises BadFormat."""
+        """Return this sidecar item fully decoded. Raises BadFormat."""
         try:
             return _items.decode(_encoder.encode(self))
         except msgspec.DecodeError as error:
@@ -202,7 +202,7 @@ def encode_sidecar(sidecar: Sidecar) -> bytes:
 
 
 def decode_sidecar(data: bytes) -> Sidecar:
-    """Raises BadFormat."""
+    """Decode the contents of a shard's sidecar file. Raises BadFormat."""
     return decode_with_digest(data, Sidecar)[0]
 
 
@@ -211,7 +211,7 @@ def packed(sidecar: Sidecar) -> PackedSidecar:
 
 
 def decode_with_digest(data: bytes, kind: type[SidecarT]) -> tuple[SidecarT, bytes]:
-    """Return the sidecar and `digest_of` its file, hashing the bytes only once. Raises BadFormat."""
+    """Decode a sidecar file, and also return `digest_of` it, hashing the bytes only once. Raises BadFormat."""
     body, end = memoryview(data)[:-DIGEST], data[-DIGEST:]
     digest = new_digest(body)
     if digest.digest() != end:
@@ -226,7 +226,7 @@ def decode_with_digest(data: bytes, kind: type[SidecarT]) -> tuple[SidecarT, byt
 
 
 def seal_manifest(manifest: Manifest) -> tuple[Manifest, bytes]:
-    """Return the manifest with `check` filled in, and the contents of its file."""
+    """Return a checkpoint's manifest with its own digest (`check`) filled in, and the contents of its file."""
     check = digest_of(msgspec.json.encode(msgspec.structs.replace(manifest, check=""))).hex()
     sealed = msgspec.structs.replace(manifest, check=check)
     return sealed, msgspec.json.format(msgspec.json.encode(sealed), indent=2) + b"\n"
@@ -238,7 +238,7 @@ def encode_manifest(manifest: Manifest) -> bytes:
 
 
 def decode_manifest(data: bytes) -> Manifest:
-    """Raises BadFormat."""
+    """Decode the contents of a checkpoint's manifest file. Raises BadFormat."""
     try:
         manifest = _manifests.decode(data)
     except msgspec.DecodeError as error:

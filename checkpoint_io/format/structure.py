@@ -82,7 +82,7 @@ def encode_structure(root: MappingNode) -> bytes:
 
 
 def decode_structure(data: bytes) -> MappingNode:
-    """Raises BadFormat."""
+    """Decode the tree in which a sidecar stores the nesting of a rank's state. Raises BadFormat."""
     try:
         return msgspec.msgpack.decode(zlib.decompressobj().decompress(data, _LIMIT), type=MappingNode)
     except (zlib.error, msgspec.DecodeError, RecursionError) as error:
@@ -90,7 +90,7 @@ def decode_structure(data: bytes) -> MappingNode:
 
 
 def from_paths(leaves: Iterable[tuple[tuple[str | int, ...], Node]]) -> MappingNode:
-    """Rebuild as much of the tree as the paths reveal, for format 1 and for checkpoints that torch wrote."""
+    """Rebuild a state's nesting as far as its key paths reveal it, for checkpoints in format 1 or written by torch."""
     root: dict[str | int, object] = {}
     for path, leaf in leaves:
         inside: Any = root

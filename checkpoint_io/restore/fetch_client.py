@@ -74,7 +74,7 @@ class Fetching:
         )
 
     def close(self) -> None:
-        """Stop the process. A fetch that is running in another thread fails immediately."""
+        """Stop the process that fetches shards. A fetch that is running in another thread fails immediately."""
         self._closed = True
         process = self._process
         if process is not None:
@@ -84,7 +84,7 @@ class Fetching:
                 process.end(END_S if process.busy else 0)
 
     def _current_process(self) -> "_FetchProcess":
-        """Return the current process if it can take a request, or else start a new one."""
+        """Return the current shard-fetching process if it can take a request, or else start a new one."""
         self._refuse_if_closed()
         if self._process is not None:
             if self._process.is_ready():
@@ -154,7 +154,7 @@ class _FetchProcess:
             self._socket.shutdown(socket.SHUT_RDWR)
 
     def end(self, within_s: float) -> str:
-        """Stop the process, killing it after `within_s` seconds, and describe how it ended. Idempotent."""
+        """Stop the fetch process, killing it after `within_s` seconds, and describe how it ended. Idempotent."""
         self.shut_down_socket()
         self._socket.close()
         if self._pidfd >= 0:

@@ -45,7 +45,7 @@ def _ignore(report: SaveReport) -> None:
 
 @dataclass(frozen=True)
 class Where:
-    """The locations that one rank can read from.
+    """The locations from which one rank can read a checkpoint's shards.
 
     save: the durable tier's directory.
     local: this node's directory on the local tier.
@@ -197,7 +197,7 @@ class Shards:
         return sidecar
 
     def look(self, ranks: Iterable[int]) -> Iterator[Sidecar]:
-        """Yield the sidecars of those ranks that are not in `present` yet. The caller must exhaust the iterator."""
+        """Yield the sidecars of those ranks whose shards are not located yet. The caller must exhaust the iterator."""
         ranks = [rank for rank in ranks if rank not in self.present]
         # Reading many small files serially would be slow.
         for sidecar in self._in_threads(ranks) if len(ranks) > 1 else map(self._find, ranks):
@@ -260,7 +260,7 @@ class Shards:
         return [here, *(_Location(Tier.LOCAL, place.node, place) for place in far), _Location(Tier.DURABLE, "")]
 
     def _fetch_if_remote(self, far: ShardPlace | None) -> bool:
-        """Fetch the replica if it is remote. Return False if that fails."""
+        """Fetch a shard's replica if it is on another node. Return False if that fails."""
         if far is None:
             return True
         if self._where.fetch is None:
@@ -273,7 +273,7 @@ class Shards:
         return True
 
     def _read(self, folder: Path, rank: int, tier: Tier) -> tuple[bytes, bytes]:
-        """Return a sidecar's bytes and digest, from the bundle if possible. Raises FileNotFoundError, BadShard."""
+        """Return a sidecar's bytes and digest, from the bundle file if possible. Raises FileNotFoundError, BadShard."""
         bundle = self._bundle if tier is Tier.DURABLE else None
         if bundle is not None and (data := bundle.sidecar(rank)) is not None:
             return data, bundle.digests[rank]
@@ -310,7 +310,7 @@ class Shards:
     # ---- bad shards -------------------------------------------------------------------------------------------
 
     def reject(self, shard: FoundShard, why: BadShard) -> None:
-        """Report this replica as bad, so that `look_at` moves on to the next one."""
+        """Report this replica of a shard as bad, so that `look_at` moves on to the next one."""
         self._bad(shard.rank, shard.tier, shard.node, why)
         del self.present[shard.rank]
         self._flush_reports()
@@ -359,14 +359,14 @@ class Shards:
                 mark_bad(self._durable, why, rank)
 
     def _flush_reports(self) -> None:
-        """Pass pending reports to `on_bad`. Called in the reader's thread, whichever thread found the fault."""
+        """Pass pending reports of bad shards to `on_bad`, in the restoring thread, whichever thread found them."""
         while self._pending_reports:
             self._where.on_bad(self._pending_reports.pop(0))
 
     # ---- authorship -------------------------------------------------------------------------------------------
 
     def is_sealed(self, shard: FoundShard) -> bool:
-        """Whether this user sealed the shard's values, in any job."""
+        """Whether the shard's pickled values are authenticated by this user's key, whichever job wrote them."""
         if not shard.seal:
             self.no_key = "it has no seal"
             return False
@@ -399,7 +399,7 @@ class Shards:
 
     @cached_property
     def _keys(self) -> tuple[bytes, ...]:
-        """The directory's keys. Read lazily, because the durable tier may hang."""
+        """The keys that authenticate the checkpoint's pickles. Read lazily, because the durable tier may hang."""
         home = self._where.named.parent if self._where.named else self._where.save or self._where.local
         try:
             return read_keys(home) if home is not None else ()

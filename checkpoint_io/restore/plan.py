@@ -47,7 +47,7 @@ class Misfit(Exception):
 
 
 class Need:
-    """One tensor to fill.
+    """One tensor that a restore must fill from a checkpoint.
 
     target: this rank's part of the tensor.
     shape: the shape of the whole tensor.
@@ -94,7 +94,7 @@ class ChunkRead(msgspec.Struct, frozen=True, gc=False):
 
 
 class _Offer(NamedTuple):
-    """The wanted data that one shard has. It is kept small, because there may be 10,000 shards.
+    """The data that one shard can contribute to a restore. It is kept small, because there may be 10,000 shards.
 
     items: each wanted item with its target tensor, or None for a value.
     nbytes: the number of wanted bytes.
@@ -165,13 +165,13 @@ class Plan:
 
     @property
     def complete(self) -> bool:
-        """Whether every tensor element and value has a source."""
+        """Whether every tensor element and value to restore has a shard to be read from."""
         return not self._tensors_left and not self._values_left
 
     # ---- recording offers -------------------------------------------------------------------------------------
 
     def add(self, sidecar: Sidecar) -> None:
-        """Record which wanted data a shard has, replacing what was known of another copy. Add `kin` first."""
+        """Record which data to restore a shard has, replacing what was known of another replica. Add `kin` first."""
         if sidecar.rank == self._kin:
             self._add_own(sidecar)
         nbytes = 0
@@ -206,7 +206,7 @@ class Plan:
                 self._own[item.fqn] = item.digest or sidecar.checks.get(item.fqn, b"")
 
     def _is_own(self, fqn: str, digest: bytes, rank: int) -> bool:
-        """Whether the value or plain tensor that another rank wrote may stand for that of `kin`."""
+        """Whether another rank's value or plain tensor may stand for that of the rank being restored (`kin`)."""
         own = self._own.get(fqn)
         if own is None:
             return True
@@ -225,7 +225,7 @@ class Plan:
         return sorted(unseen)
 
     def unseen(self) -> list[str]:
-        """Return the wanted names that are in no sidecar so far."""
+        """Return the names of the tensors and values to restore that are in no sidecar so far."""
         return [fqn for fqn, need in self._needs.items() if not need.seen] + sorted(self._unseen_values)
 
     def _misfit(self, item: Item, need: Need | None) -> str:
@@ -285,7 +285,7 @@ class Plan:
             self.unproven.add(fqn)
 
     def unproven_weights(self) -> list[str]:
-        """The unproven names that may be model or optimizer state, for which another rank's data is never acceptable.
+        """Return the likely model or optimizer tensors whose planned source may hold another rank's data.
 
         Values, counters, generator states and small vectors such as BatchNorm statistics are not among them.
         """
@@ -293,7 +293,7 @@ class Plan:
         return sorted(need.fqn for need in needs if _may_be_weights(need))
 
     def refuse_ambiguous(self, world_size: int) -> None:
-        """Raise StateMismatch if the saving ranks disagree about unproven weights. All shards must have been added."""
+        """Raise StateMismatch if the ranks saved different data for `unproven_weights`. Add all shards first."""
         if names := [fqn for fqn in self.unproven_weights() if fqn in self.differing]:
             raise StateMismatch(
                 self._save,
@@ -318,7 +318,7 @@ class Plan:
         return parts
 
     def take_back(self, rank: int) -> None:
-        """Undo the assignments of a shard whose replica turned out to be bad."""
+        """Undo the reads that were planned from a shard whose replica turned out to be bad."""
         for item in self.values.pop(rank, ()):
             self._values_left.add(item.fqn)
             self.taken[rank].discard(item.fqn)
@@ -331,7 +331,7 @@ class Plan:
     # ---- missing data -----------------------------------------------------------------------------------------
 
     def conclude(self) -> None:
-        """Raise StateMismatch if something was not saved. Call this after all shards have been added."""
+        """Raise StateMismatch if the checkpoint lacks part of the state. Call this after all shards have been added."""
         if lost := sorted(fqn for fqn in self._left_out if fqn in self._needs and self._needs[fqn].left):
             raise RestoreError(self._save, [explain_loss(lost, self._kin)])
         unseen = self.unseen()

@@ -111,7 +111,7 @@ def fill(
 def read(
     tensors: Mapping[str, torch.Tensor], values: Collection[str], resume: Resume, where: Where, *, trust: bool
 ) -> dict[str, object]:
-    """Fill tensors by their flattened names, and return the values with the given names."""
+    """Fill tensors from a checkpoint by their flattened names, and return the saved values with the given names."""
 
     def attempt(shards: Shards, own: Sidecar) -> dict[str, object]:
         return _read(tensors, values, shards, own, lambda _: None, trust=trust, partial=False)[1]
@@ -124,7 +124,7 @@ class _TierRefused(Exception):
 
 
 def _from_committed_tier(shards: Shards, attempt: Callable[[Shards, Sidecar], _T]) -> _T:
-    """Call `attempt` with the reader's own sidecar, and again with that of the next tier if a tier is refused."""
+    """Call `attempt` with this rank's sidecar, and again from the next tier if shards are not the committed ones."""
     while (own := shards.look_at(shards.kin)) is not None:
         with suppress(_TierRefused):
             return attempt(shards, own)
@@ -141,7 +141,7 @@ def _read(
     trust: bool,
     partial: bool,
 ) -> tuple[Restored, dict[str, object]]:
-    """check: called with the values before any tensor is changed."""
+    """Fill `tensors` from a checkpoint and read `values`, which `check` receives before any tensor is changed."""
     began, save = monotonic(), shards.resume.save
     values = frozenset(values)
     shards.wanted = values.union(tensors)
@@ -172,7 +172,7 @@ class _Passes:
     # ---- locate and plan --------------------------------------------------------------------------------------
 
     def plan(self, own: Sidecar) -> None:
-        """Find a source for everything, or raise StateMismatch or RestoreError.
+        """Find a shard to read each tensor element and value from, or raise StateMismatch or RestoreError.
 
         If the world size is unchanged, start with the rank's own shard and the writers that its sidecar names. With an
         unchanged layout that is enough, and the other shards, perhaps 10,000, are never opened.
@@ -190,7 +190,7 @@ class _Passes:
         self._prove()
 
     def _prove(self) -> None:
-        """Weights that may be another rank's are acceptable only if all ranks that saved them agree."""
+        """Raise unless all ranks saved identical data for the weights that may be read from another rank's shard."""
         shards = self._shards
         if self._plan.unproven_weights():
             self._add_sidecars(range(shards.resume.world_size))
@@ -199,7 +199,7 @@ class _Passes:
                 raise RestoreError(shards.resume.save, lost)
 
     def _plan_with_all(self) -> None:
-        """Plan with all shards, but fetch one from another node only if something is still missing."""
+        """Plan the reads with all shards, but fetch one from another node only if something is still missing."""
         shards, plan = self._shards, self._plan
         world = range(shards.resume.world_size)
         near = [rank for rank in world if shards.is_near(rank)]
@@ -218,7 +218,7 @@ class _Passes:
             raise RestoreError(shards.resume.save, [*lost, f"what is missing without them: {plan.missing()}"])
 
     def _plan_with(self, rank: int) -> None:
-        """Plan with the shard's nearest remaining replica, if there is one."""
+        """Plan the reads from a shard's nearest remaining replica, if there is one."""
         if (sidecar := self._shards.look_at(rank)) is not None:
             self._plan.add(sidecar)
             self._plan.choose([rank])
@@ -246,7 +246,7 @@ class _Passes:
         return pickled
 
     def unpickled(self, pickled: Mapping[str, tuple[bytes, FoundShard]], trust: bool) -> dict[str, object]:
-        """Unpickle all values, and report all failures in one error."""
+        """Unpickle the checkpoint's non-tensor values, and report all failures in one error."""
         found: dict[str, object] = {}
         reasons: list[str] = []
         untrusted: list[str] = []

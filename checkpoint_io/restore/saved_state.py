@@ -12,7 +12,7 @@ from .locate import RestoreError, Shards, Where
 
 @dataclass(frozen=True)
 class SavedState:
-    """What a checkpoint holds for one reader.
+    """The structure of the saved state that one rank restores from a checkpoint.
 
     root: the state of the reader's own rank, or in another world that of the rank it takes over from.
     same_world: the reader is that very rank.
@@ -27,7 +27,7 @@ class SavedState:
 
 
 def saved_state(own: Sidecar, resume: Resume, where: Where, parts: Container[str], *, same_world: bool) -> SavedState:
-    """Describe the state of the rank that wrote `own`. parts: the top-level keys that are being restored."""
+    """Describe the saved state of the rank that wrote the sidecar `own`. parts: the top-level keys being restored."""
     try:
         root = decode_structure(own.structure) if own.structure else _of_format_1(own, resume, where, parts)
     except BadFormat as error:
@@ -51,7 +51,7 @@ def of_missing_ranks(resume: Resume, where: Where, parts: Container[str], wanted
 
 
 def _of_format_1(own: Sidecar, resume: Resume, where: Where, parts: Container[str]) -> MappingNode:
-    """Format 1 has only the paths of the items, and those that the rank left to others are in their sidecars."""
+    """Rebuild a rank's state tree from item paths, which are all that format 1 has. Some are in other sidecars."""
     items = {item.fqn: item for item in own.items}
     writers = dict(zip(own.held, own.writers, strict=False))
     missing = {name for name in own.held if name not in items and any(each in parts for each in prefixes(name))}

@@ -193,7 +193,7 @@ class _File:
 
 
 class _Chunk:
-    """One chunk of a file, with memory for each of its bytes."""
+    """One chunk of a shard's file (the unit that a digest covers), with memory to read each of its bytes into."""
 
     def __init__(self, file: _File, number: int, ranges: list[Range]) -> None:
         self.file = file
@@ -326,7 +326,7 @@ def _copy_run(target: torch.Tensor, dtype: torch.dtype, data: torch.Tensor) -> N
 def _copier(
     need: Need, dtype: torch.dtype, strides: tuple[int, ...], pieces: Sequence[tuple[Box, int]]
 ) -> Callable[[torch.Tensor], None]:
-    """Return a function that copies each piece (a box and its first element in the range) into the target."""
+    """Return a function that copies bytes just read into a tensor. pieces: boxes, each with its first element read."""
 
     def copy(data: torch.Tensor) -> None:
         elements = data.view(dtype)

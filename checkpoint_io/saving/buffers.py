@@ -23,7 +23,7 @@ from .writer_client import Writer
 
 
 class Unavailable(RuntimeError):
-    """The buffers are not available, so this checkpoint is skipped. The message says why."""
+    """The staging buffers are not available, so this checkpoint is skipped. The message says why."""
 
 
 class Prepared(NamedTuple):
@@ -90,12 +90,12 @@ class Buffers:
         self._threads.end()
 
     def close(self) -> None:
-        """Free the memory. The writer must have been closed."""
+        """Free the staging buffers' memory. The writer process must have been closed."""
         if self.staging is not None:
             self.staging.close()
 
     def wait(self, flat: Flat, context: RoundContext, limit_s: float) -> Prepared:
-        """Return buffers for `flat`, waiting up to `limit_s` seconds for them to be built.
+        """Return staging buffers for the flattened state, waiting up to `limit_s` seconds for them to be built.
 
         Raises:
             Unavailable: There are no buffers now. The next save tries again.
@@ -116,7 +116,7 @@ class Buffers:
         raise Unavailable(f"{type(error).__name__}: {error}")
 
     def prepare(self, flat: Flat, context: RoundContext) -> _LayoutRequest:
-        """Start building the layout and buffers for `flat` in the background, unless they exist."""
+        """Start building the layout and staging buffers for a flattened state in the background, unless they exist."""
         request = self._request
         if request and request.signature == flat.signature and (request.prepared or not request.done.is_set()):
             return request
@@ -133,7 +133,7 @@ class Buffers:
     # ---- in the thread ----------------------------------------------------------------------------------------
 
     def _make(self, request: _LayoutRequest, flat: Flat, context: RoundContext, over: threading.Event) -> None:
-        """Build the layout. No reference to the trainer's tensors is kept afterwards."""
+        """Build a staging buffer's layout. No reference to the trainer's tensors is kept afterwards."""
         try:
             with no_fork():
                 if context.rank == 0:
@@ -165,7 +165,7 @@ class Buffers:
             )
 
     def _use(self, layout: Layout, number: int) -> Prepared:
-        """Lay out the buffers for `layout`, unless they already have it."""
+        """Lay out the staging buffers for `layout`, unless they already have it."""
         if self.staging is not None and self._used is not None and self._used[1] == layout:
             return Prepared(layout, self._used[0], self.staging)
         self._used = None  # cleared first, because the writer remembers only the last few layouts

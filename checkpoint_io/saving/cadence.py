@@ -27,7 +27,7 @@ LOOKS = 4
 
 @dataclass(frozen=True, slots=True)
 class DueStep:
-    """A step at which rank 0 announces the next such step. `saved` is False if the ranks only poll there."""
+    """A step at which the ranks save, or only poll if `saved` is False, and rank 0 announces the next such step."""
 
     step: int
     saved: bool = True
@@ -60,7 +60,7 @@ class Cadence:
     # ---- measurements -----------------------------------------------------------------------------------------
 
     def begin(self, step: int, now: float) -> None:
-        """Reset at the first call of `due` in a round."""
+        """Restart the step timing, at the first call of `checkpointer.due` in a round."""
         self._writing.clear()
         self._step = self._saved_at = step
         self._since = self._last = now
@@ -99,7 +99,7 @@ class Cadence:
     # ---- scheduling -------------------------------------------------------------------------------------------
 
     def after(self, due: DueStep, now: float, rate: FaultRate, ranks: int) -> DueStep:
-        """Return the next due step. Called when `due` is reached, before it is saved."""
+        """Return the next step at which the ranks save or poll. Called when `due` is reached, before it is saved."""
         step_s = max((now - self._since) / max(due.step - self._step, 1), 1e-6)
         self._step, self._since = due.step, now
         if due.saved:

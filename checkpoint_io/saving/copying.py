@@ -77,7 +77,7 @@ def _batches(targets: Sequence[Tensor], sources: Sequence[Tensor], sizes: Sequen
 
 
 def is_plain_memory(source: Tensor) -> bool:
-    """Whether the tensor's memory holds exactly the bytes to save."""
+    """Whether a tensor can be copied as raw bytes: it is contiguous, and not a lazily conjugated or negated view."""
     return source.is_contiguous() and not source.is_conj() and not source.is_neg()
 
 

@@ -23,7 +23,7 @@ class TorchDiffers(RuntimeError):
 
 
 def check_against_torch() -> None:
-    """Raises TorchDiffers."""
+    """Raise TorchDiffers unless the installed torch correctly reads a sample `.metadata` that perdure encodes."""
     oldest, newest = (".".join(map(str, version)) for version in (TESTED_TORCH[0], TESTED_TORCH[-1]))
     advice = (
         f"this perdure cannot write checkpoints that DCP of torch {torch.__version__} reads; use torch {oldest} to"

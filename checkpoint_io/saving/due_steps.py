@@ -33,7 +33,7 @@ HANG_UP_S = 0.1
 
 @dataclass(slots=True)
 class _Answer:
-    """Rank 0's announcement of the due step that follows `after`."""
+    """Rank 0's announcement of the next step at which the ranks save or poll, following step `after`."""
 
     after: int
     due: DueStep | None = None
@@ -45,7 +45,7 @@ Task = Callable[[Any], bool]
 
 
 class DueSteps:
-    """The due steps of one round. `settled` is thread-safe; the other methods are for the training thread."""
+    """Makes all ranks save the same steps in a round. `settled` is thread-safe; the rest is for the training thread."""
 
     def __init__(self, context: RoundContext, cadence: Cadence, *, patience_s: float, save_s: float) -> None:
         """patience_s: how long to wait for rank 0. Shorter than the hang timeout, as rank 0 may be waiting for us.
@@ -89,7 +89,7 @@ class DueSteps:
         return due.saved
 
     def is_saved(self, step: int) -> bool:
-        """Whether `step` is the last due step and is to be saved."""
+        """Whether `step` is the last step that was found due for a checkpoint, and is to be saved."""
         return self._reached.saved and self._reached.step == step
 
     def settled(self, save: SaveId, *, written: bool) -> None:
@@ -99,7 +99,7 @@ class DueSteps:
         self._submit(partial(self._count, save, written))
 
     def end(self) -> bool:
-        """Stop the store thread. Return False if it is stuck in the store's client."""
+        """Stop the thread that uses the round's store. Return False if it is stuck in the store's client."""
         self._threads.over.set()
         self._tasks.put(None)
         return self._threads.end(HANG_UP_S)
@@ -115,7 +115,7 @@ class DueSteps:
         return self._cadence.after(self._reached, monotonic(), rate, context.world_size)
 
     def _await_announcement(self, step: int) -> DueStep:
-        """Wait for the due step that rank 0 announced at the previous one."""
+        """Wait for rank 0's announcement of the next step at which the ranks save or poll."""
         answer, limit_s = self._answer, self._patience_s
         if not answer.known.is_set():
             with self._context.pause(limit_s):

@@ -79,5 +79,5 @@ class Saving:
 
 
 def unfinished(savings: Mapping[SaveId, tuple[Saving, _T]]) -> dict[SaveId, tuple[Saving, _T]]:
-    """Return the entries whose `Saving` is not done."""
+    """Return the checkpoints whose shard on this rank is still being written."""
     return {save: known for save, known in savings.items() if not known[0].done}

@@ -59,15 +59,15 @@ class Image:
 
     @property
     def allocated(self) -> int:
-        """The number of bytes that are currently allocated."""
+        """The number of bytes that are currently allocated for this staging buffer."""
         return self._capacity
 
     def reserve(self, layout: Layout) -> None:
-        """Set the size for the next layout. It is at least one page, because an empty file cannot be mapped."""
+        """Set the staging buffer's next size. It is at least one page, because an empty file cannot be mapped."""
         self.size = max(self._capacity, layout.image_bytes, PAGE)
 
     def lay_out(self, layout: Layout, stopped: Callable[[], bool] = lambda: False) -> None:
-        """Prepare the buffer for `layout`, reusing its memory if that is large enough. Raises StagingError."""
+        """Prepare this staging buffer for `layout`, reusing its memory if that is large enough. Raises StagingError."""
         self.layout = None
         self._views, self._shapes, self._dtypes = [], [], []
         if self.size > self._capacity:
@@ -108,7 +108,7 @@ class Image:
         self._capacity = size
 
     def _check_room(self, at: int, nbytes: int) -> None:
-        """Check free memory before each stride, because the node's other ranks allocate at the same time."""
+        """Raise StagingError unless `nbytes` more fit in memory, which the node's other ranks allocate concurrently."""
         found = room()
         if found.nbytes < nbytes + _SPARED:
             os.ftruncate(self.fd, 0)
@@ -136,7 +136,7 @@ class Image:
                     part[::PAGE].bitwise_or_(0)
 
     def _unmap(self) -> None:
-        """Drop the views and the mapping. A pinned mapping lasts until `pinning` drops its tensor."""
+        """Drop the staging buffer's views and mapping. A pinned mapping lasts until `pinning` drops its tensor."""
         self._views, self._shapes, self._dtypes = [], [], []
         self._bytes = None
         if self._map is not None and self.pinning.memory is None:
@@ -145,7 +145,7 @@ class Image:
         self._capacity = 0
 
     def fill(self, sources: Sequence[Tensor]) -> None:
-        """Copy `layout.sources(flat)` into the buffer, and wait for the copy. The first copy from a GPU pins it."""
+        """Copy a state's tensors into this staging buffer, and wait. The first copy from a GPU pins the buffer."""
         # Without this check, the copy would silently broadcast or convert.
         if [source.shape for source in sources] != self._shapes or [each.dtype for each in sources] != self._dtypes:
             raise StagingError("the tensors to copy do not match the layout of the staging buffer")
@@ -188,7 +188,7 @@ class Image:
 
 
 def _write_frames(whole: Tensor, layout: Layout) -> None:
-    """Write the archive headers and trailers, and zero the padding, which may hold data of an older layout."""
+    """Write each tensor's torch.save header and trailer, and zero the padding, which may hold stale data."""
     raw = memoryview(cast("Any", whole.numpy()))
     for at, frame in layout.frames:
         raw[at : at + len(frame)] = frame

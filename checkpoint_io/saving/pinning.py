@@ -18,7 +18,7 @@ _PORTABLE = 1
 
 
 class Pinning:
-    """The registration of one staging buffer.
+    """The registration of one staging buffer with CUDA as pinned memory.
 
     Attributes:
         memory: What `pin` was last called with. It must stay mapped until the next `pin` or `release`.
@@ -32,7 +32,7 @@ class Pinning:
         """The device in whose context the memory is registered; None if it is not."""
 
     def pin(self, memory: Tensor, device: torch.device) -> None:
-        """Register `memory` in place of the previous one. Each memory is tried once."""
+        """Register `memory` with CUDA as pinned, in place of the previous one. Each memory is tried once."""
         if memory is self.memory:
             return
         self.release()
@@ -41,7 +41,7 @@ class Pinning:
         self._device = None if self.failure else device
 
     def release(self) -> None:
-        """Unregister the memory. This fails only after a CUDA error that the process does not recover from."""
+        """Unpin the staging buffer. This fails only after a CUDA error that the process does not recover from."""
         memory, device = self.memory, self._device
         if memory is not None and device is not None:
             _call(device, lambda cudart: cudart.cudaHostUnregister(memory.data_ptr()))

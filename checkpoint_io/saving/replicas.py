@@ -48,7 +48,7 @@ ChecksumList = tuple[tuple[bytes, ...], tuple[int, ...]]
 
 
 def assign(lists: Mapping[str, ChecksumList], members: Mapping[str, list[int]]) -> dict[str, list[int]]:
-    """Return, for each list, the rank that writes each of its tensors. members: the ranks that have each list."""
+    """Return, for each list of tensor checksums, the rank that writes each tensor. members: each list's ranks."""
     holders: dict[bytes, list[str]] = {}
     sizes: dict[bytes, int] = {}
     for name, (checksums, lengths) in lists.items():
@@ -67,7 +67,7 @@ def assign(lists: Mapping[str, ChecksumList], members: Mapping[str, list[int]]) 
 
 
 class ReplicaFinder:
-    """One rank's part in the protocol, for one round. The thread starts with the round's first save."""
+    """Agrees with the other ranks of a round on who writes each identical tensor. Its thread starts on first use."""
 
     def __init__(
         self, context: RoundContext, connect: Callable[[], Store], answer: Callable[[SaveId, tuple[int, ...]], None]
@@ -88,7 +88,7 @@ class ReplicaFinder:
         """The keys of the saves that this rank planned."""
 
     def compare(self, hashed: Hashed) -> bool:
-        """Start the comparison for a save. Returns False, and never answers, if the save's round is over."""
+        """Start comparing a shard's checksums with other ranks'. Return False and never answer if its round is over."""
         save = hashed.save
         with self._lock:
             if self._threads.over.is_set() or (save.epoch, save.round) != (self._context.epoch, self._context.round):
@@ -102,19 +102,19 @@ class ReplicaFinder:
         return True
 
     def abstain(self, save: SaveId) -> None:
-        """Count this rank as present without any checksums."""
+        """Join a checkpoint's checksum comparison without any checksums, so that other ranks do not wait."""
         with self._context.atomic():
             self.compare(Hashed(save, (), (), 0.0))
 
     def linger(self) -> None:
-        """Wait briefly until all members have read the last plan. Without the store they would write duplicates."""
+        """Wait briefly until all ranks have read from the store who writes what, or they would write duplicates."""
         if self._last is not None:
             done = threading.Event()
             self._requests.put(done)
             done.wait(LINGER_S)
 
     def end(self) -> bool:
-        """Stop the thread; saves without a plan are written in full. Returns False if the thread is stuck."""
+        """Stop the comparing thread; shards without assigned writers are written in full. False if it is stuck."""
         with self._lock:
             self._threads.over.set()
             unanswered, self._unanswered = self._unanswered, set()
@@ -176,7 +176,7 @@ class ReplicaFinder:
         return writers
 
     def _plan(self, save: SaveId) -> None:
-        """Assign writers among the ranks that have registered so far, unless another rank is doing that."""
+        """Assign each identical tensor to one of the ranks registered so far, unless another rank is doing that."""
         store = self._store
         if self._threads.over.is_set() or store.add(_key(save, "planners"), 1) != 1:
             return
@@ -221,7 +221,7 @@ def _key(save: SaveId, *parts: str) -> str:
 
 
 def _keys_of(save: SaveId, lists: Iterable[str]) -> list[str]:
-    """All keys of a save. `planned` comes first, so that no rank starts to read a plan that is being deleted."""
+    """A checkpoint's store keys. `planned` comes first, so that no rank starts to read a plan that is being deleted."""
     keys = [_key(save, each) for each in ("planned", "members", "count", "planners", "read")]
     return keys + [_key(save, kind, name) for name in lists for kind in ("list", "plan")]
 

@@ -318,7 +318,7 @@ class Saver:
             self._replicas.abstain(save)
 
     def _order(self, asked: _SaveRequest, flat: Flat, prepared: Prepared, copied: _Snapshot) -> WriteSave:
-        """Build the write request, which carries everything that is not in the staging buffer."""
+        """Build the request to the writer process, which carries everything that is not in the staging buffer."""
         image, values, foreign = copied
         if foreign:
             self._log_foreign(foreign)
@@ -340,7 +340,7 @@ class Saver:
         )
 
     def _log_foreign(self, foreign: Mapping[str, frozenset[str]]) -> None:
-        """Log early which values will need trust. Each rank logs each name once, because no other rank may have it."""
+        """Log early which values will need `trust=True`. Each rank logs each name once, as names may differ by rank."""
         if self._logged_foreign.issuperset(foreign):
             return
         self._logged_foreign.update(foreign)
@@ -453,7 +453,7 @@ class Saver:
             self._settled(saving)
 
     def _settled(self, saving: Saving) -> None:
-        """Handle a shard that is done on every tier."""
+        """Handle a shard that is durable or has failed on every tier."""
         due_steps = self._due_steps
         if due_steps is not None and Tier.DURABLE in saving.tiers:
             due_steps.settled(saving.save, written=Tier.DURABLE not in saving.failures)

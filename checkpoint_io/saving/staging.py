@@ -35,7 +35,7 @@ _OBTAINABLE = (_State.FREE, _State.PENDING)
 
 
 def _check_room(layout: Layout, sizes: list[int]) -> None:
-    """Check that one buffer fits before allocating: the kernel would grant the memory, and kill a process later.
+    """Check that a staging buffer fits in memory: the kernel would grant too much, and kill a process later.
 
     sizes: the current sizes of the buffers.
     """
@@ -69,7 +69,7 @@ class Staging:
         """Why there is only one buffer; empty if there are two."""
 
     def start(self) -> None:
-        """Lay out the pending buffers in the background."""
+        """Lay out, in the background, the staging buffers that do not have the current layout yet."""
         with self._changed:
             self._start()
 
@@ -107,7 +107,7 @@ class Staging:
             self._states[image.index], self._error = _State.PENDING if error else _State.FREE, error
 
     def acquire(self, patience_s: float = 0.0) -> Image | None:
-        """Take a free buffer until `release` or `take_back`. Return None if all stay busy for `patience_s` seconds."""
+        """Take a free staging buffer until `release` or `take_back`. None if all stay busy for `patience_s` seconds."""
         if patience_s:
             self.wait_free(patience_s)
         until = monotonic() + READY_S + READY_S_PER_BYTE * self._layout.image_bytes * len(self.images)
@@ -137,7 +137,7 @@ class Staging:
         return None
 
     def wait_free(self, timeout: float) -> bool:
-        """Wait up to `timeout` seconds until a buffer is free or pending. Return False on timeout."""
+        """Wait up to `timeout` seconds until a staging buffer is free or waits for its layout. False on timeout."""
         with self._changed:
             return self._changed.wait_for(
                 lambda: self._closing or any(state in _OBTAINABLE for state in self._states),
@@ -145,19 +145,19 @@ class Staging:
             )
 
     def hold(self, image: Image) -> None:
-        """Mark an acquired buffer as busy. From now on the caller must make sure that it is released."""
+        """Mark an acquired staging buffer as busy. From now on the caller must make sure that it is released."""
         with self._changed:
             self._states[image.index] = _State.BUSY
 
     def take_back(self) -> None:
-        """Release buffers that were acquired but never held, because an interrupt came in between."""
+        """Release staging buffers that were acquired but not marked busy by `hold`, because an interrupt came first."""
         with self._changed:
             for index, state in enumerate(self._states):
                 if state is _State.TAKEN:
                     self.release(index)
 
     def release(self, index: int) -> None:
-        """Return a buffer to the pool. Idempotent."""
+        """Return a staging buffer to the pool. Idempotent."""
         with self._changed:
             if self._states[index] not in _IN_USE:
                 return
@@ -167,7 +167,7 @@ class Staging:
             self._changed.notify_all()
 
     def resize(self, layout: Layout) -> None:
-        """Switch to `layout`. Free buffers are laid out again in the background, busy ones after their release."""
+        """Switch the staging buffers to `layout`: free ones in the background, busy ones after their release."""
         _check_room(layout, [image.allocated for image in self.images])
         with self._changed:
             self._layout = layout
@@ -181,7 +181,7 @@ class Staging:
             self._changed.notify_all()
 
     def close(self) -> None:
-        """Free all buffers. The writer's own descriptors and mappings keep alive what it still reads."""
+        """Free all staging buffers. The writer's own descriptors and mappings keep alive what it still reads."""
         with self._changed:
             self._closing = True
             thread = self._thread

@@ -78,7 +78,7 @@ MAX_THREAD_ERRORS = 10
 
 
 class WriterRefused(Exception):
-    """The writer process cannot be restarted yet, because of the backoff."""
+    """The writer process cannot be restarted yet, because the delay after its last failure has not passed."""
 
 
 @dataclass(slots=True)
@@ -125,7 +125,7 @@ class Child:
     """
 
     def __init__(self, agent: int) -> None:
-        """Start the process. See `Writer` for `agent`. Raises OSError."""
+        """Start a writer process. See `Writer` for `agent`. Raises OSError."""
         ours, theirs = socket_pair()
         try:
             with theirs:
@@ -144,7 +144,7 @@ class Child:
         self.ends = inf
 
     def handle_reply(self, reply: FromWriter) -> Outcome | LogLine | None:
-        """Update the pending work from a reply, and return what to report to the caller, if anything."""
+        """Update the pending checkpoints from a writer process's reply, and return what to report, if anything."""
         if isinstance(reply, WriterReady):
             self.ready = True
             return None
@@ -212,7 +212,7 @@ class Child:
         return outcomes
 
     def next_due(self) -> float:
-        """Return the monotonic time of the process's next deadline."""
+        """Return the monotonic time of the writer process's next deadline."""
         if self.lost:
             return self.ends
         return min((flight.due for flight in self.flights.values() if flight.awaited), default=inf)
@@ -289,7 +289,7 @@ class Writer:
     # ---- requests, from any thread ------------------------------------------------------------------------------
 
     def start(self) -> None:
-        """Start the thread and the process. Idempotent. A failed process start is retried at the first checkpoint."""
+        """Start the writer process and its client thread. Idempotent. A failed start is retried at the first save."""
         with self._open():
             if self._thread.ident is None:
                 self._wakeup_fd = os.eventfd(0, os.EFD_CLOEXEC | os.EFD_NONBLOCK)
@@ -298,7 +298,7 @@ class Writer:
                 self._thread.start()
 
     def use_layout(self, layout: UseLayout) -> None:
-        """Register a layout. The newest LAYOUTS layouts are kept, to be sent to a replacement process."""
+        """Register a staging buffer layout. The newest LAYOUTS are kept, to be sent to a replacement writer process."""
         data = encode(layout)
         with self._open():
             self._layouts.pop(layout.layout, None)
@@ -321,7 +321,7 @@ class Writer:
             self._send_early(None, image)
 
     def write(self, order: WriteSave) -> None:
-        """Send a checkpoint to the process. Failures are reported later, as outcomes.
+        """Send a checkpoint to the writer process. Failures are reported later, to `on_outcome`.
 
         Raises ValueError if the request names no tier, or if the checkpoint is already being written.
         """
@@ -355,12 +355,12 @@ class Writer:
         self._wake_thread()
 
     def assign(self, save: SaveId, writers: tuple[int, ...]) -> None:
-        """Answer a `Hashed` outcome. Does not block, and does nothing after `close`."""
+        """Tell the writer process which rank writes each tensor that it hashed. Non-blocking; a no-op after `close`."""
         self._assignments.append(AssignWriters(save, writers))
         self._wake_thread()
 
     def close(self) -> None:
-        """Stop the process, and report unfinished checkpoints as failed."""
+        """Stop the writer process, and report unfinished checkpoints as failed."""
         if self._pid != os.getpid() or self._closed:
             return
         with self._lock:
@@ -394,7 +394,7 @@ class Writer:
                 os.eventfd_write(self._wakeup_fd, 1)
 
     def _current_child(self) -> Child:
-        """Return the current process, starting one if needed."""
+        """Return the current writer process, starting one if needed."""
         if self._children and not self._children[-1].lost:
             return self._children[-1]
         if pause_s := self._restarts.pause_s(monotonic()):
@@ -423,7 +423,7 @@ class Writer:
             self._wake_thread()
 
     def _send_prerequisites(self, child: Child, layout: int | None, image: int | None) -> None:
-        """Send the layout and the staging buffer, unless the process already has them."""
+        """Send a checkpoint's layout and staging buffer to the writer process, unless it already has them."""
         if layout in self._layouts and layout not in child.layouts:
             send(child.socket, self._layouts[layout])
             child.layouts.add(layout)
@@ -439,7 +439,7 @@ class Writer:
                 self._send_prerequisites(self._children[-1], layout, image)
 
     def _mark_lost(self, child: Child, why: str) -> None:
-        """Mark the process as lost, so that it gets no more work, and count its death once."""
+        """Mark a writer process as lost, so that it gets no more work, and count its death once."""
         if child.lost:
             return
         child.lost = why

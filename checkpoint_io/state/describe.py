@@ -71,7 +71,7 @@ def _encode_key(key: object) -> int | bytes:
 
 
 def sharding_of(tensor: "DTensor", meshes: dict[int, bytes]) -> Sharding:
-    """meshes: a cache of `mesh_digest` by the `id` of the mesh."""
+    """Describe how a DTensor is distributed. meshes: a cache of `mesh_digest` by the `id` of the mesh."""
     mesh = tensor.device_mesh
     if id(mesh) not in meshes:
         meshes[id(mesh)] = mesh_digest(mesh)

@@ -210,7 +210,7 @@ def _refuse_hidden(fqn: str, value: object) -> None:
 
 
 def _signature(walk: _Walk) -> Hashable:
-    """Return the state's signature. Also record local shards and ties, and refuse tensors without memory."""
+    """Return the signature of a state's structure. Record local shards and ties, and refuse tensors without memory."""
     meshes: dict[int, Hashable] = {}
     by_address: dict[int, list[tuple[str, Tensor]]] = {}
     paths = walk.paths
@@ -251,7 +251,7 @@ def _view(tensor: Tensor) -> tuple[object, ...]:
 
 
 def _settled(fqn: str, local: Tensor) -> Tensor:
-    """Return a DTensor's local shard as a tensor with its own memory."""
+    """Return a DTensor's local shard, first waiting for the collective that produces it if one is pending."""
     if type(local) in _AS_THEY_ARE:
         return local
     # `redistribute(async_op=True)` returns a placeholder for a pending collective.

@@ -37,7 +37,7 @@ _MAX_32 = 0xFFFFFFFF
 
 @dataclass(frozen=True, slots=True)
 class Frame:
-    """An archive without its data: torch.load can read `head`, then `nbytes` of row-major data, then `tail`."""
+    """A torch.save archive without its data: torch.load can read `head`, `nbytes` of row-major data, then `tail`."""
 
     head: bytes
     nbytes: int
@@ -71,7 +71,7 @@ class _Archive:
         self._skipped += nbytes
 
     def begin(self, name: str, size: int) -> None:
-        """Write a record's local header, padded so that the data is aligned."""
+        """Write a zip record's local header, padded so that the data is aligned."""
         at = self.at
         encoded = (_FOLDER + name).encode()
         wide = _wide_field(size, 0, at)  # as in torch, the stored size follows the data
@@ -82,7 +82,7 @@ class _Archive:
         self.out += encoded + extra
 
     def end(self, name: str, size: int, crc: int, at: int) -> None:
-        """Write the data descriptor and the directory entry of the record that began at `at`."""
+        """Write the data descriptor and the directory entry of the zip record that began at `at`."""
         encoded = (_FOLDER + name).encode()
         wide = _wide_field(size, size, at)
         self.out += b"PK\x07\x08" + struct.pack("<LQQ" if wide else "<LLL", crc, size, size)
@@ -132,7 +132,7 @@ class _Pickler(pickle.Pickler):
 
 
 def _pickled(dtype: torch.dtype, shape: tuple[int, ...]) -> tuple[bytes, int]:
-    """Return the `data.pkl` record of such a tensor, and the size of its data in bytes."""
+    """Return torch.save's `data.pkl` for a contiguous tensor of this dtype and shape, and its data's size in bytes."""
     if dtype in UNSAVED:
         raise TypeError(f"tensors of dtype {dtype} are not plain numbers for torch.save; convert them")
     # A tiny real tensor shows how torch rebuilds this dtype; a meta tensor gives the strides.
@@ -155,7 +155,7 @@ def _pickled(dtype: torch.dtype, shape: tuple[int, ...]) -> tuple[bytes, int]:
 
 @functools.lru_cache(maxsize=8192)
 def frame(dtype: torch.dtype, shape: tuple[int, ...]) -> Frame:
-    """Raises TypeError for a dtype that torch.save does not write as plain data."""
+    """Return the bytes that torch.save writes around a tensor's data. Raises TypeError for an unsupported dtype."""
     data, nbytes = _pickled(dtype, tuple(shape))
     archive = _Archive()
     archive.add("data.pkl", data)

@@ -61,7 +61,7 @@ class Layout:
 
 
 class _Image:
-    """Places items one after the other."""
+    """Places tensors one after the other in the layout of a staging buffer."""
 
     def __init__(self, flat: Flat) -> None:
         self._flat = flat
@@ -140,7 +140,7 @@ def _refuse_names(flat: Flat) -> None:
 
 
 def build_layout(flat: Flat, rank: int, world_size: int, *, atomic: bool, group: tuple[int, ...] = ()) -> Layout:
-    """Build the layout of `flat` for one rank. No other rank is involved.
+    """Build the layout of one rank's staging buffer for a flattened state. No other rank is involved.
 
     atomic: also stage the DTensor chunks that other replicas write.
     group: see `RoundContext`.

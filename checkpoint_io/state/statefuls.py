@@ -83,7 +83,7 @@ def _with_entries(value: Any, entries: Iterable[tuple[Any, Any]], copied: Callab
 
 
 def _all_plain(entries: Iterable[Any]) -> bool:
-    """Checks by type, because long lists of numbers are common (samplers, generators) and have a single type."""
+    """Whether all entries are of plain types. Checks each type once, because long lists of numbers are common."""
     return set(map(type, entries)) <= _PLAIN
 
 

@@ -34,7 +34,7 @@ longer than one connection attempt."""
 
 
 class StoreThreads:
-    """The threads of one round. `end` is called by the main thread; no thread makes a request afterwards."""
+    """The threads that use one round's store. The main thread calls `end`; no thread makes a request afterwards."""
 
     def __init__(self) -> None:
         self.over = threading.Event()
@@ -85,7 +85,7 @@ class StoreThreads:
                 self._connections.append((descriptor, os.fstat(descriptor).st_ino))
 
     def end(self, hang_up_s: float = HANG_UP_S) -> bool:
-        """Stop the threads and wait for them. Return False if one is stuck in the store's client.
+        """Stop the threads that use the round's store, and wait for them. Return False if one is stuck in its client.
 
         hang_up_s: how long to wait before shutting down the connections.
         """
@@ -119,7 +119,7 @@ _left_to_try: list[threading.Thread] = []
 
 
 def join_connecting_threads() -> bool:
-    """Wait for the threads that were connecting when their rounds ended; False if one is stuck in the client."""
+    """Wait for threads that were connecting to a store when their rounds ended; False if one is stuck in its client."""
     return _join(_left_to_try, END_S)
 
 

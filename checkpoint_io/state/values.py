@@ -47,7 +47,7 @@ _CACHED_TEXT = 2000
 
 
 class NotData(Exception):
-    """The pickle contains more than data. `names` lists the offending objects as `module.name`."""
+    """A saved pickle needs classes or functions outside the safe allowlist. `names` lists them as `module.name`."""
 
     def __init__(self, names: Iterable[str]) -> None:
         self.names = tuple(names)
@@ -55,7 +55,7 @@ class NotData(Exception):
 
 
 class NoValue(Exception):
-    """The value cannot be read. The message says why."""
+    """A pickled value in a checkpoint cannot be read. The message says why."""
 
 
 # ---- the allowlist ----------------------------------------------------------------------------------------------
@@ -137,7 +137,7 @@ def _enum_of(module: str, name: str) -> type[enum.Enum] | None:
 
 
 def _known(module: str, name: str) -> object | None:
-    """Resolve a name on the allowlist, or return None for any other name."""
+    """Resolve a class or function that is on the allowlist for safe unpickling, or return None for any other."""
     found = _PLAIN.get((module, name))
     if found is None:
         found = _of_torch().get((module, name))
@@ -152,7 +152,7 @@ def _known(module: str, name: str) -> object | None:
 
 
 class _Written(pickle.Pickler):
-    """A pickler that records the classes and functions that are not data. Plain built-in types bypass the hook."""
+    """A pickler that records classes and functions that are unsafe to unpickle. Built-in types bypass the hook."""
 
     foreign: set[str]
     outer: set[str]
@@ -196,7 +196,7 @@ def _is_simple(value: object) -> bool:
 
 
 def dump(value: object) -> tuple[bytes, frozenset[str]]:
-    """Return a value's torch.save bytes, and the names in it that are not data. Pickling errors propagate."""
+    """Return a value's torch.save bytes, and the names in it that are unsafe to unpickle. Pickling errors propagate."""
     if _is_simple(value):
         # Every save has hundreds of hyperparameters. The key is the repr, because 0.0 == -0.0.
         key = type(value), repr(value)
@@ -211,7 +211,7 @@ def dump(value: object) -> tuple[bytes, frozenset[str]]:
 
 
 def dump_each(values: Mapping[str, object]) -> tuple[dict[str, bytes], dict[str, frozenset[str]]]:
-    """Return each value's bytes, and for values that need trust the names that are not data. Raises TypeError."""
+    """Return each value's torch.save bytes, and the names in them that are unsafe to unpickle. Raises TypeError."""
     dumped: dict[str, bytes] = {}
     foreign: dict[str, frozenset[str]] = {}
     for name in values:
@@ -240,7 +240,7 @@ def _dump(value: object) -> tuple[bytes, frozenset[str]]:
 
 
 class _Unknown:
-    """A placeholder for a name that is not on the allowlist. It may still lead to a nested enum."""
+    """A placeholder for a pickled name that is not on the safe allowlist. It may still lead to a nested enum."""
 
     def __init__(self, module: str, name: str) -> None:
         self.module = module
@@ -309,7 +309,7 @@ class _DataUnpickler(_Unpickler):  # pyright: ignore[reportUntypedBaseClass]
         return function(*given)
 
     def _inside(self, given: tuple[Any, ...]) -> Any:
-        """Resolve a `getattr` call, which is allowed only to reach a nested enum."""
+        """Resolve a pickle's `getattr` call, which is allowed only to reach a nested enum."""
         outer, name = given if len(given) == 2 else (None, "")
         if not isinstance(outer, _Unknown) or not isinstance(name, str):
             raise NotData([f"getattr of {outer}"])
@@ -353,7 +353,7 @@ class _DataUnpickler(_Unpickler):  # pyright: ignore[reportUntypedBaseClass]
 
 
 def _is_sound(dtype: Any) -> bool:
-    """Whether a dtype's fields are in bounds. A forged dtype could otherwise read other memory."""
+    """Whether an unpickled NumPy dtype's fields are in bounds. A forged dtype could otherwise read other memory."""
     base = dtype.base
     if base is not dtype:
         return dtype.itemsize == base.itemsize * reduce(operator.mul, dtype.shape, 1) and _is_sound(base)
@@ -382,7 +382,7 @@ _DATA: Any = types.SimpleNamespace(Unpickler=_DataUnpickler, load=_no_load, __na
 
 
 def as_data(data: bytes) -> object:
-    """Unpickle a value that is only data. Raises NotData if it is more, and NoValue if it cannot be read."""
+    """Unpickle a value using only allowlisted classes. Raises NotData if it needs others, NoValue if unreadable."""
     try:
         return torch.load(io.BytesIO(data), map_location="cpu", weights_only=True)
     except pickle.UnpicklingError:
@@ -421,7 +421,7 @@ def _is_archive(data: bytes) -> bool:
 
 
 def foreign_in(data: bytes) -> tuple[str, ...]:
-    """Return the names in a value's pickle that are not on the allowlist."""
+    """Return the classes and functions in a value's pickle that are not on the allowlist for safe unpickling."""
     found: dict[str, None] = {}
     try:
         reader: Any = _Archive(io.BytesIO(data))

@@ -32,7 +32,7 @@ Value = tuple[str, tuple[str | int, ...], bytes]
 
 
 class BadWriterPacket(ValueError):
-    """A message is too large or cannot be decoded."""
+    """A message between a rank and its writer process is too large or cannot be decoded."""
 
 
 # ---- to the writer --------------------------------------------------------------------------------------------
@@ -119,7 +119,7 @@ class DropSave(msgspec.Struct, frozen=True, tag="drop"):
 
 
 class AssignWriters(msgspec.Struct, frozen=True, tag="assign"):
-    """The answer to `Hashed`.
+    """Tells the writer process which rank writes each tensor whose checksum it sent in `Hashed`.
 
     writers: the rank that writes each shareable item. Empty: this rank writes all of them.
     """
@@ -182,7 +182,7 @@ class ImageReleased(msgspec.Struct, frozen=True, tag="released"):
 
 
 class Hashed(msgspec.Struct, frozen=True, tag="hashed"):
-    """The checksums and sizes of a shard's shareable items. The writer now waits for `AssignWriters`.
+    """The checksums and sizes of a shard's tensors that other ranks may hold too. The writer awaits `AssignWriters`.
 
     wait_s: how long the rank may wait for the checksums of the other ranks.
     """

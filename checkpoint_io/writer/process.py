@@ -90,7 +90,7 @@ class Dropped(Exception):
 
 
 class Late(Exception):
-    """The deadline has passed."""
+    """The deadline for writing a shard has passed."""
 
 
 class SaveTask:
@@ -170,7 +170,7 @@ class ShardWriter:
         ]
 
     def run(self) -> None:
-        """Serve requests until the rank closes the socket."""
+        """Serve a rank's requests to write shards until the rank closes the socket."""
         for thread in self._threads:
             thread.start()
         self._reply(WriterReady())
@@ -349,7 +349,7 @@ class ShardWriter:
         self._finish(task)
 
     def _wait_to_retry(self, task: SaveTask, pause: float) -> str:
-        """Wait for the next retry and return an empty string, or return the reason for giving up."""
+        """Wait to retry a failed shard write and return an empty string, or return the reason for giving up."""
         until = monotonic() + pause
         if until >= task.due:
             return f"the timeout of {task.order.deadline_s:g} s expires before the next try"
@@ -383,7 +383,7 @@ class ShardWriter:
         return None
 
     def _find_key(self, task: SaveTask) -> None:
-        """Load or create the sealing key. Done for every checkpoint, because the directory may have been recreated."""
+        """Load or create the key that authenticates pickles, for each checkpoint, as its directory may be recreated."""
         home = task.order.home
         if not task.order.seal or home is None or task.key is not None:
             return
@@ -399,7 +399,7 @@ class ShardWriter:
                 self._reply(LogLine("checkpoints", clip(text, WHY_LIMIT), "warning"))
 
     def _finish(self, task: SaveTask, why: str = GIVEN_UP) -> None:
-        """Fail the task's remaining tiers, and release its resources."""
+        """Report a shard as failed on the tiers that are not written yet, and release its resources."""
         for tier in list(task.unanswered):
             self._fail(task, tier, why)
         self._release(task)

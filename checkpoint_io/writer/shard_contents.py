@@ -23,7 +23,7 @@ Span = tuple[int, int]
 
 
 class ShardContents:
-    """Call `hash`, then optionally `assign`, before anything is written.
+    """The data and sidecar of one shard. Call `hash`, then optionally `assign`, before anything is written.
 
     values: the bytes of file 1.
     share_bytes: the size of file 0 on the durable tier.
@@ -43,7 +43,7 @@ class ShardContents:
         self._checks: dict[str, bytes] = {}
 
     def hash(self, image: memoryview, stop: Callable[[], bool]) -> tuple[tuple[bytes, ...], tuple[int, ...]]:
-        """Checksum all bytes of the items that need it. Return the checksums and sizes of the shareable items."""
+        """Hash the tensors that other ranks may save too. Return checksums and sizes of those to write only once."""
         items = self._share
         for number in self._layout.hashed:
             if stop():
@@ -56,7 +56,7 @@ class ShardContents:
         return tuple(item.digest for item in shareable), tuple(item.length for item in shareable)
 
     def assign(self, writers: Sequence[int]) -> None:
-        """Leave out the shareable items that other ranks write. writers: one rank for each shareable item."""
+        """Leave out the identical tensors that other ranks write. writers: one rank for each result of `hash`."""
         layout, rank = self._layout, self._order.rank
         others = {number: writer for number, writer in zip(layout.shareable, writers, strict=True) if writer != rank}
         items = self._share + self._extra
@@ -72,12 +72,12 @@ class ShardContents:
         self._extra, self._extra_spans, _ = _packed(extra, self.share_bytes)
 
     def parts(self, image: memoryview, tier: Tier) -> list[memoryview]:
-        """Return the parts of the image that make up file 0 on `tier`."""
+        """Return the parts of the staging buffer that make up the shard's tensor file on `tier`."""
         spans = self._share_spans + (self._extra_spans if tier is Tier.LOCAL else [])
         return [image[start:end] for start, end in spans]
 
     def sidecar(self, tier: Tier, key: bytes | None, files: tuple[DataFile, ...]) -> bytes:
-        """Return the encoded sidecar. key: seals the values, if they need that."""
+        """Return the shard's encoded sidecar. key: authenticates its pickled values, if they need that."""
         order = self._order
         extra = self._extra if tier is Tier.LOCAL else []
         items = (*self._share, *self._value_items, *extra)
@@ -101,7 +101,7 @@ class ShardContents:
 
 
 def _packed(placed: Sequence[tuple[Item, Span]], at: int) -> tuple[list[Item], list[Span], int]:
-    """Place items back to back in a file, from offset `at`. Return them, their spans in the image, and the end."""
+    """Place items back to back in a file from offset `at`. Return them, their spans in the staging buffer, the end."""
     items: list[Item] = []
     for item, (start, end) in placed:
         items.append(replace(item, at=at, data_at=at + item.data_at - start))
@@ -110,7 +110,7 @@ def _packed(placed: Sequence[tuple[Item, Span]], at: int) -> tuple[list[Item], l
 
 
 def _lay_out_values(values: Sequence[Value]) -> tuple[bytes, tuple[Item, ...]]:
-    """Return the bytes of file 1 and its items."""
+    """Return the bytes of the shard's file of non-tensor values, and the sidecar items that describe them."""
     parts: list[bytes] = []
     items: list[Item] = []
     at = 0

@@ -175,7 +175,7 @@ class _Attempt:
         return WrittenShard(files, digest_of(summary))
 
     def undo(self) -> str:
-        """Remove everything that this attempt created. Return a suffix for the error that names any files left."""
+        """Remove all that this attempt to write a shard created. Return an error suffix that names any files left."""
         left: list[str] = []
         for path in reversed(self._files):
             try:
