@@ -42,11 +42,11 @@ MOST = 10_000
 
 
 class BadPlan(ValueError):
-    """The plan is invalid. The message lists every problem."""
+    """A chaos plan is invalid. The message lists every problem."""
 
 
 class FaultLine(msgspec.Struct, forbid_unknown_fields=True):
-    """One `[[fault]]` of a plan."""
+    """One `[[fault]]` table in a chaos plan's TOML file."""
 
     kind: ChaosKind | list[ChaosKind]
     rank: int | None = None
@@ -65,14 +65,14 @@ class FaultLine(msgspec.Struct, forbid_unknown_fields=True):
 
 
 class PlanFile(msgspec.Struct, forbid_unknown_fields=True):
-    """The contents of a plan file."""
+    """The contents of a chaos plan's TOML file: the faults to inject, and the seed for random choices."""
 
     fault: list[FaultLine]
     seed: int | None = None
 
 
 def read_plan(text: str, seed: int) -> tuple[PlannedFault, ...]:
-    """Parse a plan and return its faults. `seed` is used if the plan has none. Raises BadPlan."""
+    """Parse a chaos plan's TOML and return its faults. `seed` is used if the plan has none. Raises BadPlan."""
     try:
         plan = msgspec.convert(tomllib.loads(text), PlanFile)
     except msgspec.ValidationError as error:

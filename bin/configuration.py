@@ -51,7 +51,7 @@ RESERVED = frozenset(
 
 
 class Configuration(msgspec.Struct, frozen=True):
-    """The effective settings."""
+    """The effective settings, merged from perdure.toml, the environment and the command line."""
 
     settings: Settings
     sources: dict[str, str]
@@ -66,18 +66,18 @@ class Configuration(msgspec.Struct, frozen=True):
 
     @property
     def chosen(self) -> dict[str, str]:
-        """The explicitly set values, as text."""
+        """The values of the explicitly given settings, as text, by name."""
         return {name: show(getattr(self.settings, name)) for name in KNOBS if name in self.sources}
 
     @property
     def changed(self) -> dict[str, str]:
-        """The explicitly set values that differ from their defaults. Launchers set many values to the default."""
+        """The explicitly given settings that differ from their defaults. Launchers set many to the default."""
         defaults = Settings()
         return {name: value for name, value in self.chosen.items() if value != show(getattr(defaults, name))}
 
     @property
     def given(self) -> tuple[Given, ...]:
-        """The explicitly set values, which the controller compares with its own."""
+        """The explicitly given settings, which the controller compares with its own."""
         return tuple(Given(name, getattr(self.settings, name), source) for name, source in self.sources.items())
 
     def command_line(self) -> list[str]:
@@ -101,7 +101,7 @@ class Configuration(msgspec.Struct, frozen=True):
 
 
 class ConfigurationBuilder:
-    """Accumulates values and errors while the sources are read. Later sources override earlier ones."""
+    """Accumulates settings and errors from the file, the environment and the command line. Later sources win."""
 
     def __init__(self) -> None:
         self.values: dict[str, Value] = {}

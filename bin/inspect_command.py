@@ -22,7 +22,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def main(args: argparse.Namespace) -> int:
-    """Print the job history. Returns 0, or 1 if the journal is missing or damaged."""
+    """Print a job's history of rounds, faults and recoveries. Returns 0, or 1 if the journal is missing or damaged."""
     try:
         story = read_history(find_journal(args.journal))
         lines = _lines(story, args)
@@ -50,7 +50,7 @@ def _lines(story: JobHistory, args: argparse.Namespace) -> Iterator[str]:
 
 
 def _selected_rounds(story: JobHistory, number: int | None) -> list[RoundHistory]:
-    """Return round `number`. For None, return all rounds, or the startup phase if no round has begun."""
+    """Return the history of round `number`; for None, of all rounds, or of the startup if no round has begun."""
     if number is None:
         return story.rounds or story.chapters
     chapter = story.chapter(number)

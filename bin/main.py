@@ -41,7 +41,7 @@ MODULES = {
 
 
 class Command(Protocol):
-    """The module of a subcommand."""
+    """The interface of a module that implements a `perdure` subcommand."""
 
     def add_arguments(self, parser: argparse.ArgumentParser) -> None: ...
     def main(self, args: argparse.Namespace) -> int: ...
@@ -84,7 +84,7 @@ def build_parsers(chosen: str | None) -> tuple[Parser, dict[str, Parser]]:
 
 
 def main(argv: Sequence[str] | None = None) -> int:
-    """Run the command and return its exit code. An uncaught exception is a bug in perdure and gives INTERNAL."""
+    """Run the `perdure` command and return its exit code. An uncaught exception is a bug: ExitCode.INTERNAL."""
     try:
         return _run(argv)
     except Exception:

@@ -47,7 +47,7 @@ HELP_COLUMNS, OPTION_COLUMNS = 100, 36
 
 
 def readable_help(prog: str) -> argparse.HelpFormatter:
-    """Return a formatter with a wide option column, limited to HELP_COLUMNS."""
+    """Return a `--help` formatter with a wide option column, limited to HELP_COLUMNS."""
     columns = min(shutil.get_terminal_size((HELP_COLUMNS, 0)).columns, HELP_COLUMNS)
     return argparse.HelpFormatter(prog, max_help_position=OPTION_COLUMNS, width=columns)
 
@@ -71,7 +71,7 @@ class Parser(argparse.ArgumentParser):
         self.error("; ".join(unknown_option_message(flag, words, known) for flag in flags))
 
     def _before_the_program(self, words: Sequence[str], known: Sequence[str]) -> list[str]:
-        """Return the unknown options that precede the program.
+        """Return the unknown options that precede the user's program on the command line.
 
         argparse misses some, because it mistakes the value of the first unknown option for the program.
         """

@@ -16,7 +16,7 @@ from .host.text import spans
 
 
 class Tier(str, Enum):
-    """The storage tier of a shard."""
+    """Where a checkpoint shard is stored: on a node's own disk (local), or visible to all nodes (durable)."""
 
     LOCAL = "local"
     """A directory on the node's own disk: fast, but lost with the node."""
@@ -29,13 +29,13 @@ GIVEN_UP = "given up: another rank did not save it"
 
 
 def due_tiers(step: int, local_every: int | None, durable_every: int | str | None) -> list[Tier]:
-    """Return the tiers whose numeric interval (non_persistent_save_interval, save_interval) is due at `step`."""
+    """Return the checkpoint tiers due at `step` by a numeric non_persistent_save_interval or save_interval."""
     intervals = ((Tier.LOCAL, local_every), (Tier.DURABLE, durable_every))
     return [tier for tier, every in intervals if isinstance(every, int) and step > 0 and step % every == 0]
 
 
 class SaveId(msgspec.Struct, frozen=True, array_like=True, order=True, gc=False):
-    """Identifies one attempt to save a step.
+    """Identifies one attempt to save a checkpoint of a step.
 
     epoch: Identifies the journal that `round` belongs to, because rounds restart at 0 with each new journal.
     """
@@ -123,7 +123,7 @@ class SaveReports(msgspec.Struct, frozen=True, tag="save_reports"):
 
 
 class BadFolder(msgspec.Struct, frozen=True, array_like=True):
-    """A node cannot use the directory of a tier.
+    """A node cannot use the checkpoint directory of a storage tier.
 
     why: the operation that failed and its error, or the job that owns the directory.
     in_use: another job owns the directory.
@@ -207,7 +207,7 @@ class Resume(msgspec.Struct, frozen=True, omit_defaults=True):
 
     @property
     def places(self) -> tuple[ShardPlace, ...]:
-        """`holders`, expanded to one entry per shard replica. The preferred replica of each shard comes first."""
+        """The locations of the checkpoint's local shards, one per replica, each shard's preferred replica first."""
         return tuple(
             ShardPlace(rank, holder.node, holder.address)
             for holder in self.holders
@@ -261,7 +261,7 @@ class Certify(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Replicate(msgspec.Struct, frozen=True, array_like=True):
-    """Copy a shard from another node's local tier to this node's."""
+    """Copy a checkpoint shard from another node's local tier to this node's."""
 
     save: SaveId
     place: ShardPlace

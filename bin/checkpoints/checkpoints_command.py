@@ -38,7 +38,7 @@ ACTIONS = {
 
 
 class Failure(Exception):
-    """The command failed. The message gives the reason and the fix, and `code` is the exit code."""
+    """`perdure checkpoints` failed. The message gives the reason and the fix, and `code` is the exit code."""
 
     def __init__(self, message: str, code: ExitCode = ExitCode.FAILED) -> None:
         super().__init__(message)
@@ -50,7 +50,7 @@ class Stopped(BaseException):
 
 
 class TierFolders(msgspec.Struct, frozen=True):
-    """The directories of the durable and the local tier; None for a tier that is not used."""
+    """The checkpoint directories of the durable and the local tier; None for a tier that is not used."""
 
     save: Path | None
     local: Path | None
@@ -118,7 +118,7 @@ def whole_number(text: str) -> int:
 
 
 def main(args: argparse.Namespace) -> int:
-    """Carry out the command.
+    """Run `perdure checkpoints`: list, verify, prune or copy checkpoints.
 
     Returns:
         0 on success, 1 if a checkpoint is bad or an error occurred, 78 for a wrong or missing directory, and 96 if a
@@ -138,7 +138,7 @@ def main(args: argparse.Namespace) -> int:
 
 
 def find_folders(args: argparse.Namespace) -> TierFolders:
-    """Return the directories given on the command line, or else the configured ones."""
+    """Return the checkpoint directories given on the command line, or else the configured ones."""
     save, local = getattr(args, "save", None), getattr(args, "local", None)
     named = save is not None or local is not None
     if not named:
@@ -244,7 +244,7 @@ def do_copy(args: argparse.Namespace, folders: TierFolders) -> ExitCode:
 
 
 def refuse_owned(directories: Iterable[Path], fix: str) -> None:
-    """Raise Failure if a running job owns one of the directories."""
+    """Raise Failure if a running job owns one of these checkpoint directories."""
     for path in sorted(directories):
         if owner := live_owner(path):
             text = f"{path} is in use by {owner}, which would not notice the change; nothing was changed"
@@ -292,7 +292,7 @@ def steps_of(rows: Iterable[Row]) -> str:
 
 
 def bytes_to_read(row: Row) -> int:
-    """Return the bytes that verifying `row` reads, counting every replica of a local checkpoint."""
+    """Return the bytes that verifying the checkpoint `row` reads, counting every replica on the local tier."""
     return sum(found.nbytes for found in row.found)
 
 

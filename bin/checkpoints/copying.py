@@ -23,7 +23,7 @@ Progress = Callable[[int], object]
 
 
 class CopyError(Exception):
-    """The copy failed. The message gives the reason and the fix."""
+    """Copying a checkpoint failed. The message gives the reason and the fix."""
 
 
 class PublishedSource:
@@ -53,7 +53,7 @@ class PublishedSource:
                 yield names.data_name(sidecar.rank, number), file
 
     def small_files(self) -> Iterator[tuple[str, bytes]]:
-        """Yield the name and content of each metadata file, checked against its digest. Raises CopyError, OSError."""
+        """Yield the name and content of each metadata file of the checkpoint. Raises CopyError, OSError."""
         digests: list[bytes] = []
         for sidecar in self.sidecars:
             name = names.sidecar_name(sidecar.rank)
@@ -71,7 +71,7 @@ class PublishedSource:
 
 
 def copy(source: PublishedSource, to: Path, progress: Progress) -> Path:
-    """Copy `source` into the directory `to`, and return the path of the copy. Raises CopyError."""
+    """Copy the checkpoint `source` into the directory `to`, and return the path of the copy. Raises CopyError."""
     final = to / names.committed_name(source.save.step)
     unfinished = to / names.saving_name(source.save)
     if to.exists() and not to.is_dir():
@@ -128,7 +128,7 @@ def fill(source: PublishedSource, folder: Path, progress: Progress) -> None:
 
 
 def copy_data(path: Path, target: Path, file: DataFile, progress: Progress) -> None:
-    """Copy a data file, checking each chunk against its digest. Raises CopyError."""
+    """Copy one data file of a checkpoint, checking each chunk against its digest. Raises CopyError."""
     with open(path, "rb") as reader, open(target, "xb", buffering=0) as writer:
         size = 0
         for number, digest in enumerate(file.digests):

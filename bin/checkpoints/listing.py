@@ -22,7 +22,7 @@ NUMBERS = frozenset({"step", "size", "world", "replicas", "age"})
 
 
 class Row(msgspec.Struct, kw_only=True):
-    """One checkpoint on one tier."""
+    """One checkpoint on one storage tier, as listed by `perdure checkpoints`."""
 
     step: int
     save: SaveId | None
@@ -62,7 +62,7 @@ class Row(msgspec.Struct, kw_only=True):
 
     @property
     def folder(self) -> Path:
-        """The first of `folders`; there always is one."""
+        """The first of the checkpoint's directories; there always is one."""
         return next(iter(self.folders))
 
 
@@ -145,7 +145,7 @@ def ranks_of(founds: Iterable[FoundSave]) -> list[int]:
 
 
 def describe_missing(missing: list[int], world: int) -> list[str]:
-    """Describe the missing shards and their ranks."""
+    """Describe which ranks' shards of a local checkpoint are missing on this host; empty if none are."""
     if not missing or not world:
         return []
     shown = ", ".join(map(str, missing[:8])) + (", ..." if len(missing) > 8 else "")
@@ -170,7 +170,7 @@ def measure(folder: Path) -> tuple[int, float]:
 
 
 def table(rows: Sequence[Row]) -> list[str]:
-    """Return a header line and one line per row."""
+    """Format checkpoints as a table: a header line, then one line per checkpoint."""
     cells = [HEADERS, *map(cells_of, rows)]
     widths = [max(len(line[column]) for line in cells) for column in range(len(HEADERS))]
     return [join(line, widths) for line in cells]
@@ -206,7 +206,7 @@ def completeness(row: Row) -> str:
 
 
 def encode(rows: Iterable[Row]) -> list[str]:
-    """Return one line of JSON per row."""
+    """Return one line of JSON per checkpoint."""
     return [json.dumps(described(row)) for row in rows]
 
 

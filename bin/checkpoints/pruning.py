@@ -25,7 +25,7 @@ UNDER_WAY_S = 3600.0
 
 
 def outdated(rows: Sequence[Row], keep: int) -> list[Row]:
-    """Return each tier's complete checkpoints except the `keep` newest steps, plus stale unfinished ones."""
+    """Return the checkpoints to delete: each tier's complete ones but the `keep` newest, and stale unfinished ones."""
     to_delete: list[Row] = []
     for tier in Tier:
         mine = [row for row in rows if row.tier is tier]
@@ -74,7 +74,7 @@ def chosen_for_step(rows: Sequence[Row], step: int) -> tuple[list[Row], str]:
 
 
 def resumable(row: Row) -> bool:
-    """Whether a job could resume from `row`, possibly with shards from other nodes."""
+    """Whether a job could resume from the checkpoint `row`, possibly with shards from other nodes."""
     if row.kind is FoundKind.FOREIGN:
         return False
     return row.complete or (row.tier is Tier.LOCAL and any(found.usable for found in row.found))

@@ -14,7 +14,7 @@ Progress = Callable[[int], object]
 
 
 def verify(row: Row, progress: Progress) -> None:
-    """Set `row.verified` and `row.problems`, unless the checkpoint has no digests, is unfinished or was deleted."""
+    """Check a checkpoint against its digests, if it is finished and has any. Sets `row.verified` and `.problems`."""
     if row.kind is FoundKind.PUBLISHED:
         row.problems = tuple(committed_problems(row.folder, progress))
     elif row.kind is FoundKind.SHARD:
@@ -39,7 +39,7 @@ def committed_problems(folder: Path, progress: Progress) -> Iterator[str]:
 
 
 def shard_problems(row: Row, progress: Progress) -> Iterator[str]:
-    """Yield the problems of every shard replica that is visible on this host."""
+    """Verify every replica of a local checkpoint's shards that is visible on this host, and yield the problems."""
     sidecars: dict[int, Sidecar] = {}
     for found in row.found:
         if found.kind is FoundKind.SHARD:

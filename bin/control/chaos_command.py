@@ -39,7 +39,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def main(args: argparse.Namespace) -> int:
-    """Submit the plan and print the report. Returns 0 if every planned fault was injected."""
+    """Send a chaos plan to a running job and print each fault's outcome. Returns 0 if all were injected."""
     run_dir = live_job.run_dir_of(args)
     if run_dir is None:
         return int(ExitCode.USAGE)
@@ -73,7 +73,7 @@ def _size_of_log(run_dir: Path) -> int:
 
 
 def _follow(run_dir: Path, since: int) -> None:
-    """Print fault injection events from the log until the plan or the job ends."""
+    """Print fault injection events from the job's log until the chaos plan or the job ends."""
     rest = b""
     while True:
         with open(run_dir / STRUCTURED_NAME, "rb") as file:

@@ -33,7 +33,7 @@ POLL_S = 0.2
 
 
 class NotAccepted(Exception):
-    """The request was rejected or could not be delivered. The message gives the reason."""
+    """A request to a running job's controller was rejected or could not be delivered. The message gives the reason."""
 
 
 UNREACHABLE = (NotAccepted, EndpointError, KeysError, WireError)
@@ -41,7 +41,7 @@ UNREACHABLE = (NotAccepted, EndpointError, KeysError, WireError)
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
-    """Add the options that identify a job."""
+    """Add the command-line options that identify a running job: `--job` and `--run-dir`."""
     parser.add_argument("--job", metavar="ID", help="Job ID. (default: PERDURE_JOB or SLURM_JOB_ID)")
     parser.add_argument(
         "--run-dir", metavar="DIR", help="The job's run directory. (default: PERDURE_RUN_DIR or perdure-runs/ID)"
@@ -143,7 +143,7 @@ async def _offer(run_dir: Path, endpoint: Endpoint, message: ChaosPlan | Operato
 
 
 async def _send(wire: AgentSocket, frame: bytes) -> None:
-    """Send `frame` and wait for the reply. Raises NotAccepted."""
+    """Send `frame` to the controller and wait for the reply. Raises NotAccepted if the controller refuses."""
     wire.send(frame)
     while True:
         for event in await wire.events():

@@ -46,7 +46,7 @@ def check_speed(folder: Path) -> Iterator[Diagnosis]:
 
 
 def check_lock(folder: Path) -> Diagnosis | None:
-    """Return a diagnosis if this node can take the lock that the first node holds."""
+    """Test that file locks in `folder` work across nodes: return a problem if the first node's lock can be taken."""
     try:
         Lease.acquire(lock_name(folder), "perdure doctor").release()
     except LeaseHeld:

@@ -37,7 +37,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def main(args: argparse.Namespace) -> int:
-    """Run the checks and print the results. Returns 1 if anything would break a job, otherwise 0."""
+    """Run `perdure doctor` and print the problems it finds. Returns 1 if anything would break a job, otherwise 0."""
     place = find_place(os.environ, None, None)
     folder = find_run_dir(os.environ, args.run_dir, place.job)
     count = place.agents if in_slurm_step(os.environ) else 1
@@ -70,7 +70,7 @@ def check_node(args: argparse.Namespace) -> Iterator[Diagnosis]:
 
 
 def collect_reports(folder: Path, report: NodeReport, count: int) -> list[NodeReport]:
-    """On the first node, hold the lock and collect the reports of all nodes that connect in time."""
+    """On the first node, hold a test lock in `folder` and collect the check results of nodes that connect in time."""
     with Lease.acquire(lock_name(folder), "perdure doctor"):
         others = trio.run(gather, folder, count - 1) if count > 1 else []
         remove_file(lock_name(folder))
@@ -78,7 +78,7 @@ def collect_reports(folder: Path, report: NodeReport, count: int) -> list[NodeRe
 
 
 def remove_empty(folder: Path) -> None:
-    """Remove a run directory that was created only for the checks, and its parent, if they are empty."""
+    """Remove a run directory that was created only for `perdure doctor`, and its parent, if they are empty."""
     with suppress(OSError):
         folder.rmdir()
         folder.parent.rmdir()

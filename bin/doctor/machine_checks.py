@@ -38,7 +38,7 @@ DRIVER = Path("/proc/driver/nvidia/version")
 
 
 def facts(environ: Mapping[str, str]) -> dict[str, str]:
-    """Return the versions and variables that should be identical on all nodes."""
+    """Return this node's software versions, GPU count and communication variables, which all nodes should share."""
     stack = observe(environ)
     found = {
         "perdure": __version__,

@@ -28,11 +28,11 @@ LINE_LIMIT = 1 << 20
 
 
 class RendezvousError(Exception):
-    """This node could not send its report to the first node. The message gives the reason and the fix."""
+    """A node of `perdure doctor` could not send its results to the first node. The message gives reason and fix."""
 
 
 class MeetingPoint(msgspec.Struct, frozen=True):
-    """The address at which a node listens. The first node's is stored in the run directory."""
+    """The address at which a node of `perdure doctor` listens. The first node's is stored in the run directory."""
 
     address: str
     port: int
@@ -41,7 +41,7 @@ class MeetingPoint(msgspec.Struct, frozen=True):
 
 
 class Arrival(msgspec.Struct, frozen=True):
-    """A node's report, and the address at which the first node can connect back."""
+    """A node's `perdure doctor` results, and the address at which the first node can connect back."""
 
     report: NodeReport
     listens: MeetingPoint
@@ -52,7 +52,7 @@ def meeting_file(folder: Path) -> Path:
 
 
 async def gather(folder: Path, count: int) -> list[NodeReport]:
-    """On the first node, return the reports of `count` other nodes, or of those that connect in time."""
+    """On the first node, return the check results of `count` other nodes, or of those that connect in time."""
     reports: list[NodeReport] = []
     complete = trio.Event()
     listener, point = await _listen(host_address())
@@ -79,7 +79,7 @@ async def gather(folder: Path, count: int) -> list[NodeReport]:
 
 
 async def join(folder: Path, report: NodeReport) -> None:
-    """Send `report` to the first node. Raises RendezvousError."""
+    """Send this node's check results to the first node of `perdure doctor`. Raises RendezvousError."""
     point = await find_point(folder)
     if lock := await trio.to_thread.run_sync(check_lock, folder):
         report = report.with_diagnoses(lock)
@@ -106,7 +106,7 @@ async def join(folder: Path, report: NodeReport) -> None:
 
 
 async def find_point(folder: Path) -> MeetingPoint:
-    """Wait for the first node's file and return its address. Raises RendezvousError."""
+    """Wait until the first node has written its address to `folder`, and return it. Raises RendezvousError."""
     with trio.move_on_after(WITHIN_S):
         while True:
             with suppress(FileNotFoundError):

@@ -18,7 +18,7 @@ MUST_AGREE = frozenset({"perdure", "Python", "torch", "NCCL"})
 
 
 class Diagnosis(msgspec.Struct, frozen=True):
-    """One problem and its fix, in one line."""
+    """One problem that `perdure doctor` found and its fix, in one line."""
 
     text: str
     is_error: bool = True
@@ -31,7 +31,7 @@ def diagnoses_of(wrong: Iterable[Violation]) -> Iterator[Diagnosis]:
 
 
 class NodeReport(msgspec.Struct, frozen=True):
-    """The results of the checks on one node."""
+    """The results of `perdure doctor` on one node."""
 
     node: str
     diagnoses: tuple[Diagnosis, ...]
@@ -45,7 +45,7 @@ class NodeReport(msgspec.Struct, frozen=True):
 
 
 def diagnose_nodes(reports: Sequence[NodeReport]) -> Iterator[tuple[str, Diagnosis]]:
-    """Yield each distinct diagnosis with the names of its nodes, errors first."""
+    """Yield each distinct problem in `reports` with the names of the nodes that have it, errors first."""
     nodes: dict[Diagnosis, list[str]] = {}
     for report in reports:
         for diagnosis in report.diagnoses:

@@ -11,7 +11,7 @@ LIMIT_S = 120.0
 
 
 def torch_problems(environ: Mapping[str, str]) -> list[str]:
-    """Return the warnings that a rank would log about this Python and this torch."""
+    """Return the warnings that a rank would log about the installed versions of Python and torch."""
     command = [sys.executable, "-P", "-c", f"from {__name__} import check; check()"]
     try:
         child = subprocess.run(command, env=environ, capture_output=True, text=True, timeout=LIMIT_S, check=False)
@@ -24,7 +24,7 @@ def torch_problems(environ: Mapping[str, str]) -> list[str]:
 
 
 def check() -> None:
-    """In the child: print the problems as one line of JSON."""
+    """Apply perdure's patches to torch, and print the problems as one line of JSON. Runs in a child process."""
     from ...worker_runtime.collectives.compatibility import Compatibility
     from ...worker_runtime.collectives.graphs import CapturedGraphs
     from ...worker_runtime.collectives.hooks import DDP, HELPER, STORE, TorchHooks

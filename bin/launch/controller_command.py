@@ -178,7 +178,7 @@ def _write_startup_failure(args: argparse.Namespace, why: str) -> None:
 def _run_controller(
     args: argparse.Namespace, chosen: configuration.Configuration | None, job: str, directory: RunDirectory
 ) -> int:
-    """Run the controller while holding the lease. With `chosen=None`, keep the settings from the journal."""
+    """Run the controller while holding the job's lock. With `chosen=None`, keep the settings from the journal."""
     signalled = early_signals.hold()
     attempt = attempt_number(directory, os.environ.get)
     logbook = Logbook(directory.path, job, socket.gethostname(), sys.stderr)

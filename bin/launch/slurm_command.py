@@ -49,7 +49,7 @@ def sbatch_option(text: str) -> tuple[str, str]:
 
 
 def main(args: argparse.Namespace) -> int:
-    """Print the script. Returns 0, or 78 if the options are wrong or Slurm refuses the job."""
+    """Print a Slurm batch script for the job. Returns 0, or 78 if the options are wrong or Slurm refuses the job."""
     try:
         request = request_of(args)
         script = batch_script(request, EXAMPLE.read_text())
@@ -69,7 +69,7 @@ def print_error(text: str) -> None:
 
 
 def request_of(args: argparse.Namespace) -> JobRequest:
-    """Build the job request from the command line. Raises ConfigurationError."""
+    """Build the description of the Slurm job from the command line. Raises ConfigurationError."""
     program: list[str] = args.program[1:] if args.program[:1] == ["--"] else args.program
     wrong = list(wrong_options(args, program))
     if wrong:

@@ -31,7 +31,7 @@ RENDEZVOUS = {"join_timeout": "forming_timeout", "timeout": "forming_timeout", "
 
 
 def spellings(*names: str) -> list[str]:
-    """Return each option spelled with dashes and with underscores, because both launchers accept either."""
+    """Return each option spelled with dashes and with underscores, because torchrun and ft_launcher accept both."""
     return list(dict.fromkeys(flag for name in names for flag in (f"--{name}", f"--{name.replace('-', '_')}")))
 
 
@@ -105,7 +105,7 @@ def limit(text: str) -> str:
 
 
 def rendezvous(text: str) -> dict[str, str]:
-    """Parse --rdzv-conf into values of settings."""
+    """Parse torchrun's --rdzv-conf into values of the equivalent perdure settings."""
     found: dict[str, str] = {}
     for part in filter(None, text.split(",")):
         name, _, value = part.partition("=")

@@ -6,7 +6,7 @@ from .waiting import SelftestAborted, Waiter
 
 
 def follow(directory: SharedDirectory, place: NodePlace, waiter: Waiter, timeout_s: float) -> int:
-    """Run jobs until node 0 orders the exit, and return the exit code. Raises SelftestAborted if node 0 is silent."""
+    """Run the self-test jobs that node 0 orders, and return the exit code. Raises SelftestAborted if it is silent."""
     order = waiter.until(directory.order, 2 * timeout_s)
     if order is None:
         where = f"{directory.path} within {2 * timeout_s:g} s"

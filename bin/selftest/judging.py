@@ -28,7 +28,7 @@ WINDOW = 5
 
 
 class CaseResult(msgspec.Struct, frozen=True):
-    """One case in the report. Times are in seconds, and None where nothing was measured."""
+    """The result of one self-test case. Times are in seconds, and None where nothing was measured."""
 
     name: str
     status: Literal["pass", "fail", "skip"]
@@ -49,7 +49,7 @@ class CaseResult(msgspec.Struct, frozen=True):
 def judge_case(
     case: SelftestCase, first_round: int, records: Sequence[RoundRecord], events: Sequence[LoggedEvent]
 ) -> CaseResult | None:
-    """Return the result of `case`, or None if the case is still running.
+    """Return whether a self-test case passed, with its measurements, or None if the case is still running.
 
     Args:
         case: The case to judge.
@@ -91,7 +91,7 @@ def judge_case(
 
 
 def _owning_round(record: RoundRecord) -> int:
-    """A `ready` record verifies the previous round, if there is one."""
+    """Return the round that a self-test record is about. A `ready` record verifies the previous round, if any."""
     return max(record.round - 1, 0) if record.stage == "ready" else record.round
 
 
@@ -138,7 +138,7 @@ def _wrong_processes(
 def _special_problems(
     case: SelftestCase, first: Sequence[RankObservation], measurements: dict[str, float], events: Sequence[LoggedEvent]
 ) -> Iterator[str]:
-    """Yield the problems that only one case looks for. `events` are those of the round with the fault."""
+    """Yield the problems that only one self-test case looks for. `events` is the log of the round with the fault."""
     if case.scenario == "devices":
         shared = Counter(each.facts["device"] for each in first)
         yield from (f"{count} ranks share {device}" for device, count in shared.items() if count > 1)

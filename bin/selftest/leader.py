@@ -21,7 +21,7 @@ from .waiting import SelftestAborted, Waiter
 
 
 class Leader:
-    """Runs the cases. `nodes` and `ranks` describe the machines for the report."""
+    """Runs the self-test's cases from node 0. `nodes` and `ranks` describe the machines for the report."""
 
     def __init__(self, directory: SharedDirectory, place: NodePlace, waiter: Waiter, timeout_s: float) -> None:
         self._directory = directory
@@ -36,7 +36,7 @@ class Leader:
         return [self._joined[index] for index in sorted(self._joined)]
 
     def gather(self) -> None:
-        """Wait until all nodes have announced themselves. Raises SelftestAborted if they do not, or do not match."""
+        """Wait for all nodes to join the self-test. Raises SelftestAborted on a timeout or if backends differ."""
 
         def missing() -> list[int]:
             absent = [index for index in range(self._place.nodes) if index not in self._joined]
@@ -52,7 +52,7 @@ class Leader:
             raise SelftestAborted(f"{text}: give every node GPUs, or pass --backend gloo")
 
     def run(self, cases: Sequence[SelftestCase], show: Callable[[str], None]) -> Iterator[CaseResult]:
-        """Yield the result of each case in order. `show` gets progress messages. Raises SelftestAborted."""
+        """Run self-test cases in order and yield the results. `show` gets progress lines. Raises SelftestAborted."""
         pending, number = list(cases), 0
         world_size = sum(node.nproc for node in self.nodes)
         while pending:
@@ -67,7 +67,7 @@ class Leader:
                     yield msgspec.structs.replace(result, logs=str(run_dir) if result.status == "fail" else "")
 
     def dismiss(self, exit_code: int) -> None:
-        """Order the other nodes to exit, and wait until they have ended their processes."""
+        """Order the self-test's other nodes to exit, and wait until they have ended their processes."""
         self._directory.publish(LeaderOrder(exit_code=exit_code))
         others = self._joined.keys() - {0}
         self._waiter.until(lambda: others <= self._directory.departed() or None, STOP_S + KILL_S, interruptible=False)

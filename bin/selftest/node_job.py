@@ -31,7 +31,7 @@ STOP_S, KILL_S = 3.0, 20.0
 
 @dataclass(frozen=True, slots=True)
 class NodePlace:
-    """Where this process stands among those of the self-test."""
+    """This node's name, index and number of ranks in a self-test, and the number of nodes."""
 
     name: str
     index: int
@@ -40,7 +40,7 @@ class NodePlace:
 
 
 class NodeJob:
-    """A context manager that starts the agent and, on exit, ends every process of the job on this node."""
+    """A context manager that starts a self-test job's agent and, on exit, ends all the job's processes on this node."""
 
     def __init__(self, job: SelftestJob, place: NodePlace, world_size: int) -> None:
         run_dir, token = Path(job.run_dir), secrets.token_hex(8)

@@ -18,7 +18,7 @@ HEADER = f"{'case':<{_NAME_WIDTH}}  result  {'recovery':>9}  survivors"
 
 
 class SelftestReport(msgspec.Struct, frozen=True):
-    """The content of the JSON file. docs/selftest.md describes the keys."""
+    """The content of the self-test's JSON report. docs/selftest.md describes the keys."""
 
     format_version: int
     passed: bool
@@ -33,7 +33,7 @@ class SelftestReport(msgspec.Struct, frozen=True):
 
 
 def row(result: CaseResult) -> str:
-    """Return the line of the table for one case."""
+    """Format the result of one self-test case as a table row."""
     seconds = result.recovery_s
     recovery = "-" if seconds is None else f"{seconds * 1000:.0f} ms" if seconds < 1 else f"{seconds:.1f} s"
     survivors = "-" if result.survivors is None else f"{result.survivors} of {result.world_size}"
@@ -42,6 +42,6 @@ def row(result: CaseResult) -> str:
 
 
 def summary(results: Sequence[CaseResult], duration_s: float) -> str:
-    """Return the line that follows the table."""
+    """Return the self-test's summary line: how many cases passed, failed and were skipped, and the duration."""
     counts = Counter(result.status for result in results)
     return f"{counts['pass']} passed, {counts['fail']} failed, {counts['skip']} skipped in {duration_s:.0f} s"

@@ -8,7 +8,7 @@ from ..options import nearest
 
 
 def select(patterns: Sequence[str]) -> list[SelftestCase]:
-    """Return the cases that match any of the shell-style `patterns`, in the order in which they run.
+    """Return the self-test cases that match any of the shell-style `patterns`, in the order in which they run.
 
     Raises:
         ValueError: A pattern matches no case.
@@ -22,7 +22,7 @@ def select(patterns: Sequence[str]) -> list[SelftestCase]:
 
 
 def skip_reason(case: SelftestCase, patterns: Sequence[str], backend: str, nodes: int) -> str:
-    """Return why `case` does not apply, or an empty string if it is to run."""
+    """Return why the self-test must skip `case`, or an empty string if it is to run."""
     if case.needs_gpu and backend != "nccl":
         return "needs GPUs and NCCL"
     if case.fault == "node-loss" and nodes < 2:
@@ -31,6 +31,6 @@ def skip_reason(case: SelftestCase, patterns: Sequence[str], backend: str, nodes
 
 
 def next_job(pending: Sequence[SelftestCase]) -> list[SelftestCase]:
-    """Return the leading cases of `pending` that can share one job."""
+    """Return the leading self-test cases of `pending` that can share one job."""
     shared = next((index for index, case in enumerate(pending) if case.own_job), len(pending))
     return list(pending[: max(shared, 1)])

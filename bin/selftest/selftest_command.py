@@ -109,7 +109,7 @@ def _place_and_backend(args: argparse.Namespace) -> tuple[NodePlace, str]:
 
 
 def _check(args: argparse.Namespace, place: NodePlace, backend: str, cases: Sequence[SelftestCase]) -> None:
-    """Raise ValueError if the options do not describe a test that can run."""
+    """Raise ValueError if the options do not describe a self-test that can run."""
     if not 0 <= place.index < place.nodes:
         raise ValueError(f"--nnodes {place.nodes}: give at least 1 node, and each a --node-rank below that, from 0")
     if place.nproc < 1 or place.nproc * place.nodes < 2:
@@ -125,7 +125,7 @@ def _check(args: argparse.Namespace, place: NodePlace, backend: str, cases: Sequ
 
 
 def _directory(args: argparse.Namespace, place: NodePlace) -> Path:
-    """Return a directory whose name all nodes derive alike, and which is new wherever that is possible."""
+    """Return the self-test's shared directory. All nodes derive the same name, which is unique where possible."""
     name = "selftest"
     if place.nodes == 1:
         name += f"-{secrets.token_hex(4)}"

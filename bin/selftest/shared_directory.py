@@ -21,7 +21,7 @@ DEFAULT_PARENT = "perdure-runs"
 
 
 class SelftestNode(msgspec.Struct, frozen=True):
-    """One node, as announced and as shown in the report."""
+    """One node of a self-test, as it announces itself to node 0 and appears in the JSON report."""
 
     name: str
     nproc: int
@@ -30,7 +30,7 @@ class SelftestNode(msgspec.Struct, frozen=True):
 
 
 class LeaderOrder(msgspec.Struct, frozen=True):
-    """What all nodes are to do now: run `job`, or exit with `exit_code` if there is no job."""
+    """What all nodes of a self-test are to do now: run `job`, or exit with `exit_code` if there is no job."""
 
     job: SelftestJob | None = None
     world_size: int = 0
@@ -38,13 +38,13 @@ class LeaderOrder(msgspec.Struct, frozen=True):
 
 
 class SharedDirectory:
-    """The directory of one self-test. It also holds the run directories of the jobs."""
+    """The directory through which the nodes of one self-test coordinate. It also holds its jobs' run directories."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
 
     def announce(self, index: int, node: SelftestNode) -> None:
-        """Create the directory and this node's file.
+        """Create the self-test's shared directory, and in it the file that announces this node.
 
         Raises:
             FileExistsError: Another self-test has used the directory.
@@ -54,27 +54,27 @@ class SharedDirectory:
         write_atomic(self.path / f"node-{index}.json", msgspec.json.encode(node), replace=False)
 
     def node(self, index: int) -> SelftestNode | None:
-        """Return the node with this index, or None if it has not announced itself."""
+        """Return the self-test node with this index, or None if it has not announced itself."""
         return self._read(f"node-{index}.json", SelftestNode)
 
     def publish(self, order: LeaderOrder) -> None:
         write_atomic(self.path / "order.json", msgspec.json.encode(order))
 
     def order(self) -> LeaderOrder | None:
-        """Return the current order, or None if there is none yet."""
+        """Return what node 0 has ordered the self-test's nodes to do, or None if there is none yet."""
         return self._read("order.json", LeaderOrder)
 
     def leave(self, index: int) -> None:
-        """Record that this node has ended all of its processes and will not use the directory again."""
+        """Record that this node has ended all of its processes and will not use the self-test's directory again."""
         with suppress(OSError):
             (self.path / f"left-{index}").touch()
 
     def departed(self) -> set[int]:
-        """Return the indexes of the nodes that have left."""
+        """Return the indexes of the nodes that have left the self-test."""
         return {int(each.name.removeprefix("left-")) for each in self.path.glob("left-*")}
 
     def clean(self, *, keep_logs: bool) -> None:
-        """Delete the checkpoints and, unless `keep_logs`, all else, including an empty default parent directory."""
+        """Delete the self-test's checkpoints and, unless `keep_logs`, its directory and an empty `perdure-runs`."""
         for each in self.path.glob("job-*/checkpoints") if keep_logs else (self.path,):
             shutil.rmtree(each, ignore_errors=True)
         if self.path.parent.name == DEFAULT_PARENT:

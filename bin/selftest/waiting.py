@@ -25,7 +25,7 @@ class SelftestAborted(Exception):
 
 
 class Waiter:
-    """Handles the signals that end the command. They only set a flag, so a second one cannot disturb the clean-up."""
+    """Polls until a termination signal arrives. Signals only set a flag, so a second cannot disturb the clean-up."""
 
     def __init__(self) -> None:
         self._signal = 0

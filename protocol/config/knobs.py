@@ -72,7 +72,7 @@ class Knob(msgspec.Struct, frozen=True):
 
 
 def knobs_of(settings: type[msgspec.Struct]) -> dict[str, Knob]:
-    """Return the knobs declared by the fields of `settings`, by name, with all derived attributes filled in."""
+    """Return the metadata of each setting that is a field of `settings`, by name, with derived attributes set."""
     knobs: dict[str, Knob] = {}
     group = ""
     for field in msgspec.structs.fields(settings):
@@ -104,7 +104,7 @@ class Unusable(ValueError):
 
 
 def parse(knob: Knob, given: object, *, text: bool) -> Value:
-    """Parse `given` as a value of `knob`, or raise Unusable.
+    """Parse `given` as a value of the setting `knob`, or raise Unusable.
 
     `text` is True for the environment and the command line, where every value is a string. In TOML, integers and
     booleans must have their native type.
@@ -151,7 +151,7 @@ def off_value(knob: Knob) -> Value:
 
 
 def value_of(knob: Knob, given: object, *, text: bool) -> Value:
-    """Convert `given` to the kind of `knob`, or return None if that is impossible."""
+    """Convert `given` to the type of the setting `knob`, or return None if that is impossible."""
     word = given.strip().lower() if isinstance(given, str) else ""
     match knob.kind:
         case KnobKind.DURATION:
@@ -224,7 +224,7 @@ LIMIT_NAME = re.compile(rf"[A-Za-z][\w.-]{{,{LIMIT_NAME_BYTES - 1}}}", re.ASCII)
 
 @cache
 def limits_of(text: str) -> Mapping[str, float]:
-    """Parse a normalized LIMITS value into timeouts in seconds, by section name."""
+    """Parse normalized text such as `step=90,setup=off` into timeouts in seconds, by section name."""
     pairs = (pair.partition("=") for pair in text.split(","))
     return MappingProxyType({name: OFF if limit == "off" else float(limit) for name, _, limit in pairs})
 
@@ -249,7 +249,7 @@ def changed_limits(knob: Knob, given: object) -> str | None:
 
 
 def written_limits(limits: Mapping[str, float]) -> str:
-    """Format section timeouts; the inverse of `limits_of`."""
+    """Format section timeouts as text such as `step=90,setup=off`; the inverse of `limits_of`."""
     return ",".join(f"{name}={'off' if limit == OFF else f'{limit:g}'}" for name, limit in limits.items())
 
 

@@ -61,7 +61,7 @@ def violations(settings: Settings, sources: Mapping[str, str] = NOWHERE) -> list
 
 
 def size_violations(settings: Settings, ranks: int) -> list[Violation]:
-    """Return the settings that require more than the job's `ranks`, which includes hot spares."""
+    """Return a violation for each setting that needs more than the job's `ranks`, which includes hot spares."""
     found: list[Violation] = []
     for name in ("active_world_size", "min_world_size", "world_size_multiple_of"):
         value = getattr(settings, name)
@@ -72,7 +72,7 @@ def size_violations(settings: Settings, ranks: int) -> list[Violation]:
 
 
 def order_violations(settings: Settings) -> Iterator[Violation]:
-    """Yield violations of `less_than` rules. A setting that is off is exempt."""
+    """Yield violations for settings that must be less than another one but are not. One that is off is exempt."""
     for smaller, knob in KNOBS.items():
         for larger, why in knob.less_than.items():
             low, high = getattr(settings, smaller), getattr(settings, larger)
@@ -82,7 +82,7 @@ def order_violations(settings: Settings) -> Iterator[Violation]:
 
 
 def need_violations(settings: Settings, sources: Mapping[str, str]) -> Iterator[Violation]:
-    """Yield violations of `needs` rules, for settings that differ from the default or were explicitly enabled."""
+    """Yield a violation for each changed or explicitly enabled setting that has no effect without another one."""
     for name, knob in KNOBS.items():
         value = getattr(settings, name)
         if value == knob.default and not (name in sources and value):

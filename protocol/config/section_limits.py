@@ -16,7 +16,7 @@ ENOUGH = 16
 
 
 class SeenTime(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The measured durations of one kind of interval in one process.
+    """The measured durations of one section, or of another interval that has a timeout, in one process.
 
     Attributes:
         name: A section name, OUTSIDE or BETWEEN_HEARTBEATS.
@@ -31,13 +31,13 @@ class SeenTime(msgspec.Struct, frozen=True, array_like=True, gc=False):
     first_s: float
 
     def with_other(self, other: "SeenTime") -> "SeenTime":
-        """Merge with the measurements of another process, keeping the larger values."""
+        """Merge these durations with those that another process measured, keeping the larger values."""
         usual_s, first_s = max(self.usual_s, other.usual_s), max(self.first_s, other.first_s)
         return SeenTime(self.name, max(self.count, other.count), usual_s, first_s)
 
 
 class LearnedLimits(msgspec.Struct, frozen=True, omit_defaults=True):
-    """The timeouts that one run has learned, for later runs of the same job.
+    """The section and heartbeat timeouts that one run has learned from measurements, for later runs of the same job.
 
     Attributes:
         program, world_size, configured: The ranks' command, their number and the configured timeouts. Learned timeouts
@@ -53,12 +53,12 @@ class LearnedLimits(msgspec.Struct, frozen=True, omit_defaults=True):
     limits: dict[str, float] = {}
 
     def is_for(self, other: "LearnedLimits") -> bool:
-        """Whether both have the same program, world size and configured timeouts."""
+        """Whether both sets of learned timeouts are for the same program, world size and configured timeouts."""
         ours, theirs = ((each.program, each.world_size, each.configured) for each in (self, other))
         return ours == theirs
 
     def check(self) -> None:
-        """Raise ValueError if a timeout is not positive and finite. Users may edit the file by hand."""
+        """Raise ValueError if a learned timeout is not positive and finite. Users may edit their file by hand."""
         for name, limit in self.limits.items():
             if not 0 < limit < OFF:
                 raise ValueError(f"the timeout of {name} must be more than 0 seconds, not {limit:g}")
@@ -80,7 +80,7 @@ OTHERS = ("rank_out_of_section_timeout", "initial_rank_heartbeat_timeout", "rank
 
 
 def limits_in(settings: Settings, program: str, world_size: int) -> LearnedLimits:
-    """Return the current values in `settings` of the timeouts that can be learned."""
+    """Return the current values in `settings` of the learnable timeouts: those of sections and heartbeats."""
     limits = {**limits_of(settings.rank_section_timeouts), **{name: getattr(settings, name) for name in OTHERS}}
     finite = {name: limit for name, limit in limits.items() if limit != OFF}
     return LearnedLimits(program, world_size, configured_limits(settings), limits=finite)
@@ -99,6 +99,6 @@ def limit_set(settings: Settings, name: str) -> float:
 
 
 def configured_limits(settings: Settings) -> str:
-    """Return the configured values of all learnable timeouts as one string."""
+    """Return the configured values of all section and rank heartbeat timeouts as one string."""
     others = (f"{name}={getattr(settings, name):g}" for name in OTHERS)
     return ",".join((settings.rank_section_timeouts, *others))

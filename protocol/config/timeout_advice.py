@@ -40,7 +40,7 @@ _NAMED = re.compile(rf"\((?P<setting>{'|'.join(_ADVICE)})(?:: (?P<section>[\w.-]
 
 
 def advice_for(message: str) -> str:
-    """Return the advice for the first timeout that `message` names, or an empty string if it names none."""
+    """Return advice for the user on the first timeout setting that `message` names; empty if it names none."""
     named = _NAMED.search(message)
     return "" if named is None else _ADVICE[named["setting"]].format(section=named["section"] or "NAME")
 

@@ -11,7 +11,7 @@ import msgspec
 
 
 class ChaosKind(str, Enum):
-    """A kind of fault that can be injected. The values are the names used in plans."""
+    """A kind of fault that can be injected. The values are the names used in chaos plans."""
 
     EXCEPTION = "exception"
     """The training function raises an error."""
@@ -83,7 +83,7 @@ TRAINER_FAULTS = STEP_FAULTS | frozenset(
 
 
 class Change(str, Enum):
-    """How a value is corrupted. A plan may instead give a number, by which the value is multiplied."""
+    """How an injected fault corrupts a value. A chaos plan may instead give a number to multiply the value by."""
 
     NAN = "nan"
     SIGN = "sign"
@@ -95,7 +95,7 @@ class Change(str, Enum):
 
 
 class Recurrence(str, Enum):
-    """When a corruption recurs if its step is rerun. Each value is the diagnosis that the job should reach."""
+    """When an injected corruption recurs if its step is rerun. Each value is the diagnosis the job should reach."""
 
     TRANSIENT = "transient"
     """The corruption never recurs."""
@@ -106,7 +106,7 @@ class Recurrence(str, Enum):
 
 
 class PlannedFault(msgspec.Struct, frozen=True, omit_defaults=True):
-    """One fault of a plan. It is injected once, unless `verdict` makes it recur.
+    """One fault of a chaos plan. It is injected once, unless `verdict` makes it recur.
 
     number: The position in the plan, from 1.
     step: The fault is due when a rank reaches this step. With -1, it is due once all ranks have run for `after_s`
@@ -134,7 +134,7 @@ class PlannedFault(msgspec.Struct, frozen=True, omit_defaults=True):
     device: str = ""
 
     def rank_in(self, world_size: int) -> int:
-        """Return the target rank in a round of `world_size` ranks."""
+        """Return the rank that this fault is injected into, in a round of `world_size` ranks."""
         return self.rank if self.rank >= 0 else self.draw % world_size
 
 
@@ -152,7 +152,7 @@ class StepFaultReport(msgspec.Struct, frozen=True, tag="step_struck", omit_defau
 
 
 class ChaosPlan(msgspec.Struct, frozen=True, tag="chaos"):
-    """A plan that `perdure chaos` sends to the controller until it gets a reply.
+    """A list of faults to inject, which `perdure chaos` sends to the controller until it gets a reply.
 
     name: A unique ID, so that a resent plan is not applied twice.
     """

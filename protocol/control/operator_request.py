@@ -17,7 +17,7 @@ class Action(str, Enum):
 
 
 class OperatorRequest(msgspec.Struct, frozen=True, tag="operator", omit_defaults=True):
-    """A request that is resent to the controller until it replies.
+    """An operator's request to a running job, such as stop or drain. It is resent to the controller until it replies.
 
     name: A unique ID, so that a resent request is not applied twice.
     who: The requesting user, for the log.

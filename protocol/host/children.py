@@ -59,7 +59,7 @@ def start(
 
 
 def exit_code(pidfd: int, options: int = 0) -> int | None:
-    """Reap the child and return its exit code or negated signal number. Return None if it is still running.
+    """Reap a child process and return its exit code or negated signal number. Return None if it is still running.
 
     Pass `os.WNOWAIT` in `options` to leave the child a zombie. Raises ChildProcessError if it was already reaped.
     """
@@ -70,7 +70,7 @@ def exit_code(pidfd: int, options: int = 0) -> int | None:
 
 
 def collect(pidfd: int) -> str:
-    """Reap the child and describe how it ended. Return an empty string if it is still running."""
+    """Reap a child process and describe how it ended. Return an empty string if it is still running."""
     try:
         code = exit_code(pidfd)
     except ChildProcessError:
@@ -117,7 +117,7 @@ class RestartLimiter:
 
     @property
     def deaths(self) -> int:
-        """The number of deaths within the window and since the last success."""
+        """How often the process has died within the last `window_s` seconds and since its last success."""
         return len(self._deaths)
 
     def died(self, now: float) -> None:
@@ -134,5 +134,5 @@ class RestartLimiter:
         self._deaths.clear()
 
     def pause_s(self, now: float) -> float:
-        """Return the seconds until the next start is allowed, or infinity if it never is."""
+        """Return the seconds until the process may be restarted, or infinity if it never may."""
         return max(self._next - now, 0.0)

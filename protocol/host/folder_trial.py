@@ -72,7 +72,7 @@ def within(seconds: float, trial: Callable[[], str], late: str) -> str:
 
 
 def let_trials_finish(seconds: float = 1.0) -> None:
-    """Wait up to `seconds` for each running check, so that an exiting process leaves no test files behind."""
+    """Wait up to `seconds` for each running directory check, so that an exiting process leaves no test files behind."""
     for thread in tuple(_running):
         if thread.is_alive():
             thread.join(seconds)

@@ -13,12 +13,12 @@ _libc = ctypes.CDLL(None, use_errno=True)
 
 
 def wait(address: int, value: int) -> None:
-    """If the word at `address` equals `value`, sleep until `wake`. Wake-ups may be spurious, so recheck the word."""
+    """If the futex word at `address` equals `value`, sleep until `wake`. Wake-ups may be spurious, so recheck it."""
     _call(address, _WAIT, value)
 
 
 def wake(address: int) -> None:
-    """Wake one thread that sleeps on `address`, in this process or another one."""
+    """Wake one thread that sleeps on the futex at `address`, in this process or another one."""
     _call(address, _WAKE, 1)
 
 

@@ -25,14 +25,14 @@ _created: list[int] = []
 
 
 def create_state() -> None:
-    """Create the shared byte, in the agent. Like the standard streams, it lasts as long as the process."""
+    """In the agent, create the shared byte that records which writer left an output line unfinished."""
     if not _created:
         with suppress(OSError):
             _created.append(os.memfd_create(_NAME))
 
 
 def state_path() -> str:
-    """Return the path of the byte that this process created, or an empty string if there is none."""
+    """Return the path of the shared byte that tracks unfinished output lines; empty if this process created none."""
     return f"/proc/{os.getpid()}/fd/{_created[0]}" if _created else ""
 
 
@@ -75,7 +75,7 @@ class LineWriter:
             fcntl.flock(self._state, fcntl.LOCK_UN)
 
     def _lock(self) -> None:
-        """Try to take the lock. After one timeout, do not wait again until the lock has been free."""
+        """Try to lock out the other writers. After one timeout, do not wait again until the lock has been free."""
         deadline = time.monotonic() + self._wait_s
         while True:
             with suppress(OSError):

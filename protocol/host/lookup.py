@@ -9,7 +9,7 @@ from pathlib import Path
 
 
 def refresh_lookup(path: Path) -> None:
-    """Call after `path` was not found, so that the next attempt asks the file server."""
+    """Make NFS forget that `path` was not found, so that the next attempt to open it asks the file server."""
     for directory in path.parents:  # the failed lookup may have been that of a parent
         try:
             os.close(os.open(directory, os.O_RDONLY | os.O_DIRECTORY))

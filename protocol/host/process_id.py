@@ -25,7 +25,7 @@ def boot_id() -> str:
 
 
 def identify(pid: int) -> ProcessId:
-    """Return the ID of the process that currently has `pid`. Its `start` is 0 if there is no such process."""
+    """Return a globally unique ID of the process that now has `pid`. Its `start` is 0 if there is no such process."""
     return ProcessId(boot_id(), pid, start_time(pid) or 0)
 
 

@@ -12,5 +12,5 @@ REPEAT_WINDOW_S = 1.0
 
 
 def ending_signals() -> list[signal.Signals]:
-    """Return ENDING, without SIGHUP if this process ignores it: under nohup a job must outlive its terminal."""
+    """Return the signals that end a job: SIGINT, SIGTERM and, unless it is ignored as under nohup, SIGHUP."""
     return [each for each in ENDING if each is not signal.SIGHUP or signal.getsignal(each) is not signal.SIG_IGN]

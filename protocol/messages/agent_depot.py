@@ -56,7 +56,7 @@ FILE_LIMIT = 16
 
 
 class Begin(msgspec.Struct, frozen=True, tag="begin"):
-    """The first message, which configures the daemon.
+    """An agent's first message to its checkpoint daemon, which configures the daemon.
 
     save, local: The durable and the local directory; None for an unused tier.
     limit_s: The timeout of one order.
@@ -78,7 +78,7 @@ class Begin(msgspec.Struct, frozen=True, tag="begin"):
 
 
 class Order(msgspec.Struct, frozen=True, tag="order"):
-    """The daemon's complete desired state.
+    """A checkpoint daemon's complete desired state.
 
     session: A new value means that the controller knows nothing about this daemon, which then rescans its directories
         and repeats the outstanding orders.
@@ -89,7 +89,7 @@ class Order(msgspec.Struct, frozen=True, tag="order"):
 
 
 class FinishDepot(msgspec.Struct, frozen=True, tag="finish"):
-    """The job is over: finish the ordered commits within `within_s` seconds, then exit."""
+    """The job is over: the checkpoint daemon must finish the ordered commits within `within_s` seconds, then exit."""
 
     within_s: float
 
@@ -98,7 +98,7 @@ class FinishDepot(msgspec.Struct, frozen=True, tag="finish"):
 
 
 class FoundSaves(msgspec.Struct, frozen=True, tag="found"):
-    """The daemon's checkpoint inventory; see `controller_agent.Stock`."""
+    """A checkpoint daemon's list of the checkpoints that it has found; see `controller_agent.Stock`."""
 
     address: str
     reports: tuple[SaveReport, ...]
@@ -106,7 +106,7 @@ class FoundSaves(msgspec.Struct, frozen=True, tag="found"):
 
 
 class Tried(msgspec.Struct, frozen=True, tag="tried"):
-    """Directories that this node cannot write, or that another job owns. Precedes the inventory."""
+    """Checkpoint directories that this node cannot write, or that another job owns. Sent before `FoundSaves`."""
 
     bad: tuple[BadFolder, ...]
 
@@ -119,7 +119,7 @@ FromDepot = FoundSaves | Tried | SaveReports | LogLine
 
 
 class Read(msgspec.Struct, frozen=True, array_like=True, tag=1):
-    """Request `length` bytes at `offset` in file `number` of a shard. The reply repeats `id`."""
+    """Request `length` bytes at `offset` in file `number` of a checkpoint shard. The reply repeats `id`."""
 
     id: int
     save: SaveId
@@ -130,7 +130,7 @@ class Read(msgspec.Struct, frozen=True, array_like=True, tag=1):
 
 
 class Piece(msgspec.Struct, frozen=True, array_like=True, tag=2):
-    """The reply to a Read. `size` is the whole file's size, and `data` is shorter than requested at its end."""
+    """Part of a shard's file, in reply to Read. `size` is the file's size; at its end, `data` is shorter than asked."""
 
     id: int
     size: int
@@ -158,7 +158,7 @@ def describe(order: AnOrder) -> str:
 
 
 def failures(orders: Iterable[AnOrder], node: str, why: str) -> tuple[SaveReport, ...]:
-    """Return the reports for failed orders. A failed deletion needs none, because the checkpoint still exists."""
+    """Return reports of a checkpoint daemon's failed commits and replications. A failed deletion needs none."""
     reports: list[SaveReport] = []
     for order in orders:
         if isinstance(order, Publish):
@@ -185,7 +185,7 @@ _replies: msgspec.msgpack.Decoder[Piece | No] = msgspec.msgpack.Decoder(cast(Any
 
 
 def encode(message: ToDepot | FromDepot | Read | Piece | No) -> bytes:
-    """Encode a message, escaping any non-UTF-8 file names in its error texts."""
+    """Encode a checkpoint daemon message, escaping any non-UTF-8 file names in its error texts."""
     try:
         return _encoder.encode(message)
     except UnicodeEncodeError:
@@ -211,7 +211,7 @@ def decode_from_depot(data: bytes) -> FromDepot:
 
 
 def decode_read(data: bytes) -> Read:
-    """Decode a read request. Raises BadFrame if a number is out of range."""
+    """Decode a request to read part of a checkpoint shard. Raises BadFrame if a number is out of range."""
     read = _decoded(_reads, data)
     sane = (
         0 <= read.rank < RANK_LIMIT

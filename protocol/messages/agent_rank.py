@@ -68,7 +68,7 @@ class Returned(msgspec.Struct, frozen=True, tag="returned"):
 
 
 class Passed(msgspec.Struct, frozen=True, tag="passed"):
-    """The reply to HoldSteps.
+    """The last step that a rank has passed, in reply to HoldSteps when the job is stopping.
 
     step: The last step for which `should_stop` returned False in `round`, or -1.
     repeats: How many more times `should_stop` was called with that step.
@@ -117,7 +117,7 @@ class Recovering(msgspec.Struct, frozen=True, tag="recovering", omit_defaults=Tr
 
 
 class Exiting(msgspec.Struct, frozen=True, tag="exiting"):
-    """The interpreter has begun to exit, with `code` as far as it is known."""
+    """A rank's Python interpreter has begun to exit, with exit code `code` as far as it is known."""
 
     code: int
 
@@ -135,7 +135,7 @@ class Signalled(msgspec.Struct, frozen=True, tag="signalled"):
 
 
 class Step(msgspec.Struct, frozen=True, array_like=True):
-    """One import made by the script.
+    """One import made by the training script.
 
     changes: Environment variables that were set, or deleted (None), since the previous import.
     """
@@ -255,7 +255,7 @@ class InjectInRank(msgspec.Struct, frozen=True, tag="break_down"):
 
 
 class Finish(msgspec.Struct, frozen=True, tag="finish"):
-    """The job is over.
+    """The agent tells a rank or hot spare that the job is over.
 
     A process whose function returned, and a hot spare if `code` is 0, return from the decorated call. Other processes
     exit with `code`. With `exits`, all ranks have called `sys.exit`, so hot spares exit too.

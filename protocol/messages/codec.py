@@ -110,7 +110,7 @@ def decode_from_controller(body: msgspec.Raw | bytes) -> FromController:
 
 
 def encode_beats(beats: list[Heartbeat]) -> bytes:
-    """Encode heartbeats for `Relayed.beats`."""
+    """Encode the heartbeats that a relay forwards to the controller in `Relayed.beats`."""
     return _encoder.encode(beats) if beats else b""
 
 

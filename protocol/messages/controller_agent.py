@@ -92,7 +92,7 @@ class ExitRecord(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class SlotState(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True, gc=False):
-    """Everything known about one slot.
+    """Everything known about one slot, which is an agent's place for one process.
 
     generation: The number of the slot's current process, from 1.
     round: The last round that the process entered.
@@ -152,7 +152,7 @@ class Given(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Hello(msgspec.Struct, frozen=True, tag="hello", omit_defaults=True):
-    """The first message on every connection, with the agent's identity and complete state.
+    """An agent's first message on every connection to the controller, with the agent's identity and complete state.
 
     order: The agent's position in the initial rank order: SLURM_PROCID, else 0. Ties are broken by name.
     group: The node's topology group, such as a switch or a rack; empty if unknown.
@@ -186,7 +186,7 @@ class Hello(msgspec.Struct, frozen=True, tag="hello", omit_defaults=True):
 
 
 class Report(msgspec.Struct, frozen=True, tag="report"):
-    """Changed slot states, in the order of the changes."""
+    """An agent's report to the controller of its slots' changed states, in the order of the changes."""
 
     slots: tuple[SlotState, ...]
 
@@ -206,7 +206,7 @@ class RankBeat(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 def abridged(beats: Iterable[RankBeat]) -> tuple[RankBeat, ...]:
-    """Replace `saves` by None where it repeats the previous rank's. This halves the cost of decoding."""
+    """In a heartbeat, replace a rank's `saves` by None if they equal the previous rank's. Halves the decoding cost."""
     return tuple(
         msgspec.structs.replace(beat, saves=None) if beat.saves and beat.saves == before.saves else beat
         for before, beat in pairwise((RankBeat(-1, NO_ROUND, -1), *beats))
@@ -233,7 +233,7 @@ class StopRequest(msgspec.Struct, frozen=True, tag="stop"):
 
 
 class Stock(msgspec.Struct, frozen=True, tag="stock"):
-    """The checkpoint inventory of this agent's daemon.
+    """The list of checkpoints that this agent's checkpoint daemon has found.
 
     It covers the node's local tier and, if the daemon was chosen to scan them, the committed checkpoints. It is sent
     after every Welcome and after the daemon is replaced, in several parts if necessary.
@@ -256,7 +256,7 @@ class Unwritable(msgspec.Struct, frozen=True, tag="unwritable"):
 
 
 class InjectionFailed(msgspec.Struct, frozen=True, tag="unharmed"):
-    """The reply to a Harm whose fault, with plan number `number`, could not be injected."""
+    """An agent's reply to Harm: fault `number` of the chaos plan could not be injected."""
 
     number: int
     why: str
@@ -434,7 +434,7 @@ class BeRelay(msgspec.Struct, frozen=True, tag="be_relay"):
 
 
 class RelayOpen(msgspec.Struct, frozen=True, tag="relay_open"):
-    """The reply to BeRelay. `address` is `tcp://host:port` with a numeric host."""
+    """A new relay's reply to BeRelay: the `address` at which it listens, as `tcp://host:port` with a numeric host."""
 
     address: str
 

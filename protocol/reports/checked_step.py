@@ -10,7 +10,7 @@ OUTCOME = "outcome"
 
 
 class Rejection(msgspec.Struct, frozen=True, omit_defaults=True):
-    """A result that failed its check.
+    """A loss or other result of a training step that failed its check.
 
     Values are stored as the exact `repr` of a float, so that NaNs compare equal.
 
@@ -38,12 +38,12 @@ class Rejection(msgspec.Struct, frozen=True, omit_defaults=True):
 
     @property
     def ends_round(self) -> bool:
-        """Whether this rejection ends the round."""
+        """Whether this rejected result ends the round, so that another device can rerun the step."""
         return self.needs_rerun_elsewhere and not self.let_pass
 
 
 class CheckedStep(msgspec.Struct, frozen=True, tag="checked", omit_defaults=True):
-    """The outcome of the checks of `step` in `round`.
+    """The outcome of checking the results, such as the loss, of training step `step` in `round`.
 
     device: The device that computed the step.
     rejected: The rejected results; all others were accepted.

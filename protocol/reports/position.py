@@ -44,7 +44,7 @@ class Operation(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class Position(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
-    """Where a rank is blocked.
+    """Where a rank is blocked in a hung round: its line of code and its torch.distributed operations.
 
     place, function: `file:line` and function of the main thread's innermost frame in user code; empty if the process
         did not respond.

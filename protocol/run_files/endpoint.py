@@ -17,7 +17,7 @@ _LIMIT = 65_536
 
 
 class EndpointError(Exception):
-    """The endpoint file cannot be read or written. The message gives the reason and the fix."""
+    """The file with the controller's address cannot be read or written. The message gives the reason and the fix."""
 
 
 class Endpoint(msgspec.Struct, frozen=True):
@@ -38,7 +38,7 @@ class Endpoint(msgspec.Struct, frozen=True):
     """The port requested with --port, which a failover controller must reuse; 0 if any port will do."""
 
     def publish(self, path: Path) -> None:
-        """Write the file atomically. Raises EndpointError."""
+        """Atomically write the controller's address and identity to `path`. Raises EndpointError."""
         try:
             # The directory is not synced, because the file is useless after a power failure.
             write_atomic(path, msgspec.json.format(msgspec.json.encode(self)) + b"\n")
@@ -49,7 +49,7 @@ class Endpoint(msgspec.Struct, frozen=True):
 
     @staticmethod
     def read(path: Path) -> "Endpoint | None":
-        """Return the endpoint, or None if no controller has written one yet. Raises EndpointError."""
+        """Return the controller's address and identity, or None if `path` is missing. Raises EndpointError."""
         try:
             with open(path, "rb") as file:
                 data = file.read(_LIMIT + 1)

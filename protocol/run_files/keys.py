@@ -25,11 +25,11 @@ _LIMIT = 4096
 
 
 class KeysError(Exception):
-    """The keys are unreadable, invalid or exposed. The message gives the reason and the fix."""
+    """The job's connection keys are unreadable, invalid or exposed. The message gives the reason and the fix."""
 
 
 class JobKeys(msgspec.Struct, frozen=True):
-    """Four CURVE keys in Z85 (40 characters each)."""
+    """The CURVE key pairs of the controller (server) and of all agents (client), in Z85 (40 characters each)."""
 
     server_public: str
     server_secret: str
@@ -40,7 +40,7 @@ class JobKeys(msgspec.Struct, frozen=True):
         return f"JobKeys(server_public={self.server_public!r}, client_public={self.client_public!r}, secrets hidden)"
 
     def text(self) -> str:
-        """Return the keys as a value for PERDURE_KEYS that needs no shell quoting."""
+        """Return the job's CURVE keys as a value for PERDURE_KEYS that needs no shell quoting."""
         return base64.b64encode(msgspec.json.encode(self)).decode()
 
 
@@ -51,7 +51,7 @@ def new_keys() -> JobKeys:
 
 
 def create_keys(path: Path) -> JobKeys:
-    """Return the keys in `path`, generating them if the file does not exist. Concurrent callers get the same keys."""
+    """Return the job's CURVE keys in `path`, generating them if it is missing. Concurrent callers get the same keys."""
     if path.exists():
         return load_keys(path)
     try:
@@ -66,7 +66,7 @@ def create_keys(path: Path) -> JobKeys:
 
 
 def load_keys(path: Path) -> JobKeys:
-    """Return the keys in `path`. Raises KeysError if they are invalid or another user could access them."""
+    """Return the job's CURVE keys in `path`. Raises KeysError if they are invalid or another user could access them."""
     try:
         with open(os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC), "rb") as file:
             _check_private(path, os.fstat(file.fileno()))
@@ -77,7 +77,7 @@ def load_keys(path: Path) -> JobKeys:
 
 
 def keys_from_environment(environment: Mapping[str, str]) -> JobKeys | None:
-    """Return the keys in PERDURE_KEYS, or None if it is not set."""
+    """Return the job's CURVE keys in the variable PERDURE_KEYS, or None if it is not set."""
     text = environment.get(ENVIRONMENT, "").strip()
     if not text:
         return None

@@ -9,7 +9,7 @@ import msgspec
 
 
 class JobEnd(msgspec.Struct, frozen=True):
-    """The exit status of an attempt.
+    """How one attempt of a job ended: its exit code and the reason.
 
     ended: The wall-clock time of the end.
     safe_step: The last committed step, from which the next attempt resumes; -1 if there is none.
@@ -23,7 +23,7 @@ class JobEnd(msgspec.Struct, frozen=True):
 
     @staticmethod
     def read(path: Path) -> "JobEnd | None":
-        """Return the exit status, or None if the file is missing. Raises OSError, or MsgspecError if it is invalid."""
+        """Return the job's exit status, or None if `path` is missing. Raises OSError, or MsgspecError if invalid."""
         try:
             return msgspec.json.decode(path.read_bytes(), type=JobEnd)
         except FileNotFoundError:

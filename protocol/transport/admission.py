@@ -16,7 +16,7 @@ DOMAIN = b"perdure"
 
 
 class Admission:
-    """The ZAP request handler. Create it before binding the first CURVE socket."""
+    """Admits only ZeroMQ clients that have the job's key (ZAP). Create it before binding the first CURVE socket."""
 
     def __init__(self, context: "zmq.Context[Any]", client_public: str) -> None:
         self._key = z85.decode(client_public.encode())

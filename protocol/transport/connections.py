@@ -33,7 +33,7 @@ _Connection = tuple[int, int]
 
 
 class RouterConnections:
-    """Tracks the open and closed connections of one ROUTER socket."""
+    """Tracks the open and closed connections of one ZeroMQ ROUTER socket."""
 
     def __init__(self) -> None:
         self._failures: Counter[str] = Counter()
@@ -71,7 +71,7 @@ class RouterConnections:
         return len(self._ended) + len(self._displaced)
 
     def record_event(self, event: MonitorEvent) -> None:
-        """Process one event from the socket monitor."""
+        """Record an accepted, refused or closed connection that ZeroMQ's socket monitor reports."""
         if event.kind in _HANDSHAKE_FAILURES:
             self.refuse(_HANDSHAKE_FAILURES[event.kind])
         elif event.kind == zmq.EVENT_ACCEPT_FAILED:

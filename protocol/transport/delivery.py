@@ -87,7 +87,7 @@ class ReliableQueue:
             self._timer.at = restart
 
     def due(self, now: float) -> list[tuple[int, bytes]]:
-        """Return the (seq, body) pairs to send now, in order. They count as sent even if sending fails."""
+        """Return the messages to send now as (seq, body) pairs, in order. They count as sent even if sending fails."""
         batch: list[tuple[int, bytes]] = []
         if self._timer.expired(now):
             batch.extend(self._sent)
@@ -102,7 +102,7 @@ class ReliableQueue:
         return batch
 
     def unacknowledged(self) -> list[tuple[int, bytes]]:
-        """Return the (seq, body) pairs that were sent but not yet acknowledged, in order."""
+        """Return the messages that were sent but not yet acknowledged, as (seq, body) pairs, in order."""
         return list(self._sent)
 
     def is_overdue(self, now: float) -> bool:

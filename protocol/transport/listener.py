@@ -79,7 +79,7 @@ class Listener:
         return True
 
     async def resume_when_possible(self) -> None:
-        """Wait until enough descriptors are free, then resume accepting connections."""
+        """Wait until enough file descriptors are free, then resume accepting connections."""
         while not self._has_free_descriptors():  # noqa: ASYNC110  # the kernel does not report free descriptors
             await trio.sleep(POLL_INTERVAL_S)
         self._take_reserve()
@@ -91,7 +91,7 @@ class Listener:
         self._socket.close()
 
     async def _drain(self) -> None:
-        """Close the connections in the backlog, which libzmq would otherwise try to accept forever."""
+        """Close the connections in the listen backlog, which libzmq would otherwise try to accept forever."""
         actions = [(os.POSIX_SPAWN_DUP2, self._socket.fileno(), 0)]
         program = [sys.executable, "-I", "-S", "-c", _DRAIN]
         try:

@@ -45,7 +45,7 @@ class MonitoredSocket(ABC, Generic[EventT]):
         self._monitor.raw.connect(address)
 
     async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Run the background tasks until cancelled, then close the socket."""
+        """Run the socket's background tasks until cancelled, then close the socket."""
         try:
             async with trio.open_nursery() as nursery:
                 for task in self._tasks():
@@ -70,7 +70,7 @@ class MonitoredSocket(ABC, Generic[EventT]):
             raise failure
 
     async def events(self) -> list[EventT]:
-        """Wait for at least one event and return the events, oldest first. Only one task may wait at a time."""
+        """Wait for received frames or connection changes, and return them oldest first. Only one task may wait."""
         await trio.lowlevel.checkpoint()
         while not (batch := self._collect()):
             await self._socket.readable()
@@ -85,7 +85,7 @@ class MonitoredSocket(ABC, Generic[EventT]):
             await end_context(self._context)
 
     def _tasks(self) -> Sequence[Callable[[], Awaitable[None]]]:
-        """Return the background tasks for `run` to start."""
+        """Return the socket's background tasks for `run` to start."""
         return [self._watch_monitor]
 
     async def _watch_monitor(self) -> None:
@@ -96,8 +96,8 @@ class MonitoredSocket(ABC, Generic[EventT]):
 
     @abstractmethod
     def _read_monitor(self) -> int:
-        """Process pending monitor events and return their number."""
+        """Process pending events from ZeroMQ's socket monitor and return their number."""
 
     @abstractmethod
     def _collect(self) -> list[EventT]:
-        """Return the pending events without waiting."""
+        """Return the pending received frames and connection changes without waiting."""

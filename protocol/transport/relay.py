@@ -30,21 +30,21 @@ BODY_LIMIT = MESSAGE_LIMIT // 4
 
 
 def is_urgent(message: Relayable) -> bool:
-    """Whether `message` must bypass the relay. Among equal faults, the first to arrive counts as the root cause."""
+    """Whether an agent's `message` must bypass its relay. Of equal faults, the first to arrive is the root cause."""
     if isinstance(message, Report):
         return any(slot.exit is not None or (slot.fault and not slot.fault.peer_error) for slot in message.slots)
     return isinstance(message, StopRequest)
 
 
 class BeatRoute:
-    """Routes a member's heartbeats. Enough of them go directly that a failed relay cannot cause a heartbeat timeout."""
+    """Routes an agent's heartbeats. Enough bypass its relay that a failed relay cannot cause a heartbeat timeout."""
 
     def __init__(self, interval_s: float, timeout_s: float) -> None:
         self._relay_window_s = timeout_s / 2 - interval_s
         self._direct_at = -inf
 
     def may_be_relayed(self, beat: Heartbeat, now: float) -> bool:
-        """Whether `beat` may go through the relay. If not, record it as sent directly at `now`."""
+        """Whether a heartbeat may go through the relay. If not, record it as sent directly at `now`."""
         if now < self._direct_at + self._relay_window_s and not beat.quiet_s:
             return True
         self._direct_at = now
@@ -68,7 +68,7 @@ class Relay:
         """The time at which to call `take`. Every call to `gather` may change it."""
 
     def gather(self, routing_id: bytes, frame: bytes, now: float) -> None:
-        """Add a member's frame to the current batch. Raises BadMessage."""
+        """Add an agent's frame to the relay's next batch for the controller. Raises BadMessage."""
         envelope = unpack(frame)
         message = decode_from_agent(envelope.body)
         if envelope.job != self._job or len(envelope.body) > BODY_LIMIT or not isinstance(message, Relayable):
@@ -85,7 +85,7 @@ class Relay:
         self.deadline = min(self.deadline, latest if self._nbytes < BODY_LIMIT else now)
 
     def take(self, now: float) -> Relayed:
-        """Return the current batch for the controller and start a new one."""
+        """Return the batch of agents' messages to forward to the controller, and start a new one."""
         gathered = Relayed(tuple(self._gathered), tuple(self._beats), encode_beats([*self._beats.values()]))
         self._beats.clear()
         self._gathered.clear()
@@ -93,7 +93,7 @@ class Relay:
         return gathered
 
     def deal_out(self, forward: Forward) -> Iterator[tuple[bytes, bytes]]:
-        """Yield each member's routing id with the frame that the controller would have sent it directly."""
+        """Yield each relayed agent's routing id with the frame that the controller would have sent it directly."""
         for each in forward.members:
             if (routing_id := self._members.get(each.session)) is None:
                 continue

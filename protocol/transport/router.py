@@ -166,7 +166,7 @@ class AuthenticatedRouter(MonitoredSocket[ControllerEvent]):
         return f"{where}: {error.strerror}"
 
     async def _watch_file_limit(self) -> None:
-        """Pause accepting whenever the process runs out of descriptors. Agents keep retrying in the meantime."""
+        """Stop accepting connections while the process is out of file descriptors. Agents keep retrying."""
         while self._listener is not None:
             await self._exhausted.wait()
             limit, _ = resource.getrlimit(resource.RLIMIT_NOFILE)

@@ -39,7 +39,7 @@ for each of thousands of messages."""
 
 
 class UnknownPeer(LookupError):
-    """A ROUTER has no connection to this peer."""
+    """A ZeroMQ ROUTER socket has no connection to this peer."""
 
 
 class Socket:
@@ -139,7 +139,7 @@ class Socket:
             raise _translate_error(error) from error
 
     def _notify(self) -> None:
-        """Wake the waiting task if needed. Call after every operation, because each may clear the descriptor."""
+        """Wake the task in `readable` if needed. Call after every socket operation: each may clear the readiness."""
         sleep = self._sleep
         if sleep is not None and not sleep.cancel_called and not self.raw.closed:  # once woken, it reads EVENTS itself
             self._event_checks += 1

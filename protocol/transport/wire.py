@@ -37,7 +37,7 @@ class WireError(Exception):
 
 
 class Received(NamedTuple):
-    """A frame was received."""
+    """A socket event: a frame was received from a peer."""
 
     peer: bytes
     """The sender's routing id, which is random per agent process. Empty for frames from the controller."""
@@ -78,7 +78,7 @@ def new_context() -> "zmq.Context[zmq.Socket[bytes]]":
 
 
 async def end_context(context: "zmq.Context[Any]") -> None:
-    """Terminate `context`. libzmq blocks until all its sockets are closed; wait at most TERM_TIMEOUT_S for that."""
+    """Terminate a ZeroMQ context. It blocks until all its sockets are closed; wait at most TERM_TIMEOUT_S for that."""
     with trio.move_on_after(TERM_TIMEOUT_S, shield=True):
         await trio.to_thread.run_sync(context.term, abandon_on_cancel=True)
 
