@@ -17,7 +17,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "journal", type=Path, metavar="JOURNAL", help="A journal file, a run directory, or its attempt-N directory."
     )
-    parser.add_argument("--round", type=int, metavar="N", help="Show only round N, in full detail.")
+    parser.add_argument("--round", type=int, metavar="N", help="Show only round N of the job, in full detail.")
     parser.add_argument("--json", action="store_true", help="Print one line of JSON per round.")
 
 

@@ -70,18 +70,18 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         add_folders(parsers[name])
     for name in ("list", "verify"):
         add_json(parsers[name])
-        parsers[name].add_argument("--step", type=int, metavar="N", help="Select only step N.")
+        parsers[name].add_argument("--step", type=int, metavar="N", help="Select only the checkpoints of step N.")
     which = parsers["prune"].add_mutually_exclusive_group(required=True)
     which.add_argument(
         "--keep", type=whole_number, metavar="K", help="Keep the K newest complete checkpoints on each tier."
     )
-    which.add_argument("--step", type=int, metavar="N", help="Delete only step N.")
-    parsers["prune"].add_argument("--yes", action="store_true", help="Really delete. The default is a dry run.")
+    which.add_argument("--step", type=int, metavar="N", help="Delete only the checkpoints of step N.")
+    parsers["prune"].add_argument("--yes", action="store_true", help="Delete the checkpoints. (default: a dry run)")
     parsers["copy"].add_argument("--step", type=int, metavar="N", required=True, help="Copy the checkpoint of step N.")
-    parsers["copy"].add_argument("to", metavar="TO", help="The directory in which to create the copy.")
+    parsers["copy"].add_argument("to", metavar="TO", help="The directory to copy the checkpoint into.")
     for name in ("prune", "copy"):
         parsers[name].add_argument(
-            "--force", action="store_true", help="Change a directory even if a running job owns it."
+            "--force", action="store_true", help="Change a checkpoint directory even if a running job owns it."
         )
 
 

@@ -32,10 +32,10 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         type=Path,
         nargs="?",
         metavar="PLAN.toml",
-        help="The faults to inject. Without a plan, only report earlier injections.",
+        help="A file that lists the faults to inject. Without it, only report earlier injections.",
     )
     live_job.add_arguments(parser)
-    parser.add_argument("--json", action="store_true", help="Print one line of JSON per fault.")
+    parser.add_argument("--json", action="store_true", help="Print one line of JSON per fault's outcome.")
 
 
 def main(args: argparse.Namespace) -> int:

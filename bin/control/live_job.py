@@ -42,7 +42,7 @@ UNREACHABLE = (NotAccepted, EndpointError, KeysError, WireError)
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     """Add the command-line options that identify a running job: `--job` and `--run-dir`."""
-    parser.add_argument("--job", metavar="ID", help="Job ID. (default: PERDURE_JOB or SLURM_JOB_ID)")
+    parser.add_argument("--job", metavar="ID", help="ID of the running job. (default: PERDURE_JOB or SLURM_JOB_ID)")
     parser.add_argument(
         "--run-dir", metavar="DIR", help="The job's run directory. (default: PERDURE_RUN_DIR or perdure-runs/ID)"
     )

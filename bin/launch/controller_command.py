@@ -64,20 +64,20 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         type=int,
         default=0,
         metavar="N",
-        help="Wait for N agents. (default: the number that the agents report)",
+        help="Wait for N agents to join the job. (default: the number that the agents report)",
     )
-    parser.add_argument("--host", default="*", help="Listen on this address. (default: all addresses)")
-    parser.add_argument("--port", type=int, default=0, help="Listen on this TCP port. (default: any free port)")
+    parser.add_argument("--host", default="*", help="Listen for agents on this address. (default: all addresses)")
+    parser.add_argument("--port", type=int, default=0, help="TCP port that agents connect to. (default: any free one)")
     parser.add_argument(
         "--advertise",
         default="",
         metavar="NAME",
-        help="Host name or address that agents connect to. (default: this host's address)",
+        help="Host name or address at which agents reach the controller. (default: this host's address)",
     )
     parser.add_argument(
         "--plain-text",
         action="store_true",
-        help="Disable encryption and authentication. Use this only on a trusted network.",
+        help="Do not encrypt or authenticate the job's connections. Use this only on a trusted network.",
     )
     # The pid of the agent that started this controller, for a single-node job or for failover.
     parser.add_argument("--owner", type=int, default=0, help=argparse.SUPPRESS)

@@ -53,7 +53,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         alias(knob, *spellings(f"ft-{knob.replace('_', '-')}"), f"--ft-{knob}", f"--ft-param-{knob}", type=limit)
     nodes = "Same as --agents. With MIN:MAX, start with at least MIN nodes if no more join."
     group.add_argument("--nnodes", type=node_range, metavar="N", help=nodes)
-    first = "Index of this node. Node 0 starts the controller."
+    first = "Index of this node in the job. Node 0 starts the controller."
     group.add_argument(*spellings("node-rank"), type=int, metavar="K", help=first)
     group.add_argument("--standalone", action="store_true", help="Run a single-node job.")
     endpoint = "Start the controller on HOST, unless --node-rank is given."

@@ -45,17 +45,15 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         choices=("nccl", "gloo"),
         help="Process group backend. (default: nccl if this node has GPUs, else gloo)",
     )
-    add(
-        "--cases", default="*", metavar="NAMES", help="Run the cases that match these patterns, such as 'kill-*,leaks'."
-    )
-    add("--list", action="store_true", help="Print the names of the selected cases and exit.")
-    add("--timeout", type=float, default=120.0, metavar="SECONDS", help="Timeout of each case. (default: 120)")
+    add("--cases", default="*", metavar="NAMES", help="Run the test cases that match patterns such as 'kill-*,leaks'.")
+    add("--list", action="store_true", help="Print the names of the selected test cases and exit.")
+    add("--timeout", type=float, default=120.0, metavar="SECONDS", help="Timeout per test case. (default: 120)")
     add(
         "--report",
         type=Path,
         default=Path("perdure-selftest.json"),
         metavar="FILE",
-        help="Write the JSON report to FILE. (default: %(default)s)",
+        help="Write the test results to FILE as JSON. (default: %(default)s)",
     )
     add(
         "--run-dir",
