@@ -31,7 +31,7 @@ from ..state.dtensors import local_of
 from ..state.flatten import Path, flatten, is_one_value, is_same_view
 from ..state.statefuls import is_stateful, refuse_hidden_state
 from .allocate import CannotCreate, TensorFactory, address_of, new_key, new_mapping, tensors_held_by
-from .pickled import contains_tensors, entries_of, merged, update_in_place
+from .pickled import contains_tensors, entries_of, merged, reused
 from .plan import Misfit, overlaps_itself
 from .saved_state import SavedState, prefixes
 
@@ -130,16 +130,17 @@ class Target:
     def check(self, values: Mapping[str, object]) -> None:
         """Raise Misfit if a pickled value cannot fill the tensors of the caller's value. Changes nothing."""
         for name in self._pickled.keys() & values.keys():
-            merged(name, self._pickled[name], values[name], dry_run=True)
+            merged(name, self._pickled[name], values[name], None)
 
     def deliver(self, values: Mapping[str, object]) -> None:
         """Update the caller's state, once the tensors of `tree` are filled. Raises Misfit."""
         for name, tensor, other_name, other in self._twins:
             if not torch.equal(_bytes_of(tensor), _bytes_of(other)):
                 raise Misfit([f"{other_name!r} and {name!r} share memory in the state, but differ in the checkpoint"])
+        filled = set(self._uses)
         for name, value in values.items():
             container, key = self._slots[name]
-            container[key] = merged(name, self._pickled[name], value) if name in self._pickled else value
+            container[key] = merged(name, self._pickled[name], value, filled) if name in self._pickled else value
         for step in self._steps:
             step()
 
@@ -224,11 +225,17 @@ class Target:
         """Whether an entry of the caller that this rank did not save is still looked up by its name."""
         if not place.flexible or self._partial or parent is None:
             return True
-        if isinstance(parent, MappingNode) and parent.keys is None and isinstance(given, Mapping) and not given:
-            return True  # this checkpoint does not record empty mappings
+        if self._may_be_unrecorded(given):
+            return True
         if self._has_parameters(given, place):
             return True
         return not self._saved.same_world and self._saved.saved_by_any(place.name)
+
+    def _may_be_unrecorded(self, given: Any) -> bool:
+        """Whether `given` has only empty mappings, which format 1 and torch's checkpoints do not record."""
+        is_container = isinstance(given, Mapping) or (isinstance(given, list) and len(entries_of(given)) > 0)
+        entries = entries_of(given).values() if is_container and self._saved.root.keys is None else None
+        return entries is not None and all(map(self._may_be_unrecorded, entries))
 
     def _has_parameters(self, given: Any, place: _Place) -> bool:
         """Whether an object that wraps a model returned any of the model's parameters as, or inside, `given`."""
@@ -272,6 +279,7 @@ class Target:
     def _list(self, given: list[Any], node: Node | None, place: _Place) -> list[Any]:
         saved = node.entries if isinstance(node, ListNode) else []
         follows_saved = place.flexible and node is not None and not self._partial
+        follows_saved = follows_saved and not self._may_be_unrecorded(given[len(saved) :])
         if len(given) < len(saved) and not place.flexible:
             self._problems.append(
                 f"the list {place.name!r} has {len(given)} entries in the state, and had more when it was saved"
@@ -368,10 +376,8 @@ def _hand_over(given: Any, made: Any, key: Any, updated: set[int] | None) -> Non
     updated: the `id` of each value that was updated in place so far. None: always replace.
     """
     old = entries_of(given).get(key) if isinstance(made, dict) else given[key]
-    if updated is not None and id(old) not in updated and update_in_place(old, made[key]):
-        updated.add(id(old))
-    else:
-        given[key] = made[key]
+    new = made[key] if updated is None else reused(old, made[key], updated)
+    given[key] = new
 
 
 def _is_direct(place: _Place) -> bool:
@@ -394,8 +400,12 @@ def _fill_shadowed(stateful: Any, shadowed: list[tuple[Tensor, Tensor]]) -> None
     held: dict[int, list[Tensor]] = {}
     for tensor in tensors_held_by(stateful) if shadowed else ():
         held.setdefault(address_of(tensor), []).append(tensor)
+    sources: dict[int, set[int]] = {}
     for fresh, restored in shadowed:
-        others = held.get(address_of(fresh) or -1, ())
+        sources.setdefault(address_of(fresh), set()).add(id(restored))
+    for fresh, restored in shadowed:
+        # Memory that stood for several saved tensors cannot hold them all, so the object must have loaded them itself.
+        others = held.get(address_of(fresh) or -1, ()) if len(sources[address_of(fresh)]) == 1 else ()
         if any(is_same_view(local_of(fresh), local_of(each)) for each in others):
             with torch.inference_mode():
                 local_of(fresh).copy_(local_of(restored))
@@ -422,7 +432,7 @@ def _has_default_loading(module: torch.nn.Module, key: str) -> bool:
     for part in key.split("."):
         if inside.__class__._load_from_state_dict is not default or inside._load_state_dict_pre_hooks:
             return False
-        if (inside := inside._modules.get(part)) is None:
+        if part not in inside._modules or (inside := inside._modules[part]) is None:
             break
     return True
 

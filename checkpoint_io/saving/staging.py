@@ -86,7 +86,7 @@ class Staging:
                     self._thread = None
                     self._changed.notify_all()
                     return
-                image, layout = pending[0], self._layout
+                image, layout = max(pending, key=lambda each: each.allocated), self._layout  # the likeliest to fit
             error: StagingError | None = None
             try:
                 _check_room(layout, [image.allocated])

@@ -186,6 +186,55 @@ def test_generators_arrays_and_lists_that_the_trainer_holds_are_updated(saved):
     assert state == {"a": [1], "b": [2]}
 
 
+def test_generators_inside_lists_and_tuples_are_updated(saved):
+    wanted, held = np.random.default_rng(3), np.random.default_rng(1)
+    checkpoint_io.load(saved({"x": [(wanted, 1)]}), {"x": [(held, 0)]})
+    assert held.random() == wanted.random()
+
+
+def test_a_tensor_that_a_fresh_tuple_repeats_gets_each_saved_value(saved):
+    zeros = torch.zeros(1)
+    state = {"hidden": (zeros, zeros), "recent": collections.deque([torch.zeros(1)] * 3)}
+    later = {"hidden": (zeros + 1, zeros + 2), "recent": collections.deque(zeros + n for n in range(3))}
+    checkpoint_io.load(saved(later), state)
+    assert repr(state) == repr(later)
+
+
+def test_an_object_that_separates_its_tied_tensors_when_it_loads_is_left_alone(saved):
+    class Best:
+        def __init__(self, current, best):
+            self.current, self.best = current, best
+
+        def state_dict(self):
+            return {"current": self.current, "best": self.best}
+
+        def load_state_dict(self, state):
+            self.current.copy_(state["current"])
+            self.best = state["best"]
+
+    fresh = Best(*[torch.zeros(1)] * 2)
+    checkpoint_io.load(saved({"x": Best(torch.ones(1), torch.full((1,), 7.0))}), {"x": fresh})
+    assert (fresh.current.item(), fresh.best.item()) == (1, 7)
+
+
+@pytest.mark.filterwarnings("ignore")
+def test_a_scripted_model_is_restored(saved):
+    trained, fresh = (torch.jit.script(nn.Sequential(nn.Linear(2, 2))) for _ in range(2))
+    checkpoint_io.load(saved({"model": trained}), {"model": fresh})
+    equal(fresh.state_dict(), trained.state_dict())
+
+
+@pytest.mark.filterwarnings("ignore:torch.distributed is disabled")
+def test_empty_mappings_stay_if_the_checkpoint_does_not_record_them(tmp_path):
+    def state_of(number):
+        return {"callbacks": {"a": {}}, "stages": [{"n": number}, {}]}
+
+    holder = Holder(state_of(0))
+    dcp.save({"x": Holder(state_of(3))}, checkpoint_id=tmp_path)
+    checkpoint_io.load(tmp_path, {"x": holder}, trust=True)
+    assert holder.state == state_of(3)
+
+
 def test_tied_tensors_stay_tied_when_they_are_created(saved):
     tensor, holder = torch.ones(3), Holder({})
     checkpoint_io.load(saved({"x": Holder({"a": tensor, "b": tensor, "c": tensor.clone()})}), {"x": holder})

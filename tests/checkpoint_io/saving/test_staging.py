@@ -258,6 +258,19 @@ def test_too_little_memory_is_one_error_beforehand(monkeypatch: pytest.MonkeyPat
     assert images_mapped() == 0
 
 
+def test_the_buffer_that_fits_is_laid_out_first(staged: list[Staging], monkeypatch: pytest.MonkeyPatch) -> None:
+    staged.append(staging := Staging(laid_out({"w": torch.ones(100)})[1]))
+    first, second = taken(staging), taken(staging)
+    staging.release(second.index)
+    staging.resize(laid_out({"w": torch.ones(3000)})[1])
+    assert taken(staging) is second
+    monkeypatch.setattr(staging_module, "room", lambda: Room(0, "the machine"))
+    staging.release(first.index)
+    staging.release(second.index)
+    staging.resize(laid_out({"w": torch.ones(3000), "more": 1})[1])
+    assert staging.acquire() is second
+
+
 def test_one_buffer_is_used_if_two_do_not_fit(staged: list[Staging], monkeypatch: pytest.MonkeyPatch) -> None:
     _, layout = laid_out({"w": torch.ones(3000)})
     staged.append(staging := Staging(layout))
