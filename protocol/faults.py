@@ -15,7 +15,7 @@ DETAIL_LIMIT = 16_384
 NO_RESTORE = frozenset({"StateMismatch", "Untrusted", "RepeatedSample"})
 """Exceptions that mean that the trainer and the checkpoint are incompatible. Neither a restart nor an older checkpoint
 would help."""
-DYING = "is dying; the kernel is still freeing its memory"
+DYING = "the process has died; its signal or exit code is not known yet"
 """The message for a dying process whose signal or exit code is not known yet."""
 
 RECOVERY_FAILED = "RecoveryFailed"

@@ -45,7 +45,7 @@ def facts(environ: Mapping[str, str]) -> dict[str, str]:
         "Python": platform.python_version(),
         "torch": stack.torch or "none",
         "Linux": platform.release(),
-        "the number of GPUs": str(visible_gpus(environ, os.listdir("/dev"))),
+        "GPU count": str(visible_gpus(environ, os.listdir("/dev"))),
         **{name: value for name, value in environ.items() if name.startswith(COMMUNICATION)},
     }
     if stack.nccl:

@@ -53,7 +53,7 @@ def new_key(node: MappingNode, name: str, *, numbered: bool) -> object:
 
 
 def new_mapping(node: MappingNode, fresh: Mapping[Any, Any]) -> dict[Any, Any]:
-    """Return an empty mapping of the saved class. fresh: the mapping that the state has in its place."""
+    """Return an empty mapping of the saved class, copied from the trainer's mapping `fresh` if the classes match."""
     if isinstance(fresh, dict) and (node.keys is None or node.kind == kind_of(type(fresh))):
         made = copy.copy(fresh)  # keeps attributes, such as the `_metadata` of a module's state dict
         made.clear()

@@ -98,6 +98,14 @@ def test_a_gpu_that_is_broken_at_the_start_gets_no_rank(train, machine, checks):
     assert [machine.uuid(1) in line["text"] for line in job.log("slot_empty")] == [True] * checks
 
 
+def test_a_job_that_ends_for_lack_of_gpus_names_the_broken_one(train, machine):
+    machine.needs_reset(1)
+    job = train(granularity="node")
+    assert job.wait_end() == 91
+    assert machine.uuid(1) in job.reason()
+    assert "respawn=true" not in job.reason()
+
+
 def test_a_node_with_a_broken_gpu_is_replaced_by_a_spare_node(launch, machine):
     machine.lost(1)
     prefixes = {"n0": ["env", "CUDA_VISIBLE_DEVICES=0,1"], "n1": ["env", "CUDA_VISIBLE_DEVICES=2,3"]}

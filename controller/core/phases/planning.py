@@ -1,6 +1,7 @@
 """The PLANNING phase: chooses the next round's world size, rank assignment and checkpoint."""
 
 from ....protocol.exit_codes import ExitCode
+from ....protocol.faults import DEVICE_FAULT
 from ....protocol.host.text import counted
 from ..agents.intake import exit_status
 from ..policies import learned_limits, replacing
@@ -195,11 +196,13 @@ def _describe_shortage(job: JobState, ready: list[SlotRecord]) -> str:
     if out and job.settings.granularity == "node":
         text += (
             f"; healthy but excluded with their node (granularity=node): {wording.listing(r.slot for r in out)}; "
-            "granularity=rank, respawn=true or spare nodes would keep them"
+            f"granularity=rank{'' if job.settings.respawn else ', respawn=true'} or spare nodes would keep them"
         )
     return text
 
 
 def _describe_dead(record: SlotRecord) -> str:
-    exit = record.state.exit
+    exit, fault = record.state.exit, record.state.fault
+    if fault is not None and fault.error == DEVICE_FAULT:
+        return f"{record.slot} ({fault.message})"
     return f"{record.slot} ({record.state.stage.value if exit is None else f'exit code {exit_status(exit)}'})"

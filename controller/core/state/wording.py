@@ -20,7 +20,7 @@ def what(fault: Fault, *, short: bool = False) -> str:
 
     short: omit the boilerplate in messages of gloo and torch; see `plain`
     """
-    message = plain(fault.message) if short else fault.message.partition("\n")[0]
+    message = plain(fault.message) if short else one_line(fault.message)
     where = f" at {fault.place}" if fault.place else ""
     step = f"step {fault.step}"
     where += f", {step}" if fault.step >= 0 and step not in message else ""
@@ -34,6 +34,16 @@ def stands(position: Position) -> str:
     return " and ".join(filter(None, (position.trouble, where))) or "did not report where it is blocked"
 
 
+def one_line(message: str) -> str:
+    """Return the first line of an error message, joined with the rest if that line is incomplete.
+
+    Further lines are usually a native stack, which `perdure inspect` shows. The first line is incomplete if it ends
+    with a colon, or with the place where `clip` has cut the message.
+    """
+    first, _, rest = message.partition("\n")
+    return " ".join(message.split()) if first.rstrip().endswith(":") or rest.startswith("... [") else first
+
+
 _SOURCE = re.compile(r"\[[^\s\]]*\.(?:cc|cpp|c|cu|h|hpp):\d+\] ?")
 """The source location in an error of gloo or torch: `[/__w/.../tcp/pair.cc:553] `."""
 
@@ -42,8 +52,8 @@ _ADVICE = re.compile(r"\. This is typically caused by .*")
 
 
 def plain(message: str) -> str:
-    """Return the first line of a message without boilerplate: `RuntimeError: Connection closed by peer [::1]`."""
-    return _ADVICE.sub("", _SOURCE.sub("", message.partition("\n")[0]))
+    """Return a message as one line without boilerplate: `RuntimeError: Connection closed by peer [::1]`."""
+    return _ADVICE.sub("", _SOURCE.sub("", one_line(message)))
 
 
 def hopeless(fault: Fault, rank: int | None = None) -> str:

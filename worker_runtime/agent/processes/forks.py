@@ -47,7 +47,7 @@ class Forks:
             self._begin()
 
     def importing(self, slot: Slot, generation: int, next: Importing) -> None:
-        """Record one import of the unmodified script in `slot`."""
+        """Record that a rank's script has imported a module, so that the fork server can preload the module."""
         known, so_far = self._importing.get(slot, (generation, Imported()))
         self._importing[slot] = generation, with_next(so_far if known == generation else Imported(), next)
         self._settling.cancel()

@@ -12,6 +12,7 @@ from perdure.controller.core.state.round import RoundState
 from perdure.controller.core.state.round_records import Times
 from perdure.protocol.faults import Fault, FaultKind
 from perdure.protocol.host.process_id import ProcessId
+from perdure.protocol.host.text import clip
 from perdure.protocol.messages.controller_agent import PROTOCOL_VERSION, Hello, SlotState, Stage
 from perdure.protocol.names import AgentName, Slot, slot_name
 
@@ -122,3 +123,9 @@ def test_gloo_boilerplate_is_removed() -> None:
     assert wording.what(fault).startswith(message)
     other = "ValueError: [a.b] is no list. This is it"
     assert wording.plain(other) == other
+
+
+def test_a_message_whose_first_line_is_incomplete_is_logged_whole() -> None:
+    assert wording.one_line("1 error:\n  1. timeout = 60\n  fix: raise it") == "1 error: 1. timeout = 60 fix: raise it"
+    assert wording.one_line("CUDA error\nframe #0: ...") == "CUDA error"
+    assert "characters cut" in wording.one_line(clip("x" * 7500, 2000))
