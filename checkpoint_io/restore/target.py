@@ -18,9 +18,8 @@ wherever they fit. The restore fills that tree, and `deliver` then updates the c
 
 from collections import deque
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, replace
 from functools import partial
-from typing import Any, cast
+from typing import Any, NamedTuple, cast
 
 import torch
 from torch import Tensor
@@ -39,8 +38,7 @@ _ABSENT: Any = object()
 """Stands for an entry that the caller's state does not have."""
 
 
-@dataclass(frozen=True, slots=True)
-class _Place:
+class _Place(NamedTuple):
     """Where an entry is in the state.
 
     owner: the stateful object whose state dict contains the entry, and `inner` the path inside that state dict.
@@ -51,20 +49,17 @@ class _Place:
     owner: Any = None
     inner: Path = ()
     flexible: bool = False
-
-    @property
-    def name(self) -> str:
-        return ".".join(map(str, self.path))
+    name: str = ""
 
     def child(self, key: str | int) -> "_Place":
         flexible = self.flexible
         if not self.inner and isinstance(self.owner, torch.nn.Module):
             flexible = not _has_default_loading(self.owner, str(key))
-        return _Place((*self.path, key), self.owner, (*self.inner, key), flexible)
+        name = f"{self.name}.{key}" if self.path else str(key)
+        return _Place((*self.path, key), self.owner, (*self.inner, key), flexible, name)
 
 
-@dataclass(frozen=True, slots=True)
-class _Use:
+class _Use(NamedTuple):
     """One place in the tree where a tensor of the caller is filled.
 
     source: the first name of the saved tensor, which is the same for tensors that were tied when they were saved.
@@ -151,12 +146,12 @@ class Target:
         if place.owner is None and is_stateful(given):
             reshapes, self._shadowed = self._reshapes, []
             fresh = given.state_dict()
-            self._entry(container, key, fresh, node, replace(place, owner=given, inner=(), flexible=True))
+            self._entry(container, key, fresh, node, place._replace(owner=given, inner=(), flexible=True))
             self._steps.append(partial(_load, given, container, key, place.name, self._reshapes > reshapes))
             self._steps.append(partial(_fill_shadowed, given, self._shadowed))
             return True
         if isinstance(given, Tensor) and place.flexible and self._has_parameters(given, place):
-            place = replace(place, flexible=False)
+            place = place._replace(flexible=False)
         if isinstance(given, Tensor) and (node is None or isinstance(node, TensorNode) or not place.flexible):
             self._tensor(container, key, given, node, place)
             return True
@@ -182,7 +177,7 @@ class Target:
             return
         if place.name in self._pickled and contains_tensors(self._pickled[place.name]):
             self._problems.append(f"{place.name!r} is a tuple or generator in the state, and was not saved as one")
-        place = replace(place, flexible=True)
+        place = place._replace(flexible=True)
         self._reshapes += 1
         if isinstance(node, TensorNode):
             container[key] = self._allocate(node, place)
@@ -202,7 +197,7 @@ class Target:
         if len(keys) < len(given):
             flatten({place.name: given})  # raises for two keys with one name
         if not given and place.path:
-            place = replace(place, flexible=True)
+            place = place._replace(flexible=True)
         unknown = [name for name in keys if name not in saved.entries]
         kept = [name for name in unknown if self._keeps(given[keys[name]], node, place.child(name))]
         moved = bool(given) and (not self._saved.same_world or bool(kept and self._any_is_saved(kept, place)))

@@ -122,11 +122,11 @@ def test_reports_in_different_orders_do_not_deadlock() -> None:
         for number, rank in enumerate(ranks):
             written = SaveReport(first, SaveEvent.WRITTEN, Tier.DURABLE, number, "", 2, digest=bytes(16))
             if number == 0:
-                rank.tell(written)
+                rank.on_report(written)
                 rank.give_up(second, "no pickle")
             else:
                 rank.give_up(second, "no pickle")
-                rank.tell(written)
+                rank.on_report(written)
         for one, other in futures:
             one.result(DEADLINE_S / 2)
             with pytest.raises(NotPublished, match="rank 1: failed: no pickle"):
