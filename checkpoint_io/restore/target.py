@@ -370,9 +370,9 @@ def _hand_over(given: Any, made: Any, key: Any, updated: set[int] | None) -> Non
 
     updated: the `id` of each value that was updated in place so far. None: always replace.
     """
+    restored: Any = made[key]
     old = entries_of(given).get(key) if isinstance(made, dict) else given[key]
-    new = made[key] if updated is None else reused(old, made[key], updated)
-    given[key] = new
+    given[key] = restored if updated is None else reused(old, restored, updated)
 
 
 def _is_direct(place: _Place) -> bool:
