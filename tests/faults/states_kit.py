@@ -140,9 +140,12 @@ def train(seed, steps, faults, hold=False):
         moment = choice.choice(MOMENTS) if round.index else "when written"
         victim, delay_s, after = choice.randrange(round.world_size), choice.random() / 50, choice.randint(1, 2)
         error = choice.choice([None, ERRORS[round.index % len(ERRORS)]])
+        if round.index % 3 == 2:  # three SIGKILLs in a row without progress would end the job as a crash loop
+            moment, error = choice.choice(["before save", "after save"]), ERRORS[round.index % len(ERRORS)]
+        due = (round.resume.step if round.resume else 0) + after
 
         def fault(now, step=None):
-            if round.index >= faults or (now, round.rank) != (moment, victim) or step not in (None, start + after):
+            if round.index >= faults or (now, round.rank) != (moment, victim) or step not in (None, due):
                 return
             if now in ("in restore", "in save", "while written"):
                 threading.Timer(delay_s, os.kill, (os.getpid(), signal.SIGKILL)).start()
