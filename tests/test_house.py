@@ -16,7 +16,7 @@ import pytest
 from perdure.protocol.messages import agent_depot, agent_rank, controller_agent
 
 ROOT = Path(__file__).resolve().parent.parent
-PACKAGE_FOLDERS = ("bin", "checkpoint_io", "controller", "launchers", "protocol", "worker_runtime")
+PACKAGE_FOLDERS = ("bin", "checkpoint_io", "controller", "integrations", "launchers", "protocol", "worker_runtime")
 CODE_FOLDERS = (*PACKAGE_FOLDERS, "tests", "examples", "benchmarks")
 
 MAY_IMPORT = {

@@ -1,0 +1,1 @@
+"""Adapters for training frameworks. They use only the public API of perdure."""
