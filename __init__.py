@@ -3,10 +3,15 @@
 The public names are imported on first use, so that the agent and the commands never import torch.
 """
 
+import sys as _sys
 from importlib import import_module as _import_module
 from typing import TYPE_CHECKING, Any
 
-__version__ = "0.1.0"
+from ._moved import AliasImporter as _AliasImporter
+
+__version__ = "0.2.0"
+
+_sys.meta_path.insert(0, _AliasImporter())
 
 __all__ = [
     "BadFormat",

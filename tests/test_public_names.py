@@ -2,10 +2,13 @@
 
 import subprocess
 import sys
+from importlib import import_module
+from pathlib import Path
 
 import pytest
 
 import perdure
+from perdure._moved import MOVED
 
 
 def test_every_exported_exception_is_a_perdure_error_except_the_interrupt():
@@ -30,3 +33,19 @@ def test_the_package_runs_as_a_module(tmp_path):
 
     assert run("--version").stdout == f"perdure {perdure.__version__}\n"
     assert run("run", "--no-such-option").returncode == 78
+
+
+@pytest.mark.parametrize("alias", MOVED)
+def test_an_alias_is_the_same_module_as_its_target(alias):
+    if MOVED[alias].startswith("integrations."):  # their frameworks may be missing; tests/integrations imports them
+        assert any((Path(perdure.__file__).parent / "integrations").glob(f"{MOVED[alias].split('.')[1]}*"))
+    else:
+        assert import_module(f"perdure.{alias}") is import_module(f"perdure.{MOVED[alias]}")
+
+
+def test_exceptions_are_caught_through_their_old_import_paths():
+    assert import_module("perdure.protocol.settings_rules").ConfigurationError is perdure.ConfigurationError
+    assert import_module("perdure.worker_runtime.results.replay").CannotReplay is perdure.CannotReplay
+    assert import_module("perdure.worker_runtime.interrupt").RoundInterrupted is perdure.RoundInterrupted
+    with pytest.raises(ModuleNotFoundError):
+        import_module("perdure.protocol.settings_rules_that_never_existed")

@@ -145,7 +145,7 @@ def _sweep(final: Path) -> None:
 
 
 def async_save(
-    state_dict: Mapping[str, Any],
+    state_dict: Mapping[str, Any] | None = None,
     *,
     checkpoint_id: str | os.PathLike[str] | None = None,
     storage_writer: Any = None,
@@ -155,6 +155,7 @@ def async_save(
     async_stager: Any = None,
     no_dist: bool = False,
     use_collectives: bool = True,
+    state: Mapping[str, Any] | None = None,
 ) -> "Future[Metadata]":
     """Copy `state_dict` to a staging buffer, and write it to a directory in the background.
 
@@ -173,6 +174,7 @@ def async_save(
         async_stager: Must be None.
         no_dist: Save from this process alone.
         use_collectives: Ignored.
+        state: Another name for `state_dict`.
 
     Returns:
         A future for the checkpoint's `Metadata`. It completes on each rank when the checkpoint is committed, and raises
@@ -187,6 +189,10 @@ def async_save(
         train_step()
         future.result()
     """
+    if state_dict is None and state is not None:
+        state_dict, state = state, None
+    if state_dict is None or state is not None:
+        raise TypeError("async_save() needs exactly one of state_dict and state, which are two names for one argument")
     final, replaces = folder_to_save(checkpoint_id, storage_writer)
     check_save_planner(planner)
     refuse_stager(async_stager)

@@ -268,3 +268,12 @@ def test_a_large_checkpoint_is_committed_during_interpreter_exit(tmp_path: Path)
     """
     ended = run_ranks(2, source, str(tmp_path / "last"))
     assert (tmp_path / "last" / ".metadata").exists(), ended
+
+
+def test_the_state_can_be_passed_by_either_name(tmp_path):
+    checkpoint_io.async_save(state=state_of(1), checkpoint_id=tmp_path / "a").result(DEADLINE_S)
+    checkpoint_io.async_save(state_dict=state_of(2), checkpoint_id=tmp_path / "b").result(DEADLINE_S)
+    assert [checkpoint_io.read_back(tmp_path / name)["nested"]["step"] for name in "ab"] == [1, 2]
+    for arguments in ({}, {"state": state_of(1), "state_dict": state_of(2)}):
+        with pytest.raises(TypeError, match="exactly one of state_dict and state"):
+            checkpoint_io.async_save(**arguments, checkpoint_id=tmp_path / "c")
