@@ -29,6 +29,7 @@ from ..protocol.reports.model_hash import HashedParameters, ModelHash
 from ..protocol.transport.wire import Disconnected, Received
 from .clock import Clock
 from .core.replicas.comparison import ReplicaComparison
+from .core.state.commands import Log
 from .core.state.events import (
     Attached,
     Event,
@@ -221,15 +222,10 @@ class MessageReceiver:
         job = self._memory.job
         known = job.state.roster.agents.get(agent)
         record = known.slots.get(Slot(line.slot)) if known is not None else None
-        self._log.line(
-            line.event,
-            line.text,
-            level=line.level,
-            round=job.state.round.index if job.state.round.seats else None,
-            rank=record.rank if record is not None else None,
-            slot=line.slot or None,
-            host=known.host if known is not None else None,
-        )
+        round = job.state.round.index if job.state.round.seats else None
+        rank = record.rank if record is not None else None
+        host = known.host if known is not None else None
+        self._log.write(Log(line.event, line.text, line.level, round, rank, line.slot or None, host))
 
     def detect_silence(self) -> list[Event]:
         """Return events for the agents that have sent nothing for `heartbeat_timeout`."""

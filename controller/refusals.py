@@ -7,6 +7,7 @@ and the totals are logged at the end.
 from collections import Counter
 
 from ..protocol.host.text import counted
+from ..protocol.log_events.processes import RefusedEvent
 from .log.logbook import Logbook
 
 REASONS_LIMIT = 1000
@@ -28,23 +29,23 @@ class Refusals:
             if len(self._messages) >= REASONS_LIMIT:
                 reason = "other reasons"
             else:
-                self._log.line("refused", f"refused a message: {reason}", level="warning")
+                self._log.line(RefusedEvent(f"refused a message: {reason}", level="warning"))
         self._messages[reason] += 1
 
     def once(self, text: str) -> None:
         """Log `text` only once. Used for an agent that keeps repeating a deferred Hello."""
         if text not in self._logged_once and len(self._logged_once) < REASONS_LIMIT:
             self._logged_once.add(text)
-            self._log.line("refused", text, level="warning")
+            self._log.line(RefusedEvent(text, level="warning"))
 
     def connections(self, counts: Counter[str]) -> None:
         """Update the cumulative counts of refused connections, and log any new reason."""
         for reason in counts.keys() - self._connections.keys():
-            self._log.line("refused", f"refused a connection: {reason}", level="warning")
+            self._log.line(RefusedEvent(f"refused a connection: {reason}", level="warning"))
         self._connections = counts
 
     def log_totals(self) -> None:
         totals = [f"{counted(count, 'connection')} ({reason})" for reason, count in sorted(self._connections.items())]
         totals += [f"{counted(count, 'message')} ({reason})" for reason, count in sorted(self._messages.items())]
         if totals:
-            self._log.line("refused", f"refused in total: {', '.join(totals[:20])}", level="warning")
+            self._log.line(RefusedEvent(f"refused in total: {', '.join(totals[:20])}", level="warning"))

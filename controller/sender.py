@@ -3,6 +3,7 @@
 from collections.abc import Callable
 
 from ..protocol.host.text import counted
+from ..protocol.log_events.processes import RefusedEvent, RelaysEvent
 from ..protocol.messages.codec import (
     BadMessage,
     encode_body,
@@ -94,7 +95,7 @@ class MessageSender:
         """Dissolve the groups of lost relays, and appoint new relays."""
         alone = self._relays.dissolve(now)
         if alone and not ending:
-            self._log.line("relays", f"lost a relay; communicating directly with {counted(len(alone), 'agent')}")
+            self._log.line(RelaysEvent(f"lost a relay; communicating directly with {counted(len(alone), 'agent')}"))
         for member in alone:
             self._send(member, 0, encode_body(UseRelay()))
             self._send_order(member)
@@ -103,7 +104,7 @@ class MessageSender:
             for relay, size in zip(relays, sizes, strict=True):
                 self._send(relay, 0, encode_body(BeRelay(size, self._options.settings.heartbeat_interval)))
             names = wording.listing(relay.agent for relay in relays)
-            self._log.line("relays", f"relaying the messages of {counted(sum(sizes), 'agent')} through {names}")
+            self._log.line(RelaysEvent(f"relaying the messages of {counted(sum(sizes), 'agent')} through {names}"))
 
     def send_once(self, agent: AgentName, message: FromController) -> None:
         """Send `message` if `agent` is connected. It is not resent if it is lost."""
@@ -123,7 +124,7 @@ class MessageSender:
             self._send(peer, 0, encode_body(welcome))
 
     def refuse(self, agent: AgentName, reason: str) -> None:
-        self._log.line("refused", reason, level="error")
+        self._log.line(RefusedEvent(reason, level="error"))
         peer = self._peers.newcomer(agent)
         if peer is not None:
             self._send(peer, 0, encode_body(Refused(reason)))

@@ -13,7 +13,6 @@ Only the abort after a rank's failure does not wait for the disk (`need_sync`). 
 `receiver.py` turns frames into events, and `sender.py` delivers messages. All decisions about the job are in `core/`.
 """
 
-import functools
 import os
 import shlex
 import signal
@@ -29,6 +28,8 @@ from ..protocol.control.signal_task import receive_signals
 from ..protocol.exit_codes import code_of_signal
 from ..protocol.host.process_id import this_process
 from ..protocol.host.signals import WARNINGS, ending_signals
+from ..protocol.log_events.job import EndedEvent, InspectEvent, NoticeEvent, TimeLimitEvent
+from ..protocol.log_events.processes import ConnectionsEvent, FrozenEvent, ListeningEvent, ReplacedEvent, VerdictEvent
 from ..protocol.messages.controller_agent import (
     Harm,
 )
@@ -133,7 +134,7 @@ class Controller:
             advertise=options.advertise,
             heartbeat_timeout_s=options.settings.heartbeat_timeout,
             expected_agents=max(options.expected, len(memory.job.state.roster.agents)),
-            log=lambda level, text: logbook.line("connections", text, level=level),
+            log=lambda level, text: logbook.line(ConnectionsEvent(text, level=level)),
         )
         shared = self._peers, self._relays, self._clock, logbook
         self._sender = MessageSender(options, self._incarnation, self._wire, *shared, self._inbox.put)
@@ -173,7 +174,7 @@ class Controller:
         )
         endpoint.publish(self._directory.endpoint)
         text = f"controller incarnation {self._incarnation} of job {options.job} listens on {endpoint.address}"
-        self._log.line("listening", text, incarnation=self._incarnation, replayed_events=self._memory.recovered)
+        self._log.line(ListeningEvent(text, incarnation=self._incarnation, replayed_events=self._memory.recovered))
 
     # ---- tasks that fill the inbox ----------------------------------------------------------------------------
 
@@ -194,7 +195,7 @@ class Controller:
         name = signal.Signals(number).name
         if number in WARNINGS and not self._memory.job.state.settings.exit_signal_handler:
             text = f"{name}: the scheduler is about to end this job; ignoring the signal (exit_signal_handler=false)"
-            self._log.line("notice", text, level="warning")
+            self._log.line(NoticeEvent(text, level="warning"))
         else:
             self._inbox.put(StopAsked(code_of_signal(number), f"{name} to the controller", at=time.monotonic()))
 
@@ -239,8 +240,7 @@ class Controller:
         )
         await self._decide([opened])
         state = self._memory.job.state
-        warn = functools.partial(self._log.line, "time_limit", level="warning")
-        nursery.start_soon(enforce_time_limits, state.settings, state.epoch, self._inbox.put, warn)
+        nursery.start_soon(enforce_time_limits, state.settings, state.epoch, self._inbox.put, self._warn_of_time_limit)
         self._woke_at = self._clock.now()
         while self._finished is None:
             if await self._wait() or not len(self._peers):
@@ -248,6 +248,9 @@ class Controller:
             await self._decide([*self._drain_inbox(), *self._receiver.detect_silence()])
             self._sender.send_due(ending=self._memory.job.state.phase in ENDING)
             self._refusals.connections(self._wire.refusals)
+
+    def _warn_of_time_limit(self, text: str) -> None:
+        self._log.line(TimeLimitEvent(text, level="warning"))
 
     def _drain_inbox(self) -> list[Event]:
         """Empty the main loop's queue, and return the events that its items stand for."""
@@ -268,7 +271,7 @@ class Controller:
         ours = self._options.attempt, self._incarnation
         if present is not None and (present.attempt, present.incarnation) > ours:
             text = f"controller incarnation {present.incarnation} took over; incarnation {self._incarnation} stands by"
-            self._log.line("replaced", text, level="warning")
+            self._log.line(ReplacedEvent(text, level="warning"))
             os.execv(sys.executable, [sys.executable, *sys.orig_argv[1:]])
 
     async def _wait(self) -> bool:
@@ -294,7 +297,7 @@ class Controller:
         gap = self._clock.exclude_suspension(expected)
         if gap:
             text = f"the controller was suspended for {gap:.1f} s; this time does not count toward any timeout"
-            self._log.line("frozen", text, level="warning")
+            self._log.line(FrozenEvent(text, level="warning"))
         return gap > 0
 
     async def _decide(self, events: list[Event]) -> None:
@@ -321,8 +324,8 @@ class Controller:
         match command:
             case Direct():
                 self._sender.direct(command.agent, command.directive)
-            case Log(event, text, level, round, rank, slot, host, fields):
-                self._log.line(event, text, level=level, round=round, rank=rank, slot=slot, host=host, **fields)
+            case Log():
+                self._log.write(command)
             case KeepLimits():
                 self._learned = command.limits
             case Accept():
@@ -339,15 +342,17 @@ class Controller:
                 self._log_end(command)
 
     def _log_end(self, end: Finished) -> None:
-        self._log.line("ended", wording.ended(end), level=end.level)
+        self._log.line(EndedEvent(wording.ended(end), level=end.level))
         if end.level == "error":
-            self._log.line("inspect", f"for the job history, run: perdure inspect {shlex.quote(self._directory.short)}")
+            self._log.line(
+                InspectEvent(f"for the job history, run: perdure inspect {shlex.quote(self._directory.short)}")
+            )
 
     def _write_verdict(self, end: Finished) -> None:
         try:
             self._directory.write_exit_status(end.code, end.reason.partition("\n")[0], end.reason, end.safe_step)
         except RunDirectoryError as error:  # a full disk, for example; the agents must still be notified
-            self._log.line("verdict", str(error), level="error")
+            self._log.line(VerdictEvent(str(error), level="error"))
 
     def _inject_fault(self, order: Strike) -> None:
         if not self._memory.is_safe:  # the next controller would not know about this fault, and would inject it again

@@ -26,6 +26,7 @@ from perdure.checkpoint_io.api.checkpointer import Checkpointer
 from perdure.checkpoint_io.saving.handle import Saving
 from perdure.protocol.config.knobs import show
 from perdure.protocol.exit_codes import ExitCode
+from perdure.protocol.log_events.catalog import SUBJECTS
 from perdure.protocol.settings import KNOBS, REFUSED
 
 ROOT = Path(__file__).resolve().parent.parent
@@ -208,7 +209,24 @@ def script() -> Iterator[str]:
     yield from ("```bash", *(ROOT / "examples" / "slurm" / "job.sbatch").read_text().splitlines(), "```")
 
 
+def events() -> Iterator[str]:
+    for title, module in SUBJECTS.items():
+        yield from (f"## {title}", "", "| Event | Meaning | What to do | JSON keys |", "|---|---|---|---|")
+        for node in ast.parse(inspect.getsource(module)).body:
+            if isinstance(node, ast.ClassDef):
+                meaning, _, action = " ".join(ast.get_docstring(node).split()).partition(" Action: ")
+                keys = [
+                    f"`{field.target.id}`: {' '.join(doc.value.value.split())}"
+                    for field, doc in itertools.pairwise([*node.body, None])
+                    if isinstance(field, ast.AnnAssign)
+                ]
+                name = getattr(module, node.name).event_name()
+                yield f"| `{name}` | {meaning} | {action or 'Nothing.'} | {'<br>'.join(keys)} |"
+        yield ""
+
+
 GENERATED = {
+    "log.md": (events,),
     "slurm.md": (script,),
     "configuration.md": (settings, rules, refused),
     "commands.md": (commands,),

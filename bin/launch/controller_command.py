@@ -1,7 +1,6 @@
 """`perdure controller`: runs the controller of a multi-node job, typically beside srun in a batch script."""
 
 import argparse
-import functools
 import gc
 import os
 import signal
@@ -27,6 +26,8 @@ from ...controller.service import Controller, ControllerOptions
 from ...protocol.config.rules import ConfigurationError
 from ...protocol.exit_codes import ExitCode
 from ...protocol.host.folder_trial import let_trials_finish
+from ...protocol.log_events.job import LimitsEvent, SettingEvent, SettingsEvent
+from ...protocol.log_events.processes import DeputyEvent, LeaseEvent
 from ...protocol.run_files.endpoint import Endpoint, EndpointError
 from ...protocol.run_files.keys import KeysError, create_keys, keys_from_environment
 from ...protocol.run_files.verdict import JobEnd
@@ -186,25 +187,25 @@ def _run_controller(
         if chosen is not None:
             _log_settings(chosen, logbook)
         if args.agents != 1 and (unsafe := local_locks(directory.path)):
-            logbook.line("lease", unsafe, level="warning")
+            logbook.line(LeaseEvent(unsafe, level="warning"))
         keys = None if args.plain_text else keys_from_environment(os.environ) or create_keys(directory.keys)
         memory = ReplayedJob(directory, job, attempt, logbook)
         if chosen is None:
             known = memory.job.state
             chosen = configuration.Configuration(known.settings, dict(known.sources))
             text = f"the job had lost its controller: the agent on {find_node(os.environ)} has started this one"
-            logbook.line("deputy", text, level="warning")
+            logbook.line(DeputyEvent(text, level="warning"))
             if "SLURM_STEP_ID" in os.environ:
                 text = (
                     "if srun was lost too, that agent will cancel the Slurm job when training ends, to free the nodes"
                 )
-                logbook.line("deputy", text)
+                logbook.line(DeputyEvent(text))
         where = (args.host, args.port, args.advertise, args.owner)
         past = Past() if memory.recovered else past_of(directory, logbook)
         file = None
         if chosen.settings.calc_ft_timeouts:
             folder = Path(chosen.settings.ft_state_dir or directory.path)
-            file = LimitsFile(folder, functools.partial(logbook.line, "limits", level="warning"))
+            file = LimitsFile(folder, lambda text: logbook.line(LimitsEvent(text, level="warning")))
         keeps_saves = chosen.settings.save or chosen.settings.non_persistent_local_ckpt_dir
         options = ControllerOptions(
             job,
@@ -232,10 +233,10 @@ def _run_controller(
 
 def _log_settings(chosen: configuration.Configuration, logbook: Logbook) -> None:
     for line in chosen.lines:
-        logbook.line("setting", line, level="debug")
+        logbook.line(SettingEvent(line, level="debug"))
     if chosen.changed:
         changed = ", ".join(f"{name}={value} ({chosen.sources[name]})" for name, value in chosen.changed.items())
-        logbook.line("settings", f"settings that differ from the defaults: {changed}")
+        logbook.line(SettingsEvent(f"settings that differ from the defaults: {changed}"))
 
 
 def retries_of(settings: Settings, sources: Mapping[str, str], environ: Mapping[str, str]) -> Settings:

@@ -26,6 +26,7 @@ import trio
 
 from ...protocol.checkpoints import BadFolder, SaveEvent, SaveId, SaveReport, SaveReports, Tier
 from ...protocol.host.folder_trial import TRIAL_S, check_writable
+from ...protocol.log_events.checkpoints import DepotEvent
 from ...protocol.messages.agent_depot import (
     BadFrame,
     Begin,
@@ -249,7 +250,7 @@ class Depot:
         """Send a log line unless it repeats the previous one, so that a misbehaving peer cannot flood the log."""
         if text != self._last_line:
             self._last_line = text
-            self._send(LogLine("depot", text, level))
+            self._send(LogLine.of(DepotEvent(text, level=level)))
 
     def _send(self, message: FromDepot) -> None:
         self._outgoing.append(message)

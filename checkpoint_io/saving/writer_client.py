@@ -35,6 +35,7 @@ import msgspec
 
 from ...protocol.checkpoints import SaveId, Tier
 from ...protocol.host.children import RestartLimiter, collect, has_ended, kill, start
+from ...protocol.log_events.checkpoints import CheckpointsEvent
 from ...protocol.messages.log_line import LogLine
 from ..writer.messages import (
     LAYOUTS,
@@ -525,7 +526,7 @@ class Writer:
         why = f"{child.lost}; {how}" if child.lost else f"the writer process died: {how}"
         if not self._closed:
             text = f"checkpoints: {why}; restarting it for the next checkpoint"
-            self._outbox.append(LogLine("checkpoints", text, "warning"))
+            self._outbox.append(LogLine.of(CheckpointsEvent(text, level="warning")))
         self._mark_lost(child, why)
         self._outbox.extend([*child.fail(why), *child.release()])
 
@@ -550,7 +551,7 @@ class Writer:
                 return
             # Do not release the staging buffers, because the process may still read them.
             text = f"checkpoints: writer process {child.pid} was sent SIGKILL but is stuck in the kernel"
-            self._outbox.append(LogLine("checkpoints", text, "warning"))
+            self._outbox.append(LogLine.of(CheckpointsEvent(text, level="warning")))
             self._children.remove(child)
             child.close()
 

@@ -36,6 +36,7 @@ import msgspec
 from ...protocol.checkpoints import GIVEN_UP, SaveEvent, SaveId, SaveReport, SaveReports, Tier
 from ...protocol.host.files import TRANSIENT
 from ...protocol.host.text import clip
+from ...protocol.log_events.checkpoints import CheckpointsEvent
 from ...protocol.messages.log_line import LogLine
 from ..format.folder_key import NoKey, make_key
 from ..format.names import data_name, local_name, saving_name
@@ -331,7 +332,7 @@ class ShardWriter:
             task.copy_from(shard, self._buffer)
         except OSError as error:
             text = f"{task.folder(Tier.LOCAL)}: {name_of(error)}; the durable copy is made from memory instead"
-            self._reply(LogLine("checkpoints", clip(text, WHY_LIMIT), "warning"))
+            self._reply(LogLine.of(CheckpointsEvent(clip(text, WHY_LIMIT), level="warning")))
         else:
             self._release(task)
 
@@ -344,7 +345,7 @@ class ShardWriter:
                 break
             if tries == 1:
                 text = f"{task.order.save}, durable tier: {error}; retrying"
-                self._reply(LogLine("checkpoints", clip(text, WHY_LIMIT), "warning"))
+                self._reply(LogLine.of(CheckpointsEvent(clip(text, WHY_LIMIT), level="warning")))
             pause, tries = min(pause * 2, LONGEST_PAUSE_S), tries + 1
         self._finish(task)
 
@@ -396,7 +397,7 @@ class ShardWriter:
                 text = (
                     f"checkpoints: a later job needs restore(state, trust=True), because values are not sealed: {error}"
                 )
-                self._reply(LogLine("checkpoints", clip(text, WHY_LIMIT), "warning"))
+                self._reply(LogLine.of(CheckpointsEvent(clip(text, WHY_LIMIT), level="warning")))
 
     def _finish(self, task: SaveTask, why: str = GIVEN_UP) -> None:
         """Report a shard as failed on the tiers that are not written yet, and release its resources."""

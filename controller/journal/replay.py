@@ -8,6 +8,7 @@ import trio
 
 from ...protocol.exit_codes import ExitCode
 from ...protocol.host.text import counted
+from ...protocol.log_events.processes import JournalEvent
 from ...protocol.run_files.verdict import JobEnd
 from ..core.job import Job
 from ..core.state.commands import Command
@@ -65,7 +66,7 @@ def past_of(directory: RunDirectory, logbook: Logbook) -> Past:
     except Exception as error:  # includes bugs in the core: one that ended that attempt must not end every later one
         why = f"{type(error).__name__}: {error}"
         text = f"the retry count is reset, because the previous attempt's journal cannot be replayed: {why}"
-        logbook.line("journal", text, level="warning")
+        logbook.line(JournalEvent(text, level="warning"))
         return Past()
     past = previous.state.past
     return Past(cases=past.cases) if end.code in REJECTED_RESULT_CODES else past
@@ -80,11 +81,8 @@ class ReplayedJob:
         self._failing = False
         self.journal = Journal.open(directory.journal, job_id, attempt)
         if self.journal.cut:
-            logbook.line(
-                "journal",
-                f"removed a partially written record ({counted(self.journal.cut, 'byte')}) from the end of the journal",
-                level="warning",
-            )
+            text = f"removed a partially written record ({counted(self.journal.cut, 'byte')})"
+            logbook.line(JournalEvent(f"{text} from the end of the journal", level="warning"))
         self.recovered = replay(directory.journal, self.job)
 
     def take(self, events: Sequence[Event], now: float) -> list[Command]:
@@ -113,10 +111,10 @@ class ReplayedJob:
             self._log_failure_once(f"the journal has {counted(self.journal.behind, 'unsynced byte')}: {why}")
         elif self._failing:
             self._failing = False
-            self._log.line("journal", "the journal is fully synced to disk again", level="warning")
+            self._log.line(JournalEvent("the journal is fully synced to disk again", level="warning"))
 
     def _log_failure_once(self, text: str) -> None:
         if not self._failing:
             self._failing = True
             consequence = "the job continues, but events that are not on disk will be lost if the controller dies"
-            self._log.line("journal", f"{text}; {consequence}", level="error")
+            self._log.line(JournalEvent(f"{text}; {consequence}", level="error"))

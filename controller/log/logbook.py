@@ -8,12 +8,15 @@ import itertools
 import time
 from datetime import datetime
 from pathlib import Path
-from typing import Any, TextIO
+from typing import TextIO
 
 import msgspec
 
 from ...protocol.config.timeout_advice import with_advice
 from ...protocol.host.text import counted
+from ...protocol.log_events.base import LogEvent
+from ...protocol.log_events.processes import LogGapEvent
+from ..core.state.commands import Log
 from .lines import LogRecord, readable, structured
 from .outputs import LogFile, Output, target_of
 
@@ -25,7 +28,7 @@ _TIMEOUT_EVENTS = frozenset({"hang", "fault", "kill", "killed", "observed", "nod
 
 
 class Logbook:
-    """Writes one job's log. `line` is thread-safe, and never blocks or raises."""
+    """Writes one job's log. `line` and `write` are thread-safe, and never block or raise."""
 
     def __init__(self, directory: Path | None, job: str, host: str, stream: TextIO | None = None) -> None:
         """
@@ -47,26 +50,13 @@ class Logbook:
             gap = self._readable_gap if directory is None else self._stream_gap
             self._streams.append(Output(target_of(stream), gap))
 
-    def line(
-        self,
-        event: str,
-        text: str,
-        *,
-        level: str = "info",
-        round: int | None = None,
-        rank: int | None = None,
-        slot: str | None = None,
-        host: str | None = None,
-        **fields: Any,
-    ) -> None:
-        """Log one event.
+    def line(self, event: LogEvent) -> None:
+        """Log an event that belongs to no round."""
+        self.write(Log.of(event))
 
-        Args:
-            event: The event name, a single word.
-            text: The message. Lines after the first, such as a traceback, go to the JSON field `detail`.
-            level: `debug`, `info`, `warning` or `error`.
-            fields: Extra fields for the JSON log.
-        """
+    def write(self, log: Log) -> None:
+        """Log one line. Lines of its text after the first, such as a traceback, go to the JSON field `detail`."""
+        event, text, level, fields = log.event, log.text, log.level, dict(log.fields)
         more = ""
         if event in _TIMEOUT_EVENTS:
             text = with_advice(text)
@@ -74,7 +64,7 @@ class Logbook:
             text, _, detail = text.partition("\n")
             fields.setdefault("detail", detail)
             more = f" [{counted(len(detail.splitlines()), 'more line')} in {STRUCTURED_NAME}]"
-        record = self._record(event, text, level, round, rank, slot, host or self._host)
+        record = self._record(event, text, level, log.round, log.rank, log.slot, log.host or self._host)
         outputs = self._readable if level == "debug" else [*self._readable, *self._streams]
         if outputs:
             data = readable(msgspec.structs.replace(record, text=text), self._host, more)
@@ -106,7 +96,7 @@ class Logbook:
 
     def _gap(self, count: int, why: str = ": this output could not be written") -> LogRecord:
         text = f"{counted(count, 'line')} left out here{why}"
-        return self._record("log_gap", text, "warning", None, None, None, self._host)
+        return self._record(LogGapEvent.event_name(), text, "warning", None, None, None, self._host)
 
     def _readable_gap(self, count: int) -> bytes:
         return readable(self._gap(count), self._host)

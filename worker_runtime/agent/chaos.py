@@ -15,6 +15,7 @@ from pathlib import Path
 import trio
 
 from ...protocol.control.chaos import TRAINER_FAULTS, ChaosKind, PlannedFault
+from ...protocol.log_events.faults import ChaosEvent
 from ...protocol.messages.agent_rank import InjectInRank
 from ...protocol.messages.codec import encode_rank
 from ...protocol.messages.controller_agent import Harm, InjectionFailed
@@ -51,7 +52,7 @@ async def inject(order: Harm, context: AgentContext, processes: Mapping[Slot, Ra
         elif fault.kind is ChaosKind.BIT_FLIP:
             where = (context.machine.job.settings, context.options.node, fault.draw)
             what = await trio.to_thread.run_sync(flip_bit, *where, abandon_on_cancel=True)
-            context.log(LogLine("chaos", f"fault injection: flipped {what}", "warning"))
+            context.log(LogLine.of(ChaosEvent(f"fault injection: flipped {what}", level="warning")))
         elif process is None or process.generation != order.generation or process.code is not None:
             raise InjectionError(f"the target process in {order.slot} has exited or been replaced")
         else:

@@ -5,6 +5,7 @@ from contextlib import suppress
 
 import trio
 
+from ...protocol.log_events.processes import AgentStatusEvent, OutputEvent
 from ...protocol.messages.log_line import LogLine
 from .controller_link import ControllerLink
 from .machine.actions import Action
@@ -35,16 +36,16 @@ class AgentContext:
             self.output.say(f"perdure agent {line.slot or self.options.agent}: {line.text}")
 
     def warn(self, text: str) -> None:
-        self.log(LogLine("agent", text, "warning"))
+        self.log(LogLine.of(AgentStatusEvent(text, level="warning")))
 
     def _log_from_thread(self, level: str, text: str) -> None:
         if self.trio_token is not None:
             with suppress(trio.RunFinishedError):
-                self.trio_token.run_sync_soon(self.log, LogLine("output", text, level))
+                self.trio_token.run_sync_soon(self.log, LogLine.of(OutputEvent(text, level=level)))
 
     async def close_output(self) -> None:
         """Flush the ranks' remaining output while its reader makes progress, and log what could not be written."""
         for text in self.output.stall_warnings():  # before the wait, because the controller may be gone afterwards
-            self.log(LogLine("output", text, "warning"))
+            self.log(LogLine.of(OutputEvent(text, level="warning")))
         for text in await trio.to_thread.run_sync(self.output.close, abandon_on_cancel=True):
-            self.log(LogLine("output", text, "warning"))
+            self.log(LogLine.of(OutputEvent(text, level="warning")))

@@ -6,6 +6,7 @@ script, or a later controller has other settings. The rank then gets the rest wi
 enough because torch reads the NCCL variables when it creates a process group.
 """
 
+from ...protocol.log_events.job import EnvironmentEvent, GpusEvent, ThreadsEvent
 from ...protocol.messages.log_line import LogLine
 from ...protocol.settings import KNOBS, Settings
 from ..shared.environment_rules import TORCHRUN_DEFAULTS, describe_defaults, nccl_defaults, too_few_gpus
@@ -38,9 +39,9 @@ class RankEnvironment:
         lines = [] if options.plain else self.announce(settings)
         if "OMP_NUM_THREADS" in self.base.keys() - options.environ.keys():
             text = "setting OMP_NUM_THREADS=1 for each rank; set this variable yourself to use more CPU threads"
-            lines.append(LogLine("threads", text, once=True))
+            lines.append(LogLine.of(ThreadsEvent(text), once=True))
         if text := too_few_gpus(options.slots, options.gpus):
-            lines.append(LogLine("gpus", text, "warning", once=True))
+            lines.append(LogLine.of(GpusEvent(text, level="warning"), once=True))
         return lines
 
     def missing(self, settings: Settings) -> dict[str, str]:
@@ -53,7 +54,7 @@ class RankEnvironment:
         if not defaults or defaults == self._announced:
             return []
         self._announced = defaults
-        return [LogLine("environment", describe_defaults(defaults, self._options.environ), once=True)]
+        return [LogLine.of(EnvironmentEvent(describe_defaults(defaults, self._options.environ)), once=True)]
 
     def _defaults(self, settings: Settings) -> dict[str, str]:
         return nccl_defaults(self._options.environ, self._options.stack, settings)

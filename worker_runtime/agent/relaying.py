@@ -12,6 +12,7 @@ from math import inf
 import trio
 import zmq
 
+from ...protocol.log_events.processes import RelaysEvent
 from ...protocol.messages.codec import BadMessage
 from ...protocol.messages.controller_agent import BeRelay, Forward, Relayed, RelayOpen, UseRelay
 from ...protocol.messages.log_line import LogLine
@@ -80,7 +81,7 @@ class Relaying:
 
     def _warn(self, text: str) -> None:
         """Log `text` once per job, because thousands of agents may have the same warning."""
-        self._send_unreliable(LogLine("relays", text, "warning", once=True))
+        self._send_unreliable(LogLine.of(RelaysEvent(text, level="warning"), once=True))
 
     # ---- as the relay -----------------------------------------------------------------------------------------
 

@@ -24,6 +24,7 @@ from ...protocol.config.rules import ConfigurationError
 from ...protocol.control.signal_task import receive_signals
 from ...protocol.host.process_id import this_process
 from ...protocol.host.signals import WARNINGS, ending_signals
+from ...protocol.log_events.checkpoints import DepotEvent
 from ...protocol.messages.controller_agent import (
     PROTOCOL_VERSION,
     Directive,
@@ -103,7 +104,7 @@ class Agent:
         self._depot = DepotLink(
             self._ranks.environment.base,
             self._link.deliver,
-            lambda level, text: self._context.log(LogLine("depot", text, level)),
+            lambda level, text: self._context.log(LogLine.of(DepotEvent(text, level=level))),
         )
         self._leaving = trio.Event()
         self._cleaned_up = False

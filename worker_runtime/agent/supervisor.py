@@ -7,6 +7,7 @@ import msgspec
 import trio
 
 from ...protocol.control.chaos import StepFaultReport
+from ...protocol.log_events.faults import KillEvent, LingersEvent, StandsEvent, UnkillableEvent
 from ...protocol.messages.agent_rank import (
     RANK_MESSAGE_LIMIT,
     Enter,
@@ -180,10 +181,12 @@ class RankSupervisor:
         if process is None:
             return
         if action.logs:
-            context.log(LogLine("kill", f"killing pid {process.pid}: {action.why}", "warning", action.slot))
+            context.log(
+                LogLine.of(KillEvent(f"killing pid {process.pid}: {action.why}", level="warning", slot=action.slot))
+            )
         if action.hangs and (position := (await self._position_of(process))[0]).place:
             text = f"main thread was blocked at {position.place} in {position.function}"
-            context.log(LogLine("stands", text, "warning", action.slot))
+            context.log(LogLine.of(StandsEvent(text, level="warning", slot=action.slot)))
         grace_s = self._machine.job.settings.termination_grace_time if action.grace_s is None else action.grace_s
         outcome = await (kill_tree_now(process) if action.at_once else kill(process, grace_s))
         # A process can be stuck although its main thread is dead: in another thread, or while its files are closed.
@@ -194,7 +197,7 @@ class RankSupervisor:
             context.do(self._machine.outlived(process.slot, process.generation, time.monotonic()))
         elif outcome == UNKILLABLE:
             text = f"a child process of pid {process.pid} survived SIGKILL; this node may be faulty"
-            context.log(LogLine("unkillable", text, "error", action.slot))
+            context.log(LogLine.of(UnkillableEvent(text, level="error", slot=action.slot)))
 
     async def _locate(self, action: LocateRank) -> None:
         if (process := self._find(action.slot, action.generation)) is not None:
@@ -214,7 +217,7 @@ class RankSupervisor:
         process = self._find(action.slot, action.generation)
         children = process.children() if process is not None else ""
         text = f"{action.text}; {children}" if children else action.text
-        self._context.log(LogLine("lingers", text, action.level, action.slot))
+        self._context.log(LogLine.of(LingersEvent(text, level=action.level, slot=action.slot)))
 
     def _find(self, slot: Slot, generation: int) -> RankProcess | None:
         process = self.processes.get(slot)

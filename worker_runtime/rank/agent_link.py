@@ -30,6 +30,8 @@ from ...protocol.control.chaos import STEP_FAULTS, PlannedFault
 from ...protocol.exit_codes import ExitCode
 from ...protocol.faults import DETAIL_LIMIT
 from ...protocol.host.text import clean, clip
+from ...protocol.log_events.job import CompatibilityEvent
+from ...protocol.log_events.processes import RankEvent
 from ...protocol.messages.agent_rank import (
     RANK_MESSAGE_LIMIT,
     CancelSaves,
@@ -180,13 +182,13 @@ class AgentLink(Generic[RunT]):
         are the same on all ranks and are logged once."""
         text = clip(clean(text), DETAIL_LIMIT)
         try:
-            self._socket.send(self._encoder.encode(LogLine("rank", text, level, once=level == "info")))
+            self._socket.send(self._encoder.encode(LogLine.of(RankEvent(text, level=level), once=level == "info")))
         except OSError:
             print_line(text)
 
     def warn_once(self, text: str) -> None:
         """Send a warning that the job's log shows once, however many ranks send it."""
-        self.send(LogLine("compatibility", clip(clean(text), DETAIL_LIMIT), "warning", once=True))
+        self.send(LogLine.of(CompatibilityEvent(clip(clean(text), DETAIL_LIMIT), level="warning"), once=True))
 
     # ---- the runtime thread ---------------------------------------------------------------------------------
 

@@ -15,6 +15,7 @@ from collections.abc import Mapping
 import msgspec
 
 from ....protocol.config.knobs import show
+from ....protocol.log_events.job import SettingsEvent
 from ....protocol.messages.controller_agent import Hello
 from ....protocol.settings import KNOBS, LOCAL, SAVE, Settings
 from ..state.job_state import JobState
@@ -38,7 +39,7 @@ def opened(job: JobState, settings: Settings, sources: Mapping[str, str], *, fir
             text += f": keeping {show(was)}, because a running job cannot change where or how it saves"
         else:
             text += f": {show(now)} applies from the next round"
-        job.log("settings", text, level="warning")
+        job.log(SettingsEvent(text, level="warning"))
 
 
 def refusal(job: JobState, hello: Hello) -> str:
@@ -64,9 +65,10 @@ def compare(job: JobState, hello: Hello) -> None:
             continue
         job.other_settings.add(given)
         job.log(
-            "settings",
-            f"agent {hello.agent} was given {given.name} = {show(given.value)} ({given.source}); "
-            f"using the controller's {show(effective)} ({job.sources.get(given.name, 'default')})",
-            level="warning",
-            host=hello.host,
+            SettingsEvent(
+                f"agent {hello.agent} was given {given.name} = {show(given.value)} ({given.source}); "
+                f"using the controller's {show(effective)} ({job.sources.get(given.name, 'default')})",
+                level="warning",
+                host=hello.host,
+            )
         )

@@ -11,6 +11,8 @@ import msgspec
 from ....protocol.exit_codes import POLICY_CODES
 from ....protocol.faults import DYING, Fault, FaultKind
 from ....protocol.host.text import counted, signal_name
+from ....protocol.log_events.faults import AgentLostEvent, FaultEvent, KilledEvent, NodeLostEvent, SlotGoneEvent
+from ....protocol.log_events.processes import AgentStatusEvent
 from ....protocol.messages.controller_agent import Activity, ExitRecord, SlotState, Stage
 from ....protocol.names import NO_ROUND
 from ....protocol.reports.checked_step import PEER_REJECTED, REJECTED
@@ -269,7 +271,7 @@ def _record_rank_exit(job: JobState, record: SlotRecord, rank: int, fault: Fault
     if killed_by:
         round.faults.killed[rank] = killed_by
         text = f"rank {rank} ({record.slot}) was killed: {killed_by}"
-        job.log("killed", text, rank=rank, slot=record.slot, level="warning")
+        job.log(KilledEvent(text, rank=rank, slot=record.slot, level="warning"))
         if known is not None:
             return
     if known is not None and known.fault.kind not in (fault.kind, FaultKind.SIGNAL):
@@ -304,30 +306,32 @@ def _add_finding(
     if not round.faults.add(fault, rank, job.now, answered=answered) or job.phase in ENDING:
         return
     job.log(
-        "fault",
-        wording.describe(fault, rank, short=True),
-        level=level,
-        rank=rank,
-        slot=fault.slot,
-        host=record.agent.host,
-        pid=record.state.pid,
-        kind=fault.kind.value,
-        message=fault.message,
-        place=fault.place,
-        detail=fault.detail,
+        FaultEvent(
+            wording.describe(fault, rank, short=True),
+            level=level,
+            rank=rank,
+            slot=fault.slot,
+            host=record.agent.host,
+            pid=record.state.pid,
+            kind=fault.kind.value,
+            message=fault.message,
+            place=fault.place,
+            detail=fault.detail,
+        )
     )
 
 
 def _log_exit(job: JobState, record: SlotRecord, fault: Fault, rank: int | None = None) -> None:
     job.log(
-        "slot_gone",
-        wording.describe(fault, rank),
-        level="warning",
-        rank=rank,
-        slot=fault.slot,
-        host=record.agent.host,
-        pid=record.state.pid,
-        detail=fault.detail,
+        SlotGoneEvent(
+            wording.describe(fault, rank),
+            level="warning",
+            rank=rank,
+            slot=fault.slot,
+            host=record.agent.host,
+            pid=record.state.pid,
+            detail=fault.detail,
+        )
     )
 
 
@@ -380,9 +384,10 @@ def lose_agent(job: JobState, agent: AgentRecord, why: str) -> None:
     where = f", at step {step} or later" if step >= 0 else ""
     text = f"agent {agent.name} is lost with {counted(len(agent.slots), 'slot')}{where}: {why}"
     if agent.drained and not agent.busy:
-        job.log("agent", f"agent {agent.name} left after it was drained: {why}", host=agent.host)
+        job.log(AgentStatusEvent(f"agent {agent.name} left after it was drained: {why}", host=agent.host))
     else:
-        job.log(kind.value, text, level="error", host=agent.host)
+        lost = AgentLostEvent if kind is FaultKind.AGENT_LOST else NodeLostEvent
+        job.log(lost(text, level="error", host=agent.host))
     lose_slots(job, agent.slots.values(), kind, f"agent {agent.name} is lost: {why}")
 
 

@@ -7,6 +7,8 @@ may be cut off. Then no agent is declared lost yet, and all get `heartbeat_timeo
 from ....protocol.exit_codes import ExitCode
 from ....protocol.faults import FaultKind
 from ....protocol.host.text import counted
+from ....protocol.log_events.faults import AgentLostEvent
+from ....protocol.log_events.processes import AgentsEvent, AgentStatusEvent, IsolatedEvent, LinkEvent
 from ....protocol.messages.controller_agent import PROTOCOL_VERSION, Hello
 from ..saves import ledger, orders
 from ..state import wording
@@ -43,7 +45,7 @@ def attached(job: JobState, event: Attached) -> None:
         text = (
             f"agent {known.name} is lost with {counted(len(known.slots), 'slot')}: another process has taken its name"
         )
-        job.log(FaultKind.AGENT_LOST.value, text, level="error", host=known.host)
+        job.log(AgentLostEvent(text, level="error", host=known.host))
     agent, replaced = job.roster.admit(hello)
     orders.agent_attached(job, agent, is_new=known is not agent)
     intake.lose_slots(job, replaced, FaultKind.AGENT_LOST, f"agent {agent.name} was replaced by another process")
@@ -54,7 +56,9 @@ def attached(job: JobState, event: Attached) -> None:
         job.timers.setdefault(Timer.NEWCOMERS, job.now + NEWCOMERS_S)
     else:
         word = "joined" if known is None else "is back"
-        job.log("agent", f"agent {agent.name} {word} with {counted(len(hello.slots), 'slot')}", host=hello.host)
+        job.log(
+            AgentStatusEvent(f"agent {agent.name} {word} with {counted(len(hello.slots), 'slot')}", host=hello.host)
+        )
     configuration.compare(job, hello)
     ledger.take(job, agent, hello.saves, stock=False)
     intake.take(job, agent, (*hello.pending, *hello.slots))
@@ -71,7 +75,7 @@ def log_newcomers(job: JobState) -> bool:
         there = f"{job.roster.agents_not_lost()} of {job.expected} present"
         if len(job.roster.agents) < job.expected:
             there += f" (the others have forming_timeout={job.settings.forming_timeout:g})"
-        job.log("agents", f"{counted(len(names), 'agent')} joined, {there}: {wording.listing(names)}", agents=names)
+        job.log(AgentsEvent(f"{counted(len(names), 'agent')} joined, {there}: {wording.listing(names)}", agents=names))
     return False
 
 
@@ -115,10 +119,11 @@ def lost(job: JobState, event: LinkLost) -> None:
         grace = min(grace, LINK_GRACE_WITH_PEER_ERRORS_S)
     job.links[agent.name] = job.now + grace
     job.log(
-        "link",
-        f"connection to agent {agent.name} closed; it has {grace:g} s to reconnect",
-        host=agent.host,
-        level="warning",
+        LinkEvent(
+            f"connection to agent {agent.name} closed; it has {grace:g} s to reconnect",
+            host=agent.host,
+            level="warning",
+        )
     )
 
 
@@ -204,7 +209,7 @@ def _give_up(job: JobState, agent: AgentRecord, why: str) -> None:
             job.roster.set_lost(other, lost=False)  # probably lost moments ago for the same reason
     await_agents(job)
     text = f"no agent is reachable (last: {agent.name}: {why}). Either all are dead or this controller is cut off"
-    job.log("isolated", f"{text}: waiting {job.settings.heartbeat_timeout:g} s for them", level="error")
+    job.log(IsolatedEvent(f"{text}: waiting {job.settings.heartbeat_timeout:g} s for them", level="error"))
 
 
 def _lose(job: JobState, agent: AgentRecord, why: str) -> None:

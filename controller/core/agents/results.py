@@ -1,6 +1,7 @@
 """Applies the ranks' validation reports to the cases in `state/verdicts.py`, and logs each new diagnosis."""
 
 from ....protocol.host.text import USER_TEXT_LIMIT, shortened
+from ....protocol.log_events.faults import ResultEvent
 from ....protocol.reports.checked_step import CheckedStep, Rejection
 from ..state.job_state import JobState
 from ..state.roster import LeftOut, SlotRecord
@@ -54,17 +55,18 @@ def _log(job: JobState, record: SlotRecord, key: CaseKey, case: Case, device: st
         level = "debug"
     job.round.validation.logged.add(alike)
     job.log(
-        "result",
-        f"{shortened(key.check, USER_TEXT_LIMIT)} of step {key.step} {_describe(case, device, found)}",
-        level=level,
-        rank=key.rank,
-        slot=record.slot,
-        host=record.agent.host,
-        step=key.step,
-        check=key.check,
-        value=case.again or case.value,
-        verdict=case.verdict.value,
-        device=case.device,
+        ResultEvent(
+            f"{shortened(key.check, USER_TEXT_LIMIT)} of step {key.step} {_describe(case, device, found)}",
+            level=level,
+            rank=key.rank,
+            slot=record.slot,
+            host=record.agent.host,
+            step=key.step,
+            check=key.check,
+            value=case.again or case.value,
+            verdict=case.verdict.value,
+            device=case.device,
+        )
     )
 
 

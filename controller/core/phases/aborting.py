@@ -3,6 +3,7 @@
 from ....protocol.exit_codes import POLICY_CODES, ExitCode
 from ....protocol.faults import Fault, FaultKind
 from ....protocol.host.text import counted
+from ....protocol.log_events.faults import RestartModeEvent
 from ..agents import intake
 from ..policies import learned_limits, rerun_elsewhere, round_summary
 from ..saves import certified, quarantine
@@ -41,7 +42,7 @@ def close_when_all_left(job: JobState) -> bool:
         if text := job.budget.recovery.close(
             round.index, round.faults.attribute().cause, job.settings, has_steps=has_steps
         ):
-            job.log("restart_mode", text, level="warning")
+            job.log(RestartModeEvent(text, level="warning"))
         planning.await_ranks(job)
         job.move(JobPhase.PLANNING)
     return True

@@ -1,6 +1,7 @@
 """The STOPPING phase: waits for agents to stop their ranks and for the last commits, then ends the job."""
 
 from ....protocol.checkpoints import Tier
+from ....protocol.log_events.job import StopLateEvent, StoppedEvent
 from ..policies import learned_limits
 from ..saves import copies, orders, passing, resumable
 from ..state import wording
@@ -17,7 +18,7 @@ def finish_when_stopped(job: JobState) -> bool:
             return False
         busy = [agent.name for agent in job.roster.agents.values() if agent.busy]
         late = f"stop their ranks in time: {wording.listing(busy)}" if busy else "commit all checkpoints in time"
-        job.log("stop_late", f"agents did not {late}", level="error")
+        job.log(StopLateEvent(f"agents did not {late}", level="error"))
     passing.log_final_summary(job)
     copies.log_final_summary(job)
     job.timers.clear()
@@ -65,4 +66,4 @@ def _log_resume_step(job: JobState, safe_step: int) -> None:
         text = f"the ranks had agreed to stop after step {step}; {text}"
     elif step <= 0 and job.budget.reached > kept:
         text = f"{text}; ranks had reached step {job.budget.reached}"
-    job.log("stopped", text, level="info" if step == kept else "warning", step=safe_step)
+    job.log(StoppedEvent(text, level="info" if step == kept else "warning", step=safe_step))

@@ -1,6 +1,7 @@
 """Handles the start of a controller: the first one, or one that takes over after a failover."""
 
 from ....protocol.host.text import counted
+from ....protocol.log_events.processes import ControllerBackEvent
 from ..agents import configuration, links
 from ..policies import chaos, hangs, stopping
 from ..saves import copies, fault_rate
@@ -43,10 +44,11 @@ def on_opened(job: JobState, event: Opened) -> None:
     if former != job.node:
         links.expect_no_return(job, former)
     job.log(
-        "controller_back",
-        f"controller incarnation {event.incarnation} took over from the journal ({job.phase.value}); "
-        f"waiting for {counted(len(job.roster.agents), 'agent')}",
-        level="warning",
+        ControllerBackEvent(
+            f"controller incarnation {event.incarnation} took over from the journal ({job.phase.value}); "
+            f"waiting for {counted(len(job.roster.agents), 'agent')}",
+            level="warning",
+        )
     )
 
 

@@ -4,6 +4,8 @@ import math
 
 from ....protocol.exit_codes import ExitCode
 from ....protocol.host.text import counted
+from ....protocol.log_events.checkpoints import StockLateEvent
+from ....protocol.log_events.job import FormingLateEvent
 from ..agents.intake import exit_status
 from ..agents.links import log_newcomers
 from ..saves import folders, orders
@@ -41,7 +43,7 @@ def on_forming_timeout(job: JobState) -> bool:
         return job.end(ExitCode.NOT_FORMED, text, retry=True)
     if _durable_tier_unknown(job):
         return _end_without_scan(job)
-    job.log("forming_late", f"starting with {counted(ready, 'rank')}; {text}", level="warning")
+    job.log(FormingLateEvent(f"starting with {counted(ready, 'rank')}; {text}", level="warning"))
     return _begin(job)
 
 
@@ -69,7 +71,7 @@ def start_after_elastic_wait(job: JobState) -> bool:
         job.arm(Timer.ENOUGH, limit)
         return False
     text = f"starting with {counted(ready, 'rank')}: no more joined within {limit:g} s (elastic_wait)"
-    job.log("forming_late", text, level="warning")
+    job.log(FormingLateEvent(text, level="warning"))
     return _begin(job)
 
 
@@ -140,7 +142,7 @@ def _inventories_done(job: JobState) -> bool:
     else:
         saves = wording.listing(map(str, job.saves.publications))
         text = f"an earlier job's {saves} could not be committed within {INVENTORY_TIMEOUT_S:g} s; starting anyway"
-        job.log("stock_late", text, level="warning")
+        job.log(StockLateEvent(text, level="warning"))
     return True
 
 

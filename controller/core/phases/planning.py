@@ -3,6 +3,9 @@
 from ....protocol.exit_codes import ExitCode
 from ....protocol.faults import DEVICE_FAULT
 from ....protocol.host.text import counted
+from ....protocol.log_events.checkpoints import OlderBranchEvent
+from ....protocol.log_events.faults import SuspectEvent
+from ....protocol.log_events.job import NoResumeEvent
 from ..agents.intake import exit_status
 from ..policies import learned_limits, replacing
 from ..policies.placement import CannotPlace, place, world_size
@@ -62,7 +65,7 @@ def _plan(job: JobState, index: int, ready: list[SlotRecord], target: int) -> bo
     except NoCheckpoint as error:
         return job.end(error.code, f"{error}{_last_cause(job)}")
     if plan is None and index == 0 and job.keeps_saves:
-        job.log("no_resume", f"{NO_CHECKPOINT}; the trainer may still load one of its own")
+        job.log(NoResumeEvent(f"{NO_CHECKPOINT}; the trainer may still load one of its own"))
     _warn_of_higher_step(job, plan, index)
     log_unreachable_checkpoint(job, plan, first=index == 0)
     _open_round(job, index, seats, plan)
@@ -90,7 +93,7 @@ def _reuse_excluded(job: JobState, missing: int) -> bool:
         record.left_out = frozenset()
         job.roster.dismiss(record, "")
     text = f"too few ranks are left without {wording.listing(record.slot for record in out)}: using them again"
-    job.log("suspect", text, level="warning")
+    job.log(SuspectEvent(text, level="warning"))
     return True
 
 
@@ -103,7 +106,7 @@ def _warn_of_higher_step(job: JobState, plan: ResumePlan | None, index: int) -> 
     if last > plan.resume.step:
         text = f"resuming from step {plan.resume.step}, not step {last}, because a more recent job wrote it"
         fix = f"ckpt_step={last} resumes from the older job's checkpoint; `perdure checkpoints prune` deletes it"
-        job.log("older_branch", f"{text}; {fix}", level="warning")
+        job.log(OlderBranchEvent(f"{text}; {fix}", level="warning"))
 
 
 def _refusal(job: JobState, index: int) -> str:

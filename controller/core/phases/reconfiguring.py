@@ -11,6 +11,8 @@ Rules:
 
 from collections.abc import Collection
 
+from ....protocol.log_events.checkpoints import PublishLateEvent
+from ....protocol.log_events.job import LeftEvent, PlannedEvent
 from ..agents import intake
 from ..policies import stopping, stragglers
 from ..policies.placement import CannotPlace, world_size
@@ -51,7 +53,7 @@ def plan_restart(
     stop.planned = f"{stop.planned}, {why}" if stop.planned else why
     if job.phase in IN_THE_FUNCTION:
         stopping.start_deadline(job)
-        job.log("planned", f"{why}: restarting after all ranks have stopped at the same step")
+        job.log(PlannedEvent(f"{why}: restarting after all ranks have stopped at the same step"))
         job.touch_all()
     return ""
 
@@ -92,14 +94,16 @@ def end_round(job: JobState) -> bool:
     if orders.is_committing(job) or (not round.to_return and copies.are_awaited(job) and job.depots.drained()):
         if Timer.GRACE in job.timers:
             return False
-        job.log("publish_late", copies.describe_late(job, f"{stopping.lead_s(job):g} s (save_timeout)"), level="error")
+        job.log(
+            PublishLateEvent(copies.describe_late(job, f"{stopping.lead_s(job):g} s (save_timeout)"), level="error")
+        )
     round.times.quiesced = job.now
     for timer in (Timer.GRACE, Timer.ENTRY, Timer.COMPLETION, Timer.LOCATE):
         job.timers.pop(timer, None)
     for record in round.seats.values():
         record.rank = None  # a later death of the process is not a fault of this round
     text = f"round {round.index} is over" + (f": its ranks stopped after step {stop.step}" if stop.step else "")
-    job.log("left", text, step=stop.step)
+    job.log(LeftEvent(text, step=stop.step))
     stragglers.conclude(job)
     planning.await_ranks(job)
     job.move(JobPhase.PLANNING)
@@ -108,7 +112,7 @@ def end_round(job: JobState) -> bool:
 
 def cancel(job: JobState) -> None:
     """Cancel the planned restart, because the training function has completed and must not run again."""
-    job.log("planned", f"{job.stop.planned}: restart cancelled, because the training function is complete")
+    job.log(PlannedEvent(f"{job.stop.planned}: restart cancelled, because the training function is complete"))
     job.stop = StopState()
     job.timers.pop(Timer.GRACE, None)
 
@@ -140,5 +144,5 @@ def on_stop_timeout(job: JobState) -> bool:
         intake.give_up(job, round.to_return, f"did not stop within {limit} for a planned restart", kill=False)
         return True  # if all ranks have stopped, only the commit is late, and `end_round` stops waiting for it
     text = f"no rank stopped within {limit}: training continues, and restarts when the ranks stop or a fault occurs"
-    job.log("planned", text, level="warning")
+    job.log(PlannedEvent(text, level="warning"))
     return False

@@ -1,6 +1,7 @@
 """The RELEASED phase: the training function has completed, and the trainers exit or call another one."""
 
 from ....protocol.exit_codes import ExitCode
+from ....protocol.log_events.checkpoints import PublishLateEvent
 from ....protocol.messages.controller_agent import Stage
 from ..policies import stopping
 from ..saves import copies, orders, passing
@@ -51,7 +52,7 @@ def _awaits_last_checkpoints(job: JobState) -> bool:
         job.arm(Timer.PUBLISH, limit)
     if not job.is_due(Timer.PUBLISH):
         return True
-    job.log("publish_late", copies.describe_late(job, f"{limit:g} s (save_timeout)"), level="error")
+    job.log(PublishLateEvent(copies.describe_late(job, f"{limit:g} s (save_timeout)"), level="error"))
     return False
 
 

@@ -4,6 +4,7 @@ COMPLETING begins when the first rank returns.
 """
 
 from ....protocol.exit_codes import ExitCode
+from ....protocol.log_events.job import CompleteEvent, TerminatedEvent, WaitingEvent
 from ....protocol.messages.controller_agent import Activity
 from ..agents import intake
 from ..policies import hangs, round_summary, stopping, stragglers
@@ -94,7 +95,9 @@ def complete_when_all_returned(job: JobState) -> bool:
     job.timers.pop(Timer.COMPLETION, None)
     _log_outcome(job)
     if late := [record.slot for record in job.roster.slots() if record.standing is Standing.STARTING]:
-        job.log("waiting", f"waiting for hot spares that are still starting (startup_timeout): {wording.listing(late)}")
+        job.log(
+            WaitingEvent(f"waiting for hot spares that are still starting (startup_timeout): {wording.listing(late)}")
+        )
     job.completed += 1
     job.chaos.lasting.clear()  # the next function has other steps
     job.budget.function_completed(round.index + 1)
@@ -118,12 +121,12 @@ def _log_outcome(job: JobState) -> None:
     everyone = wording.ranks(round.seats)
     if cut := [rank for rank in round.exited if round.seats[rank].state.exit_code not in (0, ExitCode.REQUEUE)]:
         text = f"round {round.index} was cut short: {wording.ranks(cut)} ended by a signal or with an error"
-        job.log("terminated", f"{text}; work after the last checkpoint is lost", level="warning")
+        job.log(TerminatedEvent(f"{text}; work after the last checkpoint is lost", level="warning"))
     elif job.stop.request is not None and (round.is_plain or job.stop.own_handlers):
-        job.log("complete", f"round {round.index} is over: {everyone} stopped on request")
+        job.log(CompleteEvent(f"round {round.index} is over: {everyone} stopped on request"))
     else:
         how = "called sys.exit(0)" if len(round.exited) == round.size else "returned"
-        job.log("complete", f"round {round.index} is complete: {everyone} {how}")
+        job.log(CompleteEvent(f"round {round.index} is complete: {everyone} {how}"))
 
 
 def on_completion_timeout(job: JobState) -> bool:

@@ -13,6 +13,7 @@ from collections.abc import Iterator
 
 from ....protocol.exit_codes import ExitCode
 from ....protocol.host.text import lasting
+from ....protocol.log_events.faults import StragglerEvent
 from ..policies import stopping
 from ..policies.placement import CannotPlace
 from ..policies.stragglers import is_severe
@@ -76,7 +77,7 @@ def _can_help(job: JobState, straggler: Straggler) -> bool:
     else:
         return True
     job.round.stragglers.staying.add(rank)
-    job.log("straggler", f"not replaced: {why}", rank=rank, slot=record.slot, level="warning")
+    job.log(StragglerEvent(f"not replaced: {why}", rank=rank, slot=record.slot, level="warning"))
     return False
 
 
@@ -92,7 +93,7 @@ def _swap(job: JobState, straggler: Straggler, record: SlotRecord, why: str) -> 
     refusal = reconfiguring.plan_restart(job, f"{why} (on_straggler=swap)", [record])
     if refusal:
         job.round.stragglers.staying.add(straggler.rank)
-        job.log("straggler", f"not replaced: {refusal}", rank=straggler.rank, slot=record.slot, level="warning")
+        job.log(StragglerEvent(f"not replaced: {refusal}", rank=straggler.rank, slot=record.slot, level="warning"))
         return False
     job.swapped[straggler.rank] = record.slot
     return True

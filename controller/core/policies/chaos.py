@@ -15,6 +15,7 @@ from ....protocol.control.chaos import (
     Recurrence,
 )
 from ....protocol.host.text import counted
+from ....protocol.log_events.faults import ChaosEvent, ChaosOverEvent, ChaosPlanEvent
 from ..state import wording
 from ..state.chaos import LastInjection
 from ..state.commands import Answer, Strike
@@ -55,7 +56,7 @@ def on_plan(job: JobState, event: Planned) -> None:
             job.commands.append(Answer(plan.name, why))
             return
         chaos.plan, chaos.waiting, chaos.ran_s = plan.name, list(plan.faults), 0.0
-        job.log("chaos_plan", f"{counted(len(plan.faults), 'fault')} will be injected into this job", level="warning")
+        job.log(ChaosPlanEvent(f"{counted(len(plan.faults), 'fault')} will be injected into this job", level="warning"))
     job.commands.append(Answer(plan.name))
 
 
@@ -126,7 +127,7 @@ def inject_when_due(job: JobState) -> bool:
     if runs and chaos.last is not None and _has_recovered(job, chaos.last):
         chaos.last = None
         if chaos.is_over:
-            job.log("chaos_over", "all faults of the plan have been injected")
+            job.log(ChaosOverEvent("all faults of the plan have been injected"))
     if runs:
         _announce(job)
     if runs and chaos.last is None and (fault := next((f for f in chaos.waiting if _is_due(job, f)), None)):
@@ -234,16 +235,17 @@ def _log(
     """Log an injected fault. The report of `perdure chaos` is built from these lines."""
     of_step = fault.kind in STEP_FAULTS
     job.log(
-        "chaos",
-        f"fault injection: {fault.kind.value} {text}",
-        level="warning",
-        rank=rank,
-        slot=record.slot if record is not None else None,
-        host=record.agent.host if record is not None else None,
-        number=fault.number,
-        kind=fault.kind.value,
-        node=record.agent.node if record is not None else "",
-        step=fault.step if of_step else job.round.checkpoints.furthest_beat,
-        missed=missed,
-        verdict=fault.verdict.value if of_step else "",
+        ChaosEvent(
+            f"fault injection: {fault.kind.value} {text}",
+            level="warning",
+            rank=rank,
+            slot=record.slot if record is not None else None,
+            host=record.agent.host if record is not None else None,
+            number=fault.number,
+            kind=fault.kind.value,
+            node=record.agent.node if record is not None else "",
+            step=fault.step if of_step else job.round.checkpoints.furthest_beat,
+            missed=missed,
+            verdict=fault.verdict.value if of_step else "",
+        )
     )

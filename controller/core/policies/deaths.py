@@ -7,6 +7,7 @@ ties go to the first slot.
 
 from ....protocol.exit_codes import POLICY_CODES, ExitCode
 from ....protocol.faults import DEVICE_FAULT, FaultKind
+from ....protocol.log_events.faults import SlotEmptyEvent
 from ....protocol.names import NO_ROUND
 from ..state import wording
 from ..state.budget import is_deterministic_error
@@ -83,7 +84,7 @@ def _replace(job: JobState, death: Death) -> None:
         why = why or f"{record.failed_starts} processes in a row died before they joined a round"
         if record.served and job.settings.granularity == "node":
             why += f"; so node {record.agent.node} is excluded from the next round (granularity=node)"
-        job.log("slot_empty", f"{record.slot} stays empty: {why}", level="error", slot=record.slot)
+        job.log(SlotEmptyEvent(f"{record.slot} stays empty: {why}", level="error", slot=record.slot))
         return
     record.await_generation(fault.generation + 1)
     job.touch(record.agent)

@@ -7,6 +7,7 @@ root cause.
 
 from ....protocol.config.timeout_advice import advice_for
 from ....protocol.faults import Fault, FaultKind
+from ....protocol.log_events.faults import HangEvent
 from ....protocol.messages.controller_agent import Stage
 from ....protocol.reports.position import Position
 from ..state import wording
@@ -64,16 +65,17 @@ def log_diagnosis(job: JobState) -> None:
     round.hang.shown = tuple(round.seats[rank].slot for rank in dict.fromkeys((first, *found.waiting[:1])))
     record = round.seats[first] if found.culprits else None
     job.log(
-        "hang",
-        round.hang.diagnosis,
-        level="error",
-        rank=first if record else None,
-        slot=record and record.slot,
-        host=record and record.agent.host,
-        kind=cause.fault.kind.value,
-        place=position.place,
-        function=position.function,
-        waiting=wording.ranks(found.waiting) if found.waiting else "",
+        HangEvent(
+            round.hang.diagnosis,
+            level="error",
+            rank=first if record else None,
+            slot=record and record.slot,
+            host=record and record.agent.host,
+            kind=cause.fault.kind.value,
+            place=position.place,
+            function=position.function,
+            waiting=wording.ranks(found.waiting) if found.waiting else "",
+        )
     )
 
 

@@ -4,6 +4,7 @@ from ....protocol.config.knobs import show
 from ....protocol.config.section_limits import LearnedLimits, limit_set
 from ....protocol.faults import Fault
 from ....protocol.host.text import counted
+from ....protocol.log_events.job import LearnedEvent, LimitsEvent
 from ..state.blame import HANGS
 from ..state.commands import KeepLimits
 from ..state.events import TimesReported
@@ -26,7 +27,7 @@ def apply(job: JobState, before: LearnedLimits | None) -> None:
     others = {name: limit for name, limit in limits.limits.items() if limit != limit_set(job.settings, name)}
     if others:
         listed = ", ".join(f"{name} {show(limit)}" for name, limit in others.items())
-        job.log("limits", f"timeouts learned by earlier runs with {counted(round.size, 'rank')}: {listed}")
+        job.log(LimitsEvent(f"timeouts learned by earlier runs with {counted(round.size, 'rank')}: {listed}"))
 
 
 def discard_after_hang(job: JobState, cause: Fault) -> None:
@@ -37,7 +38,7 @@ def discard_after_hang(job: JobState, cause: Fault) -> None:
     if job.round.limits is None or cause.kind not in HANGS:
         return
     job.learning.known = ()
-    job.log("limits", "a rank hung while learned timeouts were in use: switching to the configured timeouts")
+    job.log(LimitsEvent("a rank hung while learned timeouts were in use: switching to the configured timeouts"))
 
 
 def store(job: JobState) -> None:
@@ -48,6 +49,6 @@ def store(job: JobState) -> None:
     for limits, changes in job.learning.learned(job.round.seats[0].agent.program, job.settings):
         found.append(limits)
         for change in changes:
-            job.log("learned", f"timeout for the next run with {counted(limits.world_size, 'rank')}: {change}")
+            job.log(LearnedEvent(f"timeout for the next run with {counted(limits.world_size, 'rank')}: {change}"))
     if found:
         job.commands.append(KeepLimits(tuple(found)))

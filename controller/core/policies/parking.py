@@ -11,6 +11,7 @@ Stages, starting when the first rank parks:
 3. Some rank does not park, for example because it has left the evaluation. All ranks continue to the agreed step.
 """
 
+from ....protocol.log_events.job import StopStepEvent, StopWaitsEvent
 from ..state import wording
 from ..state.job_state import JobState
 from ..state.phase import JobPhase, Timer
@@ -36,7 +37,7 @@ def decide(job: JobState, lead_s: float) -> None:
     elif len(stop.parked) == round.size:
         stop.step -= 1
         _close(job)
-        job.log("stop_step", f"all ranks stop after step {stop.step}, which they have finished", step=stop.step)
+        job.log(StopStepEvent(f"all ranks stop after step {stop.step}, which they have finished", step=stop.step))
     elif Timer.PARKED not in job.timers:
         job.arm(Timer.PARKED, min(SHARE * lead_s, ANY_CALL_S if stop.park_stage == ANY_CALL else SAME_CALL_S))
     elif not job.is_due(Timer.PARKED):
@@ -57,7 +58,9 @@ def _give_up(job: JobState, why: str) -> None:
     job.stop.repeats = ALL_CALLS
     _close(job)
     step = job.stop.step
-    job.log("stop_waits", f"cannot stop at step {step - 1}: {why}; all ranks continue to step {step}", level="warning")
+    job.log(
+        StopWaitsEvent(f"cannot stop at step {step - 1}: {why}; all ranks continue to step {step}", level="warning")
+    )
 
 
 def _close(job: JobState) -> None:

@@ -15,6 +15,7 @@ import msgspec
 
 from ....protocol.exit_codes import ExitCode
 from ....protocol.host.text import counted
+from ....protocol.log_events.job import FormingLateEvent, ProgramEvent
 from ....protocol.messages.controller_agent import Stage
 from ....protocol.names import NO_ROUND
 from ..saves import orders
@@ -41,7 +42,7 @@ def announce(job: JobState) -> bool:
         if slots < needed:
             text = f"{text}; ready: {counted(slots, 'rank')}, needed: at least {needed}"
             return job.end(ExitCode.NOT_FORMED, text, retry=True)
-        job.log("forming_late", f"starting with {counted(slots, 'rank')}; {text}", level="warning")
+        job.log(FormingLateEvent(f"starting with {counted(slots, 'rank')}; {text}", level="warning"))
         return _announce(job)
     if slots < max(settings.min_world_size, 1) or settings.elastic_wait >= settings.forming_timeout:
         job.timers.pop(Timer.PREVIEW, None)
@@ -49,7 +50,7 @@ def announce(job: JobState) -> bool:
         job.arm(Timer.PREVIEW, settings.elastic_wait)
     elif job.is_due(Timer.PREVIEW):
         text = f"no more joined within {settings.elastic_wait:g} s (elastic_wait)"
-        job.log("forming_late", f"starting with {counted(slots, 'rank')}: {text}", level="warning")
+        job.log(FormingLateEvent(f"starting with {counted(slots, 'rank')}: {text}", level="warning"))
         return _announce(job)
     return False
 
@@ -86,5 +87,5 @@ def adopt_unmodified_script(job: JobState) -> bool:
         state = record.state
         record.take(msgspec.structs.replace(state, stage=Stage.GATE, plain=True, change=state.change + 1))
     job.plain = True
-    job.log("program", "the script has opened its rendezvous outside a resilient function: it runs unmodified")
+    job.log(ProgramEvent("the script has opened its rendezvous outside a resilient function: it runs unmodified"))
     return True

@@ -10,6 +10,7 @@
 """
 
 from ....protocol.faults import Fault, FaultKind
+from ....protocol.log_events.faults import ReplicasEvent
 from ..agents import results
 from ..saves import certified
 from ..state import wording
@@ -53,7 +54,9 @@ def _warn_of_restored_mismatch(job: JobState, step: int, dispute: Dispute) -> No
     saved = f"the checkpoint of step {plan.resume.step}" if plan is not None else "their initial state"
     fix = "Find a certified checkpoint with `perdure checkpoints`, and resume from it with ckpt_step"
     job.log(
-        "replicas", f"{who}{than}: the mismatch is in {saved}. {fix}", level="warning", step=step, ranks=dispute.ranks
+        ReplicasEvent(
+            f"{who}{than}: the mismatch is in {saved}. {fix}", level="warning", step=step, ranks=dispute.ranks
+        )
     )
 
 
@@ -107,15 +110,16 @@ def _log(job: JobState, step: int, dispute: Dispute, record: SlotRecord, device:
     }[verdict]
     back = f"; rolling back to before step {job.round.validation.agreed_step}" if verdict is not Verdict.CORRECT else ""
     job.log(
-        "replicas",
-        f"{who} {what} {where}, {why}{back}",
-        level="error" if back else "warning",
-        rank=rank if one else None,
-        slot=record.slot if one else None,
-        host=record.agent.host,
-        step=step,
-        ranks=dispute.ranks,
-        parameter=dispute.parameter,
-        device=device,
-        verdict=verdict.value,
+        ReplicasEvent(
+            f"{who} {what} {where}, {why}{back}",
+            level="error" if back else "warning",
+            rank=rank if one else None,
+            slot=record.slot if one else None,
+            host=record.agent.host,
+            step=step,
+            ranks=dispute.ranks,
+            parameter=dispute.parameter,
+            device=device,
+            verdict=verdict.value,
+        )
     )

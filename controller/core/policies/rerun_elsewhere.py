@@ -19,6 +19,7 @@ import msgspec
 from ....protocol.checkpoints import Tier
 from ....protocol.exit_codes import ExitCode
 from ....protocol.faults import Fault
+from ....protocol.log_events.faults import SuspectEvent
 from ..saves import quarantine
 from ..saves.choose import has_other
 from ..state import wording
@@ -108,7 +109,7 @@ def _replace_with_spares(job: JobState, suspects: list[SlotRecord], step: int, *
         record.left_out |= {LeftOut.DOUBTED}
         job.verdicts.left_out.append(record)
     slots = wording.listing(record.slot for record in suspects)
-    job.log("suspect", f"rerunning step {step} on another device: a hot spare replaces {slots}")
+    job.log(SuspectEvent(f"rerunning step {step} on another device: a hot spare replaces {slots}"))
     return True
 
 

@@ -1,6 +1,8 @@
 """Builds the RUNNING and RECOVERED log lines, which summarise the start of a round."""
 
 from ....protocol.host.text import counted
+from ....protocol.log_events.faults import RecoveredEvent
+from ....protocol.log_events.job import RunningEvent
 from ..state import wording
 from ..state.blame import Blame
 from ..state.job_state import JobState
@@ -20,7 +22,7 @@ def log_running(job: JobState) -> None:
     ranks = f"round {round.index} runs with {counted(round.size, 'rank')} and {counted(reserves, 'hot spare')}"
     resume_step = round.resumes_from.resume.step if round.resumes_from else None
     text = "; ".join(filter(None, (ranks, _resumes(job, round), _planned(round))))
-    job.log("running", text, world_size=round.size, resume_step=resume_step)
+    job.log(RunningEvent(text, world_size=round.size, resume_step=resume_step))
 
 
 def _planned(round: RoundState) -> str:
@@ -41,16 +43,17 @@ def _log_recovered(job: JobState, old: RoundState, new: RoundState, reserves: in
     details = (timing(phases), world(old, new, reserves), _resumes(job, new), wording.moves(old, new))
     parts = [*filter(None, (*details, _budget_use(job, new.index))), *blamed(old, verdict)]
     job.log(
-        "recovered",
-        "; ".join(parts),
-        rank=cause.rank,
-        slot=cause.fault.slot,
-        kind=cause.fault.kind.value,
-        world_size=new.size,
-        reserves=reserves,
-        faults=job.budget.rank_faults,
-        phases=phases,
-        resume_step=new.resumes_from.resume.step if new.resumes_from else None,
+        RecoveredEvent(
+            "; ".join(parts),
+            rank=cause.rank,
+            slot=cause.fault.slot,
+            kind=cause.fault.kind.value,
+            world_size=new.size,
+            reserves=reserves,
+            faults=job.budget.rank_faults,
+            phases=phases,
+            resume_step=new.resumes_from.resume.step if new.resumes_from else None,
+        )
     )
 
 
@@ -101,6 +104,7 @@ def phase_times(old: RoundState, new: RoundState) -> dict[str, float | None]:
         "respawn_ms": wording.milliseconds(old.times.quiesced, manned),
         "backoff_ms": wording.milliseconds(manned, new.times.planned if waited is None else waited),
         **({} if waited is None else {"checkpoint_ms": wording.milliseconds(waited, new.times.planned)}),
+        "plan_ms": wording.milliseconds(old.times.quiesced, new.times.planned),  # the sum of the three stages above
         "enter_ms": wording.milliseconds(new.times.planned, new.times.entered),
         "total_ms": wording.milliseconds(old.times.fault, new.times.entered),
     }

@@ -18,6 +18,7 @@ Rules:
 
 from ....protocol.exit_codes import POLICY_CODES, ExitCode
 from ....protocol.host.signals import REPEAT_WINDOW_S
+from ....protocol.log_events.job import StopLateEvent, StoppingEvent, StopStepEvent, StopWaitsEvent
 from ....protocol.messages.controller_agent import Stage
 from ..agents import links
 from ..saves import copies, orders, passing
@@ -61,7 +62,7 @@ def _begin(job: JobState, request: StopAsked) -> None:
     links.limit_wait(job, lead_s(job) if job.roster.attached else job.settings.termination_grace_time)
     start_deadline(job)
     how = "get SIGTERM" if job.round.is_plain else "stop after the same step"
-    job.log("stopping", f"{request.reason}: all ranks {how}, within {_limit(job)}")
+    job.log(StoppingEvent(f"{request.reason}: all ranks {how}, within {_limit(job)}"))
     job.touch_all()
 
 
@@ -130,7 +131,7 @@ def agree(job: JobState) -> bool:
 
 def _await_last_save(job: JobState) -> None:
     job.stop.saves_last = True
-    job.log("stop_waits", f"a checkpoint is being saved: the job ends after it, within {_limit(job)}")
+    job.log(StopWaitsEvent(f"a checkpoint is being saved: the job ends after it, within {_limit(job)}"))
 
 
 def start_deadline(job: JobState) -> None:
@@ -154,7 +155,7 @@ def _set_stop_step(job: JobState) -> None:
             grace_s = job.settings.termination_grace_time
             text = f"{text}, within {grace_s:g} s (termination_grace_time)"
             job.arm(Timer.GRACE, min(grace_s, max(stop.until - job.now, 0.0)))
-    job.log("stop_step", text, step=stop.step)
+    job.log(StopStepEvent(text, step=stop.step))
     job.touch_all()
 
 
@@ -177,7 +178,7 @@ def _log_late_ranks(job: JobState) -> None:
         text = what if late else copies.describe_late(job, _limit(job))
     else:
         text = f"did not leave the training function within {_limit(job)}: {wording.ranks(job.round.to_return)}"
-    job.log("stop_late", text, level="warning")
+    job.log(StopLateEvent(text, level="warning"))
 
 
 def _owes_an_answer(record: SlotRecord, round: RoundState) -> bool:

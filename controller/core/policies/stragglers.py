@@ -3,6 +3,7 @@
 from collections.abc import Callable, Iterable
 
 from ....protocol.host.text import lasting
+from ....protocol.log_events.faults import ScoresEvent, StragglerEvent
 from ..state import wording
 from ..state.events import StragglersSearched
 from ..state.job_state import JobState
@@ -48,16 +49,17 @@ def _log(job: JobState, stragglers: Iterable[Straggler], describe: Callable[[Str
             text = f"{text}; not replaced (on_straggler=log)"
             job.warned_of_straggler = True
         job.log(
-            "straggler",
-            text,
-            level="warning" if severe else "info",
-            rank=worst.rank if len(members) == 1 else None,
-            slot=record.slot if len(members) == 1 else None,
-            host=record.agent.host,
-            ranks=[each.rank for each in members],
-            slower=round(worst.slower, 3),
-            lost_s=round(worst.lost_s, 3),
-            cause=worst.cause,
+            StragglerEvent(
+                text,
+                level="warning" if severe else "info",
+                rank=worst.rank if len(members) == 1 else None,
+                slot=record.slot if len(members) == 1 else None,
+                host=record.agent.host,
+                ranks=[each.rank for each in members],
+                slower=round(worst.slower, 3),
+                lost_s=round(worst.lost_s, 3),
+                cause=worst.cause,
+            )
         )
 
 
@@ -91,13 +93,14 @@ def _log_scores(job: JobState, scores: Scores) -> None:
     slowest, fastest = (", ".join(map(_format_score, each)) for each in (scores.slowest, scores.fastest))
     normal = all((each.relative or 1.0) > NORMAL and (each.individual or 1.0) > NORMAL for each in scores.slowest)
     job.log(
-        "scores",
-        f"{lost}; speed of ranks: {slowest}{' ... ' if fastest else ''}{fastest}",
-        level="debug" if normal and not scores.lost_s else "info",
-        lost_s=round(scores.lost_s, 3),
-        ranks=scores.ranks,
-        slowest=scores.slowest,
-        fastest=scores.fastest,
+        ScoresEvent(
+            f"{lost}; speed of ranks: {slowest}{' ... ' if fastest else ''}{fastest}",
+            level="debug" if normal and not scores.lost_s else "info",
+            lost_s=round(scores.lost_s, 3),
+            ranks=scores.ranks,
+            slowest=scores.slowest,
+            fastest=scores.fastest,
+        )
     )
 
 

@@ -24,6 +24,7 @@ from ....protocol.checkpoints import (
 )
 from ....protocol.exit_codes import ExitCode
 from ....protocol.host.text import plural
+from ....protocol.log_events.checkpoints import SaveLostEvent, SaveUnfinishedEvent, TooWideEvent
 from ..state import wording
 from ..state.depots import Depots
 from ..state.job_state import JobState
@@ -127,7 +128,7 @@ def log_unreachable_checkpoint(job: JobState, plan: ResumePlan | None, *, first:
     reachable = job.depots.reachable()
     if not any(each.is_partial for each in whole):
         text = f"step {record.step} of the local tier was never finished by the job that saved it, and is ignored"
-        job.log("save_unfinished", text, step=record.step)
+        job.log(SaveUnfinishedEvent(text, step=record.step))
         return
     if missing := partial.missing_ranks(record, reachable):
         text = (
@@ -138,7 +139,7 @@ def log_unreachable_checkpoint(job: JobState, plan: ResumePlan | None, *, first:
     else:
         return
     left = "no other checkpoint is left" if plan is None else f"falling back to step {step}"
-    job.log("save_lost", f"{text}; {left}", level="error" if plan is None else "warning", step=record.step)
+    job.log(SaveLostEvent(f"{text}; {left}", level="error" if plan is None else "warning", step=record.step))
 
 
 def warn_if_too_wide(job: JobState) -> None:
@@ -148,7 +149,7 @@ def warn_if_too_wide(job: JobState) -> None:
     if not _fits_in_packet(ShardHolder(node, job.depots.address(node), ((0, 1),)) for node in job.round.ranks_on):
         text = f"with {len(job.round.ranks_on)} nodes, the job can resume only from checkpoints on the durable tier"
         fix = "set save, and do not set non_persistent_save_interval"
-        job.log("too_wide", f"{text}: {_TOO_WIDE}; {fix}", level="warning" if job.settings.save else "error")
+        job.log(TooWideEvent(f"{text}: {_TOO_WIDE}; {fix}", level="warning" if job.settings.save else "error"))
 
 
 def _fits_in_packet(holders: Iterable[ShardHolder]) -> bool:

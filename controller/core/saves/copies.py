@@ -15,6 +15,7 @@ Rules:
 from collections.abc import Collection
 
 from ....protocol.checkpoints import Replicate, SaveId, ShardPlace
+from ....protocol.log_events.checkpoints import CopiesLagEvent, UncopiedEvent
 from ..state import wording
 from ..state.job_state import JobState
 from ..state.phase import ENDING, IN_THE_FUNCTION, JobPhase, Timer
@@ -104,7 +105,7 @@ def _warn_if_too_few(job: JobState, nodes: int) -> None:
     were_too_few, job.saves.lacks_nodes = job.saves.lacks_nodes, nodes <= wanted
     if job.saves.lacks_nodes and not were_too_few:
         text = f"replication={wanted} needs {wanted + 1} nodes, and the job has {nodes}: shards get fewer replicas"
-        job.log("uncopied", text, level="warning")
+        job.log(UncopiedEvent(text, level="warning"))
 
 
 # ---- retention ------------------------------------------------------------------------------------------------
@@ -151,7 +152,7 @@ def log_lag(job: JobState, record: CheckpointRecord) -> None:
         f"replication is falling behind: step {record.step} is deleted before it reaches {_destinations(job, record)}"
     )
     cost = "losing a node may lose more steps than non_persistent_save_interval (logged only once)"
-    job.log("copies_lag", f"{text}; {cost}", level="warning", step=record.step)
+    job.log(CopiesLagEvent(f"{text}; {cost}", level="warning", step=record.step))
 
 
 # ---- waiting for replicas -------------------------------------------------------------------------------------
@@ -194,7 +195,7 @@ def log_final_summary(job: JobState) -> None:
     last = job.saves.last_local
     if last is not None and are_awaited(job):
         text = f"the job is ending before step {last.step} is replicated to {_destinations(job, last)}"
-        job.log("uncopied", f"{text}: losing a node may lose that checkpoint", level="warning", step=last.step)
+        job.log(UncopiedEvent(f"{text}: losing a node may lose that checkpoint", level="warning", step=last.step))
 
 
 def _destinations(job: JobState, record: CheckpointRecord) -> str:

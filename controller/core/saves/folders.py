@@ -11,6 +11,7 @@ that has no rank in a running job: that node is excluded.
 
 from ....protocol.checkpoints import BadFolder, Tier
 from ....protocol.exit_codes import ExitCode
+from ....protocol.log_events.checkpoints import UnwritableEvent
 from ....protocol.settings import LOCAL, SAVE
 from ..state.events import DirectoriesUnwritable
 from ..state.job_state import JobState
@@ -34,7 +35,7 @@ def unwritable(job: JobState, event: DirectoriesUnwritable) -> None:
             _refuse(job, text)
             return
         text = f"{text}; while this node runs ranks, no checkpoint can complete on the {folder.tier.value} tier"
-        job.log("unwritable", text, level="warning", host=agent.host)
+        job.log(UnwritableEvent(text, level="warning", host=agent.host))
 
 
 def _in_use(job: JobState, agent: AgentRecord, folder: BadFolder) -> None:

@@ -5,6 +5,7 @@ Both durations are known after two commits, usually long before any preemption.
 
 import math
 
+from ....protocol.log_events.checkpoints import PreemptTimeEvent
 from ..state.job_state import JobState
 from ..state.saves import CheckpointRecord
 
@@ -22,7 +23,7 @@ def check_lead_time(job: JobState, record: CheckpointRecord, durable_s: float) -
     taken = f"a step takes {step_s:.1f} s and a checkpoint {durable_s:.1f} s"
     advised = math.ceil((step_s + durable_s) * MARGIN / 10) * 10
     text = f"{taken}: with preempt_time={settings.preempt_time:g} a preempted job loses its last steps"
-    job.log("preempt_time", f"{text}; set it to {advised}, if the scheduler allows that", level="warning")
+    job.log(PreemptTimeEvent(f"{text}; set it to {advised}, if the scheduler allows that", level="warning"))
 
 
 def _step_s(job: JobState, record: CheckpointRecord) -> float | None:

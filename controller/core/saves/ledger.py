@@ -18,6 +18,15 @@ from ....protocol.checkpoints import (
     checkpoint_digest,
 )
 from ....protocol.host.text import counted, size
+from ....protocol.log_events.checkpoints import (
+    BadSaveEvent,
+    CheckpointEvent,
+    LocalSaveEvent,
+    NameTakenEvent,
+    SaveFailedEvent,
+    SuperfluousEvent,
+    UnpublishedEvent,
+)
 from ..state.events import SavesReported, Stocked
 from ..state.job_state import JobState
 from ..state.roster import AgentRecord
@@ -188,7 +197,7 @@ def _complete(
         job.saves.kept.add((tier, record.step))
     amount = f"{counted(record.world_size, 'rank')}, {size(record.local.nbytes)}"
     text = f"{record.save} is complete on the local tier: {amount}; after {record.local.seconds:.2f} s"
-    job.log("local_save", text, level="debug", step=record.step)
+    job.log(LocalSaveEvent(text, level="debug", step=record.step))
     retention.drop_superseded(job, tier)
 
 
@@ -232,7 +241,7 @@ def _log_failure(job: JobState, report: SaveReport, logged: int, *, copy: bool) 
     if logged == MAX_LOGGED_ERRORS - 1:
         after = "; further errors for this checkpoint are not logged"
     text = f"{report.save}, {report.tier.value} tier: {what}: {report.why}{after}"
-    job.log("save_failed", text, level="warning", rank=report.rank, step=report.save.step, tier=report.tier.value)
+    job.log(SaveFailedEvent(text, level="warning", rank=report.rank, step=report.save.step, tier=report.tier.value))
 
 
 def give_up(job: JobState, record: CheckpointRecord, ranks: list[int]) -> None:
@@ -260,7 +269,7 @@ def _bad(job: JobState, report: SaveReport) -> None:
             f" on {node}" if node else ""
         )
         text = f"{report.save}, {report.tier.value} tier: {which} is bad: {report.why}; it will not be used again"
-        job.log("bad_save", text, level="warning", step=report.save.step, tier=report.tier.value)
+        job.log(BadSaveEvent(text, level="warning", step=report.save.step, tier=report.tier.value))
 
 
 # ---- commits --------------------------------------------------------------------------------------------------
@@ -295,7 +304,7 @@ def _warn_if_last_of_function(job: JobState, record: CheckpointRecord, replaced:
         return
     text = f"{record.save} of function {record.function} replaces the last checkpoint of function {function}"
     fix = "a resubmitted job would need that checkpoint: continue the step numbers from one function to the next"
-    job.log("name_taken", f"{text}; {fix} (docs/checkpoints.md)", level="warning", step=record.step)
+    job.log(NameTakenEvent(f"{text}; {fix} (docs/checkpoints.md)", level="warning", step=record.step))
 
 
 def _keeps_name(job: JobState, published: CheckpointRecord, other: CheckpointRecord) -> bool:
@@ -307,7 +316,7 @@ def _keeps_name(job: JobState, published: CheckpointRecord, other: CheckpointRec
 def _drop_duplicate(job: JobState, record: CheckpointRecord, kept: CheckpointRecord) -> None:
     """Delete `record`, because `kept` has the final name of its step."""
     text = f"deleting the duplicate checkpoint of {record.save}: {kept.save} is already committed and usable"
-    job.log("superfluous", text, step=record.step)
+    job.log(SuperfluousEvent(text, step=record.step))
     retention.drop(job, record, Tier.DURABLE)
 
 
@@ -373,15 +382,16 @@ def _log_commit(job: JobState, record: CheckpointRecord, durable_s: float) -> No
     times.append(f"durable after {durable_s:.2f} s")
     amount = f"{counted(record.world_size, 'rank')}, {size(durable.nbytes)}"
     job.log(
-        "checkpoint",
-        f"{record.save} is committed: {amount}; {', '.join(times)}",
-        step=record.step,
-        save_round=record.save.round,
-        ranks=record.world_size,
-        nbytes=durable.nbytes,
-        local_s=local.seconds if local.complete else None,
-        durable_s=durable_s,
-        digest=record.digest.hex(),
+        CheckpointEvent(
+            f"{record.save} is committed: {amount}; {', '.join(times)}",
+            step=record.step,
+            save_round=record.save.round,
+            ranks=record.world_size,
+            nbytes=durable.nbytes,
+            local_s=local.seconds if local.complete else None,
+            durable_s=durable_s,
+            digest=record.digest.hex(),
+        )
     )
 
 
@@ -410,7 +420,7 @@ def _commit_failed(job: JobState, report: SaveReport, agent: AgentRecord, *, sto
         text = f"{text}; retrying on agent {publication.agent}"
     else:
         text = f"{text}; giving up: the shards are kept, but the job will not resume from them"
-    job.log("unpublished", text, level="warning" if again else "error", host=agent.host, step=report.save.step)
+    job.log(UnpublishedEvent(text, level="warning" if again else "error", host=agent.host, step=report.save.step))
     if not again:
         if (record := job.saves.records.get(report.save)) and not record.durable.dropped:
             record.durable.move_to(TierState.COMMIT_FAILED)

@@ -6,6 +6,7 @@ with a warning. A checkpoint that was never finished has no value and blocks not
 """
 
 from ....protocol.host.text import plural
+from ....protocol.log_events.checkpoints import PartialDeletedEvent
 from ....protocol.settings import LOCAL
 from ..state import wording
 from ..state.job_state import JobState
@@ -71,4 +72,4 @@ def _nodes(job: JobState, record: CheckpointRecord, reachable: frozenset[str]) -
 def log_deletion(job: JobState, record: CheckpointRecord) -> None:
     """Log that retention deletes the remaining shards of a checkpoint that the job could not resume from."""
     text = f"deleting the remaining shards of the incomplete local checkpoint of step {record.step}"
-    job.log("partial_deleted", f"{text}: newer local checkpoints are complete", level="warning", step=record.step)
+    job.log(PartialDeletedEvent(f"{text}: newer local checkpoints are complete", level="warning", step=record.step))

@@ -14,6 +14,7 @@ It is also abandoned `save_timeout` after its first shard was reported, and when
 processes have exited.
 """
 
+from ....protocol.log_events.checkpoints import SavePassedEvent
 from ....protocol.messages.controller_agent import SAVES_REMEMBERED, RankBeat
 from ..state import wording
 from ..state.events import ProgressReported
@@ -94,7 +95,7 @@ def log_final_summary(job: JobState) -> None:
     if not silent:
         return
     text = f"{first.save}: {wording.ranks(silent)} did not save this step or later ones; every rank must call save()"
-    job.log("save_passed", text, level="warning", step=first.step, ranks=silent)
+    job.log(SavePassedEvent(text, level="warning", step=first.step, ranks=silent))
 
 
 def wants_beats(job: JobState) -> bool:
@@ -146,7 +147,7 @@ def _give_up(job: JobState, record: CheckpointRecord, ranks: list[int], why: str
     text = f"{record.save}: {wording.ranks(ranks)} {why}; every rank must call save(); deleting the checkpoint"
     # Warn only once: the reason stays the same, and the final summary gives the count.
     level = "warning" if job.saves.passed == 1 else "debug"
-    job.log("save_passed", text, level=level, step=record.step, ranks=ranks)
+    job.log(SavePassedEvent(text, level=level, step=record.step, ranks=ranks))
     ledger.give_up(job, record, ranks)
 
 

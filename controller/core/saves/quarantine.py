@@ -20,6 +20,7 @@ import signal
 
 from ....protocol.checkpoints import Tier
 from ....protocol.faults import Fault, FaultKind
+from ....protocol.log_events.checkpoints import StruckEvent
 from ..state import wording
 from ..state.job_state import JobState
 from ..state.resume_plan import ResumePlan
@@ -144,11 +145,12 @@ def quarantine_checkpoint(job: JobState, plan: ResumePlan, tiers: tuple[Tier, ..
     job.saves.suspicions.known.append(Suspicion(save, cause.signature, cause.step))
     where = " and ".join(tier.value for tier in used)
     job.log(
-        "struck",
-        f"{save}, {where} tier, is quarantined, not deleted: {why} ({wording.what(cause, short=True)})",
-        level="warning",
-        step=save.step,
-        tiers=[tier.value for tier in used],
+        StruckEvent(
+            f"{save}, {where} tier, is quarantined, not deleted: {why} ({wording.what(cause, short=True)})",
+            level="warning",
+            step=save.step,
+            tiers=[tier.value for tier in used],
+        )
     )
 
 

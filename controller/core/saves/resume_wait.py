@@ -10,6 +10,7 @@ Before the first round `phases/forming.py` waits for both.
 """
 
 from ....protocol.checkpoints import SaveId
+from ....protocol.log_events.checkpoints import CommitLateEvent, CommitWaitEvent, StockLateEvent, StockWaitEvent
 from ..state import wording
 from ..state.job_state import JobState
 from ..state.phase import Timer
@@ -27,14 +28,14 @@ def begin(job: JobState) -> bool:
     if saves.publications and orders.publishers(job) and (record := choose.better_if_committed(job)):
         limit_s, setting = _commit_limit(job)
         text = f"waiting up to {limit_s:g} s ({setting}) for the commit of {record.save}, which all ranks have written"
-        job.log("commit_wait", text, step=record.step)
+        job.log(CommitWaitEvent(text, step=record.step))
         return _wait(job, record.save, limit_s)
     if roster.without_inventory <= saves.late_agents:
         return False
     if len(roster.without_inventory) < roster.agents_not_lost() and not choose.lacks_local_shards(job):
         return False
     job.log(
-        "stock_wait", f"waiting up to {INVENTORY_TIMEOUT_S:g} s for the checkpoint inventory of {_without_stock(job)}"
+        StockWaitEvent(f"waiting up to {INVENTORY_TIMEOUT_S:g} s for the checkpoint inventory of {_without_stock(job)}")
     )
     return _wait(job, None, INVENTORY_TIMEOUT_S)
 
@@ -65,7 +66,7 @@ def continues(job: JobState) -> bool:
     limit_s, setting = _commit_limit(job)
     agent = job.saves.publications[commit].agent
     text = f"agent {agent} did not commit {commit} within {limit_s:g} s ({setting}); continuing without that checkpoint"
-    job.log("commit_late", text, level="warning", step=commit.step)
+    job.log(CommitLateEvent(text, level="warning", step=commit.step))
     for publication in job.saves.publications.values():
         publication.is_late = True
     return False
@@ -75,7 +76,7 @@ def give_up_inventories(job: JobState) -> None:
     """Stop waiting for the agents that have not reported their checkpoints, in later rounds too."""
     job.saves.late_agents = set(job.roster.without_inventory)
     text = f"starting without the checkpoints of {_without_stock(job)}: not reported within {INVENTORY_TIMEOUT_S:g} s"
-    job.log("stock_late", text, level="warning")
+    job.log(StockLateEvent(text, level="warning"))
 
 
 def _commit_limit(job: JobState) -> tuple[float, str]:

@@ -1,12 +1,14 @@
 """The commands that the core returns for the controller to execute."""
 
 from collections.abc import Iterable
-from typing import Any
+from typing import Any, Self
 
 import msgspec
 
 from ....protocol.config.section_limits import LearnedLimits
 from ....protocol.control.chaos import PlannedFault
+from ....protocol.log_events.base import LogEvent
+from ....protocol.log_events.catalog import check_declared
 from ....protocol.messages.controller_agent import Directive
 from ....protocol.names import AgentName, Slot
 
@@ -60,7 +62,7 @@ class Strike(msgspec.Struct, frozen=True, tag="strike"):
 
 
 class Log(msgspec.Struct, frozen=True, tag="tell", omit_defaults=True):
-    """Write one line of the log."""
+    """Write one line of the log. Create the command with `Log.of`."""
 
     event: str
     text: str
@@ -70,6 +72,14 @@ class Log(msgspec.Struct, frozen=True, tag="tell", omit_defaults=True):
     slot: str | None = None
     host: str | None = None
     fields: dict[str, Any] = {}
+
+    def __post_init__(self) -> None:
+        check_declared(self.event)
+
+    @classmethod
+    def of(cls, event: LogEvent, round: int | None = None) -> Self:
+        slot, host = event.slot or None, event.host or None
+        return cls(event.event_name(), event.text, event.level, round, event.rank, slot, host, event.fields())
 
 
 class KeepLimits(msgspec.Struct, frozen=True, tag="keep_limits"):

@@ -12,6 +12,9 @@ import msgspec
 from ....protocol.checkpoints import NO_FAULTS, FaultRate, SaveId
 from ....protocol.exit_codes import POLICY_CODES, ExitCode
 from ....protocol.faults import Fault
+from ....protocol.log_events.base import LogEvent
+from ....protocol.log_events.faults import SuspectEvent
+from ....protocol.log_events.job import EndingEvent
 from ....protocol.messages.controller_agent import Directive, Given
 from ....protocol.names import AgentName, Slot
 from ....protocol.settings import Settings
@@ -256,7 +259,7 @@ class JobState:
 
     def _set_end(self, code: int, reason: str, level: str) -> None:
         self.code, self.reason, self.level = int(code), reason, level
-        self.log("ending", f"ending the job with code {int(code)}: {reason}", level=level)
+        self.log(EndingEvent(f"ending the job with code {int(code)}: {reason}", level=level))
 
     def excluded_with(self, record: SlotRecord) -> list[SlotRecord]:
         """Return the slots that are excluded together with `record` under `granularity`, including `record`."""
@@ -274,16 +277,11 @@ class JobState:
         suspects = list(suspects)
         for suspect in suspects:
             suspect.left_out |= {LeftOut.FAILS}
-        self.log("suspect", f"{why}: excluding {wording.listing(s.slot for s in suspects)}", level="error")
+        self.log(SuspectEvent(f"{why}: excluding {wording.listing(s.slot for s in suspects)}", level="error"))
 
-    def log(self, event: str, text: str, *, level: str = "info", rank: int | None = None, **fields: object) -> None:
-        """Write a log line. `fields` go to the JSON log; `slot` and `host` also fill the columns of those names."""
-        slot = fields.pop("slot", None)
-        host = fields.pop("host", None)
-        index = self.round.index if self.round.seats else None
-        self.commands.append(
-            Log(event, text, level, index, rank, str(slot) if slot else None, str(host) if host else None, fields)
-        )
+    def log(self, event: LogEvent) -> None:
+        """Write a log line for the current round."""
+        self.commands.append(Log.of(event, self.round.index if self.round.seats else None))
 
     def touch(self, agent: AgentRecord) -> None:
         """Mark the agent's desired state to be recomputed, and sent if it has changed."""

@@ -14,8 +14,13 @@ from typing import Any
 
 import pytest
 
+from perdure.controller.core.state.commands import Log
 from perdure.controller.log.logbook import Logbook
 from perdure.controller.log.outputs import QUEUE_LIMIT, Output, target_of
+
+
+def log(book, event, text, level="info", round=None, rank=None, slot=None, host=None, **fields):
+    book.write(Log(event, text, level, round, rank, slot, host, fields))
 
 
 def records(folder: Path) -> list[dict[str, Any]]:
@@ -37,17 +42,17 @@ def until(condition: Callable[[], object]) -> None:
 def test_readable_and_json_formats(tmp_path: Path) -> None:
     stream = io.StringIO()
     book = Logbook(tmp_path, "llama", "head", stream)
-    book.line("start", "controller 1 leads job llama: 4 agents expected")
-    book.line("fault", "exit: killed by SIGKILL", round=7, rank=3, slot="n2/1", host="n2", signal=9)
-    book.line("node_lost", "no sign of life for 60 s", level="error", round=12, host="n7")
-    book.line("late", "has not quiesced", level="warning", rank=-1, slot="n2/1")
+    log(book, "running", "controller 1 leads job llama: 4 agents expected")
+    log(book, "fault", "exit: killed by SIGKILL", round=7, rank=3, slot="n2/1", host="n2", signal=9)
+    log(book, "node_lost", "no sign of life for 60 s", level="error", round=12, host="n7")
+    log(book, "slow", "has not quiesced", level="warning", rank=-1, slot="n2/1")
     book.close()
     lines = texts(tmp_path)
     assert [re.sub(r"^\d{4}-\d\d-\d\d \d\d:\d\d:\d\d\.\d{3} ", "", line) for line in lines] == [
-        "                                START      controller 1 leads job llama: 4 agents expected",
+        "                                RUNNING    controller 1 leads job llama: 4 agents expected",
         "      round 7   rank 3 (n2/1)   FAULT      exit: killed by SIGKILL",
         "ERROR round 12  n7              NODE_LOST  no sign of life for 60 s",
-        "WARN            spare (n2/1)    LATE       has not quiesced",
+        "WARN            spare (n2/1)    SLOW       has not quiesced",
     ]
     assert stream.getvalue().splitlines() == lines
     fault = records(tmp_path)[1]
@@ -73,8 +78,8 @@ def test_readable_and_json_formats(tmp_path: Path) -> None:
 )
 def test_one_record_is_one_line_whatever_the_text(tmp_path: Path, text: str) -> None:
     book = Logbook(tmp_path, "llama", "head")
-    book.line("note", text)
-    book.line(text, "event", slot=text, host=text)
+    log(book, "rank", text)
+    log(book, "rank", "event", slot=text, host=text)
     book.close()
     raw = (tmp_path / "perdure.log").read_text(encoding="utf-8")
     assert len(raw.splitlines()) == raw.count("\n") == 2
@@ -89,10 +94,10 @@ def test_fields_can_be_anything(tmp_path: Path) -> None:
             raise RuntimeError("no repr")
 
     book = Logbook(tmp_path, "llama", "head")
-    book.line("a", "odd", path=Path("/x"), nan=float("nan"), error=ValueError("v"), job="another", seq=99)
-    book.line("b", "nasty", nasty=Nasty(), fine=1)
-    book.line("c", "huge", huge="h" * 1_000_000)
-    book.line("d", "t" * 1_000_000)
+    log(book, "rank", "odd", path=Path("/x"), nan=float("nan"), error=ValueError("v"), job="another", seq=99)
+    log(book, "rank", "nasty", nasty=Nasty(), fine=1)
+    log(book, "rank", "huge", huge="h" * 1_000_000)
+    log(book, "rank", "t" * 1_000_000)
     book.close()
     odd, nasty, huge, long = records(tmp_path)
     assert (odd["job"], odd["seq"], odd["nan"], odd["error"]) == ("llama", 1, None, "ValueError('v')")
@@ -105,7 +110,7 @@ def test_fields_can_be_anything(tmp_path: Path) -> None:
 def test_further_lines_of_a_message_go_to_the_detail_field(tmp_path: Path) -> None:
     stream = io.StringIO()
     book = Logbook(tmp_path, "llama", "head", stream)
-    book.line("ending", "ending the job with code 1: boom\nTraceback:\n  File x\nboom")
+    log(book, "ending", "ending the job with code 1: boom\nTraceback:\n  File x\nboom")
     book.close()
     assert texts(tmp_path)[0].endswith("ending the job with code 1: boom [3 more lines in perdure.jsonl]")
     assert stream.getvalue().count("\n") == 1
@@ -117,8 +122,8 @@ def test_further_lines_of_a_message_go_to_the_detail_field(tmp_path: Path) -> No
 def test_debug_lines_are_not_written_to_the_stream(tmp_path: Path) -> None:
     stream = io.StringIO()
     book = Logbook(tmp_path, "llama", "head", stream)
-    book.line("setting", "soft_timeout = 60 s (default)", level="debug")
-    book.line("settings", "all settings have their defaults")
+    log(book, "setting", "soft_timeout = 60 s (default)", level="debug")
+    log(book, "settings", "all settings have their defaults")
     book.close()
     assert "soft_timeout" not in stream.getvalue()
     assert [record["event"] for record in records(tmp_path)] == ["setting", "settings"]
@@ -127,9 +132,9 @@ def test_debug_lines_are_not_written_to_the_stream(tmp_path: Path) -> None:
 
 def test_the_rank_column_is_not_repeated_in_the_text(tmp_path: Path) -> None:
     book = Logbook(tmp_path, "llama", "head")
-    book.line("fault", "rank 3 (n2/1): killed by SIGKILL", round=7, rank=3, slot="n2/1")
-    book.line("killed", "rank 3 (n2/1) was killed: no progress", round=7, rank=3, slot="n2/1")
-    book.line("slot_gone", "n2/15: killed by SIGKILL", slot="n2/1")
+    log(book, "fault", "rank 3 (n2/1): killed by SIGKILL", round=7, rank=3, slot="n2/1")
+    log(book, "killed", "rank 3 (n2/1) was killed: no progress", round=7, rank=3, slot="n2/1")
+    log(book, "slot_gone", "n2/15: killed by SIGKILL", slot="n2/1")
     book.close()
     assert [line[56:] for line in texts(tmp_path)] == [
         "FAULT      killed by SIGKILL",
@@ -142,9 +147,9 @@ def test_the_rank_column_is_not_repeated_in_the_text(tmp_path: Path) -> None:
 def test_without_a_directory_only_the_stream_is_written() -> None:
     stream = io.StringIO()
     book = Logbook(None, "llama", "head", stream)
-    book.line("start", "hello")
+    log(book, "running", "hello")
     book.close()
-    assert "START      hello\n" in stream.getvalue()
+    assert "RUNNING    hello\n" in stream.getvalue()
     Logbook(None, "llama", "head").close()
 
 
@@ -153,7 +158,7 @@ def test_two_threads_write_at_once(tmp_path: Path) -> None:
 
     def write(name: str) -> None:
         for count in range(1000):
-            book.line("note", f"{name} {count}")
+            log(book, "rank", f"{name} {count}")
 
     threads = [threading.Thread(target=write, args=(name,)) for name in "ab"]
     for thread in threads:
@@ -172,7 +177,7 @@ def test_two_threads_write_at_once(tmp_path: Path) -> None:
 def test_half_a_line_of_a_killed_writer_does_not_swallow_the_next(tmp_path: Path) -> None:
     (tmp_path / "perdure.log").write_text("2026-11-30 03:12:45.120 hal")
     book = Logbook(tmp_path, "llama", "head")
-    book.line("start", "again")
+    log(book, "running", "again")
     book.close()
     assert len(texts(tmp_path)) == 2
     assert texts(tmp_path)[1].endswith("again")
@@ -182,17 +187,17 @@ def test_a_full_disk_only_drops_lines(
     small_disk: Path, fill: Callable[[Path], Path], capfd: pytest.CaptureFixture[str]
 ) -> None:
     book = Logbook(small_disk, "llama", "head")
-    book.line("first", "before")
+    log(book, "rank", "before")
     until(lambda: len(texts(small_disk)) == 1 if (small_disk / "perdure.log").exists() else False)
     filler = fill(small_disk)
     for _ in range(300):
-        book.line("note", "x" * 500)
+        log(book, "rank", "x" * 500)
     until(lambda: len(book.lost) == 2)
     # Each line is in its file or lost: the last one may be under way when the queue is empty.
     for file in (small_disk / "perdure.log", small_disk / "perdure.jsonl"):
         until(lambda file=file: file.read_bytes().count(b"\n") == 301 - book.lost[str(file)])
     filler.unlink()
-    book.line("last", "after")
+    log(book, "rank", "after")
     book.close(20)
     lost = book.lost[str(small_disk / "perdure.log")]
     assert 0 < lost <= 300
@@ -210,11 +215,11 @@ def test_a_closed_pipe_does_not_affect_the_files(tmp_path: Path, capfd: pytest.C
         assert head.stdin is not None
         assert head.stdout is not None
         book = Logbook(tmp_path, "llama", "head", head.stdin)
-        book.line("note", "the first")
+        log(book, "rank", "the first")
         assert head.stdout.readline().endswith("the first\n")
         head.wait(20)
         for _ in range(100):
-            book.line("note", "more")
+            log(book, "rank", "more")
         book.close(20)
     assert len(texts(tmp_path)) == 101
     assert list(book.lost.values()) == [100]
@@ -226,10 +231,10 @@ def test_a_fifo_without_a_reader_and_a_device_that_is_full(tmp_path: Path) -> No
     (tmp_path / "perdure.jsonl").symlink_to("/dev/full")
     book = Logbook(tmp_path, "llama", "head")
     for _ in range(10):
-        book.line("note", "nobody listens")
+        log(book, "rank", "nobody listens")
     until(lambda: sorted(book.lost.values()) == [10, 10])
     reader = os.open(tmp_path / "perdure.log", os.O_RDONLY | os.O_NONBLOCK)
-    book.line("note", "somebody listens")
+    log(book, "rank", "somebody listens")
     book.close(20)
     heard = os.read(reader, 65536).decode().splitlines()
     os.close(reader)
@@ -248,7 +253,7 @@ def test_a_stalled_reader_does_not_block_logging(tmp_path: Path) -> None:
     count = 2 * QUEUE_LIMIT // len(text)
     for _ in range(count):
         begun = time.monotonic()
-        book.line("note", text)
+        log(book, "rank", text)
         slowest = max(slowest, time.monotonic() - begun)
     begun = time.monotonic()
     book.close(0.2)
@@ -289,12 +294,12 @@ def test_half_a_line_in_a_pipe_is_ended_before_the_next() -> None:
 def test_a_long_message_is_one_complete_line(tmp_path: Path, text: str, level: str) -> None:
     stream = io.StringIO()
     book = Logbook(tmp_path, "llama", "head", stream)
-    book.line("note", text, level=level, round=12, rank=3, slot="n2/1")
-    book.line("note", f"{text}\nmore\nand more", level=level)
+    log(book, "rank", text, level=level, round=12, rank=3, slot="n2/1")
+    log(book, "rank", f"{text}\nmore\nand more", level=level)
     book.close()
     first, second = texts(tmp_path)
     shown = text.replace("\x1b", "\\x1b")
-    assert first.endswith(f" NOTE       {shown}".rstrip())
+    assert first.endswith(f" RANK       {shown}".rstrip())
     assert shown.rstrip() in second
     assert second.endswith("[2 more lines in perdure.jsonl]")
     assert stream.getvalue().splitlines() == [first, second]
@@ -305,7 +310,7 @@ def test_a_closed_stream_and_lines_after_close_are_counted(tmp_path: Path) -> No
     stream = io.StringIO()
     book = Logbook(tmp_path, "llama", "head", stream)
     stream.close()
-    book.line("note", "one")
+    log(book, "rank", "one")
     book.close(20)
-    book.line("note", "late")
+    log(book, "rank", "late")
     assert sorted(book.lost.values()) == [1, 1, 2]

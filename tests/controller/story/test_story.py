@@ -164,6 +164,7 @@ def test_json_output_has_one_complete_object_per_round(past: Past) -> None:
         "abort_ms": 7.0,
         "respawn_ms": 0.0,
         "backoff_ms": 0.0,
+        "plan_ms": 0.0,
         "enter_ms": 3.0,
         "total_ms": 10.0,
     }

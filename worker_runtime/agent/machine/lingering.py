@@ -4,6 +4,7 @@ A script may keep running after its function for any length of time. It is logge
 the job is waiting for. An interpreter that has started to exit must finish within `exit_timeout`.
 """
 
+from ....protocol.log_events.faults import ObservedEvent
 from ....protocol.messages.agent_rank import Exiting, Lingers
 from ....protocol.messages.controller_agent import Stage
 from ....protocol.messages.log_line import LogLine
@@ -64,7 +65,9 @@ def check_lingering(local: LocalSlot, now: float, limit_s: float, *, observe_onl
         if observe_only:
             state.since = now
             state.remind_at = now + _first_pause(limit_s)
-            return [LogLine("observed", f"{text}; no action taken (observe_only)", "warning", local.slot)]
+            return [
+                LogLine.of(ObservedEvent(f"{text}; no action taken (observe_only)", level="warning", slot=local.slot))
+            ]
         state.overdue = True
         return local.kill(text)
     if now < state.remind_at:

@@ -21,6 +21,9 @@ from ....protocol.checkpoints import SaveReports
 from ....protocol.exit_codes import ExitCode, code_of_signal
 from ....protocol.faults import DYING, FaultKind
 from ....protocol.host.signals import WARNINGS
+from ....protocol.log_events.faults import UnkillableEvent
+from ....protocol.log_events.job import NoticeEvent
+from ....protocol.log_events.processes import FrozenEvent, LinkEvent, StaleEvent
 from ....protocol.messages.agent_rank import Entered, Exiting, Lingers, Ready, Recovering
 from ....protocol.messages.controller_agent import Directive, ExitRecord, Phase, SlotState, Stage
 from ....protocol.messages.log_line import LogLine
@@ -195,7 +198,7 @@ class AgentMachine:
             local.stuck = True
             why = "it is blocked in the kernel (in a driver or on an unresponsive file server)"
             text = f"pid {local.state.pid} cannot be killed: {why}; this node may be faulty"
-            self._outbox.add(LogLine("unkillable", text, "error", slot))
+            self._outbox.add(LogLine.of(UnkillableEvent(text, level="error", slot=slot)))
             self.table.reconcile(local, now)
             self._shutdown.leave_if_over()
         return self._outbox.flush()
@@ -216,7 +219,9 @@ class AgentMachine:
     def link_lost(self, now: float) -> list[Action]:
         if self._controller.is_connected and not self.job.is_over:
             self._controller.controller_lost(self.job.settings.takeover_timeout, now)
-            self._outbox.add(LogLine("link", "lost the connection to the controller; training continues", "warning"))
+            self._outbox.add(
+                LogLine.of(LinkEvent("lost the connection to the controller; training continues", level="warning"))
+            )
         return self._outbox.flush()
 
     def directed(self, incarnation: int, directive: Directive, now: float) -> list[Action]:
@@ -224,7 +229,7 @@ class AgentMachine:
         job, table, shutdown = self.job, self.table, self._shutdown
         if incarnation < job.incarnation:
             text = f"ignored a message from controller incarnation {incarnation}; the current one is {job.incarnation}"
-            return [LogLine("stale", text, "warning")]
+            return [LogLine.of(StaleEvent(text, level="warning"))]
         if job.is_over and directive.phase is not Phase.END:
             return self._outbox.flush()  # this agent has stopped its ranks by itself, which cannot be undone
         self._outbox.add(*job.replace(directive))
@@ -261,7 +266,7 @@ class AgentMachine:
         forces: the signal can count as a second request
         """
         if warns and not self.job.settings.exit_signal_handler:
-            return [LogLine("notice", f"{reason}: ignored (exit_signal_handler=false)", "warning")]
+            return [LogLine.of(NoticeEvent(f"{reason}: ignored (exit_signal_handler=false)", level="warning"))]
         self._shutdown.request(code, reason, now, warns=warns, forces=forces)
         return self._outbox.flush()
 
@@ -298,7 +303,7 @@ class AgentMachine:
             self._watchdog.discount_suspension(gap_s, now)
             self._controller.discount_suspension(gap_s)
             text = f"this agent was suspended for {gap_s:.1f} s; that time does not count toward timeouts"
-            self._outbox.add(LogLine("frozen", text, "warning"))
+            self._outbox.add(LogLine.of(FrozenEvent(text, level="warning")))
         self._watchdog.check(pages, now)
         if self._controller.is_failover_due(now):
             self._outbox.add(StartFailover())

@@ -3,6 +3,7 @@
 import msgspec
 
 from ....protocol.faults import Fault, FaultKind
+from ....protocol.log_events.faults import SlowEvent, StandsEvent, SwallowedEvent
 from ....protocol.messages.agent_rank import Entered, Leaving, Parked, Passed, Raised, Ready, Returned
 from ....protocol.messages.controller_agent import Activity, Report, Stage
 from ....protocol.messages.log_line import LogLine
@@ -61,12 +62,14 @@ def _ready(local: LocalSlot, message: Ready, step: int) -> list[Action]:
         if where:
             # A rank that was executing Python was not waiting for a peer. Thousands of others may have been.
             level = "warning" if fault.interpreter_runs else "debug"
-            actions.append(LogLine("stands", f"main thread was blocked at {where}", level, local.slot))
+            actions.append(LogLine.of(StandsEvent(f"main thread was blocked at {where}", level=level, slot=local.slot)))
     if slow := slow_phases(message.timings):
-        actions.append(LogLine("slow", f"slow return to the restart barrier: {slow}", "warning", local.slot))
+        actions.append(
+            LogLine.of(SlowEvent(f"slow return to the restart barrier: {slow}", level="warning", slot=local.slot))
+        )
     if message.swallowed:
         text = f"the interrupt was caught and ignored at {', '.join(message.swallowed)}"
-        actions.append(LogLine("swallowed", text, "warning", local.slot))
+        actions.append(LogLine.of(SwallowedEvent(text, level="warning", slot=local.slot)))
     # In a second resilient function the process starts at NO_ROUND again, but the job's round numbers continue.
     round = max(local.state.round, message.round)
     step = -1 if message.round == NO_ROUND else max(step, local.state.step)

@@ -7,6 +7,7 @@ controller gets ranks below the one that ended the round, so a rank that is repl
 import msgspec
 
 from ....protocol.faults import RECOVERY_FAILED, Fault, FaultKind
+from ....protocol.log_events.faults import ObservedEvent
 from ....protocol.messages.agent_rank import Entered, Ready, Recovering
 from ....protocol.messages.controller_agent import Directive, Report, Stage
 from ....protocol.messages.log_line import LogLine
@@ -54,7 +55,7 @@ def check_step(local: LocalSlot, now: float, limit: float, *, observe_only: bool
     local.recovering = None
     why = step.step if step.failed else f"{step.step} did not finish within {limit:g} s (recovery_timeout)"
     if observe_only and not step.failed:
-        return [LogLine("observed", f"{why}; no action taken (observe_only)", "warning", local.slot)]
+        return [LogLine.of(ObservedEvent(f"{why}; no action taken (observe_only)", level="warning", slot=local.slot))]
     state = local.state
     if state.fault is not None and state.fault.kind is FaultKind.HEALTH_CHECK:
         return local.kill(why)

@@ -2,6 +2,7 @@
 
 from ....protocol.exit_codes import ExitCode
 from ....protocol.host.signals import REPEAT_WINDOW_S
+from ....protocol.log_events.job import EndingEvent
 from ....protocol.messages.controller_agent import Directive, Phase, StopRequest
 from ....protocol.messages.log_line import LogLine
 from ....protocol.names import NO_ROUND
@@ -101,7 +102,7 @@ class Shutdown:
         if not job.is_over:
             asked = code in (ExitCode.HANGUP, ExitCode.INTERRUPTED, ExitCode.TERMINATED, ExitCode.REQUEUE)
             text = f"stopping this agent's ranks with exit code {code}: {reason}"
-            self._outbox.add(LogLine("ending", text, "warning" if asked else "error"))
+            self._outbox.add(LogLine.of(EndingEvent(text, level="warning" if asked else "error")))
             last = job.directive
             job.directive = Directive(last.round, Phase.END, cause=reason, code=code, drained=last.drained)
         else:

@@ -3,6 +3,8 @@
 import signal
 from math import inf
 
+from ....protocol.log_events.faults import UnkillableEvent
+from ....protocol.log_events.job import ProgramEvent
 from ....protocol.messages.controller_agent import ExitRecord, Phase, Stage
 from ....protocol.messages.log_line import LogLine
 from ....protocol.names import NO_ROUND, AgentName, Slot, slot_name
@@ -80,7 +82,7 @@ class SlotTable:
             return
         self.plain = False
         text = "the script calls a resilient function that was not detected at launch, so hot spares start only now"
-        self._outbox.add(LogLine("program", f"{text}; pass --no-plain to start them at launch"))
+        self._outbox.add(LogLine.of(ProgramEvent(f"{text}; pass --no-plain to start them at launch")))
         for other in list(self.slots.values()):
             self.reconcile(other, now)
 
@@ -155,7 +157,7 @@ class SlotTable:
         if local.after_function is not None:
             local.after_function.overdue = True
         text = f"pid {local.state.pid} cannot be killed and is left behind because the job is over"
-        self._outbox.add(LogLine("unkillable", text, "error", local.slot))
+        self._outbox.add(LogLine.of(UnkillableEvent(text, level="error", slot=local.slot)))
         local.check_at = None
         if not local.killing:  # the process started to die by itself, so its children are still alive
             why = "the process does not exit"

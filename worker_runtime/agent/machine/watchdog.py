@@ -6,6 +6,7 @@ from dataclasses import replace
 import msgspec
 
 from ....protocol.faults import FaultKind
+from ....protocol.log_events.faults import ObservedEvent
 from ....protocol.messages.controller_agent import Stage
 from ....protocol.messages.log_line import LogLine
 from ....protocol.names import Slot
@@ -100,7 +101,7 @@ class SlotWatchdog:
             return False
         if self._job.settings.observe_only:
             text = f"{result.text}; no action taken (observe_only)"
-            self._outbox.add(LogLine("observed", text, "warning", local.slot))
+            self._outbox.add(LogLine.of(ObservedEvent(text, level="warning", slot=local.slot)))
             local.check_at = soonest
             return False
         if fault is None:

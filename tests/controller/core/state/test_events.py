@@ -43,6 +43,6 @@ def test_a_message_becomes_an_event_that_the_journal_can_store(message: FromAgen
     assert msgspec.msgpack.decode(msgspec.msgpack.encode(entry), type=JournalEntry) == entry
 
 
-@pytest.mark.parametrize("message", [Heartbeat(), Acknowledge(), LogLine("note", "text")])
+@pytest.mark.parametrize("message", [Heartbeat(), Acknowledge(), LogLine("rank", "text")])
 def test_a_keepalive_message_is_not_an_event(message: FromAgent) -> None:
     assert event_of(AGENT, message) is None

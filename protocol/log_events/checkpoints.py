@@ -1,0 +1,229 @@
+"""Log events about checkpoints."""
+
+from collections.abc import Sequence
+
+from msgspec import UNSET, UnsetType
+
+from .base import LogEvent
+
+
+class CheckpointEvent(LogEvent, tag="checkpoint", frozen=True, kw_only=True):
+    """A checkpoint is committed on the durable tier."""
+
+    step: int
+    """The step of the checkpoint."""
+    save_round: int
+    """The round that saved the checkpoint."""
+    ranks: int
+    """The number of ranks that saved it."""
+    nbytes: int
+    """Its size in bytes."""
+    local_s: float | None
+    """The seconds until it was complete on the local tier, if it was."""
+    durable_s: float | None
+    """The seconds until it was complete on the durable tier."""
+    digest: str
+    """The digest of its contents."""
+
+
+class LocalSaveEvent(LogEvent, tag="local_save", frozen=True, kw_only=True):
+    """A checkpoint is complete on the local tier. The level is `debug`."""
+
+    step: int
+    """The step of the checkpoint."""
+
+
+class CheckpointsEvent(LogEvent, tag="checkpoints", frozen=True):
+    """A message from a rank's checkpoint writer.
+
+    Action: The message gives the fix.
+    """
+
+
+class DepotEvent(LogEvent, tag="depot", frozen=True):
+    """A message from a node's checkpoint daemon.
+
+    Action: After a warning or an error, check the directory that the message names.
+    """
+
+
+class SaveFailedEvent(LogEvent, tag="save_failed", frozen=True, kw_only=True):
+    """A rank could not write its shard of a checkpoint.
+
+    Action: Check the space and health of that tier's file system.
+    """
+
+    step: int
+    """The step of the checkpoint."""
+    tier: str
+    """`local` or `durable`."""
+
+
+class SavePassedEvent(LogEvent, tag="save_passed", frozen=True, kw_only=True):
+    """Some ranks did not save a step that others saved.
+
+    Action: Call `save()` on every rank at the same steps.
+    """
+
+    step: int
+    """The step of the checkpoint."""
+    ranks: Sequence[int]
+    """The ranks that did not save."""
+
+
+class SaveLostEvent(LogEvent, tag="save_lost", frozen=True, kw_only=True):
+    """A local checkpoint cannot be used, so the job resumes from an older one.
+
+    Action: Set `replication`, or save to the durable tier more often.
+    """
+
+    step: int
+    """The step of the checkpoint."""
+
+
+class SaveUnfinishedEvent(LogEvent, tag="save_unfinished", frozen=True, kw_only=True):
+    """A local checkpoint that an earlier job never finished is ignored."""
+
+    step: int
+    """The step of the checkpoint."""
+
+
+class BadSaveEvent(LogEvent, tag="bad_save", frozen=True, kw_only=True):
+    """A checkpoint could not be restored and will not be used again.
+
+    Action: Run `perdure checkpoints verify`, and check the storage.
+    """
+
+    step: int
+    """The step of the checkpoint."""
+    tier: str
+    """`local` or `durable`."""
+
+
+class StruckEvent(LogEvent, tag="struck", frozen=True, kw_only=True):
+    """A checkpoint is quarantined, because it may hold corrupted state or keeps failing.
+
+    Action: Examine the checkpoint before you delete it.
+    """
+
+    step: int
+    """The step of the checkpoint."""
+    tiers: Sequence[str]
+    """The tiers that hold the checkpoint."""
+
+
+class UnpublishedEvent(LogEvent, tag="unpublished", frozen=True, kw_only=True):
+    """An agent could not commit a checkpoint.
+
+    Action: Check the durable tier's file system.
+    """
+
+    step: int
+    """The step of the checkpoint."""
+
+
+class PublishLateEvent(LogEvent, tag="publish_late", frozen=True):
+    """Checkpoints were not committed within `save_timeout` when the ranks stopped.
+
+    Action: Raise `save_timeout`, or check the storage.
+    """
+
+
+class CommitWaitEvent(LogEvent, tag="commit_wait", frozen=True, kw_only=True):
+    """A restart waits for the commit of a checkpoint that all ranks have written."""
+
+    step: int
+    """The step of the checkpoint."""
+
+
+class CommitLateEvent(LogEvent, tag="commit_late", frozen=True, kw_only=True):
+    """A restart continues without a checkpoint whose commit took too long.
+
+    Action: Check the durable tier's file system.
+    """
+
+    step: int
+    """The step of the checkpoint."""
+
+
+class StockWaitEvent(LogEvent, tag="stock_wait", frozen=True):
+    """A round waits for nodes to report which checkpoints they hold."""
+
+
+class StockLateEvent(LogEvent, tag="stock_late", frozen=True):
+    """A round starts without the checkpoints of nodes that did not report them in time.
+
+    Action: Check the file systems of those nodes.
+    """
+
+
+class OlderBranchEvent(LogEvent, tag="older_branch", frozen=True):
+    """The job resumes from a lower step than the highest on disk, because a more recent job wrote the lower one.
+
+    Action: Set `ckpt_step` to resume from the other checkpoint.
+    """
+
+
+class NameTakenEvent(LogEvent, tag="name_taken", frozen=True, kw_only=True):
+    """A checkpoint replaces the last checkpoint of an earlier resilient function.
+
+    Action: Continue the step numbers from one function to the next.
+    """
+
+    step: int
+    """The step of the checkpoint."""
+
+
+class SuperfluousEvent(LogEvent, tag="superfluous", frozen=True, kw_only=True):
+    """A duplicate of a committed checkpoint is deleted."""
+
+    step: int
+    """The step of the checkpoint."""
+
+
+class PartialDeletedEvent(LogEvent, tag="partial_deleted", frozen=True, kw_only=True):
+    """The remaining shards of an incomplete local checkpoint are deleted."""
+
+    step: int
+    """The step of the checkpoint."""
+
+
+class UncopiedEvent(LogEvent, tag="uncopied", frozen=True, kw_only=True):
+    """A local checkpoint has fewer replicas than `replication` asks for.
+
+    Action: Add nodes, lower `replication`, or give the job more time to stop.
+    """
+
+    step: int | UnsetType = UNSET
+    """The step of the checkpoint."""
+
+
+class CopiesLagEvent(LogEvent, tag="copies_lag", frozen=True, kw_only=True):
+    """Replicas are made more slowly than local checkpoints are saved.
+
+    Action: Save less often, or check the network.
+    """
+
+    step: int
+    """The step of the checkpoint."""
+
+
+class TooWideEvent(LogEvent, tag="too_wide", frozen=True):
+    """The job has too many nodes to resume from local checkpoints.
+
+    Action: Save every checkpoint to the durable tier.
+    """
+
+
+class UnwritableEvent(LogEvent, tag="unwritable", frozen=True):
+    """A node cannot write to a checkpoint directory.
+
+    Action: Fix the directory's mount or permissions, or drain the node.
+    """
+
+
+class PreemptTimeEvent(LogEvent, tag="preempt_time", frozen=True):
+    """Saving a checkpoint takes longer than `preempt_time` allows.
+
+    Action: Set the value that the message advises.
+    """

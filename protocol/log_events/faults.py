@@ -1,0 +1,255 @@
+"""Log events about faults, recovery and fault injection."""
+
+from collections.abc import Sequence
+
+from msgspec import UNSET, UnsetType
+
+from .base import LogEvent
+
+
+class FaultEvent(LogEvent, tag="fault", frozen=True, kw_only=True):
+    """A rank failed. The first fault of a round ends the round.
+
+    Action: See `recovered` for the root cause, and `perdure inspect` for the stack.
+    """
+
+    pid: int
+    """The process ID."""
+    kind: str
+    """The kind of fault, such as `exception` or `signal`."""
+    message: str
+    """The exception or diagnosis."""
+    place: str
+    """The file and line, if known."""
+    detail: str
+    """The traceback or the end of stderr."""
+
+
+class HangEvent(LogEvent, tag="hang", frozen=True, kw_only=True):
+    """The diagnosis of a hang: which rank blocks the others, and where.
+
+    Action: Look at the place that the message names. If the job was healthy, follow the advice in the message.
+    """
+
+    kind: str
+    """The kind of fault."""
+    place: str
+    """The file and line at which the rank is blocked."""
+    function: str
+    """The function at that place."""
+    waiting: str
+    """The ranks that wait for this rank."""
+
+
+class StandsEvent(LogEvent, tag="stands", frozen=True):
+    """Where a rank's main thread was blocked when the rank was interrupted or killed.
+
+    Action: Look at that place in your code.
+    """
+
+
+class ObservedEvent(LogEvent, tag="observed", frozen=True):
+    """A timeout expired, but no action was taken because `observe_only` is set.
+
+    Action: Raise the timeout before you turn `observe_only` off.
+    """
+
+
+class KillEvent(LogEvent, tag="kill", frozen=True):
+    """An agent kills a process.
+
+    Action: The message gives the reason.
+    """
+
+
+class KilledEvent(LogEvent, tag="killed", frozen=True):
+    """A rank was killed on perdure's order.
+
+    Action: The message gives the reason.
+    """
+
+
+class UnkillableEvent(LogEvent, tag="unkillable", frozen=True):
+    """A process survived SIGKILL, usually because it is blocked in a driver or a file system.
+
+    Action: Drain the node and have it checked.
+    """
+
+
+class SlotGoneEvent(LogEvent, tag="slot_gone", frozen=True, kw_only=True):
+    """A process exited without ending a round, such as a hot spare.
+
+    Action: If this repeats, read `detail`.
+    """
+
+    pid: int
+    """The process ID."""
+    detail: str
+    """The end of the process's stderr."""
+
+
+class SlotEmptyEvent(LogEvent, tag="slot_empty", frozen=True):
+    """A process is not started again, so the job has one process fewer.
+
+    Action: Check the node.
+    """
+
+
+class SlowEvent(LogEvent, tag="slow", frozen=True):
+    """A rank was slow to return to the restart barrier.
+
+    Action: The message names the slow stage.
+    """
+
+
+class SwallowedEvent(LogEvent, tag="swallowed", frozen=True):
+    """The training function caught and ignored perdure's interrupt.
+
+    Action: Do not catch `BaseException` at the place that the message names.
+    """
+
+
+class LingersEvent(LogEvent, tag="lingers", frozen=True):
+    """A process has left the training function but has not exited.
+
+    Action: Stop the threads or child processes that the message names.
+    """
+
+
+class AgentLostEvent(LogEvent, tag="agent_lost", frozen=True):
+    """An agent is lost with its ranks, while its node has other agents.
+
+    Action: Read that agent's stderr.
+    """
+
+
+class NodeLostEvent(LogEvent, tag="node_lost", frozen=True):
+    """A node is lost with its ranks.
+
+    Action: Check the node and its network.
+    """
+
+
+class RestartModeEvent(LogEvent, tag="restart_mode", frozen=True):
+    """A restart replaces processes instead of running in them.
+
+    Action: The message gives the reason.
+    """
+
+
+class SuspectEvent(LogEvent, tag="suspect", frozen=True):
+    """Processes are excluded from later rounds because they keep failing, or are used again because too few are
+    left.
+
+    Action: Check the devices that the message names.
+    """
+
+
+class RecoveredEvent(LogEvent, tag="recovered", frozen=True, kw_only=True):
+    """All ranks are back in the training function after a fault. The rank and slot are those of the root cause.
+
+    Action: If one node recurs, drain it.
+    """
+
+    kind: str
+    """The kind of the root cause."""
+    world_size: int
+    """The number of ranks in the new round."""
+    reserves: int
+    """The number of hot spares left."""
+    faults: int
+    """The number of rank faults so far."""
+    phases: dict[str, float | None]
+    """The milliseconds of each stage of the restart; empty after a controller failover."""
+    resume_step: int | None
+    """The step of the checkpoint that the round resumes from, if any."""
+
+
+class StragglerEvent(LogEvent, tag="straggler", frozen=True, kw_only=True):
+    """A rank became slow, recovered, or was not replaced.
+
+    Action: See [Stragglers](stragglers.md).
+    """
+
+    ranks: Sequence[int] | UnsetType = UNSET
+    """The slow ranks."""
+    slower: float | UnsetType = UNSET
+    """How much slower the slowest of them is than the others."""
+    lost_s: float | UnsetType = UNSET
+    """The seconds that the job lost."""
+    cause: str | UnsetType = UNSET
+    """The likely cause, if known."""
+
+
+class ScoresEvent(LogEvent, tag="scores", frozen=True, kw_only=True):
+    """The speed of the slowest and fastest ranks."""
+
+    lost_s: float
+    """The seconds that the job lost to slow ranks."""
+    ranks: int
+    """The number of ranks compared."""
+    slowest: Sequence[object]
+    """The slowest ranks, each as rank, relative score and individual score."""
+    fastest: Sequence[object]
+    """The fastest ranks, each as rank, relative score and individual score."""
+
+
+class ResultEvent(LogEvent, tag="result", frozen=True, kw_only=True):
+    """A result, such as a loss, was rejected, or its rerun gave a diagnosis.
+
+    Action: See [Silent data corruption](results.md).
+    """
+
+    step: int
+    """The step."""
+    check: str
+    """The name of the check."""
+    value: str
+    """The rejected value."""
+    verdict: str
+    """The diagnosis."""
+    device: str
+    """The device that computed the value."""
+
+
+class ReplicasEvent(LogEvent, tag="replicas", frozen=True, kw_only=True):
+    """The parameters of data-parallel replicas differ.
+
+    Action: See [Silent data corruption](results.md).
+    """
+
+    step: int
+    """The step at which the replicas were compared."""
+    ranks: Sequence[int]
+    """The ranks that differ."""
+    parameter: str | UnsetType = UNSET
+    """The first parameter that differs."""
+    device: str | UnsetType = UNSET
+    """The suspected device."""
+    verdict: str | UnsetType = UNSET
+    """The diagnosis."""
+
+
+class ChaosPlanEvent(LogEvent, tag="chaos_plan", frozen=True):
+    """A fault injection plan was accepted."""
+
+
+class ChaosEvent(LogEvent, tag="chaos", frozen=True, kw_only=True):
+    """A fault was injected on purpose, or could not be injected."""
+
+    number: int | UnsetType = UNSET
+    """The fault's number in the plan."""
+    kind: str | UnsetType = UNSET
+    """The kind of injected fault."""
+    node: str | UnsetType = UNSET
+    """The target's node."""
+    step: int | UnsetType = UNSET
+    """The step at which the fault was injected."""
+    missed: bool | UnsetType = UNSET
+    """Whether the fault could not be injected."""
+    verdict: str | UnsetType = UNSET
+    """The diagnosis that corrupted data should get."""
+
+
+class ChaosOverEvent(LogEvent, tag="chaos_over", frozen=True):
+    """All faults of the plan have been injected."""

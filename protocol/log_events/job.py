@@ -1,0 +1,174 @@
+"""Log events about the start, the rounds and the end of a job."""
+
+from .base import LogEvent
+
+
+class SettingEvent(LogEvent, tag="setting", frozen=True):
+    """The value and source of one setting, at level `debug`."""
+
+
+class SettingsEvent(LogEvent, tag="settings", frozen=True):
+    """The settings that differ from the defaults, a setting that changed, or an agent that was given another value
+    than the controller.
+
+    Action: After a warning, give every node the same settings.
+    """
+
+
+class EnvironmentEvent(LogEvent, tag="environment", frozen=True):
+    """The environment variables that perdure set for the ranks."""
+
+
+class ThreadsEvent(LogEvent, tag="threads", frozen=True):
+    """perdure set `OMP_NUM_THREADS=1` for each rank.
+
+    Action: Set the variable yourself to use more CPU threads.
+    """
+
+
+class GpusEvent(LogEvent, tag="gpus", frozen=True):
+    """The node's GPUs do not match the ranks that it starts.
+
+    Action: Check `--nproc` and `CUDA_VISIBLE_DEVICES`.
+    """
+
+
+class CompatibilityEvent(LogEvent, tag="compatibility", frozen=True):
+    """A protection is not available with this version of Python or torch.
+
+    Action: Use a tested version, and run `perdure doctor`.
+    """
+
+
+class ProgramEvent(LogEvent, tag="program", frozen=True):
+    """perdure corrected its guess about whether the script calls a resilient function.
+
+    Action: Pass `--plain` or `--no-plain` to start faster.
+    """
+
+
+class FormingLateEvent(LogEvent, tag="forming_late", frozen=True):
+    """The job starts without some of the expected ranks.
+
+    Action: Check the nodes that the message names, or raise `startup_timeout` or `elastic_wait`.
+    """
+
+
+class WaitingEvent(LogEvent, tag="waiting", frozen=True):
+    """The job waits for hot spares that are still starting."""
+
+
+class NoResumeEvent(LogEvent, tag="no_resume", frozen=True):
+    """perdure has no complete checkpoint, so the first round starts without one.
+
+    Action: If you expected a checkpoint, check `save` and `load`.
+    """
+
+
+class RunningEvent(LogEvent, tag="running", frozen=True, kw_only=True):
+    """All ranks have entered the training function, in a round that follows no fault."""
+
+    world_size: int
+    """The number of ranks."""
+    resume_step: int | None
+    """The step of the checkpoint that the round resumes from, if any."""
+
+
+class CompleteEvent(LogEvent, tag="complete", frozen=True):
+    """All ranks have returned from the training function, or have stopped on request."""
+
+
+class PlannedEvent(LogEvent, tag="planned", frozen=True):
+    """A planned restart begins, is cancelled, or waits for ranks that do not stop.
+
+    Action: After a warning, call `round.should_stop` or `checkpointer.due` in every step.
+    """
+
+
+class LeftEvent(LogEvent, tag="left", frozen=True, kw_only=True):
+    """All ranks have left the round for a planned restart."""
+
+    step: int
+    """The step after which the ranks stopped."""
+
+
+class NoticeEvent(LogEvent, tag="notice", frozen=True):
+    """The scheduler's warning signal was ignored, because `exit_signal_handler` is off.
+
+    Action: Set `exit_signal_handler` to save a checkpoint before the job is ended.
+    """
+
+
+class TimeLimitEvent(LogEvent, tag="time_limit", frozen=True):
+    """The job's time limit could not be determined or applied.
+
+    Action: Check `exit_duration_in_mins` and the scheduler's time limit.
+    """
+
+
+class StoppingEvent(LogEvent, tag="stopping", frozen=True):
+    """The job was asked to stop, and the ranks will stop after a common step."""
+
+
+class StopStepEvent(LogEvent, tag="stop_step", frozen=True, kw_only=True):
+    """The ranks have agreed on the step after which they stop."""
+
+    step: int
+    """The step after which the ranks stop."""
+
+
+class StopWaitsEvent(LogEvent, tag="stop_waits", frozen=True):
+    """A stop waits for a checkpoint in progress, or for the next step."""
+
+
+class StopLateEvent(LogEvent, tag="stop_late", frozen=True):
+    """Ranks, checkpoints or agents did not finish in the time allowed for a stop.
+
+    Action: Raise `preempt_time` or `termination_grace_time`.
+    """
+
+
+class StoppedEvent(LogEvent, tag="stopped", frozen=True, kw_only=True):
+    """The step that a later attempt resumes from, after a stop.
+
+    Action: After a warning, steps were lost: give the job more time to stop.
+    """
+
+    step: int
+    """The last step that is safe on disk, or -1."""
+
+
+class TerminatedEvent(LogEvent, tag="terminated", frozen=True):
+    """The stop signal ended ranks before they had saved, so the work after the last checkpoint is lost.
+
+    Action: Call `round.should_stop` or `checkpointer.due` in every step.
+    """
+
+
+class EndingEvent(LogEvent, tag="ending", frozen=True):
+    """The controller or an agent has begun to end the job, with this exit code and reason.
+
+    Action: Look up the code in [Exit codes](exit-codes.md).
+    """
+
+
+class EndedEvent(LogEvent, tag="ended", frozen=True):
+    """The job has ended.
+
+    Action: Look up the code in [Exit codes](exit-codes.md).
+    """
+
+
+class InspectEvent(LogEvent, tag="inspect", frozen=True):
+    """The command that shows the history of a job that failed.
+
+    Action: Run the command.
+    """
+
+
+class LimitsEvent(LogEvent, tag="limits", frozen=True):
+    """Learned timeouts are in use, were given up after a hang, or could not be read or stored."""
+
+
+class LearnedEvent(LogEvent, tag="learned", frozen=True):
+    """A timeout was learned for the next run."""

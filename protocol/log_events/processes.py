@@ -1,0 +1,139 @@
+"""Log events about the controller, the agents and their connections."""
+
+from collections.abc import Sequence
+
+from msgspec import UNSET, UnsetType
+
+from .base import LogEvent
+
+
+class ListeningEvent(LogEvent, tag="listening", frozen=True, kw_only=True):
+    """A controller has started and accepts agents."""
+
+    incarnation: int
+    """The number of the controller, from 1."""
+    replayed_events: int
+    """The number of journal events that it replayed."""
+
+
+class ControllerBackEvent(LogEvent, tag="controller_back", frozen=True):
+    """A new controller has taken over a running job.
+
+    Action: Find out why the previous controller was lost.
+    """
+
+
+class DeputyEvent(LogEvent, tag="deputy", frozen=True):
+    """An agent started a failover controller.
+
+    Action: Find out why the previous controller was lost.
+    """
+
+
+class ReplacedEvent(LogEvent, tag="replaced", frozen=True):
+    """This controller stands by, because a newer one has taken over.
+
+    Action: Check this node's network and its mount of the run directory.
+    """
+
+
+class StaleEvent(LogEvent, tag="stale", frozen=True):
+    """An agent ignored a message from a controller that has been replaced."""
+
+
+class LeaseEvent(LogEvent, tag="lease", frozen=True):
+    """The run directory's file locks do not work between machines.
+
+    Action: Put the run directory on a file system with working locks.
+    """
+
+
+class JournalEvent(LogEvent, tag="journal", frozen=True):
+    """The journal could not be read or written, or works again.
+
+    Action: Check the space and health of the run directory's file system.
+    """
+
+
+class VerdictEvent(LogEvent, tag="verdict", frozen=True):
+    """The job's exit status could not be written to the run directory.
+
+    Action: Check the space and health of the run directory's file system.
+    """
+
+
+class LogGapEvent(LogEvent, tag="log_gap", frozen=True, kw_only=True):
+    """Lines are missing here, because this output could not be written.
+
+    Action: Check the file system, or the program that reads the output.
+    """
+
+    missing: int | UnsetType = UNSET
+    """The number of missing lines."""
+
+
+class FrozenEvent(LogEvent, tag="frozen", frozen=True):
+    """The controller or an agent was suspended. That time does not count toward timeouts.
+
+    Action: If this repeats, check the node for swapping or overload.
+    """
+
+
+class AgentStatusEvent(LogEvent, tag="agent", frozen=True):
+    """An agent joined or left, or has a warning of its own.
+
+    Action: After a warning, check that node.
+    """
+
+
+class AgentsEvent(LogEvent, tag="agents", frozen=True, kw_only=True):
+    """Several agents joined a large job."""
+
+    agents: Sequence[str]
+    """The names of the agents."""
+
+
+class LinkEvent(LogEvent, tag="link", frozen=True):
+    """A connection between the controller and an agent closed. Training continues.
+
+    Action: If this repeats, check the network.
+    """
+
+
+class IsolatedEvent(LogEvent, tag="isolated", frozen=True):
+    """The controller reaches no agent.
+
+    Action: Check the network of the controller's node.
+    """
+
+
+class ConnectionsEvent(LogEvent, tag="connections", frozen=True):
+    """The controller cannot be reached or cannot accept connections, or can again.
+
+    Action: The message gives the fix.
+    """
+
+
+class RefusedEvent(LogEvent, tag="refused", frozen=True):
+    """The controller refused a connection or a message.
+
+    Action: Check that all nodes run the same version and use the same run directory.
+    """
+
+
+class RelaysEvent(LogEvent, tag="relays", frozen=True):
+    """Agents' messages are relayed through other agents, or a relay failed."""
+
+
+class OutputEvent(LogEvent, tag="output", frozen=True):
+    """The ranks' output is read slowly, dropped, or cannot be written.
+
+    Action: Check the program or file system that receives the output.
+    """
+
+
+class RankEvent(LogEvent, tag="rank", frozen=True):
+    """A message from perdure's runtime inside a rank.
+
+    Action: After a warning or an error, the message gives the fix.
+    """
