@@ -7,6 +7,7 @@ import sys as _sys
 from importlib import import_module as _import_module
 from typing import TYPE_CHECKING, Any
 
+from ._moved import MOVED as _MOVED
 from ._moved import AliasImporter as _AliasImporter
 
 __version__ = "0.2.0"
@@ -18,11 +19,13 @@ __all__ = [
     "CannotReplay",
     "ConfigurationError",
     "InjectedFault",
+    "MonitorStatus",
     "NotPublished",
     "NotSupervised",
     "NotTrusted",
     "PeerResultRejected",
     "PerdureError",
+    "ProgressMonitor",
     "RepeatedSample",
     "RestoreError",
     "ResultRejected",
@@ -35,7 +38,9 @@ __all__ = [
     "Untrusted",
     "ValuesDiffer",
     "__version__",
+    "current_round",
     "determinism_probe",
+    "register_reset",
     "require",
     "resilient",
     "update_rms",
@@ -46,11 +51,13 @@ _MODULES = {
     "CannotReplay": "worker_runtime.results.step_snapshot",
     "ConfigurationError": "protocol.config.rules",
     "InjectedFault": "worker_runtime.rank.chaos",
+    "MonitorStatus": "worker_runtime.rank.progress",
     "NotPublished": "checkpoint_io.api.store_commit",
     "NotSupervised": "worker_runtime",
     "NotTrusted": "checkpoint_io.api.foreign",
     "PeerResultRejected": "worker_runtime.results.agreement",
     "PerdureError": "protocol.errors",
+    "ProgressMonitor": "worker_runtime.rank.progress",
     "RepeatedSample": "worker_runtime.results.samples",
     "RestoreError": "checkpoint_io.restore.locate",
     "ResultRejected": "worker_runtime.results.steps",
@@ -62,7 +69,9 @@ _MODULES = {
     "UnknownSection": "worker_runtime.rank.round",
     "Untrusted": "checkpoint_io.restore.restore",
     "ValuesDiffer": "worker_runtime.results.agreement",
+    "current_round": "worker_runtime.rank.process_hooks",
     "determinism_probe": "worker_runtime",
+    "register_reset": "worker_runtime.rank.process_hooks",
     "require": "worker_runtime",
     "resilient": "worker_runtime",
     "update_rms": "worker_runtime",
@@ -88,6 +97,8 @@ if TYPE_CHECKING:
         update_rms,
     )
     from perdure.worker_runtime.rank.chaos import InjectedFault
+    from perdure.worker_runtime.rank.process_hooks import current_round, register_reset
+    from perdure.worker_runtime.rank.progress import MonitorStatus, ProgressMonitor
     from perdure.worker_runtime.rank.round import UnknownSection
     from perdure.worker_runtime.results.agreement import PeerResultRejected, StepsDiffer, ValuesDiffer
     from perdure.worker_runtime.results.samples import RepeatedSample
@@ -102,4 +113,6 @@ def __dir__() -> list[str]:
 def __getattr__(name: str) -> Any:
     if name in _MODULES:
         return getattr(_import_module(f"perdure.{_MODULES[name]}"), name)
+    if name in _MOVED:
+        return _import_module(f"perdure.{name}")
     raise AttributeError(f"module 'perdure' has no attribute {name!r}")

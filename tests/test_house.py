@@ -13,6 +13,8 @@ from typing import get_args
 
 import pytest
 
+import perdure
+from perdure import checkpoint_io
 from perdure.protocol.messages import agent_depot, agent_rank, controller_agent
 
 ROOT = Path(__file__).resolve().parent.parent
@@ -25,6 +27,7 @@ MAY_IMPORT = {
     "worker_runtime": {"worker_runtime", "protocol", "checkpoint_io"},
     "checkpoint_io": {"checkpoint_io", "protocol"},
     "launchers": {"launchers", "protocol"},
+    "integrations": {"integrations", "checkpoint_io", *perdure.__all__},
     "bin": {*PACKAGE_FOLDERS, "__version__"},
 }
 
@@ -110,6 +113,19 @@ def test_packages_import_only_allowed_layers() -> None:
             first, _, rest = module.partition(".")
             if first == "perdure" and rest.split(".")[0] not in MAY_IMPORT[home]:
                 wrong.append(f"{name_of(path)} imports {module}")
+    assert wrong == []
+
+
+@shares_parsed_files
+def test_integrations_use_only_the_public_api() -> None:
+    """Whatever an integration does, users can do for their own framework."""
+    public = {f"{module.__name__}.{name}" for module in (perdure, checkpoint_io) for name in module.__all__}
+    wrong = [
+        f"{name_of(path)} imports {module}"
+        for path in files_of("integrations")
+        for module in imports_of(path)
+        if module.startswith("perdure.") and module not in public and not module.startswith("perdure.integrations.")
+    ]
     assert wrong == []
 
 

@@ -27,6 +27,7 @@ from ..shared.torchrun_variables import FIRST_PORT
 from .checkpoints import Checkpoints
 from .imports import take_recorded_imports
 from .interrupt import FunctionCall
+from .process_hooks import set_current_round
 from .results import Results
 from .round import Round, end_round
 from .round_run import Hooks, RankRuntime, RoundRun, is_unfit
@@ -153,6 +154,7 @@ def _refuse_nesting(name: str) -> Generator[None]:
 
 def _run_once(function: Callable[[Round], Any]) -> Any:
     round = _unsupervised_round()
+    set_current_round(round)
     try:
         return function(round)
     finally:

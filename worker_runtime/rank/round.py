@@ -7,12 +7,12 @@ round. So `end_round` replaces the heartbeat page with private memory, where `pi
 effect, and makes the other methods raise an error.
 """
 
-from collections.abc import Callable, Generator, Iterator, Sequence
+from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from operator import index
 from threading import get_ident, main_thread
 from time import monotonic_ns
-from typing import TYPE_CHECKING, SupportsIndex, TypeVar
+from typing import TYPE_CHECKING, Literal, SupportsIndex, TypeVar
 
 from ...protocol.checkpoints import Resume
 from ...protocol.config.knobs import limits_of
@@ -36,6 +36,7 @@ from ..shared.beat_page import (
     W_WAITED,
 )
 from ..shared.section_times import SHORT_NS, note_outside, note_section
+from ..shared.stderr import print_line
 from ..shared.step_times import SPENT, SPENT_THEN
 from .checkpoints import Checkpoints, round_over_error
 from .interrupt import FunctionCall
@@ -66,6 +67,12 @@ class UnknownSection(PerdureError, ValueError):
         rank_section_timeouts = { evaluation = 600 }
         ```
     """
+
+
+def unknown_section(name: object, known: Iterable[str]) -> UnknownSection:
+    fix = f"add it to rank_section_timeouts, as in rank_section_timeouts = {{ {name} = 90 }}"
+    text = f"section {name!r} has no timeout (known sections: {', '.join(known)})"
+    return UnknownSection(f"{text}: {fix if isinstance(name, str) else 'pass a string'}")
 
 
 class Section:
@@ -157,6 +164,9 @@ class Round:
         local_world_size: The number of ranks on this node.
         resume: The checkpoint that the controller chose for all ranks to resume from, or None if there is none.
             `resume.step` is its step.
+        settings: The job's settings, with one attribute for each key of `perdure.toml`. Without `perdure run`, they
+            have their default values.
+        supervised: Whether the process was started by `perdure run`.
 
     Example:
         ```python
@@ -171,6 +181,7 @@ class Round:
         "_atomic",
         "_checkpoints",
         "_call",
+        "_note",
         "_results",
         "_sections",
         "_stop",
@@ -181,6 +192,8 @@ class Round:
         "local_world_size",
         "rank",
         "resume",
+        "settings",
+        "supervised",
         "world_size",
     )
 
@@ -197,8 +210,13 @@ class Round:
         results: Results,
         resume: Resume | None = None,
         sections: Sequence[str] = DEFAULT_SECTIONS,
+        settings: Settings | None = None,
+        note: Callable[[str, str], None] = lambda level, text: print_line(text),
     ) -> None:
         """For perdure's own use. `sections` lists the section names in the order of the heartbeat page `words`."""
+        self.settings = settings or Settings()
+        self.supervised = settings is not None
+        self._note = note
         self.index = call.index
         self.rank = rank
         self.world_size = world_size
@@ -262,6 +280,19 @@ class Round:
         words[W_PING] = now
         words[SPENT_THEN] = words[SPENT]
 
+    def log(self, text: str, level: Literal["info", "warning", "error"] = "info") -> None:
+        """Write a line to the job's log, or to stderr without `perdure run`. Not meant for every step.
+
+        Example:
+            ```python
+            if round.rank == 0:
+                round.log("the validation set is empty", "warning")
+            ```
+        """
+        if level not in ("info", "warning", "error"):
+            raise ValueError(f"round.log takes the level info, warning or error, not {level!r}")
+        self._note(level, str(text))
+
     def section(self, name: str) -> Section:
         """Mark a phase of training that has its own timeout.
 
@@ -288,9 +319,7 @@ class Round:
         try:
             return self._sections[name]
         except (KeyError, TypeError):
-            known = ", ".join(self._sections)
-            fix = f"set rank_section_timeouts = {{ {name} = 90 }}" if isinstance(name, str) else "pass a string"  # pyright: ignore[reportUnnecessaryIsInstance]
-            raise UnknownSection(f"section {name!r} has no timeout (known sections: {known}): {fix}") from None
+            raise unknown_section(name, self._sections) from None
 
     def atomic(self) -> _Atomic:
         """Protect a block of code from being interrupted.

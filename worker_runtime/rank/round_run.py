@@ -60,6 +60,7 @@ from .checkpoints import Checkpoints
 from .data_loaders import renew_workers
 from .failure import FaultFactory, exit_status, forget
 from .interrupt import AllLeave, FunctionCall, RoundInterrupted
+from .process_hooks import registered_resets, set_current_round
 from .results import Results
 from .round import Round, end_round
 from .stop_orders import StopOrders
@@ -192,6 +193,7 @@ class RoundRun:
         try:
             self._prepare(port)
             round = self._round()
+            set_current_round(round)
             call.stop.park = partial(self.stop_orders.park, round)
             self._around.checkpoints.begin(self.enter, round, self.call.stop)
             self._around.results.begin(self.enter, self._around.link.send)
@@ -264,6 +266,8 @@ class RoundRun:
             checkpoints=self._around.checkpoints,
             results=self._around.results,
             sections=self._sections,
+            settings=enter.settings,
+            note=self._around.link.note,
         )
 
     @property
@@ -353,7 +357,7 @@ class RoundRun:
                 around.graphs.forget_compiled()
                 around.caches.forget()
                 self._store = None
-            run_finalize(around.hooks.finalize)
+            run_finalize((*registered_resets(), *around.hooks.finalize))
             timings["finalize"] = monotonic() - mark
             mark, settings, health = monotonic(), self.enter.settings, around.hooks.health
             health.run_devices(devices, self._deadlines, around.link.warn_once, nvml=settings.gpu_health_check)
@@ -381,6 +385,7 @@ class RoundRun:
         distributed = sys.modules.get("torch.distributed")
         if distributed is not None and distributed.is_available() and distributed.is_initialized():
             _LeftoverGroups.groups, _LeftoverGroups.store = True, self._store
+        _LeftoverGroups.needs_reset = True
         self._store = None
 
 
@@ -394,12 +399,17 @@ class _LeftoverGroups:
     groups = False
     """Whether any groups were left behind."""
     store: Any = None
+    needs_reset = False
+    """Whether a function has completed, so that the registered resets have not run after its last round."""
 
     @classmethod
     def clear(cls) -> None:
         if cls.groups:
             destroy_groups()
         cls.groups, cls.store = False, None
+        if cls.needs_reset:
+            run_finalize(registered_resets())
+        cls.needs_reset = False
 
 
 def _torch() -> Any:
