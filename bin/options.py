@@ -16,30 +16,10 @@ TORCHRUN: dict[str, str] = {
     "nproc-per-node": "write --nproc {value}",
     "nnodes": "write --agents {value}",
     "max-restarts": "write --num-in-job-restarts {value}; training progress resets that count",
-    "monitor-interval": "leave it out: process exits are detected immediately, without polling",
-    "start-method": "leave it out: processes are forked from a server that has imported torch, or started by exec",
-    "role": "leave it out: there are no roles, every rank runs the same command",
-    "redirects": "write --monitor-process-logdir DIR to copy the ranks' output to files",
-    "tee": "write --monitor-process-logdir DIR to copy the ranks' output to files",
-    "local-addr": "write --advertise NAME, an option of `perdure controller`",
-    "run-path": "leave it out: scripts always run in a Python interpreter",
-    "term-timeout": "write --termination-grace-time {value}",
-    "workers-stop-timeout": "write --termination-grace-time {value}",
-    "shutdown-timeout": "write --termination-grace-time {value}",
-    "ft-workload-check-interval": "leave it out: a rank is checked whenever one of its timeouts is due",
-    "ft-rank-termination-signal": "leave it out: ranks get SIGTERM, and SIGKILL after termination_grace_time",
-    "ft-restart-policy": "leave it out: a fault on any rank restarts all ranks",
-    "ft-restart-check-interval": "leave it out: nothing polls for restarts",
-    "ft-cfg-path": "put the timeouts in perdure.toml, or use --config FILE",
-    "ignore-missing-fault-tol-cfg": "leave it out: perdure.toml is optional",
+    "local-addr": "write --advertise {value}",
+    **dict.fromkeys(("tee", "redirects", "log-dir", "local-ranks-filter", "role"), "pass it to `perdure run`"),
 }
-"""Advice for torchrun and ft_launcher options that the current command does not accept."""
-
-
-SWITCHES = frozenset({"run-path", "ignore-missing-fault-tol-cfg"})
-"""The options in TORCHRUN that take no value."""
-
-SHORT = {"r": "redirects", "t": "tee"}
+"""Advice for torchrun options in commands other than `perdure run`, which accepts them all."""
 
 
 HELP_COLUMNS, OPTION_COLUMNS = 100, 36
@@ -83,7 +63,7 @@ class Parser(argparse.ArgumentParser):
             if flag not in known:
                 found.append(words[at])
             meant = flag if flag in known else nearest("--" + name, known)
-            takes_value = SHORT.get(name, name) in TORCHRUN.keys() - SWITCHES
+            takes_value = name in TORCHRUN
             if meant is not None and not takes_value:
                 takes_value = any(meant in action.option_strings and action.nargs != 0 for action in self._actions)
             has_value = takes_value and not given and at + 1 < len(words) and not words[at + 1].startswith("-")
@@ -104,12 +84,10 @@ def unknown_option_message(word: str, words: Sequence[str], known: Sequence[str]
     if not given and after and not after[0].startswith("-"):
         value = after[0]
     name = flag.lstrip("-").replace("_", "-")
-    instead = TORCHRUN.get(SHORT.get(name, name))
-    if instead is not None:
-        launcher = "ft_launcher" if "ft-" in name or "fault-tol" in name or "workers-stop" in name else "torchrun"
-        return f"{flag} is an option of {launcher}: {instead.format(value=value or 'N')}"
-    if name.startswith("ft-"):
-        return f"{flag} is an option of ft_launcher, and has no effect here: leave it out"
+    if name in TORCHRUN:
+        return f"{flag} is an option of torchrun: {TORCHRUN[name].format(value=value or 'N')}"
+    if name.startswith("ft-") and "--ft-cfg-path" not in known:
+        return f"{flag} is an option of ft_launcher: pass it to `perdure run`"
     meant = nearest("--" + name, known)
     if meant is not None:
         return f"unknown option {flag}; did you mean {meant}?"

@@ -34,7 +34,7 @@ from ...protocol.run_files.verdict import JobEnd
 from ...protocol.settings import LOCAL, SAVE, Settings
 from ...protocol.transport.wire import WireError
 from .. import configuration, early_signals
-from .launcher import find_job, find_node, find_run_dir
+from .launcher import add_job_arguments, find_job, find_node, find_run_dir
 
 USER_ERRORS = (
     ConfigurationError,
@@ -54,12 +54,7 @@ without cycles, which at the default threshold would trigger a full collection i
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("--job", metavar="ID", help="Job ID. (default: PERDURE_JOB, SLURM_JOB_ID or a random ID)")
-    parser.add_argument(
-        "--run-dir",
-        metavar="DIR",
-        help="Directory for logs and job state, shared by all nodes. (default: perdure-runs/ID)",
-    )
+    add_job_arguments(parser)
     parser.add_argument(
         "--agents",
         type=int,

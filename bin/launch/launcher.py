@@ -3,6 +3,7 @@
 A Slurm step is recognized by SLURM_STEP_ID, because the batch shell also has SLURM_PROCID=0.
 """
 
+import argparse
 import os
 import secrets
 import socket
@@ -34,6 +35,16 @@ class AgentIdentity:
     """The number of agents on this node."""
     alone: bool = False
     """Whether this is the job's only agent and must start the controller."""
+
+
+def add_job_arguments(parser: argparse.ArgumentParser) -> None:
+    """Add the options that identify a job, which its agents and its controller share."""
+    parser.add_argument("--job", metavar="ID", help="Job ID. (default: PERDURE_JOB, SLURM_JOB_ID or a random ID)")
+    parser.add_argument(
+        "--run-dir",
+        metavar="DIR",
+        help="Directory for logs and job state, shared by all nodes. (default: perdure-runs/ID)",
+    )
 
 
 def find_place(environ: Mapping[str, str], job: str | None, agents: int | None) -> AgentIdentity:

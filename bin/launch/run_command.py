@@ -19,24 +19,20 @@ from ...worker_runtime.agent.recognition import calls_resilient
 from ...worker_runtime.agent.service import Agent
 from ...worker_runtime.shared.environment_rules import check_environment, observe
 from .. import configuration, early_signals
+from ..options import Parser
 from . import torchrun_options
-from .launcher import AgentIdentity, find_place, find_run_dir
+from .launcher import AgentIdentity, add_job_arguments, find_place, find_run_dir
 
 
-def add_arguments(parser: argparse.ArgumentParser) -> None:
+def add_arguments(parser: Parser) -> None:
     count = "Start N ranks on this node; gpu, cpu or auto starts one per device. (default: 1)"
-    parser.add_argument("--nproc", type=torchrun_options.ranks, default=1, metavar="N", help=count)
+    parser.add_argument("--nproc", type=torchrun_options.ranks, metavar="N", help=count)
     parser.add_argument(
         "--plain",
         action=argparse.BooleanOptionalAction,
         help="Treat COMMAND as an unmodified script, without @perdure.resilient. (default: detected from its source)",
     )
-    parser.add_argument("--job", metavar="ID", help="Job ID. (default: PERDURE_JOB, SLURM_JOB_ID or a random ID)")
-    parser.add_argument(
-        "--run-dir",
-        metavar="DIR",
-        help="Directory for logs and job state, shared by all nodes. (default: perdure-runs/ID)",
-    )
+    add_job_arguments(parser)
     parser.add_argument(
         "--agents",
         type=int,
@@ -53,9 +49,9 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 def main(args: argparse.Namespace) -> int:
     """Run the agent until the job is over. Returns the job's exit code."""
-    torchrun_options.apply(args)
-    command = torchrun_options.command_of(args)
     try:
+        notes = torchrun_options.apply(args, os.environ)
+        command = torchrun_options.command_of(args, os.environ)
         chosen = configuration.load(args, os.environ, Path.cwd())
         settings = chosen.settings
         place = find_place(os.environ, args.job, args.agents)
@@ -81,14 +77,18 @@ def main(args: argparse.Namespace) -> int:
     if lacking := requirements.missing() or requirements.too_few_files(args.nproc):
         print(f"perdure run: {lacking}", file=sys.stderr)
         return int(ExitCode.USAGE)
+    order = place.order if args.node_rank is None else args.node_rank
+    for note in notes if order == 0 or place.alone else ():
+        print(f"perdure run: {note}", file=sys.stderr)
     leads = place.alone or torchrun_options.leads(args)
     options = AgentOptions(
         job=place.job,
         agent=place.agent,
         node=place.node,
         host=socket.gethostname(),
-        order=place.order if args.node_rank is None else args.node_rank,
+        order=order,
         expected=place.agents,
+        min_agents=torchrun_options.min_agents(args),
         group=place.group,
         run_dir=run_dir,
         command=tuple(command),
@@ -103,7 +103,9 @@ def main(args: argparse.Namespace) -> int:
         deputy=() if place.alone else _controller_of(place, run_dir, "--deputy", "--owner", str(os.getpid())),
         signalled=early_signals.hold(),
     )
-    return trio.run(Agent(options).run)
+    code = trio.run(Agent(options).run)
+    is_renamed = code == ExitCode.NO_PROGRESS and args.ft_no_restart_exit_code is not None
+    return args.ft_no_restart_exit_code if is_renamed else code
 
 
 def _argument_violations(nproc: int, place: AgentIdentity, command: list[str]) -> list[Violation]:

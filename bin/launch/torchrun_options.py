@@ -1,76 +1,35 @@
-"""Accepts torchrun and ft_launcher options, so that existing command lines run unchanged.
+"""Accepts torchrun's options and `PET_*` variables, so that existing command lines run unchanged.
 
-Each option is an alias of a perdure option or sets several of them. Options that would have no effect are rejected with
-advice in `bin/options.py`.
+`ft_options.py` has the further options of ft_launcher. docs/migration.md lists the intended differences.
 """
 
 import argparse
 import os
 import re
+import shutil
 import socket
 import sys
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from itertools import pairwise
 
 from ...protocol.host.interfaces import interface_addresses
-
-CLIENT_KNOBS = (
-    "rank_section_timeouts",
-    "rank_out_of_section_timeout",
-    "initial_rank_heartbeat_timeout",
-    "rank_heartbeat_timeout",
-)
-"""Settings that ft_launcher spells `--ft-NAME`."""
-
-LAST_CALL = "30"
-"""Seconds that torchrun waits for more nodes once the minimum number has joined."""
+from ...protocol.settings import LEAVE_SHARE
+from ..options import Parser
+from . import ft_options
+from .peer_options import PeerOption, declare, ignoring, integer, read_variables, refusal, seconds, set_setting
 
 RENDEZVOUS = {"join_timeout": "forming_timeout", "timeout": "forming_timeout", "last_call_timeout": "elastic_wait"}
 """Maps keys of --rdzv-conf to the equivalent settings."""
 
-
-def spellings(*names: str) -> list[str]:
-    """Return each option spelled with dashes and with underscores, because torchrun and ft_launcher accept both."""
-    return list(dict.fromkeys(flag for name in names for flag in (f"--{name}", f"--{name.replace('-', '_')}")))
-
-
-def add_arguments(parser: argparse.ArgumentParser) -> None:
-    group = parser.add_argument_group(
-        "options of torchrun and ft_launcher",
-        "Existing command lines run unchanged. Aliases such as --nproc-per-node and --max-restarts are not listed.",
-    )
-
-    def alias(dest: str, *names: str, type: Callable[[str], object] = str) -> None:
-        """Add hidden aliases for an existing option."""
-        group.add_argument(*names, dest=dest, type=type, default=argparse.SUPPRESS, help=argparse.SUPPRESS)
-
-    alias("nproc", *spellings("nproc-per-node"), type=ranks)
-    alias("job", *spellings("rdzv-id"))
-    alias("num_in_job_restarts", *spellings("max-restarts"))
-    alias("monitor_process_logdir", *spellings("log-dir"))
-    for knob in CLIENT_KNOBS:
-        alias(knob, *spellings(f"ft-{knob.replace('_', '-')}"), f"--ft-{knob}", f"--ft-param-{knob}", type=limit)
-    nodes = "Same as --agents. With MIN:MAX, start with at least MIN nodes if no more join."
-    group.add_argument("--nnodes", type=node_range, metavar="N", help=nodes)
-    first = "Index of this node in the job. Node 0 starts the controller."
-    group.add_argument(*spellings("node-rank"), type=int, metavar="K", help=first)
-    group.add_argument("--standalone", action="store_true", help="Run a single-node job.")
-    endpoint = "Start the controller on HOST, unless --node-rank is given."
-    group.add_argument(*spellings("rdzv-endpoint", "master-addr"), dest="endpoint", metavar="HOST", help=endpoint)
-    group.add_argument(*spellings("master-port"), type=int, help=argparse.SUPPRESS)
-    group.add_argument(*spellings("rdzv-backend"), choices=["c10d", "static"], help=argparse.SUPPRESS)
-    group.add_argument(*spellings("rdzv-conf"), type=rendezvous, default={}, help=argparse.SUPPRESS)
-    group.add_argument("-m", "--module", action="store_true", help="Run COMMAND as a Python module, like python -m.")
-    group.add_argument(*spellings("no-python"), action="store_true", help=argparse.SUPPRESS)
-
+NO_RENDEZVOUS = "the controller assigns the ranks, without a rendezvous store"
 
 # ---- values ---------------------------------------------------------------------------------------------------
 
 
 def ranks(text: str) -> int:
     """Parse a number of ranks. `gpu`, `cpu` and `auto` count this node's devices."""
-    if text.isdigit():
+    with suppress(ValueError):
         return int(text)
     if text not in ("gpu", "cpu", "auto"):
         raise argparse.ArgumentTypeError(f"{text!r} is not a number of ranks, gpu, cpu or auto")
@@ -93,29 +52,19 @@ def visible_gpus(environ: Mapping[str, str], devices: Sequence[str]) -> int:
 
 def node_range(text: str) -> tuple[int, int]:
     """Parse `N` or `MIN:MAX` into the minimum and maximum number of nodes."""
-    least, colon, most = text.partition(":")
-    if not least.isdigit() or (colon and not most.isdigit()) or not 0 < int(least) <= int(most or least):
-        raise argparse.ArgumentTypeError(f"{text!r} is neither N nor MIN:MAX")
-    return int(least), int(most or least)
-
-
-def limit(text: str) -> str:
-    """Convert an ft_launcher timeout, such as `setup:600,step:180` or `null`, to perdure's syntax."""
-    return "off" if text.lower() in ("null", "none") else text.replace(":", "=")
+    with suppress(ValueError):
+        least, *most = map(int, text.split(":", 1))
+        if 0 < least <= (most or [least])[0]:
+            return least, max([least, *most])
+    raise argparse.ArgumentTypeError(f"{text!r} is neither N nor MIN:MAX")
 
 
 def rendezvous(text: str) -> dict[str, str]:
-    """Parse torchrun's --rdzv-conf into values of the equivalent perdure settings."""
-    found: dict[str, str] = {}
-    for part in filter(None, text.split(",")):
-        name, _, value = part.partition("=")
-        if name.strip() not in RENDEZVOUS:
-            known = ", ".join(RENDEZVOUS)
-            raise argparse.ArgumentTypeError(
-                f"{name.strip()} has no effect in perdure: leave it out (supported: {known})"
-            )
-        found[RENDEZVOUS[name.strip()]] = value.strip()
-    return found
+    """Parse --rdzv-conf, which has the form `key=value,key=value`."""
+    pairs = [part.partition("=") for part in text.split(",") if part.strip()]
+    if not all(name.strip() and value.strip() for name, _, value in pairs):
+        raise argparse.ArgumentTypeError(f"{text!r} does not have the form key=value,key=value")
+    return {name.strip(): value.strip() for name, _, value in pairs}
 
 
 LAUNCHERS = frozenset({"torchrun", "ft_launcher", "torch.distributed.run", "torch.distributed.launch"})
@@ -129,27 +78,115 @@ def launcher_in(command: Sequence[str]) -> str:
     return next((word for word in words if word in LAUNCHERS), "")
 
 
+# ---- the options ----------------------------------------------------------------------------------------------
+
+OPTIONS = (
+    PeerOption(
+        "nnodes",
+        node_range,
+        "N",
+        "Train on exactly N nodes. With MIN:MAX, train on at least MIN nodes if no more join or nodes are lost.",
+    ),
+    PeerOption("nproc-per-node", ranks),
+    PeerOption("node-rank", integer, "K", "Index of this node in the job. Node 0 starts the controller."),
+    PeerOption("standalone", None, help="Run a single-node job."),
+    PeerOption("rdzv-endpoint", str, "HOST", "Start the controller on HOST, unless --node-rank is given."),
+    PeerOption("master-addr"),
+    PeerOption("master-port", integer),
+    PeerOption("rdzv-id"),
+    PeerOption("rdzv-backend"),
+    PeerOption("rdzv-conf", rendezvous),
+    PeerOption("max-restarts", integer),
+    PeerOption("shutdown-timeout", seconds),
+    PeerOption("module", None, help="Run COMMAND as a Python module, like python -m.", aliases=("-m",)),
+    PeerOption("no-python", None),
+    PeerOption("run-path", None),
+    PeerOption("log-dir"),
+    PeerOption("monitor-interval", ignored="process exits are detected immediately, without polling"),
+    PeerOption("start-method", ignored="ranks are started by exec, or forked from a server that has imported torch"),
+    PeerOption("event-log-handler", ignored="the controller writes all events to the run directory, as JSON"),
+    PeerOption(
+        "logs-specs", ignored="perdure loads no plugins; use --log-dir, --tee or --redirects", has_variable=False
+    ),
+    PeerOption(
+        "numa-binding",
+        ignored="perdure does not bind ranks to CPUs; start the script through numactl",
+        has_variable=False,
+    ),
+)
+
+
+def add_arguments(parser: Parser) -> None:
+    text = (
+        "Existing command lines run unchanged, and PET_* variables give the defaults as in torchrun. Options such as "
+        "--nproc-per-node and --max-restarts, which have an equivalent here, are not listed."
+    )
+    declare(parser, "options of torchrun and ft_launcher", text, (*OPTIONS, *ft_options.OPTIONS))
+
+
 # ---- translation to perdure's options -------------------------------------------------------------------------
 
 
-def apply(args: argparse.Namespace) -> None:
-    """Set perdure's options from torchrun's. An explicitly given perdure option takes precedence."""
-    least, most = args.nnodes or (0, 0)
+def apply(args: argparse.Namespace, environ: Mapping[str, str]) -> list[str]:
+    """Set perdure's options from torchrun's and ft_launcher's. An explicitly given perdure option takes precedence.
+
+    Returns:
+        The lines to print, mostly about options that are ignored.
+
+    Raises:
+        ConfigurationError: If a value is invalid, or if ignoring an option would change the job's result.
+    """
+    lines = read_variables(args, environ, (*OPTIONS, *ft_options.OPTIONS))
+    if args.nproc is None:
+        args.nproc = 1 if args.nproc_per_node is None else args.nproc_per_node
+    if args.standalone:
+        args.nnodes, args.node_rank = args.nnodes and (1, 1), None
+        args.rdzv_backend = args.rdzv_endpoint = args.master_addr = None
     if args.agents is None:
-        args.agents = 1 if args.standalone else most or None
-    knobs = dict(args.rdzv_conf)
-    if least < most:
-        knobs = {"min_world_size": str(least * args.nproc), "elastic_wait": LAST_CALL, **knobs}
-    for name, value in knobs.items():
-        if getattr(args, name) is None:
-            setattr(args, name, value)
-    if args.master_port is not None and not args.node_rank:
-        text = f"--master-port {args.master_port} is not needed: each round picks its own free MASTER_PORT"
-        print(f"perdure run: {text}", file=sys.stderr)
+        args.agents = 1 if args.standalone else args.nnodes and args.nnodes[1]
+    args.job = args.job or args.rdzv_id
+    lines += _apply_rendezvous(args)
+    lines += ft_options.apply(args, environ)
+    set_setting(args, "num_in_job_restarts", args.max_restarts, "--max-restarts")
+    set_setting(args, "monitor_process_logdir", args.log_dir, "--log-dir")
+    if args.shutdown_timeout is not None:
+        set_setting(args, "preempt_time", f"{args.shutdown_timeout / LEAVE_SHARE:g}", "--shutdown-timeout")
+    if args.module and args.no_python and not args.run_path:
+        raise refusal("--module --no-python", "only Python can run a module", "leave out one of the two")
+    return lines
+
+
+def _apply_rendezvous(args: argparse.Namespace) -> list[str]:
+    """Set the timeouts of --rdzv-conf, and `args.endpoint`, which names the node that starts the controller."""
+    lines: list[str] = []
+    args.rdzv_conf = args.rdzv_conf or {}
+    for key, value in args.rdzv_conf.items():
+        if key in RENDEZVOUS:
+            set_setting(args, RENDEZVOUS[key], value, f"--rdzv-conf {key}")
+        elif key != "is_host":
+            lines.append(ignoring(f"{key} in --rdzv-conf", NO_RENDEZVOUS))
+    if args.rdzv_backend not in (None, "c10d", "static"):
+        given = f"--rdzv-backend={args.rdzv_backend}"
+        if (args.agents or 1) > 1 and args.node_rank is None and not args.master_addr:
+            rule = "one of the job's nodes must start the controller, but that backend's endpoint is another server"
+            raise refusal(given, rule, "leave out --rdzv-backend, and name one of the nodes in --rdzv-endpoint")
+        lines.append(ignoring(f"{given} and its endpoint", NO_RENDEZVOUS))
+        args.rdzv_endpoint = None
+    args.endpoint = args.rdzv_endpoint or args.master_addr or None
+    if args.master_port is not None:
+        lines.append(ignoring(f"--master-port {args.master_port}", "each round picks its own free MASTER_PORT"))
+    return lines
+
+
+def min_agents(args: argparse.Namespace) -> int:
+    """Return the smallest number of nodes with which `--nnodes` lets the job train, or 0 without that option."""
+    return min(args.nnodes[0], args.agents) if args.nnodes else 0
 
 
 def leads(args: argparse.Namespace) -> bool:
     """Whether this node starts the controller of a multi-node job."""
+    if "is_host" in args.rdzv_conf:
+        return args.rdzv_conf["is_host"].lower() in ("1", "true", "t", "yes", "y")
     if args.node_rank is not None:
         return args.node_rank == 0
     return args.endpoint is not None and is_here(args.endpoint)
@@ -166,12 +203,39 @@ def is_here(endpoint: str) -> bool:
     return False
 
 
-def command_of(args: argparse.Namespace) -> list[str]:
-    """Return the command that each rank runs. As in torchrun, a script or module name is run with Python."""
-    words = args.program[1:] if args.program[:1] == ["--"] else list(args.program)
-    python = [sys.executable, "-u"]
-    if args.module:
-        return [*python, "-m", *words] if words else []
-    script = words[0] if words and not args.no_python else ""
-    runs_itself = "/" in script and os.access(script, os.X_OK)
-    return [*python, *words] if script.endswith(".py") and os.path.isfile(script) and not runs_itself else words
+def command_of(args: argparse.Namespace, environ: Mapping[str, str]) -> list[str]:
+    """Return the command that each rank runs. As in torchrun, a script or module is run with Python."""
+    is_command = args.program[:1] == ["--"]
+    words: list[str] = args.program[is_command:]
+    python = [environ.get("PYTHON_EXEC") or sys.executable, "-u"]
+    if not words or (args.no_python and not args.run_path):
+        return words
+    if args.module and not args.run_path:
+        return [*python, "-m", *words]
+    as_torchrun = not is_command and any(getattr(args, option.dest) for option in OPTIONS)
+    return [*python, *words] if args.run_path or _is_python_script(words[0], as_torchrun=as_torchrun) else words
+
+
+def _is_python_script(path: str, *, as_torchrun: bool) -> bool:
+    """Whether `path` is run with Python, which also runs a file of any name, a directory and a zip file.
+
+    as_torchrun: the command line is torchrun's, which disregards the `#!` line of a `.py` file.
+    """
+    is_named = path.endswith(".py")
+    if "/" not in path and not is_named and shutil.which(path):
+        return False
+    if os.path.isdir(path):
+        return os.path.isfile(os.path.join(path, "__main__.py"))
+    if not os.path.isfile(path):
+        return False
+    if is_named and (as_torchrun or "/" not in path):
+        return True
+    try:
+        with open(path, "rb") as file:
+            start = file.readline(256)
+    except OSError:
+        return False
+    if start.startswith(b"#!") and "/" in path and os.access(path, os.X_OK):
+        return False
+    is_other_program = start.startswith(b"\x7fELF") or (start.startswith(b"#!") and b"python" not in start)
+    return is_named or not (is_other_program or path.endswith(".sh"))

@@ -46,7 +46,7 @@ class NodeJob:
         run_dir, token = Path(job.run_dir), secrets.token_hex(8)
         self.output = run_dir.with_name(f"{run_dir.name}.node-{place.index}.log")
         self._mark = f"{MARK}={token}".encode()
-        environment = {k: v for k, v in os.environ.items() if not k.startswith(PREFIX) or k in KEPT_VARIABLES}
+        environment = {k: v for k, v in os.environ.items() if not k.startswith((PREFIX, "PET_")) or k in KEPT_VARIABLES}
         command = [sys.executable, "-P", "-m", "perdure.bin.main", "run", *_options(job, place, world_size)]
         command += ["--", sys.executable, "-m", WORKLOAD, msgspec.json.encode(job).decode()]
         with open(self.output, "wb") as output:

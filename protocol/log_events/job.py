@@ -54,6 +54,18 @@ class FormingLateEvent(LogEvent, tag="forming_late", frozen=True):
     """
 
 
+class SmallerWorldEvent(LogEvent, tag="smaller_world", frozen=True, kw_only=True):
+    """A round has fewer ranks than the job was started for, so its global batch may be smaller.
+
+    Action: To forbid this, pass `--nnodes=N` or raise `min_world_size`.
+    """
+
+    world_size: int
+    """The number of ranks."""
+    full_size: int
+    """The number of ranks with all nodes."""
+
+
 class WaitingEvent(LogEvent, tag="waiting", frozen=True):
     """The job waits for hot spares that are still starting."""
 

@@ -165,6 +165,7 @@ class Hello(msgspec.Struct, frozen=True, tag="hello", omit_defaults=True):
     given: The settings that were set for this agent. The controller's settings win, and it logs the differences.
     program: A readable name for the ranks' command, and a digest of the whole command.
     port: A port held for the first round's store. An agent with one starts no process until it has a world size.
+    min_agents: The smallest number of agents with which `--nnodes` lets the job train; 0 without that option.
     """
 
     version: int
@@ -183,6 +184,7 @@ class Hello(msgspec.Struct, frozen=True, tag="hello", omit_defaults=True):
     given: tuple[Given, ...] = ()
     program: str = ""
     port: int = 0
+    min_agents: int = 0
 
 
 class Report(msgspec.Struct, frozen=True, tag="report"):

@@ -31,13 +31,9 @@ def test_a_bad_command_line_is_a_usage_error(words: list[str], capsys: pytest.Ca
 @pytest.mark.parametrize(
     ("line", "said"),
     [
-        (
-            "run --monitor_interval=5 t.py",
-            "--monitor_interval is an option of torchrun: leave it out: process exits are detected",
-        ),
-        ("run --term-timeout 9 t.py", "--term-timeout is an option of torchrun: write --termination-grace-time 9"),
-        ("run --ft-restart-policy x t.py", "--ft-restart-policy is an option of ft_launcher: leave it out: a fault"),
-        ("run --ft-log-level=INFO t.py", "--ft-log-level is an option of ft_launcher, and has no effect here"),
+        ("controller --tee 3", "--tee is an option of torchrun: pass it to `perdure run`"),
+        ("controller --ft-log-level=INFO", "--ft-log-level is an option of ft_launcher: pass it to `perdure run`"),
+        ("run --ft-log-levl=INFO t.py", "unknown option --ft-log-levl; did you mean --ft-log-level?"),
         ("controller --max-restarts 3", "--max-restarts is an option of torchrun: write --num-in-job-restarts 3"),
         ("run --soft-timout 3 -- python t.py", "unknown option --soft-timout; did you mean --soft-timeout?"),
         ("run --nprocs 3 -- python t.py", "unknown option --nprocs; did you mean --nproc?"),
@@ -73,12 +69,12 @@ def test_options_after_the_program_belong_to_the_program(capsys: pytest.CaptureF
 
 
 def test_all_unknown_options_are_reported_together(capsys: pytest.CaptureFixture[str]) -> None:
-    line = "run --nproc 2 --tee 3 --run-path -r 3 --no-plain --role=x --nprok 4 python t.py --tee 5 --lr 3"
+    line = "run --nproc 2 --nprok 3 --run-pth --no-plain --xyzzy=x --jov 4 python t.py --nprok 5 --lr 3"
     with pytest.raises(SystemExit):
         main(line.split())
     *_, said = capsys.readouterr().err.splitlines()
-    assert [part for part in ("--tee", "--run-path", "-r is", "--role is", "--nprok") if part not in said] == []
-    assert said.count("--tee") == 1
+    assert [part for part in ("--nprok", "--run-pth", "--xyzzy", "--jov") if part not in said] == []
+    assert said.count("--nprok") == 1
     assert "--lr" not in said
 
 

@@ -38,6 +38,8 @@ class AgentOptions:
     """The software installed on this host."""
     gpus: int = 0
     """The number of NVIDIA GPUs that ranks can see."""
+    min_agents: int = 0
+    """See `Hello`."""
     plain: bool = False
     """The command appears to be an unmodified script, which calls no resilient function."""
     first_index: int = 0

@@ -212,6 +212,7 @@ class Agent:
             slots=self._machine.states(),
             pending=pending,
             saves=saves,
+            min_agents=options.min_agents,
             group=options.group,
             given=options.given,
             program=options.program,

@@ -19,12 +19,14 @@ from ....protocol.log_events.job import SettingsEvent
 from ....protocol.messages.controller_agent import Hello
 from ....protocol.settings import KNOBS, LOCAL, SAVE, Settings
 from ..state.job_state import JobState
+from . import sizing
 
 DIRECTORIES = (SAVE, LOCAL)
 
 
 def opened(job: JobState, settings: Settings, sources: Mapping[str, str], *, first: bool) -> None:
     """Adopt the settings of a controller that has just started."""
+    settings, sources = sizing.with_derived(job, settings, sources)
     former, job.settings, job.sources = job.settings, settings, sources
     if first:
         return

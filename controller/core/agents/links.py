@@ -17,7 +17,7 @@ from ..state.events import Attached, LinkLost, Orphaned, Silent, Tick
 from ..state.job_state import JobState
 from ..state.phase import ENDING, JobPhase, Timer
 from ..state.roster import AgentRecord
-from . import configuration, intake
+from . import configuration, intake, sizing
 
 RETURN_S = 3.0
 """How long agents on the failed controller's node may take to find the new controller."""
@@ -62,6 +62,7 @@ def attached(job: JobState, event: Attached) -> None:
     configuration.compare(job, hello)
     ledger.take(job, agent, hello.saves, stock=False)
     intake.take(job, agent, (*hello.pending, *hello.slots))
+    sizing.agent_joined(job, hello)
     job.commands.append(Accept(agent.name))
     job.sent.pop(agent.name, None)  # the agent may have missed the last directive
     job.touch(agent)

@@ -2,6 +2,7 @@
 
 from ....protocol.checkpoints import Tier
 from ....protocol.log_events.job import StopLateEvent, StoppedEvent
+from ..agents import sizing
 from ..policies import learned_limits
 from ..saves import copies, orders, passing, resumable
 from ..state import wording
@@ -38,12 +39,12 @@ def finish(job: JobState) -> None:
     for tier, where in ((Tier.DURABLE, "committed"), (Tier.LOCAL, "complete on the local tier")):
         if steps := {each for each in asked if each[0] is tier}:
             parts.append(f"{len(steps & kept)} of {len(steps)} checkpoints {where}")
-    level = "warning" if job.level == "info" and not asked <= kept else job.level
+    level = "warning" if job.level == "info" and (job.smallest or not asked <= kept) else job.level
     safe_step = resumable.last_step(job)
     if job.stop.request is not None:
         _log_resume_step(job, safe_step)
     learned_limits.store(job)
-    job.commands.append(Finished(job.code, job.reason, level, ", ".join(parts), safe_step))
+    job.commands.append(Finished(job.code, job.reason, level, ", ".join(parts), safe_step, sizing.summary(job)))
 
 
 def _log_resume_step(job: JobState, safe_step: int) -> None:

@@ -6,6 +6,7 @@ from ....protocol.host.text import counted
 from ....protocol.log_events.checkpoints import OlderBranchEvent
 from ....protocol.log_events.faults import SuspectEvent
 from ....protocol.log_events.job import NoResumeEvent
+from ..agents import sizing
 from ..agents.intake import exit_status
 from ..policies import learned_limits, replacing
 from ..policies.placement import CannotPlace, place, world_size
@@ -137,7 +138,7 @@ def _open_round(job: JobState, index: int, seats: dict[int, SlotRecord], plan: R
     moved, generations = _assign_ranks(job.round, seats)
     replicas = job.round.validation.replicas or job.round.validation.former_replicas
     is_alike = len(replicas) == len(seats) and index > job.budget.first_round
-    before, idle_since = job.round.limits, job.round.times.quiesced
+    before, idle_since, size_before = job.round.limits, job.round.times.quiesced, job.round.size
     if job.settings.save_interval == "auto":
         fault_rate.note_round(job)
     job.round = RoundState(
@@ -155,6 +156,7 @@ def _open_round(job: JobState, index: int, seats: dict[int, SlotRecord], plan: R
     )
     if index == 0:
         warn_if_too_wide(job)
+    sizing.warn_if_smaller(job, size_before)
     job.stop = StopState()  # any planned restart has now happened
     replacing.end_drained(job)
     if job.learning.known:

@@ -94,6 +94,7 @@ class Finished(msgspec.Struct, frozen=True, tag="finished"):
     level: the level of the last log line.
     saves: a summary of successful checkpoints for that line; empty if the job saved none.
     safe_step: the last step that a later attempt can resume from, or -1.
+    world: the smallest world size for that line; empty if every round had the full size.
     """
 
     code: int
@@ -101,6 +102,7 @@ class Finished(msgspec.Struct, frozen=True, tag="finished"):
     level: str = "info"
     saves: str = ""
     safe_step: int = -1
+    world: str = ""
 
 
 Command = Accept | Refuse | Direct | Answer | Strike | Log | KeepLimits | Finished

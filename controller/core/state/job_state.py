@@ -122,6 +122,10 @@ class JobState:
     """Distinguishes this job's checkpoints from other jobs'. Based on the first controller's Unix start time."""
     expected: int = 0
     """The number of agents that the launcher has started; 0 while unknown."""
+    full_size: int = 0
+    """The world size with all of the job's agents; see `agents/sizing.py`."""
+    smallest: tuple[int, int] | None = None
+    """The smallest world size below `full_size` that a round has had, and `full_size` at that time."""
     roster: Roster = field(default_factory=Roster)
     newcomers: list[AgentName] = field(default_factory=list[AgentName])
     """Agents that have joined but have not been logged yet."""

@@ -11,14 +11,15 @@ from perdure.bin import configuration
 from perdure.bin.launch import run_command, torchrun_options
 from perdure.bin.options import Parser
 from perdure.protocol.config.knobs import OFF
+from perdure.protocol.config.rules import ConfigurationError
 from perdure.protocol.settings import Settings
 
 
-def parse(line: str) -> argparse.Namespace:
+def parse(line: str, **environ: str) -> argparse.Namespace:
     parser = Parser()
     run_command.add_arguments(parser)
     args = parser.parse_args(line.split())
-    torchrun_options.apply(args)
+    args.notes = torchrun_options.apply(args, environ)
     return args
 
 
@@ -48,18 +49,47 @@ def test_timeout_and_restart_options_map_to_settings(tmp_path: Path) -> None:
     assert settings.rank_heartbeat_timeout == OFF
 
 
-def test_a_node_range_sets_the_minimum_and_the_wait(tmp_path: Path) -> None:
-    args = parse("--nnodes=1:4 --nproc-per-node=2 t.py")
-    assert args.agents == 4
-    settings = configuration.load(args, {}, tmp_path).settings
-    assert (settings.min_world_size, settings.elastic_wait) == (2, 30.0)
+@pytest.mark.parametrize(
+    ("line", "sizes"),
+    [("--nnodes=1:4", (1, 4)), ("--nnodes=3", (3, 3)), ("--agents 3", (0, 3)), ("--nnodes=3 --agents 2", (2, 2))],
+)
+def test_the_fewest_and_the_most_nodes(line: str, sizes: tuple[int, int]) -> None:
+    args = parse(f"{line} t.py")
+    assert (torchrun_options.min_agents(args), args.agents) == sizes
+
+
+KUBEFLOW = {
+    "PET_NNODES": "2",
+    "PET_NPROC_PER_NODE": "4",
+    "PET_NODE_RANK": "1",
+    "PET_MASTER_ADDR": "job-node-0-0.job",
+    "PET_MASTER_PORT": "29500",
+}
+
+
+def test_pet_variables_are_the_defaults_of_the_options() -> None:
+    args = parse("t.py", **KUBEFLOW)
+    assert (args.agents, args.nproc, args.node_rank, args.endpoint) == (2, 4, 1, "job-node-0-0.job")
+    assert "PET_NNODES=2" in args.notes[0]
+    args = parse("--nnodes=3 --nproc 2 --node_rank=0 t.py", **KUBEFLOW)
+    assert (args.agents, args.nproc, args.node_rank) == (3, 2, 0)
+    assert parse("t", PET_MODULE="1").module
+    assert not parse("t", PET_MODULE="0").module
+    assert parse("t.py", PET_STANDALONE="1", **KUBEFLOW).agents == 1
+
+
+def test_a_bad_pet_variable_is_named_unless_the_command_line_overrides_it() -> None:
+    with pytest.raises(ConfigurationError, match=r"(?s)PET_NNODES=two.*PET_STANDALONE=yes"):
+        parse("t.py", PET_NNODES="two", PET_STANDALONE="yes")
+    assert parse("--nnodes=2 t.py", PET_NNODES="two").agents == 2
+
+
+def test_the_timeouts_of_the_rendezvous(tmp_path: Path) -> None:
     chosen = settings_of("--nnodes=1:4 --rdzv-conf=last_call_timeout=5,join_timeout=60 t.py", tmp_path)
     assert (chosen.elastic_wait, chosen.forming_timeout) == (5.0, 60.0)
 
 
-@pytest.mark.parametrize(
-    "line", ["--nnodes=4:1 t", "--nproc=some t", "--rdzv-conf=is_host=1 t", "--rdzv-backend=etcd t"]
-)
+@pytest.mark.parametrize("line", ["--nnodes=4:1 t", "--nproc=some t", "--rdzv-conf=is_host t", "--max-restarts=many t"])
 def test_unsupported_values_are_refused(line: str, capsys: pytest.CaptureFixture[str]) -> None:
     with pytest.raises(SystemExit) as caught:
         parse(line)
@@ -75,6 +105,7 @@ def test_unsupported_values_are_refused(line: str, capsys: pytest.CaptureFixture
         (f"--rdzv-endpoint={socket.gethostname()}:29400 t.py", True),
         ("--rdzv-endpoint=192.0.2.7:29400 t.py", False),
         ("t.py", False),
+        ("--rdzv-conf=is_host=1 --rdzv-endpoint=192.0.2.7 t.py", True),
     ],
 )
 def test_one_machine_starts_the_controller(line: str, first: bool) -> None:
@@ -87,6 +118,10 @@ def test_a_script_is_run_by_python_and_a_command_is_left_alone(tmp_path: Path, m
     own = tmp_path / "own.py"
     own.write_text("#!/usr/bin/env python\n")
     own.chmod(0o700)
+    for name, text in {"bare.py": "", "tool": "#!/bin/sh", "pkg/__main__.py": "", "run.sh": "", "train": ""}.items():
+        (tmp_path / name).parent.mkdir(exist_ok=True)
+        (tmp_path / name).write_text(text)
+        (tmp_path / name).chmod(0o700)
     python = [sys.executable, "-u"]
     lines = {
         "train.py --lr 3": [*python, "train.py", "--lr", "3"],
@@ -94,8 +129,18 @@ def test_a_script_is_run_by_python_and_a_command_is_left_alone(tmp_path: Path, m
         "-- python train.py": ["python", "train.py"],
         "./own.py": ["./own.py"],
         "--no-python train.py": ["train.py"],
+        "--nproc-per-node=2 ./own.py": [*python, "./own.py"],
+        "--nproc-per-node=2 -- ./own.py": ["./own.py"],
+        "--nproc-per-node=2 python train.py": ["python", "train.py"],
+        "--nproc-per-node=2 ./tool": ["./tool"],
+        "./bare.py": [*python, "./bare.py"],
+        "./run.sh": ["./run.sh"],
+        "train -- x": [*python, "train", "--", "x"],
+        "pkg": [*python, "pkg"],
+        "--run-path --no-python ./own.py": [*python, "./own.py"],
     }
-    assert {line: torchrun_options.command_of(parse(line)) for line in lines} == lines
+    assert {line: torchrun_options.command_of(parse(line), {}) for line in lines} == lines
+    assert torchrun_options.command_of(parse("train.py"), {"PYTHON_EXEC": "py"}) == ["py", "-u", "train.py"]
 
 
 @pytest.mark.parametrize(

@@ -1,0 +1,208 @@
+"""Accepts the options that ft_launcher (nvidia-resiliency-ext 0.4.1 to 0.7.0) has beyond torchrun's.
+
+Most are fields of ft_launcher's `FaultToleranceConfig`, which can also be set in a YAML file. As in ft_launcher, the
+command line overrides that file.
+"""
+
+import argparse
+import math
+import os
+from collections.abc import Iterator, Mapping
+from pathlib import Path
+from typing import cast
+
+from ...protocol.settings import LEAVE_SHARE, Settings
+from .. import configuration
+from .ft_config_file import read_section
+from .peer_options import PeerOption, ignoring, integer, refusal, seconds, set_setting
+
+TIMEOUTS = (
+    "rank_section_timeouts",
+    "rank_out_of_section_timeout",
+    "initial_rank_heartbeat_timeout",
+    "rank_heartbeat_timeout",
+)
+"""The fields that are perdure settings of the same name."""
+
+_HEALTH = "perdure checks each rank's GPU, NVLinks and NIC at the start and after faults (gpu_health_check)"
+_EXTERNAL = "perdure asks no external health checker; `perdure drain` takes a node out of a running job"
+_STORAGE = "perdure tests the checkpoint directories at the start, and `perdure doctor` checks the storage"
+_MEMORY = "perdure waits for the old processes to exit, and does not poll the GPU's memory"
+_PROGRESS = "any new step or checkpoint that perdure sees counts as progress, and so does a round of ten minutes"
+_ATTRIBUTION = "the controller finds and logs the root cause of each fault itself"
+_CYCLES = "`perdure inspect --json` gives the history of rounds"
+_FUNNEL = "perdure runs no log server, and the controller writes the job's log to the run directory"
+
+IGNORED = {
+    "workload_check_interval": "a rank is checked whenever one of its timeouts is due",
+    "restart_check_interval": "nothing polls for restarts",
+    "rank_termination_signal": "a hung rank gets SIGTERM, and SIGKILL after termination_grace_time",
+    "log_level": "the run directory always has the full log",
+    "num_warmup_iterations": "the first runs of each section have section_warmup_timeout",
+    "skip_section_response": "sections and heartbeats are written to shared memory, and never wait for a response",
+    "rdzv_impl": "the controller assigns the ranks",
+    "numa_bind_strict": "perdure does not bind ranks to NUMA nodes; start the script through numactl",
+    "check_remaining_processes": "perdure always kills a rank's remaining processes, and logs those that survive",
+    "install_exception_hook": "perdure logs each rank's exception, and kills a rank that does not exit (exit_timeout)",
+    "nvrx_logfile": "the controller writes the job's log to the run directory",
+    **dict.fromkeys(("node_health_check_interval", "enable_nic_monitor", "enable_nic_healthcheck"), _HEALTH),
+    **dict.fromkeys(("pci_topo_file", "link_down_path_template", "link_state_path_template"), _HEALTH),
+    **dict.fromkeys(("node_health_check_endpoint", "segment_health_check_dir"), _EXTERNAL),
+    **dict.fromkeys(("enable_dist_storage_healthcheck", "storage_health_check_path"), _STORAGE),
+    **dict.fromkeys(("gpu_memory_reclaim_timeout", "gpu_memory_tolerance_mb", "gpu_memory_poll_interval"), _MEMORY),
+    **dict.fromkeys(("min_progress_iterations", "checkpoint_iteration_file"), _PROGRESS),
+    **dict.fromkeys(("cycle_info_dir", "cycle_info_job_id"), _CYCLES),
+    **{f"attribution_{name}": _ATTRIBUTION for name in ("endpoint", "startup_timeout", "analysis_backend")},
+    **{f"attribution_{name}": _ATTRIBUTION for name in ("stop_action", "log_level", "export_url")},
+    **{f"attribution_llm_{name}": _ATTRIBUTION for name in ("api_key_file", "base_url", "model")},
+    **dict.fromkeys(("enable_log_server", "log_aggregator_count", "log_leaf_max_queue_chunks"), _FUNNEL),
+    **{f"log_server_{name}": _FUNNEL for name in ("port", "log_prefix", "graceful_shutdown_timeout")},
+}
+"""Why each `--ft-NAME` option, or key of the YAML file, has no meaning in perdure."""
+
+FIELDS = (*TIMEOUTS, "safety_factor", "segment", "max_no_progress_cycles")
+"""The keys of the YAML file that have an effect."""
+
+
+def _field(name: str, *aliases: str, has_variable: bool = False) -> PeerOption:
+    """Return the option `--ft-NAME`, with all spellings that some version of ft_launcher has for such options."""
+    dashed = name.replace("_", "-")
+    spellings = (f"--ft-{name}", f"--ft-param-{name}", f"--ft-param-{dashed}", f"--ft_param_{name}", *aliases)
+    return PeerOption(f"ft-{dashed}", ignored=IGNORED.get(name, ""), aliases=spellings, has_variable=has_variable)
+
+
+OPTIONS = (
+    PeerOption(
+        "ft-cfg-path",
+        metavar="FILE",
+        help="Read the timeouts from the fault_tolerance section of a YAML file. The --ft-* options override them.",
+        aliases=("--ft-cfg_path", "--fault-tol-cfg-path"),
+    ),
+    PeerOption("ft-ignore-missing-cfg", None, aliases=("--ignore-missing-fault-tol-cfg",), has_variable=False),
+    PeerOption("term-timeout", seconds),
+    PeerOption("workers-stop-timeout", seconds),
+    PeerOption("ft-no-restart-exit-code", integer, has_variable=False),
+    _field("restart_policy", "--restart-policy", "--restart_policy"),
+    *map(_field, (*FIELDS, "per_cycle_applog_prefix", *IGNORED)),
+)
+
+
+def apply(args: argparse.Namespace, environ: Mapping[str, str]) -> list[str]:
+    """Set perdure's options from ft_launcher's, and return the lines to print. Raises ConfigurationError."""
+    fields = {name: (text, f"--ft-{name}") for name in FIELDS if (text := getattr(args, f"ft_{name}")) is not None}
+    lines = list(_read_file(args, fields))
+    _apply_timeouts(args, environ, fields)
+    if (cycles := _number(fields, "max_no_progress_cycles")) > 0:
+        restarts = max(int(cycles) - 1, 1)  # 0 would end the job at any fault, even after progress
+        if args.max_restarts is None or not 0 <= args.max_restarts < restarts:
+            set_setting(args, "num_in_job_restarts", restarts, fields["max_no_progress_cycles"][1])
+    if (segment := int(_number(fields, "segment"))) > 0:
+        lines.append(_apply_segment(args, segment, fields["segment"][1]))
+    if factor := _number(fields, "safety_factor"):
+        lines += _apply_safety_factor(args, environ, factor, fields["safety_factor"][1])
+    if args.ft_restart_policy is not None:
+        lines.append(_check_restart_policy(args))
+    if prefix := args.ft_per_cycle_applog_prefix:
+        folder = os.path.abspath(prefix.removesuffix(".log"))
+        set_setting(args, "monitor_process_logdir", folder, "--ft-per-cycle-applog-prefix")
+        where = args.monitor_process_logdir
+        lines.append(f"--ft-per-cycle-applog-prefix: each process's output is copied to its own files in {where}")
+    if args.ft_ignore_missing_cfg and not args.ft_cfg_path:
+        lines.append(ignoring("--ft-ignore-missing-cfg", "perdure needs no configuration file"))
+    return lines
+
+
+Fields = dict[str, tuple[object, str]]
+"""The value and the source of each field that the user has set."""
+
+
+def _read_file(args: argparse.Namespace, fields: Fields) -> Iterator[str]:
+    """Add the values of the YAML file that `fields` lacks, and yield a line for each key that is ignored."""
+    if args.config and args.config.lower().endswith((".yaml", ".yml")) and not args.ft_cfg_path:
+        args.ft_cfg_path, args.config = args.config, None
+    if not (path := args.ft_cfg_path):
+        return
+    section = None if args.ft_ignore_missing_cfg and not os.path.lexists(path) else read_section(Path(path))
+    if not section:
+        yield ignoring(path, "there is no such file, or it has no fault_tolerance section")
+        return
+    for name, value in section.items():
+        if name in FIELDS:
+            fields.setdefault(name, (value, f"{path}: {name}"))
+        elif value is not None:
+            yield ignoring(f"{name!r:.80} in {path}", IGNORED.get(name, "perdure has no such setting in that file"))
+
+
+def _apply_timeouts(args: argparse.Namespace, environ: Mapping[str, str], fields: Fields) -> None:
+    for name in TIMEOUTS:
+        if name in fields and (value := _timeout(name, fields[name][0])):
+            set_setting(args, name, value, fields[name][1])
+    if args.term_timeout is not None:
+        set_setting(args, "preempt_time", f"{args.term_timeout / LEAVE_SHARE:g}", "--term-timeout")
+    if args.workers_stop_timeout is not None:
+        _apply_stop_timeout(args, environ)
+
+
+def _is_none(value: object) -> bool:
+    return value is None or (isinstance(value, str) and value.strip().lower() in ("", "null", "none"))
+
+
+def _timeout(name: str, value: object) -> str:
+    """Convert an ft_launcher timeout, such as `setup:600,step:null`, to perdure's syntax; empty if it sets nothing."""
+    if name != "rank_section_timeouts":
+        return "off" if _is_none(value) else str(value)
+    if _is_none(value):
+        return ""
+    if isinstance(value, dict):
+        pairs = list(cast("dict[object, object]", value).items())
+    else:
+        pairs = [part.replace(":", "=", 1).partition("=")[::2] for part in str(value).split(",")]
+    return ",".join(f"{section}={'off' if _is_none(limit) else limit}" for section, limit in pairs)
+
+
+def _number(fields: Fields, name: str) -> float:
+    """Return the value of a numeric field, or 0 if it is not set."""
+    value, source = fields.get(name, (None, ""))
+    try:
+        number = 0.0 if _is_none(value) else float(str(value))
+    except ValueError:
+        number = math.nan
+    if not math.isfinite(number):
+        raise refusal(f"{source} = {value}", f"{name} must be a number", "write a number, or leave it out")
+    return number
+
+
+def _apply_stop_timeout(args: argparse.Namespace, environ: Mapping[str, str]) -> None:
+    """Set `termination_grace_time`, and extend the default `barrier_timeout` if that would be too short for it."""
+    grace_s, barrier_s = args.workers_stop_timeout, Settings().barrier_timeout
+    if grace_s >= barrier_s and "barrier_timeout" not in configuration.load(args, environ, Path.cwd()).sources:
+        set_setting(args, "barrier_timeout", grace_s + barrier_s, "--workers-stop-timeout")
+    set_setting(args, "termination_grace_time", grace_s, "--workers-stop-timeout")
+
+
+def _apply_segment(args: argparse.Namespace, segment: int, source: str) -> str:
+    """Train on MIN nodes and keep the others as hot spares, as the versions of ft_launcher with segments do."""
+    least, most = args.nnodes or (0, 0)
+    set_setting(args, "world_size_multiple_of", segment * args.nproc, source)
+    if least < most:
+        set_setting(args, "active_world_size", least * args.nproc, source)
+    groups = "hot spares are chosen by PERDURE_NODE_GROUP or Slurm's topology, not by NVLink domain"
+    return f"{source}: the world size is a multiple of {args.world_size_multiple_of} ranks; {groups}"
+
+
+def _apply_safety_factor(args: argparse.Namespace, environ: Mapping[str, str], factor: float, source: str) -> list[str]:
+    if not configuration.load(args, environ, Path.cwd()).settings.calc_ft_timeouts:
+        return [ignoring(source, "the factor applies only to learned timeouts, which --calc-ft-timeouts enables")]
+    set_setting(args, "safety_factor", math.ceil(factor), source)
+    return [] if factor.is_integer() else [f"{source}: rounding {factor:g} up to {math.ceil(factor)}"]
+
+
+def _check_restart_policy(args: argparse.Namespace) -> str:
+    given = f"--ft-restart-policy={args.ft_restart_policy}"
+    if args.ft_restart_policy not in ("any-failed", "min-healthy"):
+        raise refusal(given, "the policy must be any-failed or min-healthy", "leave the option out")
+    least, most = args.nnodes or (0, 0)
+    if args.ft_restart_policy == "min-healthy" and least < most:  # with a fixed size, both policies are the same
+        rule = f"with --nnodes={least}:{most} the healthy nodes would keep running, but perdure restarts all ranks"
+        raise refusal(given, rule, "leave the option out if all ranks may restart after a fault")
+    return ignoring(given, "a fault on any rank always restarts all ranks")

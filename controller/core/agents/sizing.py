@@ -1,0 +1,85 @@
+"""Derives the smallest allowed world from `--nnodes`, and reports every world that is smaller than the full one.
+
+Rules:
+1. `--nnodes=N` means N, as in torchrun: the ranks of all N nodes train, or `active_world_size` of them. With
+   `--nnodes=MIN:MAX`, the ranks of any MIN nodes are enough. An explicit `min_world_size` takes precedence.
+2. The controller derives this from the agents' Hellos, because it may have been started without the option, and
+   because nodes may have different numbers of ranks.
+3. A smaller world has a smaller global batch. It is therefore a warning, and the job's last line mentions it.
+"""
+
+from collections.abc import Mapping
+
+import msgspec
+
+from ....protocol.log_events.job import SmallerWorldEvent
+from ....protocol.messages.controller_agent import Hello
+from ....protocol.settings import Settings
+from ..state.job_state import JobState
+from ..state.phase import JobPhase
+
+SOURCE = "--nnodes"
+"""The source of derived settings."""
+
+LAST_CALL_S = 30.0
+"""How long torchrun waits for more nodes once the minimum number has joined."""
+
+
+def agent_joined(job: JobState, hello: Hello) -> None:
+    """Update the job's full size and minimum size, which are fixed once the first round is planned."""
+    if job.phase is not JobPhase.FORMING:
+        return
+    roster, settings = job.roster, job.settings
+    agents = max(job.expected, hello.expected, len(roster.agents))
+    job.full_size = _allowed(settings, roster.size * agents // len(roster.agents))  # missing agents count as average
+    if not hello.min_agents:
+        return
+    if hello.min_agents >= hello.expected:
+        least = roster.size * hello.min_agents // len(roster.agents)
+    else:
+        least = hello.min_agents * len(hello.slots)
+        least = min(least, settings.min_world_size) if "min_world_size" in job.sources else least
+        _derive(job, "elastic_wait", LAST_CALL_S)
+    _derive(job, "min_world_size", max(_allowed(settings, least), 1))
+
+
+def _allowed(settings: Settings, ranks: int) -> int:
+    """Return the world size of a job that has `ranks` ranks, including hot spares."""
+    ranks = min(ranks, settings.active_world_size or ranks)
+    return ranks - ranks % settings.world_size_multiple_of
+
+
+def _derive(job: JobState, name: str, value: float) -> None:
+    """Set the setting `name`, unless the user has set it."""
+    source = job.sources.get(name)
+    if source is None or (source == SOURCE and getattr(job.settings, name) != value):
+        job.settings = msgspec.structs.replace(job.settings, **{name: value})
+        job.sources = {**job.sources, name: SOURCE}
+
+
+def with_derived(job: JobState, settings: Settings, sources: Mapping[str, str]) -> tuple[Settings, Mapping[str, str]]:
+    """Add the job's derived settings to those of a new controller, which knows only its own configuration."""
+    kept = {name: getattr(job.settings, name) for name, source in job.sources.items() if source == SOURCE}
+    kept = {name: value for name, value in kept.items() if name not in sources}
+    if "min_world_size" in kept:
+        kept["min_world_size"] = max(_allowed(settings, kept["min_world_size"]), 1)
+    return msgspec.structs.replace(settings, **kept), {**sources, **dict.fromkeys(kept, SOURCE)}
+
+
+def warn_if_smaller(job: JobState, size_before: int) -> None:
+    """Warn if the round that has just been planned is smaller than the full world, unless the last one was too."""
+    size = job.round.size
+    full = job.full_size = max(_allowed(job.settings, job.full_size), size)
+    if size == full:
+        return
+    if job.smallest is None or size < job.smallest[0]:
+        job.smallest = size, full
+    if size != size_before:
+        allowed = f"min_world_size={job.settings.min_world_size} ({job.sources.get('min_world_size', 'default')})"
+        text = f"training on {size} of {full} ranks, which {allowed} allows; the global batch shrinks with the world"
+        job.log(SmallerWorldEvent(f"{text} unless the script compensates", "warning", world_size=size, full_size=full))
+
+
+def summary(job: JobState) -> str:
+    """Describe the smallest world for the job's last line; empty if every round had the full size."""
+    return "the world was as small as {} of {} ranks".format(*job.smallest) if job.smallest else ""
