@@ -66,6 +66,31 @@ def abandoned_by_rollback(saves: Iterable[SaveId], *, youngest: int = -1) -> set
     return {save for save in given if save.step > later[save.epoch]}
 
 
+RESUME_CANDIDATES = 32
+"""How many committed checkpoints of a resilient function a job can fall back through without `ckpt_step`."""
+
+
+def resume_candidates(saves: Iterable[SaveId], *, youngest: int = -1, step: int | None = None) -> set[SaveId]:
+    """Return a bounded subset of one function's committed checkpoints that gives the same choice of where to resume.
+
+    It has the newest ones, the best ones, the greatest step, those of `step`, and those that show a rollback.
+    See `abandoned_by_rollback` for `youngest`.
+    """
+    by_age = sorted(saves, key=lambda save: (save.epoch == youngest, save.epoch, save.round, save.step))
+    left = abandoned_by_rollback(by_age, youngest=youngest)
+    best = sorted(by_age, key=lambda save: (save not in left, save.step))
+    kept = {*by_age[-RESUME_CANDIDATES:], *best[-RESUME_CANDIDATES:], *sorted(by_age)[-1:]}
+    kept.update(save for save in by_age if save.step == step)
+    least = {save.epoch: save for save in sorted(by_age, reverse=True)}
+    greatest_step = -1
+    for save in by_age:
+        if save == least[save.epoch] and save.step < greatest_step:
+            kept.add(save)
+        if save in kept and save in left:
+            greatest_step = max(greatest_step, save.step)
+    return kept
+
+
 class SaveEvent(str, Enum):
     """An event of one shard (`rank` >= 0) or of a whole checkpoint (`rank` = -1)."""
 

@@ -36,6 +36,7 @@ from ...protocol.checkpoints import (
     SaveReport,
     Sweep,
     Tier,
+    resume_candidates,
 )
 from ...protocol.host.files import FULL, TRANSIENT, delete_tree, remove_file
 from ...protocol.messages.agent_depot import AnOrder, Begin, describe, failures
@@ -434,7 +435,18 @@ def durable_inventory(begin: Begin) -> Inventory:
         left += reports
         if any(report.event is SaveEvent.WRITTEN for report in reports):
             taken[save.step] = save
-    return Inventory((*reports_of(founds), *left), _ignored_warning(begin.save, founds))
+    listed = founds if begin.lists_all else _without_old_commits(founds, begin.ckpt_step)
+    return Inventory((*reports_of(listed), *left), _ignored_warning(begin.save, founds))
+
+
+def _without_old_commits(founds: list[FoundSave], ckpt_step: int | None) -> list[FoundSave]:
+    """Omit the usable committed checkpoints that no round can resume from, so that the inventory does not grow."""
+    by_function: dict[int, set[SaveId]] = {}
+    for each in founds:
+        if each.kind is FoundKind.PUBLISHED and each.usable and each.save is not None:
+            by_function.setdefault(each.function, set()).add(each.save)
+    old = {save for saves in by_function.values() for save in saves - resume_candidates(saves, step=ckpt_step)}
+    return [each for each in founds if each.save not in old]
 
 
 def _unpublished(folder: Path, save: SaveId) -> list[SaveReport]:

@@ -42,17 +42,11 @@ class StoreThreads:
         self._connections: list[tuple[int, int]] = []
         """The descriptor and inode of each store socket. The inode detects a descriptor that has been reused."""
         self._connecting: set[threading.Thread] = set()
-        self._wakeups: list[threading.Event] = []
 
     def start(self, thread: threading.Thread) -> None:
         # Register first, so that an interrupt cannot leave a running thread that `end` does not know.
         self._threads.append(thread)
         thread.start()
-
-    def set_at_the_end(self, event: threading.Event) -> None:
-        self._wakeups.append(event)
-        if self.over.is_set():
-            event.set()
 
     def connect(self, connect: Callable[[], Store], until: float = inf) -> ForkSafeProxy | None:
         """Connect to the store, retrying because it may start late. Return None if the round ends first.
@@ -90,8 +84,6 @@ class StoreThreads:
         hang_up_s: how long to wait before shutting down the connections.
         """
         self.over.set()
-        for event in self._wakeups:
-            event.set()
         connecting = self._connecting.copy()
         _left_to_try[:] = filter(threading.Thread.is_alive, {*_left_to_try, *connecting})
         self._threads = [thread for thread in self._threads if thread not in connecting]

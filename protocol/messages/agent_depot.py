@@ -64,6 +64,8 @@ class Begin(msgspec.Struct, frozen=True, tag="begin"):
     keys: None if the job runs in plain text.
     durable: This daemon is one of those that scan the durable tier.
     job, agent: The owner for which the daemon claims the directories. Without them it claims nothing.
+    lists_all, ckpt_step: Whether the inventory lists all committed checkpoints, as retention needs, or only the
+        `resume_candidates`, which include `ckpt_step`.
     """
 
     node: str
@@ -75,6 +77,8 @@ class Begin(msgspec.Struct, frozen=True, tag="begin"):
     durable: bool
     job: JobIdentity | None = None
     agent: ProcessId | None = None
+    lists_all: bool = False
+    ckpt_step: int | None = None
 
 
 class Order(msgspec.Struct, frozen=True, tag="order"):

@@ -294,5 +294,7 @@ def depot_begin_message(
         return None
     durable = options.order < DURABLE_SCANNERS
     return Begin(
-        options.node, host, save, local, settings.save_timeout, keys, durable, job, this_process() if job else None
+        *(options.node, host, save, local, settings.save_timeout, keys, durable, job, this_process() if job else None),
+        lists_all=settings.most_recent_k is not None,
+        ckpt_step=settings.ckpt_step,
     )

@@ -4,6 +4,8 @@ While a round is aborting or the job waits, all agents without orders of their o
 that the controller encodes it only once.
 """
 
+from itertools import islice
+
 import msgspec
 
 from ....protocol.checkpoints import NO_FAULTS, NO_ORDERS, Certify, DepotOrders, Prune, Replicate, Sweep, Tier
@@ -26,6 +28,9 @@ _PHASES: dict[JobPhase, Phase] = {
     JobPhase.STOPPING: Phase.END,
     JobPhase.ENDED: Phase.END,
 }
+
+PRUNES_AT_ONCE = 1000
+"""The maximum number of deletions per tier in a directive. Setting `most_recent_k` may order far more at once."""
 
 _RUN = Phase.RUN  # enum member lookup is slow in Python 3.11
 _CONFIRMED = DepotOrders(confirmed=True)
@@ -141,11 +146,12 @@ def _for_depot(job: JobState, agent: AgentRecord, shared: DepotOrders) -> DepotO
     """Return the orders for the agent's checkpoint daemon, including the `shared` ones that all daemons get."""
     saves, name, node = job.saves, agent.name, agent.node
     publish = tuple(each.order for each in saves.publications.values() if each.agent == name)
-    prune = [Prune(save, Tier.DURABLE) for save, whose in saves.durable_prunes.items() if whose == name]
+    own_prunes = (save for save, whose in reversed(saves.durable_prunes.items()) if whose == name)
+    prune = [Prune(save, Tier.DURABLE) for save in islice(own_prunes, PRUNES_AT_ONCE)][::-1]
     certify = tuple(Certify(save) for save, whose in saves.certifications.items() if whose == name)
     replicate: tuple[Replicate, ...] = ()
     if (node in saves.local_prunes or node in saves.replicas) and job.depots.speaker(node) is agent:
-        prune += [Prune(save, Tier.LOCAL) for save in saves.local_prunes.get(node, ())]
+        prune += [Prune(save, Tier.LOCAL) for save in list(saves.local_prunes.get(node, ()))[-PRUNES_AT_ONCE:]]
         replicate = tuple(saves.replicas.get(node, {}).values())
     sweep = _sweeps(job, agent) if job.phase in ENDING else ()
     return DepotOrders(publish, tuple(prune), certify, replicate, sweep, shared.confirmed)

@@ -34,12 +34,13 @@ def finish(job: JobState) -> None:
 
     The summary counts steps, so a checkpoint that a fault interrupted is not missing if a later round saved that step.
     """
-    asked, kept = job.saves.asked, job.saves.kept
+    tallies = job.saves.tallies
     parts: list[str] = []
     for tier, where in ((Tier.DURABLE, "committed"), (Tier.LOCAL, "complete on the local tier")):
-        if steps := {each for each in asked if each[0] is tier}:
-            parts.append(f"{len(steps & kept)} of {len(steps)} checkpoints {where}")
-    level = "warning" if job.level == "info" and (job.smallest or not asked <= kept) else job.level
+        if tallies[tier].tried_count:
+            parts.append(f"{tallies[tier].saved_count} of {tallies[tier].tried_count} checkpoints {where}")
+    has_missed = any(tally.saved_count < tally.tried_count for tally in tallies.values())
+    level = "warning" if job.level == "info" and (job.smallest or has_missed) else job.level
     safe_step = resumable.last_step(job)
     if job.stop.request is not None:
         _log_resume_step(job, safe_step)

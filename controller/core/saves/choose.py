@@ -14,6 +14,7 @@ from collections.abc import Iterable
 import msgspec
 
 from ....protocol.checkpoints import (
+    RESUME_CANDIDATES,
     Resume,
     SaveId,
     ShardHolder,
@@ -69,10 +70,14 @@ def choose(job: JobState, *, first: bool) -> ResumePlan | None:
     if wanted is not None and first:
         steps = {r.step for r in job.saves.records.values() if r.durable_is_good or r.local_is_good(reachable)}
         available = f"complete: {_steps(steps)}" if steps else "no other step has one either"
+        if len(steps) >= RESUME_CANDIDATES:
+            available += "; `perdure checkpoints` lists older ones too"
         raise NoCheckpoint(ExitCode.FAILED, f"no complete checkpoint of step {wanted} (ckpt_step); {available}")
     spent = [record for record in allowed if record.spent]
     if spent:
         which = _steps({record.step for record in spent})
+        if len(spent) >= RESUME_CANDIDATES:
+            which += " (older ones were not tried: select one with ckpt_step)"
         raise NoCheckpoint(
             ExitCode.CHECKPOINTS_SPENT,
             f"every reachable checkpoint is damaged, or quarantined because resuming from it failed: {which}; "

@@ -31,8 +31,8 @@ from ..state.events import SavesReported, Stocked
 from ..state.job_state import JobState
 from ..state.roster import AgentRecord
 from ..state.round import RoundState
-from ..state.saves import CheckpointRecord, TierState
-from . import cancelled, copies, lead_time, orders, retention
+from ..state.saves import CheckpointRecord, PendingCommit, TierState
+from . import cancelled, copies, forgetting, lead_time, orders, retention
 
 MAX_LOGGED_ERRORS = 4
 """Distinct errors logged per checkpoint and tier. Errors that name a file differ for every rank."""
@@ -54,6 +54,7 @@ def stocked(job: JobState, event: Stocked) -> None:
 
 def take(job: JobState, agent: AgentRecord, reports: tuple[SaveReport, ...], *, stock: bool) -> None:
     """Apply an agent's reports about checkpoints. `stock` means that they come from its daemon's initial scan."""
+    known_count = len(job.saves.records)
     for report in reports:
         match report.event:
             case SaveEvent.WRITTEN:
@@ -70,6 +71,9 @@ def take(job: JobState, agent: AgentRecord, reports: tuple[SaveReport, ...], *, 
                 _certified(job, report)
             case SaveEvent.PRUNED:
                 retention.pruned(job, report)
+    if len(job.saves.records) > known_count and job.round.seats:
+        forgetting.forget_deleted(job)
+        forgetting.forget_old_commits(job)
 
 
 def _record_of(job: JobState, report: SaveReport) -> CheckpointRecord:
@@ -81,12 +85,11 @@ def _record_of(job: JobState, report: SaveReport) -> CheckpointRecord:
         world_size = round.size if round else report.world_size
         ours = save.epoch == job.epoch
         function = job.function_of(save) if ours else report.function
-        record = saves.records[save] = CheckpointRecord(
-            save, world_size, ours, seen=round is not None, function=function
-        )
+        record = CheckpointRecord(save, world_size, ours, seen=round is not None, function=function)
         for tier, on in record.on.items():
-            if (save, tier) in saves.dropped:
+            if forgetting.was_deleted(job, save, tier):
                 on.move_to(TierState.DELETED)
+        saves.add(record)
     elif not record.world_size:
         record.world_size = report.world_size
     return record
@@ -136,7 +139,7 @@ def _written(job: JobState, report: SaveReport, agent: AgentRecord, *, stock: bo
 
 def _note_rank_report(job: JobState, record: CheckpointRecord, report: SaveReport) -> None:
     """Record that a rank of the current round has reported on its own shard."""
-    job.saves.asked.add((report.tier, record.step))
+    job.saves.tallies[report.tier].note(record.step, tried=True)
     if report.alone:
         record.alone = report.tier
     if record.reported_at is None:
@@ -172,7 +175,7 @@ def _written_late(job: JobState, report: SaveReport) -> None:
         if report.tier is Tier.LOCAL and 0 <= report.rank < known.world_size:
             _add_holder(job, known, report)
     elif retention.is_over(job, report.save) or (tier is not None and tier.dropped):
-        job.saves.dropped.add((report.save, report.tier))
+        job.saves.note_dropped(report.save, report.tier, job.epoch)
         retention.drop_again(job, report)
 
 
@@ -194,7 +197,7 @@ def _complete(
     if job.saves.last_local is None or record.age > job.saves.last_local.age:
         job.saves.last_local = record
     if record.ours:
-        job.saves.kept.add((tier, record.step))
+        job.saves.tallies[tier].note(record.step, saved=True)
     amount = f"{counted(record.world_size, 'rank')}, {size(record.local.nbytes)}"
     text = f"{record.save} is complete on the local tier: {amount}; after {record.local.seconds:.2f} s"
     job.log(LocalSaveEvent(text, level="debug", step=record.step))
@@ -322,18 +325,21 @@ def _drop_duplicate(job: JobState, record: CheckpointRecord, kept: CheckpointRec
 
 def _of_step(job: JobState, record: CheckpointRecord) -> list[CheckpointRecord]:
     """Return the other checkpoints of the same step, from other rounds or jobs."""
-    return [other for other in job.saves.records.values() if other.step == record.step and other is not record]
+    return [other for other in job.saves.of_step(record.step) if other is not record]
 
 
 def _committed(job: JobState, report: SaveReport, agent: AgentRecord, *, stock: bool) -> None:
     """Handle a report that a checkpoint has its final name. With `stock`, it already had it at the initial scan."""
-    if (report.save, Tier.DURABLE) in job.saves.dropped:
+    if forgetting.was_deleted(job, report.save, Tier.DURABLE):
         orders.prune_durable(job, report.save)
         return
     record = _record_of(job, report)
     others = _of_step(job, record)
     if any(other.published and other.age > record.age for other in others):
         return  # a stale report: a newer checkpoint has taken the name since
+    # A scan, or the commit of another checkpoint of this step, may find a checkpoint that was committed long ago.
+    is_old = not record.ours or (record.save.round, record.step) <= job.saves.forgotten_commit
+    is_news = not record.published and (record.save in job.saves.publications or not is_old)
     if not stock:
         _cancel_rival_commits(job, record, agent)
     for other in others:
@@ -343,15 +349,15 @@ def _committed(job: JobState, report: SaveReport, agent: AgentRecord, *, stock: 
     record.durable.digests = {}  # 10 MB with 100,000 ranks, and the job may keep thousands of saves
     record.durable.nbytes = record.durable.nbytes or report.nbytes
     orders.end_commit(job, record.save)
-    if record.ours:
-        job.saves.kept.add((Tier.DURABLE, record.step))
     if record.certified and not was_published and not stock:
         orders.certify(job, record.save)
-    if was_published or (stock and not record.ours):
+    if was_published or (stock and is_old):
         return  # this job's own commits are logged even if they happened while no controller ran
     durable_s = max(record.durable.seconds, report.seconds)
-    _log_commit(job, record, durable_s)
-    if record.ours:
+    if is_news:
+        _log_commit(job, record, durable_s)
+    if is_news and record.ours:
+        job.saves.tallies[Tier.DURABLE].note(record.step, saved=True)
         lead_time.check_lead_time(job, record, durable_s)
     _retry_queued(job, record.step, agent)
     retention.drop_superseded(job, Tier.DURABLE)
@@ -372,7 +378,8 @@ def _cancel_rival_commits(job: JobState, record: CheckpointRecord, agent: AgentR
         return
     for save, publication in list(job.saves.publications.items()):
         other = job.saves.records.get(save)
-        if other and other.step == record.step and other is not record and publication.agent == agent.name:
+        is_rival = other and other.step == record.step and other is not record and publication.agent == agent.name
+        if other and is_rival and (publication.order.over == record.save or _keeps_name(job, record, other)):
             _drop_duplicate(job, other, record)
 
 
@@ -397,9 +404,20 @@ def _log_commit(job: JobState, record: CheckpointRecord, durable_s: float) -> No
 
 def _retry_queued(job: JobState, step: int, agent: AgentRecord) -> None:
     """Reconsider the checkpoints of `step` that were queued behind another commit."""
-    for record in list(job.saves.records.values()):
-        if record.step == step and record.durable.state is TierState.QUEUED:
+    for record in job.saves.of_step(step):
+        if record.durable.state is TierState.QUEUED:
             _commit_if_wanted(job, record, agent)
+
+
+def _retry_over_found(job: JobState, publication: PendingCommit, agent: AgentRecord) -> bool:
+    """Order a commit again if it failed on an older checkpoint of its step that the ledger has learned of since."""
+    record = job.saves.records.get(publication.order.save)
+    found = next((other for other in _of_step(job, record) if other.published), None) if record else None
+    if record is None or found is None or found.save == publication.order.over:
+        return False
+    orders.end_commit(job, record.save)
+    _commit_if_wanted(job, record, agent)
+    return True
 
 
 def _commit_failed(job: JobState, report: SaveReport, agent: AgentRecord, *, stock: bool) -> None:
@@ -411,6 +429,8 @@ def _commit_failed(job: JobState, report: SaveReport, agent: AgentRecord, *, sto
     publication = job.saves.publications.get(report.save)
     if publication is None or publication.agent != agent.name:
         return  # already done, or reassigned
+    if _retry_over_found(job, publication, agent):
+        return
     ask = orders.rotate_committer if report.event is SaveEvent.DELAYED else orders.reassign_commit
     again = ask(job, publication)
     if again and publication.agent == agent.name:

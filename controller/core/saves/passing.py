@@ -44,10 +44,19 @@ def beaten(job: JobState, event: ProgressReported) -> None:
             updated.append(rank)
             for step, pinged in saves:
                 round.checkpoints.pinged[step] = max(pinged, round.checkpoints.pinged.get(step, -1))
+    _forget_old_pings(job)
     for record in _pending(job):
         is_passed = any(not record.has_reported(rank) and _has_passed(round, rank, record) for rank in updated)
         if is_passed and not _may_get_a_shard(round, record):
             _give_up(job, record, _unreported_ranks(record), "went past this step without saving")
+
+
+def _forget_old_pings(job: JobState) -> None:
+    """Keep the ping steps of the pending and later checkpoints, and of those that heartbeats still list."""
+    pinged = job.round.checkpoints.pinged
+    if len(pinged) > 2 * SAVES_REMEMBERED:
+        first_kept = min((sorted(pinged)[-SAVES_REMEMBERED], *pending_steps(job)))
+        job.round.checkpoints.pinged = {step: at for step, at in pinged.items() if step >= first_kept}
 
 
 def _may_get_a_shard(round: RoundState, record: CheckpointRecord) -> bool:

@@ -13,7 +13,7 @@ more than two only while replication is in progress.
 from ....protocol.checkpoints import SaveId, SaveReport, Tier
 from ..state.job_state import JobState
 from ..state.saves import CheckpointRecord, OnTier, TierState
-from . import copies, orders, partial
+from . import copies, forgetting, orders, partial
 
 LOCAL_KEPT = 2
 """Complete checkpoints kept on the local tier. Two, because the newest may turn out to be bad."""
@@ -22,7 +22,7 @@ LOCAL_KEPT = 2
 def drop(job: JobState, record: CheckpointRecord, tier: Tier) -> None:
     """Order the deletion of a checkpoint from `tier`. No round will resume from it there."""
     record.on[tier].drop()
-    job.saves.dropped.add((record.save, tier))
+    job.saves.note_dropped(record.save, tier, job.epoch)
     if tier is Tier.DURABLE:
         orders.end_commit(job, record.save)
         orders.end_certification(job, record.save)
@@ -47,7 +47,8 @@ def drop_unfinished(job: JobState) -> None:
         for tier, on in record.on.items():
             if on.in_use and not on.complete and not on.dropped:
                 drop(job, record, tier)
-        _forget_if_gone(job, record)
+    forgetting.forget_deleted(job)
+    forgetting.forget_old_commits(job)
 
 
 def is_over(job: JobState, save: SaveId) -> bool:
@@ -64,17 +65,11 @@ def pruned(job: JobState, report: SaveReport) -> None:
     if report.tier is Tier.DURABLE:
         record.durable.move_to(TierState.DELETED)
         record.durable = record.on[Tier.DURABLE] = OnTier(TierState.DELETED)  # forget its shards and failures
-        job.saves.dropped.add((report.save, Tier.DURABLE))
+        job.saves.note_dropped(report.save, Tier.DURABLE, job.epoch)
     else:
         record.leave_node(report.node)
-    _forget_if_gone(job, record)
-
-
-def _forget_if_gone(job: JobState, record: CheckpointRecord) -> None:
-    durable, local = record.durable, record.local
-    exists = durable.in_use or local.held or (local.in_use and not local.dropped)
-    if not exists and (is_over(job, record.save) or record.save.epoch != job.epoch):
-        del job.saves.records[record.save]
+    if not record.local.held and (is_over(job, record.save) or record.save.epoch != job.epoch):
+        forgetting.forget_if_deleted(job, record)
 
 
 # ---- superseded checkpoints -----------------------------------------------------------------------------------
@@ -106,11 +101,12 @@ def _surplus_of(job: JobState, present: list[CheckpointRecord], function: int) -
         return []
     kept = good[: job.settings.most_recent_k]  # None: all of them
     full = len(kept) == job.settings.most_recent_k
+    kept_saves = {record.save for record in kept}
     agreed = _mismatch_fallback(job, good)
     waiting = {save.step for save in job.saves.publications}
 
     def is_surplus(record: CheckpointRecord) -> bool:
-        if record in kept or record is agreed or _may_be_in_use(job, record):
+        if record.save in kept_saves or record is agreed or _may_be_in_use(job, record):
             return False
         if record.step in waiting and not record.published:
             return False

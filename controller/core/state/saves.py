@@ -21,6 +21,10 @@ NO_AGENT = AgentName("")
 """The assignee of an order while no agent is available."""
 
 
+RECENT = 128
+"""The number of deletions, and of saved steps per tier, that are listed individually."""
+
+
 def age_of(save: SaveId, *, ours: bool) -> Age:
     return (ours, save.epoch, save.round, save.step)
 
@@ -222,7 +226,7 @@ class CheckpointRecord:
         local = self.local
         for rank in local.held.pop(node, ()):
             local.holders[rank].remove(node)
-        if local.complete and local.dropped and not local.held:  # the record stays as long as its round
+        if local.complete and local.dropped and not local.held:
             local.digests, local.holders, local.held = {}, {}, {}
 
     @property
@@ -281,16 +285,41 @@ class Suspicions:
 
 
 @dataclass(slots=True)
+class StepTally:
+    """Counts the steps that the job tried to save on one tier, and those of them that it saved.
+
+    A later round may save a step again, so the recent steps are listed and each counts once.
+    """
+
+    tried_count: int = 0
+    saved_count: int = 0
+    recent: dict[int, tuple[bool, bool]] = field(default_factory=dict[int, tuple[bool, bool]])
+    """For each recent step, whether it was tried and whether it was saved."""
+
+    def note(self, step: int, *, tried: bool = False, saved: bool = False) -> None:
+        was_tried, was_saved = self.recent.get(step, (False, False))
+        tried, saved = self.recent[step] = tried or was_tried, saved or was_saved
+        self.tried_count += tried - was_tried
+        self.saved_count += (tried and saved) - (was_tried and was_saved)
+        if len(self.recent) > RECENT:
+            del self.recent[next(iter(self.recent))]
+
+
+@dataclass(slots=True)
 class Saves:
-    """All checkpoints, and all pending orders about them. An order stays pending until a report ends it."""
+    """The checkpoints, and all pending orders about them. An order stays pending until a report ends it."""
 
     records: dict[SaveId, CheckpointRecord] = field(default_factory=dict[SaveId, CheckpointRecord])
-    dropped: set[tuple[SaveId, Tier]] = field(default_factory=set[tuple[SaveId, Tier]])
-    """Every checkpoint whose deletion was ever ordered. One that reappears is deleted again."""
-    asked: set[tuple[Tier, int]] = field(default_factory=set[tuple[Tier, int]])
-    """The steps that this job tried to save, by tier."""
-    kept: set[tuple[Tier, int]] = field(default_factory=set[tuple[Tier, int]])
-    """The steps that this job saved successfully, by tier."""
+    """Change it only with `add` and `forget`. `saves/forgetting.py` bounds its size."""
+    by_step: dict[int, list[SaveId]] = field(default_factory=dict[int, list[SaveId]])
+    """The keys of `records`, by step."""
+    dropped: dict[tuple[SaveId, Tier], None] = field(default_factory=dict[tuple[SaveId, Tier], None])
+    """The latest checkpoints whose deletion was ordered, oldest first. One that reappears is deleted again."""
+    unlisted_local: tuple[int, int] = (-1, -1)
+    """The (round, step) below which this job's deleted local checkpoints may no longer be listed in `dropped`."""
+    forgotten_commit: tuple[int, int] = (-1, -1)
+    """The (round, step) of this job's newest committed checkpoint that is no longer in `records`."""
+    tallies: dict[Tier, StepTally] = field(default_factory=lambda: {tier: StepTally() for tier in Tier})
     lead_time_logged: bool = False
     """Whether the warning that `preempt_time` is too short has been logged."""
     passed: int = 0
@@ -331,3 +360,28 @@ class Saves:
     """Whether the job has too few nodes for `replication`. The warning is logged when this becomes true."""
     lag_logged: bool = False
     """Whether the warning that replication is falling behind has been logged."""
+
+    def add(self, record: CheckpointRecord) -> None:
+        self.records[record.save] = record
+        self.by_step.setdefault(record.step, []).append(record.save)
+
+    def forget(self, record: CheckpointRecord) -> None:
+        del self.records[record.save]
+        self.by_step[record.step].remove(record.save)
+        if not self.by_step[record.step]:
+            del self.by_step[record.step]
+        if record.ours and record.published:
+            self.forgotten_commit = max(self.forgotten_commit, (record.save.round, record.step))
+
+    def of_step(self, step: int) -> list[CheckpointRecord]:
+        """Return the checkpoints of `step`, from any round or job."""
+        return [self.records[save] for save in self.by_step.get(step, ())]
+
+    def note_dropped(self, save: SaveId, tier: Tier, epoch: int) -> None:
+        """Record that a checkpoint is deleted from `tier`. `epoch` is this job's."""
+        self.dropped[save, tier] = None
+        if len(self.dropped) > RECENT:
+            oldest, its_tier = next(iter(self.dropped))
+            del self.dropped[oldest, its_tier]
+            if its_tier is Tier.LOCAL and oldest.epoch == epoch:
+                self.unlisted_local = max(self.unlisted_local, (oldest.round, oldest.step + 1))
