@@ -1,25 +1,30 @@
 """Reads settings from perdure.toml, the environment (PERDURE_<NAME>) and the command line, in rising priority.
 
-In the file, settings are top-level keys: `soft_timeout = "60s"`. An invalid value is an error even if another source
-overrides it. All errors, including conflicts between settings, are raised in one `ConfigurationError`.
+In the file, settings are top-level keys, `soft_timeout = "60s"`, or fields in the tables of Megatron Bridge. An invalid
+value is an error even if another source overrides it. All errors, including conflicts between settings, are raised in
+one `ConfigurationError`.
 """
 
 import argparse
 import functools
 import itertools
-import tomllib
-from collections.abc import Iterable, Iterator, Mapping
+import os
+import shlex
+from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
 from typing import Any, cast
 
 import msgspec
 
-from ..protocol.config.knobs import Knob, KnobKind, Unusable, Value, parse, show
-from ..protocol.config.rules import ConfigurationError, Violation, violations
+from ..protocol.config.bridge import FIELDS, TABLES, Field, UnknownField, map_bridge
+from ..protocol.config.documents import BadDocument, parse_toml, plain_key, read_text, toml_value
+from ..protocol.config.knobs import KnobKind, Value, unquoted
+from ..protocol.config.rules import ConfigurationError, UnreadableConfiguration, Violation, need_violations, violations
+from ..protocol.config.values import PathContext
 from ..protocol.host.folder_trial import TRIAL_S, check_writable, within
-from ..protocol.host.text import plural
+from ..protocol.host.text import USER_TEXT_LIMIT, excerpt
 from ..protocol.messages.controller_agent import Given
-from ..protocol.settings import KNOBS, REFUSED, Settings
+from ..protocol.settings import KNOBS, Settings
 from .options import nearest
 
 FILE_NAME = "perdure.toml"
@@ -49,6 +54,14 @@ RESERVED = frozenset(
 )
 """Environment variables of perdure that are not settings."""
 
+NAMES = (*KNOBS, *sorted(FIELDS))
+MAX_KEYS = 1000
+"""The maximum number of keys in the file, and of PERDURE_* variables."""
+MAX_VALUE = 4096
+"""The maximum number of characters in a key or a value. Linux allows no longer path."""
+TYPO = 0.85
+"""An unknown variable that is at least this similar to a setting is a typing error, not an unrelated variable."""
+
 
 class Configuration(msgspec.Struct, frozen=True):
     """The effective settings, merged from perdure.toml, the environment and the command line."""
@@ -56,24 +69,23 @@ class Configuration(msgspec.Struct, frozen=True):
     settings: Settings
     sources: dict[str, str]
     """The source of each value that was set explicitly."""
+    warnings: tuple[str, ...] = ()
+    """One line for each kind of input that was ignored."""
 
     @property
     def lines(self) -> list[str]:
         """One log line per setting, with its value and source."""
-        return [
-            f"{name} = {show(getattr(self.settings, name))} ({self.sources.get(name, 'default')})" for name in KNOBS
-        ]
+        return [f"{name} = {self._shown(name)} ({self.sources.get(name, 'default')})" for name in KNOBS]
 
     @property
     def chosen(self) -> dict[str, str]:
         """The values of the explicitly given settings, as text, by name."""
-        return {name: show(getattr(self.settings, name)) for name in KNOBS if name in self.sources}
+        return {name: self._shown(name) for name in KNOBS if name in self.sources}
 
     @property
     def changed(self) -> dict[str, str]:
         """The explicitly given settings that differ from their defaults. Launchers set many to the default."""
-        defaults = Settings()
-        return {name: value for name, value in self.chosen.items() if value != show(getattr(defaults, name))}
+        return {name: text for name, text in self.chosen.items() if getattr(self.settings, name) != KNOBS[name].default}
 
     @property
     def given(self) -> tuple[Given, ...]:
@@ -83,21 +95,52 @@ class Configuration(msgspec.Struct, frozen=True):
     def command_line(self) -> list[str]:
         """Return the settings from the command line as options for another command."""
         return [
-            source if KNOBS[name].kind is KnobKind.FLAG else f"{source}={value}"
-            for name, source, value in self._from_command_line()
+            source if KNOBS[name].kind is KnobKind.FLAG else f"{source}={self._text(name)}"
+            for name, source in self.sources.items()
+            if source.startswith("--")
         ]
 
     def variables(self) -> dict[str, str]:
-        """Return the settings from the command line as environment variables."""
-        return {KNOBS[name].variable: value for name, _, value in self._from_command_line()}
+        """Return the explicitly given settings as environment variables that mean the same in any directory."""
+        return {KNOBS[name].variable: self._text(name) for name in KNOBS if name in self.sources}
 
-    def _from_command_line(self) -> Iterator[tuple[str, str, str]]:
-        """Yield the name, option and value of each setting from the command line."""
-        for name, source in self.sources.items():
-            if source.startswith("--"):
-                # Remove the space in durations such as `60 s`, but keep spaces in paths.
-                value = self.chosen[name]
-                yield name, source, value.replace(" ", "") if KNOBS[name].kind is KnobKind.DURATION else value
+    def _shown(self, name: str) -> str:
+        return KNOBS[name].show(getattr(self.settings, name))
+
+    def _text(self, name: str) -> str:
+        return KNOBS[name].text_of(getattr(self.settings, name))
+
+
+class Source(msgspec.Struct, frozen=True):
+    """The file, the environment or the command line, and how a setting is written there.
+
+    Attributes:
+        key: Returns the key, variable or option for a name.
+        file: The name of the file; empty for the other sources.
+    """
+
+    key: Callable[[str], str]
+    file: str = ""
+
+    def assignment(self, name: str, value: object) -> str:
+        """Return the text that sets `name` to `value` when it is pasted into this source."""
+        if self.file:
+            return f"{name} = {toml_value(value)}"
+        if isinstance(value, bool) and self is COMMAND_LINE:
+            return self.key(name if value else f"no_{name}")
+        return f"{self.key(name)}={shlex.quote(value if isinstance(value, str) else toml_value(value))}"
+
+    def cite(self, field: Field) -> str:
+        text = excerpt(self.assignment(str(field), field.given))
+        return f"{self.file}: {text}" if self.file else text
+
+    def name_of(self, field: Field) -> str:
+        """Return the file, variable or option that gave `field`."""
+        return self.file or self.key(f"no_{field.name}" if field.given is False else field.name)
+
+
+ENVIRONMENT = Source(lambda name: PREFIX + name.upper())
+COMMAND_LINE = Source(lambda name: "--" + name.replace("_", "-"))
 
 
 class ConfigurationBuilder:
@@ -106,40 +149,83 @@ class ConfigurationBuilder:
     def __init__(self) -> None:
         self.values: dict[str, Value] = {}
         self.sources: dict[str, str] = {}
+        self.optional: set[str] = set()
         self.wrong: list[Violation] = []
+        self.ignored: dict[str, list[str]] = {}
+        """The ignored keys and variables, by the reason."""
 
-    def add(self, knob: Knob, given: object, source: str, shown: str, *, text: bool) -> None:
-        try:
-            self.values[knob.name] = parse(knob, given, text=text)
-            self.sources[knob.name] = source
-        except Unusable as error:
-            self.wrong.append(Violation((knob.name,), error.rule, error.fix, given=shown))
+    def add(self, source: Source, content: Mapping[str, object], context: PathContext) -> None:
+        check_size(source.file or ("the environment" if source is ENVIRONMENT else "the command line"), content)
+        mapped = map_bridge(content, context)
+        self.values |= mapped.values
+        self.sources |= {name: source.name_of(field) for name, field in mapped.fields.items()}
+        self.optional = self.optional.difference(mapped.values) | (mapped.optional if source.file else set())
+        for name, why in mapped.ignored.items():
+            self.ignored.setdefault(why, []).append(source.key(name))
+        for field, error in mapped.wrong:
+            if isinstance(error, UnknownField):
+                self._add_unknown(source, field)
+                continue
+            example = "" if error.example is None else " " + source.assignment(field.name, error.example)
+            self.wrong.append(Violation((plain_key(field.name),), error.rule, error.fix + example, source.cite(field)))
 
-    def refuse(self, source: str, names: list[str], line: str) -> None:
-        """Record one error for all `names`, which are settings of other tools that have no effect in perdure."""
-        reasons = "; ".join(f"{name}: {REFUSED[knob_name(name)]}" for name in names)
-        fix = f"delete {'this' if len(names) == 1 else f'these {len(names)}'} {plural(len(names), line)}"
-        shown = f"{source}: {', '.join(names)}"
-        self.wrong.append(
-            Violation((), f"settings that would have no effect are not accepted. {reasons}", fix, given=shown)
-        )
-
-    def unknown(self, shown: str, name: str) -> None:
-        meant = nearest(knob_name(name), KNOBS)
-        if meant and name.startswith(PREFIX):
-            meant = KNOBS[meant].variable
-        fix = f"did you mean {meant}?" if meant else "delete it; `perdure run --help` lists the settings"
-        self.wrong.append(Violation((), f"unknown setting {name}", fix, given=shown))
+    def _add_unknown(self, source: Source, field: Field) -> None:
+        name = plain_key(field.name)
+        if isinstance(field.given, dict):
+            self.wrong.append(unknown_table(source.file, str(field), field.given))  # pyright: ignore[reportUnknownMemberType, reportUnknownArgumentType]
+        elif source.file or nearest(name, NAMES, TYPO):
+            meant = nearest(name, NAMES) if len(self.wrong) < 100 else None  # the search takes milliseconds
+            fix = (
+                f"did you mean {source.key(meant)}?" if meant else "delete it; `perdure run --help` lists the settings"
+            )
+            self.wrong.append(Violation((), f"unknown setting {source.key(field.name)}", fix, source.cite(field)))
+        else:
+            self.ignored.setdefault("not a setting of perdure", []).append(source.key(field.name))
 
     def finish(self) -> Configuration:
         """Return the configuration, or raise ConfigurationError with every violation."""
+        for unmet in list(need_violations(Settings(**cast(dict[str, Any], self.values)), self.sources)):
+            name, *needed = unmet.knobs
+            if name in self.optional and name in self.values:
+                del self.values[name], self.sources[name]
+                self.ignored.setdefault(f"{' and '.join(needed)} {'are' if needed[1:] else 'is'} off", []).append(name)
         settings = Settings(**cast(dict[str, Any], self.values))
         # An invalid value was replaced by its default, so rules about that setting would be misleading.
         broken = {name for violation in self.wrong for name in violation.knobs}
         between = [each for each in violations(settings, self.sources) if not broken.intersection(each.knobs)]
         if self.wrong or between:
             raise ConfigurationError([*self.wrong, *between])
-        return Configuration(settings, self.sources)
+        lines = (f"ignoring {', '.join(names)}: {why}" for why, names in self.ignored.items())
+        return Configuration(settings, self.sources, tuple(excerpt(line, USER_TEXT_LIMIT) for line in lines))
+
+
+def check_size(source: str, content: Mapping[str, object]) -> None:
+    """Raise UnreadableConfiguration if `content` has too many keys, or a key or value that is too long."""
+    pending: list[object] = [content]
+    keys, rule = 0, ""
+    while pending and not rule:
+        item = pending.pop()
+        if isinstance(item, dict):
+            table = cast("dict[str, object]", item)
+            keys += len(table)
+            pending += [*table, *table.values()]
+            rule = f"at most {MAX_KEYS} settings are allowed" if keys > MAX_KEYS else ""
+        elif len(str(item)) > MAX_VALUE:
+            rule = f"a key or value must not be longer than {MAX_VALUE} characters: {excerpt(str(item), 40)}"
+    if rule:
+        raise UnreadableConfiguration([Violation((), rule, "check that this is the intended input", source)])
+
+
+def unknown_table(file: str, header: str, content: dict[str, Any]) -> Violation:
+    while len(content) == 1:  # the header of a nested table, such as [tool.perdure]
+        ((key, inner),) = content.items()
+        if not isinstance(inner, dict) or plain_key(key) in KNOBS:
+            break
+        header, content = f"{header}.{key}", cast("dict[str, Any]", inner)
+    rule = f"settings must be at the top level of the file, or in one of the tables {', '.join(TABLES)}"
+    meant = nearest(header, (*TABLES, "rank_section_timeouts"), 0.7)
+    fix = f"did you mean [{meant}]?" if meant else f"delete the line [{header}]"
+    return Violation((), rule, fix, given=f"{file}: [{header}]")
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -148,13 +234,14 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         "configuration",
         f"Each setting below can also be set in {FILE_NAME} (soft_timeout = 60) or in the environment "
         "(PERDURE_SOFT_TIMEOUT=60). The command line overrides the environment, which overrides the file. TIME is in "
-        "seconds unless it has a unit, as in 500ms, 2m or 1.5h.",
+        "seconds unless it has a unit, as in 500ms, 1h30m or 00:30:00.",
     )
     group.add_argument("--config", metavar="FILE", help=f"Read settings from FILE instead of {FILE_NAME}.")
+    group.add_argument("--ckpt-format", help=argparse.SUPPRESS)
     for heading, knobs in itertools.groupby(KNOBS.values(), lambda knob: knob.group):
         group = parser.add_argument_group(heading)
         for knob in knobs:
-            default = show(knob.default)
+            default = knob.show(knob.default)
             if knob.off:
                 default += f", meaning {knob.off}" if default == "off" else f"; off: {knob.off}"
             text = f"{knob.meaning} (default: {default})"
@@ -173,16 +260,25 @@ METAVARS = {
     KnobKind.MODULES: "MODULES",
     KnobKind.LIMITS: "NAME=TIME,...",
     KnobKind.SHARE: "X",
+    KnobKind.FACTOR: "X",
 }
 
 
 def load(args: argparse.Namespace, environ: Mapping[str, str], folder: Path) -> Configuration:
     """Return the effective configuration, looking for perdure.toml in `folder`. Raises ConfigurationError."""
-    builder = ConfigurationBuilder()
+    builder, context = ConfigurationBuilder(), PathContext(str(folder.absolute()), environ)
     named = getattr(args, "config", None) or environ.get(FILE_VARIABLE)
-    read_file(builder, folder / (named or FILE_NAME), must_exist=named is not None)
-    read_environment(builder, environ)
-    read_command_line(builder, args)
+    path = folder / os.path.expanduser(named or FILE_NAME)
+    content = read_file(path, must_exist=bool(named))
+    # A source that starts with dashes would be taken for an option.
+    file = Source(str, excerpt(f"./{path.name}" if path.name.startswith("-") else path.name))
+    builder.add(file, content, PathContext(os.path.realpath(path.parent), environ))
+    ours = {name: text for name, text in environ.items() if name.startswith(PREFIX) and name not in RESERVED}
+    builder.add(
+        ENVIRONMENT, {name.removeprefix(PREFIX).lower(): unquoted(text) for name, text in ours.items()}, context
+    )
+    options = {name: given for name in (*KNOBS, "ckpt_format") if (given := getattr(args, name, None)) is not None}
+    builder.add(COMMAND_LINE, options, context)
     return builder.finish()
 
 
@@ -203,69 +299,16 @@ def try_folders(chosen: Configuration, names: Iterable[str]) -> None:
         raise ConfigurationError(wrong)
 
 
-def read_file(builder: ConfigurationBuilder, path: Path, *, must_exist: bool) -> None:
+def read_file(path: Path, *, must_exist: bool) -> dict[str, Any]:
+    """Return the content of a settings file. Raises UnreadableConfiguration."""
     try:
-        content = tomllib.loads(path.read_text(encoding="utf-8"))
+        return parse_toml(read_text(path))
     except FileNotFoundError:
-        if must_exist:
-            fix = f"correct the path given by --config or {FILE_VARIABLE}"
-            builder.wrong.append(Violation((), "the configuration file must exist", fix, given=str(path)))
-        return
+        if not must_exist and not path.is_symlink():
+            return {}
+        rule, fix = "the file must exist", f"correct the path given by --config or {FILE_VARIABLE}"
     except OSError as error:
-        rule = f"the configuration file must be readable: {error.strerror}"
-        builder.wrong.append(Violation((), rule, "correct its path or its permissions", given=str(path)))
-        return
-    except ValueError as error:  # both bad TOML and bad UTF-8
-        rule = f"the configuration file must be valid TOML: {error}"
-        builder.wrong.append(Violation((), rule, "correct that line", given=str(path)))
-        return
-    add_file_content(builder, content, path.name)
-
-
-def add_file_content(builder: ConfigurationBuilder, content: dict[str, Any], source: str) -> None:
-    if refused := [name for name in content if name in REFUSED]:
-        builder.refuse(source, refused, "line")
-    for name, given in content.items():
-        if name in REFUSED:
-            continue
-        if knob := KNOBS.get(name):
-            builder.add(knob, given, source, f"{source}: {name} = {toml_text(given)}", text=False)
-        elif isinstance(given, dict):
-            rule = "settings must be at the top level of the file, not in a table"
-            builder.wrong.append(Violation((), rule, f"delete the line [{name}]", given=f"{source}: [{name}]"))
-        else:
-            builder.unknown(f"{source}: {name} = {toml_text(given)}", name)
-
-
-def read_environment(builder: ConfigurationBuilder, environ: Mapping[str, str]) -> None:
-    ours = {name: text for name, text in environ.items() if name.startswith(PREFIX) and name not in RESERVED}
-    if refused := [name for name in ours if knob_name(name) in REFUSED]:
-        builder.refuse("environment", refused, "variable")
-    variables = {knob.variable: knob for knob in KNOBS.values()}
-    for name, text in ours.items():
-        if knob := variables.get(name):
-            builder.add(knob, text, name, f"{name}={text}", text=True)
-        elif name not in refused:
-            builder.unknown(f"{name}={text}", name)
-
-
-def read_command_line(builder: ConfigurationBuilder, args: argparse.Namespace) -> None:
-    for knob in KNOBS.values():
-        given = getattr(args, knob.name, None)
-        if isinstance(given, bool):
-            flag = knob.flag if given else knob.flag.replace("--", "--no-", 1)
-            builder.add(knob, given, flag, flag, text=True)
-        elif given is not None:
-            builder.add(knob, given, knob.flag, f"{knob.flag}={given}", text=True)
-
-
-def knob_name(variable: str) -> str:
-    """Return the setting name for an environment variable; a setting name is returned unchanged."""
-    return variable.removeprefix(PREFIX).lower()
-
-
-def toml_text(given: object) -> str:
-    """Format a value as it would be written in TOML."""
-    if isinstance(given, bool):
-        return "true" if given else "false"
-    return f'"{given}"' if isinstance(given, str) else str(given)
+        rule, fix = f"the file must be readable: {error.strerror}", "correct its path or its permissions"
+    except BadDocument as error:
+        rule, fix = error.rule, error.fix
+    raise UnreadableConfiguration([Violation((), rule, fix, given=str(path))])

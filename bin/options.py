@@ -11,6 +11,7 @@ from collections.abc import Iterable, Sequence
 from typing import Any, NoReturn
 
 from ..protocol.exit_codes import ExitCode
+from ..protocol.host.text import USER_TEXT_LIMIT, excerpt
 
 TORCHRUN: dict[str, str] = {
     "nproc-per-node": "write --nproc {value}",
@@ -40,7 +41,7 @@ class Parser(argparse.ArgumentParser):
 
     def error(self, message: str) -> NoReturn:
         usage = self.format_usage()
-        self.exit(int(ExitCode.USAGE), f"{usage}{self.prog}: {message}\n")
+        self.exit(int(ExitCode.USAGE), f"{usage}{self.prog}: {excerpt(message, USER_TEXT_LIMIT)}\n")
 
     def refuse(self, unknown: Sequence[str], words: Sequence[str]) -> NoReturn:
         """Exit with one error that covers all `unknown` options. `words` is the whole command line."""
@@ -71,9 +72,9 @@ class Parser(argparse.ArgumentParser):
         return found
 
 
-def nearest(name: str, known: Iterable[str]) -> str | None:
+def nearest(name: str, known: Iterable[str], similarity: float = 0.6) -> str | None:
     """Return the known name that is most similar to `name`, or None if none is similar."""
-    found = difflib.get_close_matches(name, known, n=1, cutoff=0.6)
+    found = difflib.get_close_matches(name[:100], known, n=1, cutoff=similarity)
     return found[0] if found else None
 
 

@@ -22,7 +22,6 @@ SIMULATED = {"simulate_fault": "no fault is injected otherwise"}
 DURABLE = {SAVE: "durable checkpoints are disabled without a directory"}
 LEARNING = "the setting applies only to learned timeouts"
 DETECTION = {"straggler_detection": "rank speeds are not compared otherwise"}
-ZERO_ROUNDS = {"0": 'write "off" for no limit; num_in_job_restarts = 0 ends the job at its first fault'}
 
 LEAVE_SHARE = 0.9
 """The fraction of `preempt_time` that ranks may use. The rest is for stopping processes and writing verdict.json,
@@ -74,10 +73,10 @@ class Settings(msgspec.Struct, frozen=True):
     ] = 2
     max_iterations: Annotated[
         int | None,
-        Knob("Run at most N rounds in total: the first run plus N-1 restarts.", off="no limit", foreign=ZERO_ROUNDS),
+        Knob("Run at most N rounds in total: the first run plus N-1 restarts.", off="no limit"),
     ] = None
     max_rank_faults: Annotated[
-        int | None, Knob("End the job after more than N rank failures in total.", off="no limit", foreign=ZERO_ROUNDS)
+        int | None, Knob("End the job after more than N rank failures in total.", off="no limit")
     ] = None
 
     soft_timeout: Annotated[
@@ -133,7 +132,12 @@ class Settings(msgspec.Struct, frozen=True):
     ] = OFF
     calc_ft_timeouts: Annotated[bool, Knob("Learn section and heartbeat timeouts from measured durations.")] = False
     safety_factor: Annotated[
-        int, Knob("Set each learned timeout to N times the usual duration.", needs={"calc_ft_timeouts": LEARNING})
+        int | float,
+        Knob(
+            "Set each learned timeout to X times the usual duration.",
+            kind=KnobKind.FACTOR,
+            needs={"calc_ft_timeouts": LEARNING},
+        ),
     ] = 5
     ft_state_dir: Annotated[
         str | None,
@@ -216,7 +220,14 @@ class Settings(msgspec.Struct, frozen=True):
         Literal["SIGTERM", "SIGUSR1", "SIGUSR2"],
         Knob(
             "Treat this signal as the preemption signal when a rank receives it.",
-            foreign={"15": 'write "SIGTERM"', "10": 'write "SIGUSR1"', "12": 'write "SIGUSR2"'},
+            aliases={
+                "term": "SIGTERM",
+                "usr1": "SIGUSR1",
+                "usr2": "SIGUSR2",
+                "15": "SIGTERM",
+                "10": "SIGUSR1",
+                "12": "SIGUSR2",
+            },
         ),
     ] = "SIGTERM"
     exit_signal_handler_for_dataloader: Annotated[
@@ -227,7 +238,7 @@ class Settings(msgspec.Struct, frozen=True):
         ),
     ] = True
     exit_duration_in_mins: Annotated[
-        int | None, Knob("Save a checkpoint and exit with code 0 after N minutes.", off="no time limit")
+        int | None, Knob("Save a checkpoint and exit with code 0 after N minutes.", off="no time limit", unit_s=60)
     ] = None
     exit_interval: Annotated[int | None, Knob("Save a checkpoint and exit every N steps.", off="never")] = None
     exit_timeout: Annotated[float, Knob("Kill a process that is still running this long after it began to exit.")] = (
@@ -278,6 +289,21 @@ class Settings(msgspec.Struct, frozen=True):
             group="silent data corruption",
         ),
     ] = "validate_results"
+    check_for_nan_in_loss: Annotated[
+        bool, Knob('Reject a NaN or infinite loss in round.validate("loss", ...) and in Megatron Bridge.')
+    ] = True
+    check_for_spiky_loss: Annotated[
+        bool, Knob('Rerun a step whose loss spikes, in round.validate("loss", ...) and in Megatron Bridge.')
+    ] = False
+    spiky_loss_factor: Annotated[
+        int | float | None,
+        Knob(
+            "Treat a loss above X times its recent median as a spike.",
+            kind=KnobKind.FACTOR,
+            off="derive the limit from the spread of recent losses",
+            needs={"check_for_spiky_loss": "the factor applies only to that check"},
+        ),
+    ] = None
     replica_check_interval: Annotated[
         int | None, Knob("Compare replicated parameters across ranks every N steps.", off="never compare")
     ] = 100
@@ -356,7 +382,7 @@ class Settings(msgspec.Struct, frozen=True):
             "Keep only the N newest committed checkpoints.",
             off="keep all",
             needs={SAVE: "only durable checkpoints are retained by count"},
-            foreign={"-1": 'write "off" to keep all of them'},
+            aliases={"-1": None},
         ),
     ] = None
     ckpt_step: Annotated[
@@ -415,7 +441,7 @@ class Settings(msgspec.Struct, frozen=True):
             "Replicate each node's local checkpoints to N other nodes.",
             zero=True,
             needs={LOCAL: "only local checkpoints are replicated"},
-            foreign={"true": "write replication = 1, the number of other nodes", "false": "write replication = 0"},
+            aliases={**dict.fromkeys(("true", "yes", "on"), 1), **dict.fromkeys(("false", "no", "off"), 0)},
         ),
     ] = 0
     on_partial_checkpoint: Annotated[
@@ -434,41 +460,3 @@ class Settings(msgspec.Struct, frozen=True):
 
 
 KNOBS = knobs_of(Settings)
-
-ALWAYS = "this behavior is always enabled"
-CHECKED = "call round.validate() in the trainer instead, with spikes=True to check for spikes"
-ONE_WRITER = "each rank always uses one persistent writer process"
-COPIES = "set replication to the number of other nodes (a factor of 2 is replication = 1); perdure picks the nodes"
-
-REFUSED: dict[str, str] = {
-    "stop_if_detected": "use on_straggler = stop, which saves a checkpoint before stopping",
-    "report_time_interval": "use straggler_report_time_interval",
-    "enable_logging": "stragglers are always logged; straggler_report_time_interval = off omits the scores",
-    "logger_name": "perdure writes a single job log",
-    "profiling_interval": "every step is timed without a profiler",
-    "enabled": "perdure is enabled exactly when the script is started by `perdure run`",
-    "monitor_thread_interval": "interrupts are delivered immediately, without polling",
-    "monitor_process_interval": "process exits are detected immediately, without polling",
-    "progress_watchdog_interval": "ranks record their own progress, without a polling watchdog",
-    "monitor_process_logfile": "each rank has its own log files; set their directory with monitor_process_logdir",
-    "cuda_health_check_timeout": "use recovery_timeout",
-    "check_for_nan_in_loss": CHECKED,
-    "check_for_spiky_loss": CHECKED,
-    "spiky_loss_factor": CHECKED,
-    "load": "a job resumes from its save directory; use `perdure checkpoints copy` to put a checkpoint there",
-    "save_retain_interval": "checkpoints are retained by count; use most_recent_k",
-    "non_persistent_ckpt_type": "only local is supported; set non_persistent_local_ckpt_dir to enable it",
-    "non_persistent_global_ckpt_dir": "use save for shared storage, or non_persistent_local_ckpt_dir for local disks",
-    "ckpt_format": "the format is always torch_dist (torch.distributed.checkpoint)",
-    "async_strategy": ONE_WRITER,
-    "use_persistent_ckpt_worker": ONE_WRITER,
-    "ckpt_assume_constant_structure": "the layout is checked at every save and rebuilt only if it changed",
-    "fully_parallel_save": ALWAYS,
-    "fully_parallel_load": ALWAYS,
-    "ckpt_fully_parallel_save": ALWAYS,
-    "ckpt_fully_parallel_load": ALWAYS,
-    "verify_integrity": ALWAYS,
-    "replication_jump": COPIES,
-    "replication_factor": COPIES,
-}
-"""Settings of Megatron Bridge, Megatron-LM and NeMo that would have no effect in perdure, each with the reason."""

@@ -24,10 +24,10 @@ from perdure import checkpoint_io
 from perdure.bin.main import COMMANDS, build_parsers
 from perdure.checkpoint_io.api.checkpointer import Checkpointer
 from perdure.checkpoint_io.saving.handle import Saving
-from perdure.protocol.config.knobs import show
+from perdure.protocol.config.bridge import IGNORED, REFUSED
 from perdure.protocol.exit_codes import ExitCode
 from perdure.protocol.log_events.catalog import SUBJECTS
-from perdure.protocol.settings import KNOBS, REFUSED
+from perdure.protocol.settings import KNOBS
 
 ROOT = Path(__file__).resolve().parent.parent
 DOCS = ROOT / "docs"
@@ -64,7 +64,7 @@ def sentence(text: str) -> str:
 def settings() -> Iterator[str]:
     for group, members in itertools.groupby(KNOBS.values(), lambda knob: knob.group):
         yield from (f"### {sentence(group)}", "")
-        rows = [(f"`{knob.name}`", f"`{show(knob.default)}`", knob.off, knob.meaning) for knob in members]
+        rows = [(f"`{knob.name}`", f"`{knob.show(knob.default)}`", knob.off, knob.meaning) for knob in members]
         yield from (*table(("Setting", "Default", "`off` means", "Description"), *rows), "")
 
 
@@ -79,9 +79,10 @@ def rules() -> Iterator[str]:
 
 def refused() -> Iterator[str]:
     names: dict[str, list[str]] = {}
-    for name, why in REFUSED.items():
-        names.setdefault(why, []).append(f"`{name}`")
-    yield from table(("Field", "Reason"), *((", ".join(fields), why) for why, fields in names.items()))
+    for result, fields in (("Ignored", IGNORED), ("Refused unless off", REFUSED)):
+        for name, why in fields.items():
+            names.setdefault(f"{result}: {why}", []).append(f"`{name}`")
+    yield from table(("Field", "Result"), *((", ".join(fields), why) for why, fields in names.items()))
 
 
 def commands() -> Iterator[str]:

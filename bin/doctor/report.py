@@ -27,7 +27,7 @@ class Diagnosis(msgspec.Struct, frozen=True):
 
 def diagnoses_of(wrong: Iterable[Violation]) -> Iterator[Diagnosis]:
     for each in wrong:
-        yield Diagnosis(f"{each.given}; rule: {each.rule}; fix: {each.fix}")
+        yield Diagnosis("{}; rule: {}; fix: {}".format(*each.parts))
 
 
 class NodeReport(msgspec.Struct, frozen=True):

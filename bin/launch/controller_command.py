@@ -229,6 +229,8 @@ def _run_controller(
 def _log_settings(chosen: configuration.Configuration, logbook: Logbook) -> None:
     for line in chosen.lines:
         logbook.line(SettingEvent(line, level="debug"))
+    for line in chosen.warnings:
+        logbook.line(SettingsEvent(line, level="warning"))
     if chosen.changed:
         changed = ", ".join(f"{name}={value} ({chosen.sources[name]})" for name, value in chosen.changed.items())
         logbook.line(SettingsEvent(f"settings that differ from the defaults: {changed}"))

@@ -1,9 +1,10 @@
 """Describes a setting (`Knob`) and parses its value from text or TOML.
 
-Values are never coerced: a wrong type, a zero timeout or a misspelled name is an error that suggests a fix. `off` (or
+Every source accepts the same spellings. An invalid or ambiguous value is an error that suggests a valid one. `off` (or
 `none` or `null`) is accepted only by settings that can be disabled.
 """
 
+import difflib
 import math
 import re
 from collections.abc import Mapping
@@ -14,7 +15,9 @@ from typing import Any, cast, get_args
 
 import msgspec
 
-from ..host.urls import URL_RULE, url_fix
+from .values import PathContext, directory_of, number_of, refuse_ambiguous_duration, whole_number_of
+from .values import Unusable as Unusable
+from .values import seconds_of as seconds_of
 
 Value = str | int | float | bool | None
 
@@ -25,14 +28,15 @@ OFF = math.inf
 class KnobKind(Enum):
     """The type of a setting's value. Each enum value is the description used in error messages."""
 
-    DURATION = "a duration: a number of seconds, or a string such as 90s, 2m, 500ms or 1.5h"
+    DURATION = "a duration: a number of seconds, or a string such as 90s, 1h30m or 00:30:00"
     COUNT = "a whole number"
     FLAG = "true or false"
     CHOICE = "one of a few words"
-    FOLDER = "an absolute path, because agents may have different working directories"
+    FOLDER = "the path of a directory"
     MODULES = "a comma-separated list of modules, or auto"
     LIMITS = "a duration for each section name, such as step=90s,setup=10m"
     SHARE = "a number between 0 and 1"
+    FACTOR = "a number, 1 or more"
 
 
 class Knob(msgspec.Struct, frozen=True):
@@ -45,8 +49,9 @@ class Knob(msgspec.Struct, frozen=True):
         zero: Whether zero is allowed.
         less_than: Settings that must be larger than this one, each with the reason.
         needs: Settings without which this one has no effect, each with the reason. `a or b` requires either.
-        foreign: Values that other frameworks use for this setting, each with the advice to show.
-        kind: Declared only for `str` fields; otherwise derived from the field's type.
+        aliases: Other spellings of values in lower case, such as those of other frameworks, each with its meaning.
+        unit_s: For a whole number that measures time, its unit in seconds. A duration is then accepted too.
+        kind: Derived from the field's type, unless it is declared.
         name, default, choices: Filled in from the field by `knobs_of`. A number may also have choices, such as `auto`.
     """
 
@@ -56,7 +61,8 @@ class Knob(msgspec.Struct, frozen=True):
     zero: bool = False
     less_than: Mapping[str, str] = {}
     needs: Mapping[str, str] = {}
-    foreign: Mapping[str, str] = {}
+    aliases: Mapping[str, Value] = {}
+    unit_s: int = 0
     kind: KnobKind = KnobKind.CHOICE
     name: str = ""
     default: Value = None
@@ -70,6 +76,16 @@ class Knob(msgspec.Struct, frozen=True):
     def variable(self) -> str:
         return "PERDURE_" + self.name.upper()
 
+    def show(self, value: object) -> str:
+        """Format a value of this setting for display."""
+        return f"{value:g}" if self.kind is KnobKind.FACTOR and value is not None else show(value)
+
+    def text_of(self, value: Value) -> str:
+        """Return the text for a variable or an option that is parsed to exactly `value`."""
+        if isinstance(value, float) and value != OFF:
+            return repr(value).removesuffix(".0") + ("s" if self.kind is KnobKind.DURATION else "")
+        return show(value).replace("$", "$$") if self.kind is KnobKind.FOLDER else show(value)
+
 
 def knobs_of(settings: type[msgspec.Struct]) -> dict[str, Knob]:
     """Return the metadata of each setting that is a field of `settings`, by name, with derived attributes set."""
@@ -79,7 +95,8 @@ def knobs_of(settings: type[msgspec.Struct]) -> dict[str, Knob]:
         declared: tuple[Any, Knob] = get_args(field.type)
         allowed, knob = get_args(declared[0]) or declared[:1], declared[1]
         group = knob.group or group
-        kind = {bool: KnobKind.FLAG, int: KnobKind.COUNT, float: KnobKind.DURATION}.get(allowed[0], knob.kind)
+        by_type = {bool: KnobKind.FLAG, int: KnobKind.COUNT, float: KnobKind.DURATION}
+        kind = by_type.get(allowed[0], knob.kind) if knob.kind is KnobKind.CHOICE else knob.kind
         words = tuple(word for each in allowed for word in get_args(each))
         choices = allowed if kind is KnobKind.CHOICE else words
         knobs[field.name] = msgspec.structs.replace(
@@ -90,117 +107,102 @@ def knobs_of(settings: type[msgspec.Struct]) -> dict[str, Knob]:
 
 OFF_WORDS = frozenset({"off", "none", "null"})
 FLAG_WORDS = {"true": True, "yes": True, "on": True, "1": True, "false": False, "no": False, "off": False, "0": False}
-UNITS = {"ms": 0.001, "s": 1.0, "m": 60.0, "min": 60.0, "h": 3600.0}
-DURATION = re.compile(r"\s*([+-]?(?:\d+\.?\d*|\.\d+)(?:[eE][+-]?\d+)?)\s*([a-zA-Z]*)\s*")
+MEANT_AS_OFF = frozenset({"0", "-1", "false", "no", "never", "disabled", "inf", "infinite", "unlimited"})
+"""Words for which an error suggests `off`. They are not accepted, because each has another meaning for some setting."""
+
+EXAMPLES: dict[KnobKind, Value] = {
+    KnobKind.DURATION: "30m",
+    KnobKind.COUNT: 1,
+    KnobKind.FACTOR: 10,
+    KnobKind.FOLDER: "./directory",
+    KnobKind.MODULES: "transformers,datasets",
+    KnobKind.LIMITS: "step=90s,setup=10m",
+}
 
 
-class Unusable(ValueError):
-    """A value is invalid for its setting. `rule` states what is allowed, and `fix` what to write instead."""
-
-    def __init__(self, rule: str, fix: str) -> None:
-        super().__init__(f"{rule}; {fix}")
-        self.rule = rule
-        self.fix = fix
-
-
-def parse(knob: Knob, given: object, *, text: bool) -> Value:
+def parse(knob: Knob, given: object, *, text: bool = False, context: PathContext | None = None) -> Value:
     """Parse `given` as a value of the setting `knob`, or raise Unusable.
 
-    `text` is True for the environment and the command line, where every value is a string. In TOML, integers and
-    booleans must have their native type.
+    `text` is True for the environment and the command line, where quotes that no shell has removed are dropped.
+    `context` completes paths; without it they must be absolute.
     """
-    try:
-        if isinstance(given, str) and given.strip().lower() in OFF_WORDS and knob.kind is not KnobKind.FLAG:
-            return off_value(knob)
-        value = value_of(knob, given, text=text)
-        if value is None:
-            kinds = (*([] if knob.kind is KnobKind.CHOICE else [knob.kind.value]), *knob.choices)
-            kind = " or ".join(kinds)
-            raise Unusable(f"{knob.name} must be {kind}", EXAMPLES[knob.kind].format(knob.name, show(knob.default)))
-        if knob.kind in (KnobKind.DURATION, KnobKind.COUNT) and value not in knob.choices:
-            check_minimum(knob, value)
+    if text and isinstance(given, str):
+        given = unquoted(given)
+    word = str(given).strip().lower() if isinstance(given, str | int) else ""
+    if word in knob.aliases:
+        return knob.aliases[word]
+    if word in OFF_WORDS and knob.kind is not KnobKind.FLAG:
+        return off_value(knob)
+    value = value_of(knob, given, word, context or PathContext())
+    rule = " or ".join((*([] if knob.kind is KnobKind.CHOICE else [knob.kind.value]), *knob.choices))
+    if knob.kind in (KnobKind.DURATION, KnobKind.COUNT) and isinstance(value, int | float):
+        rule = f"{0 if knob.zero else 1} or more"
+        if knob.kind is KnobKind.DURATION:
+            rule = f"{'0 or more' if knob.zero else 'more than 0'} seconds"
+        value = value if value > 0 or (value == 0 and knob.zero) else None
+    if value is not None:
         return value
-    except Unusable as error:
-        known = knob.foreign.get(str(given).strip().lower())
-        if known is None:
-            raise
-        raise Unusable(error.rule, known) from error
+    if knob.off and word in MEANT_AS_OFF:
+        raise Unusable(f"{knob.name} must be {rule}", "to disable it, write", "off")
+    raise Unusable(f"{knob.name} must be {rule}", example=example_of(knob, word))
 
 
-EXAMPLES = {
-    KnobKind.DURATION: 'write for example {} = "90s"',
-    KnobKind.COUNT: "write for example {} = 8",
-    KnobKind.FLAG: "write {} = true, or false, without quotes",
-    KnobKind.CHOICE: "write {} = {}",
-    KnobKind.FOLDER: 'write a path that starts with "/"',
-    KnobKind.MODULES: 'write for example {} = "transformers,datasets"',
-    KnobKind.SHARE: "write for example {} = {}",
-    KnobKind.LIMITS: 'write for example {} = "step=90s,setup=10m", or in the file {{ step = 90, setup = "10m" }}',
-}
+def unquoted(text: str) -> str:
+    """Remove the quotes and the carriage return that an environment file leaves around a value."""
+    text = text.rstrip("\r\n")
+    return text[1:-1] if len(text) > 1 and text[0] == text[-1] and text[0] in "\"'" else text
+
+
+def example_of(knob: Knob, word: str) -> Value:
+    """Return a valid value: the choice that `word` resembles, or else the default, which conflicts with no other."""
+    choices = {choice.lower(): choice for choice in knob.choices}
+    if close := difflib.get_close_matches(word[:100], choices, n=1):
+        return choices[close[0]]
+    if knob.default in (None, OFF) or knob.kind in (KnobKind.MODULES, KnobKind.LIMITS):
+        return EXAMPLES[knob.kind]
+    if knob.kind is KnobKind.SHARE:
+        return number_of(knob.default)
+    return knob.text_of(knob.default) if knob.kind is KnobKind.DURATION else knob.default
 
 
 def off_value(knob: Knob) -> Value:
     if knob.off:
         return OFF if knob.kind is KnobKind.DURATION else None
-    if knob.zero and knob.kind is KnobKind.COUNT:
-        raise Unusable(f"{knob.name} must be {knob.kind.value}", f"write {knob.name} = 0")
     why = "every wait needs a timeout" if knob.kind is KnobKind.DURATION else "it always needs a value"
-    raise Unusable(
-        f"{knob.name} cannot be off: {why}", f"give a value, or leave it out for the default, {show(knob.default)}"
-    )
+    raise Unusable(f"{knob.name} cannot be off: {why}", example=example_of(knob, ""))
 
 
-def value_of(knob: Knob, given: object, *, text: bool) -> Value:
-    """Convert `given` to the type of the setting `knob`, or return None if that is impossible."""
-    word = given.strip().lower() if isinstance(given, str) else ""
+def value_of(knob: Knob, given: object, word: str, context: PathContext) -> Value:
+    """Convert `given`, which is `word` in lower case, to the type of `knob`. Return None if that is impossible."""
+    choice = next((choice for choice in knob.choices if choice.lower() == word.replace("-", "_")), None)
     match knob.kind:
         case KnobKind.DURATION:
+            refuse_ambiguous_duration(knob.name, given)
             return seconds_of(given)
         case KnobKind.COUNT:
-            if word in knob.choices:
-                return word
-            number = int(word) if text and re.fullmatch(r"[+-]?\d{1,12}", word) else given
-            return number if isinstance(number, int) and not isinstance(number, bool) else None
+            seconds = seconds_of(given) if knob.unit_s and number_of(given) is None else None
+            return choice or whole_number_of(given if seconds is None else seconds / knob.unit_s)
         case KnobKind.FLAG:
-            flag = FLAG_WORDS.get(word) if text and isinstance(given, str) else given
-            return flag if isinstance(flag, bool) else None
+            return flag_of(given)
         case KnobKind.CHOICE:
-            return given if isinstance(given, str) and given in knob.choices else None
+            return choice
         case KnobKind.FOLDER:
-            return directory_of(given)
+            return directory_of(knob.name, given, context)
         case KnobKind.MODULES:
-            return modules_of(knob, given)
+            return "auto" if word == "auto" else modules_of(knob, given)
         case KnobKind.LIMITS:
             return changed_limits(knob, given)
-        case KnobKind.SHARE:
-            return share_of(given)
+        case KnobKind.SHARE:  # kept as text, because `show` takes a float for a duration
+            share = number_of(given) or 0.0
+            return repr(share) if 0 < share < 1 else None
+        case KnobKind.FACTOR:
+            factor = number_of(given) or 0.0
+            return (int(factor) if factor.is_integer() else factor) if factor >= 1 else None
 
 
-def directory_of(given: object) -> str | None:
-    """Return `given` if it is an absolute path, else None. Raises Unusable for a URL."""
-    if not isinstance(given, str):
-        return None
-    if fix := url_fix(given):
-        raise Unusable(URL_RULE, fix)
-    return given if given.startswith("/") and "\0" not in given else None
-
-
-def seconds_of(given: object) -> float | None:
-    seconds = math.nan
-    if isinstance(given, int | float) and not isinstance(given, bool):
-        seconds = float(given)
-    elif isinstance(given, str) and (found := DURATION.fullmatch(given)):
-        seconds = float(found[1]) * UNITS.get(found[2].lower() or "s", math.nan)
-    return seconds if math.isfinite(seconds) else None
-
-
-def share_of(given: object) -> str | None:
-    """Return a fraction in (0, 1) as text, or None. Text is used because float settings are durations."""
-    try:
-        share = float(given) if isinstance(given, int | float | str) and not isinstance(given, bool) else math.nan
-    except ValueError:
-        return None
-    return f"{share:g}" if 0 < share < 1 else None
+def flag_of(given: object) -> bool | None:
+    """Return the truth value of `true`, `"yes"`, `"off"`, `1` and the like, or None."""
+    return FLAG_WORDS.get(str(given).strip().lower()) if isinstance(given, str | int) else None
 
 
 def modules_of(knob: Knob, given: object) -> str | None:
@@ -210,9 +212,7 @@ def modules_of(knob: Knob, given: object) -> str | None:
     if not names or not all(part.isidentifier() for name in names for part in name.split(".")):
         return None
     if "auto" in names and len(names) > 1:
-        raise Unusable(
-            f"{knob.name} must be auto or module names, not both", f"leave out auto, or write {knob.name} = auto"
-        )
+        raise Unusable(f"{knob.name} must be auto or module names, not both", "leave out auto, or write", "auto")
     return ",".join(dict.fromkeys(names))
 
 
@@ -232,13 +232,15 @@ def limits_of(text: str) -> Mapping[str, float]:
 def changed_limits(knob: Knob, given: object) -> str | None:
     """Merge the given section timeouts into the defaults; return None if they are invalid."""
     if isinstance(given, str):
-        pairs = [pair.partition("=") for pair in given.split(",")]
-        given = {name.strip(): limit.strip() for name, _, limit in pairs}
+        pairs = [[*re.split("[=:]", pair, maxsplit=1), ""] for pair in given.strip().removesuffix(",").split(",")]
+        given = {pair[0].strip(): pair[1].strip() for pair in pairs}
+        if len(given) < len(pairs):
+            return None  # a section has two timeouts
     if not isinstance(given, dict) or not given:
         return None
     limits = dict(limits_of(str(knob.default)))
     for name, limit in sorted(cast("dict[object, object]", given).items(), key=str):
-        seconds = OFF if isinstance(limit, str) and limit.lower() in OFF_WORDS else seconds_of(limit)
+        seconds = OFF if isinstance(limit, str) and limit.strip().lower() in OFF_WORDS else seconds_of(limit)
         if not isinstance(name, str) or not LIMIT_NAME.fullmatch(name) or seconds is None or seconds <= 0:
             return None
         limits[name] = seconds
@@ -251,16 +253,6 @@ def changed_limits(knob: Knob, given: object) -> str | None:
 def written_limits(limits: Mapping[str, float]) -> str:
     """Format section timeouts as text such as `step=90,setup=off`; the inverse of `limits_of`."""
     return ",".join(f"{name}={'off' if limit == OFF else f'{limit:g}'}" for name, limit in limits.items())
-
-
-def check_minimum(knob: Knob, value: Value) -> None:
-    assert isinstance(value, int | float)
-    if value > 0 or (value == 0 and knob.zero):
-        return
-    fix = 'write "off" to disable it' if knob.off else f"leave it out for the default, {show(knob.default)}"
-    if knob.kind is KnobKind.DURATION:
-        raise Unusable(f"{knob.name} must be {'0 or more' if knob.zero else 'more than 0'} seconds", fix)
-    raise Unusable(f"{knob.name} must be {0 if knob.zero else 1} or more", fix)
 
 
 def show(value: object) -> str:

@@ -11,11 +11,12 @@ from types import MappingProxyType
 import msgspec
 
 from ..errors import PerdureError
-from ..host.text import counted
+from ..host.text import USER_TEXT_LIMIT, counted, excerpt
 from ..settings import KNOBS, LOCAL, SAVE, Settings
 from .knobs import OFF, KnobKind, show
 
 NOWHERE: Mapping[str, str] = MappingProxyType({})
+MAX_SHOWN = 20
 
 
 class Violation(msgspec.Struct, frozen=True):
@@ -34,7 +35,12 @@ class Violation(msgspec.Struct, frozen=True):
     given: str = ""
 
     def __str__(self) -> str:
-        return f"{self.given}\n      rule: {self.rule}\n      fix:  {self.fix}"
+        return "{}\n      rule: {}\n      fix:  {}".format(*self.parts)
+
+    @property
+    def parts(self) -> list[str]:
+        """The offending values, the rule and the fix, each as one line without terminal codes."""
+        return [excerpt(part, USER_TEXT_LIMIT) for part in (self.given, self.rule, self.fix)]
 
 
 class ConfigurationError(PerdureError):
@@ -46,7 +52,17 @@ class ConfigurationError(PerdureError):
 
     def __str__(self) -> str:
         head = f"{counted(len(self.violations), 'error')} in the configuration"
-        return "\n".join([head + ":", *(f"  {number}. {each}" for number, each in enumerate(self.violations, 1))])
+        if len(self.violations) > MAX_SHOWN:
+            head += f", of which these are the first {MAX_SHOWN}"
+        shown = enumerate(self.violations[:MAX_SHOWN], 1)
+        return "\n".join([head + ":", *(f"  {number}. {each}" for number, each in shown)])
+
+
+class UnreadableConfiguration(ConfigurationError):
+    """A whole source of settings is refused, such as a file that is too large. The message is one line."""
+
+    def __str__(self) -> str:
+        return "{}: {}; {}".format(*self.violations[0].parts)
 
 
 def violations(settings: Settings, sources: Mapping[str, str] = NOWHERE) -> list[Violation]:
@@ -140,5 +156,5 @@ def cite(violation: Violation, settings: Settings, sources: Mapping[str, str]) -
     values: list[str] = []
     for name in violation.knobs:
         source = f" ({sources[name]})" if name in sources else ""
-        values.append(f"{name} = {show(getattr(settings, name))}{source}")
+        values.append(f"{name} = {KNOBS[name].show(getattr(settings, name))}{source}")
     return msgspec.structs.replace(violation, given=", ".join(values))

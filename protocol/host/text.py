@@ -66,6 +66,16 @@ def clean(text: str) -> str:
     return text.encode("utf-8", "backslashreplace").decode("utf-8")
 
 
+def printable(text: str) -> str:
+    """Escape line breaks, terminal codes and all other unprintable characters."""
+    return "".join(c if c.isprintable() else c.encode("unicode_escape").decode("ascii") for c in text)
+
+
+def excerpt(text: str, limit: int = 200) -> str:
+    """Return about `limit` characters of a user's `text` as one printable line. The middle of a longer text is cut."""
+    return printable(text if len(text) <= limit else text[: limit * 3 // 4] + ELLIPSIS + text[-limit // 4 :])
+
+
 def clip(text: str, limit: int) -> str:
     """Shorten `text` to `limit` characters by replacing its middle with a marker that gives the amount cut."""
     if len(text) <= limit:

@@ -80,6 +80,7 @@ BESIDE = {
     **dict.fromkeys(("safety_factor", "ft_state_dir"), "calc_ft_timeouts = true\n"),
     "non_persistent_local_ckpt_dir": "non_persistent_save_interval = 3\n",
     "non_persistent_save_interval": LOCAL,
+    "spiky_loss_factor": "check_for_spiky_loss = true\n",
     **dict.fromkeys(
         ("simulated_fault_type", "simulated_fault_rank", "simulated_fault_base_delay"), "simulate_fault = true\n"
     ),
@@ -156,63 +157,6 @@ def test_rules_skip_a_setting_with_an_invalid_value(tmp_path: Path) -> None:
     assert found.startswith("perdure.toml: hard_timeout")
 
 
-def test_errors_name_the_bridge_lines_to_delete(tmp_path: Path) -> None:
-    pasted = """
-        enabled = true
-        max_iterations = "none"
-        monitor_thread_interval = 1.0
-        monitor_process_interval = 1.0
-        progress_watchdog_interval = 1.0
-        heartbeat_interval = 30.0
-        soft_timeout = 60.0
-        hard_timeout = 90.0
-        heartbeat_timeout = 60.0
-        barrier_timeout = 120.0
-        completion_timeout = 120.0
-        last_call_wait = 1.0
-        termination_grace_time = 1.0
-        granularity = "node"
-        active_world_size = "none"
-        empty_cuda_cache = true
-        max_rank_faults = "none"
-        monitor_process_logdir = "none"
-    """
-    (found,) = errors(tmp_path, pasted)
-    dead = ["enabled", "monitor_thread_interval", "monitor_process_interval", "progress_watchdog_interval"]
-    assert found.startswith(f"perdure.toml: {', '.join(dead)}\n")
-    assert "delete these 4 lines" in found
-    kept = "\n".join(line for line in pasted.splitlines() if not any(name in line for name in dead))
-    assert read(tmp_path, kept).settings == Settings()
-
-
-def test_errors_explain_how_to_fix_a_bridge_checkpoint_configuration(tmp_path: Path) -> None:
-    pasted = """
-        save = "/ckpt"
-        load = "/ckpt"
-        save_interval = 100
-        most_recent_k = -1
-        ckpt_format = "fsdp_dtensor"
-        async_save = true
-        use_persistent_ckpt_worker = true
-        fully_parallel_save = true
-        ckpt_assume_constant_structure = false
-        non_persistent_save_interval = 10
-        non_persistent_ckpt_type = "local"
-        non_persistent_local_ckpt_dir = "/local"
-        replication = true
-        replication_jump = 8
-        replication_factor = 2
-    """
-    refused, *wrong = errors(tmp_path, pasted)
-    assert "delete these 8 lines" in refused
-    assert "a factor of 2 is replication = 1" in refused
-    fixes = [text.rpartition("fix:  ")[2] for text in wrong]
-    assert fixes == [
-        'write "off" to keep all of them',
-        "write replication = 1, the number of other nodes",
-    ]
-
-
 def test_needs_rules_use_effective_values_and_cite_their_sources(tmp_path: Path) -> None:
     (found,) = errors(tmp_path, 'save = "/ckpt"\nsave_interval = 5\n', {"PERDURE_SAVE": "off"})
     assert found.startswith("save_interval = 5 (perdure.toml), save = off (PERDURE_SAVE)\n")
@@ -228,14 +172,8 @@ def test_only_restart_mode_process_needs_respawn(tmp_path: Path) -> None:
 
 
 def test_needs_rules_skip_an_invalid_directory(tmp_path: Path) -> None:
-    (found,) = errors(tmp_path, 'save = "ckpt"\nsave_interval = 5\n')
-    assert found.startswith('perdure.toml: save = "ckpt"')
-
-
-def test_a_refused_name_in_the_environment(tmp_path: Path) -> None:
-    (found,) = errors(tmp_path, environ={"PERDURE_MONITOR_THREAD_INTERVAL": "1"})
-    assert found.startswith("environment: PERDURE_MONITOR_THREAD_INTERVAL\n")
-    assert "delete this variable" in found
+    (found,) = errors(tmp_path, 'save = "$UNSET/ckpt"\nsave_interval = 5\n')
+    assert found.startswith('perdure.toml: save = "$UNSET/ckpt"')
 
 
 @pytest.mark.parametrize(
@@ -243,7 +181,7 @@ def test_a_refused_name_in_the_environment(tmp_path: Path) -> None:
     [
         ("[perdure]\nsoft_timeout = 1\n", "delete the line [perdure]"),
         ("soft_timeout = \n", "line 1"),
-        ("soft_timeout = 1\nsoft_timeout = 2\n", "the configuration file must be valid TOML"),
+        ("soft_timeout = 1\nsoft_timeout = 2\n", "the file must be valid TOML"),
         ("soft_timeout = [1, 2]\n", "soft_timeout must be a duration"),
         ("hard_timeout = 2020-01-01\n", "hard_timeout must be a duration"),
         ("zzz = 1\n", "unknown setting zzz"),
@@ -257,7 +195,7 @@ def test_invalid_files_are_refused(tmp_path: Path, toml: str, words: str) -> Non
 def test_a_binary_file_is_refused(tmp_path: Path) -> None:
     (tmp_path / "perdure.toml").write_bytes(b"\xff\xfe\x00")
     (found,) = errors(tmp_path)
-    assert "the configuration file must be valid TOML" in found
+    assert "the file must be Unicode text" in found
 
 
 def test_a_directory_in_place_of_the_file_is_refused(tmp_path: Path) -> None:

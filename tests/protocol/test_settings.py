@@ -10,64 +10,10 @@ import pytest
 
 from perdure.protocol.config.knobs import KnobKind, Unusable, limits_of, parse, show
 from perdure.protocol.config.rules import ConfigurationError, size_violations, violations
-from perdure.protocol.settings import KNOBS, OFF, REFUSED, Settings
+from perdure.protocol.settings import KNOBS, OFF, Settings
 
 ROOT = Path(__file__).resolve().parents[2]
 FOLDERS = ("bin", "checkpoint_io", "controller", "worker_runtime")
-
-BRIDGE_NAMES = frozenset(
-    {
-        "enabled",
-        "max_iterations",
-        "monitor_thread_interval",
-        "monitor_process_interval",
-        "progress_watchdog_interval",
-        "heartbeat_interval",
-        "soft_timeout",
-        "hard_timeout",
-        "heartbeat_timeout",
-        "barrier_timeout",
-        "completion_timeout",
-        "last_call_wait",
-        "termination_grace_time",
-        "granularity",
-        "active_world_size",
-        "empty_cuda_cache",
-        "max_rank_faults",
-        "monitor_process_logdir",
-        "save",
-        "save_interval",
-        "most_recent_k",
-        "load",
-        "ckpt_step",
-        "ckpt_format",
-        "async_save",
-        "use_persistent_ckpt_worker",
-        "fully_parallel_save",
-        "fully_parallel_load",
-        "ckpt_assume_constant_structure",
-        "non_persistent_save_interval",
-        "non_persistent_ckpt_type",
-        "non_persistent_global_ckpt_dir",
-        "non_persistent_local_ckpt_dir",
-        "non_persistent_local_ckpt_algo",
-        "replication",
-        "replication_jump",
-        "replication_factor",
-        "report_time_interval",
-        "calc_relative_gpu_perf",
-        "calc_individual_gpu_perf",
-        "num_gpu_perf_scores_to_print",
-        "gpu_relative_perf_threshold",
-        "gpu_individual_perf_threshold",
-        "stop_if_detected",
-        "enable_logging",
-        "profiling_interval",
-        "logger_name",
-    }
-)
-"""All restart and straggler settings of Megatron Bridge, and its settings for when, where and how to checkpoint."""
-
 
 NODES_OWN = {"non_persistent_local_ckpt_dir": "/local", "non_persistent_save_interval": 10}
 
@@ -118,11 +64,6 @@ def test_rules_name_knobs() -> None:
     assert named <= KNOBS.keys() | {""}
 
 
-def test_every_name_of_bridge_is_known_once() -> None:
-    assert set(KNOBS).union(REFUSED) >= BRIDGE_NAMES
-    assert not REFUSED.keys() & KNOBS.keys()
-
-
 def test_the_defaults_break_no_rule() -> None:
     assert violations(Settings()) == []
 
@@ -155,7 +96,7 @@ def test_a_time_is_a_number_of_seconds_or_a_text_with_a_unit(given: object, seco
 
 
 @pytest.mark.parametrize(
-    "given", [0, -1, "0", "-5s", "90x", "s", "", "1m30s", True, None, [], math.nan, math.inf, "inf"]
+    "given", [0, -1, "0", "-5s", "90x", "s", "", "30s1m", True, None, [], math.nan, math.inf, "inf"]
 )
 def test_invalid_durations_are_rejected(given: object) -> None:
     with pytest.raises(Unusable, match="soft_timeout must be"):
@@ -203,7 +144,7 @@ def test_a_share_is_a_number_between_0_and_1(given: object) -> None:
     knob = KNOBS["gpu_relative_perf_threshold"]
     assert parse(knob, given, text=isinstance(given, str)) == "0.7"
     for wrong in (0, 1, -0.5, 70, "70%", True, None, math.nan):
-        with pytest.raises(Unusable, match=r"must be a number between 0 and 1; write for example \w+ = 0\.7"):
+        with pytest.raises(Unusable, match="must be a number between 0 and 1"):
             parse(knob, wrong, text=False)
 
 
@@ -245,8 +186,7 @@ def test_values_of_a_file(name: str, given: object, value: object) -> None:
 @pytest.mark.parametrize(
     ("name", "given", "rule"),
     [
-        ("active_world_size", "8", "must be a whole number"),
-        ("active_world_size", 8.0, "must be a whole number"),
+        ("active_world_size", 8.5, "must be a whole number"),
         ("active_world_size", True, "must be a whole number"),
         ("active_world_size", 0, "must be 1 or more"),
         ("min_world_size", "off", "cannot be off"),
@@ -255,18 +195,15 @@ def test_values_of_a_file(name: str, given: object, value: object) -> None:
         ("granularity", "nodes", "must be node or rank"),
         ("granularity", 1, "must be node or rank"),
         ("granularity", "off", "cannot be off"),
-        ("respawn", "true", "must be true or false"),
-        ("respawn", 1, "must be true or false"),
-        ("monitor_process_logdir", "logs", "must be an absolute path"),
-        ("monitor_process_logdir", 3, "must be an absolute path"),
-        ("save", "", "must be an absolute path"),
+        ("respawn", 2, "must be true or false"),
+        ("monitor_process_logdir", "true", "must be the path of a directory"),
+        ("monitor_process_logdir", 3, "must be the path of a directory"),
+        ("save", "", "must be the path of a directory"),
         ("save_interval", 0, "must be 1 or more"),
-        ("save_interval", "100", "must be a whole number or auto or continuous"),
         ("save_interval", "often", "must be a whole number or auto or continuous"),
         ("ckpt_step", 0, "must be 1 or more"),
         ("on_busy", "replace", "must be skip or wait"),
         ("replication", -1, "must be 0 or more"),
-        ("replication", "off", "must be a whole number"),
         ("preload", "", "must be a comma-separated list of modules"),
         ("preload", [], "must be a comma-separated list of modules"),
         ("preload", ["json", 3], "must be a comma-separated list of modules"),
@@ -282,23 +219,11 @@ def test_invalid_toml_values_state_the_rule(name: str, given: object, rule: str)
     assert caught.value.fix
 
 
-@pytest.mark.parametrize(
-    ("name", "given", "text", "fix"),
-    [
-        ("most_recent_k", -1, False, 'write "off" to keep all of them'),
-        ("most_recent_k", "-1", True, 'write "off" to keep all of them'),
-        ("most_recent_k", 0, False, 'write "off" to disable it'),
-        ("save_interval", 0, False, 'write "off" to disable it'),
-        ("replication", True, False, "write replication = 1, the number of other nodes"),
-        ("replication", "True", True, "write replication = 1, the number of other nodes"),
-        ("replication", False, False, "write replication = 0"),
-        ("replication", "off", True, "write replication = 0"),
-    ],
-)
-def test_a_value_of_another_framework_gets_advice(name: str, given: object, text: bool, fix: str) -> None:
+@pytest.mark.parametrize("name", ["most_recent_k", "save_interval", "max_iterations", "soft_timeout"])
+def test_zero_is_refused_with_the_advice_to_write_off(name: str) -> None:
     with pytest.raises(Unusable) as caught:
-        parse(KNOBS[name], given, text=text)
-    assert caught.value.fix == fix
+        parse(KNOBS[name], 0)
+    assert caught.value.example == "off"
 
 
 @pytest.mark.parametrize(

@@ -52,6 +52,7 @@ class Results:
         self._doubted: tuple[int, ...] = ()
         self._mode = Settings().rerun_mode
         self._replay_every = Settings().replay_every
+        self._settings = Settings()
         self._steps: CheckedSteps | None = None
         self._determinism: Determinism | None = None
         self._baselines: defaultdict[str, Baseline] | None = None
@@ -67,6 +68,7 @@ class Results:
         self._every = enter.settings.replica_check_interval if enter.world_size > 1 else None
         self._round, self._doubted = enter.round, enter.doubted
         self._mode, self._replay_every = enter.settings.rerun_mode, enter.settings.replay_every
+        self._settings = enter.settings
         self._steps = self._determinism = None
         self._baselines = None  # the round may resume from a much earlier step
         self._can_restart = enter.settings.num_in_job_restarts != 0
@@ -142,7 +144,7 @@ class Results:
             steps = self.steps()
             harmless, let_pass = not fatal and not self._can_restart, not fatal and steps.in_doubt
             rule = Rule(spikes=spikes, rejects=rejects, harmless=harmless, let_pass=let_pass, same=same)
-            steps.validate(check, value, rule)
+            steps.validate(check, value, rule.for_loss(self._settings) if check == "loss" else rule)
 
     def steps(self, *, twice: bool | None = None) -> "CheckedSteps":
         """Return the round's `CheckedSteps`. `twice` runs every step twice, and defaults to what `rerun_mode` sets."""

@@ -37,12 +37,14 @@ class Baseline:
             self._limit = self._find_limit() if len(self._values) >= MIN_VALUES else inf
         return self._limit
 
-    def limit_at(self, scale: float) -> float:
+    def limit_at(self, scale: float, factor: float | None = None) -> float:
         """Return the absolute value above which a result is a spike, in a step with the loss scale `scale`.
 
         A checked value may or may not be proportional to the scale, so a spike must exceed the limit of both readings.
+        With a `factor`, the limit is that multiple of the median.
         """
-        return self.limit if self._unscaled is None else max(self.limit, self._unscaled.limit * scale)
+        limit = self.limit if factor is None or self.limit == inf else factor * median(self._values)
+        return limit if self._unscaled is None else max(limit, self._unscaled.limit_at(1.0, factor) * scale)
 
     def add(self, value: float, scale: float = 1.0) -> None:
         """Record an accepted value of a step with the loss scale `scale`. Overflowed values are left out."""

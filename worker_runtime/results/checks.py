@@ -6,13 +6,14 @@ once at the end of the step, however many microbatches it has.
 
 from collections import Counter
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from math import isfinite
 from typing import Any, cast
 
 import torch
 from torch import Tensor
 
+from ...protocol.settings import Settings
 from .baseline import Baseline
 from .reading import read
 
@@ -49,6 +50,7 @@ class Rule:
     harmless: Training continues even if `rejects` rejects the rerun too.
     let_pass: Training continues because an earlier round was already restarted for a rejection by `rejects`.
     spikes: Reject values far above the baseline. Spikes are always harmless.
+    spike_factor: If set, a spike is a value above this multiple of the baseline's median.
     same: Require the value to be equal on all ranks. A mismatch is an error, and the step is not rerun.
     """
 
@@ -58,6 +60,12 @@ class Rule:
     let_pass: bool = False
     spikes: bool = False
     same: bool = False
+    spike_factor: float | None = None
+
+    def for_loss(self, settings: Settings) -> "Rule":
+        """Return this rule with the job's settings for the check named `loss`."""
+        finite, spikes = self.finite and settings.check_for_nan_in_loss, self.spikes or settings.check_for_spiky_loss
+        return replace(self, finite=finite, spikes=spikes, spike_factor=settings.spiky_loss_factor)
 
 
 @dataclass(frozen=True, slots=True)
@@ -132,7 +140,7 @@ def _evaluate(named: _Named, value: float, usual: Baseline, scale: float, was_fi
         why = f"{value}"
     elif rule.rejects is not None and rule.rejects(value):
         why, harmless, let_pass = f"{value:.6g}, by the trainer's check", rule.harmless, rule.let_pass
-    elif rule.spikes and abs(value) > (limit := usual.limit_at(scale)):
+    elif rule.spikes and abs(value) > (limit := usual.limit_at(scale, rule.spike_factor)):
         why, harmless = f"{value:.6g}, a spike above {limit:.3g}", True
     may_be_overflow = rule.finite and not was_finite and not named.is_forward
     return Result(named.name, value, why, harmless, let_pass, rule.same, may_be_overflow, scale)
