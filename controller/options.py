@@ -1,6 +1,6 @@
 """The options with which a controller starts."""
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 
 from ..protocol.checkpoints import JobIdentity
@@ -39,5 +39,7 @@ class ControllerOptions:
     """The contents of `limits_file` at startup."""
     node: str = ""
     """The node name of this machine, as its agent reports it."""
+    renew_lease: Callable[[], bool] = lambda: False
+    """Locks the run directory again if the lock file was removed; see `Lease.renew`."""
     identity: JobIdentity | None = None
     """The identity under which the job owns its checkpoint directories, if any."""

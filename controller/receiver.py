@@ -41,6 +41,7 @@ from .core.state.events import (
     event_of,
 )
 from .core.stragglers.search import StragglerDetector
+from .journal.leadership import Superseded
 from .journal.replay import ReplayedJob
 from .log.logbook import Logbook
 from .options import ControllerOptions
@@ -188,6 +189,9 @@ class MessageReceiver:
 
     def _on_hello(self, routing_id: bytes, session: int, hello: Hello) -> list[Event]:
         now = self._clock.now()
+        known = self._memory.job.state.roster.agents.get(hello.agent)
+        if hello.incarnation > self._memory.incarnation and known is not None and known.process == hello.process:
+            raise Superseded(f"agent {hello.agent} follows controller incarnation {hello.incarnation}")
         events: list[Event] = []
         former = self._peers.is_replaced(hello.agent, hello.process)
         if former is not None:  # the agent was restarted before its old connection was seen to close

@@ -8,6 +8,7 @@ Only the abort after a rank's failure does not wait for the disk (`need_sync`). 
          ├─ receive_signals              termination and preemption signals -> inbox
          ├─ _watch_owner              the death of the agent that started this controller -> inbox, or exit
          ├─ enforce_time_limits             the time at which the job must save and exit -> inbox
+         ├─ _maintain                 checks the leadership and repairs the run directory, once per second
          └─ _main_loop
 
 `receiver.py` turns frames into events, and `sender.py` delivers messages. All decisions about the job are in `core/`.
@@ -16,7 +17,6 @@ Only the abort after a rank's failure does not wait for the disk (`need_sync`). 
 import os
 import shlex
 import signal
-import sys
 import time
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -29,16 +29,19 @@ from ..protocol.exit_codes import code_of_signal
 from ..protocol.host.process_id import this_process
 from ..protocol.host.signals import WARNINGS, ending_signals
 from ..protocol.log_events.job import EndedEvent, InspectEvent, NoticeEvent, TimeLimitEvent
-from ..protocol.log_events.processes import ConnectionsEvent, FrozenEvent, ListeningEvent, ReplacedEvent, VerdictEvent
+from ..protocol.log_events.processes import ConnectionsEvent, FrozenEvent, ListeningEvent
 from ..protocol.messages.controller_agent import (
     Harm,
 )
-from ..protocol.run_files.endpoint import Endpoint, EndpointError
+from ..protocol.run_files.endpoint import Endpoint
 from ..protocol.run_files.keys import JobKeys
+from ..protocol.run_files.verdict import JobEnd
+from ..protocol.run_files.versions import encode_readable
 from ..protocol.transport.monitored_socket import BATCH
 from ..protocol.transport.router import AuthenticatedRouter
 from ..protocol.transport.wire import Disconnected, Received
 from .clock import Clock
+from .core.phases.failover import AGE_TICK_S
 from .core.state import wording
 from .core.state.commands import Accept, Answer, Command, Direct, Finished, KeepLimits, Log, Refuse, Strike, need_sync
 from .core.state.events import (
@@ -51,8 +54,9 @@ from .core.state.events import (
     Tick,
 )
 from .core.state.phase import ENDING, JobPhase
+from .journal.leadership import BEAT_S, Superseded
 from .journal.replay import ReplayedJob
-from .journal.run_directory import RunDirectory, RunDirectoryError
+from .journal.run_directory import RunDirectory
 from .log.logbook import Logbook
 from .options import ControllerOptions
 from .peers import Peers
@@ -80,7 +84,7 @@ GATHER_S = 0.05
 many seconds. Batching matters then, because each iteration with a Hello syncs the journal."""
 
 
-Item = Received | Disconnected | StopAsked | Orphaned | Missed
+Item = Received | Disconnected | StopAsked | Orphaned | Missed | Tick
 """An entry in the main loop's inbox."""
 
 
@@ -125,7 +129,7 @@ class Controller:
         self._finished: Finished | None = None
         self._learned: tuple[LearnedLimits, ...] = ()
         """Learned timeouts for the next job."""
-        self._incarnation = memory.job.state.incarnation + 1
+        self._incarnation = memory.incarnation
         self._refusals = Refusals(logbook)
         self._wire = AuthenticatedRouter(
             keys,
@@ -143,7 +147,16 @@ class Controller:
         )
 
     async def run(self) -> int:
-        """Control the job until it ends, and return its exit code."""
+        """Control the job until it ends, and return its exit code. Raises Superseded if a newer controller leads."""
+        try:
+            return await self._lead()
+        except BaseExceptionGroup as group:
+            lost = [error for error in group.exceptions if isinstance(error, Superseded)]
+            if not lost:
+                raise
+        raise lost[0]
+
+    async def _lead(self) -> int:
         await self._wire.bind()
         async with trio.open_nursery() as nursery:
             await nursery.start(self._wire.run)
@@ -151,7 +164,7 @@ class Controller:
             await nursery.start(receive_signals, self._on_signal, wanted, self._options.signalled)
             nursery.start_soon(self._receive)
             nursery.start_soon(self._watch_owner)
-            self._write_endpoint()
+            await self._write_endpoint()
             await self._main_loop(nursery)
             await self._await_final_acks()
             await self._store_learned_timeouts()
@@ -160,7 +173,7 @@ class Controller:
         assert self._finished is not None
         return self._finished.code
 
-    def _write_endpoint(self) -> None:
+    async def _write_endpoint(self) -> None:
         options = self._options
         endpoint = Endpoint(
             options.job,
@@ -172,7 +185,7 @@ class Controller:
             options.settings.heartbeat_timeout,
             options.port,
         )
-        endpoint.publish(self._directory.endpoint)
+        await self._memory.publish(self._directory.endpoint, encode_readable(endpoint))
         text = f"controller incarnation {self._incarnation} of job {options.job} listens on {endpoint.address}"
         self._log.line(ListeningEvent(text, incarnation=self._incarnation, replayed_events=self._memory.recovered))
 
@@ -190,6 +203,19 @@ class Controller:
                 state = self._memory.job.state
                 missing = state.expected - len(self._peers) - len(batch) if state.phase is JobPhase.FORMING else 0
                 await trio.sleep(max(pause, min(missing * HANDSHAKE_S, GATHER_S)))
+
+    async def _maintain(self) -> None:
+        """Repair the run directory, and raise Superseded as soon as a newer controller has claimed it."""
+        settings, began = self._options.settings, trio.current_time()
+        tick_at = began + AGE_TICK_S
+        while True:
+            # A controller that no agent can reach must not keep the agents from starting another one.
+            is_needed = len(self._peers) > 0 or trio.current_time() < began + settings.heartbeat_timeout
+            await self._memory.maintain(self._options.renew_lease if is_needed else None)
+            if settings.exit_duration_in_mins is not None and trio.current_time() >= tick_at:
+                tick_at = trio.current_time() + AGE_TICK_S
+                self._inbox.put(Tick())
+            await trio.sleep(BEAT_S)
 
     def _on_signal(self, number: int) -> None:
         name = signal.Signals(number).name
@@ -240,11 +266,13 @@ class Controller:
         )
         await self._decide([opened])
         state = self._memory.job.state
-        nursery.start_soon(enforce_time_limits, state.settings, state.epoch, self._inbox.put, self._warn_of_time_limit)
+        began = time.time() - (self._clock.now() - state.began)
+        nursery.start_soon(self._maintain)
+        nursery.start_soon(enforce_time_limits, state.settings, began, self._inbox.put, self._warn_of_time_limit)
         self._woke_at = self._clock.now()
         while self._finished is None:
-            if await self._wait() or not len(self._peers):
-                await self._restart_if_replaced()
+            if await self._wait():  # another controller may have taken over during the suspension
+                await self._memory.make_safe()
             await self._decide([*self._drain_inbox(), *self._receiver.detect_silence()])
             self._sender.send_due(ending=self._memory.job.state.phase in ENDING)
             self._refusals.connections(self._wire.refusals)
@@ -258,21 +286,6 @@ class Controller:
         for item in self._inbox.take():
             events += self._receiver.receive(item) if isinstance(item, (Received, Disconnected)) else (item,)
         return events
-
-    async def _restart_if_replaced(self) -> None:
-        """Re-execute this process if a newer controller has taken over. It then finds the lease held, and stands by.
-
-        A file server releases the locks of a machine that was suspended or cut off. If this controller continued, it
-        would conclude that all agents are lost.
-        """
-        present = None
-        with trio.move_on_after(SHUTDOWN_TIMEOUT_S), suppress(EndpointError):
-            present = await trio.to_thread.run_sync(Endpoint.read, self._directory.endpoint, abandon_on_cancel=True)
-        ours = self._options.attempt, self._incarnation
-        if present is not None and (present.attempt, present.incarnation) > ours:
-            text = f"controller incarnation {present.incarnation} took over; incarnation {self._incarnation} stands by"
-            self._log.line(ReplacedEvent(text, level="warning"))
-            os.execv(sys.executable, [sys.executable, *sys.orig_argv[1:]])
 
     async def _wait(self) -> bool:
         """Sleep until the inbox has an item or a deadline passes. Return whether this process was suspended."""
@@ -309,7 +322,11 @@ class Controller:
             commands += self._memory.take([Tick()], now)
         if need_sync(commands):
             await self._memory.make_safe()
+            if not self._memory.is_safe:  # waiting for the disk counts toward no timeout, and is logged already
+                self._clock.exclude_suspension(self._woke_at)
         kinds = {*map(type, commands)}
+        if Finished in kinds:
+            await self._write_verdict(next(command for command in commands if type(command) is Finished))
         if Log in kinds and kinds <= {Accept, Direct, Log}:  # send first, so that no rank waits for logging
             self._execute_all([command for command in commands if type(command) is not Log])
             commands = [command for command in commands if type(command) is Log]
@@ -338,7 +355,6 @@ class Controller:
                 self._inject_fault(command)
             case Finished():
                 self._finished = command
-                self._write_verdict(command)
                 self._log_end(command)
 
     def _log_end(self, end: Finished) -> None:
@@ -348,11 +364,10 @@ class Controller:
                 InspectEvent(f"for the job history, run: perdure inspect {shlex.quote(self._directory.short)}")
             )
 
-    def _write_verdict(self, end: Finished) -> None:
-        try:
-            self._directory.write_exit_status(end.code, end.reason.partition("\n")[0], end.reason, end.safe_step)
-        except RunDirectoryError as error:  # a full disk, for example; the agents must still be notified
-            self._log.line(VerdictEvent(str(error), level="error"))
+    async def _write_verdict(self, end: Finished) -> None:
+        self._memory.store_counts()
+        verdict = JobEnd(end.code, end.reason.partition("\n")[0], end.reason, time.time(), end.safe_step)
+        await self._memory.publish(self._directory.verdict, encode_readable(verdict))
 
     def _inject_fault(self, order: Strike) -> None:
         if not self._memory.is_safe:  # the next controller would not know about this fault, and would inject it again

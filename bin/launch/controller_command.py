@@ -1,13 +1,16 @@
 """`perdure controller`: runs the controller of a multi-node job, typically beside srun in a batch script."""
 
 import argparse
+import functools
 import gc
 import os
 import signal
 import socket
 import sys
-from collections.abc import Mapping
-from contextlib import suppress
+import threading
+import time
+from collections.abc import Generator, Mapping, Sequence
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import cast
 
@@ -15,11 +18,13 @@ import msgspec
 import trio
 
 from ...controller.core.state.retries import Past
+from ...controller.journal.counts import past_of
 from ...controller.journal.format import JournalError
 from ...controller.journal.identity import job_identity
+from ...controller.journal.leadership import STALE_S, Superseded, live_leader
 from ...controller.journal.lease import Lease, LeaseError, LeaseHeld, local_locks
 from ...controller.journal.limits_file import LimitsFile
-from ...controller.journal.replay import ReplayedJob, past_of
+from ...controller.journal.replay import SYNC_TIMEOUT_S, OtherRules, ReplayedJob, require_own_journal
 from ...controller.journal.run_directory import RunDirectory, RunDirectoryError, attempt_number, scheduled_attempt
 from ...controller.log.logbook import Logbook
 from ...controller.service import Controller, ControllerOptions
@@ -27,10 +32,10 @@ from ...protocol.config.rules import ConfigurationError
 from ...protocol.exit_codes import ExitCode
 from ...protocol.host.folder_trial import let_trials_finish
 from ...protocol.log_events.job import LimitsEvent, SettingEvent, SettingsEvent
-from ...protocol.log_events.processes import DeputyEvent, LeaseEvent
+from ...protocol.log_events.processes import DeputyEvent, LeaseEvent, ReplacedEvent
 from ...protocol.run_files.endpoint import Endpoint, EndpointError
 from ...protocol.run_files.keys import KeysError, create_keys, keys_from_environment
-from ...protocol.run_files.verdict import JobEnd
+from ...protocol.run_files.verdict import RESTARTED, JobEnd
 from ...protocol.settings import LOCAL, SAVE, Settings
 from ...protocol.transport.wire import WireError
 from .. import configuration, early_signals
@@ -47,6 +52,9 @@ USER_ERRORS = (
     WireError,
 )
 """Errors that a user can correct. Any other error is a bug in perdure and prints a traceback."""
+
+REPLACED_IN = "_PERDURE_REPLACED_IN"
+"""The environment variable in which a controller that steps down passes its attempt to its next process image."""
 
 COLLECT_AFTER = 50_000
 """Allocations between garbage collections. A round of a large job creates tens of thousands of short-lived objects
@@ -89,17 +97,19 @@ def main(args: argparse.Namespace) -> int:
     try:
         chosen = configuration.load(args, os.environ, Path.cwd())
         job = find_job(os.environ, args.job)
-        directory = RunDirectory.open(find_run_dir(os.environ, args.run_dir, job))
-        # Agents test the checkpoint directories themselves, because the controller's host may not mount them.
-        configuration.try_folders(chosen, ("ft_state_dir", *((SAVE, LOCAL) if args.agents == 1 else ())))
-        who, end = f"controller of job {job}", None
-        try:
-            lease = Lease.acquire(directory.lock, who)
-        except LeaseHeld as held:
-            lease = _stand_by(held, who, directory)
-            end = JobEnd.read(directory.verdict)  # None if the failover controller died
+        replaced_in = int(os.environ.pop(REPLACED_IN, "0"))
+        is_running = bool(replaced_in or os.environ.get(RESTARTED))
+        path = find_run_dir(os.environ, args.run_dir, job)
+        with _report_if_frozen(path):
+            directory = RunDirectory.open(path, chosen.settings.controller_timeout if is_running else None)
+        if not directory.is_unfinished:
+            # Agents test the checkpoint directories themselves, because the controller's host may not mount them.
+            configuration.try_folders(chosen, ("ft_state_dir", *((SAVE, LOCAL) if args.agents == 1 else ())))
+        lease = _await_turn(directory, job, chosen.settings, replaced_in)
+        if isinstance(lease, int):
+            return lease
         with lease:
-            return _run_controller(args, chosen, job, directory) if end is None else end.code
+            return _lead(args, chosen, job, directory, lease, is_running=is_running)
     except USER_ERRORS as error:
         refusals: list[BaseException] = [error]
     except BaseExceptionGroup as group:
@@ -113,22 +123,63 @@ def main(args: argparse.Namespace) -> int:
     return int(ExitCode.USAGE)
 
 
-def _stand_by(held: LeaseHeld, who: str, directory: RunDirectory) -> Lease:
-    """Wait for a failover controller, which agents started before this one came up, to exit. Return the lease.
+@contextmanager
+def _report_if_frozen(run_dir: Path) -> Generator[None]:
+    """Print a warning if the block takes long. There is no log yet, and it would be on the same file system."""
+    text = f"perdure controller: the run directory {run_dir} has not responded for {SYNC_TIMEOUT_S:g} s; waiting for it"
+    timer = threading.Timer(SYNC_TIMEOUT_S, print, (text,), {"file": sys.stderr, "flush": True})
+    timer.daemon = True
+    timer.start()
+    try:
+        yield
+    finally:
+        timer.cancel()
+
+
+def _await_turn(directory: RunDirectory, job: str, settings: Settings, replaced_in: int) -> Lease | int:
+    """Wait until no other controller leads the job. Return the lease, or the exit code if the attempt ends meanwhile.
+
+    Args:
+        replaced_in: The attempt in which this controller has stepped down, or 0.
 
     Raises:
-        LeaseHeld: If the holder is not a failover controller of the current attempt.
+        LeaseHeld: If the holder is neither this controller's successor nor a failover controller of this attempt.
     """
-    if held.holder is None or held.holder.deputy_in < scheduled_attempt(os.environ.get):
-        raise held
-    text = f"{held.holder.describe()} leads the job; this controller waits until it exits"
+    who, has_waited = f"controller of job {job}", bool(replaced_in)
+    if replaced_in and directory.unfinished_attempt() > replaced_in:
+        return int(ExitCode.CONTROLLER_LOST)
+    try:
+        with _report_if_frozen(directory.path):
+            lease = Lease.acquire(directory.lock, who)
+    except LeaseHeld as held:
+        if not replaced_in and (held.holder is None or held.holder.deputy_in < scheduled_attempt(os.environ.get)):
+            raise
+        _announce_standby(held.holder.describe() if held.holder else "another controller")
+        lease, has_waited = Lease.acquire(directory.lock, who, wait=True), True
+    # Locks may not exclude other nodes, so the leader's heartbeat decides.
+    attempt = max(directory.unfinished_attempt(), scheduled_attempt(os.environ.get))
+    if leader := live_leader(directory.path, attempt, now=lease.file_time):
+        with suppress(OtherRules):
+            require_own_journal(directory.journal, job)
+        _announce_standby(f"controller incarnation {leader[1]}")
+        has_waited, watch_s = True, max(STALE_S, min(settings.takeover_timeout, settings.heartbeat_timeout))
+        while directory.unfinished_attempt() <= attempt and live_leader(directory.path, attempt, watch_s):
+            pass
+    end = JobEnd.read(directory.verdict) if has_waited else None
+    if end is None and not (has_waited and directory.unfinished_attempt() > (replaced_in or attempt)):
+        return lease
+    lease.release()
+    return end.code if end is not None else int(ExitCode.CONTROLLER_LOST)
+
+
+def _announce_standby(leader: str) -> None:
+    text = f"{leader} leads the job; this controller waits until it exits"
     print(f"perdure controller: {text}", file=sys.stderr, flush=True)
 
     def ignore(*_: object) -> None:
         print("perdure controller: SIGUSR1 has no effect on a controller that waits for another one", file=sys.stderr)
 
     signal.signal(signal.SIGUSR1, ignore)
-    return Lease.acquire(directory.lock, who, wait=True)
 
 
 def _take_over(args: argparse.Namespace) -> int:
@@ -137,13 +188,15 @@ def _take_over(args: argparse.Namespace) -> int:
     try:
         directory = RunDirectory.open(find_run_dir(os.environ, args.run_dir, job))
         attempt = directory.unfinished_attempt()
-        with Lease.acquire(directory.lock, f"deputy controller of job {job}", deputy_in=attempt):
+        with Lease.acquire(directory.lock, f"deputy controller of job {job}", deputy_in=attempt) as lease:
+            if live_leader(directory.path, attempt, now=lease.file_time):
+                return int(ExitCode.USAGE)
             # Check again, because the job may have ended before this process got the lease.
             endpoint = Endpoint.read(directory.endpoint)
             if directory.verdict.exists() or endpoint is None or endpoint.attempt != attempt:
                 return int(ExitCode.USAGE)
             args.plain_text, args.port = not endpoint.server_public, endpoint.port
-            return _run_controller(args, None, job, directory)
+            return _lead(args, None, job, directory, lease, is_running=True)
     except LeaseHeld as held:
         if held.holder is None or not held.holder.deputy_in:  # otherwise another agent won the failover
             print(f"perdure controller: this agent cannot take over: {held}", file=sys.stderr)
@@ -171,12 +224,52 @@ def _write_startup_failure(args: argparse.Namespace, why: str) -> None:
                 directory.write_exit_status(int(ExitCode.USAGE), f"the controller could not start: {first}", why)
 
 
-def _run_controller(
-    args: argparse.Namespace, chosen: configuration.Configuration | None, job: str, directory: RunDirectory
+def _lead(
+    args: argparse.Namespace,
+    chosen: configuration.Configuration | None,
+    job: str,
+    directory: RunDirectory,
+    lease: Lease,
+    *,
+    is_running: bool,
 ) -> int:
-    """Run the controller while holding the job's lock. With `chosen=None`, keep the settings from the journal."""
-    signalled = early_signals.hold()
+    """Lead the job until it ends or a newer controller takes over, and return the exit code.
+
+    Args:
+        chosen: None to keep the settings from the journal.
+        is_running: The attempt's agents are known to be alive.
+    """
+    run = functools.partial(_run_controller, args, chosen, job, directory, lease, early_signals.hold())
     attempt = attempt_number(directory, os.environ.get)
+    try:
+        try:
+            return run(attempt)
+        except OtherRules as error:
+            reason = str(error)
+        if is_running:  # the agents belong to the attempt that ends here, and exit when they find its status
+            print(f"perdure controller: {reason}; requesting a requeue", file=sys.stderr)
+            return directory.write_exit_status(int(ExitCode.REQUEUE), reason, reason, unfinished=True).code
+        end = JobEnd(int(ExitCode.CONTROLLER_LOST), reason, reason, time.time(), unfinished=True)
+        attempt = directory.rotate_finished(end)
+        return run(attempt)
+    except Superseded:
+        if args.deputy:
+            return int(ExitCode.USAGE)
+    # This controller's parent takes its exit for the end of the job, so it starts anew and stands by.
+    return os.execve(sys.executable, [sys.executable, *sys.orig_argv[1:]], {**os.environ, REPLACED_IN: str(attempt)})
+
+
+def _run_controller(
+    args: argparse.Namespace,
+    chosen: configuration.Configuration | None,
+    job: str,
+    directory: RunDirectory,
+    lease: Lease,
+    signalled: Sequence[int],
+    attempt: int,
+) -> int:
+    """Run the controller while holding the job's lock. Raises OtherRules and Superseded."""
+    require_own_journal(directory.journal, job)  # before anything is written into the log of another version
     logbook = Logbook(directory.path, job, socket.gethostname(), sys.stderr)
     try:
         if chosen is not None:
@@ -196,7 +289,8 @@ def _run_controller(
                 )
                 logbook.line(DeputyEvent(text))
         where = (args.host, args.port, args.advertise, args.owner)
-        past = Past() if memory.recovered else past_of(directory, logbook)
+        is_first = not memory.job.state.incarnation
+        past = past_of(directory, logbook) if is_first else Past()
         file = None
         if chosen.settings.calc_ft_timeouts:
             folder = Path(chosen.settings.ft_state_dir or directory.path)
@@ -213,17 +307,27 @@ def _run_controller(
             sources=chosen.sources,
             past=past,
             limits_file=file,
-            limits=file.read() if file is not None and not memory.recovered else (),
+            limits=file.read() if file is not None and is_first else (),
             node=find_node(os.environ),
+            renew_lease=lease.renew,
             identity=job_identity(directory, job, failover=args.deputy) if keeps_saves else None,
         )
+        for path, mode in ((directory.keys, 0o600), (directory.identity, 0o644)):
+            with suppress(FileNotFoundError):
+                memory.journal.keep(path.name, path.read_bytes(), mode, is_written=True)
         gc.set_threshold(COLLECT_AFTER)
         try:
-            return trio.run(Controller(options, directory, keys, memory, logbook).run)
+            code = trio.run(Controller(options, directory, keys, memory, logbook).run)
         finally:
-            memory.journal.close()
+            is_closed = memory.close()
+    except Superseded as error:
+        logbook.line(ReplacedEvent(f"{error}; this controller steps down", level="warning"))
+        raise
     finally:
         logbook.close()
+    if not is_closed:
+        os._exit(code)  # releasing the lease would block on the frozen file system
+    return code
 
 
 def _log_settings(chosen: configuration.Configuration, logbook: Logbook) -> None:

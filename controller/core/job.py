@@ -68,7 +68,7 @@ from .state.phase import JobPhase, Timer
 
 HANDLERS: dict[type[Event], Callable[..., None]] = {
     Opened: failover.on_opened,
-    Attached: links.attached,
+    Attached: failover.on_attached,
     Reported: intake.on_report,
     LinkLost: links.lost,
     Silent: links.silent,

@@ -1,6 +1,6 @@
 """The journal's file format, and how invalid records are handled.
 
-    file   = header record, record, record, ...
+    file   = header record, snapshot records (none in a job's first file), event records
     record = length u32 | crc32 u32 | payload       (little endian; 1 to RECORD_LIMIT bytes of payload)
 
 The checksum covers the record's offset, its length and its payload. It therefore also rejects a block that the disk
@@ -19,13 +19,17 @@ import os
 import struct
 import zlib
 from collections.abc import Iterator
+from functools import cached_property
 from pathlib import Path
 from typing import BinaryIO
 
 import msgspec
 
+from ...protocol.run_files.versions import NewerFormat
+
 MAGIC = b"perdure journal\n"
-FORMAT = 1
+FORMAT = 2
+"""Format 1 has no snapshot and does not name the rules that wrote it."""
 
 RECORD_LIMIT = (16 << 20) - 1
 """Maximum payload size in bytes. `_contains_record` relies on the high byte of a length being zero."""
@@ -49,6 +53,10 @@ class JournalHeader(msgspec.Struct, frozen=True, array_like=True):
     attempt: int
     created: float
     """Creation time as a Unix timestamp."""
+    rules: str = ""
+    """Identifies the code that wrote the snapshot and processed the events; see `snapshot.RULES`."""
+    snapshot_records: int = 0
+    """The number of records after the header that together hold the snapshot."""
 
 
 def frame(offset: int, payload: bytes) -> bytes:
@@ -67,7 +75,7 @@ def encode_header(header: JournalHeader) -> bytes:
 
 
 class RecordReader:
-    """Iterates over a journal's (offset, payload) pairs after the header. Raises JournalError if it is damaged."""
+    """Iterates over a journal's events as (offset, payload) pairs. Raises JournalError if it is damaged."""
 
     def __init__(self, file: BinaryIO, path: Path) -> None:
         self._file = file
@@ -80,7 +88,18 @@ class RecordReader:
         """The size in bytes of the torn tail at `end`. Valid once iteration has finished."""
         self.header = self._read_header()
 
+    @cached_property
+    def snapshot(self) -> bytes:
+        """The snapshot that precedes the events; empty if they start with the job's first."""
+        parts: list[bytes] = []
+        for _ in range(self.header.snapshot_records):
+            if (part := self._read_record()) is None:  # never a torn write: the file got its name after a sync
+                raise self._damaged(self.end, "the snapshot there is incomplete or fails its checksum")
+            parts.append(part)
+        return b"".join(parts)
+
     def __iter__(self) -> Iterator[tuple[int, bytes]]:
+        _ = self.snapshot
         while self.end < self._size:
             offset = self.end
             payload = self._read_record()
@@ -116,8 +135,8 @@ class RecordReader:
             # Decode the format number first, because the other fields of a newer format may not be decodable.
             fields = msgspec.msgpack.decode(payload[len(MAGIC) :], type=list[msgspec.Raw])
             number = msgspec.msgpack.decode(fields[0], type=int)
-            if number != FORMAT:
-                raise JournalError(f"{self._path} has journal format {number}; this perdure reads format {FORMAT}")
+            if number > FORMAT:
+                raise JournalError(str(NewerFormat(self._path, number, FORMAT)))
             return msgspec.msgpack.decode(payload[len(MAGIC) :], type=JournalHeader)
         except (msgspec.MsgspecError, IndexError) as error:
             raise JournalError(f"{self._path}: the header at offset 0 cannot be decoded: {error}") from error
@@ -129,10 +148,12 @@ class RecordReader:
             self._file.seek(offset)
             if _is_torn(self._file.read(count), offset):
                 return
-        raise JournalError(
-            f"{self._path} is damaged at offset {offset} of {self._size}: the record there fails its checksum and "
-            "is not the last one; the file was not changed. Restore it from a backup, or move it away to start the "
-            "job without its history"
+        raise self._damaged(offset, "the record there fails its checksum and is not the last one")
+
+    def _damaged(self, offset: int, why: str) -> JournalError:
+        return JournalError(
+            f"{self._path} is damaged at offset {offset} of {self._size}: {why}; the file was not changed. "
+            "Restore it from a backup, or move it away to start the job without its history"
         )
 
 

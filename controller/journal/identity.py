@@ -11,9 +11,8 @@ import msgspec
 
 from ...protocol.checkpoints import JobIdentity
 from ...protocol.host.text import clean
+from ...protocol.run_files.versions import decode_versioned
 from .run_directory import RunDirectory
-
-NAME = "identity.json"
 
 
 class StoredIdentity(msgspec.Struct, frozen=True):
@@ -33,9 +32,9 @@ def job_identity(directory: RunDirectory, job: str, *, failover: bool = False) -
     Raises:
         RunDirectoryError: If the file cannot be written.
     """
-    file, path = directory.path / NAME, clean(str(directory.path.resolve()))
+    file, path = directory.identity, clean(str(directory.path.resolve()))
     try:
-        stored = msgspec.json.decode(file.read_bytes(), type=StoredIdentity)
+        stored = decode_versioned(file.read_bytes(), StoredIdentity, file)
     except (OSError, msgspec.MsgspecError):
         stored = None
     if stored is None or not stored.token.isalnum() or (stored.path != path and not failover):

@@ -1,29 +1,30 @@
-"""The journal, a write-ahead log: a job's events are stored before they take effect, and a new controller replays them.
+"""One journal file, a write-ahead log: a job's events are stored before their commands are sent.
 
 - A record written by `append` survives a crash of this process. After `sync` it also survives a crash of the machine.
-  The controller syncs before it sends commands.
 - A record stays in memory until `fdatasync` succeeds. After a failed `fdatasync` the kernel may have dropped the data,
   and a second call would succeed without it, so the records are written again.
-- If the disk is full, fails or hangs, the job continues. Records are buffered in memory, and every `append` and `sync`
-  retries. `append` raises once the buffer would exceed MEMORY_LIMIT.
-- During a `sync`, `append` only buffers the record. The syncing thread writes it afterwards.
+- If the disk is full or fails, records are buffered in memory, and every `append` and `sync` retries. `append` raises
+  once the buffer would exceed MEMORY_LIMIT.
 - A partial write is completed by the next write. A crash before then leaves a torn tail, which `open` truncates.
-- The lease (`lease.py`) ensures that there is only one writer at a time.
+
+Every method blocks for as long as the disk does, so a controller calls them only from the thread in `writer.py`.
 """
 
 import contextlib
 import errno
 import os
 import stat
-import threading
 import time
 from collections.abc import Generator, Iterator
 from pathlib import Path
 
-from ...protocol.host.files import FULL, describe_space, reserve, sync_directory, write_atomic
-from .format import FORMAT, JournalError, JournalHeader, RecordReader, encode_header, frame
+import msgspec
 
-__all__ = ["MEMORY_LIMIT", "Journal", "JournalError", "JournalHeader", "read_header", "read_records"]
+from ...protocol.host.files import FULL, describe_space, reserve, sync_directory, write_all, write_atomic
+from .format import FORMAT, RECORD_LIMIT, JournalError, JournalHeader, RecordReader, encode_header, frame
+from .snapshot import RULES
+
+__all__ = ["MEMORY_LIMIT", "Journal", "JournalError", "JournalHeader", "read_header", "read_records", "reading"]
 
 MEMORY_LIMIT = 64 << 20
 """Maximum bytes of unsynced records buffered in memory."""
@@ -37,7 +38,7 @@ _WRITE_CHUNK = 1 << 20
 
 
 class Journal:
-    """An open journal. Call `sync` from a worker thread, and everything else from the controller's event loop."""
+    """An open journal file. It is not thread-safe."""
 
     def __init__(self, path: Path, fd: int, header: JournalHeader, end: int, cut: int) -> None:
         self.path = path
@@ -53,15 +54,13 @@ class Journal:
         self._synced = self._written = self._end = self._reserved = end
         self._can_reserve = True
         self._tail = bytearray()
-        self._buffer_lock = threading.Lock()  # held briefly, never during a system call
-        self._disk_lock = threading.Lock()  # held by the thread that writes or syncs
 
     @classmethod
     def open(cls, path: Path, job: str, attempt: int) -> "Journal":
         """Open or create the journal of `job`. An existing journal keeps its stored `attempt`. Raises JournalError."""
         try:
             if not path.exists() or (path.is_file() and path.stat().st_size == 0):
-                _create(path, JournalHeader(FORMAT, job, attempt, time.time()))
+                _create(path, new_header(job, attempt))
             fd = _open_regular(path, os.O_RDWR)
         except OSError as error:
             raise _cannot_open(path, error) from error
@@ -77,14 +76,26 @@ class Journal:
         return journal
 
     @classmethod
+    def create(cls, path: Path, header: JournalHeader, snapshot: bytes) -> "Journal":
+        """Create and sync a journal that starts with `snapshot`, overwriting `path`. Raises OSError."""
+        parts = [snapshot[start : start + RECORD_LIMIT] for start in range(0, len(snapshot), RECORD_LIMIT)]
+        header, end = msgspec.structs.replace(header, snapshot_records=len(parts)), 0
+        fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o644)
+        try:
+            for payload in (encode_header(header), *parts):
+                write_all(fd, record := frame(end, payload))
+                end += len(record)
+            os.fsync(fd)
+        except OSError:
+            os.close(fd)
+            raise
+        return cls(path, fd, header, end, 0)
+
+    @classmethod
     def _validate(cls, path: Path, fd: int, job: str) -> "Journal":
         with open(fd, "rb", closefd=False) as file:
             reader = RecordReader(file, path)
-            if reader.header.job != job:
-                raise JournalError(
-                    f"{path} is the journal of job {reader.header.job!r}, and this is job {job!r}; "
-                    "give each job its own run directory, or move the existing one away"
-                )
+            require_job(path, reader.header, job)
             for _ in reader:
                 pass
         if reader.torn:
@@ -99,90 +110,75 @@ class Journal:
         return self._end - self._synced
 
     @property
-    def busy(self) -> bool:
-        """Whether a thread is writing or syncing the journal, in which case `sync` would block."""
-        return self._disk_lock.locked()
-
-    @property
     def end(self) -> int:
         """The byte offset of the journal's next record."""
         return self._end
 
+    def is_in_place(self) -> bool:
+        """Whether `path` still names this file, with all its synced records. Raises OSError."""
+        try:
+            named = self.path.stat()
+            return os.path.samestat(named, os.fstat(self._fd)) and named.st_size >= self._synced
+        except OSError as error:
+            if error.errno in (errno.ENOENT, errno.ESTALE):
+                return False
+            raise
+
     def append(self, *payloads: bytes) -> int:
         """Append records in one write and return the offset of the first. Raises JournalError at MEMORY_LIMIT."""
-        with self._buffer_lock:
-            self._require_open()
-            offset = self._end
-            for payload in payloads:
-                record = frame(self._end, payload)
-                if len(self._tail) + len(record) > MEMORY_LIMIT:
-                    raise JournalError(
-                        f"{self.path}: {len(self._tail)} bytes are not synced and the limit is {MEMORY_LIMIT}; "
-                        f"the record was not stored. Cause: {self.trouble or 'no sync has finished'}"
-                    )
-                self._tail += record
-                self._end += len(record)
-        self._write_unless_busy()
+        self._require_open()
+        offset = self._end
+        for payload in payloads:
+            record = frame(self._end, payload)
+            if len(self._tail) + len(record) > MEMORY_LIMIT:
+                raise JournalError(
+                    f"{self.path}: {len(self._tail)} bytes are not synced and the limit is {MEMORY_LIMIT}; "
+                    f"the record was not stored. Cause: {self.trouble or 'no sync has finished'}"
+                )
+            self._tail += record
+            self._end += len(record)
+        self._write_out()
         return offset
 
     def sync(self) -> bool:
-        """Write and sync all records. On failure, set `trouble` and return False; the next call retries.
-
-        Blocks for as long as the disk does. Call it from one thread at a time.
-        """
-        with self._disk_lock:
-            self._require_open()
-            if not self._sync_locked():
-                return False
-        self._write_unless_busy()
-        return True
-
-    def close(self) -> None:
-        """Sync, release preallocated space, and close the file. Blocks like `sync`. Idempotent."""
-        with self._disk_lock:
-            if self._closed:
-                return
-            with self._buffer_lock:
-                self._closed = True
-            if self._sync_locked():
-                with contextlib.suppress(OSError):
-                    os.ftruncate(self._fd, self._written)
-            os.close(self._fd)
-
-    def _require_open(self) -> None:
-        if self._closed:
-            raise JournalError(f"{self.path} is closed")
-
-    def _write_unless_busy(self) -> None:
-        # Check again after releasing the lock, because a record may have been appended just before.
-        while not self._closed and self._written < self._end and self._disk_lock.acquire(blocking=False):
-            try:
-                done = self._closed or self._write_out()
-            finally:
-                self._disk_lock.release()
-            if not done:
-                return
-
-    def _sync_locked(self) -> bool:
+        """Write and sync all records. On failure, set `trouble` and return False; the next call retries."""
+        self._require_open()
         if not self._write_out():
             return False
-        mark = self._written
         try:
             os.fdatasync(self._fd)
         except OSError as error:
             self._written = self._synced  # the kernel may have dropped the data: write it again
             self.trouble = self._describe_error(error)
             return False
-        with self._buffer_lock:
-            del self._tail[: mark - self._synced]
-            self._synced = mark
-        self.trouble = ""
+        self._tail.clear()
+        self._synced, self.trouble = self._end, ""
         return True
 
+    def close(self) -> None:
+        """Sync, release preallocated space, and close the file. Idempotent."""
+        if not self._closed and self.sync():
+            with contextlib.suppress(OSError):
+                os.ftruncate(self._fd, self._written)
+        self.abandon()
+
+    def abandon(self) -> None:
+        """Close the file without writing to it. Idempotent."""
+        if not self._closed:
+            self._closed = True
+            with contextlib.suppress(OSError):
+                os.close(self._fd)
+
+    def _require_open(self) -> None:
+        if self._closed:
+            raise JournalError(f"{self.path} is closed")
+
     def _write_out(self) -> bool:
-        """Write all unwritten bytes and return whether that succeeded. The caller must hold `_disk_lock`."""
+        """Write all unwritten bytes and return whether that succeeded."""
         try:
-            while chunk := self._next_chunk():
+            while self._written < self._end:
+                start = self._written - self._synced
+                chunk = self._tail[start : start + _WRITE_CHUNK]
                 self._reserve_for(len(chunk))
                 count = os.pwrite(self._fd, chunk, self._written)
                 if count == 0:
@@ -192,11 +188,6 @@ class Journal:
             self.trouble = self._describe_error(error)
             return False
         return True
-
-    def _next_chunk(self) -> bytes:
-        with self._buffer_lock:
-            start = self._written - self._synced
-            return bytes(self._tail[start : start + _WRITE_CHUNK])
 
     def _reserve_for(self, count: int) -> None:
         """Keep at least half of _RESERVE_STEP preallocated beyond the next `count` bytes, if there is space."""
@@ -223,20 +214,34 @@ class Journal:
         return f"{error.strerror} on {self.path}"
 
 
+def new_header(job: str, attempt: int) -> JournalHeader:
+    return JournalHeader(FORMAT, job, attempt, time.time(), RULES)
+
+
+def require_job(path: Path, header: JournalHeader, job: str) -> None:
+    """Raise JournalError unless the journal at `path`, which has `header`, belongs to `job`."""
+    if header.job != job:
+        raise JournalError(
+            f"{path} is the journal of job {header.job!r}, and this is job {job!r}; "
+            "give each job its own run directory, or move the existing one away"
+        )
+
+
 def read_header(path: Path) -> JournalHeader:
     """Return the header of the journal at `path`. Raises JournalError."""
-    with _reading(path) as reader:
+    with reading(path) as reader:
         return reader.header
 
 
 def read_records(path: Path) -> Iterator[tuple[int, bytes]]:
-    """Yield each record's (offset, payload), ignoring a torn tail. The journal may be in use. Raises JournalError."""
-    with _reading(path) as reader:
+    """Yield each event's (offset, payload), ignoring a torn tail. The journal may be in use. Raises JournalError."""
+    with reading(path) as reader:
         yield from reader
 
 
 @contextlib.contextmanager
-def _reading(path: Path) -> Generator[RecordReader]:
+def reading(path: Path) -> Generator[RecordReader]:
+    """Open the journal at `path` for reading. It may be in use. Raises JournalError."""
     try:
         fd = _open_regular(path, os.O_RDONLY)
     except OSError as error:
@@ -255,7 +260,7 @@ def _open_regular(path: Path, flags: int) -> int:
 
 
 def _create(path: Path, header: JournalHeader) -> None:
-    write_atomic(path, frame(0, encode_header(header)), 0o600, alone=True)
+    write_atomic(path, frame(0, encode_header(header)), 0o644, alone=True)
     sync_directory(path.parent)
 
 

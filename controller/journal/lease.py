@@ -1,4 +1,4 @@
-"""The lease: an exclusive file lock next to the journal, which ensures that a job has only one active controller.
+"""The lease: an exclusive file lock next to the journal, which turns a second controller away at once.
 
 It is an *open file description lock* (F_OFD_SETLK) on the whole file, because the alternatives fail:
 
@@ -9,9 +9,9 @@ The kernel releases the lock when the holder dies. Child processes do not inheri
 and a forked child closes it.
 
 A stopped holder (SIGSTOP) keeps the lock, because it may continue. On NFS, a node that is cut off eventually loses its
-locks. The incarnation number in every message then identifies the newer controller.
+locks, so the lock alone does not ensure a single leader. `leadership.py` does.
 
-The file is never deleted, because a process that still had it open would lock a file that no other process can find.
+perdure never deletes the file, because a process that still had it open would lock a file no other process can find.
 """
 
 import contextlib
@@ -30,6 +30,7 @@ import msgspec
 
 from ...protocol.host.mounts import mount_of
 from ...protocol.host.process_id import ProcessId, boot_id, state_of, this_process
+from ...protocol.run_files.versions import decode_versioned
 
 _HOLDER_LIMIT = 65_536
 
@@ -78,6 +79,7 @@ class LeaseHolder(msgspec.Struct, frozen=True):
     """When the lease was acquired, as a Unix time."""
     deputy_in: int = 0
     """If the holder is a failover controller started by an agent, the attempt that it continues; otherwise 0."""
+    version: int = 1
 
     def condition(self) -> Condition:
         if self.process.boot != boot_id():
@@ -154,6 +156,25 @@ class Lease:
             raise
         return cls(path, fd, holder)
 
+    @property
+    def file_time(self) -> float:
+        """When the lease was acquired, as a Unix time by the file system's clock."""
+        return os.fstat(self._fd).st_mtime
+
+    def renew(self) -> bool:
+        """If the lock file was removed, lock a new one unless another process has. Return whether it did."""
+        with contextlib.suppress(OSError):
+            if os.path.samestat(self.path.stat(), os.fstat(self._fd)):
+                return False
+        try:
+            new = Lease.acquire(self.path, self.holder.who, deputy_in=self.holder.deputy_in)
+        except (LeaseHeld, LeaseError):
+            return False
+        self._fd, new._fd = new._fd, self._fd
+        with contextlib.suppress(OSError):
+            new._close()
+        return True
+
     def release(self) -> None:
         """Release the lease. This is idempotent."""
         if self._fd < 0:
@@ -190,7 +211,7 @@ def read_holder(path: Path) -> LeaseHolder | None:
     """Return the holder named in the lease file, or None. That process may have died since."""
     try:
         with open(path, "rb") as file:
-            return msgspec.json.decode(file.read(_HOLDER_LIMIT), type=LeaseHolder)
+            return decode_versioned(file.read(_HOLDER_LIMIT), LeaseHolder, path)
     except (OSError, msgspec.MsgspecError):
         return None
 

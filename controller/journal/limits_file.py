@@ -13,6 +13,7 @@ import msgspec
 
 from ...protocol.config.section_limits import LearnedLimits
 from ...protocol.host.files import rename_durably, sync_directory, write_atomic
+from ...protocol.run_files.versions import NewerFormat, decode_versioned, encode_readable
 
 NAME = "ft_state.json"
 MAX_ENTRIES = 32
@@ -25,6 +26,7 @@ class _Content(msgspec.Struct, frozen=True):
     """The learned timeouts in `ft_state.json`, with the newest entry last."""
 
     learned_limits: tuple[LearnedLimits, ...]
+    version: int = 1
 
 
 class _NvrxContent(msgspec.Struct, frozen=True):
@@ -54,7 +56,7 @@ class LimitsFile:
         others = [old for old in found if not any(old.is_for(new) for new in limits)]
         content = _Content((*others, *(msgspec.structs.replace(new, learned=now) for new in limits))[-MAX_ENTRIES:])
         try:
-            write_atomic(self.path, msgspec.json.format(msgspec.json.encode(content)) + b"\n")
+            write_atomic(self.path, encode_readable(content))
             sync_directory(self.path.parent)
         except OSError as error:
             self._warn(f"the learned timeouts were not saved: cannot write {self.path}: {error.strerror}")
@@ -70,9 +72,12 @@ class LimitsFile:
             self._warn(f"not learning timeouts: cannot read {self.path}: {error.strerror}")
             return None
         try:
-            content = msgspec.json.decode(text, type=_Content)
+            content = decode_versioned(text, _Content, self.path)
             for limits in content.learned_limits:
                 limits.check()
+        except NewerFormat as error:
+            self._warn(f"not learning timeouts: {error}")
+            return None
         except (msgspec.MsgspecError, ValueError) as error:
             return self._set_aside(text, str(error))
         return content.learned_limits

@@ -1,29 +1,55 @@
-"""Connects the core to its journal: replay the journal at startup, and append each event before the core handles it."""
+"""Connects the core to its journal: restore the state at startup, and store each event before its commands are sent.
 
-from collections.abc import Sequence
+Recovery loads the journal's snapshot and replays the short tail after it. That gives the predecessor's state only under
+the predecessor's rules. Two checks ensure this: the header must name the same code (`snapshot.RULES`), and each batch
+of events must have the outcome that was stored with it. Otherwise recovery raises `OtherRules`, and the job continues
+as a new attempt (`counts.py`).
+"""
+
+import time
+from collections.abc import Callable, Sequence
+from concurrent.futures import Future, wait
+from contextlib import suppress
 from pathlib import Path
 
 import msgspec
 import trio
 
-from ...protocol.exit_codes import ExitCode
 from ...protocol.host.text import counted
 from ...protocol.log_events.processes import JournalEvent
-from ...protocol.run_files.verdict import JobEnd
+from ...protocol.run_files.endpoint import Endpoint, EndpointError
 from ..core.job import Job
 from ..core.state.commands import Command
-from ..core.state.events import Event, JournalEntry
-from ..core.state.retries import Past
+from ..core.state.events import Event, JournalEntry, Outcome
+from ..core.state.phase import JobPhase
 from ..log.logbook import Logbook
-from .format import JournalError
-from .journal import Journal, read_records
-from .run_directory import RunDirectory
+from .counts import encode_counts
+from .format import JournalError, JournalHeader
+from .journal import Journal, new_header, read_header, reading, require_job
+from .leadership import Leadership
+from .run_directory import RunDirectory, RunDirectoryError
+from .snapshot import RULES, PendingSnapshot, SnapshotError, decode_state
+from .writer import JournalWriter
 
 SYNC_TIMEOUT_S = 5.0
-"""Timeout for a sync. After it, the job continues and the number of unsynced bytes is logged."""
+"""How long the job waits for one operation in the run directory. Afterwards it continues without the disk."""
+CLOSE_TIMEOUT_S = 30.0
+"""How long a controller that has ended the job waits for a frozen run directory."""
+
+TAIL_BYTES = 2 << 20
+TAIL_BYTES_PER_SLOT = 512
+"""A snapshot is due when the events after the last one exceed both sizes, and that snapshot's. Replaying 2 MiB takes
+under a second."""
+POSTPONE_FACTOR = 4
+"""During a recovery, a snapshot waits until the tail is this many times too long, because it would take CPU time."""
+SNAPSHOT_RETRY_S = 2.0
 
 _encoder = msgspec.msgpack.Encoder()
 _decoder = msgspec.msgpack.Decoder(JournalEntry)
+
+
+class OtherRules(JournalError):
+    """Another version of perdure wrote the journal, so this one cannot restore its state."""
 
 
 def decode_entry(payload: bytes) -> JournalEntry:
@@ -31,69 +57,131 @@ def decode_entry(payload: bytes) -> JournalEntry:
     return _decoder.decode(payload)
 
 
+def require_own_journal(path: Path, job_id: str) -> JournalHeader | None:
+    """Return the journal's header, or None without a journal. Raise JournalError if `job_id` cannot continue it."""
+    if not path.exists() or (path.is_file() and path.stat().st_size == 0):
+        return None
+    header = read_header(path)
+    require_job(path, header, job_id)
+    _require_rules(header)
+    return header
+
+
+def _require_rules(header: JournalHeader) -> None:
+    if header.rules != RULES:
+        raise OtherRules(f"another version of perdure left attempt {header.attempt} unfinished")
+
+
+def _outcome(job: Job, commands: int) -> Outcome:
+    return job.state.phase.value, job.state.round.index, commands, job.deadline()
+
+
 def replay(path: Path, job: Job) -> int:
-    """Apply all events of the journal at `path` to a new `job` and return their number. Raises JournalError."""
-    count = 0
-    for offset, payload in read_records(path):
+    """Bring a new `job` to the state of the journal at `path`. Return the number of events. Raises JournalError."""
+    count = commands = 0
+    with reading(path) as reader:
+        _require_rules(reader.header)
+        other = f"attempt {reader.header.attempt} was left unfinished by a perdure with other rules"
         try:
-            entry = decode_entry(payload)
-        except msgspec.MsgspecError as error:
-            text = f"{path}: the record at offset {offset} cannot be decoded by this version of perdure: {error}"
-            fix = "use the version that wrote the journal, or move it away to start the job without its history"
-            raise JournalError(f"{text}; {fix}") from None
-        job.on(entry.event, entry.now)
-        count += 1
+            if reader.snapshot:
+                job.state = decode_state(reader.snapshot).state
+        except SnapshotError as error:
+            raise OtherRules(f"{other}: its snapshot cannot be loaded ({error})") from None
+        for offset, payload in reader:
+            try:
+                entry = decode_entry(payload)
+            except msgspec.MsgspecError as error:
+                raise OtherRules(f"{other}: the record at offset {offset} cannot be decoded ({error})") from None
+            commands = len(job.on(entry.event, entry.now))
+            count += 1
+            if entry.outcome is not None and entry.outcome != _outcome(job, commands):
+                raise OtherRules(f"{other}: the event at offset {offset} of its journal now has another outcome")
     return count
 
 
-REQUEUE_CODES = (ExitCode.REQUEUE, ExitCode.CONTROLLER_LOST)
-"""Exit codes after which the next attempt continues the retry count: the attempt asked to be requeued, or all its
-processes were killed. Any other code is final, so a new start implies that the user fixed something."""
-
-REJECTED_RESULT_CODES = (ExitCode.RESUME_TO_DISAMBIGUATE, ExitCode.FAILED_VALIDATION)
-"""Exit codes for a rejected result. The next attempt inherits only the suspected silent data corruption cases."""
-
-
-def past_of(directory: RunDirectory, logbook: Logbook) -> Past:
-    """Return the state that this attempt inherits from earlier attempts."""
-    folder = directory.last_attempt()
-    try:
-        end = JobEnd.read(folder / directory.verdict.name) if folder is not None else None
-        if folder is None or end is None or end.code not in (*REQUEUE_CODES, *REJECTED_RESULT_CODES):
-            return Past()
-        previous = Job()
-        replay(folder / directory.journal.name, previous)
-    except Exception as error:  # includes bugs in the core: one that ended that attempt must not end every later one
-        why = f"{type(error).__name__}: {error}"
-        text = f"the retry count is reset, because the previous attempt's journal cannot be replayed: {why}"
-        logbook.line(JournalEvent(text, level="warning"))
-        return Past()
-    past = previous.state.past
-    return Past(cases=past.cases) if end.code in REJECTED_RESULT_CODES else past
-
-
 class ReplayedJob:
-    """A job's core state machine, restored from its journal. The constructor raises JournalError."""
+    """A job's core state machine, restored from its journal, and this controller's claim to lead the job.
+
+    The constructor blocks, and raises JournalError, RunDirectoryError or Superseded. Afterwards only `close` blocks,
+    and the async methods raise Superseded once a newer controller has taken over.
+    """
 
     def __init__(self, directory: RunDirectory, job_id: str, attempt: int, logbook: Logbook) -> None:
         self.job = Job()
-        self._log = logbook
+        self._directory, self._log = directory, logbook
         self._failing = False
-        self.journal = Journal.open(directory.journal, job_id, attempt)
-        if self.journal.cut:
-            text = f"removed a partially written record ({counted(self.journal.cut, 'byte')})"
-            logbook.line(JournalEvent(f"{text} from the end of the journal", level="warning"))
-        self.recovered = replay(directory.journal, self.job)
+        self._counts = b""
+        self._retry_at = 0.0
+        self._checking: Future[None] | None = None
+        header = require_own_journal(directory.journal, job_id)
+        leadership = self._claim(attempt, _published_incarnation(directory, attempt), is_first=header is None)
+        if header is not None:
+            with suppress(OSError):
+                directory.journal.chmod(directory.journal.stat().st_mode)  # discards a cached, outdated size
+        self.recovered = replay(directory.journal, self.job) if header is not None else 0
+        """The number of events that were replayed after the snapshot."""
+        if self.job.state.incarnation >= leadership.incarnation:  # the claims were purged
+            leadership = self._claim(attempt, self.job.state.incarnation, is_first=False)
+        self.incarnation = leadership.incarnation
+        file = None
+        if header is None:
+            file = Journal.open(directory.journal, job_id, attempt)
+        elif leadership.follows_the_dead:  # appending needs no snapshot, and no space beyond what is preallocated
+            with suppress(JournalError):
+                file = Journal.open(directory.journal, job_id, attempt)
+        if file is not None and file.cut:
+            self._warn(f"removed a partially written record ({counted(file.cut, 'byte')}) from the end of the journal")
+        self._tail_bytes = file.end if file is not None else 0
+        self.journal = JournalWriter(directory, leadership, header or new_header(job_id, attempt), file)
+        self._close_gap()
+
+    def _claim(self, attempt: int, above: int, *, is_first: bool) -> Leadership:
+        try:
+            return Leadership(self._directory.path, attempt, above, is_first=is_first)
+        except OSError as error:
+            raise RunDirectoryError(f"cannot write into {self._directory.path}: {error.strerror}") from error
 
     def take(self, events: Sequence[Event], now: float) -> list[Command]:
-        """Append `events` to the journal, apply them, and return the commands to send after `make_safe`."""
+        """Apply `events`, queue them for the journal, and return the commands to send after `make_safe`."""
         if not events:
             return []
+        job, commands, outcome = self.job, list[Command](), None
         try:
-            self.journal.append(*[_encoder.encode(JournalEntry(now, event)) for event in events])
-        except JournalError as error:
-            self._log_failure_once(str(error))
-        return [command for event in events for command in self.job.on(event, now)]
+            for event in events[:-1]:
+                commands += job.on(event, now)
+            last = job.on(events[-1], now)
+            commands += last
+            outcome = _outcome(job, len(last))
+        finally:  # an event that crashes the core is stored too, so that the crash can be reproduced
+            payloads = [_encoder.encode(JournalEntry(now, event)) for event in events[:-1]]
+            payloads.append(_encoder.encode(JournalEntry(now, events[-1], outcome)))
+            size = sum(map(len, payloads))
+            self.journal.append(payloads, size)
+        self._tail_bytes += size
+        if self._tail_bytes > TAIL_BYTES and self._is_tail_too_long():
+            self._snapshot()
+        return commands
+
+    def _is_tail_too_long(self) -> bool:
+        state = self.job.state
+        limit = max(TAIL_BYTES, TAIL_BYTES_PER_SLOT * state.roster.size, self.journal.snapshot_bytes)
+        is_quiet = state.phase is JobPhase.RUNNING and not state.round.to_enter
+        return not self.journal.has_gap and self._tail_bytes > limit * (1 if is_quiet else POSTPONE_FACTOR)
+
+    def _close_gap(self) -> None:
+        """Start a snapshot if the journal lacks events, unless the disk is frozen or has just refused one."""
+        if self.journal.has_gap and time.monotonic() >= self._retry_at and self._patience_s() > 0:
+            self._retry_at = time.monotonic() + SNAPSHOT_RETRY_S
+            self._snapshot()
+
+    def _snapshot(self) -> None:
+        if self.journal.is_snapshotting:
+            return
+        self._tail_bytes = 0
+        try:
+            self.journal.restart_from(PendingSnapshot(self.job))
+        except OSError as error:
+            self._warn(f"cannot start the process that encodes a snapshot: {error.strerror}; retrying later")
 
     @property
     def is_safe(self) -> bool:
@@ -101,20 +189,95 @@ class ReplayedJob:
         return not self._failing
 
     async def make_safe(self) -> None:
-        """Sync the journal, waiting at most SYNC_TIMEOUT_S. Log an error if that fails."""
-        safe = False
-        if not self.journal.busy:  # if an earlier sync hangs, another would only tie up a thread
-            with trio.move_on_after(SYNC_TIMEOUT_S):
-                safe = await trio.to_thread.run_sync(self.journal.sync, abandon_on_cancel=True)
-        if not safe:
-            why = self.journal.trouble or f"no sync has finished within {SYNC_TIMEOUT_S:g} s"
-            self._log_failure_once(f"the journal has {counted(self.journal.behind, 'unsynced byte')}: {why}")
-        elif self._failing:
-            self._failing = False
-            self._log.line(JournalEvent("the journal is fully synced to disk again", level="warning"))
+        """Sync the journal and confirm the leadership, waiting at most SYNC_TIMEOUT_S. Log an error if that fails."""
+        self._close_gap()
+        # While the thread is stuck, further requests would only pile up.
+        self._report(self._patience_s() > 0 and await self._finishes(self.journal.sync()))
 
-    def _log_failure_once(self, text: str) -> None:
-        if not self._failing:
-            self._failing = True
+    async def maintain(self, renew_lease: Callable[[], bool] | None = None) -> None:
+        """Check and repair the run directory, and store the retry counts. Call this once per `leadership.BEAT_S`.
+
+        Args:
+            renew_lease: If given, the controller renews its lock and its heartbeat, so that no other one takes over.
+        """
+        if self._checking is None or self._checking.done():
+            self.store_counts()
+            self._checking = self.journal.check(renew_lease)
+        is_done = await self._finishes(self._checking)
+        if is_done and (self._failing or self.journal.has_gap):
+            await self.make_safe()
+        else:
+            self._report(is_done)
+
+    def store_counts(self) -> None:
+        """Queue `retries.json` for writing, if the counts have changed."""
+        if self.job.state.incarnation and (counts := encode_counts(self.job.state)) != self._counts:
+            self._counts = counts
+            self.journal.keep(self._directory.counts.name, counts)
+
+    async def publish(self, path: Path, content: bytes) -> None:
+        """Write a file of the run directory and keep it there. A failure is logged, and the write is retried."""
+        if await self._finishes(self.journal.keep(path.name, content)):
+            self._log_notices()
+        else:
+            self._report(is_done=False)
+
+    def close(self) -> bool:
+        """Store everything and close the journal. Return False if the run directory is frozen. Raises Superseded."""
+        deadline = time.monotonic() + CLOSE_TIMEOUT_S
+        self.store_counts()
+        if wait([self.journal.sync()], CLOSE_TIMEOUT_S).done and self.journal.has_gap:
+            self._snapshot()
+        is_done = self.journal.close(deadline - time.monotonic())
+        self._report(is_done)
+        return is_done
+
+    def _patience_s(self) -> float:
+        since = self.journal.busy_since
+        return SYNC_TIMEOUT_S - (time.monotonic() - since if since is not None else 0.0)
+
+    async def _finishes(self, task: Future[None]) -> bool:
+        """Wait for a task of the writer's thread, and return whether it finished in time."""
+        done, token = trio.Event(), trio.lowlevel.current_trio_token()
+
+        def wake(_: object) -> None:
+            with suppress(trio.RunFinishedError):
+                token.run_sync_soon(done.set)
+
+        if (patience_s := self._patience_s()) > 0:
+            task.add_done_callback(wake)
+            with trio.move_on_after(patience_s):
+                await done.wait()
+        return task.done()
+
+    def _report(self, is_done: bool) -> None:
+        """Log changes in the journal's health. `is_done` is whether the last operation finished in time."""
+        self._log_notices()
+        trouble = self.journal.trouble
+        if not is_done:
+            trouble = f"the run directory {self._directory.path} has not responded for {SYNC_TIMEOUT_S:g} s"
+        elif self.journal.has_gap:
+            trouble = trouble or "events are missing from the journal"
+        if trouble and not self._failing:
             consequence = "the job continues, but events that are not on disk will be lost if the controller dies"
-            self._log.line(JournalEvent(f"{text}; {consequence}", level="error"))
+            self._log.line(JournalEvent(f"{trouble}; {consequence}", level="error"))
+        elif self._failing and not trouble:
+            self._warn("the journal is fully synced to disk again")
+        self._failing = bool(trouble)
+
+    def _log_notices(self) -> None:
+        if self.journal.superseded is not None:
+            raise self.journal.superseded
+        while not self.journal.notices.empty():
+            self._log.line(self.journal.notices.get())
+
+    def _warn(self, text: str) -> None:
+        self._log.line(JournalEvent(text, level="warning"))
+
+
+def _published_incarnation(directory: RunDirectory, attempt: int) -> int:
+    """Return the incarnation that agents may know from `endpoint.json`, or 0."""
+    with suppress(EndpointError):
+        if (endpoint := Endpoint.read(directory.endpoint)) is not None and endpoint.attempt == attempt:
+            return endpoint.incarnation
+    return 0

@@ -1,7 +1,7 @@
 """The run directory, which holds the files that a job's processes share.
 
 It is visible on all nodes and belongs to one user. Its keys authenticate every connection of the job, so a directory
-that other users can write to is refused.
+that other users can write to is refused. Whether they can read it, except for the keys, depends on the umask.
 
 A resubmitted job has several *attempts*, numbered from 1. The controller that ends an attempt writes its exit status to
 `verdict.json`, and the next controller archives the files in `attempt-N/`. A journal without an exit status means that
@@ -19,13 +19,15 @@ from pathlib import Path
 import msgspec
 
 from ...protocol.exit_codes import ExitCode
-from ...protocol.host.files import remove_file, rename_durably, sync_directory, write_atomic
+from ...protocol.host.files import delete_tree, remove_file, rename_durably, sync_directory, write_atomic
 from ...protocol.host.folder_trial import TRIAL, TRIAL_S, check_writable, within
 from ...protocol.run_files.verdict import JobEnd
+from ...protocol.run_files.versions import NewerFormat, decode_versioned, encode_readable
 from ..log.logbook import READABLE_NAME, STRUCTURED_NAME
 from .journal import JournalError, read_header
 
 _OTHERS_MAY_WRITE = stat.S_IWGRP | stat.S_IWOTH
+_DIRECTORY_MODE = 0o777 & ~_OTHERS_MAY_WRITE
 
 
 class RunDirectoryError(Exception):
@@ -42,14 +44,34 @@ class RunDirectory:
         self.keys = self.path / "keys.json"
         self.lock = self.path / "lock"
         self.verdict = self.path / "verdict.json"
+        self.counts = self.path / "retries.json"
+        self.identity = self.path / "identity.json"
         self.log = self.path / READABLE_NAME
         self.log_json = self.path / STRUCTURED_NAME
         _create(self.path)
         _check_ownership(self.path)
-        _check_writable(self.path)
+        if not self.is_unfinished:  # a running job must get a controller even if the disk is full
+            _check_writable(self.path)
+        self._check_versions()
+
+    @property
+    def is_unfinished(self) -> bool:
+        """Whether an attempt has begun and has no exit status. Its ranks may still be training."""
+        return os.path.exists(self.journal) and not os.path.exists(self.verdict)
+
+    def _check_versions(self) -> None:
+        """Refuse a directory that a newer perdure has used, before anything in it is replaced or archived."""
+        for path in (self.endpoint, self.keys, self.lock, self.verdict, self.counts, self.identity):
+            try:
+                if path.is_file():
+                    decode_versioned(path.read_bytes(), msgspec.Raw, path)
+            except NewerFormat as error:
+                raise RunDirectoryError(str(error)) from None
+            except (OSError, msgspec.MsgspecError):
+                pass  # the file's own reader handles this
 
     @classmethod
-    def open(cls, path: Path) -> "RunDirectory":
+    def open(cls, path: Path, timeout_s: float | None = None) -> "RunDirectory":
         """Open the run directory. Raise RunDirectoryError if it is unusable or its file system responds too late."""
         opened: list[RunDirectory] = []
         wrong: list[RunDirectoryError] = []
@@ -61,8 +83,9 @@ class RunDirectory:
                 wrong.append(error)
             return ""
 
-        late = f"the run directory {path} did not respond in {TRIAL_S:g} s: check its file system, or choose another"
-        if why := within(TRIAL_S, trial, late):
+        timeout_s = TRIAL_S if timeout_s is None else timeout_s
+        late = f"the run directory {path} did not respond in {timeout_s:g} s: check its file system, or choose another"
+        if why := within(timeout_s, trial, late):
             raise RunDirectoryError(why)
         if wrong:
             raise wrong[0]
@@ -75,37 +98,45 @@ class RunDirectory:
         return str(self.path.relative_to(here) if self.path.is_relative_to(here) else self.path)
 
     def write_file(self, path: Path, content: bytes) -> None:
-        """Atomically write a file in this directory, readable only by its owner."""
+        """Atomically write a file in this directory. Only for a controller that is starting."""
         try:
-            write_atomic(path, content, 0o600, alone=True)
+            write_atomic(path, content, 0o644, alone=True)
             sync_directory(self.path)
         except OSError as error:
             raise RunDirectoryError(f"cannot write {path}: {error.strerror}") from error
 
-    def write_exit_status(self, code: int, reason: str, cause: str = "", safe_step: int = -1) -> JobEnd:
+    def write_exit_status(self, code: int, reason: str, cause: str = "", *, unfinished: bool = False) -> JobEnd:
         """Write this attempt's exit status. `reason` is one line and `cause` the full text; see `JobEnd`."""
-        verdict = JobEnd(code, reason, cause, time.time(), safe_step)
-        self.write_file(self.verdict, msgspec.json.format(msgspec.json.encode(verdict)) + b"\n")
+        verdict = JobEnd(code, reason, cause, time.time(), unfinished=unfinished)
+        self.write_file(self.verdict, encode_readable(verdict))
         return verdict
 
-    def rotate_finished(self) -> int:
+    def rotate_finished(self, end: JobEnd | None = None) -> int:
         """Archive a finished attempt, and return the number of the attempt to run now. The caller holds the lease.
 
         The next call completes an interrupted one: files are moved into `attempt-N.moving`, the exit status last, and
         that directory is then renamed to `attempt-N`.
+
+        Args:
+            end: The exit status of an attempt that has none. It goes straight into the archive, where the agents of the
+                next attempt do not mistake it for theirs.
         """
         for left in self.path.glob(f"{TRIAL}*"):  # left by a controller that was killed during the write test
             remove_file(left)
         interrupted = self._numbers(r"attempt-(\d+)\.moving")
         free = 1 + max(self._numbers(r"attempt-(\d+)"), default=0)
-        if not interrupted and not self.verdict.exists():
+        if not interrupted and end is None and not self.verdict.exists():
             return free
         number = max(interrupted) if interrupted else max(free, self.unfinished_attempt())
         moving = self.path / f"attempt-{number}.moving"
         try:
-            moving.mkdir(mode=0o700, exist_ok=True)
-            if self.verdict.exists():
-                self._move_files(moving)
+            moving.mkdir(mode=_DIRECTORY_MODE, exist_ok=True)
+            if end is not None:
+                write_atomic(moving / self.verdict.name, encode_readable(end), alone=True)
+            if not self.verdict.exists() and not (moving / self.verdict.name).exists():
+                delete_tree(moving)  # interrupted before `end` was written, so the attempt is still unfinished
+                return free
+            self._move_files(moving)
             rename_durably(moving, self.path / f"attempt-{number}")
         except OSError as error:
             raise RunDirectoryError(
@@ -130,19 +161,20 @@ class RunDirectory:
 
     def _move_files(self, moving: Path) -> None:
         """Move the attempt's files into `moving`. The endpoint goes first, so that no agent dials a dead controller."""
-        for path in (self.endpoint, self.journal, self.log, self.log_json):
+        for path in (self.endpoint, self.journal, self.counts, self.log, self.log_json):
             with contextlib.suppress(FileNotFoundError):
                 os.rename(path, moving / path.name)
         # The attempt's keys are no longer needed.
         self.keys.unlink(missing_ok=True)
         sync_directory(self.path)
-        rename_durably(self.verdict, moving / self.verdict.name)
+        with contextlib.suppress(FileNotFoundError):
+            rename_durably(self.verdict, moving / self.verdict.name)
 
 
 def _create(path: Path) -> None:
     try:
         path.parent.mkdir(parents=True, exist_ok=True)
-        path.mkdir(mode=0o700, exist_ok=True)
+        path.mkdir(mode=_DIRECTORY_MODE, exist_ok=True)
     except (FileExistsError, NotADirectoryError) as error:
         raise RunDirectoryError(f"cannot create the run directory {path}: {error.filename} is a file") from None
     except OSError as error:
@@ -193,6 +225,5 @@ def attempt_number(directory: RunDirectory, environ: Callable[[str], str | None]
         reason = (
             f"attempt {left} ended without an exit status: the scheduler has started attempt {scheduled} of the job"
         )
-        directory.write_exit_status(int(ExitCode.CONTROLLER_LOST), reason)
-        counted = directory.rotate_finished()
+        counted = directory.rotate_finished(JobEnd(int(ExitCode.CONTROLLER_LOST), reason, "", time.time()))
     return max(counted, scheduled)

@@ -26,7 +26,7 @@ grep -qs '^save *=' perdure.toml || # exported variables would override that fil
 
 # A verdict.json older than this marker file is from an earlier attempt of the job.
 mark=$PERDURE_RUN_DIR/started
-mkdir -p -m 700 "$PERDURE_RUN_DIR" && : >"$mark" || exit 78
+(umask go-w && mkdir -p "$PERDURE_RUN_DIR") && : >"$mark" || exit 78
 decided() { [ "$PERDURE_RUN_DIR/verdict.json" -nt "$mark" ]; }
 
 log() { echo "job.sbatch: $*" >&2; }
@@ -65,6 +65,7 @@ while :; do
     if [ "$code" -le 128 ] && [ "$code" != 70 ]; then break; fi
     if decided || [ -n "$ending$forced" ] || [ $((++deaths)) -gt 20 ]; then break; fi
     log "the controller was killed or failed (exit code $code); restarting it"
+    export _PERDURE_CONTROLLER_RESTARTED=yes # the ranks are training, so it waits for a frozen run directory
 done
 if [ -n "$forced" ]; then
     wait "$workers"

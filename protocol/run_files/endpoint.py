@@ -12,6 +12,7 @@ from ..host.files import write_atomic
 from ..host.lookup import refresh_lookup
 from ..host.process_id import ProcessId
 from ..settings import Settings
+from .versions import NewerFormat, decode_versioned
 
 _LIMIT = 65_536
 
@@ -36,6 +37,7 @@ class Endpoint(msgspec.Struct, frozen=True):
     """The controller's setting, in seconds. Agents need it to connect, before they receive the other settings."""
     port: int = 0
     """The port requested with --port, which a failover controller must reuse; 0 if any port will do."""
+    version: int = 1
 
     def publish(self, path: Path) -> None:
         """Atomically write the controller's address and identity to `path`. Raises EndpointError."""
@@ -64,7 +66,9 @@ class Endpoint(msgspec.Struct, frozen=True):
                 "controller"
             )
         try:
-            return msgspec.json.decode(data, type=Endpoint)
+            return decode_versioned(data, Endpoint, path)
+        except NewerFormat as error:
+            raise EndpointError(str(error)) from None
         except (msgspec.MsgspecError, ValueError) as error:
             raise EndpointError(
                 f"{path} is not an endpoint file: {error}; remove it and restart the controller"

@@ -17,6 +17,7 @@ import zmq
 from zmq.utils import z85
 
 from ..host.files import write_atomic
+from .versions import NewerFormat, decode_versioned
 
 ENVIRONMENT = "PERDURE_KEYS"
 """The variable that holds the keys, as JSON or base64-encoded JSON."""
@@ -35,6 +36,7 @@ class JobKeys(msgspec.Struct, frozen=True):
     server_secret: str
     client_public: str
     client_secret: str
+    version: int = 1
 
     def __repr__(self) -> str:
         return f"JobKeys(server_public={self.server_public!r}, client_public={self.client_public!r}, secrets hidden)"
@@ -109,10 +111,12 @@ def _parsed(data: bytes, source: str) -> JobKeys:
     if len(data) > _LIMIT:
         raise KeysError(f"{source} is longer than {_LIMIT} bytes; these are not a job's keys")
     try:
-        keys = msgspec.json.decode(data, type=JobKeys)
+        keys = decode_versioned(data, JobKeys, source)
+    except NewerFormat as error:
+        raise KeysError(str(error)) from None
     except msgspec.MsgspecError as error:
         raise KeysError(f"{source} does not hold a job's keys: {error}") from None
-    for name in keys.__struct_fields__:
+    for name in ("server_public", "server_secret", "client_public", "client_secret"):
         _check_key(source, name, getattr(keys, name))
     for side, public, secret in (
         ("server", keys.server_public, keys.server_secret),

@@ -7,12 +7,18 @@ from pathlib import Path
 
 import msgspec
 
+from .versions import decode_versioned
+
+RESTARTED = "_PERDURE_CONTROLLER_RESTARTED"
+"""The environment variable that is not empty for a controller whose job is known to be running."""
+
 
 class JobEnd(msgspec.Struct, frozen=True):
     """How one attempt of a job ended: its exit code and the reason.
 
     ended: The wall-clock time of the end.
     safe_step: The last committed step, from which the next attempt resumes; -1 if there is none.
+    unfinished: An upgrade ended the attempt, so the next one also continues its fault and restart counts.
     """
 
     code: int
@@ -20,11 +26,13 @@ class JobEnd(msgspec.Struct, frozen=True):
     cause: str
     ended: float
     safe_step: int = -1
+    unfinished: bool = False
+    version: int = 1
 
     @staticmethod
     def read(path: Path) -> "JobEnd | None":
         """Return the job's exit status, or None if `path` is missing. Raises OSError, or MsgspecError if invalid."""
         try:
-            return msgspec.json.decode(path.read_bytes(), type=JobEnd)
+            return decode_versioned(path.read_bytes(), JobEnd, path)
         except FileNotFoundError:
             return None

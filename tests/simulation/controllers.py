@@ -19,6 +19,7 @@ from perdure.controller.core.state.events import (
     Tick,
     event_of,
 )
+from perdure.controller.journal.snapshot import decode_state, encode_state
 from perdure.controller.peers import Peer, Peers
 from perdure.protocol.messages.codec import decode_from_agent, encode_body, pack, unpack
 from perdure.protocol.messages.controller_agent import Acknowledge, Hello, Refused, Welcome
@@ -26,6 +27,7 @@ from perdure.protocol.messages.controller_agent import Acknowledge, Hello, Refus
 from .clockwork import Alarm
 from .invariants import check_job
 from .network import Connection
+from .snapshots import assert_same_state
 
 if TYPE_CHECKING:
     from .agents import SimAgent
@@ -60,12 +62,18 @@ class SimController:
         return self.clock.now + self._offset
 
     def start(self) -> None:
-        """Lead: for the first time, or from the journal of those before."""
-        self.job = Job()
+        """Lead: for the first time, or from a snapshot and the tail of the journal, which must equal a full replay."""
+        replayed = self.job = Job()
+        snapshot_at = int(self.clock.now * 1000) % max(len(self.journal), 1)
         for number, record in enumerate(self.journal):
             entry = _entries.decode(record)
-            commands = msgspec.msgpack.encode(self.job.on(entry.event, entry.now))
-            assert commands == self.said[number], f"replayed record {number} ({entry.event}) decides otherwise"
+            for job in {replayed, self.job}:
+                commands = msgspec.msgpack.encode(job.on(entry.event, entry.now))
+                assert commands == self.said[number], f"replayed record {number} ({entry.event}) decides otherwise"
+            if number == snapshot_at:
+                self.job = decode_state(encode_state(replayed))
+        if self.journal:
+            assert_same_state(replayed, self.job)
         self.synced = len(self.journal)
         self.up = True
         self.finished = None

@@ -16,6 +16,7 @@ import trio
 from ...protocol.exit_codes import ExitCode
 from ...protocol.host.children import RestartLimiter, exit_code, start
 from ...protocol.host.line_state import VARIABLE, state_path
+from ...protocol.run_files.verdict import RESTARTED
 from .processes.reaper import claim_child, reap
 
 RESTARTS = 5
@@ -47,10 +48,10 @@ async def keep_controller(
         stop_signal: Returns the signal to send to the controller when this task is cancelled, or None.
     """
     deaths, failures = RestartLimiter(RESTARTS, RESTART_WINDOW_S), RestartLimiter(RESTARTS, FAILURE_WINDOW_S)
-    logged = ""
+    logged, has_run = "", False
     while True:
         try:
-            pid = claim_child(_start(command))
+            pid = claim_child(_start(command, is_restart=has_run))
         except OSError as error:  # for example out of memory; the ranks keep training
             why = f"the controller cannot be started ({error.strerror})"
             if why != logged:
@@ -58,7 +59,7 @@ async def keep_controller(
             logged = why
             await trio.sleep(RETRY_S)
             continue
-        logged = ""
+        logged, has_run = "", True
         code = await _wait(pid, stop_signal)
         failed = code == ExitCode.INTERNAL and not is_over()
         if code >= 0 and not failed:
@@ -76,9 +77,10 @@ async def keep_controller(
         log(f"the controller (pid {pid}) {how}; restarting it")
 
 
-def _start(command: Sequence[str]) -> int:
+def _start(command: Sequence[str], *, is_restart: bool) -> int:
     """Start the controller with SIGINT blocked, because a starting Python would print a traceback for it or lose it."""
-    return start(command, env={**os.environ, VARIABLE: state_path()}, own_session=True, blocking={signal.SIGINT})
+    env = {**os.environ, VARIABLE: state_path(), RESTARTED: "1" if is_restart else ""}
+    return start(command, env=env, own_session=True, blocking={signal.SIGINT})
 
 
 async def _open(pid: int) -> int:

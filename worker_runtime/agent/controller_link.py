@@ -237,10 +237,15 @@ class ControllerLink:
                     received=self._received,
                     rerouted=self._rerouted,
                 )
+                nursery.start_soon(self._leave_if_replaced, endpoint)
                 await self._stay_connected(endpoint, keys, address)
                 self._connection.cancel()
             self._disconnected()
             await trio.sleep_until(max(self._cut_until, trio.current_time()))
+
+    async def _leave_if_replaced(self, endpoint: Endpoint) -> None:
+        await self._finder.await_successor(endpoint, lambda: self._incarnation)
+        self._connection.cancel()
 
     async def _find(self) -> tuple[Endpoint, JobKeys | None]:
         """Wait for this job's controller, and return its endpoint and keys."""

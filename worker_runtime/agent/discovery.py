@@ -6,6 +6,7 @@ attempt means that the agent's own attempt is over.
 
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
 
 import trio
@@ -84,6 +85,20 @@ class ControllerFinder:
         except (EndpointError, KeysError, OSError) as error:
             self.warn(str(error))
         return None
+
+    async def await_successor(self, endpoint: Endpoint, incarnation: Callable[[], int]) -> None:
+        """Return once the run directory names a newer controller than `endpoint` and the connected `incarnation`.
+
+        A controller that has lost the run directory cannot learn that it was replaced, so its agents must look.
+        """
+        path = self._run_dir / "endpoint.json"
+        while True:
+            await trio.sleep(endpoint.heartbeat_timeout)
+            with suppress(EndpointError):
+                found = await trio.to_thread.run_sync(Endpoint.read, path, abandon_on_cancel=True)
+                ours = endpoint.attempt, max(endpoint.incarnation, incarnation())
+                if found is not None and found.job == self._job and (found.attempt, found.incarnation) > ours:
+                    return
 
     def _check_earlier_end(self, endpoint: Endpoint | None) -> None:
         """Give up if the job had ended before this agent started and no new attempt has begun in time."""

@@ -76,7 +76,7 @@ def _close(job: JobState, round: RoundState) -> bool:
     culprits = 1 + len(blame.companions)
     agent = str(round.seats[blame.cause.rank].agent.name) if blame.cause.rank in round.seats else ""
     worked_s = max(round.times.ran_s - cause.stale_s, 0.0)
-    job.retries.failed(cause, worked_s)
+    job.retries.failed(cause.step, worked_s)
     learned_limits.discard_after_hang(job, cause)
     spent = job.budget.spend(blame.cause, culprits, job.settings, agent=agent, worked_s=worked_s)
     round.faults.charged = culprits

@@ -1,14 +1,20 @@
 """Handles the start of a controller: the first one, or one that takes over after a failover."""
 
+from ....protocol.exit_codes import ExitCode
 from ....protocol.host.text import counted
 from ....protocol.log_events.processes import ControllerBackEvent
+from ....protocol.names import NO_ROUND
 from ..agents import configuration, links
 from ..policies import chaos, hangs, stopping
 from ..saves import copies, fault_rate
-from ..state.events import Opened
+from ..state.commands import Refuse
+from ..state.events import Attached, Opened
 from ..state.job_state import STOP_GRACE_S, JobState
 from ..state.phase import ENDING, IN_THE_FUNCTION, JobPhase, Timer
 from . import ending, planning, running
+
+AGE_TICK_S = 10.0
+"""With `exit_duration_in_mins`, the journal gets an event at this interval, from which a successor learns the age."""
 
 
 def on_opened(job: JobState, event: Opened) -> None:
@@ -21,9 +27,11 @@ def on_opened(job: JobState, event: Opened) -> None:
     job.timers.clear()
     job.links.clear()
     job.chaos.runs_since = None  # the old value is on the previous controller's clock
+    _carry_age(job, event.wall, first=first)
     if first:
         job.epoch = int(event.wall)
         job.retries.follow(event.past)
+        job.budget.inherit(event.past.rank_faults, event.past.restarts, event.past.step)
         job.verdicts.inherit(event.past.cases)
         chaos.simulate(job, was_injected=event.past.simulated)
         job.learning.known = event.limits  # only the first controller loads these
@@ -50,6 +58,36 @@ def on_opened(job: JobState, event: Opened) -> None:
             level="warning",
         )
     )
+
+
+def _carry_age(job: JobState, wall: float, *, first: bool) -> None:
+    """Translate the start of the attempt to the new controller's clocks.
+
+    The monotonic clock gives the age at the last event. The wall clocks add the time since then, but only if that is
+    plausible, because either clock may be wrong.
+    """
+    age_s = 0.0 if first else job.before - job.began
+    if not first and 0.0 <= wall - job.began_wall - age_s <= AGE_TICK_S + job.settings.controller_timeout:
+        age_s = wall - job.began_wall
+    job.began, job.began_wall = job.now - age_s, wall - age_s
+
+
+def on_attached(job: JobState, event: Attached) -> None:
+    """Admit an agent, unless it has followed decisions that are missing from the journal.
+
+    That happens if a controller dies while the run directory is frozen, full or removed. Its successor would plan the
+    same round number again, and mix two rounds' shards in one checkpoint.
+    """
+    hello = event.hello
+    reached = max((state.round for state in hello.slots), default=NO_ROUND) if hello.incarnation else NO_ROUND
+    if reached > job.round.index:
+        text = f"agent {hello.agent} has run round {reached}, which the journal lacks"
+        if job.incarnation == 1:
+            job.commands.append(Refuse(hello.agent, f"{text}: it belongs to an earlier start of the job"))
+            return
+        why = "the previous controller died while it could not write to the run directory"
+        job.end(ExitCode.CONTROLLER_LOST, f"{text}: {why}", retry=True)
+    links.attached(job, event)
 
 
 def _restart_timers(job: JobState) -> None:

@@ -109,6 +109,11 @@ class Budget:
         """The highest step of the current resilient function that is known from a ping or a checkpoint."""
         return max(self._reached, self.furthest_step)
 
+    def inherit(self, rank_faults: int, restarts: int, step: int) -> None:
+        """Continue the counts of an attempt that had reached `step` when an upgrade ended it."""
+        self.rank_faults, self.restarts = rank_faults, restarts
+        self._furthest_at_last_failure = step if restarts else -1
+
     def resumes_from(self, step: int) -> None:
         """Record that a round resumes from `step`, so that saving later steps again counts as progress.
 

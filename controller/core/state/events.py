@@ -221,11 +221,19 @@ Event = (
 )
 
 
-class JournalEntry(msgspec.Struct, frozen=True, array_like=True):
-    """One record of the journal: an event, and when it was processed, in seconds on that controller's clock."""
+Outcome = tuple[str, int, int, float | None]
+"""A summary of an event's effect: the phase and the round after it, its number of commands, and the next deadline."""
+
+
+class JournalEntry(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
+    """One record of the journal: an event, and when it was processed, in seconds on that controller's clock.
+
+    outcome: stored for the last event of each batch, so that a replay that decides otherwise is detected.
+    """
 
     now: float
     event: Event
+    outcome: Outcome | None = None
 
 
 def event_of(agent: AgentName, message: messages.FromAgent) -> Event | None:

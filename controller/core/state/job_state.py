@@ -4,6 +4,7 @@ Event handlers (`agents/`, `saves/`) write to this state and the phases' rules (
 imports none of them.
 """
 
+from bisect import bisect_right
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 
@@ -120,6 +121,10 @@ class JobState:
     """The node that the current controller runs on."""
     epoch: int = 0
     """Distinguishes this job's checkpoints from other jobs'. Based on the first controller's Unix start time."""
+    began: float = 0.0
+    """When the attempt began, in seconds on the current controller's clock."""
+    began_wall: float = 0.0
+    """The same moment as a Unix time, by the wall clock of the current controller's host."""
     expected: int = 0
     """The number of agents that the launcher has started; 0 while unknown."""
     full_size: int = 0
@@ -224,7 +229,7 @@ class JobState:
         """Return the index of the resilient function that saved the checkpoint, or -1 if an earlier job saved it."""
         if save.epoch != self.epoch:
             return -1
-        return sum(first <= save.round for first in self.budget.first_rounds) - 1
+        return bisect_right(self.budget.first_rounds, save.round) - 1
 
     # ---- changes ----------------------------------------------------------------------------------------------
 

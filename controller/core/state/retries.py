@@ -10,7 +10,6 @@ an attempt that ran for LONG_ROUND_S, unless it failed at the same step as the p
 
 import msgspec
 
-from ....protocol.faults import Fault
 from ....protocol.host.text import counted
 from .budget import LONG_ROUND_S
 from .verdicts import Case, CaseKey
@@ -24,6 +23,7 @@ class Past(msgspec.Struct, frozen=True, omit_defaults=True):
     failed_at: the step of the last failure; -1 if unknown.
     simulated: whether the fault of `simulate_fault` has been injected.
     cases: rejected results and their diagnoses.
+    rank_faults, restarts: as in `Budget`. A requeue resets them; an attempt that an upgrade ended passes them on.
     """
 
     retries: int = 0
@@ -32,6 +32,8 @@ class Past(msgspec.Struct, frozen=True, omit_defaults=True):
     failed_at: int = -1
     simulated: bool = False
     cases: tuple[tuple[CaseKey, Case], ...] = ()
+    rank_faults: int = 0
+    restarts: int = 0
 
 
 class Retries:
@@ -47,11 +49,11 @@ class Retries:
         """Start the attempt with the history of earlier ones."""
         self._past, self._failed_at = past, past.failed_at
 
-    def failed(self, cause: Fault, worked_s: float) -> None:
-        """Record that `cause` ended a round after `worked_s` seconds of training."""
-        if worked_s >= LONG_ROUND_S and not cause.step == self._failed_at >= 0:
+    def failed(self, step: int, worked_s: float) -> None:
+        """Record that a fault at `step` ended a round after `worked_s` seconds of training."""
+        if worked_s >= LONG_ROUND_S and not step == self._failed_at >= 0:
             self._worked_long = True
-        self._failed_at = cause.step
+        self._failed_at = step
 
     def ask(self, limit: int | None, reached: tuple[int, int]) -> tuple[bool, str]:
         """Return whether to requeue the job after this failure, and a suffix for the log message.

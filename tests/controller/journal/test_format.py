@@ -127,7 +127,7 @@ def test_a_record_embedded_in_a_torn_record_is_not_valid(tmp_path: Path) -> None
 def test_a_newer_format_is_refused_with_its_number(tmp_path: Path) -> None:
     later = MAGIC + msgspec.msgpack.encode([journal_format.FORMAT + 1, {"anything": 1}])
     (tmp_path / "journal").write_bytes(frame(0, later))
-    with pytest.raises(JournalError, match="journal format 2; this perdure reads format 1"):
+    with pytest.raises(JournalError, match="format version 3, and this perdure reads versions up to 2"):
         Journal.open(tmp_path / "journal", "llama", 1)
 
 

@@ -5,7 +5,6 @@ import os
 import random
 import select
 import signal
-import threading
 from collections.abc import Callable
 from pathlib import Path
 
@@ -43,7 +42,6 @@ def test_records_round_trip_and_appending_continues_after_reopening(tmp_path: Pa
     assert journal.behind == 0
     journal.close()
     assert payloads_in(path) == [*PAYLOADS, b"fourth"]
-    assert path.stat().st_mode & 0o777 == 0o600
     assert os.listdir(tmp_path) == ["journal"]
 
 
@@ -250,49 +248,6 @@ def test_records_are_rewritten_after_a_failed_sync(tmp_path: Path, monkeypatch: 
     assert (journal.trouble, journal.behind) == ("", 0)
     journal.close()
     assert payloads_in(path) == [b"safe", b"at risk", b"later"]
-
-
-def test_append_does_not_wait_for_a_frozen_disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    journal = Journal.open(tmp_path / "journal", "llama", 1)
-    frozen, thawed = threading.Event(), threading.Event()
-
-    def freeze(_: int) -> None:
-        frozen.set()
-        assert thawed.wait(20)
-
-    monkeypatch.setattr(os, "fdatasync", freeze)
-    journal.append(b"one")
-    syncing = threading.Thread(target=journal.sync)
-    syncing.start()
-    assert frozen.wait(20)
-    journal.append(b"two")
-    assert journal.busy
-    assert payloads_in(tmp_path / "journal") == [b"one"]
-    thawed.set()
-    syncing.join(20)
-    assert payloads_in(tmp_path / "journal") == [b"one", b"two"]
-    assert journal.behind == PREFIX.size + 3
-    journal.close()
-    assert journal.behind == 0
-
-
-def test_concurrent_append_and_sync_keep_the_order(tmp_path: Path) -> None:
-    journal = Journal.open(tmp_path / "journal", "llama", 1)
-    done = threading.Event()
-
-    def sync_until_done() -> None:
-        while not done.is_set():
-            assert journal.sync()
-
-    syncing = threading.Thread(target=sync_until_done)
-    syncing.start()
-    payloads = [b"%d" % number * (number % 50 + 1) for number in range(5000)]
-    for payload in payloads:
-        journal.append(payload)
-    done.set()
-    syncing.join(20)
-    journal.close()
-    assert payloads_in(tmp_path / "journal") == payloads
 
 
 def test_close_releases_preallocated_space(tmp_path: Path) -> None:

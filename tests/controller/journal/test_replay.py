@@ -39,11 +39,9 @@ def test_is_safe_tracks_whether_the_journal_is_synced(
     logbook.close()
 
 
-def test_a_journal_of_another_version_is_refused_with_a_fix(tmp_path: Path) -> None:
+def test_a_journal_of_another_version_is_not_replayed(tmp_path: Path) -> None:
     journal = Journal.open(tmp_path / "journal", "llama", 1)
     journal.append(msgspec.msgpack.encode([0.0, {"slot": "n0/0"}]))
     journal.close()
-    with pytest.raises(
-        JournalError, match=r"cannot be decoded by this version.*the version that wrote the journal, or move"
-    ):
+    with pytest.raises(JournalError, match=r"other rules: the record at offset \d+ cannot be decoded"):
         replay(journal.path, Job())

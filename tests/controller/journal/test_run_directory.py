@@ -1,5 +1,6 @@
 """The run directory contains only the current attempt's files, each written atomically."""
 
+import contextlib
 import os
 import select
 import signal
@@ -26,9 +27,20 @@ def run_an_attempt(path: Path, number: int) -> RunDirectory:
     return run
 
 
-def test_the_directory_is_created_with_owner_only_permissions(tmp_path: Path) -> None:
-    run = RunDirectory(tmp_path / "runs" / "llama")
-    assert run.path.stat().st_mode & 0o7777 == 0o700
+@pytest.mark.parametrize(("umask", "mode"), [(0o077, 0o700), (0o027, 0o750), (0o002, 0o755)])
+def test_the_umask_decides_who_may_read_the_directory(tmp_path: Path, umask: int, mode: int) -> None:
+    former = os.umask(umask)
+    try:
+        run = RunDirectory(tmp_path / "runs" / "llama")
+        archived = run_an_attempt(tmp_path / "other", 1)
+        archived.write_exit_status(0, "completed")
+        archived.rotate_finished()
+    finally:
+        os.umask(former)
+    assert run.path.stat().st_mode & 0o7777 == mode
+    assert (archived.path / "attempt-1").stat().st_mode & 0o7777 == mode
+    for name in ("journal", "verdict.json"):
+        assert (archived.path / "attempt-1" / name).stat().st_mode & 0o7777 == mode & 0o666
     assert os.listdir(run.path) == []
     RunDirectory(run.path)
     paths = (run.journal, run.endpoint, run.keys, run.lock, run.verdict, run.log, run.log_json)
@@ -105,7 +117,6 @@ def test_the_exit_status_round_trips(tmp_path: Path) -> None:
     written = run.write_exit_status(90, "max_iterations=3 used up", "rank 3 (n2/1):\nkilled by SIGKILL")
     assert JobEnd.read(run.verdict) == written
     assert (written.code, written.reason) == (90, "max_iterations=3 used up")
-    assert run.verdict.stat().st_mode & 0o777 == 0o600
     assert os.listdir(run.path) == ["verdict.json"]
 
 
@@ -187,7 +198,7 @@ def test_the_journal_of_a_crashed_controller_stays(tmp_path: Path) -> None:
     assert set(os.listdir(run.path)) == before
 
 
-@pytest.mark.parametrize("crash_at", range(7))
+@pytest.mark.parametrize("crash_at", range(12))
 def test_archiving_can_be_interrupted_at_any_point(
     tmp_path: Path, crash_at: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -204,11 +215,9 @@ def test_archiving_can_be_interrupted_at_any_point(
 
     with monkeypatch.context() as patch:
         patch.setattr(os, "rename", rename_or_crash)
-        if crash_at < 6:
-            with pytest.raises(KeyboardInterrupt):
-                run.rotate_finished()
-        else:
+        with contextlib.suppress(KeyboardInterrupt):
             assert run.rotate_finished() == 2
+    assert count < 11, "the last case must run to the end"
     assert RunDirectory(run.path).rotate_finished() == 2
     assert set(os.listdir(run.path)) == {"lock", "attempt-1"}
     assert set(os.listdir(run.path / "attempt-1")) == FILES - {"lock", "keys.json"}

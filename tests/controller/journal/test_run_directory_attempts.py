@@ -8,8 +8,9 @@ import pytest
 
 from perdure.controller.core.state.events import Reported
 from perdure.controller.core.state.retries import Past
+from perdure.controller.journal.counts import past_of
 from perdure.controller.journal.journal import Journal, read_header
-from perdure.controller.journal.replay import ReplayedJob, past_of
+from perdure.controller.journal.replay import ReplayedJob
 from perdure.controller.journal.run_directory import RunDirectory, attempt_number
 from perdure.controller.log.logbook import Logbook
 from perdure.protocol.exit_codes import ExitCode
@@ -87,7 +88,7 @@ def past_after(path: Path, code: int | None) -> Past:
     first = ReplayedJob(run, "llama", 1, logbook)
     for now, event in core.journal:
         first.take([event], now)
-    first.journal.close()
+    first.close()
     if code is not None:
         run.write_exit_status(code, "it failed")
     assert attempt_number(run, restarted(1).get) == 2

@@ -1,0 +1,148 @@
+"""The retry counts that one attempt of a job passes to the next: `retries.json` in the run directory.
+
+The controller rewrites the file within a second of every change. The next attempt therefore replays nothing, and does
+not depend on the rules or the length of the previous attempt's journal.
+
+Releases with journal format 1 wrote no such file. Their counts are read from the journal's first event, which holds
+what the attempt inherited, and from the decisions in its log.
+"""
+
+import re
+from datetime import datetime
+from pathlib import Path
+
+import msgspec
+
+from ...protocol.exit_codes import ExitCode
+from ...protocol.log_events.processes import JournalEvent
+from ...protocol.run_files.verdict import JobEnd
+from ...protocol.run_files.versions import decode_versioned, encode_readable
+from ..core.state.job_state import JobState
+from ..core.state.retries import Past, Retries
+from ..log.logbook import Logbook
+from .format import JournalError
+from .journal import read_header, read_records
+from .run_directory import RunDirectory
+
+REQUEUE_CODES = (ExitCode.REQUEUE, ExitCode.CONTROLLER_LOST)
+"""Exit codes after which the next attempt continues the retry count: the attempt asked to be requeued, or all its
+processes were killed. Any other code is final, so a new start implies that the user fixed something."""
+
+REJECTED_RESULT_CODES = (ExitCode.RESUME_TO_DISAMBIGUATE, ExitCode.FAILED_VALIDATION)
+"""Exit codes for a rejected result. The next attempt inherits only the suspected silent data corruption cases."""
+
+
+class StoredCounts(msgspec.Struct, frozen=True):
+    """The content of `retries.json`."""
+
+    past: Past
+    version: int = 1
+
+
+def encode_counts(state: JobState) -> bytes:
+    budget = state.budget
+    past = msgspec.structs.replace(state.past, rank_faults=budget.rank_faults, restarts=budget.restarts)
+    return encode_readable(StoredCounts(past))
+
+
+def past_of(directory: RunDirectory, logbook: Logbook) -> Past:
+    """Return the state that this attempt inherits from earlier attempts."""
+    folder = directory.last_attempt()
+    try:
+        end = JobEnd.read(folder / directory.verdict.name) if folder is not None else None
+        if folder is None or end is None or end.code not in (*REQUEUE_CODES, *REJECTED_RESULT_CODES):
+            return Past()
+        counts, journal = folder / directory.counts.name, folder / directory.journal.name
+        if not counts.exists() and read_header(journal).format == 1:
+            past = _counts_of_format_1(journal, folder / directory.log_json.name)
+        else:
+            past = decode_versioned(counts.read_bytes(), StoredCounts, counts).past
+    except (OSError, JournalError, msgspec.MsgspecError) as error:
+        text = f"the retry count is reset, because that of the previous attempt cannot be read: {error}"
+        logbook.line(JournalEvent(text, level="warning"))
+        return Past()
+    if end.unfinished:
+        counts = f"job retries {past.retries}, rank faults {past.rank_faults}, restarts {past.restarts}"
+        logbook.line(JournalEvent(f"{end.reason}; this attempt continues its counts: {counts}", level="warning"))
+        return past
+    if end.code in REJECTED_RESULT_CODES:
+        return Past(cases=past.cases)
+    return msgspec.structs.replace(past, rank_faults=0, restarts=0)
+
+
+# ---- attempts with journal format 1 -------------------------------------------------------------------------------
+
+
+class _FirstEvent(msgspec.Struct):
+    past: Past = Past()
+
+
+class _OldLogLine(msgspec.Struct):
+    """The keys of `perdure.jsonl` that bear on the counts."""
+
+    time: datetime
+    event: str
+    text: str
+    step: int | None = None
+    faults: int | None = None
+
+
+class _OldCounts:
+    """Accumulates an attempt's counts from its log."""
+
+    def __init__(self, inherited: Past) -> None:
+        self._inherited, self._retries = inherited, Retries()
+        self._retries.follow(inherited)
+        self._reached: tuple[int, int] = (0, -1)
+        """The function and step, as in `Past`."""
+        self._reached_at_restart: tuple[int, int] = (0, -1)
+        self._running_since: datetime | None = None
+        self._rank_faults = self._restarts = 0
+        self._has_injected = False
+
+    def take(self, line: _OldLogLine) -> None:
+        function = self._reached[0]
+        if line.event in ("checkpoint", "local_save") and line.step is not None:
+            self._reached = max(self._reached, (function, line.step))
+        elif line.event == "complete":
+            self._reached = function + 1, -1
+        elif line.event in ("fault", "hang"):
+            step = int(found[-1]) if (found := re.findall(r", step (\d+)", line.text)) else -1
+            self._reached = max(self._reached, (function, step))
+            if self._running_since is not None:  # the round's first fault
+                self._retries.failed(step, (line.time - self._running_since).total_seconds())
+            self._running_since = None
+        elif line.event in ("running", "recovered"):
+            self._running_since = line.time
+            if line.faults is not None and line.faults > self._rank_faults:
+                self._restarts = 1 + (self._restarts if self._reached <= self._reached_at_restart else 0)
+                self._rank_faults, self._reached_at_restart = line.faults, self._reached
+        elif line.event == "ending" and re.search(r": retry \d+.*\(num_job_retries_on_failure\)", line.text):
+            self._retries.ask(None, self._reached)
+        self._has_injected = self._has_injected or line.event == "chaos"
+
+    def result(self) -> Past:
+        return msgspec.structs.replace(
+            self._retries.for_next_attempt(self._reached),
+            simulated=self._inherited.simulated or self._has_injected,
+            cases=self._inherited.cases,
+            rank_faults=self._rank_faults,
+            restarts=self._restarts,
+        )
+
+
+def _counts_of_format_1(journal: Path, log: Path) -> Past:
+    first = next((payload for _, payload in read_records(journal)), None)
+    counts = _OldCounts(msgspec.msgpack.decode(first, type=tuple[float, _FirstEvent])[1].past if first else Past())
+    if log.exists():
+        with log.open("rb") as lines:
+            for line in filter(None, map(_decode_line, lines)):
+                counts.take(line)
+    return counts.result()
+
+
+def _decode_line(line: bytes) -> _OldLogLine | None:
+    try:
+        return msgspec.json.decode(line, type=_OldLogLine)
+    except msgspec.MsgspecError:
+        return None  # a killed controller may have left half a line
