@@ -15,6 +15,7 @@ from ...checkpoint_io.folder.catalog import FoundKind, inspect_committed, read_a
 from ...checkpoint_io.format import names
 from ...checkpoint_io.format.bundle import NoBundle, write_bundle
 from ...checkpoint_io.format.folder_key import NoKey, add_keys, read_keys
+from ...checkpoint_io.format.pieces import COMMON
 from ...checkpoint_io.format.sidecar import CHUNK, BadFormat, DataFile, checkpoint_digest, digest_of
 from ...protocol.host.files import delete_tree, rename_durably, sync_directory, write_all, write_atomic
 
@@ -66,7 +67,8 @@ class PublishedSource:
         if digest_of(content).hex() != self.manifest.metadata:
             raise CopyError(f"{self.folder / names.DCP_METADATA} is damaged: its digest differs from the manifest")
         yield names.DCP_METADATA, content
-        for name in (names.MCORE_METADATA, names.MANIFEST):
+        common = [COMMON] if (self.folder / COMMON).exists() else []
+        for name in (*common, names.MCORE_METADATA, names.MANIFEST):
             yield name, (self.folder / name).read_bytes()
 
 

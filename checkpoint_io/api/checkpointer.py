@@ -79,6 +79,9 @@ class Checkpointer(Saver):
         resharded as needed. Other values are replaced. An object with `load_state_dict` receives the state dict that it
         saved, even if its fresh one looks different. Top-level entries that `state` lacks are not restored.
 
+        The tensors of Megatron's `sharded_state_dict()` are filled in place too, in any parallel layout. Each sharded
+        entry of `state` is then replaced by its data, ready for Megatron's `load_state_dict`.
+
         Args:
             state: A dict like the one that was saved, freshly built.
             trust: Unpickle objects of the program's own classes even if this user did not save them. That runs code
@@ -118,12 +121,14 @@ class Checkpointer(Saver):
             world_size=context.world_size,
         )
         try:
-            restored, flat = fill(state, resume, where, trust=trust)
+            restored, flat = fill(state, resume, where, trust=trust, wrappers=self._wrappers)
         finally:
             self._end_fetching()
         for text in restored.notes if context.rank == 0 else ():  # the other ranks would repeat them
             self._log("warning", f"restore: {text}")
-        if self._keeps:
+        if self._wrappers:
+            self.prepare(state)
+        elif self._keeps:
             self._buffers.prepare(flat, context)
         return restored.save.step
 
@@ -139,6 +144,7 @@ class Checkpointer(Saver):
 
     def end_round(self) -> None:
         self._end_fetching()
+        self._wrappers.clear()
         super().end_round()
 
     def close(self) -> None:

@@ -17,6 +17,8 @@ from ..format.names import DCP_METADATA
 from ..format.structure import Node, Sharding, TensorNode, ValueNode, from_paths
 from ..restore.saved_state import SavedState, prefixes
 from ..restore.target import Target
+from ..state.sharded import ShardedState
+from .foreign_sharded import load_sharded
 
 # Torch's annotations of these are incomplete. The last two are what its own converters to torch.save use.
 _load: Any = vars(state_dict_loader)["load"]
@@ -48,6 +50,9 @@ def load_foreign(folder: Path, state: MutableMapping[str, Any], *, trust: bool, 
     rank saved a name, so they may be those of another pipeline stage. Raises Misfit, and the errors of torch's `load`.
     """
     _require_trust(folder, trust)
+    if (sharded := ShardedState(state)).entries:
+        load_sharded(folder, sharded, partial=partial)
+        return []
     metadata = filesystem.FileSystemReader(folder).read_metadata()
     paths = cast("dict[str, tuple[str | int, ...]]", metadata.planner_data or {})
     root = from_paths((paths.get(name, (name,)), _leaf(each)) for name, each in metadata.state_dict_metadata.items())

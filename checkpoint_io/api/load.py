@@ -18,7 +18,9 @@ import torch.distributed as dist
 from ...protocol.checkpoints import Resume, SaveId
 from ...protocol.host.urls import local_path
 from ..folder.catalog import newest_usable, read_manifest
+from ..folder.publish import read_tracker
 from ..format.names import MANIFEST, committed_name, committed_step, named
+from ..format.pieces import COMMON, as_chunk
 from ..format.sidecar import BadFormat, Item, Sidecar
 from ..restore.locate import Shards, dtype_of
 from ..restore.plan import Misfit
@@ -133,7 +135,10 @@ def _items(resume: Resume, where: Where) -> dict[str, Item]:
     shards = Shards(resume, where)
     for sidecar in shards.look(range(resume.world_size)):
         own = sidecar if sidecar.rank == where.rank else own
-        items.update({item.fqn: item for item in sidecar.items if item.fqn not in items or sidecar is own})
+        whole = sidecar.items if where.rank >= 0 else map(as_chunk, sidecar.items)
+        items.update({item.fqn: item for item in whole if item.fqn not in items or sidecar is own})
+    if COMMON in items and items[COMMON].offsets is None and own is None:
+        del items[COMMON]  # a copy of other entries
     if lost := shards.lost():
         raise RestoreError(resume.save, lost)
     if own is not None:
@@ -165,6 +170,9 @@ def _folder(path: Path, step: int | None) -> Path:
         return path
     if step is None:
         step = newest_usable(path)
+    if step is None and path.is_dir() and (named_step := read_tracker(path)) is not None:
+        folder = path / committed_name(named_step)  # Megatron's own directory of checkpoints
+        step = named_step if is_foreign(folder) and not (folder / MANIFEST).exists() else None
     if step is None:
         raise FileNotFoundError(f"{path} is not a checkpoint and contains no complete checkpoint")
     folder = path / committed_name(step)

@@ -32,8 +32,9 @@ from ..format.names import (
     committed_name,
     saving_name,
 )
-from ..format.save_index import BadSave, SaveIndex
-from ..format.sidecar import VERSION, BadFormat, Manifest, checkpoint_digest, new_digest, seal_manifest
+from ..format.pieces import COMMON, is_sharded_object
+from ..format.save_index import BadSave, IndexEntry, SaveIndex
+from ..format.sidecar import VERSION, BadFormat, Manifest, checkpoint_digest, digest_of, new_digest, seal_manifest
 from ..format.write_behind import WriteBehind
 from .catalog import (
     FoundKind,
@@ -178,6 +179,7 @@ def _complete(publishing: _Publishing) -> Manifest:
                 f"the sidecars in {ours.name} have the digest {digest.hex()}, the ranks reported {order.digest.hex()}"
             )
         entries, differing, names = index.entries(), index.checksums.differing(), index.file_names()
+        entries = _write_common(ours, entries, names)
         metadata = new_digest()
         # The disk writes the rest of the bundle meanwhile.
         with new_file(ours / DCP_METADATA) as file, WriteBehind(file, metadata.update) as behind:
@@ -205,6 +207,23 @@ def _complete(publishing: _Publishing) -> Manifest:
             remove_file(ours / name)  # left by a process that was killed
     sync_directory(ours)
     return manifest
+
+
+def _write_common(folder: Path, entries: list[IndexEntry], files: list[str]) -> list[IndexEntry]:
+    """Write Megatron's common file if the state was a sharded state dict. Return the entries for `.metadata`.
+
+    Megatron takes every name in `.metadata` for a sharded entry, so the contents of the common file are left out.
+    """
+    common = next((each for each in entries if each.item.fqn == COMMON and each.item.offsets is None), None)
+    if common is None:
+        return entries
+    with open(folder / files[common.files[0]], "rb") as file:
+        file.seek(common.item.at)
+        data = file.read(common.item.length)
+    if digest_of(data) != common.item.digest:
+        raise BadSave(f"{COMMON} in {file.name} is corrupt: its digest differs")
+    write_atomic(folder / COMMON, data)
+    return [each for each in entries if not each.item.is_per_rank or is_sharded_object(each.item.fqn)]
 
 
 def _move_away(there: FoundSave, save: SaveId) -> bool:

@@ -18,6 +18,7 @@ import xxhash
 from ..format.bundle import Bundle, NoBundle
 from ..format.checksums import Checksums
 from ..format.names import DCP_METADATA, MANIFEST, MCORE_METADATA, committed_step, data_name
+from ..format.pieces import COMMON
 from ..format.sidecar import CHUNK, BadFormat, Manifest, Sidecar, checkpoint_digest, digest_of
 from .catalog import THREADS, read_manifest, read_sidecar
 from .publish import MCORE
@@ -57,7 +58,7 @@ def verify_save(folder: Path) -> Iterator[ReadProgress]:
             digests.append(digest)
         except (OSError, BadFormat) as error:
             problems.append(f"rank {rank}: {error}")
-    problems += _verify_folder(folder, manifest)
+    problems += _verify_folder(folder, manifest, sidecars[:1])
     problems += _verify_bundle(folder, manifest)
     if not problems and checkpoint_digest(digests).hex() != manifest.digest:
         problems.append(f"the sidecars do not match {MANIFEST}")
@@ -78,12 +79,16 @@ def verify_replicas(sidecars: Iterable[Sidecar]) -> list[str]:
     return [why] if (why := checksums.lost()) else []
 
 
-def _verify_folder(folder: Path, manifest: Manifest) -> list[str]:
+def _verify_folder(folder: Path, manifest: Manifest, first: list[Sidecar]) -> list[str]:
+    """Verify the files that the commit wrote. first: the sidecar of rank 0, if it is readable."""
     problems: list[str] = []
     step = committed_step(folder.name)
     if step is not None and step != manifest.step:
         problems.append(f"{folder.name} has the {MANIFEST} of step {manifest.step}")
-    for name, wanted in ((DCP_METADATA, manifest.metadata), (MCORE_METADATA, digest_of(MCORE).hex())):
+    common = [
+        (COMMON, item.digest.hex()) for each in first for item in each.items if (item.fqn, item.file) == (COMMON, 1)
+    ]
+    for name, wanted in ((DCP_METADATA, manifest.metadata), (MCORE_METADATA, digest_of(MCORE).hex()), *common):
         try:
             if digest_of((folder / name).read_bytes()).hex() != wanted:
                 problems.append(f"{name} is corrupt: its digest differs")

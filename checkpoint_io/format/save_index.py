@@ -16,7 +16,8 @@ from msgspec.structs import replace
 
 from .checksums import Checksums
 from .names import data_name
-from .sidecar import Item, PackedSidecar
+from .pieces import PIECES, as_chunk, parse_piece
+from .sidecar import Item, PackedItem, PackedSidecar
 
 Tile = tuple[tuple[int, ...], tuple[int, ...]]
 """The offsets and sizes of a chunk in its tensor. Both are empty for a scalar or a non-tensor value."""
@@ -99,22 +100,26 @@ class SaveIndex:
         self._files += [(rank, number) for number in files]
         self.nbytes += sum(file.size for file in sidecar.files)
         self.checksums.add(sidecar)
-        self._held.update(dict.fromkeys(set(sidecar.held).difference(self._held), rank))
+        # A piece that is left to another rank is covered by `checksums`.
+        held = {fqn for fqn in sidecar.held if not fqn.startswith(PIECES)}
+        self._held.update(dict.fromkeys(held.difference(self._held), rank))
         join, pack = b"".join, _ROW.pack
         for item in sidecar.items:  # there are millions, so only unseen layouts are decoded
-            cut = join((item.dtype, item.shape, item.offsets, item.sizes))
-            tile, form, is_whole, is_empty = cuts.get(cut) or cuts.setdefault(cut, self._cut_of(item.unpacked()))
+            fqn, cut = item.fqn, join((item.dtype, item.shape, item.offsets, item.sizes))
+            if piece := parse_piece(fqn):
+                fqn, cut = piece[0], cut + str(piece[1]).encode()
+            tile, form, is_whole, is_empty = cuts.get(cut) or cuts.setdefault(cut, self._cut_of(_unpacked(item)))
             if is_empty:
-                self._empty.add(item.fqn)  # an empty shard of a tensor that does not divide evenly
+                self._empty.add(fqn)  # an empty shard of a tensor that does not divide evenly
                 continue
-            name = names.get(item.fqn)
+            name = names.get(fqn)
             is_plain = item.file == 1 or (is_whole and item.index is not None)
             if name is None:
-                name = names[item.fqn] = _Name(rank, item.unpacked(), form, is_plain)
+                name = names[fqn] = _Name(rank, _unpacked(item), form, is_plain)
             elif name.is_plain and is_plain:
                 continue  # each rank has one of its own
             if form != name.form:
-                raise BadSave(_disagree((name.lowest, name.item), (rank, item.unpacked())))
+                raise BadSave(_disagree((name.lowest, name.item), (rank, _unpacked(item))))
             try:
                 name.rows += pack(tile, files[item.file], item.at, item.length)
             except (KeyError, struct.error):
@@ -152,6 +157,10 @@ class SaveIndex:
                 tilings[cut] = _tiling(item, [_Part(self._files[file][0], *tiles[tile]) for tile, file in written])
             entries.append(IndexEntry(item, tilings[cut], files, places, lengths))
         return entries
+
+
+def _unpacked(item: PackedItem) -> Item:
+    return as_chunk(item.unpacked())
 
 
 def _disagree(one: tuple[int, Item], other: tuple[int, Item]) -> str:

@@ -8,9 +8,12 @@ Ranks may have saved different data under one name. The reader's own sidecar (`k
 own items, and for each name that it left out the writer and the checksum. Other items of that name are ignored. If the
 own sidecar does not settle the question, because the world size or the sharding has changed, the name is *unproven*,
 and the restore goes ahead only if all ranks that saved the name agree.
+
+A piece of a Megatron tensor (`format/pieces.py`) that the reader saved itself is restored like any plain tensor. Other
+pieces are assembled from the saved pieces that overlap them.
 """
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from functools import lru_cache
 from math import prod
 from operator import itemgetter
@@ -22,6 +25,7 @@ import torch
 from ...protocol.checkpoints import SaveId
 from ..format.checksums import explain_loss
 from ..format.names import named
+from ..format.pieces import as_chunk, parse_piece
 from ..format.sidecar import SMALL_BYTES, Item, Sidecar
 from ..state.boxes import Box, intersection, subtract
 from ..state.dtensors import is_dtensor
@@ -118,12 +122,14 @@ class Plan:
         kin: int = 0,
         same_world: bool = True,
         partial: bool = False,
+        padded: Collection[str] = (),
     ) -> None:
         """tensors: the tensors to fill, by name.
         values: the names of the other values.
         kin: the rank whose per-rank values are wanted.
         same_world: whether the reader is that rank, in a world of unchanged size.
         partial: skip names that no shard has.
+        padded: tensors whose whole shape may differ from the saved one. Elements beyond the saved shape become zero.
 
         Raises StateMismatch for tensors that no checkpoint could fill.
         """
@@ -131,8 +137,6 @@ class Plan:
         """The values to read from each rank's shard."""
         self.chunks: dict[int, list[ChunkRead]] = {}
         """The tensor parts to read from each rank's shard."""
-        self.taken: dict[int, set[str]] = {}
-        """The names that are read, wholly or partly, from each rank's shard."""
         self.differing: set[str] = set()
         """Wanted names under which the shards seen so far have different data."""
         self.unproven: set[str] = set()
@@ -160,8 +164,29 @@ class Plan:
         self._values = frozenset(values)
         self._unseen_values = set(self._values)
         self._values_left = set(self._values)
-        self._needs = _needs_of(save, tensors)
+        self._needs = needs_of(save, tensors)
         self._tensors_left = sum(bool(need.left) for need in self._needs.values())
+        self._padded = padded
+        self._padding: list[torch.Tensor] = []
+        """The parts of padded tensors that lie outside the saved shape."""
+        self._pieces: dict[str, list[Need]] = {}
+        """The wanted pieces, by the key of the whole tensor."""
+        for need in self._needs.values():
+            if piece := parse_piece(need.fqn):
+                self._pieces.setdefault(piece[0], []).append(need)
+
+    def __contains__(self, name: object) -> bool:
+        """Whether a saved item of this name may be read."""
+        return bool(self._wanting(str(name)))
+
+    def _wanting(self, name: str) -> Sequence[Need | None]:
+        """Return the tensors that the saved item of this name may fill, or `[None]` if it is a wanted value."""
+        need, piece = self._needs.get(name), parse_piece(name)
+        if piece is None and name not in self._pieces:
+            return [need] if need is not None or name in self._values else []
+        key = piece[0] if piece else name
+        needs = (*self._pieces.get(key, ()), self._needs.get(key))
+        return [each for each in needs if each and (each is need or not (self._same_world and each.fqn in self._own))]
 
     @property
     def complete(self) -> bool:
@@ -179,20 +204,21 @@ class Plan:
         misfits: dict[str, str] = {}
         for item in sidecar.items:
             fqn = item.fqn
-            need = self._needs.get(fqn)
-            if need is None and fqn not in self._values:
+            if not (needs := self._wanting(fqn)):
                 self.unwanted.add(fqn)
                 continue
             digest = item.digest or sidecar.checks.get(fqn, b"")
             if digest and self._digests.setdefault((fqn, None if item.is_per_rank else item.offsets), digest) != digest:
-                self.differing.add(fqn)
+                self.differing.update(need.fqn if need else fqn for need in needs if _wanted_bytes(_placed(item), need))
             if sidecar.rank != self._kin and item.is_per_rank and not self._is_own(fqn, digest, sidecar.rank):
                 continue
-            if why := self._misfit(item, need):
-                misfits[fqn] = why
-            elif wanted := _wanted_bytes(item, need):
-                items.append((item, need))
-                nbytes += wanted
+            item = _placed(item)
+            for need in needs:
+                if why := self._misfit(item, need):
+                    misfits[fqn] = why
+                elif wanted := _wanted_bytes(item, need):
+                    items.append((item, need))
+                    nbytes += wanted
         self._offers[sidecar.rank] = _Offer(items, nbytes, misfits)
 
     def _add_own(self, sidecar: Sidecar) -> None:
@@ -240,6 +266,8 @@ class Plan:
         need.seen = True
         if item.offsets is None:
             return f"{fqn!r} is a tensor in the state, but was not saved as a tensor"
+        if item.shape != need.shape and need.fqn in self._padded and len(item.shape) == len(need.shape):
+            self._trim(need, item.shape)
         if item.shape != need.shape:
             return f"{fqn!r} has shape {list(need.shape)} in the state, and {list(item.shape)} in the checkpoint"
         saved = dtype_of(item.dtype)
@@ -250,6 +278,19 @@ class Plan:
         if item.index is not None and item.sizes == item.shape:
             self._fitting.add(fqn)
         return ""
+
+    def _trim(self, need: Need, shape: tuple[int, ...]) -> None:
+        """Limit a padded tensor to the shape with which it was saved."""
+        saved = Box((0,) * len(shape), shape)
+        self._padding += map(need.part, subtract(need.left, saved))
+        inside = [part for left in need.left if (part := intersection(left, saved)) is not None]
+        self._tensors_left -= bool(need.left) and not inside
+        need.shape, need.left = shape, inside
+
+    def zero_padding(self) -> None:
+        with torch.inference_mode():
+            for part in self._padding:
+                part.zero_()
 
     # ---- choosing sources -------------------------------------------------------------------------------------
 
@@ -279,10 +320,10 @@ class Plan:
             self.chunks.setdefault(rank, []).append(ChunkRead(need, item, parts))
         else:
             return
-        self.taken.setdefault(rank, set()).add(fqn)
         is_own = fqn in self._own if item.is_per_rank else self._sources.get(fqn) == rank
-        if (item.is_per_rank or item.digest) and not (self._same_world and is_own):
-            self.unproven.add(fqn)
+        name = need.fqn if need else fqn
+        if (item.is_per_rank or item.digest) and not (self._same_world and is_own and name == fqn):
+            self.unproven.add(name)
 
     def unproven_weights(self) -> list[str]:
         """Return the likely model or optimizer tensors whose planned source may hold another rank's data.
@@ -321,12 +362,10 @@ class Plan:
         """Undo the reads that were planned from a shard whose replica turned out to be bad."""
         for item in self.values.pop(rank, ()):
             self._values_left.add(item.fqn)
-            self.taken[rank].discard(item.fqn)
         for read in self.chunks.pop(rank, ()):
             need = read.need
             self._tensors_left += not need.left
             need.left = need.left + read.parts
-            self.taken[rank].discard(need.fqn)
 
     # ---- missing data -----------------------------------------------------------------------------------------
 
@@ -365,6 +404,12 @@ class Plan:
             raise StateMismatch(self._save, found)
 
 
+def _placed(item: Item) -> Item:
+    """Return a piece's item with its offsets in the whole tensor, but under its own name. Others are unchanged."""
+    chunk = as_chunk(item)
+    return item if chunk is item else msgspec.structs.replace(item, shape=chunk.shape, offsets=chunk.offsets)
+
+
 def _may_be_weights(need: Need) -> bool:
     is_matrix = len(need.shape) > 1 and (need.dtype.is_floating_point or need.dtype.is_complex)
     return is_matrix or need.box.sizes != need.shape or prod(need.shape) * need.dtype.itemsize > SMALL_BYTES
@@ -382,7 +427,7 @@ def _wanted_bytes(item: Item, need: Need | None) -> int:
 # ---- the tensors to fill --------------------------------------------------------------------------------------
 
 
-def _needs_of(save: SaveId, tensors: Mapping[str, torch.Tensor]) -> dict[str, Need]:
+def needs_of(save: SaveId, tensors: Mapping[str, torch.Tensor]) -> dict[str, Need]:
     """Return a `Need` for each local tensor. Raises StateMismatch, listing all that cannot be filled."""
     needs: dict[str, Need] = {}
     problems: list[str] = []
@@ -390,7 +435,9 @@ def _needs_of(save: SaveId, tensors: Mapping[str, torch.Tensor]) -> dict[str, Ne
     for fqn, tensor in tensors.items():
         target, box = tensor, _whole(tensor.shape)
         shape = box.sizes
-        if type(tensor) not in _PLAIN and is_dtensor(tensor):
+        if piece := parse_piece(fqn):
+            box, shape = Box(piece[1].offsets, shape), piece[1].shape
+        elif type(tensor) not in _PLAIN and is_dtensor(tensor):
             try:
                 part = _part_of(fqn, tensor, known)
             except ValueError as error:
@@ -454,6 +501,23 @@ def loses(saved: torch.dtype, wanted: torch.dtype) -> bool:
         return there.min > numbers.min or there.max < numbers.max
     except TypeError:
         return True  # a non-numeric dtype, such as bits or packed values
+
+
+def convert_into(name: str, target: torch.Tensor, saved: torch.Tensor) -> None:
+    """Copy saved elements into `target`. Raises Misfit if a finite number is too large for the target's dtype."""
+    if saved.dtype != target.dtype and (saved.is_floating_point() or saved.is_complex()):
+        limit = torch.finfo(target.dtype).max
+        if torch.finfo(saved.dtype).max > limit:
+            parts = torch.view_as_real(saved) if saved.is_complex() else saved
+            sizes = parts.double().abs()
+            if (too_large := sizes[(sizes > limit) & sizes.isfinite()]).numel():
+                raise Misfit(
+                    [
+                        f"{name!r} was saved as {saved.dtype} and has the magnitude {float(too_large.max()):g}, which"
+                        f" overflows the state's {target.dtype}; restore it into a wider dtype"
+                    ]
+                )
+    target.copy_(saved)
 
 
 def overlaps_itself(tensor: torch.Tensor) -> bool:

@@ -22,20 +22,22 @@ from collections.abc import Callable, Collection, Iterable, Mapping, MutableMapp
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from time import monotonic
-from typing import Any, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
 import torch
 
 from ...protocol.checkpoints import Resume, SaveId, Tier
 from ..format.names import named
+from ..format.pieces import CONTAINERS
 from ..format.sidecar import Item, Sidecar
 from ..state.flatten import Flat
+from ..state.sharded import ShardedState, Wrappers
 from ..state.values import NotData, NoValue, as_data, as_object
 from .locate import BadShard, FoundShard, RestoreError, Shards, Where
 from .plan import Misfit, Plan, StateMismatch
 from .saved_state import of_missing_ranks, saved_state
 from .shard_reader import ShardReader
-from .target import Target
+from .target import Target, refuse_lacking_shards
 
 __all__ = ["RestoreError", "Restored", "StateMismatch", "Untrusted", "Where", "fill", "restore"]
 
@@ -80,17 +82,28 @@ def restore(
 
 
 def fill(
-    state: MutableMapping[str, Any], resume: Resume, where: Where, *, trust: bool, partial: bool = False
+    state: MutableMapping[str, Any],
+    resume: Resume,
+    where: Where,
+    *,
+    trust: bool,
+    partial: bool = False,
+    wrappers: Wrappers | None = None,
 ) -> tuple[Restored, Flat]:
-    """Like `restore`, and also return the restored state flattened."""
+    """Like `restore`, and also return the restored state flattened, without Megatron's sharded entries."""
     began = monotonic()
+    sharded = ShardedState(state, wrappers)
 
     def attempt(shards: Shards, own: Sidecar) -> tuple[Restored, Target]:
         saved = saved_state(own, resume, where, set(map(str, state)), same_world=shards.same_world)
-        target = Target(state, saved, partial=partial)
+        if not partial:
+            refuse_lacking_shards(state, sharded.containers, saved.root.entries.get(CONTAINERS))
+        target = Target(sharded.rest, saved, partial=partial)
         flat = target.flat
-        restored, values = _read(flat.tensors, flat.values, shards, own, target.check, trust=trust, partial=partial)
-        target.deliver(values)
+        wanted = _Wanted(flat.tensors | sharded.targets(), [*flat.values, *sharded.objects], sharded.padded())
+        restored, values = _read(wanted, shards, own, target.check, trust=trust, partial=partial)
+        target.deliver({name: value for name, value in values.items() if name in flat.values})
+        sharded.deliver(values)
         return restored, target
 
     try:
@@ -114,7 +127,7 @@ def read(
     """Fill tensors from a checkpoint by their flattened names, and return the saved values with the given names."""
 
     def attempt(shards: Shards, own: Sidecar) -> dict[str, object]:
-        return _read(tensors, values, shards, own, lambda _: None, trust=trust, partial=False)[1]
+        return _read(_Wanted(tensors, values), shards, own, lambda _: None, trust=trust, partial=False)[1]
 
     return _from_committed_tier(Shards(resume, where), attempt)
 
@@ -131,9 +144,16 @@ def _from_committed_tier(shards: Shards, attempt: Callable[[Shards, Sidecar], _T
     raise RestoreError(shards.resume.save, shards.lost())  # no other sidecar says what this rank saved
 
 
+class _Wanted(NamedTuple):
+    """The tensors to fill and the values to read, by name. For `padded`, see `Plan`."""
+
+    tensors: Mapping[str, torch.Tensor]
+    values: Collection[str]
+    padded: Collection[str] = ()
+
+
 def _read(
-    tensors: Mapping[str, torch.Tensor],
-    values: Iterable[str],
+    wanted: _Wanted,
     shards: Shards,
     own: Sidecar,
     check: Callable[[Mapping[str, object]], None],
@@ -141,17 +161,18 @@ def _read(
     trust: bool,
     partial: bool,
 ) -> tuple[Restored, dict[str, object]]:
-    """Fill `tensors` from a checkpoint and read `values`, which `check` receives before any tensor is changed."""
+    """Fill the wanted tensors and read the wanted values, which `check` receives before any tensor is changed."""
     began, save = monotonic(), shards.resume.save
-    values = frozenset(values)
-    shards.wanted = values.union(tensors)
-    plan = Plan(save, tensors, values, kin=shards.kin, same_world=shards.same_world, partial=partial)
+    tensors, values, padded = wanted
+    plan = Plan(save, tensors, values, kin=shards.kin, same_world=shards.same_world, partial=partial, padded=padded)
+    shards.wanted = plan
     reader = ShardReader()
     passes = _Passes(shards, plan, reader)
     try:
         passes.plan(own)
         found = passes.unpickled(passes.read_values(), trust)
         check(found)
+        plan.zero_padding()
         passes.read_tensors()
     finally:
         reader.close()

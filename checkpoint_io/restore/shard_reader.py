@@ -32,7 +32,7 @@ from ..format.sidecar import CHUNK, DataFile, Item, digest_of
 from ..state.boxes import Box, span, strides_of
 from ..state.memory import view_of
 from .locate import BadShard, FoundShard, Unreadable, dtype_of
-from .plan import ChunkRead, Need
+from .plan import ChunkRead, Need, convert_into
 
 _BUFFERS_AT_ONCE = 512
 """Buffers per system call; the kernel accepts at most 1024."""
@@ -300,13 +300,13 @@ def _ranges_of_chunk(read: ChunkRead) -> Iterable[Range]:
     if len(parts) == 1 and parts[0].volume == end - first and (target := need.part(parts[0])).is_contiguous():
         if need.direct and need.dtype == dtype:
             return (Range(item.file, at, at + nbytes, target),)
-        return _runs(item.file, at, nbytes, dtype, target.view(-1))
+        return _runs(item, at, nbytes, dtype, target.view(-1))
     pieces = [(part, begin - first) for part, (begin, _) in zip(parts, spans, strict=True)]
     finish = _copier(need, dtype, strides_of(chunk.sizes), pieces)
     return (Range(item.file, at, at + nbytes, finish=finish),)
 
 
-def _runs(file: int, at: int, nbytes: int, dtype: torch.dtype, target: torch.Tensor) -> Iterator[Range]:
+def _runs(item: Item, at: int, nbytes: int, dtype: torch.dtype, target: torch.Tensor) -> Iterator[Range]:
     """Yield ranges that fill `target` in order, each within one file chunk, so that buffers stay small."""
     size = dtype.itemsize
     end = at + nbytes
@@ -314,13 +314,13 @@ def _runs(file: int, at: int, nbytes: int, dtype: torch.dtype, target: torch.Ten
     while begin < end:
         # In an unaligned file an element may span two chunks, so the range is not split.
         until = end if at % size else min(end, (begin // CHUNK + 1) * CHUNK)
-        copy = partial(_copy_run, target[(begin - at) // size : (until - at) // size], dtype)
-        yield Range(file, begin, until, finish=copy, pinned=target.is_cuda)
+        copy = partial(_copy_run, item.fqn, target[(begin - at) // size : (until - at) // size], dtype)
+        yield Range(item.file, begin, until, finish=copy, pinned=target.is_cuda)
         begin = until
 
 
-def _copy_run(target: torch.Tensor, dtype: torch.dtype, data: torch.Tensor) -> None:
-    target.copy_(data.view(dtype))
+def _copy_run(name: str, target: torch.Tensor, dtype: torch.dtype, data: torch.Tensor) -> None:
+    convert_into(name, target, data.view(dtype))
 
 
 def _copier(
@@ -332,7 +332,7 @@ def _copier(
         elements = data.view(dtype)
         try:
             for part, begin in pieces:
-                need.part(part).copy_(elements.as_strided(part.sizes, strides, begin))
+                convert_into(need.fqn, need.part(part), elements.as_strided(part.sizes, strides, begin))
         except RuntimeError as error:
             error.add_note(f"while {need.fqn} was filled")
             raise

@@ -352,6 +352,25 @@ class Target:
         ]
 
 
+def refuse_lacking_shards(given: Any, containers: Mapping[str, Any], saved: Node | None, name: str = "") -> None:
+    """Raise Misfit if a container of the state held sharded entries of Megatron when it was saved, and now holds none.
+
+    That is the case for an optimizer before its first step. Single entries may be missing, because another pipeline
+    stage may have them now. containers, saved: `ShardedState.containers`, now and when the state was saved.
+    """
+    for key, each in entries_of(given).items() if isinstance(saved, MappingNode) else ():
+        assert isinstance(saved, MappingNode)
+        inner = saved.entries.get(str(key))
+        if inner is not None and str(key) not in containers:
+            raise Misfit(
+                [
+                    f"{name + str(key)!r} was saved as a sharded state dict, but has no sharded entry in the state;"
+                    " build it with sharded_state_dict(), and for an optimizer pass is_loading=True"
+                ]
+            )
+        refuse_lacking_shards(each, containers.get(str(key), {}), inner, f"{name}{key}.")
+
+
 def _is_kept(given: Any, node: Node | None, place: _Place) -> bool:
     """Whether the caller's container is kept although the checkpoint has none of its kind there."""
     return node is None or (bool(given) and not place.flexible)

@@ -23,9 +23,9 @@ from ...protocol.checkpoints import GIVEN_UP, SaveEvent, SaveId, SaveReport, Tie
 from ..collective_errors import check_collectives
 from ..format.names import named
 from ..settings import CheckpointSettings
-from ..state.flatten import Flat, flatten
+from ..state.flatten import Flat
 from ..state.round_context import RoundContext
-from ..state.statefuls import unwrapped
+from ..state.sharded import ShardedState, Wrappers
 from ..state.store_threads import join_connecting_threads
 from ..state.values import dump_each
 from ..writer.messages import Damaged, Failed, Hashed, ImageReleased, WriteSave, Written
@@ -109,6 +109,8 @@ class Saver:
         """Pending and recently finished checkpoints. Replaced rather than mutated, because another thread reads it."""
         self._steps: set[int] = set()
         """The steps saved in this round."""
+        self._wrappers: Wrappers = {}
+        """The sharded entries that this round's restores replaced by their data."""
         self._logged_foreign: set[str] = set()
         self._warned: set[str] = set()
 
@@ -159,7 +161,8 @@ class Saver:
             round.checkpointer.prepare({"model": model, "optimizer": optimizer})
         """
         if self._keeps:
-            self._buffers.prepare(flatten(unwrapped(state)), self._current_context())
+            context = self._current_context()
+            self._buffers.prepare(ShardedState(state, self._wrappers).flatten(context.rank), context)
 
     def save(
         self, step: SupportsIndex, state: Mapping[str, Any], *, into: str | None = None, home: str | None = None
@@ -177,6 +180,7 @@ class Saver:
             step: The step that has just finished.
             state: Tensors and DTensors on CPU or CUDA, Python values, and objects with `state_dict` and
                 `load_state_dict`, nested in dicts and lists. Names are flattened as in `torch.distributed.checkpoint`.
+                The dicts may also be, or contain, a `sharded_state_dict()` of Megatron.
             into: Overrides the durable tier's directory. Used by the drop-in functions.
             home: Overrides the directory whose key seals pickled values. Used by the drop-in functions.
 
@@ -225,7 +229,7 @@ class Saver:
             level = "info" if context.is_last(step) else "warning"  # a stop may fall on an already saved step
             self._log(level, f"step {step} was already saved in this round; it is not saved again")
             return None
-        flat = flatten(unwrapped(state))
+        flat = ShardedState(state, self._wrappers).flatten(context.rank)
         limit_s = self._settings.save_timeout
         try:
             prepared = self._buffers.wait(flat, context, limit_s)

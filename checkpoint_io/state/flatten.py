@@ -26,6 +26,9 @@ from .dtensors import is_dtensor, is_dtensor_class
 
 Path = tuple[str | int, ...]
 
+MEGATRON = "megatron.core.dist_checkpointing.mapping"
+"""The module that defines the entries of Megatron's sharded state dicts."""
+
 _AS_THEY_ARE = frozenset({Tensor, torch.nn.Parameter})
 _HIGH = 1 << 40
 """The data_ptr of a tensor without memory is just its offset. Higher addresses need no check of the storage."""
@@ -34,6 +37,12 @@ _LEAVES = frozenset({int, float, bool, complex, str, bytes, type(None), torch.dt
 
 class Uninitialized(PerdureError, TypeError):
     """The state has a parameter or buffer of a lazy module that has not run yet."""
+
+
+class OneValue(NamedTuple):
+    """Marks a mapping or list that is pickled whole instead of being traversed."""
+
+    value: object
 
 
 class Container(NamedTuple):
@@ -101,8 +110,11 @@ class _Walk:
         else:
             if fqn in self.paths:
                 raise _twice(fqn, self.paths[fqn], path)
-            _refuse_hidden(fqn, cast("object", value))
-            self.values[fqn] = value
+            if isinstance(value, OneValue):
+                self.values[fqn] = value.value
+            else:
+                _refuse_hidden(fqn, cast("object", value))
+                self.values[fqn] = value
             self.paths[fqn] = path
 
 
@@ -182,11 +194,21 @@ def _refuse_kind(fqn: str, kind: type[Tensor]) -> None:
         )
 
 
+def _refuse_sharded(fqn: str, value: object) -> None:
+    """Refuse an entry of Megatron's sharded state dict that `ShardedState` could not take out of the state."""
+    if isinstance(value, getattr(sys.modules.get(MEGATRON), "ShardedBase", ())):
+        raise TypeError(
+            f"{fqn!r} has a {type(value).__name__} of Megatron inside a tuple or an object's state_dict(), where a"
+            " restore would not fill it; put the sharded state dict into the state directly"
+        )
+
+
 def _refuse_hidden(fqn: str, value: object) -> None:
     """Refuse tensors nested in a value that could not be restored correctly, because a value is pickled whole."""
     if type(value) in _LEAVES:
         return
     holder = type(value).__name__
+    _refuse_sharded(fqn, value)
     inside: Iterable[object]
     if isinstance(value, Mapping):
         inside = cast("Mapping[object, object]", value).values()

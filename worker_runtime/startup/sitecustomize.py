@@ -141,9 +141,9 @@ class ImportWatch:
         """Return why the fork server could not replay an import made now, or an empty string if it could."""
         if len(self.steps) >= LIMIT:
             return f"the script looked up more than {LIMIT} modules"
-        if any(
-            finder not in self._finders and not self.is_library(_defining_module(finder)) for finder in sys.meta_path
-        ):
+        hooks = (_defining_module(finder) for finder in sys.meta_path if finder not in self._finders)
+        # An editable install of perdure is not in a library directory, but the fork server has perdure's hook too.
+        if any(module != "perdure._moved" and not self.is_library(module) for module in hooks):
             return "the script installed an import hook before an import"
         if os.sched_getaffinity(0) != self._cpus:
             return "the script changed its CPU affinity before an import"

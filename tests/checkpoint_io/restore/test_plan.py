@@ -68,7 +68,7 @@ def test_what_a_bad_shard_had_is_taken_from_others() -> None:
     plan.choose([1, 2])
     assert plan.complete
     assert rows_read(plan) == {1: [("w", 0, 6)], 2: [("w", 6, 12)]}
-    assert plan.taken == {0: set(), 1: {"w", "v"}, 2: {"w"}}
+    assert {rank: [item.fqn for item in items] for rank, items in plan.values.items()} == {1: ["v"]}
 
 
 def test_the_own_sidecar_names_the_others_that_are_needed() -> None:

@@ -244,3 +244,18 @@ def test_the_seal_of_another_shard_is_invalid(tmp_path: Path) -> None:
     assert not made.exists()
     assert committed_name(SAVE.step) in str(path)
     assert issubclass(Untrusted, RestoreError)
+
+
+@pytest.mark.parametrize("strided", [False, True])
+def test_a_number_that_overflows_a_narrower_dtype_is_refused(tmp_path, strided):
+    def target():
+        return torch.zeros(3, 2, dtype=torch.float16).T if strided else torch.zeros(2, 3, dtype=torch.float16)
+
+    fits = torch.tensor([[1.0, -65504.0, float("inf")], [float("nan"), 0.0, -float("inf")]])
+    tensors = {"fits": fits, "large": torch.full((2, 3), -1e5)}
+    resume = resume_of([write_shard(durable(tmp_path), 0, 1, whole(tensors), {})], durable=True)
+    state = {"fits": target()}
+    restore(state, resume, Where(save=tmp_path))
+    torch.testing.assert_close(state["fits"].float(), fits, equal_nan=True)
+    with pytest.raises(StateMismatch, match=r"'large' was saved as torch.float32 and has the magnitude 100000"):
+        restore({"large": target()}, resume, Where(save=tmp_path))

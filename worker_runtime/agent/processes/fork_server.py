@@ -35,8 +35,8 @@ from .tree import read_entry, send
 
 READY_S = 300.0
 """The timeout for preloading."""
-READY_WAIT_S = 10.0
-"""How long a rank's start waits for preloading before it falls back to exec."""
+BLOCKED_S = 2.0
+"""A rank's start stops waiting for preloading if the server has used no CPU time for this long."""
 REPLY_S = 5.0
 """The timeout for one fork request."""
 RESTARTS = 3
@@ -80,11 +80,20 @@ class ForkServer:
         return target_of(command, self._cwd) is not None and all(env.get(n) == self._env.get(n) for n in names)
 
     async def wait_ready(self) -> bool:
-        """Return whether the fork server is ready. Waits up to READY_WAIT_S, because exec would repeat its imports."""
-        with trio.move_on_after(READY_WAIT_S if self._serving else 0) as wait:
-            await self.ready.wait()
-        if wait.cancelled_caught and self._serving:
-            self._log(f"fork server: still importing after {READY_WAIT_S:g} s; starting this rank without it")
+        """Wait while the fork server is importing, for at most READY_S, and return whether it is ready.
+
+        A process that is started by exec would repeat the same imports from the beginning, and would compete with the
+        server for the CPU. So waiting is faster however long the imports take, unless the server is blocked.
+        """
+        ready, ticks = self.ready, -1
+        while self._serving and not ready.is_set():
+            entry = read_entry(self.pid)
+            before, ticks = ticks, entry.ticks if entry else 0
+            if ticks == before:
+                self._log(f"fork server: blocked in an import for {BLOCKED_S:g} s; starting this rank without it")
+                break
+            with trio.move_on_after(BLOCKED_S):
+                await ready.wait()
         return self.ready.is_set()
 
     def _not_ready(self) -> None:

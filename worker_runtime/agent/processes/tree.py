@@ -32,7 +32,7 @@ SWEEP_LIMIT = 50
 class ProcessEntry:
     """One process, as /proc/PID/stat shows it."""
 
-    __slots__ = ("dead", "flags", "group", "parent", "pid", "session", "start")
+    __slots__ = ("dead", "flags", "group", "parent", "pid", "session", "start", "ticks")
 
     def __init__(self, pid: int, stat: bytes) -> None:
         # The command name may contain spaces and parentheses, so count fields from the last parenthesis.
@@ -43,6 +43,8 @@ class ProcessEntry:
         self.group = int(fields[2])
         self.session = int(fields[3])
         self.flags = int(fields[6])
+        self.ticks = sum(map(int, fields[11:15]))
+        """The CPU time of the process and its finished children, in clock ticks."""
         self.start = int(fields[19])
 
     @property

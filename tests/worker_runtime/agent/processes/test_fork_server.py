@@ -15,7 +15,7 @@ import trio
 import trio.testing
 
 from perdure.protocol.names import Slot
-from perdure.worker_runtime.agent.processes import fork_server
+from perdure.worker_runtime.agent.processes import fork_server, tree
 from perdure.worker_runtime.agent.processes.fork_child import target_of
 from perdure.worker_runtime.agent.processes.fork_server import ForkServer
 from perdure.worker_runtime.agent.processes.preload import plain
@@ -233,10 +233,10 @@ def test_a_dead_or_hung_server_falls_back_to_exec(
     assert any("without the fork server" in line for line in lines)
 
 
-def test_a_timeout_while_waiting_for_preloading_is_logged(
+def test_a_rank_does_not_wait_for_a_blocked_fork_server(
     run: Run, env: dict[str, str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(fork_server, "READY_WAIT_S", 0.0)
+    monkeypatch.setattr(fork_server, "BLOCKED_S", 0.2)
     (tmp_path / "endless.py").write_text("import time\ntime.sleep(1000)")
     lines: list[str] = []
 
@@ -249,7 +249,36 @@ def test_a_timeout_while_waiting_for_preloading_is_logged(
             nursery.cancel_scope.cancel()
 
     run(main)
-    assert lines == ["fork server: still importing after 0 s; starting this rank without it"]
+    assert lines == ["fork server: blocked in an import for 0.2 s; starting this rank without it"]
+
+
+def test_a_rank_waits_for_a_fork_server_that_is_still_importing(run, env, tmp_path, monkeypatch):
+    """The import ends only after the wait has checked the server's progress five times."""
+    checks = []
+
+    def read_entry(pid):
+        checks.append(entry := tree.read_entry(pid))
+        entry.ticks += len(checks)  # a loaded machine may not have scheduled the server meanwhile
+        if len(checks) > 5:
+            (tmp_path / "go").touch()
+        return entry
+
+    monkeypatch.setattr(fork_server, "BLOCKED_S", 0.02)
+    monkeypatch.setattr(fork_server, "read_entry", read_entry)
+    (tmp_path / "heavy.py").write_text("import os\nwhile not os.path.exists('go'): pass")
+    lines = []
+
+    async def main():
+        server = ForkServer({**env, "PYTHONPATH": str(tmp_path)}, lines.append, plain("heavy"), str(tmp_path))
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(server.serve)
+            await trio.testing.wait_all_tasks_blocked()
+            assert await server.wait_ready()
+            nursery.cancel_scope.cancel()
+
+    run(main)
+    assert lines == []
+    assert checks[-1].ticks > len(checks)  # real CPU time is counted
 
 
 def test_a_module_that_cannot_be_imported_is_named(run: Run, env: dict[str, str], tmp_path: Path) -> None:

@@ -1,0 +1,107 @@
+"""Fills a sharded state dict from a checkpoint that Megatron's `dist_checkpointing.save` wrote.
+
+Unlike Megatron's own `load`, this runs no collective. The caller must trust the checkpoint, which consists of pickles.
+"""
+
+import io
+from pathlib import Path
+from typing import Any
+
+import torch
+from torch.distributed.checkpoint import filesystem, metadata, planner, planner_helpers
+
+from ...protocol.checkpoints import SaveId
+from ..format.pieces import COMMON, parse_piece
+from ..restore.plan import Misfit, Need, convert_into, loses, needs_of
+from ..restore.saved_state import SavedState, prefixes
+from ..restore.target import Target
+from ..state.boxes import Box, intersection
+from ..state.describe import describe
+from ..state.flatten import flatten
+from ..state.sharded import ShardedState
+
+
+class _Reads:
+    """The reads from one checkpoint. It has the methods of torch's `LoadPlanner` that `read_data` calls."""
+
+    def __init__(self, saved: dict[str, Any]) -> None:
+        self.items: list[planner.ReadItem] = []
+        self.values: dict[str, Any] = {}
+        self._saved = saved
+        self._needs: dict[int, Need] = {}
+        """The piece that each read item fills, by the item's `id`."""
+
+    def add_value(self, name: str) -> None:
+        index, zero = metadata.MetadataIndex(name), torch.Size((0,))
+        self.items.append(planner.ReadItem(planner.LoadItemType.BYTE_IO, index, zero, index, zero, zero))
+
+    def add_piece(self, key: str, need: Need, *, padded: bool) -> str:
+        """Add the reads of a piece. Return why the piece does not fit, or an empty string."""
+        saved = self._saved[key]
+        shape = tuple(getattr(saved, "size", ("not a tensor",)))
+        if shape != need.shape and not (padded and len(shape) == len(need.shape)):
+            return f"{key!r} has shape {list(need.shape)} in the state, and {list(shape)} in the checkpoint"
+        if loses(saved.properties.dtype, need.dtype):
+            return f"{key!r} is {need.dtype} in the state, and was saved as {saved.properties.dtype}"
+        chunk = metadata.ChunkStorageMetadata(torch.Size(need.box.offsets), torch.Size(need.box.sizes))
+        items = planner_helpers.create_read_items_for_chunk_list(key, saved, [chunk])
+        inside = intersection(need.box, Box((0,) * len(shape), shape))
+        if sum(item.lengths.numel() for item in items) != (inside.volume if inside else 0):
+            return f"the checkpoint lacks some elements of {key!r}"
+        self.items += items
+        self._needs.update(dict.fromkeys(map(id, items), need))
+        return ""
+
+    def load_bytes(self, item: planner.ReadItem, data: io.BytesIO) -> None:
+        self.values[item.dest_index.fqn] = torch.load(data, weights_only=False)
+
+    def resolve_tensor(self, item: planner.ReadItem) -> torch.Tensor:
+        return torch.empty(item.lengths, dtype=self._saved[item.dest_index.fqn].properties.dtype)
+
+    def commit_tensor(self, item: planner.ReadItem, tensor: torch.Tensor) -> None:
+        part = tuple(slice(begin, begin + size) for begin, size in zip(item.dest_offsets, item.lengths, strict=True))
+        convert_into(item.dest_index.fqn, self._needs[id(item)].target[part], tensor)
+
+
+def load_sharded(folder: Path, state: ShardedState, *, partial: bool) -> None:
+    """Fill `state` in place. partial: keep entries that were not saved. Raises Misfit."""
+    reader: Any = filesystem.FileSystemReader(folder)
+    described = reader.read_metadata()
+    saved, targets, padded = described.state_dict_metadata, state.targets(), state.padded()
+    needs = needs_of(SaveId(0, 0, 0), targets)
+    keys = {name: piece[0] for name in needs if (piece := parse_piece(name))}
+    reads = _Reads(saved)
+    problems = [reads.add_piece(key, needs[name], padded=name in padded) for name, key in keys.items() if key in saved]
+    for name in state.objects.keys() & saved.keys():
+        reads.add_value(name)
+    unsaved = () if partial else sorted({*keys.values(), *state.objects}.difference(saved))
+    if problems := [*filter(None, problems), *(f"{name!r} is in the state, and was not saved" for name in unsaved)]:
+        raise Misfit(problems)
+    _load_common(folder / COMMON, state.rest, partial=partial)
+    for name in padded.intersection(needs):
+        if keys[name] in saved:
+            targets[name].zero_()
+    reader.set_up_storage_reader(described, True)
+    reader.read_data(planner.LoadPlan(reads.items), reads).wait()
+    state.deliver(reads.values)
+
+
+def _load_common(file: Path, rest: dict[str, Any], *, partial: bool) -> None:
+    """Fill the entries that are not sharded."""
+    common = flatten(torch.load(file, map_location="cpu", weights_only=False) if rest and file.exists() else {})
+    is_saved = {prefix for name in common.paths for prefix in prefixes(name)}.__contains__
+    target = Target(rest, SavedState(describe(common), True, is_saved, is_saved), partial=partial)
+    problems = [
+        f"{name!r} is in the state, and was not saved in this form"
+        for name in target.flat.paths
+        if (is_saved(name) or not partial)
+        and (
+            name not in common.paths
+            or getattr(common.tensors.get(name), "shape", None) != getattr(target.flat.tensors.get(name), "shape", None)
+        )
+    ]
+    if problems:
+        raise Misfit(problems)
+    for name in target.flat.tensors.keys() & common.tensors.keys():
+        convert_into(name, target.flat.tensors[name].detach(), common.tensors[name])
+    target.deliver({name: common.values[name] for name in target.flat.values if name in common.values})
