@@ -25,73 +25,136 @@ change = "sign"                 # see `Change`; a number multiplies the value
 verdict = "persistent"          # see `Recurrence`
 """
 
-import tomllib
+from collections.abc import Mapping, Sequence
+from enum import Enum
 from random import Random
-from typing import Any
+from typing import Any, cast
 
 import msgspec
 
-from ..protocol.config.knobs import seconds_of
+from ..protocol.config.documents import BadDocument, parse_toml, plain_key, toml_value
+from ..protocol.config.values import number_of, seconds_of, whole_number_of
 from ..protocol.control.chaos import LASTING, STEP_FAULTS, Change, ChaosKind, PlannedFault, Recurrence
+from ..protocol.host.text import USER_TEXT_LIMIT, excerpt
+from .options import nearest
 
 LASTS_S = 10.0
 """Default duration in seconds of a temporary fault."""
 DRAWS = 1 << 62
 MOST = 10_000
 """Maximum number of faults in a plan."""
+MAX_PROBLEMS = 10
 
 
 class BadPlan(ValueError):
-    """A chaos plan is invalid. The message lists every problem."""
+    """A chaos plan is invalid. The message is one line that lists the problems."""
+
+    def __init__(self, problems: str) -> None:
+        super().__init__(excerpt(problems, USER_TEXT_LIMIT))
 
 
-class FaultLine(msgspec.Struct, forbid_unknown_fields=True):
+class FaultLine(msgspec.Struct):
     """One `[[fault]]` table in a chaos plan's TOML file."""
 
-    kind: ChaosKind | list[ChaosKind]
+    kind: list[ChaosKind]
     rank: int | None = None
     step: int | None = None
-    after: float | str | None = None
-    mtbf: float | str | None = None
+    after: float | None = None
+    mtbf: float | None = None
     times: int | None = None
-    lasts: float | str | None = None
+    lasts: float | None = None
     check: str | None = None
     change: Change | float | None = None
     verdict: Recurrence | None = None
-
-    @property
-    def kinds(self) -> list[ChaosKind]:
-        return self.kind if isinstance(self.kind, list) else [self.kind]
-
-
-class PlanFile(msgspec.Struct, forbid_unknown_fields=True):
-    """The contents of a chaos plan's TOML file: the faults to inject, and the seed for random choices."""
-
-    fault: list[FaultLine]
-    seed: int | None = None
 
 
 def read_plan(text: str, seed: int) -> tuple[PlannedFault, ...]:
     """Parse a chaos plan's TOML and return its faults. `seed` is used if the plan has none. Raises BadPlan."""
     try:
-        plan = msgspec.convert(tomllib.loads(text), PlanFile)
-    except msgspec.ValidationError as error:
-        for name, values in (("change", Change), ("verdict", Recurrence)):
-            if f".{name}`" in str(error):
-                number = " or a number" if values is Change else ""
-                raise BadPlan(f"{error}; use one of {', '.join(each.value for each in values)}{number}") from None
-        known = ", ".join(kind.value for kind in ChaosKind)
-        raise BadPlan(f"{error}; each [[fault]] needs a kind ({known}), and one of step, after and mtbf") from None
-    except tomllib.TOMLDecodeError as error:
-        raise BadPlan(f"invalid TOML: {error}") from None
-    wrong = [f"fault {number}: {why}" for number, line in enumerate(plan.fault, 1) for why in _problems(line)]
-    if not plan.fault or sum(line.times or 1 for line in plan.fault) > MOST:
-        wrong.append(f"a plan must have 1 to {MOST} faults")
+        plan = _known_keys(parse_toml(text), ("seed", "fault"))
+    except BadDocument as error:
+        raise BadPlan(str(error)) from None
+    given = plan.get("seed", seed)
+    if (chosen_seed := given if type(given) is int else whole_number_of(given)) is None:
+        raise BadPlan(f"seed = {toml_value(given)} is not a whole number: write for example seed = 7")
+    lines: list[FaultLine] = []
+    wrong: list[str] = []
+    tables = _as_list(plan.get("fault", []))
+    for number, table in enumerate(tables if len(tables) <= MOST else [], 1):
+        try:
+            lines.append(_line_of(table))
+            wrong += [f"fault {number}: {why}" for why in _problems(lines[-1])]
+        except BadPlan as error:
+            wrong.append(f"fault {number}: {error}")
+        if len(wrong) >= MAX_PROBLEMS:
+            break
+    if not wrong and not 0 < sum(line.times or 1 for line in lines) <= MOST:
+        wrong.append(f"a plan must have 1 to {MOST} faults, each below a line [[fault]]")
     if wrong:
         raise BadPlan("; ".join(wrong))
-    random = Random(seed if plan.seed is None else plan.seed)
-    drawn = [fault for line in plan.fault for fault in _draw(line, random)]
+    random = Random(chosen_seed)
+    drawn = [fault for line in lines for fault in _draw(line, random)]
     return tuple(msgspec.structs.replace(fault, number=number) for number, fault in enumerate(drawn, 1))
+
+
+def _as_list(given: object) -> list[object]:
+    return cast("list[object]", given) if isinstance(given, list) else [given]
+
+
+def _known_keys(table: Mapping[str, object], known: Sequence[str]) -> dict[str, object]:
+    """Return `table` with its keys in lower case. Raises BadPlan for a key that is unknown or repeated."""
+    found: dict[str, object] = {}
+    for key, given in table.items():
+        name = plain_key(key)
+        if name in found:
+            raise BadPlan(f"{name} is given twice: delete one of the two")
+        if name not in known:
+            meant = nearest(name, known)
+            fix = f"did you mean {meant}?" if meant else f"the keys here are {', '.join(known)}"
+            raise BadPlan(f"unknown key {key}: {'move it above the first [[fault]]' if name == 'seed' else fix}")
+        found[name] = given
+    return found
+
+
+def _line_of(table: object) -> FaultLine:
+    """Parse one `[[fault]]` table. Raises BadPlan."""
+    given = (
+        _known_keys(cast("dict[str, object]", table), FaultLine.__struct_fields__) if isinstance(table, dict) else {}
+    )
+    if "kind" not in given:
+        raise BadPlan('each [[fault]] needs a kind: write for example kind = "sigkill"')
+    return FaultLine(**{name: _value_of(name, value) for name, value in given.items()})
+
+
+def _value_of(name: str, given: object) -> Any:
+    """Parse the value of the key `name` of a fault. Raises BadPlan."""
+    if name == "kind":
+        return [_choice_of(name, each, ChaosKind) for each in _as_list(given)]
+    if name == "verdict":
+        return _choice_of(name, given, Recurrence)
+    if name == "change":
+        factor = given if isinstance(given, float) else number_of(given)
+        return _choice_of(name, given, Change, " or a number") if factor is None else factor
+    if name == "check":
+        value, rule, example = given if isinstance(given, str) else None, "a name", '"loss"'
+    elif name in ("after", "mtbf", "lasts"):
+        seconds = seconds_of(given) or 0.0
+        value, rule, example = seconds if seconds > 0 else None, "a positive duration", '"30s"'
+    else:
+        value, rule, example = whole_number_of(given), "a whole number", "1"
+    if value is None:
+        raise BadPlan(f"{name} = {excerpt(repr(given))} is not {rule}: write for example {name} = {example}")
+    return value
+
+
+def _choice_of(name: str, given: object, choices: type[Enum], other: str = "") -> Enum:
+    known = {str(each.value): each for each in choices}
+    word = plain_key(str(given))
+    if found := known.get(word) or known.get(f"sig{word}"):
+        return found
+    example = f'{name} = "{nearest(word, known) or next(iter(known))}"'
+    rule = f"use one of {', '.join(known)}{other}"
+    raise BadPlan(f"{name} = {excerpt(repr(given))} is unknown: {rule}; write for example {example}")
 
 
 def _problems(line: FaultLine) -> list[str]:
@@ -100,14 +163,10 @@ def _problems(line: FaultLine) -> list[str]:
         wrong.append("give one of step, after and mtbf to set when the fault is injected")
     if line.times is not None and (line.mtbf is None or line.times < 1):
         wrong.append("times must be at least 1 and needs mtbf, the mean time between the faults")
-    if not line.kinds:
+    if not line.kind:
         wrong.append("kind must not be empty")
-    if line.lasts is not None and not LASTING.intersection(line.kinds):
+    if line.lasts is not None and not LASTING.intersection(line.kind):
         wrong.append(f"lasts applies only to {', '.join(sorted(LASTING))}")
-    for name in ("after", "mtbf", "lasts"):
-        given: Any = getattr(line, name)
-        if given is not None and not (seconds_of(given) or 0.0) > 0.0:
-            wrong.append(f'{name} = {given!r} is not a positive duration: write for example {name} = "30s"')
     for name in ("rank", "step"):
         if (getattr(line, name) or 0) < 0:
             wrong.append(f"{name} must be at least 0")
@@ -116,23 +175,23 @@ def _problems(line: FaultLine) -> list[str]:
 
 def _step_fault_problems(line: FaultLine) -> list[str]:
     wrong: list[str] = []
-    of_steps, kinds = STEP_FAULTS.intersection(line.kinds), ", ".join(sorted(STEP_FAULTS))
+    of_steps, kinds = STEP_FAULTS.intersection(line.kind), ", ".join(sorted(STEP_FAULTS))
     if of_steps and line.step is None:
         wrong.append(f"step is needed by {kinds}: it selects the step to corrupt")
     if not of_steps and (line.change is not None or line.verdict is not None):
         wrong.append(f"change and verdict apply only to {kinds}")
-    if (ChaosKind.WRONG_VALUE in line.kinds) != bool(line.check):
+    if (ChaosKind.WRONG_VALUE in line.kind) != bool(line.check):
         wrong.append('wrong_value needs a check, such as check = "loss", and no other kind accepts one')
     return wrong
 
 
 def _draw(line: FaultLine, random: Random) -> list[PlannedFault]:
     found: list[PlannedFault] = []
-    at = seconds_of(line.after) or 0.0
+    at = line.after or 0.0
     for _ in range(line.times or 1):
         if line.mtbf is not None:
-            at += random.expovariate(1.0 / (seconds_of(line.mtbf) or 1.0))
-        kind = random.choice(line.kinds)
+            at += random.expovariate(1.0 / line.mtbf)
+        kind = random.choice(line.kind)
         found.append(
             PlannedFault(
                 number=0,
@@ -141,7 +200,7 @@ def _draw(line: FaultLine, random: Random) -> list[PlannedFault]:
                 after_s=at,
                 rank=-1 if line.rank is None else line.rank,
                 draw=random.randrange(DRAWS),
-                lasts_s=(seconds_of(line.lasts) or LASTS_S) if kind in LASTING else 0.0,
+                lasts_s=(line.lasts or LASTS_S) if kind in LASTING else 0.0,
                 check=(line.check or "") if kind is ChaosKind.WRONG_VALUE else "",
                 change=Change.NAN if line.change is None else line.change,
                 verdict=line.verdict or Recurrence.TRANSIENT,

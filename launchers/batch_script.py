@@ -1,14 +1,19 @@
 """Generates a Slurm batch script from the example that the manual shows and the tests run.
 
-Only the job-specific lines are replaced, so the rest stays exactly as tested.
+Only the job-specific lines are replaced, so the rest stays exactly as tested. The script carries its settings,
+so it runs the same job whatever perdure.toml, the environment and the working directory are when it is submitted.
 """
 
 import re
 import shlex
+import textwrap
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 import msgspec
+
+from ..protocol.config.bridge import FIELDS
+from ..protocol.settings import KNOBS
 
 EXAMPLE = Path(__file__).resolve().parents[1] / "examples" / "slurm" / "job.sbatch"
 
@@ -27,9 +32,11 @@ class JobRequest(msgspec.Struct, frozen=True):
     """Seconds before the time limit at which Slurm signals the job."""
     program: Sequence[str]
     knobs: Mapping[str, str]
-    """Values of settings, keyed by environment variable."""
+    """The values of all settings that were given, keyed by environment variable. The job ignores any others."""
     options: Mapping[str, str] = {}
     """Additional sbatch options, such as `--partition`, with their values. They override those in the example."""
+    environ: Mapping[str, str] = {}
+    """The environment that `knobs` were read from. The script reports variables that have changed since."""
 
 
 def batch_script(request: JobRequest, example: str) -> str:
@@ -40,15 +47,48 @@ def batch_script(request: JobRequest, example: str) -> str:
         "--signal": f"B:USR1@{request.notice_s}",
     }
     script = _replace(r"(?:^#     .*\n)+#\n", "", example)
+    script = _replace(r"\$\{RANKS_PER_TASK:-\d+\}", f"{request.nproc}", script)
+    # The parts are edited separately, so that no pattern is searched in the user's text.
+    head, middle, _, tail = re.split(r"(?<=\n)(?=\nset -u\n)|(?<= \|\| set -- )|(?<=train_gpt\.py)(?=\n)", script)
     for name, value in (options | dict(request.options)).items():
-        line = f"#SBATCH {name}={value}\n" if value else f"#SBATCH {name}\n"
+        line = f"#SBATCH {name}={_directive_value(value)}\n" if value else f"#SBATCH {name}\n"
         own = rf"^#SBATCH {re.escape(name)}(?:=.*)?\n"
-        place = own if re.search(own, script, re.MULTILINE) else r"(?<=\n)(?=\nset -u)"
-        script = _replace(place, line, script)
-    script = _replace(r"(?<=RANKS_PER_TASK:-)\d+", f"{request.nproc}", script)
-    script = _replace(r"(?<= \|\| set -- )python .*", shlex.join(request.program), script)
+        head = _replace(own, line, head) if re.search(own, head, re.MULTILINE) else head + line
+    middle = _replace(r"^(?=export PERDURE_RUN_DIR=)", _settings(request), middle)
+    return head + middle + shlex.join(request.program) + tail
+
+
+def _directive_value(value: str) -> str:
+    """Quote a value for an #SBATCH line. Unlike a shell, sbatch takes a backslash as an escape inside any quotes."""
+    return value if re.fullmatch(r"[^\s\"'\\#]+", value) else '"' + re.sub(r'(["\\])', r"\\\1", value) + '"'
+
+
+SETTINGS = """
+# These are the settings that `perdure slurm` validated. The job ignores perdure.toml and the settings in the
+# environment of sbatch. To change a setting, run `perdure slurm` again.
+for name in {names}; do
+    name=PERDURE_$name
+    case ${{!name+$name=${{!name}}}} in
+        {unchanged}) ;;
+        *) echo "job.sbatch: ignoring $name, because this script has its own settings" >&2 ;;
+    esac
+    unset "$name"
+done
+export PERDURE_CONFIG=/dev/null
+{exports}
+"""
+
+
+def _settings(request: JobRequest) -> str:
+    """Return the shell commands that make the settings of `request` the job's only ones."""
+    names = sorted(name.upper() for name in ("config", *KNOBS, *FIELDS))
+    variables = (f"PERDURE_{name}" for name in names)
+    unchanged = ["", *(f"{name}={request.environ[name]}" for name in variables if name in request.environ)]
     exports = "".join(f"export {name}={shlex.quote(value)}\n" for name, value in request.knobs.items())
-    return _replace(r"^(?=export PERDURE_RUN_DIR=)", exports, script)
+    if run_dir := request.environ.get("PERDURE_RUN_DIR"):
+        exports += f'[ -n "${{PERDURE_RUN_DIR:-}}" ] || PERDURE_RUN_DIR={shlex.quote(str(Path(run_dir).absolute()))}\n'
+    listed = " \\\n    ".join(textwrap.wrap(" ".join(names), 104))
+    return SETTINGS.format(names=listed, unchanged=" | ".join(map(shlex.quote, unchanged)), exports=exports)
 
 
 def _replace(pattern: str, text: str, script: str) -> str:
@@ -86,7 +126,7 @@ def srun_function() -> str:
     exits with the job's exit code, using code taken from the example script. Other `srun` calls are passed through.
     """
     _, begin, body = EXAMPLE.read_text().partition("export SLURM_OOM_KILL_STEP")
-    body = _replace(r"^grep (?:.*\n)+?\n", "", begin + body)
+    body = _replace(r"^\[ \$# -gt 0 \] .*\n\n", "", begin + body)
     body = _replace(r"^if \[ (?:.*\n)+?srun .* &$", '"$srun" "$@" &', body)
     body = _replace(r"perdure controller &$", '"$srun" "${same[@]}" perdure controller &', body)
     # Slurm signals the controller's step directly; forwarding SIGTERM to its srun would only kill it.

@@ -22,6 +22,7 @@ from ...checkpoint_io.format.names import committed_name
 from ...protocol.config.rules import ConfigurationError
 from ...protocol.exit_codes import ExitCode
 from ...protocol.host.signals import ENDING
+from ...protocol.host.text import printable
 from ...protocol.host.urls import local_path
 from .. import configuration
 from .copying import CopyError, PublishedSource, copy, take_key
@@ -31,7 +32,7 @@ from .verifying import verify
 
 ACTIONS = {
     "list": "list all checkpoints (the default action)",
-    "verify": "check every byte against its digest, and exit with code 1 if anything is damaged",
+    "verify": "check every byte against its digest, and exit with code 1 if anything is damaged, or nothing is there",
     "prune": "delete old checkpoints, and the remains of unfinished ones",
     "copy": "copy a committed checkpoint to another directory, verifying it on the way",
 }
@@ -131,7 +132,7 @@ def main(args: argparse.Namespace) -> int:
         print(f"perdure checkpoints: {error}", file=sys.stderr)
         return int(ExitCode.USAGE)
     except (Failure, CopyError, OSError) as error:
-        print(f"perdure checkpoints: {error}", file=sys.stderr)
+        print(printable(f"perdure checkpoints: {error}"), file=sys.stderr)
         return int(error.code if isinstance(error, Failure) else ExitCode.FAILED)
     except Stopped as stopped:
         return 128 + int(stopped.args[0])
@@ -156,7 +157,7 @@ def find_folders(args: argparse.Namespace) -> TierFolders:
 def directory(given: str) -> Path:
     """Return the absolute path of a directory on the command line. Raises Failure for a URL."""
     try:
-        return local_path(given, "the directory").absolute()
+        return local_path(os.path.expanduser(given), "the directory").absolute()
     except ValueError as error:
         raise Failure(str(error), ExitCode.USAGE) from None
 
@@ -196,6 +197,8 @@ def do_verify(args: argparse.Namespace, folders: TierFolders) -> ExitCode:
     for row in rows:
         for problem in row.problems:
             print(f"perdure checkpoints: {row.name}: {problem}", file=sys.stderr)
+    if all(row.good and not row.verified for row in rows):
+        raise Failure(f"nothing was verified, because no finished checkpoint with digests was found in {folders}")
     return ExitCode.COMPLETED if all(row.good for row in rows) else ExitCode.FAILED
 
 

@@ -17,8 +17,10 @@ from ...controller.journal.journal import JournalError
 from ...controller.log.logbook import STRUCTURED_NAME
 from ...controller.story.chaos import format_outcomes, outcomes
 from ...controller.story.story import find_journal, read_history
+from ...protocol.config.documents import BadDocument, read_text
 from ...protocol.control.chaos import ChaosPlan, PlannedFault
 from ...protocol.exit_codes import ExitCode
+from ...protocol.host.text import printable
 from ..chaos_plan import BadPlan, read_plan
 from . import live_job
 
@@ -46,13 +48,13 @@ def main(args: argparse.Namespace) -> int:
     faults: tuple[PlannedFault, ...] = ()
     try:
         if args.plan is not None:
-            faults = read_plan(args.plan.read_text(encoding="utf-8"), secrets.randbits(32))
+            faults = read_plan(read_text(args.plan, pipes=True), secrets.randbits(32))
             since = _size_of_log(run_dir)
             trio.run(live_job.ask, run_dir, ChaosPlan(secrets.token_hex(8), faults))
             _follow(run_dir, since)
         found = outcomes(read_history(find_journal(run_dir)))
-    except (BadPlan, OSError, UnicodeDecodeError) as error:
-        print(f"perdure chaos: {args.plan}: {error}", file=sys.stderr)
+    except (BadPlan, BadDocument, OSError) as error:
+        print(printable(f"perdure chaos: {args.plan}: {error}"), file=sys.stderr)
         return int(ExitCode.USAGE)
     except (*live_job.UNREACHABLE, JournalError) as error:
         print(f"perdure chaos: {error}", file=sys.stderr)

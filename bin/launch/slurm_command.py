@@ -15,14 +15,19 @@ from ...launchers.batch_script import EXAMPLE, JobRequest, batch_script
 from ...launchers.slurm_site import JobRefused, NoSlurm, read_site, site_warnings
 from ...protocol.config.rules import ConfigurationError, Violation, size_violations
 from ...protocol.exit_codes import ExitCode
+from ...protocol.host.text import printable
+from ...protocol.settings import KNOBS, Settings
 from .. import configuration
 
 DERIVED_OPTIONS = {"--nodes": "--nodes N", "--signal": "--preempt-time TIME"}
 """sbatch options that must be set through a perdure option, because other parts of the script depend on them."""
+TASKS = "--ntasks-per-node"
+"""Each task is an agent with --nproc ranks."""
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("--nodes", type=count, default=1, metavar="N", help="Train on N nodes. (default: 1)")
+    nodes = "Train on N nodes, and on fewer only if --min-world-size permits it. (default: 1)"
+    parser.add_argument("--nodes", type=count, default=1, metavar="N", help=nodes)
     parser.add_argument("--nproc", type=count, default=1, metavar="K", help="Start K ranks per node. (default: 1)")
     reserves = "Allocate R extra nodes as hot spares. (default: none)"
     parser.add_argument("--reserves", type=count, default=0, metavar="R", help=reserves)
@@ -45,11 +50,13 @@ def sbatch_option(text: str) -> tuple[str, str]:
     found = re.fullmatch(r"(?:--)?([a-z][a-z-]+)(?:=(.+))?", text)
     if found is None:
         raise argparse.ArgumentTypeError(f"{text!r} is not a long option of sbatch; write for example partition=gpu")
+    if not text.isprintable():
+        raise argparse.ArgumentTypeError(f"{text!r} must be one line of printable characters")
     return f"--{found[1]}", found[2] or ""
 
 
 def main(args: argparse.Namespace) -> int:
-    """Print a Slurm batch script for the job. Returns 0, or 78 if the options are wrong or Slurm refuses the job."""
+    """Print a Slurm batch script for the job. Returns 0, or 78 if Slurm refuses it. Raises ConfigurationError."""
     try:
         request = request_of(args)
         script = batch_script(request, EXAMPLE.read_text())
@@ -58,8 +65,8 @@ def main(args: argparse.Namespace) -> int:
             print_error(line)
     except NoSlurm as error:
         print_error(f"the cluster's configuration was not checked: {error}")
-    except (ConfigurationError, JobRefused) as error:
-        print_error(str(error))
+    except JobRefused as error:
+        print_error(printable(str(error)))
         return int(ExitCode.USAGE)
     return int(ExitCode.COMPLETED)
 
@@ -74,20 +81,31 @@ def request_of(args: argparse.Namespace) -> JobRequest:
     wrong = list(wrong_options(args, program))
     if wrong:
         raise ConfigurationError(wrong)
+    options = dict(args.sbatch)
+    ranks_per_node = args.nproc * int(options.get(TASKS, "1"))
     if args.reserves:
-        args.active_world_size = str(args.nodes * args.nproc)
+        args.active_world_size = str(args.nodes * ranks_per_node)
     chosen = configuration.load(args, os.environ, Path.cwd())
-    nodes = args.nodes + args.reserves
-    if wrong := size_violations(chosen.settings, nodes * args.nproc):
+    settings, knobs, nodes = chosen.settings, chosen.variables(), args.nodes + args.reserves
+    if wrong := size_violations(settings, nodes * ranks_per_node):
         raise ConfigurationError(wrong)
-    return JobRequest(
-        nodes=nodes,
-        nproc=args.nproc,
-        notice_s=math.ceil(chosen.settings.preempt_time),
-        program=program,
-        knobs=chosen.variables(),
-        options=dict(args.sbatch),
-    )
+    if "min_world_size" not in chosen.sources:
+        knobs[KNOBS["min_world_size"].variable] = str(fixed_world_size(settings, args.nodes * ranks_per_node))
+    for line in chosen.warnings:
+        print_error(line)
+    if settings.save is None and settings.non_persistent_local_ckpt_dir is None:
+        print_error("perdure saves no checkpoints in this job; to save them, add --save DIR and --save-interval N")
+    return JobRequest(nodes, args.nproc, math.ceil(settings.preempt_time), program, knobs, options, dict(os.environ))
+
+
+def fixed_world_size(settings: Settings, ranks: int) -> int:
+    """Return the world size of a job that has `ranks` to train on and may not shrink. Raises ConfigurationError."""
+    size, step = settings.active_world_size or ranks, settings.world_size_multiple_of
+    if size % step:
+        rule = "all ranks of --nodes must train, so their number must be a multiple of world_size_multiple_of"
+        fix = f"change --nodes or --nproc, or write --active-world-size={size // step * step}"
+        raise ConfigurationError([Violation((), rule, fix, f"{size} ranks, world_size_multiple_of = {step}")])
+    return size
 
 
 def wrong_options(args: argparse.Namespace, program: list[str]) -> Iterator[Violation]:
@@ -101,3 +119,6 @@ def wrong_options(args: argparse.Namespace, program: list[str]) -> Iterator[Viol
         if name in DERIVED_OPTIONS:
             rule = "perdure derives this sbatch option from one of its own options"
             yield Violation((), rule, f"write {DERIVED_OPTIONS[name]} instead", f"--sbatch {name[2:]}={value}")
+        elif name == TASKS and not re.fullmatch(r"[1-9][0-9]{,5}", value):
+            rule = "the number of tasks must be a positive integer"
+            yield Violation((), rule, "leave it out, and set the ranks with --nproc", f"--sbatch {name[2:]}={value}")

@@ -11,15 +11,14 @@ from pathlib import Path
 
 import msgspec
 
-from ...protocol.config.section_limits import LearnedLimits
+from ...protocol.config.documents import BadDocument, read_text
+from ...protocol.config.section_limits import LearnedLimits, with_plain_seconds
 from ...protocol.host.files import rename_durably, sync_directory, write_atomic
 from ...protocol.run_files.versions import NewerFormat, decode_versioned, encode_readable
 
 NAME = "ft_state.json"
 MAX_ENTRIES = 32
 """Number of run configurations that the file keeps. The oldest are dropped."""
-SIZE_LIMIT = 1 << 20
-"""Maximum number of bytes read from the file."""
 
 
 class _Content(msgspec.Struct, frozen=True):
@@ -64,8 +63,9 @@ class LimitsFile:
     def _read(self) -> tuple[LearnedLimits, ...] | None:
         """Return the learned timeouts of earlier runs, or None if the file must not be modified."""
         try:
-            with self.path.open("rb") as file:
-                text = file.read(SIZE_LIMIT + 1)
+            text = with_plain_seconds(read_text(self.path))
+        except BadDocument as error:
+            return self._set_aside(b"", error.rule)
         except FileNotFoundError:
             return ()
         except OSError as error:

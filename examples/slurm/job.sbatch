@@ -1,8 +1,8 @@
 #!/bin/bash
 # Trains under perdure on Slurm. srun starts one agent on each node, and this script runs the controller.
 #
-#     sbatch examples/slurm/job.sbatch                             # examples/train_gpt.py
-#     sbatch --nodes=16 examples/slurm/job.sbatch python train.py  # your own trainer
+#     PERDURE_SAVE=$PWD/ckpt PERDURE_SAVE_INTERVAL=20 sbatch examples/slurm/job.sbatch  # examples/train_gpt.py
+#     sbatch --nodes=16 examples/slurm/job.sbatch python train.py  # your own trainer, with settings in perdure.toml
 #
 # Run sbatch from a directory that all nodes share, with `perdure` and `python` in PATH.
 # docs/slurm.md explains each option and the exit codes.
@@ -20,8 +20,6 @@ set -u
 ranks_per_task=${RANKS_PER_TASK:-2} # the number of GPUs per node
 export SLURM_OOM_KILL_STEP=0 # one rank that runs out of memory must not end the step on all nodes
 export PERDURE_RUN_DIR=${PERDURE_RUN_DIR:-$PWD/perdure-runs/$SLURM_JOB_ID}
-grep -qs '^save *=' perdure.toml || # exported variables would override that file
-    export PERDURE_SAVE=${PERDURE_SAVE:-$PERDURE_RUN_DIR/checkpoints} PERDURE_SAVE_INTERVAL=${PERDURE_SAVE_INTERVAL:-20}
 [ $# -gt 0 ] || set -- python examples/train_gpt.py
 
 # A verdict.json older than this marker file is from an earlier attempt of the job.

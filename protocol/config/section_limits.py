@@ -1,11 +1,15 @@
 """Learned section and heartbeat timeouts, and the measurements that they are learned from."""
 
 from collections.abc import Callable
+from typing import Any, cast
 
 import msgspec
 
+from ..host.text import excerpt
 from ..settings import Settings
+from .documents import BadDocument, parse_json, plain_key
 from .knobs import OFF, limits_of, written_limits
+from .values import MAX_NUMBER, seconds_of
 
 OUTSIDE = "outside of sections"
 BETWEEN_HEARTBEATS = "between heartbeats"
@@ -59,9 +63,11 @@ class LearnedLimits(msgspec.Struct, frozen=True, omit_defaults=True):
 
     def check(self) -> None:
         """Raise ValueError if a learned timeout is not positive and finite. Users may edit their file by hand."""
+        if not 0 <= self.world_size <= MAX_NUMBER:
+            raise ValueError("world_size must be a number of ranks")
         for name, limit in self.limits.items():
             if not 0 < limit < OFF:
-                raise ValueError(f"the timeout of {name} must be more than 0 seconds, not {limit:g}")
+                raise ValueError(f"the timeout of {excerpt(name)} must be more than 0 seconds, not {limit:g}")
 
     def changed(self, change: Callable[[str, float], float]) -> "LearnedLimits":
         """Return a copy with each timeout replaced by `change(name, timeout)`."""
@@ -77,6 +83,26 @@ class LearnedLimits(msgspec.Struct, frozen=True, omit_defaults=True):
 
 OTHERS = ("rank_out_of_section_timeout", "initial_rank_heartbeat_timeout", "rank_heartbeat_timeout")
 """The settings other than `rank_section_timeouts` whose timeouts can be learned."""
+
+
+def with_plain_seconds(text: str) -> bytes:
+    """Return the JSON of an `ft_state.json` with each timeout, such as `"5m"`, in seconds. Raises BadDocument."""
+    content = parse_json(text)
+    entries: Any = cast("dict[str, Any]", content).get("learned_limits") if isinstance(content, dict) else None
+    for entry in cast("list[Any]", entries) if isinstance(entries, list) else ():
+        match entry:
+            case {"limits": dict()}:
+                entry["limits"] = dict(_plain_limit(*each) for each in cast("dict[str, Any]", entry["limits"]).items())
+            case _:
+                pass  # the decoder of the whole file reports a wrong structure
+    return msgspec.json.encode(content)
+
+
+def _plain_limit(name: str, given: object) -> tuple[str, float]:
+    if (seconds := seconds_of(given)) is None:
+        rule = f"the timeout of {excerpt(name)} must be a duration, not {excerpt(repr(given))}"
+        raise BadDocument(rule, 'write for example "90s"')
+    return plain_key(name) if plain_key(name) in OTHERS else name, seconds
 
 
 def limits_in(settings: Settings, program: str, world_size: int) -> LearnedLimits:

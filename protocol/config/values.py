@@ -6,6 +6,7 @@ Every unambiguous spelling is accepted. A spelling with two readings, such as `3
 import datetime
 import math
 import os
+import pwd
 import re
 import unicodedata
 from collections.abc import Mapping
@@ -125,7 +126,7 @@ def directory_of(name: str, given: object, context: PathContext) -> str | None:
 
     def expand(found: re.Match[str]) -> str:
         variable = found[2] or found[3]
-        if value := found[1] or context.variables.get(variable or ""):
+        if value := found[1] or context.variables.get(variable) or _of_account(variable):
             return value
         if variable:
             raise Unusable(f"{name} uses ${variable}, which is unset or empty", f"export {variable}, or spell it out")
@@ -142,6 +143,17 @@ def directory_of(name: str, given: object, context: PathContext) -> str | None:
     if any(unicodedata.category(character) in ("Cc", "Cs") for character in path):
         raise Unusable(f"{name} must be UTF-8 text without control characters", "retype the path")
     return path if path.startswith("/") else None
+
+
+def _of_account(variable: str | None) -> str:
+    """Return the value of a variable that a login sets, because containers and cron jobs often lack it."""
+    if variable not in ("USER", "LOGNAME", "HOME"):
+        return ""
+    try:
+        account = pwd.getpwuid(os.getuid())
+    except KeyError:
+        return ""
+    return account.pw_dir if variable == "HOME" else account.pw_name
 
 
 def _expand_home(name: str, path: str, context: PathContext) -> str:

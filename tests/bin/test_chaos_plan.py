@@ -76,7 +76,7 @@ def test_repeated_faults_follow_the_mtbf() -> None:
         ),
         ('kind = "sigkill"\nstep = 1\nrank = -1', "rank must be at least 0"),
         ('kind = "exit"\nmtbf = 1\ntimes = 10001', "a plan must have 1 to 10000 faults"),
-        ("kind = ", "invalid TOML"),
+        ("kind = ", "must be valid TOML"),
         ('kind = "wrong_gradients"\nafter = 1', "step is needed by wrong_gradients, wrong_parameter, wrong_value"),
         ('kind = "sigkill"\nstep = 1\nchange = "nan"', "change and verdict apply only to wrong_gradients"),
         ('kind = "wrong_value"\nstep = 1', 'wrong_value needs a check, such as check = "loss"'),

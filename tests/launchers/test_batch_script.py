@@ -22,21 +22,27 @@ def changes(**request: object) -> list[str]:
 
 
 def test_other_lines_of_the_example_are_unchanged() -> None:
-    last = ["- [ $# -gt 0 ] || set -- python examples/train_gpt.py", "+ [ $# -gt 0 ] || set -- python t.py"]
-    assert changes() == ["- #", *last]
+    assert [line for line in changes() if line[0] == "-"] == [
+        "- #",
+        "- ranks_per_task=${RANKS_PER_TASK:-2} # the number of GPUs per node",
+        "- [ $# -gt 0 ] || set -- python examples/train_gpt.py",
+    ]
 
 
 def test_the_request_appears_in_the_script() -> None:
-    options = {"--time": "8:00:00", "--exclusive": "", "--cpus-per-task": "96"}
+    options = {"--time": "8:00:00", "--exclusive": "", "--cpus-per-task": "96", "--comment": 'a "b" #c'}
     chosen = {"nodes": 17, "nproc": 8, "notice_s": 90, "program": ["python", "-c", "a 'b"], "options": options}
     added = [line[2:] for line in changes(**chosen, knobs={"PERDURE_SAVE": "/a b"}) if line[0] == "+"]
-    assert added == [
+    begin, end = added.index(""), added.index("done")
+    assert added[:begin] + [line for line in added[end + 1 :] if line] == [
         "#SBATCH --nodes=17",
         "#SBATCH --cpus-per-task=96",
         "#SBATCH --signal=B:USR1@90",
         "#SBATCH --time=8:00:00",
         "#SBATCH --exclusive",
-        "ranks_per_task=${RANKS_PER_TASK:-8} # the number of GPUs per node",
+        r'#SBATCH --comment="a \"b\" #c"',
+        "ranks_per_task=8 # the number of GPUs per node",
+        "export PERDURE_CONFIG=/dev/null",
         "export PERDURE_SAVE='/a b'",
         """[ $# -gt 0 ] || set -- python -c 'a '"'"'b'""",
     ]

@@ -67,6 +67,46 @@ def test_a_generated_batch_script_runs(submit: Callable[..., SlurmJob], tmp_path
     assert "sbatch failed: allocation failure" in refused.stderr
 
 
+def test_a_generated_script_runs_the_validated_job(submit: Callable[..., SlurmJob], tmp_path: Path) -> None:
+    """The file, the environment and the working directory all differ by the time the job is submitted."""
+    file = tmp_path / "prod.toml"
+    file.write_text('  save = "my ckpt"\n\tsave_interval = 1000\n[inprocess_restart]\nsoft_timeout = "30s"\n')
+    comment = """it's "run" #2 \\ $HOME"""
+    command = [Path(sys.executable).with_name("perdure"), "slurm", "--nodes=2", "--config=prod.toml", "--no-respawn"]
+    command += [
+        "--num-job-retries-on-failure=0",
+        "--sbatch=job-name=my run",
+        f"--sbatch=comment={comment}",
+        "--",
+        "true",
+    ]
+    environ = {**os.environ, "PERDURE_HARD_TIMEOUT": "80"}
+    made = subprocess.run(command, cwd=tmp_path, env=environ, capture_output=True, text=True, timeout=60)
+    assert made.returncode == 0, made.stderr
+    script = tmp_path / "job.sbatch"
+    script.write_text(made.stdout)
+    file.write_text("soft_timeout = 5\n")
+
+    job = submit(script=script, ranks=2, config=file, exit_interval=1, hard_timeout=70)
+    seats = job.wait_round(0, size=2)
+    assert slurm("squeue", "-h", "-j", job.id, "-o", "%j|%k").strip() == f"my run|{comment}"
+    given = {line["text"].rpartition(" (")[0] for line in job.log("setting") if "(default)" not in line["text"]}
+    assert given == {
+        f"save = {tmp_path}/my ckpt",
+        "save_interval = 1000",
+        "soft_timeout = 30 s",
+        "hard_timeout = 80 s",
+        "respawn = false",
+        "num_job_retries_on_failure = 0",
+        "min_world_size = 2",
+    }
+    assert "ignoring PERDURE_EXIT_INTERVAL" in job.output.read_text()
+
+    os.kill(seats[1]["pid"], signal.SIGKILL)
+    assert job.wait_end()[0] == "FAILED"
+    assert job.seats(1) == {}, "the job must not continue on one node"
+
+
 def test_the_doctor_checks_all_nodes_and_reports_differences(tmp_path: Path) -> None:
     script = tmp_path / "look"
     perdure = Path(sys.executable).with_name("perdure")
@@ -172,7 +212,7 @@ def test_preempted_jobs_are_requeued_and_resume(submit: Callable[..., SlurmJob])
     at_once = submit(options=("--nodes=3", "--partition=lo"), ranks=1, respawn="false")
     trainer = ("python", str(ROOT / "examples" / "train_gpt.py"), "--steps=1000000")
     tasks = ("--nodes=1", "--partition=gr", "--ntasks-per-node=2", "--cpus-per-task=4")
-    with_grace = submit(*trainer, options=tasks, ranks=1, save_interval=10, preempt_time=8, **IN_PLACE)
+    with_grace = submit(*trainer, options=tasks, ranks=1, save="ckpt", save_interval=10, preempt_time=8, **IN_PLACE)
     at_once.wait_round(0, size=3)
     until(lambda: with_grace.log("checkpoint"), with_grace.story)
     slurm("srun", "--partition=hi", "--nodes=4", "--exclusive", "true")
@@ -324,7 +364,7 @@ def test_srun_is_killed(submit: Callable[..., SlurmJob]) -> None:
 
 def test_the_gpt_example_recovers_from_losing_rank_0(submit: Callable[..., SlurmJob]) -> None:
     trainer = ("python", str(ROOT / "examples" / "train_gpt.py"), "--steps=40")
-    job = submit(*trainer, ranks=1, active_world_size=3, save_interval="5", **IN_PLACE)
+    job = submit(*trainer, ranks=1, active_world_size=3, save="ckpt", save_interval="5", **IN_PLACE)
     plan = job.folder / "plan.toml"
     plan.write_text('[[fault]]\nkind = "sigkill"\nrank = 0\nstep = 12')
     perdure = Path(sys.executable).with_name("perdure")

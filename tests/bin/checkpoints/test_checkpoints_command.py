@@ -166,6 +166,8 @@ def test_missing_directories_are_reported(
     assert err == f"perdure checkpoints: {tmp_path / 'typo'} is not a directory on this machine; correct the path\n"
     (tmp_path / "empty").mkdir()
     assert call(capsys, "--save", "empty")[:2] == (0, f"no checkpoints in {tmp_path / 'empty'}\n")
+    code, _, err = call(capsys, "verify", "--save", "empty")
+    assert (code, "nothing was verified" in err) == (1, True)
     code, _, err = call(capsys, "list", "--save", save, "--step", 11)
     assert (code, err) == (1, "perdure checkpoints: step 11 is in neither tier; complete steps: 10, 20, 30\n")
 

@@ -1,11 +1,19 @@
 """`perdure slurm`: options are written into the script, and errors are reported before anything is printed."""
 
+import argparse
+import os
+import shutil
+import subprocess
 from pathlib import Path
 
 import pytest
 
+from perdure.bin.configuration import load
 from perdure.bin.main import main
 from perdure.protocol.exit_codes import ExitCode
+from perdure.protocol.settings import Settings
+
+BASH, ENV = shutil.which("bash"), shutil.which("env")
 
 
 @pytest.fixture(autouse=True)
@@ -24,9 +32,57 @@ def test_reserves_are_extra_nodes(capsys: pytest.CaptureFixture[str]) -> None:
     assert "the cluster's configuration was not checked: cannot run scontrol (No such file or directory)" in said
 
 
+def settings_of_job(script, folder, **environ):
+    """Run the part of `script` before the command in `folder`. Return the settings that result, and its stderr."""
+    head = script.partition("[ $# -gt 0 ]")[0]
+    environ["SLURM_JOB_ID"] = "7"
+    done = subprocess.run(
+        [BASH, "-c", f"{head}{ENV} -0"], cwd=folder, env=environ, capture_output=True, text=True, check=True
+    )
+    exported = dict(entry.split("=", 1) for entry in done.stdout.split("\0")[:-1])
+    return load(argparse.Namespace(), exported, folder).settings, done.stderr
+
+
+def test_the_job_has_exactly_the_validated_settings(tmp_path, monkeypatch, capsys):
+    (tmp_path / "perdure.toml").write_text('  save = "it\'s $$5/$WHO"\n\tsave_interval = 1000\nsafety_factor = 2.5\n')
+    monkeypatch.setenv("WHO", "a $b")
+    monkeypatch.setenv("PERDURE_EXIT_TIMEOUT", "1234567.5")
+    assert main(["slurm", "--nodes=2", "--calc-ft-timeouts", "--", "true"]) == ExitCode.COMPLETED
+    script = capsys.readouterr().out
+    save = f"{os.path.realpath(tmp_path)}/it's $5/a $b"
+    given = {"save_interval": 1000, "safety_factor": 2.5, "exit_timeout": 1234567.5, "calc_ft_timeouts": True}
+    expected = Settings(save=save, min_world_size=2, **given)
+    assert settings_of_job(script, tmp_path, PERDURE_EXIT_TIMEOUT="1234567.5") == (expected, "")
+
+    (other := tmp_path / "other").mkdir()
+    (other / "perdure.toml").write_text("soft_timeout = 5\n")
+    later = {"PERDURE_SAVE": "/x", "PERDURE_STOP_IF_DETECTED": "1", "PERDURE_CONFIG": "perdure.toml"}
+    settings, said = settings_of_job(script, other, WHO="c", **later)
+    assert settings == expected
+    assert [name for name in later if f"ignoring {name}," not in said] == []
+
+
+@pytest.mark.parametrize(
+    ("line", "expected"),
+    [
+        ("--nodes 2 --nproc 4", Settings(min_world_size=8)),
+        ("--nodes 2 --sbatch ntasks-per-node=3", Settings(min_world_size=6)),
+        ("--nodes 2 --nproc 4 --min-world-size 1", Settings()),
+        ("--nodes 2 --nproc 4 --reserves 1", Settings(min_world_size=8, active_world_size=8)),
+        ("--nodes 2 --nproc 4 --active-world-size 4", Settings(min_world_size=4, active_world_size=4)),
+    ],
+)
+def test_the_script_adds_only_the_world_size(line, expected, tmp_path, capsys):
+    assert main(["slurm", *line.split(), "--", "true"]) == ExitCode.COMPLETED
+    script, said = capsys.readouterr()
+    assert settings_of_job(script, tmp_path)[0] == expected
+    assert "saves no checkpoints" in said
+
+
 @pytest.mark.parametrize(
     ("line", "said"),
     [
+        ("--nodes 3 --world-size-multiple-of 2 -- python t.py", "write --active-world-size=2"),
         ("--nproc 8", "end the line with `-- python train.py ...`"),
         ("--reserves 1 --active-world-size 8 -- python t.py", "leave out one of the two"),
         ("--nodes 2 --active-world-size 8 -- python t.py", "lower active_world_size to 2 or less"),
