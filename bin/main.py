@@ -22,6 +22,7 @@ COMMANDS = {
     "run": "start and supervise this node's ranks; for a single-node job, also start the controller",
     "controller": "start the controller of a multi-node job",
     "slurm": "print a Slurm batch script, and warn about cluster settings that would harm the job",
+    "keys": "make the keys for a job whose nodes join by address, without a shared run directory",
     "doctor": "check this node, or all nodes under srun, for problems that would break a job",
     "selftest": "inject real faults into a small job on this node, or under srun on several, and check the recovery",
     "inspect": "show a job's history of rounds, faults and recoveries",
@@ -35,7 +36,7 @@ COMMANDS = {
 MODULES = {
     "inspect": "inspect_command",
     **{name: f"{name}.{name}_command" for name in ("checkpoints", "doctor", "selftest")},
-    **{name: f"launch.{name}_command" for name in ("run", "controller", "slurm")},
+    **{name: f"launch.{name}_command" for name in ("run", "controller", "slurm", "keys")},
     **{name: f"control.{name}_command" for name in ("stop", "drain", "reload", "grow", "chaos")},
 }
 

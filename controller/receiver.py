@@ -91,7 +91,7 @@ class MessageReceiver:
             return [LinkLost(agent, dead)] if agent is not None else []
         try:
             envelope = unpack(item.frame)
-            if envelope.job != self._options.job:
+            if envelope.job != self._options.job and not _is_unnamed_request(envelope):
                 raise BadMessage(f"the message is for job {envelope.job[:80]!r}, not for job {self._options.job!r}")
             message = decode_from_agent(envelope.body)
         except OtherVersion as error:
@@ -193,6 +193,15 @@ class MessageReceiver:
         if hello.incarnation > self._memory.incarnation and known is not None and known.process == hello.process:
             raise Superseded(f"agent {hello.agent} follows controller incarnation {hello.incarnation}")
         events: list[Event] = []
+        state = self._memory.job.state
+        if hello.origin not in (0.0, state.origin):
+            why = "the controller was replaced by one without its journal, which has started a new attempt"
+            self._sender.answer(routing_id, session, Refused(why, is_new_attempt=True))
+            return events
+        known = state.roster.agents.get(hello.agent)
+        if known is not None and known.evicted and known.attached and known.process != hello.process:
+            self._refusals.once(f"a second agent named {hello.agent} must wait until the evicted one has exited")
+            return events
         former = self._peers.is_replaced(hello.agent, hello.process)
         if former is not None:  # the agent was restarted before its old connection was seen to close
             self._peers.drop(former)
@@ -246,3 +255,8 @@ class MessageReceiver:
             last = silent[-1]
             return [*(LinkLost(peer.agent) for peer in silent), Silent(last.agent, now - last.last_received_at)]
         return [Silent(peer.agent, now - peer.last_received_at) for peer in silent]
+
+
+def _is_unnamed_request(envelope: Envelope) -> bool:
+    """Whether this is a request from an operator who has given only the job's address and keys. Raises BadMessage."""
+    return not envelope.job and isinstance(decode_from_agent(envelope.body), ChaosPlan | OperatorRequest)

@@ -2,6 +2,7 @@
 
 from collections.abc import Callable
 
+from ..protocol.host.process_id import this_process
 from ..protocol.host.text import counted
 from ..protocol.log_events.processes import RefusedEvent, RelaysEvent
 from ..protocol.messages.codec import (
@@ -51,6 +52,7 @@ class MessageSender:
         """`on_lost` is called when a send finds that the peer's connection has closed."""
         self._options = options
         self._incarnation = incarnation
+        self._process = this_process()
         self._wire = wire
         self._peers = peers
         self._relays = relays
@@ -116,11 +118,11 @@ class MessageSender:
         for member in self._relays.members_of(relay).values():
             self._send(member, 0, encode_body(UseRelay(address)))
 
-    def welcome(self, agent: AgentName, settings: Settings) -> None:
+    def welcome(self, agent: AgentName, settings: Settings, origin: float) -> None:
         peer = self._peers.newcomer(agent)
         if peer is not None:
             self._peers.accept(peer)
-            welcome = Welcome(self._incarnation, settings, self._options.identity)
+            welcome = Welcome(self._incarnation, settings, self._options.identity, origin, self._process)
             self._send(peer, 0, encode_body(welcome))
 
     def refuse(self, agent: AgentName, reason: str) -> None:

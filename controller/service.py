@@ -346,7 +346,8 @@ class Controller:
             case KeepLimits():
                 self._learned = command.limits
             case Accept():
-                self._sender.welcome(command.agent, self._memory.job.state.settings)
+                state = self._memory.job.state
+                self._sender.welcome(command.agent, state.settings, state.origin)
             case Refuse():
                 self._sender.refuse(command.agent, command.reason)
             case Answer():

@@ -164,11 +164,14 @@ class JobIdentity(msgspec.Struct, frozen=True):
 
     token: random, and stored in the run directory. All controllers and attempts that use this run directory share it.
     name, run_dir: for error messages.
+    series: the same for all attempts of a job whose agents join by address, which may each have a new run directory
+        and so a new token. Empty for other jobs.
     """
 
     token: str
     name: str
     run_dir: str
+    series: str = ""
 
 
 class ShardPlace(msgspec.Struct, frozen=True, array_like=True, gc=False):

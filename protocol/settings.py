@@ -45,6 +45,14 @@ class Settings(msgspec.Struct, frozen=True):
         int | None, Knob("Train on N ranks and keep the others as hot spares.", off="all ranks train")
     ] = None
     min_world_size: Annotated[int, Knob("End the job if fewer than N ranks are left.")] = 1
+    replacement_timeout: Annotated[
+        float | Literal["auto"],
+        Knob(
+            "Wait this long for a replacement node before ending a job that is too small. auto is 0 under Slurm and on "
+            "a single node, 10 minutes under Kubernetes, and otherwise 30 s.",
+            zero=True,
+        ),
+    ] = "auto"
     world_size_multiple_of: Annotated[int, Knob("Keep the world size a multiple of N.")] = 1
     relay_min_agents: Annotated[
         int | None,
@@ -213,6 +221,13 @@ class Settings(msgspec.Struct, frozen=True):
         float,
         Knob("When the job is asked to stop, allow this long to save and commit a checkpoint and exit.", zero=True),
     ] = 60.0
+    on_sigterm: Annotated[
+        Literal["auto", "drain", "stop"],
+        Knob(
+            "When only some agents receive SIGTERM, drain their nodes or stop the job. auto drains under Kubernetes "
+            "and with --nnodes=MIN:MAX, but never under Slurm.",
+        ),
+    ] = "auto"
     exit_signal_handler: Annotated[
         bool, Knob("Save a checkpoint and exit when the scheduler sends a preemption signal.")
     ] = True

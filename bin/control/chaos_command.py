@@ -42,16 +42,21 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 def main(args: argparse.Namespace) -> int:
     """Send a chaos plan to a running job and print each fault's outcome. Returns 0 if all were injected."""
-    run_dir = live_job.run_dir_of(args)
+    run_dir = live_job.locate(args)
     if run_dir is None:
         return int(ExitCode.USAGE)
     faults: tuple[PlannedFault, ...] = ()
     try:
         if args.plan is not None:
             faults = read_plan(read_text(args.plan, pipes=True), secrets.randbits(32))
-            since = _size_of_log(run_dir)
+            since = _size_of_log(run_dir) if isinstance(run_dir, Path) else 0
             trio.run(live_job.ask, run_dir, ChaosPlan(secrets.token_hex(8), faults))
-            _follow(run_dir, since)
+            if isinstance(run_dir, Path):
+                _follow(run_dir, since)
+        if not isinstance(run_dir, Path):
+            text = "for the outcomes, run `perdure chaos --run-dir DIR` on the controller's node"
+            print(f"the controller has accepted the plan; {text}" if args.plan else text, file=sys.stderr)
+            return int(ExitCode.COMPLETED if args.plan else ExitCode.USAGE)
         found = outcomes(read_history(find_journal(run_dir)))
     except (BadPlan, BadDocument, OSError) as error:
         print(printable(f"perdure chaos: {args.plan}: {error}"), file=sys.stderr)

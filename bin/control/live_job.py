@@ -1,6 +1,7 @@
 """Sends an operator's request to the controller of a running job.
 
-The controller requires the job's keys, which are in the run directory and readable only by its owner.
+The controller requires the job's keys, which are in the run directory and readable only by its owner. A job whose
+agents join by address is reached in the same way: by its address, with the keys from the environment or a file.
 """
 
 import argparse
@@ -9,6 +10,7 @@ import os
 import secrets
 import sys
 import time
+from dataclasses import dataclass
 from pathlib import Path
 
 import trio
@@ -16,12 +18,14 @@ import trio
 from ...protocol.control.chaos import ChaosPlan
 from ...protocol.control.operator_request import Action, OperatorRequest
 from ...protocol.exit_codes import ExitCode
+from ...protocol.host.process_id import this_process
 from ...protocol.messages.codec import decode_from_controller, encode_body, pack, unpack
 from ...protocol.messages.controller_agent import FromController, Refused
 from ...protocol.run_files.endpoint import Endpoint, EndpointError
-from ...protocol.run_files.keys import KeysError, keys_from_environment, load_keys
+from ...protocol.run_files.keys import JobKeys, KeysError, given_source, keys_from_environment, load_keys
 from ...protocol.transport.dealer import AgentSocket
 from ...protocol.transport.wire import Connected, HandshakeFailed, Received, WireError
+from ..launch import joining
 from ..launch.launcher import find_job, find_run_dir, is_job_named
 
 REACH_S = 60.0
@@ -40,34 +44,62 @@ UNREACHABLE = (NotAccepted, EndpointError, KeysError, WireError)
 """The exceptions that `ask` raises."""
 
 
+@dataclass(frozen=True, slots=True)
+class RemoteJob:
+    """A running job that is known by its controller's address. `job` is empty unless the user has named it."""
+
+    address: joining.HostPort
+    job: str
+
+    def __str__(self) -> str:
+        return f"{f'job {self.job} at ' if self.job else ''}{self.address.tcp}"
+
+
 def add_arguments(parser: argparse.ArgumentParser) -> None:
-    """Add the command-line options that identify a running job: `--job` and `--run-dir`."""
+    """Add the command-line options that identify a running job."""
     parser.add_argument("--job", metavar="ID", help="ID of the running job. (default: PERDURE_JOB or SLURM_JOB_ID)")
     parser.add_argument(
         "--run-dir", metavar="DIR", help="The job's run directory. (default: PERDURE_RUN_DIR or perdure-runs/ID)"
     )
+    parser.add_argument(
+        "--controller",
+        metavar="HOST:PORT",
+        help="The address of a job whose nodes join by address. (default: PERDURE_CONTROLLER or PET_* variables)",
+    )
+    joining.add_keys_argument(parser)
 
 
-def run_dir_of(args: argparse.Namespace) -> Path | None:
-    """Return the job's run directory. If no job was specified, print an error and return None."""
-    if not is_job_named(os.environ, args.job, args.run_dir):
+def locate(args: argparse.Namespace) -> Path | RemoteJob | None:
+    """Return the job's run directory or its address. If no job was specified, print an error and return None."""
+    joining.export_keys(args, os.environ)
+    if args.controller:
+        return RemoteJob(
+            joining.parse_address(args.controller, joining.RENDEZVOUS_PORT, "--controller"), args.job or ""
+        )
+    is_named = is_job_named(os.environ, args.job, args.run_dir)
+    run_dir = find_run_dir(os.environ, args.run_dir, find_job(os.environ, args.job)) if is_named else None
+    if args.run_dir or (run_dir is not None and os.path.exists(run_dir / "endpoint.json")):
+        return run_dir  # unlike the address, the directory also leads to a failover controller
+    if given_source(os.environ) and (address := joining.address_in(os.environ)):
+        return RemoteJob(address, args.job or "")
+    if run_dir is None:
         which = _unfinished_runs(Path("perdure-runs")) or "perdure-runs/JOB"
-        print(f"perdure {args.command}: which job? Name its run directory: --run-dir {which}", file=sys.stderr)
-        return None
-    return find_run_dir(os.environ, args.run_dir, find_job(os.environ, args.job))
+        fix = f"Give its address with --controller, or name its run directory: --run-dir {which}"
+        print(f"perdure {args.command}: which job? {fix}", file=sys.stderr)
+    return run_dir
 
 
 def request(args: argparse.Namespace, action: Action, done: str, *, target: str = "", code: int = 0) -> int:
     """Request `action` from the job that `args` identify, and print `done` if accepted. Returns an exit code."""
-    run_dir = run_dir_of(args)
-    if run_dir is None:
+    where = locate(args)
+    if where is None:
         return int(ExitCode.USAGE)
     try:
-        trio.run(ask, run_dir, OperatorRequest(secrets.token_hex(8), action, _user(), target, code))
+        trio.run(ask, where, OperatorRequest(secrets.token_hex(8), action, _user(), target, code))
     except UNREACHABLE as error:
         print(f"perdure {args.command}: {error}", file=sys.stderr)
         return int(ExitCode.FAILED)
-    print(f"{done}; see {run_dir / 'perdure.log'}")
+    print(f"{done}; see {where / 'perdure.log' if isinstance(where, Path) else 'the log of the controller'}")
     return int(ExitCode.COMPLETED)
 
 
@@ -84,22 +116,41 @@ def _user() -> str:
         return f"uid {os.getuid()}"
 
 
-async def ask(run_dir: Path, message: ChaosPlan | OperatorRequest) -> None:
+async def ask(where: Path | RemoteJob, message: ChaosPlan | OperatorRequest) -> None:
     """Send `message` to the job's current controller until it is accepted. Raises one of UNREACHABLE."""
     announced = False
     with trio.move_on_after(REACH_S):
         while True:
-            _check_run_dir(run_dir)
-            endpoint = Endpoint.read(run_dir / "endpoint.json")
-            if endpoint is not None and await _offer(run_dir, endpoint, message):
+            found = _read_endpoint(where) if isinstance(where, Path) else _given_endpoint(where)
+            if found is not None and await _offer(*found, message):
                 return
             if not announced:
-                print(f"waiting for the controller of {run_dir}, at most {REACH_S:g} s", file=sys.stderr)
+                print(f"waiting for the controller of {where}, at most {REACH_S:g} s", file=sys.stderr)
                 announced = True
             await trio.sleep(POLL_S)
-    raise NotAccepted(
-        f"no controller of {run_dir} has answered for {REACH_S:g} s: name the run directory of a live job"
-    )
+    fix = "name the run directory of a live job"
+    if isinstance(where, RemoteJob):
+        fix = "check the address; after a failover to another node, use --run-dir instead"
+    raise NotAccepted(f"no controller of {where} has answered for {REACH_S:g} s: {fix}")
+
+
+def _given_endpoint(remote: RemoteJob) -> tuple[Endpoint, JobKeys]:
+    keys = keys_from_environment(os.environ)
+    if keys is None:
+        raise NotAccepted(f"a request to {remote} needs the job's keys: pass --keys FILE, or set PERDURE_KEYS")
+    return Endpoint(remote.job, 0, 0, remote.address.tcp, this_process(), keys.server_public), keys
+
+
+def _read_endpoint(run_dir: Path) -> tuple[Endpoint, JobKeys] | None:
+    _check_run_dir(run_dir)
+    endpoint = Endpoint.read(run_dir / "endpoint.json")
+    if endpoint is None:
+        return None
+    if not endpoint.server_public:
+        raise NotAccepted(
+            "the job runs in plain text (--plain-text), so it cannot authenticate requests and accepts none"
+        )
+    return endpoint, keys_from_environment(os.environ) or load_keys(run_dir / "keys.json")
 
 
 def _check_run_dir(run_dir: Path) -> None:
@@ -123,13 +174,8 @@ def _check_run_dir(run_dir: Path) -> None:
         )
 
 
-async def _offer(run_dir: Path, endpoint: Endpoint, message: ChaosPlan | OperatorRequest) -> bool:
+async def _offer(endpoint: Endpoint, keys: JobKeys, message: ChaosPlan | OperatorRequest) -> bool:
     """Return True if the controller accepts `message`, or False if it does not reply. Raises NotAccepted."""
-    if not endpoint.server_public:
-        raise NotAccepted(
-            "the job runs in plain text (--plain-text), so it cannot authenticate requests and accepts none"
-        )
-    keys = keys_from_environment(os.environ) or load_keys(run_dir / "keys.json")
     session = secrets.randbits(63)
     frame = pack(endpoint.job, endpoint.incarnation, session, 0, 0, encode_body(message))
     wire = AgentSocket(keys, heartbeat_timeout_s=endpoint.heartbeat_timeout)

@@ -39,6 +39,8 @@ from ...protocol.run_files.verdict import RESTARTED, JobEnd
 from ...protocol.settings import LOCAL, SAVE, Settings
 from ...protocol.transport.wire import WireError
 from .. import configuration, early_signals
+from . import joining
+from .cluster_defaults import with_replacement_timeout
 from .launcher import add_job_arguments, find_job, find_node, find_run_dir
 
 USER_ERRORS = (
@@ -83,6 +85,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         action="store_true",
         help="Do not encrypt or authenticate the job's connections. Use this only on a trusted network.",
     )
+    joining.add_keys_argument(parser)
     # The pid of the agent that started this controller, for a single-node job or for failover.
     parser.add_argument("--owner", type=int, default=0, help=argparse.SUPPRESS)
     parser.add_argument("--deputy", action="store_true", help=argparse.SUPPRESS)
@@ -92,6 +95,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 def main(args: argparse.Namespace) -> int:
     """Run the controller until the job ends, and return the job's exit code."""
     early_signals.before_end.add(let_trials_finish)
+    joining.prepare_controller(args, os.environ)
     if args.deputy:
         return _take_over(args)
     try:
@@ -296,10 +300,13 @@ def _run_controller(
             folder = Path(chosen.settings.ft_state_dir or directory.path)
             file = LimitsFile(folder, lambda text: logbook.line(LimitsEvent(text, level="warning")))
         keeps_saves = chosen.settings.save or chosen.settings.non_persistent_local_ckpt_dir
+        series = joining.series_of(os.environ, job) if joining.serves_address(args, os.environ) else ""
         options = ControllerOptions(
             job,
             attempt,
-            retries_of(chosen.settings, chosen.sources, os.environ),
+            with_replacement_timeout(
+                retries_of(chosen.settings, chosen.sources, os.environ), os.environ, alone=args.agents == 1
+            ),
             args.agents,
             *where,
             deputy=args.deputy,
@@ -310,7 +317,7 @@ def _run_controller(
             limits=file.read() if file is not None and is_first else (),
             node=find_node(os.environ),
             renew_lease=lease.renew,
-            identity=job_identity(directory, job, failover=args.deputy) if keeps_saves else None,
+            identity=job_identity(directory, job, failover=args.deputy, series=series) if keeps_saves else None,
         )
         for path, mode in ((directory.keys, 0o600), (directory.identity, 0o644)):
             with suppress(FileNotFoundError):

@@ -39,11 +39,15 @@ class AgentIdentity:
 
 def add_job_arguments(parser: argparse.ArgumentParser) -> None:
     """Add the options that identify a job, which its agents and its controller share."""
-    parser.add_argument("--job", metavar="ID", help="Job ID. (default: PERDURE_JOB, SLURM_JOB_ID or a random ID)")
+    parser.add_argument(
+        "--job",
+        metavar="ID",
+        help="Job ID. (default: PERDURE_JOB, SLURM_JOB_ID, derived from the keys or the address, or random)",
+    )
     parser.add_argument(
         "--run-dir",
         metavar="DIR",
-        help="Directory for logs and job state, shared by all nodes. (default: perdure-runs/ID)",
+        help="Directory for logs and job state. Shared, unless nodes join by address. (default: perdure-runs/ID)",
     )
 
 
@@ -71,7 +75,12 @@ def find_node(environ: Mapping[str, str]) -> str:
 
 def find_job(environ: Mapping[str, str], job: str | None) -> str:
     """Return the job ID from the command line, PERDURE_JOB or Slurm, or else a random ID for a single-node job."""
-    return job or environ.get("PERDURE_JOB") or environ.get("SLURM_JOB_ID") or f"local-{secrets.token_hex(4)}"
+    return named_job(environ, job) or f"local-{secrets.token_hex(4)}"
+
+
+def named_job(environ: Mapping[str, str], job: str | None) -> str:
+    """Return the job ID from the command line, PERDURE_JOB or Slurm; empty if none of them gives one."""
+    return job or environ.get("PERDURE_JOB") or environ.get("SLURM_JOB_ID") or ""
 
 
 def find_run_dir(environ: Mapping[str, str], given: str | None, job: str) -> Path:
@@ -88,7 +97,7 @@ def find_run_dir(environ: Mapping[str, str], given: str | None, job: str) -> Pat
 
 def is_job_named(environ: Mapping[str, str], job: str | None, run_dir: str | None) -> bool:
     """Whether the command line or the environment identifies a job, by ID or by run directory."""
-    return any((job, run_dir, *(environ.get(name) for name in ("PERDURE_RUN_DIR", "PERDURE_JOB", "SLURM_JOB_ID"))))
+    return bool(run_dir or environ.get("PERDURE_RUN_DIR") or named_job(environ, job))
 
 
 def in_slurm_step(environ: Mapping[str, str]) -> bool:

@@ -6,9 +6,8 @@ import shlex
 import socket
 import stat
 import sys
+from dataclasses import replace
 from pathlib import Path
-
-import trio
 
 from ...protocol.config.rules import ConfigurationError, Violation, size_violations
 from ...protocol.exit_codes import ExitCode
@@ -16,11 +15,11 @@ from ...protocol.run_files.keys import KeysError, keys_from_environment
 from ...worker_runtime.agent import requirements
 from ...worker_runtime.agent.options import AgentOptions
 from ...worker_runtime.agent.recognition import calls_resilient
-from ...worker_runtime.agent.service import Agent
+from ...worker_runtime.agent.service import run_agent
 from ...worker_runtime.shared.environment_rules import check_environment, observe
 from .. import configuration, early_signals
 from ..options import Parser
-from . import torchrun_options
+from . import cluster_defaults, joining, torchrun_options
 from .launcher import AgentIdentity, add_job_arguments, find_place, find_run_dir
 
 
@@ -40,6 +39,7 @@ def add_arguments(parser: Parser) -> None:
         help="Number of agents in the job, usually one per node. With 1, this agent also starts the controller, "
         "unless that number came from Slurm. (default: the tasks of the Slurm step, otherwise 1)",
     )
+    joining.add_arguments(parser)
     torchrun_options.add_arguments(parser)
     configuration.add_arguments(parser)
     parser.add_argument(
@@ -50,11 +50,14 @@ def add_arguments(parser: Parser) -> None:
 def main(args: argparse.Namespace) -> int:
     """Run the agent until the job is over. Returns the job's exit code."""
     try:
+        joining.export_keys(args, os.environ)
         notes = torchrun_options.apply(args, os.environ)
         command = torchrun_options.command_of(args, os.environ)
         chosen = configuration.load(args, os.environ, Path.cwd())
         settings = chosen.settings
         place = find_place(os.environ, args.job, args.agents)
+        way = joining.plan(args, os.environ, alone=place.alone)
+        place = replace(place, job=args.job or place.job, alone=place.alone and not way.is_external)
         stack = observe(os.environ)
         run_dir = find_run_dir(os.environ, args.run_dir, place.job)
         # A controller on another host has its own settings; the agent checks these rules once it receives them.
@@ -80,7 +83,7 @@ def main(args: argparse.Namespace) -> int:
     order = place.order if args.node_rank is None else args.node_rank
     for note in notes if order == 0 or place.alone else ():
         print(f"perdure run: {note}", file=sys.stderr)
-    leads = place.alone or torchrun_options.leads(args)
+    leads = place.alone or (not way.is_external and torchrun_options.leads(args))
     options = AgentOptions(
         job=place.job,
         agent=place.agent,
@@ -99,11 +102,14 @@ def main(args: argparse.Namespace) -> int:
         stack=stack,
         gpus=torchrun_options.visible_gpus(os.environ, os.listdir("/dev")),
         first_index=place.local_id * args.nproc if place.tasks_on_node > 1 else 0,
-        controller=_controller_command(place, run_dir, chosen, args) if leads else (),
+        controller=(*_controller_command(place, run_dir, chosen, args), *way.controller_options()) if leads else (),
         deputy=() if place.alone else _controller_of(place, run_dir, "--deputy", "--owner", str(os.getpid())),
+        address=way.dialled(leads=leads),
+        plain_text=way.plain_text,
+        evictable=cluster_defaults.is_evictable(os.environ, args.nnodes),
         signalled=early_signals.hold(),
     )
-    code = trio.run(Agent(options).run)
+    code = run_agent(options)
     is_renamed = code == ExitCode.NO_PROGRESS and args.ft_no_restart_exit_code is not None
     return args.ft_no_restart_exit_code if is_renamed else code
 
@@ -141,7 +147,7 @@ def _run_dir_violations(run_dir: Path) -> list[Violation]:
             continue
         except OSError as error:
             why = f"{path}: {error.strerror}"
-        rule = f"the run directory must exist or be creatable, on storage that all nodes share: {why}"
+        rule = f"the run directory must exist or be creatable: {why}"
         return [Violation((), rule, "choose another directory with --run-dir", f"run directory {run_dir}")]
     return []
 

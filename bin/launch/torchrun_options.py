@@ -14,6 +14,7 @@ from contextlib import suppress
 from itertools import pairwise
 
 from ...protocol.host.interfaces import interface_addresses
+from ...protocol.run_files.keys import given_source
 from ...protocol.settings import LEAVE_SHARE
 from ..options import Parser
 from . import ft_options
@@ -90,7 +91,12 @@ OPTIONS = (
     PeerOption("nproc-per-node", ranks),
     PeerOption("node-rank", integer, "K", "Index of this node in the job. Node 0 starts the controller."),
     PeerOption("standalone", None, help="Run a single-node job."),
-    PeerOption("rdzv-endpoint", str, "HOST", "Start the controller on HOST, unless --node-rank is given."),
+    PeerOption(
+        "rdzv-endpoint",
+        str,
+        "HOST:PORT",
+        "Start the controller on HOST, unless --node-rank is given. With keys, nodes join it at this address.",
+    ),
     PeerOption("master-addr"),
     PeerOption("master-port", integer),
     PeerOption("rdzv-id"),
@@ -145,7 +151,7 @@ def apply(args: argparse.Namespace, environ: Mapping[str, str]) -> list[str]:
     if args.agents is None:
         args.agents = 1 if args.standalone else args.nnodes and args.nnodes[1]
     args.job = args.job or args.rdzv_id
-    lines += _apply_rendezvous(args)
+    lines += _apply_rendezvous(args, environ)
     lines += ft_options.apply(args, environ)
     set_setting(args, "num_in_job_restarts", args.max_restarts, "--max-restarts")
     set_setting(args, "monitor_process_logdir", args.log_dir, "--log-dir")
@@ -156,7 +162,7 @@ def apply(args: argparse.Namespace, environ: Mapping[str, str]) -> list[str]:
     return lines
 
 
-def _apply_rendezvous(args: argparse.Namespace) -> list[str]:
+def _apply_rendezvous(args: argparse.Namespace, environ: Mapping[str, str]) -> list[str]:
     """Set the timeouts of --rdzv-conf, and `args.endpoint`, which names the node that starts the controller."""
     lines: list[str] = []
     args.rdzv_conf = args.rdzv_conf or {}
@@ -173,7 +179,7 @@ def _apply_rendezvous(args: argparse.Namespace) -> list[str]:
         lines.append(ignoring(f"{given} and its endpoint", NO_RENDEZVOUS))
         args.rdzv_endpoint = None
     args.endpoint = args.rdzv_endpoint or args.master_addr or None
-    if args.master_port is not None:
+    if args.master_port is not None and not (args.plain_text or given_source(environ)):  # see joining.py
         lines.append(ignoring(f"--master-port {args.master_port}", "each round picks its own free MASTER_PORT"))
     return lines
 
@@ -195,8 +201,8 @@ def leads(args: argparse.Namespace) -> bool:
 def is_here(endpoint: str) -> bool:
     """Whether `host:port` refers to this host."""
     host = re.sub(r":\d+$", "", endpoint).strip("[]")
-    if host in ("localhost", socket.gethostname(), socket.getfqdn()):
-        return True
+    if host in ("localhost", socket.gethostname(), socket.getfqdn()) or host.startswith(f"{socket.gethostname()}."):
+        return True  # without a lookup, because the name of a new pod resolves only after a while
     ours = {"127.0.0.1", "::1", *interface_addresses()}
     with suppress(OSError):
         return any(str(found[4][0]) in ours for found in socket.getaddrinfo(host, None))

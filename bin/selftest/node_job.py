@@ -18,7 +18,7 @@ from ..configuration import PREFIX
 
 WORKLOAD = "perdure.worker_runtime.selftest.workload"
 
-KEPT_VARIABLES = ("PERDURE_NODE", "PERDURE_NODE_GROUP", "PERDURE_KEYS")
+KEPT_VARIABLES = ("PERDURE_NODE", "PERDURE_NODE_GROUP", "PERDURE_KEYS", "PERDURE_KEYS_FILE")
 """All other settings are the self-test's own. In particular, it must not touch the user's checkpoint directory."""
 
 HANG_S = 3.0

@@ -52,6 +52,9 @@ PATIENCE_S = 2.0
 RACE_S = 10.0
 """Two jobs that start together may each get a part of the directories. The one with the smaller token waits this long,
 so that only the other one is refused."""
+SERIES_S = 120.0
+"""How long to wait for the daemons of an earlier attempt of the same `JobIdentity.series`. They exit when their agents
+have found the new controller, which may take as long as name servers cache its old address."""
 
 _FLOCK = struct.Struct("@hhqqi0q")
 """struct flock: l_type, l_whence, l_start, l_len, l_pid."""
@@ -242,6 +245,8 @@ class DirectoryClaim:
         record = rival.record
         if record is None:
             return PATIENCE_S
+        if record.job.series and record.job.series == self._record.job.series:
+            return SERIES_S
         is_exiting = record.has_visible_processes and not is_alive(record.agent)
         wins_race = abs(record.since - self._record.since) < RACE_S and self._record.job.token < record.job.token
         return RACE_S if is_exiting or wins_race else PATIENCE_S

@@ -18,6 +18,7 @@ from .agents import directives, intake, links
 from .phases import (
     aborting,
     ending,
+    evictions,
     failover,
     forming,
     operator_requests,
@@ -34,6 +35,7 @@ from .policies import (
     learned_limits,
     output_timeout,
     preview,
+    replacement,
     replacing,
     replica_mismatch,
     stopping,
@@ -84,7 +86,7 @@ HANDLERS: dict[type[Event], Callable[..., None]] = {
     TimesReported: learned_limits.on_times,
     StragglersSearched: stragglers.on_search,
     ReplicasCompared: replica_mismatch.on_comparison,
-    StopAsked: stopping.on_request,
+    StopAsked: evictions.on_stop_request,
     Tick: links.tick,
 }
 """The function that records each type of event in the state."""
@@ -101,7 +103,12 @@ RULES: dict[JobPhase, tuple[tuple[Timer | None, Rule], ...]] = {
         (None, forming.start_after_elastic_wait),
         (None, forming.start_when_complete),
     ),
-    JobPhase.PLANNING: ((None, replacing.replace_processes), (None, planning.start_next_round)),
+    JobPhase.PLANNING: (
+        (None, evictions.release_nodes),
+        (None, replacing.replace_processes),
+        (Timer.REPLACEMENT, replacement.on_timeout),
+        (None, planning.start_next_round),
+    ),
     JobPhase.RUNNING: (
         (Timer.LOCATE, hangs.on_locate_timeout),
         (None, running.abort_on_fault),
@@ -151,6 +158,7 @@ class Job:
         while moved:  # the rules common to all phases are guarded by cheap checks, because this is the hot path
             moved = (
                 (job.deaths and deaths.decide(job))
+                or (job.evictions and evictions.decide(job))
                 or (job.links and links.shorten_grace(job))
                 or ((job.round.checkpoints.awaited or _SAVES in job.timers) and passing.expire(job))
                 or (job.settings.replication and copies.order_missing_replicas(job))

@@ -178,7 +178,7 @@ def value_of(knob: Knob, given: object, word: str, context: PathContext) -> Valu
     match knob.kind:
         case KnobKind.DURATION:
             refuse_ambiguous_duration(knob.name, given)
-            return seconds_of(given)
+            return choice or seconds_of(given)
         case KnobKind.COUNT:
             seconds = seconds_of(given) if knob.unit_s and number_of(given) is None else None
             return choice or whole_number_of(given if seconds is None else seconds / knob.unit_s)

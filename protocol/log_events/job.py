@@ -97,6 +97,13 @@ class PlannedEvent(LogEvent, tag="planned", frozen=True):
     """
 
 
+class ReplacementEvent(LogEvent, tag="replacement", frozen=True):
+    """Too few ranks are left, and the job waits for a replacement node for at most `replacement_timeout`.
+
+    Action: Unless the cluster does so, start the same `perdure run` on another node.
+    """
+
+
 class LeftEvent(LogEvent, tag="left", frozen=True, kw_only=True):
     """All ranks have left the round for a planned restart."""
 

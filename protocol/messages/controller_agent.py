@@ -164,6 +164,7 @@ class Hello(msgspec.Struct, frozen=True, tag="hello", omit_defaults=True):
         as soon as the states arrive.
     given: The settings that were set for this agent. The controller's settings win, and it logs the differences.
     program: A readable name for the ranks' command, and a digest of the whole command.
+    origin: The last `Welcome.origin`, from an agent that joins by address; otherwise 0.
     port: A port held for the first round's store. An agent with one starts no process until it has a world size.
     min_agents: The smallest number of agents with which `--nnodes` lets the job train; 0 without that option.
     """
@@ -185,6 +186,7 @@ class Hello(msgspec.Struct, frozen=True, tag="hello", omit_defaults=True):
     program: str = ""
     port: int = 0
     min_agents: int = 0
+    origin: float = 0.0
 
 
 class Report(msgspec.Struct, frozen=True, tag="report"):
@@ -228,10 +230,14 @@ class Heartbeat(msgspec.Struct, frozen=True, tag="beat", omit_defaults=True):
 
 
 class StopRequest(msgspec.Struct, frozen=True, tag="stop"):
-    """The agent was asked to end the job, by a signal or an operator."""
+    """The agent was asked to end the job, by a signal or an operator.
+
+    drains: The signal is an eviction, so the job should continue without this agent unless all agents get it.
+    """
 
     code: int
     reason: str
+    drains: bool = False
 
 
 class Stock(msgspec.Struct, frozen=True, tag="stock"):
@@ -401,17 +407,25 @@ class Welcome(msgspec.Struct, frozen=True, tag="welcome"):
     """The controller accepts the agent. `settings` override the agent's own.
 
     job: The owner for which the agent's checkpoint daemon claims the directories; None without checkpoints.
+    origin: Identifies the journal, and so the attempt: the Unix time at which its first controller started.
+    controller: The controller's process, as in `endpoint.json`.
     """
 
     incarnation: int
     settings: Settings
     job: JobIdentity | None = None
+    origin: float = 0.0
+    controller: ProcessId | None = None
 
 
 class Refused(msgspec.Struct, frozen=True, tag="refused"):
-    """The controller rejects the agent, which must not retry. `reason` is shown to the user."""
+    """The controller rejects the agent, which must not retry. `reason` is shown to the user.
+
+    is_new_attempt: The agent's state belongs to another journal. It may end its ranks and join as a new agent.
+    """
 
     reason: str
+    is_new_attempt: bool = False
 
 
 class Unknown(msgspec.Struct, frozen=True, tag="unknown"):

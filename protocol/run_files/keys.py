@@ -2,7 +2,7 @@
 
 The controller has one key pair, and all agents share another. Both are stored in `keys.json` in the run directory,
 readable only by its owner. Any process that can read the file can join the job. Hosts without a shared file system
-receive the same keys in PERDURE_KEYS.
+receive keys that `perdure keys` has made, in PERDURE_KEYS or in the file that PERDURE_KEYS_FILE names.
 """
 
 import base64
@@ -21,6 +21,8 @@ from .versions import NewerFormat, decode_versioned
 
 ENVIRONMENT = "PERDURE_KEYS"
 """The variable that holds the keys, as JSON or base64-encoded JSON."""
+FILE_VARIABLE = "PERDURE_KEYS_FILE"
+"""The variable that names a file with the same text."""
 
 _LIMIT = 4096
 
@@ -79,16 +81,48 @@ def load_keys(path: Path) -> JobKeys:
 
 
 def keys_from_environment(environment: Mapping[str, str]) -> JobKeys | None:
-    """Return the job's CURVE keys in the variable PERDURE_KEYS, or None if it is not set."""
-    text = environment.get(ENVIRONMENT, "").strip()
-    if not text:
+    """Return the CURVE keys that PERDURE_KEYS or PERDURE_KEYS_FILE gives; None if neither is set. Raises KeysError."""
+    text, path = environment.get(ENVIRONMENT, "").strip(), environment.get(FILE_VARIABLE, "")
+    if text and path:
+        raise KeysError(f"both {ENVIRONMENT} and {FILE_VARIABLE} are set, but a job has one set of keys; unset one")
+    if not text and not path:
         return None
-    if text.startswith("{"):
-        return _parsed(text.encode(), ENVIRONMENT)
+    data, source = (_read_given(path), path) if path else (os.fsencode(text), ENVIRONMENT)
+    if data.startswith(b"{"):
+        return _parsed(data, source)
     try:
-        return _parsed(base64.b64decode(text, validate=True), ENVIRONMENT)
-    except (binascii.Error, ValueError) as error:
-        raise KeysError(f"{ENVIRONMENT} is neither JSON nor base64: {error}") from None
+        return _parsed(base64.b64decode(data, validate=True), source)
+    except binascii.Error as error:
+        raise KeysError(f"{source} is neither JSON nor base64: {error}; make keys with `perdure keys`") from None
+
+
+def given_source(environment: Mapping[str, str]) -> str:
+    """Return the variable or file from which `keys_from_environment` reads; empty if there is none."""
+    return ENVIRONMENT if environment.get(ENVIRONMENT, "").strip() else environment.get(FILE_VARIABLE, "")
+
+
+def _read_given(path: str) -> bytes:
+    """Read a file of keys that the user has named.
+
+    A Kubernetes Secret is mounted as a symbolic link to a file that belongs to root and to the pod's group. Unlike in
+    the run directory, all of that is allowed here.
+    """
+    try:
+        with open(os.open(path, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC), "rb") as file:
+            mode = os.fstat(file.fileno()).st_mode
+            if not stat.S_ISREG(mode):
+                raise KeysError(f"{path} is not a regular file; write the job's keys to one with `perdure keys FILE`")
+            if mode & (stat.S_IROTH | stat.S_IWOTH):
+                raise KeysError(
+                    f"{path} has mode {stat.S_IMODE(mode):04o}, so all users can join the job with these keys; "
+                    "run chmod 600 on it, or give its Secret volume defaultMode: 0400"
+                )
+            return file.read(2 * _LIMIT).strip()
+    except OSError as error:
+        raise KeysError(
+            f"cannot read the job's keys in {path}: {error.strerror}; make them with `perdure keys FILE`, "
+            "and copy that file to every node"
+        ) from error
 
 
 def _check_private(path: Path, status: os.stat_result) -> None:

@@ -174,7 +174,7 @@ def test_partitioned_agents_end_their_ranks_in_time(spread: Callable[..., Job], 
     """The agents either time out or find the controller's exit status in the run directory, which is still reachable.
     Both happen at about the same time.
     """
-    job = spread(heartbeat_timeout=3, heartbeat_interval=0.5, controller_timeout=5)
+    job = spread(heartbeat_timeout=3, heartbeat_interval=0.5, controller_timeout=5, replacement_timeout=0)
     job.wait_round(0)
     wait_phase(job, "running")
     network.cut("controller")

@@ -3,11 +3,16 @@
 import time
 from collections.abc import Callable, Sequence
 
+import trio
+
 from ...protocol.exit_codes import ExitCode
 from .allocation import Allocation
 from .context import AgentContext
 from .controller_keeper import keep_controller
 from .machine.exit_policy import after_controller_exit, allocation_delay_s, controller_stop_signal
+
+OTHER_CONTROLLER_S = 8.0
+"""How long an agent whose own controller could not start waits for another one to accept it."""
 
 
 class ControllerHost:
@@ -18,6 +23,8 @@ class ControllerHost:
         options = context.options
         in_slurm = "SLURM_STEP_ID" in options.environ
         self._allocation = Allocation(options.environ, options.node, context.warn) if in_slurm else None
+        self._exit_code: int | None = None
+        """The exit code of the job's first controller, if this agent has started it."""
         self._failover_runs = False
         self._ran_last_controller = False
         """Whether the job was ended while this agent ran a failover controller."""
@@ -28,11 +35,18 @@ class ControllerHost:
 
     async def run(self) -> None:
         """Keep the controller running, in a job whose first controller is started by this agent."""
-        await self._keep(self._context.options.controller, self._controller_exited)
+        context = self._context
+        await self._keep(context.options.controller, self._controller_exited)
+        if context.options.address and self._exit_code == ExitCode.USAGE:
+            # No verdict.json reaches an agent that joins by address. Another controller may have the port or the lease.
+            await trio.sleep(OTHER_CONTROLLER_S)
+            if not context.machine.incarnation:
+                reason = "the controller could not start the job; see its error above"
+                context.do(context.machine.abandoned(int(ExitCode.USAGE), reason, time.monotonic()))
 
     async def fail_over(self) -> None:
         """Run a failover controller. It ends with this agent, and another agent then starts the next one."""
-        if self._failover_runs:
+        if self._failover_runs or not self._context.link.shares_run_dir:
             return
         self._failover_runs = True
         context = self._context
@@ -58,7 +72,7 @@ class ControllerHost:
         await keep_controller(command, self._context.warn, on_exit, lambda: self.job_ended, self._stop_signal)
 
     def _controller_exited(self, code: int) -> None:
-        context = self._context
+        context, self._exit_code = self._context, code
         leave = after_controller_exit(code, agents=context.options.expected, connected=context.link.up)
         if leave is not None and self.agent_code is None:
             context.do(context.machine.abandoned(leave.code, leave.reason, time.monotonic()))

@@ -1,8 +1,9 @@
 """The agent's connection to the controller: the handshake and reliable delivery in both directions.
 
 The endpoint file in the run directory names the current controller. A new controller has a different port, so the file
-is polled with backoff while there is no connection. Each connection is a new session. A session starts with a Hello,
-which carries all unacknowledged reports and is resent until the controller answers.
+is polled with backoff while there is no connection. With a given address, its name is resolved again meanwhile, because
+a replaced node has another IP address. Each connection is a new session. A session starts with a Hello, which
+carries all unacknowledged reports and is resent until the controller answers.
 
 In a large job most reports go through a relay (`relaying.py`). Urgent reports and all retransmissions go directly.
 """
@@ -61,6 +62,7 @@ from ...protocol.transport.wire import (
     resolve_address,
 )
 from .discovery import ANOTHER_ATTEMPT_S, ControllerFinder
+from .given_address import GivenAddress
 from .relaying import Relaying
 
 RESEND_AFTER_S = 1.0
@@ -96,21 +98,34 @@ class Handlers:
     """Called with the exit code and the reason if the job ended while there was no connection."""
     warn: Callable[[str], None]
     """Called with a warning to log."""
+    superseded: Callable[[str], None] = lambda reason: None
+    """Called with the reason if the controller runs a new attempt, which this agent can join only as a new agent."""
 
 
 class ControllerLink:
     """One agent's connection to the successive controllers of its job."""
 
     def __init__(
-        self, job: str, run_dir: Path, environ: dict[str, str], handlers: Handlers, *, starts_controller: bool = False
+        self,
+        job: str,
+        run_dir: Path,
+        environ: dict[str, str],
+        handlers: Handlers,
+        *,
+        starts_controller: bool = False,
+        given: GivenAddress | None = None,
     ) -> None:
-        """starts_controller: this agent starts the controller, so it never gives up waiting for a new attempt"""
-        self._job, self._run_dir = job, run_dir
+        """
+        starts_controller: this agent starts the controller, so it never gives up waiting for a new attempt
+        given: the controller's address, if the agent joins by address
+        """
+        self._job, self._run_dir, self._given = job, run_dir, given
         self._finder = ControllerFinder(
             job,
             run_dir,
             environ,
             starts_controller=starts_controller,
+            given=given,
             is_connected=lambda: self.up,
             refused=handlers.refused,
             ended=handlers.ended,
@@ -153,6 +168,11 @@ class ControllerLink:
     def awaits_welcome(self) -> bool:
         """Whether the agent has sent its `Hello` handshake and the controller has not answered yet."""
         return self._hello_at is not None
+
+    @property
+    def shares_run_dir(self) -> bool:
+        """Whether the agent's run directory is the controller's, so that the agent can start a failover controller."""
+        return self._given is None or self._given.is_shared
 
     @property
     def idle(self) -> bool:
@@ -260,7 +280,9 @@ class ControllerLink:
                 self._finder.warn(
                     f"waiting for a controller: {self._run_dir} has no endpoint.json for this attempt. Start "
                     "`perdure controller` with this run directory, which all machines must share. On a single "
-                    "machine, pass --agents 1 to start the controller automatically"
+                    "machine, pass --agents 1 to start the controller automatically. Machines without a shared "
+                    "directory join by address: make keys with `perdure keys`, and give all of them PERDURE_KEYS and "
+                    "--rdzv-endpoint"
                 )
             await trio.sleep(pause)
             pause = min(pause * 2, longest)
@@ -280,23 +302,43 @@ class ControllerLink:
                     batch = await wire.events()
                 for event in batch:
                     self._handle_event(event)
+                if not self.shares_run_dir and batch and isinstance(batch[-1], HandshakeFailed):
+                    self._cut_until = trio.current_time() + POLL_INTERVAL_S[1]
+                    return  # for a new socket, because libzmq stops reconnecting after some handshake errors
                 if batch:
                     patient_until = trio.current_time() + PATIENCE_S
                 if self.up:
                     pause, check_at = POLL_INTERVAL_S[0], trio.current_time()
                 elif trio.current_time() >= check_at:
-                    present = await self._finder.read()
-                    if present is not None and present[0] != endpoint:
+                    present = await self._finder.read(is_answering=self.awaits_welcome)
+                    if (present is not None and present[0] != endpoint) or await self._has_moved(endpoint, address):
                         return
                     if present == (endpoint, keys) and self._key_error:
                         self._finder.refuse(self._key_error)
                     if trio.current_time() >= patient_until and not self.awaits_welcome:
                         patient_until = float("inf")
-                        text = f"the job has ended already; waiting {ANOTHER_ATTEMPT_S:g} s for another attempt of it"
-                        self._finder.warn(
-                            text if self._finder.had_ended else _unreachable_message(endpoint.address, address)
-                        )
+                        self._finder.warn(self._describe_unreachable(endpoint.address, address))
                     pause, check_at = min(pause * 2, POLL_INTERVAL_S[1]), trio.current_time() + pause
+
+    async def _has_moved(self, endpoint: Endpoint, address: str) -> bool:
+        """Whether the name in `endpoint` no longer resolves to `address`, for an agent that joins by address."""
+        if self._given is None or self.awaits_welcome:
+            return False
+        try:
+            return await resolve_address(endpoint.address) != address
+        except WireError:
+            return False  # the name of a node that is being replaced
+
+    def _describe_unreachable(self, address: str, resolved: str) -> str:
+        if self._finder.had_ended:
+            return f"the job has ended already; waiting {ANOTHER_ATTEMPT_S:g} s for another attempt of it"
+        if self._given is not None and not self._given.is_shared:
+            return self._given.describe_unreachable()
+        here = f" (resolved to {resolved})" if resolved != address else ""
+        return (
+            f"cannot reach the controller at {address}{here} after {PATIENCE_S:g} s. If the controller is running, "
+            "restart `perdure controller` with an address that all machines can reach (--advertise)"
+        )
 
     # ---- a session --------------------------------------------------------------------------------------------
 
@@ -311,6 +353,8 @@ class ControllerLink:
                 self._key_error = self._key_error or self._finder.compare_keys(
                     self._endpoint, self.keys, event.key_refused
                 )
+                if self._given is not None and (hopeless := self._given.handshake_failed(event.reason)):
+                    self._finder.refuse(hopeless)
             case _:
                 self._received(event.frame)
 
@@ -363,7 +407,10 @@ class ControllerLink:
             return  # from an earlier session
         if isinstance(message, Refused):
             self._hello_at = None
-            self._finder.refuse(f"refused by the controller: {message.reason}")
+            if message.is_new_attempt:
+                self._on.superseded(message.reason)
+            else:
+                self._finder.refuse(f"refused by the controller: {message.reason}")
             return
         if isinstance(message, Unknown):
             self._disconnected()
@@ -398,6 +445,8 @@ class ControllerLink:
             return
         self.up = True
         self._finder.mark_joined(self._endpoint.attempt if self._endpoint else 0)
+        if self._given is not None:
+            self._given.welcomed(message)
         self._incarnation = message.incarnation
         self._beat_route = BeatRoute(message.settings.heartbeat_interval, message.settings.heartbeat_timeout)
         self._pending = ()
@@ -434,11 +483,3 @@ class ControllerLink:
             return (relaying is not None and relaying.send(frame)) or self._wire.send(frame)
         except trio.ClosedResourceError:
             return False  # the connection is closing; the next session's Hello carries the full state
-
-
-def _unreachable_message(address: str, resolved: str) -> str:
-    here = f" (resolved to {resolved})" if resolved != address else ""
-    return (
-        f"cannot reach the controller at {address}{here} after {PATIENCE_S:g} s. If the controller is running, "
-        "restart `perdure controller` with an address that all machines can reach (--advertise)"
-    )

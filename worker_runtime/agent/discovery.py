@@ -1,7 +1,8 @@
 """Finds the controller of the agent's own job and attempt in the run directory.
 
 An agent belongs to one attempt of the job. It ignores the stale endpoint of an earlier attempt. The endpoint of a later
-attempt means that the agent's own attempt is over.
+attempt means that the agent's own attempt is over. An agent that joins by address reads the run directory in this way
+only once it knows that the directory is shared (`given_address.py`).
 """
 
 import time
@@ -12,12 +13,13 @@ from pathlib import Path
 import trio
 
 from ...protocol.run_files.endpoint import Endpoint, EndpointError
-from ...protocol.run_files.keys import ENVIRONMENT, JobKeys, KeysError, keys_from_environment, load_keys
+from ...protocol.run_files.keys import JobKeys, KeysError, given_source, keys_from_environment, load_keys
 from ...protocol.run_files.verdict import JobEnd
+from .given_address import GivenAddress
 from .job_end import JobEndWatch
 
 ANOTHER_ATTEMPT_S = 60.0
-"""How long an agent mismatch job has already ended waits for a controller to start another attempt."""
+"""How long an agent whose job has already ended waits for a controller to start another attempt."""
 READ_TIMEOUT_S = 5.0
 """The timeout for reading the run directory."""
 
@@ -32,13 +34,14 @@ class ControllerFinder:
         environ: dict[str, str],
         *,
         starts_controller: bool,
+        given: GivenAddress | None,
         is_connected: Callable[[], bool],
         refused: Callable[[str], None],
         ended: Callable[[int, str], None],
         warn: Callable[[str], None],
     ) -> None:
         """See `ControllerLink` and `Handlers` for the arguments."""
-        self._job = job
+        self._job, self._given = job, given
         self._is_connected, self._refused, self._ended, self._warn = is_connected, refused, ended, warn
         self._waits_until = float("inf") if starts_controller else time.monotonic() + ANOTHER_ATTEMPT_S
         self._run_dir = run_dir
@@ -67,8 +70,13 @@ class ControllerFinder:
         self._joined = True
         self._attempt = max(self._attempt, attempt)
 
-    async def read(self) -> tuple[Endpoint, JobKeys | None] | None:
-        """Return the endpoint and keys of this attempt's controller; None if there is none or the read times out."""
+    async def read(self, *, is_answering: bool = False) -> tuple[Endpoint, JobKeys | None] | None:
+        """Return the endpoint and keys of this attempt's controller; None if there is none or the read times out.
+
+        is_answering: a controller has accepted the connection to the endpoint that was returned last
+        """
+        if self._given is not None and not self._given.is_shared:
+            return await self._read_given(self._given, is_answering=is_answering)
         try:
             with trio.move_on_after(READ_TIMEOUT_S):
                 found, end, unfinished = await trio.to_thread.run_sync(
@@ -80,7 +88,7 @@ class ControllerFinder:
                     self._over = True
                     self._ended(end.code, end.reason)
                 self._check_earlier_end(found[0] if found is not None else None)
-                return found
+                return None if found is not None and self._is_downgrade(found[0]) else found
             self.warn(f"the run directory {self._run_dir} is not responding")
         except (EndpointError, KeysError, OSError) as error:
             self.warn(str(error))
@@ -96,9 +104,41 @@ class ControllerFinder:
             await trio.sleep(endpoint.heartbeat_timeout)
             with suppress(EndpointError):
                 found = await trio.to_thread.run_sync(Endpoint.read, path, abandon_on_cancel=True)
+                if self._given is not None and endpoint is self._given.endpoint:
+                    # Only the controller's own file can be compared with later ones. Any other file may be stale.
+                    endpoint = found if found is not None and self._recognize(self._given, found) else endpoint
+                    continue
                 ours = endpoint.attempt, max(endpoint.incarnation, incarnation())
                 if found is not None and found.job == self._job and (found.attempt, found.incarnation) > ours:
                     return
+
+    async def _read_given(self, given: GivenAddress, *, is_answering: bool) -> tuple[Endpoint, JobKeys | None]:
+        written = None
+        with trio.move_on_after(READ_TIMEOUT_S):
+            written = await trio.to_thread.run_sync(
+                given.read_file, self._run_dir, abandon_on_cancel=True, limiter=self._thread_limiter
+            )
+        if written is not None and self._recognize(given, written):
+            return written, given.keys
+        return given.choose(written, is_answering=is_answering), given.keys
+
+    def _recognize(self, given: GivenAddress, written: Endpoint) -> bool:
+        """Whether `written` names the controller that has accepted this agent. If so, the directory is shared."""
+        if written.process != given.controller:
+            return False
+        given.is_shared = True
+        self.mark_joined(written.attempt)
+        return True
+
+    def _is_downgrade(self, endpoint: Endpoint) -> bool:
+        """Whether the controller uses no keys although this agent was given some. The agent then never connects."""
+        source = "" if endpoint.server_public else given_source(self._environ)
+        if source and not self.had_ended:
+            self.refuse(
+                f"the controller at {endpoint.address} runs without authentication, but this agent has keys "
+                f"({source}); start the controller without --plain-text, or this agent without keys"
+            )
+        return bool(source)
 
     def _check_earlier_end(self, endpoint: Endpoint | None) -> None:
         """Give up if the job had ended before this agent started and no new attempt has begun in time."""
@@ -170,7 +210,7 @@ class ControllerFinder:
             return ""
         theirs = "a different client key" if client_refused else f"the key {endpoint.server_public}"
         ours = keys.client_public if client_refused else keys.server_public
-        source = ENVIRONMENT if self._environ.get(ENVIRONMENT) else str(self._run_dir / "keys.json")
+        source = given_source(self._environ) or str(self._run_dir / "keys.json")
         fix = "copy the controller's keys.json"
         return f"the controller at {endpoint.address} uses {theirs}, but {source} has {ours}; {fix}"
 

@@ -48,6 +48,12 @@ class AgentOptions:
     """The command of the controller that this agent keeps running; empty if it is started elsewhere."""
     deputy: tuple[str, ...] = ()
     """The command of the failover controller; empty if this agent never starts one."""
+    address: str = ""
+    """The controller's `tcp://host:port`, if the agent joins by address instead of through the run directory."""
+    plain_text: bool = False
+    """The user has asked for connections without keys."""
+    evictable: bool = False
+    """Whether SIGTERM drains this node if `on_sigterm` is `auto`."""
     signalled: Sequence[int] = ()
     """Signals that arrived before the agent started to handle them."""
     environ: dict[str, str] = field(default_factory=lambda: dict(os.environ))

@@ -22,6 +22,7 @@ import trio
 from ...protocol.checkpoints import SaveReport, SaveReports
 from ...protocol.config.rules import ConfigurationError
 from ...protocol.control.signal_task import receive_signals
+from ...protocol.exit_codes import ExitCode
 from ...protocol.host.process_id import this_process
 from ...protocol.host.signals import WARNINGS, ending_signals
 from ...protocol.log_events.checkpoints import DepotEvent
@@ -39,6 +40,7 @@ from ...protocol.messages.controller_agent import (
 from ...protocol.messages.log_line import LogLine
 from ...protocol.names import Slot
 from ...protocol.reports.model_hash import RequestParameterHashes
+from ...protocol.run_files.keys import keys_from_environment
 from ...protocol.settings import Settings
 from ..shared.environment_rules import check_environment
 from .chaos import inject
@@ -46,6 +48,7 @@ from .context import AgentContext
 from .controller_host import ControllerHost
 from .controller_link import ControllerLink, Handlers
 from .depot_link import DepotLink, depot_begin_message
+from .given_address import GivenAddress
 from .heartbeats import HeartbeatReader
 from .machine.actions import (
     Action,
@@ -70,6 +73,19 @@ DELIVERY_S = 2.0
 """How long an exiting agent waits for its ranks' children, and again for the delivery of its last reports."""
 
 
+def run_agent(options: AgentOptions) -> int:
+    """Run this node's agent until the job is over, and return the exit code.
+
+    If a controller without the journal has started a new attempt, nothing of the agent's state applies any more. The
+    agent then ends all its processes, and a new one joins that attempt.
+    """
+    while True:
+        agent = Agent(options)
+        code = trio.run(agent.run)
+        if not agent.rejoins:
+            return code
+
+
 class Agent:
     """Runs the agent's state machine, controller connection and rank supervisor together until the job is over."""
 
@@ -78,10 +94,17 @@ class Agent:
         self._token = os.urandom(16).hex()
         """Inherited in the environment by all descendants of this agent, so that the guard can find them."""
         # An unencrypted job has no keys.json, which its endpoint file shows.
-        terms = JobTerms(options.job, options.settings, options.node, str(options.run_dir / "keys.json"))
+        keys_path = "" if options.plain_text else str(options.run_dir / "keys.json")
+        terms = JobTerms(options.job, options.settings, options.node, keys_path)
         order = options.order if options.deputy else None
         self._machine = machine = AgentMachine(
-            options.agent, terms, options.slots, options.first_index, plain=options.plain, order=order
+            options.agent,
+            terms,
+            options.slots,
+            options.first_index,
+            plain=options.plain,
+            order=order,
+            evictable=options.evictable,
         )
         handlers = Handlers(
             hello=self._hello,
@@ -93,9 +116,19 @@ class Agent:
             lost=lambda: self._do(machine.link_lost(time.monotonic())),
             ended=lambda code, reason: self._do(machine.abandoned(code, reason, time.monotonic())),
             warn=lambda text: self._context.warn(text),  # the context does not exist yet
+            superseded=self._superseded,
         )
+        self._given: GivenAddress | None = None
+        if options.address:
+            keys = keys_from_environment(options.environ)
+            self._given = GivenAddress(options.job, options.address, keys, options.settings.heartbeat_timeout)
         self._link = ControllerLink(
-            options.job, options.run_dir, options.environ, handlers, starts_controller=bool(options.controller)
+            options.job,
+            options.run_dir,
+            options.environ,
+            handlers,
+            starts_controller=bool(options.controller),
+            given=self._given,
         )
         self._context: AgentContext = AgentContext(options, machine, self._link, self._do)
         self._ranks = RankSupervisor(self._context, self._token)
@@ -109,6 +142,12 @@ class Agent:
         self._leaving = trio.Event()
         self._cleaned_up = False
         """Whether all processes that this agent started are gone."""
+        self._is_superseded = self._is_signalled = False
+
+    @property
+    def rejoins(self) -> bool:
+        """Whether a new agent should take this one's place, in the job's new attempt."""
+        return self._is_superseded and not self._is_signalled
 
     async def run(self) -> int:
         """Supervise the ranks until the job is over, and return the exit code."""
@@ -144,7 +183,8 @@ class Agent:
             guarding.cancel_scope.cancel()
         code = self._controllers.agent_code
         assert code is not None
-        await self._controllers.release_allocation(code)
+        if not self.rejoins:
+            await self._controllers.release_allocation(code)
         return code
 
     async def _deliver_last_reports(self) -> None:
@@ -193,6 +233,7 @@ class Agent:
             self._link.send_due()
 
     def _signalled(self, number: int) -> None:
+        self._is_signalled = self._is_signalled or number not in WARNINGS
         self._do(self._machine.signalled(number, None, time.monotonic()))
 
     # ---- callbacks of the controller link ---------------------------------------------------------------------
@@ -217,6 +258,7 @@ class Agent:
             given=options.given,
             program=options.program,
             port=0 if options.plain else self._machine.table.early.port,
+            origin=self._given.origin if self._given is not None else 0.0,
         )
 
     def _welcomed(self, welcome: Welcome) -> None:
@@ -234,6 +276,11 @@ class Agent:
             self._depot.change(begin)
         elif begin is not None:
             self._context.nursery.start_soon(self._depot.serve, begin)
+
+    def _superseded(self, reason: str) -> None:
+        self._is_superseded = self._is_superseded or not self._machine.job.is_over
+        reason = f"{reason}; this agent joins that attempt with new processes"
+        self._do(self._machine.abandoned(int(ExitCode.REQUEUE), reason, time.monotonic()))
 
     def _objection(self, settings: Settings) -> str:
         """Return why this node cannot run the job with the controller's settings; empty if it can."""

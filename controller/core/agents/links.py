@@ -115,6 +115,9 @@ def lost(job: JobState, event: LinkLost) -> None:
     if event.dead:
         _lose(job, agent, f"its process {agent.process.pid} is dead")
         return
+    if agent.evicted and agent.drained and not agent.busy:
+        _lose(job, agent, "it was evicted")
+        return
     grace = job.settings.last_call_wait
     if job.round.faults.peer_errors:
         grace = min(grace, LINK_GRACE_WITH_PEER_ERRORS_S)

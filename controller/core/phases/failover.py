@@ -29,7 +29,7 @@ def on_opened(job: JobState, event: Opened) -> None:
     job.chaos.runs_since = None  # the old value is on the previous controller's clock
     _carry_age(job, event.wall, first=first)
     if first:
-        job.epoch = int(event.wall)
+        job.epoch, job.origin = int(event.wall), event.wall
         job.retries.follow(event.past)
         job.budget.inherit(event.past.rank_faults, event.past.restarts, event.past.step)
         job.verdicts.inherit(event.past.cases)

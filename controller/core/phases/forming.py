@@ -18,7 +18,10 @@ from ..state.roster import COMING, LEAVING, SlotRecord, Standing
 
 def _is_complete(job: JobState) -> bool:
     """Whether all agents have joined, and every process has reached the restart barrier or exited."""
-    return job.roster.agents_not_lost() >= max(job.expected, 1) and not job.roster.census.has_any(COMING | LEAVING)
+    roster = job.roster
+    if roster.agents_not_lost() < max(job.expected, 1) or roster.census.has_any(COMING | LEAVING):
+        return False
+    return not any(roster.agents[name].evicted and not roster.agents[name].lost for name in job.leaving)
 
 
 def on_forming_timeout(job: JobState) -> bool:

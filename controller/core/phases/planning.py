@@ -8,7 +8,7 @@ from ....protocol.log_events.faults import SuspectEvent
 from ....protocol.log_events.job import NoResumeEvent
 from ..agents import sizing
 from ..agents.intake import exit_status
-from ..policies import learned_limits, replacing
+from ..policies import learned_limits, replacement, replacing
 from ..policies.placement import CannotPlace, place, world_size
 from ..policies.round_summary import NO_CHECKPOINT
 from ..saves import fault_rate, orders, resume_wait, retention
@@ -74,14 +74,17 @@ def _plan(job: JobState, index: int, ready: list[SlotRecord], target: int) -> bo
 
 
 def _handle_too_few(job: JobState, ready: list[SlotRecord], error: CannotPlace) -> bool:
-    """Wait for more processes, reuse slots that were excluded but still work, or end the job."""
+    """Wait for more processes, reuse slots that were excluded but still work, wait for a node, or end the job."""
     # `startup_timeout` kills processes that never become ready.
     if job.roster.has_any(is_on_its_way, job.completed, job.settings.respawn):
         job.arm(Timer.RESPAWN, job.settings.barrier_timeout)
         return False
     if _reuse_excluded(job, max(job.settings.min_world_size, job.settings.world_size_multiple_of) - len(ready)):
         return True
-    return job.end(ExitCode.WORLD_TOO_SMALL, f"{error}; {_describe_shortage(job, ready)}", retry=True)
+    if replacement.wait(job, str(error)):
+        return False
+    reason = f"{error}; {_describe_shortage(job, ready)}{replacement.describe_timeout(job)}"
+    return job.end(ExitCode.WORLD_TOO_SMALL, reason, retry=True)
 
 
 def _reuse_excluded(job: JobState, missing: int) -> bool:
@@ -159,6 +162,7 @@ def _open_round(job: JobState, index: int, seats: dict[int, SlotRecord], plan: R
     sizing.warn_if_smaller(job, size_before)
     job.stop = StopState()  # any planned restart has now happened
     replacing.end_drained(job)
+    replacement.end_wait(job)
     if job.learning.known:
         learned_limits.apply(job, before)
     if job.saves.records:

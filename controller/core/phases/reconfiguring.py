@@ -7,6 +7,7 @@ Rules:
 3. If no rank ever checks whether to stop, the round ends right after its next complete checkpoint instead.
 4. A training function that completes first is not run again.
 5. A fault in the meantime ends the round as usual, and the next round includes the planned changes.
+6. An unmodified script restarts only for an eviction. All its ranks get SIGTERM, on which the script may save.
 """
 
 from collections.abc import Collection
@@ -14,7 +15,7 @@ from collections.abc import Collection
 from ....protocol.log_events.checkpoints import PublishLateEvent
 from ....protocol.log_events.job import LeftEvent, PlannedEvent
 from ..agents import intake
-from ..policies import stopping, stragglers
+from ..policies import replacement, stopping, stragglers
 from ..policies.placement import CannotPlace, world_size
 from ..saves import copies, orders
 from ..state import wording
@@ -34,20 +35,52 @@ def plan_restart(
     dismisses: drain `out`, and end its processes when the next round starts. Otherwise `out` is only marked as slow.
     renews: replace all processes before the next round.
     """
-    # Not a set, whose order differs between processes: replaying the journal must give the same decisions.
-    out = dict.fromkeys(each for record in out for each in job.excluded_with(record))
-    if refusal := _refusal(job, out):
+    out = _with_nodes(job, out)
+    if job.round.is_plain and not _is_over(job):
+        return "the script calls no resilient function, so its ranks cannot restart without losing work"
+    if refusal := _refusal(job) or _size_refusal(job, out):
         return refusal
-    for record in out:
-        if dismisses:
-            job.roster.dismiss(record, why)
-            job.touch(record.agent)
-        else:
+    if dismisses:
+        _dismiss(job, out, why)
+    else:
+        for record in out:
             record.left_out |= {LeftOut.SLOW}
+    job.stop.renews = job.stop.renews or renews
+    _begin(job, why)
+    return ""
+
+
+def plan_eviction(job: JobState, why: str, out: Collection[SlotRecord]) -> str:
+    """Drain slots that the cluster takes away. Return an empty string, or why the job cannot continue without them.
+
+    Unlike `plan_restart`, this also restarts an unmodified script, and accepts a job that must wait for a replacement.
+    """
+    out = _with_nodes(job, out)
+    has_ranks = any(record.rank is not None for record in out)
+    may_wait = job.phase is JobPhase.FORMING or replacement.timeout_s(job) > 0
+    if refusal := (_refusal(job) if has_ranks else "") or ("" if may_wait else _size_refusal(job, out)):
+        return refusal
+    _dismiss(job, out, why)
+    if has_ranks:
+        _begin(job, why)
+    return ""
+
+
+def _with_nodes(job: JobState, out: Collection[SlotRecord]) -> Collection[SlotRecord]:
+    # Not a set, whose order differs between processes: replaying the journal must give the same decisions.
+    return dict.fromkeys(each for record in out for each in job.excluded_with(record))
+
+
+def _dismiss(job: JobState, out: Collection[SlotRecord], why: str) -> None:
+    for record in out:
+        job.roster.dismiss(record, why)
+        job.touch(record.agent)
+
+
+def _begin(job: JobState, why: str) -> None:
     stop = job.stop
-    stop.renews = stop.renews or renews
     if job.phase is JobPhase.FORMING:
-        return ""
+        return
     if not stop.planned:
         stop.saved_before = job.round.checkpoints.saved_step
     stop.planned = f"{stop.planned}, {why}" if stop.planned else why
@@ -55,19 +88,24 @@ def plan_restart(
         stopping.start_deadline(job)
         job.log(PlannedEvent(f"{why}: restarting after all ranks have stopped at the same step"))
         job.touch_all()
-    return ""
 
 
-def _refusal(job: JobState, out: Collection[SlotRecord]) -> str:
-    settings = job.settings
+def _is_over(job: JobState) -> str:
+    """Return why the job's training is over, or an empty string."""
     if job.phase in ENDING or job.stop.request is not None:
         return "the job is already ending"
-    if job.phase is JobPhase.RELEASED:
-        return "the training function is complete"
-    if job.round.is_plain:
-        return "the script calls no resilient function, so its ranks cannot restart without losing work"
-    if settings.max_iterations is not None and job.round.index + 1 >= settings.max_iterations:
-        return f"round {job.round.index} is the last one (max_iterations={settings.max_iterations})"
+    return "the training function is complete" if job.phase is JobPhase.RELEASED else ""
+
+
+def _refusal(job: JobState) -> str:
+    """Return why the job cannot have another round, or an empty string."""
+    limit = job.settings.max_iterations
+    is_last = limit is not None and job.round.index + 1 >= limit
+    return _is_over(job) or (f"round {job.round.index} is the last one (max_iterations={limit})" if is_last else "")
+
+
+def _size_refusal(job: JobState, out: Collection[SlotRecord]) -> str:
+    settings = job.settings
     if not out:
         return ""
     try:

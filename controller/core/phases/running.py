@@ -85,6 +85,8 @@ def complete_when_all_returned(job: JobState) -> bool:
     round = job.round
     if round.to_return:
         return False
+    if job.stop.planned and job.stop.request is None and round.is_plain:
+        return reconfiguring.end_round(job)  # after SIGTERM, no exit code shows that the training is complete
     if job.stop.request is None and (further := _continued_after_exit(round)):
         intake.blame_exits(job, f"{wording.ranks(further)} continued and returned")
         return True

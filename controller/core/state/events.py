@@ -89,12 +89,14 @@ class StopAsked(msgspec.Struct, frozen=True, tag="stop_asked"):
     agent: the agent that forwarded the request. It may resend it after a failover, which does not count as a second
         request. If `agent` is empty, a repeated request stops the job at once.
     at: when the signal arrived, in seconds on any one clock, because a slow disk can delay the event. None means now.
+    drains: see `StopRequest`.
     """
 
     code: int
     reason: str
     agent: str = ""
     at: float | None = None
+    drains: bool = False
 
 
 class SavesReported(msgspec.Struct, frozen=True, tag="saved"):
@@ -242,7 +244,7 @@ def event_of(agent: AgentName, message: messages.FromAgent) -> Event | None:
         case messages.Report():
             return Reported(agent, message.slots)
         case messages.StopRequest():
-            return StopAsked(message.code, message.reason, agent)
+            return StopAsked(message.code, message.reason, agent, drains=message.drains)
         case messages.SaveReports():
             return SavesReported(agent, message.reports)
         case messages.Stock():

@@ -125,6 +125,8 @@ class JobState:
     """When the attempt began, in seconds on the current controller's clock."""
     began_wall: float = 0.0
     """The same moment as a Unix time, by the wall clock of the current controller's host."""
+    origin: float = 0.0
+    """See `Welcome.origin`."""
     expected: int = 0
     """The number of agents that the launcher has started; 0 while unknown."""
     full_size: int = 0
@@ -157,6 +159,12 @@ class JobState:
     verdicts: Verdicts = field(default_factory=Verdicts)
     learning: Learning = field(default_factory=Learning)
     stop: StopState = field(default_factory=StopState)
+    evictions: dict[AgentName, StopAsked] = field(default_factory=dict[AgentName, StopAsked])
+    """The requests of evicted agents that are still being collected."""
+    leaving: list[AgentName] = field(default_factory=list[AgentName])
+    """Evicted agents whose remaining processes are ended before the next round."""
+    replacement_is_late: bool = False
+    """Whether `replacement_timeout` has expired since the last round began."""
     operator_answers: dict[str, str] = field(default_factory=dict[str, str])
     """The refusal for each operator request, by the request's name; empty if it was accepted."""
     replicas_drift: bool = False

@@ -139,6 +139,8 @@ class AgentRecord:
         """Whether the agent is connected to this controller."""
         self.lost = False
         """Whether the agent was declared lost, with all its ranks."""
+        self.evicted = False
+        """Whether the cluster is taking the agent's node away; see `phases/evictions.py`."""
         self.depot = ""
         """The address at which the node's checkpoint daemon serves shards; empty if none is known."""
         self.has_inventory = False

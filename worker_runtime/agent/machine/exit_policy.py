@@ -35,7 +35,7 @@ def controller_stop_signal(agent_code: int, *, drained: bool, is_failover: bool)
     received = agent_code - 128
     if received in ENDING and not drained:
         return received
-    return signal.SIGKILL if is_failover else signal.SIGTERM  # SIGKILL leaves the job to the next failover controller
+    return signal.SIGKILL if is_failover or drained else signal.SIGTERM  # SIGKILL leaves the job to the next controller
 
 
 def allocation_delay_s(agent_code: int, order: int, *, ran_last_controller: bool) -> float | None:

@@ -60,6 +60,7 @@ class AgentMachine:
         *,
         plain: bool = False,
         order: int | None = None,
+        evictable: bool = False,
     ) -> None:
         """
         terms: has this agent's settings, until the controller's settings replace them
@@ -67,7 +68,9 @@ class AgentMachine:
         first_index: the local rank of the first slot; not 0 if a node has several agents
         plain: the program appears to be an unmodified script; see `plain.py`
         order: see `ControllerWatch`
+        evictable: SIGTERM drains this node if `on_sigterm` is `auto`
         """
+        self._draining_choices = ("drain", "auto") if evictable else ("drain",)
         self._agent = agent
         self._indices = range(first_index, first_index + slots)
         self._outbox = Outbox()
@@ -256,18 +259,23 @@ class AgentMachine:
         """Handle a signal to the rank in `slot`, or to this agent if `slot` is None."""
         target = f"agent {self._agent}" if slot is None else f"rank {slot}"
         reason = f"{signal.Signals(number).name} to {target}"
-        return self.stop(code_of_signal(number), reason, now, warns=number in WARNINGS, forces=slot is None)
+        drains = slot is None and number == signal.SIGTERM and self.job.settings.on_sigterm in self._draining_choices
+        code = code_of_signal(number)
+        return self.stop(code, reason, now, warns=number in WARNINGS, forces=slot is None, drains=drains)
 
-    def stop(self, code: int, reason: str, now: float, *, warns: bool = False, forces: bool = True) -> list[Action]:
+    def stop(
+        self, code: int, reason: str, now: float, *, warns: bool = False, forces: bool = True, drains: bool = False
+    ) -> list[Action]:
         """Ask the controller, or the next one that connects, to stop the job. A second request kills all ranks.
 
         warns: the signal is a scheduler's warning. It needs `exit_signal_handler`, and never stops the ranks without a
             controller.
         forces: the signal can count as a second request
+        drains: see `StopRequest`
         """
         if warns and not self.job.settings.exit_signal_handler:
             return [LogLine.of(NoticeEvent(f"{reason}: ignored (exit_signal_handler=false)", level="warning"))]
-        self._shutdown.request(code, reason, now, warns=warns, forces=forces)
+        self._shutdown.request(code, reason, now, warns=warns, forces=forces, drains=drains)
         return self._outbox.flush()
 
     def abandoned(self, code: int, reason: str, now: float) -> list[Action]:

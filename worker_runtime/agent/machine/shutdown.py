@@ -35,19 +35,27 @@ class Shutdown:
         self._requested_codes: set[int] = set()
         self._drain_exit: tuple[int, str] | None = None
         """The exit code and reason of a drained agent that got a signal. The job continues without this agent."""
+        self._eviction: StopRequest | None = None
+        """The request of an agent whose node is being taken away. The agent exits whatever the controller decides."""
         self._has_left = False
 
-    def request(self, code: int, reason: str, now: float, *, warns: bool, forces: bool) -> None:
+    def request(self, code: int, reason: str, now: float, *, warns: bool, forces: bool, drains: bool) -> None:
         """Handle a signal that asks for the job to stop; see `AgentMachine.stop`."""
         job, table, since = self._job, self._table, self._first_signal_at
         is_second = forces and since is not None and (now - since >= REPEAT_WINDOW_S or code == ExitCode.INTERRUPTED)
         if forces and not warns and since is None:
             self._first_signal_at = now
         self._is_requested = True
+        is_evicted_now = drains and self._eviction is None
+        if is_evicted_now:
+            self._eviction = StopRequest(code, reason, drains=True)
         if is_second or job.is_over or (not self._controller.is_connected and not table.begun) or not table.slots:
             self.stop_locally(code, reason, now)
             if is_second:
                 table.kill_all_now("received a second stop signal")
+        elif self._eviction is not None and code == self._eviction.code:  # the ranks may get the signal too
+            if is_evicted_now:
+                self._evict(self._eviction, now)
         elif job.directive.drained:
             self._drain_exit = code, reason
             self.leave_if_drained(now)
@@ -57,6 +65,16 @@ class Shutdown:
                 lead_s = job.settings.lead_s if job.directive.phase is Phase.RUN else 0.0
                 self._deadline_code, self.deadline = code, now + max(lead_s, STOP_ANSWER_S)
             self._outbox.add(StopRequest(code, reason))
+
+    def _evict(self, request: StopRequest, now: float) -> None:
+        """Ask the controller to drain this node, and limit how long the agent waits for that."""
+        job = self._job
+        if not job.directive.ends:
+            has_work = self._controller.is_connected or job.directive.phase is Phase.RUN
+            lead_s = job.settings.lead_s if has_work else 0.0
+            self._deadline_code, self.deadline = request.code, now + max(lead_s, STOP_ANSWER_S)
+        self._outbox.add(request)
+        self.leave_if_drained(now)
 
     def refuse_job(self, now: float) -> None:
         """Act, once, on why this node cannot run ranks: end the job before its first round, or else stop this agent."""
@@ -74,7 +92,7 @@ class Shutdown:
         """Ask the new controller to stop the job if this agent stopped its ranks on request while disconnected."""
         self.objection = objection
         if self._job.is_over and self._is_requested and not objection:
-            self._outbox.add(StopRequest(self._job.directive.code, self._job.directive.cause))
+            self._outbox.add(self._eviction or StopRequest(self._job.directive.code, self._job.directive.cause))
 
     def directive_changed(self) -> None:
         job = self._job
@@ -92,7 +110,10 @@ class Shutdown:
             reason = f"no controller for {timeout_s:g} s (controller_timeout)"
             self.stop_locally(int(ExitCode.CONTROLLER_LOST), reason, now)
         if self.deadline is not None and now >= self.deadline:
-            self.stop_locally(self._deadline_code, "no controller answered the stop request", now)
+            reason = "no controller answered the stop request"
+            if self._eviction is not None and self._job.directive.drained:
+                reason = f"{self._eviction.reason}, and its ranks have not stopped in time (preempt_time)"
+            self.stop_locally(self._deadline_code, reason, now)
 
     def stop_locally(self, code: int, reason: str, now: float) -> None:
         """Stop the ranks without the controller. If they are already stopping, end their grace period."""
@@ -113,7 +134,13 @@ class Shutdown:
 
     def leave_if_drained(self, now: float) -> None:
         """Exit a drained agent once its ranks are gone. Until then the job needs them for a last checkpoint."""
-        if self._drain_exit is not None and not self._job.is_over and self._table.all_gone:
+        job, eviction = self._job, self._eviction
+        if job.is_over:
+            return
+        if eviction is not None and job.directive.drained:
+            if self._table.all_gone or job.directive.phase is Phase.HOLD:  # no round has begun, so nothing is saved
+                self.stop_locally(eviction.code, eviction.reason, now)
+        elif self._drain_exit is not None and self._table.all_gone:
             self.stop_locally(*self._drain_exit, now)
 
     def leave_if_over(self) -> None:

@@ -1,0 +1,33 @@
+"""Gives `on_sigterm = auto` and `replacement_timeout = auto` their meaning, which depends on what runs the job.
+
+Slurm takes precedence, because it may itself run on Kubernetes. It signals a whole job, and adds no node to one.
+"""
+
+from collections.abc import Mapping
+
+import msgspec
+
+from ...protocol.settings import Settings
+
+KUBERNETES_WAIT_S = 600.0
+"""Enough to start a node and pull an image."""
+OTHER_WAIT_S = 30.0
+"""Enough for a service manager or a shell loop to restart an agent."""
+
+
+def is_evictable(environ: Mapping[str, str], nnodes: tuple[int, int] | None) -> bool:
+    """Whether SIGTERM to an agent drains its node by default. nnodes: MIN and MAX of --nnodes, if given"""
+    is_range = nnodes is not None and nnodes[0] < nnodes[1]
+    return "SLURM_JOB_ID" not in environ and (is_range or _in_kubernetes(environ))
+
+
+def with_replacement_timeout(settings: Settings, environ: Mapping[str, str], *, alone: bool) -> Settings:
+    """Return `settings` with a duration in place of `replacement_timeout = auto`. alone: the job has one agent"""
+    if settings.replacement_timeout != "auto" or alone or "SLURM_JOB_ID" in environ:
+        return settings
+    wait_s = KUBERNETES_WAIT_S if _in_kubernetes(environ) else OTHER_WAIT_S
+    return msgspec.structs.replace(settings, replacement_timeout=wait_s)
+
+
+def _in_kubernetes(environ: Mapping[str, str]) -> bool:
+    return "KUBERNETES_SERVICE_HOST" in environ  # the kubelet sets this variable in every container

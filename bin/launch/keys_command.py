@@ -1,0 +1,34 @@
+"""`perdure keys [FILE]`: makes the keys with which the nodes of a job authenticate without a shared run directory."""
+
+import argparse
+import sys
+from pathlib import Path
+
+from ...protocol.exit_codes import ExitCode
+from ...protocol.host.files import write_atomic
+from ...protocol.run_files.keys import ENVIRONMENT, new_keys
+
+
+def add_arguments(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument(
+        "file",
+        type=Path,
+        nargs="?",
+        metavar="FILE",
+        help=f"Write the keys to this new file, for --keys. (default: print them, as a value for {ENVIRONMENT})",
+    )
+
+
+def main(args: argparse.Namespace) -> int:
+    text = new_keys().text()
+    if args.file is None:
+        print(text)
+        return int(ExitCode.COMPLETED)
+    try:
+        write_atomic(args.file, f"{text}\n".encode(), 0o600, replace=False)
+    except OSError as error:
+        exists = isinstance(error, FileExistsError)
+        fix = "a running job may use those keys, so remove it or choose another name" if exists else "choose another"
+        print(f"perdure keys: cannot write {args.file}: {error.strerror}; {fix}", file=sys.stderr)
+        return int(ExitCode.USAGE)
+    return int(ExitCode.COMPLETED)

@@ -1,0 +1,79 @@
+"""Evictions: the cluster sends SIGTERM to an agent to take its node away, and the job continues without that node.
+
+Rules:
+1. The agent decides whether its SIGTERM is an eviction (`on_sigterm`), and marks its stop request.
+2. A cluster that ends a whole job signals all its agents, but not at the same instant. Requests are therefore collected
+   for GATHER_S while the ranks train on. If no agent would remain, the job stops as on any other stop request.
+3. Otherwise the nodes are drained in a planned restart (`reconfiguring.py`). Unlike `perdure drain`, an eviction cannot
+   be refused or taken back. If the job cannot continue without the nodes, it stops, and so saves a checkpoint.
+4. An evicted agent exits when its processes are gone. They are ended as soon as they have no rank.
+"""
+
+from collections.abc import Iterable
+
+from ....protocol.names import AgentName
+from ..policies import stopping
+from ..state import wording
+from ..state.events import StopAsked
+from ..state.job_state import JobState
+from ..state.phase import ENDING, JobPhase, Timer
+from ..state.roster import ALIVE, SlotRecord
+from . import reconfiguring
+
+GATHER_S = 1.0
+"""How long after the first eviction the other agents may still get their signal and count as one stop request."""
+
+
+def on_stop_request(job: JobState, event: StopAsked) -> None:
+    """Record an eviction, or handle any other request to stop the job."""
+    agent = job.roster.agents.get(AgentName(event.agent)) if event.drains else None
+    if agent is None or job.stop.request is not None or job.phase in ENDING:
+        stopping.on_request(job, event)
+    elif not agent.evicted:  # an agent resends its request after a failover
+        agent.evicted = True
+        job.evictions[agent.name] = event
+        job.timers.setdefault(Timer.EVICTION, job.now + GATHER_S)
+
+
+def decide(job: JobState) -> bool:
+    """Drain the evicted nodes or stop the job, once the evictions are collected. Runs in every phase of the job."""
+    roster = job.roster
+    may_be_more = len(job.evictions) + len(job.leaving) < roster.agents_not_lost()
+    if may_be_more and Timer.EVICTION in job.timers and not job.is_due(Timer.EVICTION):
+        return False
+    job.timers.pop(Timer.EVICTION, None)
+    requests, job.evictions = job.evictions, {}
+    leaving = [agent for name in requests if (agent := roster.agents[name]).evicted and not agent.lost]
+    if not leaving:
+        return False
+    out = [record for agent in leaving for record in agent.slots.values()]
+    why = f"SIGTERM to {'agent' if len(leaving) == 1 else 'agents'} {wording.listing(agent.name for agent in leaving)}"
+    if job.stop.request is None and not all(a.lost or a.evicted or a.drained for a in roster.agents.values()):
+        refusal = reconfiguring.plan_eviction(job, why, out)
+        if not refusal:
+            job.leaving += [agent.name for agent in leaving]
+            _end_processes(job, (record for record in out if record.rank is None), why)
+            return True
+        why = f"{why}, which cannot be drained: {refusal}"
+    first = requests[leaving[0].name]
+    stopping.on_request(job, StopAsked(first.code, why, first.agent))
+    return True
+
+
+def release_nodes(job: JobState) -> bool:
+    """End the processes of evicted agents between rounds, without waiting for the next round to start."""
+    names, job.leaving = job.leaving, []
+    for agent in (job.roster.agents[name] for name in names):
+        if agent.evicted:
+            _end_processes(job, agent.slots.values(), f"SIGTERM to agent {agent.name}")
+    return False
+
+
+def _end_processes(job: JobState, records: Iterable[SlotRecord], why: str) -> None:
+    if job.phase is JobPhase.FORMING:
+        return  # before the first round, a drained agent exits by itself
+    for record in records:
+        if record.standing in ALIVE:
+            record.rank = None
+            record.condemn(why, makes_room=True)
+            job.touch(record.agent)
