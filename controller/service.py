@@ -45,7 +45,6 @@ from .core.phases.failover import AGE_TICK_S
 from .core.state import wording
 from .core.state.commands import Accept, Answer, Command, Direct, Finished, KeepLimits, Log, Refuse, Strike, need_sync
 from .core.state.events import (
-    REVISION,
     Event,
     Missed,
     Opened,
@@ -262,7 +261,6 @@ class Controller:
             options.past,
             options.limits,
             options.node,
-            REVISION,
         )
         await self._decide([opened])
         state = self._memory.job.state

@@ -169,6 +169,7 @@ def _await_turn(directory: RunDirectory, job: str, settings: Settings, replaced_
         has_waited, watch_s = True, max(STALE_S, min(settings.takeover_timeout, settings.heartbeat_timeout))
         while directory.unfinished_attempt() <= attempt and live_leader(directory.path, attempt, watch_s):
             pass
+    directory.await_lookups()
     end = JobEnd.read(directory.verdict) if has_waited else None
     if end is None and not (has_waited and directory.unfinished_attempt() > (replaced_in or attempt)):
         return lease
@@ -193,8 +194,11 @@ def _take_over(args: argparse.Namespace) -> int:
         directory = RunDirectory.open(find_run_dir(os.environ, args.run_dir, job))
         attempt = directory.unfinished_attempt()
         with Lease.acquire(directory.lock, f"deputy controller of job {job}", deputy_in=attempt) as lease:
-            if live_leader(directory.path, attempt, now=lease.file_time):
+            if leader := live_leader(directory.path, attempt, now=lease.file_time):
+                text = f"controller incarnation {leader[1]} still writes to the run directory"
+                print(f"perdure controller: this agent does not take over: {text}", file=sys.stderr)
                 return int(ExitCode.USAGE)
+            directory.await_lookups()
             # Check again, because the job may have ended before this process got the lease.
             endpoint = Endpoint.read(directory.endpoint)
             if directory.verdict.exists() or endpoint is None or endpoint.attempt != attempt:
@@ -259,7 +263,7 @@ def _lead(
     except Superseded:
         if args.deputy:
             return int(ExitCode.USAGE)
-    # This controller's parent takes its exit for the end of the job, so it starts anew and stands by.
+    # This controller's parent treats an exit as the end of the job, so the process restarts and stands by.
     return os.execve(sys.executable, [sys.executable, *sys.orig_argv[1:]], {**os.environ, REPLACED_IN: str(attempt)})
 
 

@@ -119,6 +119,7 @@ class Leadership:
         """
         self._run_dir, self._folder = run_dir, run_dir / NAME
         self._beats = 0
+        self._mode = run_dir.stat().st_mode & 0o777
         claims = _list_claims(self._folder)
         self.incarnation = 1 + max([above, *(number for of, number in claims.values() if of == attempt)])
         self._term = attempt, self.incarnation
@@ -152,7 +153,7 @@ class Leadership:
         claims = self._newest_claims()
         is_missing = self.path.name not in claims
         if is_missing:
-            self._run_dir.mkdir(0o755, parents=True, exist_ok=True)
+            self._run_dir.mkdir(self._mode, parents=True, exist_ok=True)
             self._folder.mkdir(0o755, exist_ok=True)
             self.path.mkdir(0o755, exist_ok=True)
             claims = self._newest_claims()  # a successor that came in between has not seen the claim

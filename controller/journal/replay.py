@@ -201,8 +201,8 @@ class ReplayedJob:
             renew_lease: If given, the controller renews its lock and its heartbeat, so that no other one takes over.
         """
         if self._checking is None or self._checking.done():
-            self.store_counts()
             self._checking = self.journal.check(renew_lease)
+            self.store_counts()
         is_done = await self._finishes(self._checking)
         if is_done and (self._failing or self.journal.has_gap):
             await self.make_safe()
@@ -224,9 +224,15 @@ class ReplayedJob:
 
     def close(self) -> bool:
         """Store everything and close the journal. Return False if the run directory is frozen. Raises Superseded."""
-        deadline = time.monotonic() + CLOSE_TIMEOUT_S
+        if self.journal.is_closed:
+            return True
+        # After losing agents, this controller may be cut off itself. Its exit would then end its successor's job.
+        state = self.job.state
+        may_be_cut_off = state.code and state.roster.agents_not_lost() < len(state.roster.agents)
+        timeout_s = max(CLOSE_TIMEOUT_S, state.settings.controller_timeout if may_be_cut_off else 0.0)
+        deadline = time.monotonic() + timeout_s
         self.store_counts()
-        if wait([self.journal.sync()], CLOSE_TIMEOUT_S).done and self.journal.has_gap:
+        if wait([self.journal.sync()], timeout_s).done and self.journal.has_gap:
             self._snapshot()
         is_done = self.journal.close(deadline - time.monotonic())
         self._report(is_done)

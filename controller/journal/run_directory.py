@@ -59,6 +59,13 @@ class RunDirectory:
         """Whether an attempt has begun and has no exit status. Its ranks may still be training."""
         return os.path.exists(self.journal) and not os.path.exists(self.verdict)
 
+    def await_lookups(self) -> None:
+        """Wait up to TRIAL_S for a cache that still reports another node's journal or exit status as missing."""
+        deadline = time.monotonic() + TRIAL_S
+        for path in (self.journal, self.verdict):
+            while not path.exists() and _is_listed(path) and time.monotonic() < deadline:
+                time.sleep(0.05)
+
     def _check_versions(self) -> None:
         """Refuse a directory that a newer perdure has used, before anything in it is replaced or archived."""
         for path in (self.endpoint, self.keys, self.lock, self.verdict, self.counts, self.identity):
@@ -169,6 +176,13 @@ class RunDirectory:
         sync_directory(self.path)
         with contextlib.suppress(FileNotFoundError):
             rename_durably(self.verdict, moving / self.verdict.name)
+
+
+def _is_listed(path: Path) -> bool:
+    try:
+        return path.name in os.listdir(path.parent)
+    except OSError:
+        return False
 
 
 def _create(path: Path) -> None:

@@ -41,7 +41,7 @@ class JournalWriter:
         self.notices: queue.SimpleQueue[LogEvent] = queue.SimpleQueue()
         """Lines for the log."""
         self.snapshot_bytes = 0
-        self.is_snapshotting = False
+        self.is_snapshotting = self.is_closed = False
         self.busy_since: float | None = None
         """When the thread began its current task."""
         self._tasks: queue.SimpleQueue[tuple[Callable[[], object], Future[None] | None] | None] = queue.SimpleQueue()
@@ -100,7 +100,9 @@ class JournalWriter:
 
     def close(self, timeout_s: float = 30.0) -> bool:
         """Sync and close the journal, and end the thread. Block for up to `timeout_s`; return whether that sufficed."""
-        done = self._call(self._close)
+        if self.is_closed:
+            return True
+        done, self.is_closed = self._call(self._close), True
         self._tasks.put(None)
         return bool(wait([done], max(timeout_s, 0.0)).done)
 

@@ -7,12 +7,10 @@ import time
 from collections.abc import Iterable
 from contextlib import suppress
 
-import msgspec
-
 from perdure.controller.core.job import Job as Core
 from perdure.controller.journal.format import JournalError
 from perdure.controller.journal.journal import read_records
-from perdure.controller.journal.replay import decode_entry
+from perdure.controller.journal.replay import decode_entry, replay
 
 from .harness import DEADLINE_S, Event, Job, Seats
 from .processes import Key, command_of, lives, processes_with, state_of
@@ -25,10 +23,8 @@ def core_of(job: Job) -> Core | None:
     """Replay the job's journal and return the state, or None if there is no readable journal yet."""
     core = Core()
     try:
-        for _, payload in read_records(job.run_dir / "journal"):
-            entry = decode_entry(payload)
-            core.on(entry.event, entry.now)
-    except (JournalError, msgspec.MsgspecError):
+        replay(job.run_dir / "journal", core)
+    except JournalError:
         return None
     return core
 

@@ -9,7 +9,6 @@ import msgspec
 from perdure.controller.core.job import Job
 from perdure.controller.core.state.commands import Accept, Command, Direct, Finished, Log, Refuse, need_sync
 from perdure.controller.core.state.events import (
-    REVISION,
     Attached,
     Event,
     JournalEntry,
@@ -84,9 +83,7 @@ class SimController:
         self.clock.say("controller", f"incarnation {incarnation}")
         wall = 1_000_000.0 + self.clock.now
         world = self.world
-        self.decide(
-            Opened("job", 1, incarnation, world.expected, world.settings, wall, past=world.past, revision=REVISION)
-        )
+        self.decide(Opened("job", 1, incarnation, world.expected, world.settings, wall, past=world.past))
         self._look_for_silence(incarnation)
 
     def crash(self) -> None:

@@ -75,7 +75,7 @@ def _only_aborts(before: Directive | None, abort: Directive) -> bool:
 def _shared(job: JobState) -> Directive:
     """Return the part of the desired state that is the same for all agents."""
     phase, round = _PHASES[job.phase], job.round
-    depot = _CONFIRMED if job.revision and job.saves.last_local is not None else NO_ORDERS
+    depot = _CONFIRMED if job.saves.last_local is not None else NO_ORDERS
     common = Directive(
         NO_ROUND, phase, cause=job.reason, code=job.code, completed=job.completed, epoch=job.epoch, depot=depot
     )

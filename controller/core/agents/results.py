@@ -5,7 +5,7 @@ from ....protocol.log_events.faults import ResultEvent
 from ....protocol.reports.checked_step import CheckedStep, Rejection
 from ..state.job_state import JobState
 from ..state.roster import LeftOut, SlotRecord
-from ..state.verdicts import Case, CaseKey, Verdict, begin, follow
+from ..state.verdicts import CASES_KEPT, Case, CaseKey, Verdict, begin, follow
 
 
 def record_checks(job: JobState, record: SlotRecord, checked: CheckedStep) -> None:
@@ -14,6 +14,7 @@ def record_checks(job: JobState, record: SlotRecord, checked: CheckedStep) -> No
     if rank is None or checked.round != round.index or round.validation.checked.get(rank) == checked:
         return
     round.validation.checked[rank] = checked
+    _forget_old_cases(job)
     rejected = {found.check: found for found in checked.rejected}
     cases, doubted = job.verdicts.cases, round.validation.doubted.get((checked.step, rank), ())
     judged = [check for check in doubted if check in checked.checks or not checked.checks]
@@ -33,6 +34,17 @@ def record_checks(job: JobState, record: SlotRecord, checked: CheckedStep) -> No
                 job.saves.doubted = True
             if not case.is_open:
                 readmit_cleared(job)
+
+
+def _forget_old_cases(job: JobState) -> None:
+    """Keep the state bounded in a job that often rejects a result and continues. Other cases each cost a restart."""
+    cases, validation = job.verdicts.cases, job.round.validation
+    if len(cases) > 2 * CASES_KEPT:
+        for key, case in list(cases.items())[:-CASES_KEPT]:
+            if case.went_on and (key.step, key.rank) not in validation.doubted and key not in validation.unaccepted:
+                del cases[key]
+    if len(validation.logged) > 2 * CASES_KEPT:
+        validation.logged = set(sorted(validation.logged)[-CASES_KEPT:])
 
 
 def readmit_cleared(job: JobState) -> None:

@@ -21,13 +21,13 @@ def on_opened(job: JobState, event: Opened) -> None:
     """Initialise the job, or after a failover restart its timers and wait for the agents to reconnect."""
     first = job.incarnation == 0
     configuration.opened(job, event.settings, event.sources, first=first)
-    job.incarnation, job.revision = event.incarnation, max(job.revision, event.revision)
+    job.incarnation = event.incarnation
     former, job.node = job.node, event.node
     job.expected = event.expected or job.expected
     job.timers.clear()
     job.links.clear()
     job.chaos.runs_since = None  # the old value is on the previous controller's clock
-    _carry_age(job, event.wall, first=first)
+    _translate_start(job, event.wall, first=first)
     if first:
         job.epoch, job.origin = int(event.wall), event.wall
         job.retries.follow(event.past)
@@ -60,7 +60,7 @@ def on_opened(job: JobState, event: Opened) -> None:
     )
 
 
-def _carry_age(job: JobState, wall: float, *, first: bool) -> None:
+def _translate_start(job: JobState, wall: float, *, first: bool) -> None:
     """Translate the start of the attempt to the new controller's clocks.
 
     The monotonic clock gives the age at the last event. The wall clocks add the time since then, but only if that is

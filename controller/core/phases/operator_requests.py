@@ -12,12 +12,17 @@ from ..state.phase import ENDING, IN_THE_FUNCTION
 from ..state.roster import COMING, SlotRecord
 from . import reconfiguring
 
+ANSWERS_KEPT = 1000
+"""How many answers are kept for requests that arrive twice. A client repeats its request only for seconds."""
+
 
 def on_request(job: JobState, event: OperatorAsked) -> None:
     """Execute each operator request once, and reply every time it arrives."""
     request = event.request
     if request.name not in job.operator_answers:
         job.operator_answers[request.name] = _execute(job, request)
+        if len(job.operator_answers) > ANSWERS_KEPT:
+            del job.operator_answers[next(iter(job.operator_answers))]
     job.commands.append(Answer(request.name, job.operator_answers[request.name]))
 
 

@@ -11,7 +11,7 @@ from ..agents.intake import exit_status
 from ..policies import learned_limits, replacement, replacing
 from ..policies.placement import CannotPlace, place, world_size
 from ..policies.round_summary import NO_CHECKPOINT
-from ..saves import fault_rate, orders, resume_wait, retention
+from ..saves import fault_rate, resume_wait, retention
 from ..saves.choose import NoCheckpoint, choose, log_unreachable_checkpoint, warn_if_too_wide
 from ..state import wording
 from ..state.job_state import JobState, StopState
@@ -28,9 +28,7 @@ def start_next_round(job: JobState) -> bool:
     roster, function, respawn = job.roster, job.completed, job.settings.respawn
     target = job.settings.active_world_size or roster.size
     may_wait = Timer.RESPAWN in job.timers and not job.is_due(Timer.RESPAWN)
-    # Before revision 1 a round waited for a commit only after a controller restart.
-    is_old_wait = not job.revision and may_wait and job.round.times.untimed and orders.is_committing(job)
-    if Timer.ATTACH in job.timers or resume_wait.continues(job) or is_old_wait:
+    if Timer.ATTACH in job.timers or resume_wait.continues(job):
         return False
     # Thousands of reports may arrive during the wait, so scan for candidates only if that can change the result.
     wanted = min(target, roster.not_lost()) if may_wait else 0

@@ -44,7 +44,7 @@ def refusal(job: JobState, allowed: list[CheckpointRecord]) -> str:
     Args:
         allowed: The checkpoints that the next round could resume from. None of them is usable.
     """
-    if not job.revision or job.settings.on_partial_checkpoint == "start_over":
+    if job.settings.on_partial_checkpoint == "start_over":
         return ""
     reachable = job.depots.reachable()
     for record in sorted(allowed, key=lambda record: (record.step, record.age), reverse=True):

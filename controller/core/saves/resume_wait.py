@@ -23,7 +23,7 @@ INVENTORY_TIMEOUT_S = 30.0
 def begin(job: JobState) -> bool:
     """Make an otherwise ready round wait for a checkpoint commit or inventory if needed. Return whether it waits."""
     saves, roster = job.saves, job.roster
-    if not job.revision or not job.keeps_saves or not job.round.seats:
+    if not job.keeps_saves or not job.round.seats:
         return False
     if saves.publications and orders.publishers(job) and (record := choose.better_if_committed(job)):
         limit_s, setting = _commit_limit(job)

@@ -14,12 +14,6 @@ from .replicas import Dispute
 from .retries import Past
 from .stragglers import Scores, Straggler
 
-REVISION = 1
-"""The revision of the core's rules. A journal is replayed with the revision that wrote it, because other rules could
-reach other decisions than those that the ranks followed. Revision 1 waits for commits and stops at partial local
-checkpoints.
-"""
-
 
 class Opened(msgspec.Struct, frozen=True, tag="opened"):
     """A controller has started: either the first one, or one that has replayed the journal after a failover.
@@ -31,7 +25,6 @@ class Opened(msgspec.Struct, frozen=True, tag="opened"):
     past: the history of earlier attempts, if the job was requeued.
     limits: timeouts learned by earlier runs.
     node: the node that this controller runs on.
-    revision: see `REVISION`.
     """
 
     job: str
@@ -44,7 +37,6 @@ class Opened(msgspec.Struct, frozen=True, tag="opened"):
     past: Past = Past()
     limits: tuple[LearnedLimits, ...] = ()
     node: str = ""
-    revision: int = 0
 
 
 class Attached(msgspec.Struct, frozen=True, tag="attached"):

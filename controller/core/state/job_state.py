@@ -115,8 +115,6 @@ class JobState:
     phase: JobPhase = JobPhase.FORMING
     incarnation: int = 0
     """The number of the current controller, from 1."""
-    revision: int = 0
-    """Which rules apply; see `events.REVISION`."""
     node: str = ""
     """The node that the current controller runs on."""
     epoch: int = 0

@@ -10,7 +10,6 @@ from perdure.controller.core.job import Job
 from perdure.controller.core.state.blame import HANGS
 from perdure.controller.core.state.commands import Command, Direct, Finished, Log, Refuse
 from perdure.controller.core.state.events import (
-    REVISION,
     Attached,
     Event,
     LinkLost,
@@ -72,7 +71,7 @@ class CoreHarness:
                 slot = slot_name(name, index)
                 self.states[slot] = SlotState(slot, index, 1, Stage.STARTING)
         agents = len(layout) if expected is None else expected
-        self.do(Opened("job", 1, 1, agents, settings, past=past or Past(), revision=REVISION))
+        self.do(Opened("job", 1, 1, agents, settings, past=past or Past()))
 
     # ---- events -----------------------------------------------------------------------------------------------
 

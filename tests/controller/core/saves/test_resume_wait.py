@@ -4,7 +4,7 @@ import msgspec
 import pytest
 
 from perdure.controller.core.state.commands import Log
-from perdure.controller.core.state.events import REVISION, Attached, Opened
+from perdure.controller.core.state.events import Attached, Opened
 from perdure.controller.core.state.phase import JobPhase
 from perdure.protocol.checkpoints import SaveEvent
 from perdure.protocol.host.process_id import ProcessId
@@ -85,7 +85,7 @@ def test_the_wait_survives_the_loss_of_the_committing_node():
 
 def test_the_wait_survives_a_controller_restart():
     core, save = waiting()
-    core.do(Opened("job", 1, 2, 2, BOTH, revision=REVISION))
+    core.do(Opened("job", 1, 2, 2, BOTH))
     core.attach()
     assert core.phase is JobPhase.PLANNING
     core.report_saves("n0", core.save_report(save, SaveEvent.PUBLISHED, DURABLE))
@@ -100,14 +100,6 @@ def test_a_process_that_dies_late_in_the_wait_is_still_replaced():
     assert core.phase is JobPhase.PLANNING
     core.respawn("n0/1")
     assert (core.phase, len(core.seats)) == (JobPhase.RUNNING, 4)
-
-
-def test_a_journal_of_an_earlier_release_is_replayed_without_the_wait():
-    recorded, _ = waiting()
-    core = type(recorded.job)()
-    for now, event in recorded.journal:
-        core.on(msgspec.structs.replace(event, revision=0) if isinstance(event, Opened) else event, now)
-    assert (core.state.round.index, core.state.round.resumes_from.resume.step) == (1, 100)
 
 
 def restart_agents(core, *agents):

@@ -1,0 +1,55 @@
+"""A snapshot restores the core's state, and nothing else."""
+
+import io
+import os
+import pickle
+
+import pytest
+
+from perdure.controller.journal.snapshot import PendingSnapshot, SnapshotError, decode_state, encode_state
+
+from ...simulation.snapshots import assert_same_state
+from ..core.harness import CoreHarness
+
+
+def test_a_snapshot_holds_the_state_at_its_start() -> None:
+    core = CoreHarness((2, 2)).form()
+    before = decode_state(encode_state(core.job))
+    pending = PendingSnapshot(core.job)
+    core.fault("n0/1")
+    core.settle()
+    restored = decode_state(pending.result())
+    assert_same_state(restored, before)
+    with pytest.raises(AssertionError):
+        assert_same_state(restored, core.job)
+
+
+@pytest.mark.parametrize(
+    ("module", "name"),
+    [
+        ("os", "getpid"),
+        ("builtins", "getattr"),
+        ("perdure.protocol.host.process_id", "boot_id"),
+        ("perdure.controller.core.state.learning", "partial"),
+        ("perdure.controller.core.state.roster", "sys.getrecursionlimit"),
+        ("perdure.controller.journal.journal", "Journal"),
+    ],
+)
+def test_names_from_outside_the_core_are_refused(module: str, name: str) -> None:
+    with pytest.raises(SnapshotError, match="is not part of a job's state"):
+        decode_state(pickle.GLOBAL + f"{module}\n{name}\n".encode() + pickle.STOP)
+
+
+@pytest.mark.parametrize("data", [b"", b"nonsense", pickle.dumps([1, 2])])
+def test_other_data_is_refused(data: bytes) -> None:
+    with pytest.raises(SnapshotError):
+        decode_state(data)
+
+
+def test_a_state_that_could_not_be_loaded_gives_no_snapshot() -> None:
+    core = CoreHarness((1,)).form()
+    core.state.reason = io.StringIO()
+    descriptors = os.listdir("/proc/self/fd")
+    with pytest.raises(SnapshotError, match="StringIO is not part of a job's state"):
+        PendingSnapshot(core.job).result()
+    assert os.listdir("/proc/self/fd") == descriptors
