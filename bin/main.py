@@ -1,8 +1,8 @@
 """The `perdure` command, which dispatches to a subcommand.
 
 A subcommand is a module `<name>_command.py` with `add_arguments(parser)` and `main(args) -> exit code`. Only the
-requested module is imported, so that `perdure run` starts quickly. Options cannot be abbreviated, because adding an
-option could change the meaning of an abbreviation.
+requested module is imported, so that `perdure run` starts quickly. perdure's own options cannot be abbreviated, because
+adding an option could change the meaning of an abbreviation.
 """
 
 import argparse

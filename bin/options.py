@@ -38,6 +38,24 @@ class Parser(argparse.ArgumentParser):
 
     def __init__(self, **options: Any) -> None:
         super().__init__(formatter_class=readable_help, **options)
+        self.abbreviated: Sequence[str] = ()
+        """The options that may be abbreviated, because torchrun allows that: `--nnode` is common."""
+
+    def parse_known_args(self, args: Any = None, namespace: Any = None) -> Any:  # pyright: ignore[reportIncompatibleMethodOverride]
+        return super().parse_known_args(self._expanded(list(args)) if self.abbreviated else args, namespace)
+
+    def _expanded(self, words: list[str]) -> list[str]:
+        """Return `words` with the unambiguous abbreviations before the user's program written out."""
+        actions = {flag: action for action in self._actions for flag in action.option_strings}
+        at = 0
+        while at < len(words) and words[at].startswith("-") and words[at] != "--":
+            flag, equals, value = words[at].partition("=")
+            meant = [] if flag in actions else [each for each in self.abbreviated if each.startswith(flag)]
+            if len({actions[each].dest for each in meant}) == 1:
+                flag = meant[0]
+                words[at] = flag + equals + value
+            at += 2 if flag in actions and actions[flag].nargs != 0 and not equals else 1
+        return words
 
     def error(self, message: str) -> NoReturn:
         usage = self.format_usage()

@@ -57,6 +57,7 @@ class Fault(msgspec.Struct, frozen=True, omit_defaults=True):
     stale_s: For hangs, the seconds without progress at detection.
     interpreter_runs: For hangs, the main thread was running Python code, so it was not blocked waiting for a peer.
     reused: The process had taken part in an earlier round.
+    of_job: The evidence concerns the whole job. The slot only files the fault, and must not be reported as its cause.
     """
 
     slot: Slot
@@ -75,6 +76,7 @@ class Fault(msgspec.Struct, frozen=True, omit_defaults=True):
     stale_s: float = 0.0
     interpreter_runs: bool = False
     reused: bool = False
+    of_job: bool = False
 
     @property
     def signature(self) -> str:

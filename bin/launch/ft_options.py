@@ -41,6 +41,7 @@ IGNORED = {
     "num_warmup_iterations": "the first runs of each section have section_warmup_timeout",
     "skip_section_response": "sections and heartbeats are written to shared memory, and never wait for a response",
     "rdzv_impl": "the controller assigns the ranks",
+    "use_infra_group_rank": "ranks follow --node-rank or Slurm's task order, and a node keeps them across restarts",
     "numa_bind_strict": "perdure does not bind ranks to NUMA nodes; start the script through numactl",
     "check_remaining_processes": "perdure always kills a rank's remaining processes, and logs those that survive",
     "install_exception_hook": "perdure logs each rank's exception, and kills a rank that does not exit (exit_timeout)",
@@ -67,7 +68,7 @@ FIELDS = (*TIMEOUTS, "safety_factor", "segment", "max_no_progress_cycles")
 def _field(name: str, *aliases: str, has_variable: bool = False) -> PeerOption:
     """Return the option `--ft-NAME`, with all spellings that some version of ft_launcher has for such options."""
     dashed = name.replace("_", "-")
-    spellings = (f"--ft-{name}", f"--ft-param-{name}", f"--ft-param-{dashed}", f"--ft_param_{name}", *aliases)
+    spellings = (f"--ft-param-{name}", f"--ft-param-{dashed}", f"--ft_param_{name}", *aliases)
     return PeerOption(f"ft-{dashed}", ignored=IGNORED.get(name, ""), aliases=spellings, has_variable=has_variable)
 
 
@@ -76,7 +77,7 @@ OPTIONS = (
         "ft-cfg-path",
         metavar="FILE",
         help="Read the timeouts from the fault_tolerance section of a YAML file. The --ft-* options override them.",
-        aliases=("--ft-cfg_path", "--fault-tol-cfg-path"),
+        aliases=("--fault-tol-cfg-path",),
     ),
     PeerOption("ft-ignore-missing-cfg", None, aliases=("--ignore-missing-fault-tol-cfg",), has_variable=False),
     PeerOption("term-timeout", seconds),
@@ -193,8 +194,8 @@ def _apply_segment(args: argparse.Namespace, segment: int, source: str) -> str:
 def _apply_safety_factor(args: argparse.Namespace, environ: Mapping[str, str], factor: float, source: str) -> list[str]:
     if not configuration.load(args, environ, Path.cwd()).settings.calc_ft_timeouts:
         return [ignoring(source, "the factor applies only to learned timeouts, which --calc-ft-timeouts enables")]
-    set_setting(args, "safety_factor", math.ceil(factor), source)
-    return [] if factor.is_integer() else [f"{source}: rounding {factor:g} up to {math.ceil(factor)}"]
+    set_setting(args, "safety_factor", factor, source)
+    return []
 
 
 def _check_restart_policy(args: argparse.Namespace) -> str:

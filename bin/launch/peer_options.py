@@ -40,7 +40,8 @@ class PeerOption:
     @property
     def flags(self) -> list[str]:
         """All spellings. The first is the one that `--help` and messages show."""
-        return list(dict.fromkeys((f"--{self.name}", f"--{self.dest}", *self.aliases)))
+        mixed = f"--{self.dest}".replace("--ft_", "--ft-")
+        return list(dict.fromkeys((f"--{self.name}", f"--{self.dest}", mixed, *self.aliases)))
 
 
 def declare(parser: Parser, title: str, description: str, options: Iterable[PeerOption]) -> None:
@@ -50,9 +51,11 @@ def declare(parser: Parser, title: str, description: str, options: Iterable[Peer
         shown = [flag for flag in option.flags[1:] if len(flag) == 2] + option.flags[:1]
         hidden = [flag for flag in option.flags if flag not in shown]
         for flags, text in ((shown, option.help), (hidden, argparse.SUPPRESS)):
-            if flags and option.convert is None:
+            if not flags:
+                continue
+            if option.convert is None:
                 group.add_argument(*flags, dest=option.dest, action="store_true", default=None, help=text)
-            elif flags:
+            else:
                 group.add_argument(*flags, dest=option.dest, type=option.convert, metavar=option.metavar, help=text)
 
 

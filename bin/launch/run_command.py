@@ -13,7 +13,7 @@ from ...protocol.config.rules import ConfigurationError, Violation, size_violati
 from ...protocol.exit_codes import ExitCode
 from ...protocol.run_files.keys import KeysError, keys_from_environment
 from ...worker_runtime.agent import requirements
-from ...worker_runtime.agent.options import AgentOptions
+from ...worker_runtime.agent.options import FORWARDED, AgentOptions
 from ...worker_runtime.agent.recognition import calls_resilient
 from ...worker_runtime.agent.service import run_agent
 from ...worker_runtime.shared.environment_rules import check_environment, observe
@@ -21,6 +21,7 @@ from .. import configuration, early_signals
 from ..options import Parser
 from . import cluster_defaults, joining, torchrun_options
 from .launcher import AgentIdentity, add_job_arguments, find_place, find_run_dir
+from .peer_options import ignoring
 
 
 def add_arguments(parser: Parser) -> None:
@@ -63,6 +64,10 @@ def main(args: argparse.Namespace) -> int:
         # A controller on another host has its own settings; the agent checks these rules once it receives them.
         effective = settings if place.alone else None
         plain = not calls_resilient(command, Path.cwd(), os.environ) if args.plain is None else args.plain
+        torchrun_options.check_virtual_local_rank(args, os.environ, plain=plain)
+        local_addr = "" if place.alone else torchrun_options.local_address(args)
+        if place.alone and args.local_addr:
+            notes.append(ignoring("--local-addr", "the ranks of a single-node job connect over loopback"))
         wrong = check_environment(os.environ, stack, effective, plain=plain)
         wrong += _argument_violations(args.nproc, place, command) + _run_dir_violations(run_dir)
         if place.alone and args.nproc > 0:
@@ -107,11 +112,17 @@ def main(args: argparse.Namespace) -> int:
         address=way.dialled(leads=leads),
         plain_text=way.plain_text,
         evictable=cluster_defaults.is_evictable(os.environ, args.nnodes),
+        forwarded=args.signals_to_handle or FORWARDED,
+        logs=args.logs,
+        role=args.role or "default",
+        virtual_local_rank=bool(args.virtual_local_rank),
+        has_macros=args.program[0] != "--",
+        local_addr=local_addr,
         signalled=early_signals.hold(),
     )
     code = run_agent(options)
-    is_renamed = code == ExitCode.NO_PROGRESS and args.ft_no_restart_exit_code is not None
-    return args.ft_no_restart_exit_code if is_renamed else code
+    renamed: int | None = args.ft_no_restart_exit_code
+    return renamed if renamed is not None and code == ExitCode.NO_PROGRESS else code
 
 
 def _argument_violations(nproc: int, place: AgentIdentity, command: list[str]) -> list[Violation]:
@@ -160,6 +171,8 @@ def _controller_command(
     For a single-node job, the controller listens on 127.0.0.1 and exits with this agent.
     """
     knobs = [*(["--config", args.config] if args.config else []), *chosen.command_line()]
+    if args.local_addr and not place.alone:  # for a job that is joined by address, a later --advertise overrides it
+        knobs += ["--advertise", args.local_addr]
     command = _controller_of(place, run_dir, "--agents", str(place.agents), *knobs)
     return (*command, "--host", "127.0.0.1", "--owner", str(os.getpid())) if place.alone else command
 

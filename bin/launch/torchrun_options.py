@@ -7,6 +7,7 @@ import argparse
 import os
 import re
 import shutil
+import signal
 import socket
 import sys
 from collections.abc import Mapping, Sequence
@@ -17,11 +18,20 @@ from ...protocol.host.interfaces import interface_addresses
 from ...protocol.run_files.keys import given_source
 from ...protocol.settings import LEAVE_SHARE
 from ..options import Parser
-from . import ft_options
+from . import ft_options, log_options
 from .peer_options import PeerOption, declare, ignoring, integer, read_variables, refusal, seconds, set_setting
 
 RENDEZVOUS = {"join_timeout": "forming_timeout", "timeout": "forming_timeout", "last_call_timeout": "elastic_wait"}
 """Maps keys of --rdzv-conf to the equivalent settings."""
+
+IGNORED_VARIABLES = {
+    "TORCHELASTIC_ENABLE_FILE_TIMER": "perdure runs no timer server; output_timeout or RankMonitorClient detects hangs",
+    "TORCHELASTIC_HEALTH_CHECK_PORT": "the agent runs no health check server",
+}
+"""Why each of torchrun's environment variables has no meaning in perdure."""
+
+UNAVAILABLE = (signal.SIGKILL, signal.SIGSTOP, signal.SIGCHLD)
+"""The signals that cannot be caught, or that the agent needs for itself."""
 
 NO_RENDEZVOUS = "the controller assigns the ranks, without a rendezvous store"
 
@@ -62,10 +72,19 @@ def node_range(text: str) -> tuple[int, int]:
 
 def rendezvous(text: str) -> dict[str, str]:
     """Parse --rdzv-conf, which has the form `key=value,key=value`."""
-    pairs = [part.partition("=") for part in text.split(",") if part.strip()]
+    pairs = [part.partition("=") for part in text.strip("'\"").split(",") if part.strip()]
     if not all(name.strip() and value.strip() for name, _, value in pairs):
         raise argparse.ArgumentTypeError(f"{text!r} does not have the form key=value,key=value")
     return {name.strip(): value.strip() for name, _, value in pairs}
+
+
+def signals(text: str) -> tuple[signal.Signals, ...]:
+    """Parse a comma-separated list of signal names."""
+    known = {each.name: each for each in signal.Signals if each not in UNAVAILABLE}
+    names = [name.strip().upper() for name in text.split(",") if name.strip()]
+    if unknown := [name for name in names if name not in known]:
+        raise argparse.ArgumentTypeError(f"{unknown[0]!r} is not a signal that can stop a job, such as SIGUSR1")
+    return tuple(known[name] for name in names)
 
 
 LAUNCHERS = frozenset({"torchrun", "ft_launcher", "torch.distributed.run", "torch.distributed.launch"})
@@ -107,7 +126,11 @@ OPTIONS = (
     PeerOption("module", None, help="Run COMMAND as a Python module, like python -m.", aliases=("-m",)),
     PeerOption("no-python", None),
     PeerOption("run-path", None),
-    PeerOption("log-dir"),
+    PeerOption("role"),
+    PeerOption("virtual-local-rank", None),
+    PeerOption("signals-to-handle", signals),
+    PeerOption("local-addr"),
+    *log_options.OPTIONS,
     PeerOption("monitor-interval", ignored="process exits are detected immediately, without polling"),
     PeerOption("start-method", ignored="ranks are started by exec, or forked from a server that has imported torch"),
     PeerOption("event-log-handler", ignored="the controller writes all events to the run directory, as JSON"),
@@ -127,6 +150,7 @@ def add_arguments(parser: Parser) -> None:
         "Existing command lines run unchanged, and PET_* variables give the defaults as in torchrun. Options such as "
         "--nproc-per-node and --max-restarts, which have an equivalent here, are not listed."
     )
+    parser.abbreviated = [flag for option in OPTIONS for flag in option.flags]
     declare(parser, "options of torchrun and ft_launcher", text, (*OPTIONS, *ft_options.OPTIONS))
 
 
@@ -154,19 +178,31 @@ def apply(args: argparse.Namespace, environ: Mapping[str, str]) -> list[str]:
     lines += _apply_rendezvous(args, environ)
     lines += ft_options.apply(args, environ)
     set_setting(args, "num_in_job_restarts", args.max_restarts, "--max-restarts")
-    set_setting(args, "monitor_process_logdir", args.log_dir, "--log-dir")
-    if args.shutdown_timeout is not None:
-        set_setting(args, "preempt_time", f"{args.shutdown_timeout / LEAVE_SHARE:g}", "--shutdown-timeout")
+    args.logs = log_options.apply(args, environ)
+    lines += [ignoring(name, why) for name, why in IGNORED_VARIABLES.items() if environ.get(name, "0") != "0"]
+    _apply_shutdown_timeout(args, environ)
     if args.module and args.no_python and not args.run_path:
         raise refusal("--module --no-python", "only Python can run a module", "leave out one of the two")
     return lines
 
 
+def _apply_shutdown_timeout(args: argparse.Namespace, environ: Mapping[str, str]) -> None:
+    """Set `preempt_time` so that the ranks get the time of --shutdown-timeout, or of its variable, to exit."""
+    limit_s, source = args.shutdown_timeout, "--shutdown-timeout"
+    if limit_s is None and (text := environ.get(source := "TORCH_ELASTIC_SHUTDOWN_TIMEOUT")):
+        try:
+            limit_s = seconds(text)
+        except argparse.ArgumentTypeError as error:
+            raise refusal(f"{source}={text}", str(error), "correct or unset the variable") from None
+    if limit_s is not None:
+        set_setting(args, "preempt_time", f"{limit_s / LEAVE_SHARE:g}", source)
+
+
 def _apply_rendezvous(args: argparse.Namespace, environ: Mapping[str, str]) -> list[str]:
     """Set the timeouts of --rdzv-conf, and `args.endpoint`, which names the node that starts the controller."""
     lines: list[str] = []
-    args.rdzv_conf = args.rdzv_conf or {}
-    for key, value in args.rdzv_conf.items():
+    args.rdzv_conf = args.rdzv_conf or dict[str, str]()
+    for key, value in sorted(args.rdzv_conf.items()):  # join_timeout takes precedence over timeout
         if key in RENDEZVOUS:
             set_setting(args, RENDEZVOUS[key], value, f"--rdzv-conf {key}")
         elif key != "is_host":
@@ -182,6 +218,29 @@ def _apply_rendezvous(args: argparse.Namespace, environ: Mapping[str, str]) -> l
     if args.master_port is not None and not (args.plain_text or given_source(environ)):  # see joining.py
         lines.append(ignoring(f"--master-port {args.master_port}", "each round picks its own free MASTER_PORT"))
     return lines
+
+
+def local_address(args: argparse.Namespace) -> str:
+    """Return the IP address for --local-addr, or an empty string without that option. Raises ConfigurationError."""
+    if not args.local_addr:
+        return ""
+    try:
+        found = socket.getaddrinfo(args.local_addr.strip("[]"), None)
+    except (OSError, UnicodeError) as error:
+        rule = f"the name must resolve to an address of this node: {error}"
+        raise refusal(f"--local-addr {args.local_addr}", rule, "correct the name, or leave the option out") from None
+    return str(min(found, key=lambda each: each[0] != socket.AF_INET)[4][0])
+
+
+def check_virtual_local_rank(args: argparse.Namespace, environ: Mapping[str, str], *, plain: bool) -> None:
+    """Raise ConfigurationError if --virtual-local-rank is given but cannot give each rank one GPU."""
+    visible = environ.get("CUDA_VISIBLE_DEVICES")
+    if args.virtual_local_rank and not plain:
+        rule = "a resilient function selects its GPU by round.local_rank, and must therefore see all GPUs of its node"
+        raise refusal("--virtual-local-rank", rule, "leave the option out")
+    if args.virtual_local_rank and visible is not None and len(visible.split(",")) < args.nproc:
+        given = f"--virtual-local-rank with {args.nproc} ranks and CUDA_VISIBLE_DEVICES={visible}"
+        raise refusal(given, "each rank needs a GPU of its own", "start fewer ranks, or list more GPUs")
 
 
 def min_agents(args: argparse.Namespace) -> int:

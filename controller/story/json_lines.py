@@ -87,6 +87,7 @@ def _finding(story: JobHistory, chapter: RoundHistory, finding: Finding) -> dict
         "summary": wording.describe(fault, finding.rank),
         **{name: getattr(fault, name) for name in fault.__struct_fields__},
         "exit": story.exits.get(process),
+        **(dict.fromkeys(("rank", "host", "pid", "slot", "exit")) if fault.of_job else {}),
     }
 
 

@@ -230,6 +230,8 @@ def _killed(story: JobHistory, chapter: RoundHistory, cause: Finding, *, full: b
 def _describe_process(story: JobHistory, chapter: RoundHistory, finding: Finding) -> str:
     """Identify the failed process, for example `soft_hang of rank 3: slot n0/3, generation 1, pid 4711, host n0`."""
     fault = finding.fault
+    if fault.of_job:
+        return f"{fault.kind.value} of an unknown rank"
     pid = story.pids.get(chapter.process_of(finding))
     assert chapter.round is not None
     host = chapter.round.seats[finding.rank].agent.host

@@ -7,6 +7,7 @@ import os
 import select
 import signal
 import subprocess
+import sys
 from collections.abc import Iterable, Mapping, Sequence
 from math import inf
 
@@ -56,6 +57,11 @@ def start(
             signal.signal(number, handler)
         signal.pthread_sigmask(signal.SIG_SETMASK, mask)
     return process.pid
+
+
+def shared_stdin() -> int:
+    """Return the `stdin` with which a child shares this process's, or reads /dev/null if this process has none."""
+    return subprocess.DEVNULL if sys.__stdin__ is None else 0
 
 
 def exit_code(pidfd: int, options: int = 0) -> int | None:

@@ -12,5 +12,6 @@ REPEAT_WINDOW_S = 1.0
 
 
 def ending_signals() -> list[signal.Signals]:
-    """Return the signals that end a job: SIGINT, SIGTERM and, unless it is ignored as under nohup, SIGHUP."""
-    return [each for each in ENDING if each is not signal.SIGHUP or signal.getsignal(each) is not signal.SIG_IGN]
+    """Return the signals that end a job: SIGINT, SIGTERM, SIGQUIT and, unless ignored as under nohup, SIGHUP."""
+    ending = (*ENDING, signal.SIGQUIT)
+    return [each for each in ending if each is not signal.SIGHUP or signal.getsignal(each) is not signal.SIG_IGN]

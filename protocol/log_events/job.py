@@ -54,6 +54,13 @@ class FormingLateEvent(LogEvent, tag="forming_late", frozen=True):
     """
 
 
+class WatchEvent(LogEvent, tag="watch", frozen=True):
+    """Whether perdure detects the hangs of an unmodified script.
+
+    Action: If it does not, set `output_timeout`.
+    """
+
+
 class SmallerWorldEvent(LogEvent, tag="smaller_world", frozen=True, kw_only=True):
     """A round has fewer ranks than the job was started for, so its global batch may be smaller.
 

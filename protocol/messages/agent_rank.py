@@ -187,6 +187,7 @@ class Enter(msgspec.Struct, frozen=True, tag="enter", omit_defaults=True):
     node, keys: The rank's node name and the path of keys.json, both for checkpointing.
     environ: Variables that a resilient function needs and that the process was not started with.
     group_rank, group_world_size: The index of the rank's node, and the number of nodes with ranks.
+    overrides: Variables that replace the usual ones of the round, such as ROLE_NAME.
     """
 
     round: int
@@ -209,6 +210,7 @@ class Enter(msgspec.Struct, frozen=True, tag="enter", omit_defaults=True):
     environ: dict[str, str] = {}
     group_rank: int = 0
     group_world_size: int = 1
+    overrides: dict[str, str] = {}
 
 
 class Interrupt(msgspec.Struct, frozen=True, tag="interrupt"):

@@ -21,6 +21,9 @@ PLACE_LIMIT = 300
 STACKS_LIMIT = 16_384
 """Maximum characters of one process's stacks. The middle of a longer text is replaced by a marker."""
 
+STOPPED = "is stopped (SIGSTOP, or a debugger)"
+"""The `trouble` of a process that is stopped."""
+
 Run = tuple[int, int, int]
 """An arithmetic progression of ranks: (first, last, stride)."""
 

@@ -12,6 +12,7 @@ from .machine.actions import Action
 from .machine.machine import AgentMachine
 from .options import AgentOptions
 from .processes.output import AgentOutput
+from .processes.rank_logs import CLOSE_S, ERROR_FILE, RankLogs
 
 
 class AgentContext:
@@ -26,6 +27,7 @@ class AgentContext:
         """do: executes the actions that the agent's state machine returns"""
         self.options, self.machine, self.link, self.do = options, machine, link, do
         self.output = AgentOutput(options.run_dir, options.agent, self._log_from_thread)
+        self.rank_logs = RankLogs(options.logs, options.job, options.role, options.run_dir, self._log_from_thread)
         self.trio_token: trio.lowlevel.TrioToken | None = None
         self.changed = trio.Event()
         """Set after each step of the machine and each event of the link. The clock task then replaces it."""
@@ -47,5 +49,8 @@ class AgentContext:
         """Flush the ranks' remaining output while its reader makes progress, and log what could not be written."""
         for text in self.output.stall_warnings():  # before the wait, because the controller may be gone afterwards
             self.log(LogLine.of(OutputEvent(text, level="warning")))
+        error_file = self.options.environ.get(ERROR_FILE) if self.machine.job.directive.code else None
+        with trio.move_on_after(2 * CLOSE_S):
+            await trio.to_thread.run_sync(self.rank_logs.close, error_file, abandon_on_cancel=True)
         for text in await trio.to_thread.run_sync(self.output.close, abandon_on_cancel=True):
             self.log(LogLine.of(OutputEvent(text, level="warning")))

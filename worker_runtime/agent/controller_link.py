@@ -135,6 +135,8 @@ class ControllerLink:
         """Why the controller will never accept this agent's keys; empty if it may."""
         self.address = ""
         """This host's address, as the other hosts of the job reach it."""
+        self.given_local_address = ""
+        """The value for `address` that the user has chosen, if any."""
         self.keys: JobKeys | None = None
         """The keys of the current connection; None if it is not encrypted."""
         self._endpoint: Endpoint | None = None
@@ -242,7 +244,7 @@ class ControllerLink:
             self._endpoint, self.keys = endpoint, keys = await self._find()
             try:
                 address = await resolve_address(endpoint.address)
-                self.address = local_address(endpoint.address, address)
+                self.address = self.given_local_address or local_address(endpoint.address, address)
             except WireError as error:
                 self._finder.warn(str(error))
                 await trio.sleep(POLL_INTERVAL_S[1])

@@ -2,6 +2,7 @@
 
 import hashlib
 import os
+import signal
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -10,8 +11,11 @@ from ...protocol.messages.controller_agent import Given
 from ...protocol.names import AgentName
 from ...protocol.settings import Settings
 from ..shared.environment_rules import Stack
+from .processes.rank_logs import LogOptions
 
 NO_STACK = Stack()
+FORWARDED = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT)
+"""The default of torchrun's --signals-to-handle."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,7 +60,22 @@ class AgentOptions:
     """Whether SIGTERM drains this node if `on_sigterm` is `auto`."""
     signalled: Sequence[int] = ()
     """Signals that arrived before the agent started to handle them."""
+    forwarded: tuple[signal.Signals, ...] = FORWARDED
+    """The signals that stop the job, and that an unmodified script gets as they are if it has a handler for them."""
+    logs: LogOptions = field(default_factory=LogOptions)
+    role: str = "default"
+    """The ranks' ROLE_NAME."""
+    virtual_local_rank: bool = False
+    """Each rank sees only its own GPU, and has LOCAL_RANK=0."""
+    has_macros: bool = False
+    """`${local_rank}` in the command stands for each rank's local rank, as in torchrun."""
+    local_addr: str = ""
+    """The IP address at which other nodes reach this one; empty for that of the route to the controller."""
     environ: dict[str, str] = field(default_factory=lambda: dict(os.environ))
+
+    def command_of(self, local_rank: int) -> list[str]:
+        """Return the command of the rank with this local rank."""
+        return [word.replace("${local_rank}", str(local_rank)) if self.has_macros else word for word in self.command]
 
     @property
     def program(self) -> str:

@@ -11,6 +11,7 @@ from ...protocol.messages.log_line import LogLine
 from ...protocol.settings import KNOBS, Settings
 from ..shared.environment_rules import TORCHRUN_DEFAULTS, describe_defaults, nccl_defaults, too_few_gpus
 from .options import AgentOptions
+from .processes.rank_logs import ERROR_FILE
 
 HEALTH_CHECK = KNOBS["gpu_health_check"].variable
 """The one setting that a rank needs before its first rank assignment."""
@@ -43,6 +44,16 @@ class RankEnvironment:
         if text := too_few_gpus(options.slots, options.gpus):
             lines.append(LogLine.of(GpusEvent(text, level="warning"), once=True))
         return lines
+
+    def of_rank(self, local_rank: int, error_file: str) -> dict[str, str]:
+        """Return the variables that torchrun's options add to, or change in, those of a rank assignment."""
+        handled = ",".join(each.name for each in self._options.forwarded)
+        variables = {"ROLE_NAME": self._options.role, ERROR_FILE: error_file, "TORCHELASTIC_SIGNALS_TO_HANDLE": handled}
+        if self._options.virtual_local_rank:
+            visible = self._options.environ.get("CUDA_VISIBLE_DEVICES")
+            device = str(local_rank) if visible is None else "".join(visible.split(",")[local_rank:][:1]).strip()
+            variables |= {"LOCAL_RANK": "0", "CUDA_VISIBLE_DEVICES": device}
+        return variables
 
     def missing(self, settings: Settings) -> dict[str, str]:
         """Return the environment variables that a resilient function needs and the ranks' common environment lacks."""

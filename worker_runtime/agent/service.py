@@ -15,6 +15,7 @@ The machine's methods are synchronous, so its steps never interleave.
 """
 
 import os
+import signal
 import time
 
 import trio
@@ -64,7 +65,7 @@ from .machine.actions import (
 )
 from .machine.machine import AgentMachine
 from .machine.reconcile import JobTerms
-from .options import AgentOptions
+from .options import FORWARDED, AgentOptions
 from .processes.guarding import keep_guard
 from .processes.reaper import become_subreaper, reaper
 from .supervisor import RankSupervisor
@@ -130,6 +131,7 @@ class Agent:
             starts_controller=bool(options.controller),
             given=self._given,
         )
+        self._link.given_local_address = options.local_addr
         self._context: AgentContext = AgentContext(options, machine, self._link, self._do)
         self._ranks = RankSupervisor(self._context, self._token)
         self._heartbeats = HeartbeatReader(self._context, self._ranks.processes)
@@ -160,7 +162,7 @@ class Agent:
             async with trio.open_nursery() as nursery:
                 context.nursery = nursery
                 await nursery.start(reaper)
-                wanted = (*ending_signals(), *WARNINGS)
+                wanted = {*ending_signals(), *WARNINGS, *set(self._options.forwarded).difference(FORWARDED)}
                 await nursery.start(receive_signals, self._signalled, wanted, self._options.signalled)
                 if self._options.controller and not self._leaving.is_set():
                     nursery.start_soon(self._controllers.run)
@@ -234,6 +236,7 @@ class Agent:
 
     def _signalled(self, number: int) -> None:
         self._is_signalled = self._is_signalled or number not in WARNINGS
+        self._ranks.stop_signal = number if number in self._options.forwarded else signal.SIGTERM
         self._do(self._machine.signalled(number, None, time.monotonic()))
 
     # ---- callbacks of the controller link ---------------------------------------------------------------------

@@ -22,20 +22,23 @@ from ...protocol.messages.agent_rank import (
 from ...protocol.messages.codec import BadMessage, decode_from_rank, encode_rank
 from ...protocol.messages.controller_agent import ExitRecord, Phase
 from ...protocol.messages.log_line import LogLine
-from ...protocol.names import Slot
+from ...protocol.names import RESERVE, Slot
 from ...protocol.reports.model_hash import HashedParameters, ModelHash
 from ...protocol.reports.position import Position
-from ...protocol.settings import Settings
+from ...protocol.settings import OFF, Settings
 from ..shared.beat_page import W_AUTO, W_GROUP_TIMEOUT
 from ..shared.section_times import seen_times
 from .context import AgentContext
 from .first_store import FirstStore
 from .machine.actions import HoldPort, KillProcess, LocateRank, LogLingering, SendToRank, Spawn
 from .machine.exit_policy import SPAWN_CANCELLED, spawn_failed
+from .machine.last_words import exception_of
 from .machine.slowest import SlowestTimes
 from .processes.forks import Forks
 from .processes.held_port import HeldPort
 from .processes.locating import locate
+from .processes.output import KEEP_BYTES
+from .processes.rank_logs import RankLog
 from .processes.rank_process import (
     TEARDOWN_WAIT_S,
     UNKILLABLE,
@@ -61,6 +64,10 @@ class RankSupervisor:
         self.environment = RankEnvironment(context.options, token)
         self.forks = Forks(self.environment.base, context.options.command, context.warn)
         self.processes: dict[Slot, RankProcess] = {}
+        self.stop_signal: int = signal.SIGTERM
+        """The signal with which unmodified scripts are asked to stop: the last one that this agent received."""
+        self._logs: dict[tuple[Slot, int], RankLog] = {}
+        """The log of each process, by slot and generation."""
         self._spawning: dict[Slot, trio.CancelScope] = {}
         self._ports: dict[Slot, HeldPort] = {}
         """The ports that are reserved for slots without a process."""
@@ -117,6 +124,8 @@ class RankSupervisor:
         context, machine, early = self._context, self._machine, self._machine.table.early
         server = self.forks.server_for(action.slot) if action.spare else None
         process, record = None, SPAWN_CANCELLED
+        index = machine.slots[action.slot].state.index
+        log = RankLog(context.rank_logs, index)
         self._spawning[action.slot] = trio.CancelScope()
         try:
             with self._spawning[action.slot]:
@@ -125,12 +134,16 @@ class RankSupervisor:
                 if action.spare and not action.environ:
                     await self._give_way()
                 variables = early.for_process(machine.slots[action.slot], machine.job.terms, context.options.slots)
+                variables = action.environ or variables
+                attempt = int(variables.get("PERDURE_ROUND", max(machine.job.directive.round, 0)))
+                log.assign(attempt, int(variables.get("RANK", index)))
+                await log.create_directory()
                 process = await spawn(
-                    context.options.command,
+                    context.options.command_of(index),
                     action.slot,
                     action.generation,
-                    {**self.environment.base, **(action.environ or variables)},
-                    outlets=context.output.outlets,
+                    {**self.environment.base, **variables, **self.environment.of_rank(index, log.error_file)},
+                    outlets=log.outlets(context.output.outlets, watches=machine.job.settings.output_timeout != OFF),
                     fork_server=server,
                     settings=machine.job.settings,
                     world_size=machine.job.directive.world_size,
@@ -146,6 +159,7 @@ class RankSupervisor:
         if process is None:
             context.do(machine.exited(action.slot, action.generation, record, -1, time.monotonic()))
         else:
+            self._logs[process.slot, process.generation] = log
             self._supervise(process)
             local = machine.slots[action.slot]
             if await self._first_store.is_opened_while(lambda: early.may_open_store(local)):
@@ -161,17 +175,25 @@ class RankSupervisor:
         process = self._find(action.slot, action.generation)
         if process is None or process.finished:
             return
-        message = action.message
-        if isinstance(message, Enter) and (missing := self.environment.missing(message.settings)):
-            message = msgspec.structs.replace(message, environ=missing)
-            for line in self.environment.announce(message.settings):
-                self._context.log(line)
+        message = self._completed(action.message, process) if isinstance(action.message, Enter) else action.message
         try:
             process.sock.send(encode_rank(message))
         except BlockingIOError:
             self._context.warn(f"dropped a message to {action.slot}: the rank is not reading and its socket is full")
         except OSError:
             pass  # the process is dead, which `_reap` reports
+
+    def _completed(self, enter: Enter, process: RankProcess) -> Enter:
+        """Move the process's log on to the round of `enter`, and return that message with the process's variables."""
+        log = self._logs[process.slot, process.generation]
+        if enter.rank != RESERVE:
+            log.assign(enter.round, enter.rank)
+            self._context.nursery.start_soon(log.create_directory)
+        missing = self.environment.missing(enter.settings)
+        for line in self.environment.announce(enter.settings) if missing else ():
+            self._context.log(line)
+        overrides = self.environment.of_rank(enter.local_rank, log.error_file)
+        return msgspec.structs.replace(enter, environ=missing, overrides=overrides)
 
     async def _kill(self, action: KillProcess) -> None:
         if action.slot in self._spawning:
@@ -188,7 +210,9 @@ class RankSupervisor:
             text = f"main thread was blocked at {position.place} in {position.function}"
             context.log(LogLine.of(StandsEvent(text, level="warning", slot=action.slot)))
         grace_s = self._machine.job.settings.termination_grace_time if action.grace_s is None else action.grace_s
-        outcome = await (kill_tree_now(process) if action.at_once else kill(process, grace_s))
+        # Only an unmodified script that is asked to stop has a grace period of its own.
+        first = signal.SIGTERM if action.grace_s is None else self.stop_signal
+        outcome = await (kill_tree_now(process) if action.at_once else kill(process, grace_s, first))
         # A process can be stuck although its main thread is dead: in another thread, or while its files are closed.
         with trio.move_on_after(0.0 if outcome == UNKILLABLE else TEARDOWN_WAIT_S):
             while process.code is None:
@@ -302,11 +326,16 @@ class RankSupervisor:
         self._drain(process)
         # Without the runtime, the whole script counts as the function.
         self._report_section_times(process, returned=code == 0 and not process.beats.words[W_AUTO])
-        record = ExitRecord(code, oom=code == -signal.SIGKILL and process.oom.claim(), stderr=process.stderr.text())
+        log, stderr = self._logs[process.slot, process.generation], process.stderr.text()
+        if (traceback := await log.recorded_traceback(code)) and exception_of(stderr) is None:
+            stderr = f"{stderr}\n{traceback[-KEEP_BYTES:]}".strip()  # the script has sent its stderr elsewhere
+        log.close()
+        record = ExitRecord(code, oom=code == -signal.SIGKILL and process.oom.claim(), stderr=stderr)
         step = process.beats.read().step
         self._context.do(self._machine.exited(process.slot, process.generation, record, step, time.monotonic()))
         trio.lowlevel.notify_closing(process.sock)
         await finish(process, self._machine.job.settings.termination_grace_time)
+        del self._logs[process.slot, process.generation]
         if self.processes.get(process.slot) is process:
             del self.processes[process.slot]
             self._context.changed.set()

@@ -37,4 +37,4 @@ def torchrun_variables(enter: Enter) -> dict[str, str]:
 
 def round_variables(enter: Enter) -> dict[str, str]:
     """Return the variables of a process that takes part in a round."""
-    return {**torchrun_variables(enter), "PERDURE_ROUND": str(enter.round)}
+    return {**torchrun_variables(enter), **enter.overrides, "PERDURE_ROUND": str(enter.round)}

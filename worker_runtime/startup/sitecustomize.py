@@ -149,12 +149,28 @@ class ImportWatch:
             return "the script changed its CPU affinity before an import"
         if os.getcwd() != self._cwd:
             return "the script changed its working directory before an import"
-        known = [entry for entry in sys.path if entry in self._base]
-        if known != self._base:
+        ahead = _added_ahead(sys.path, self._base)
+        if ahead is None:
             return "the script removed an entry from sys.path before an import"
-        last = max((i for i, entry in enumerate(sys.path) if entry in self._base), default=0)
-        self.paths += [entry for entry in sys.path[:last] if entry not in self._base and entry not in self.paths]
+        self.paths += [entry for entry in ahead if entry not in self.paths]
         return ""
+
+
+def _added_ahead(path: list[str], base: list[str]) -> list[str] | None:
+    """Return the entries that `path` has ahead of the last one of `base`; None if `base` is not kept in order.
+
+    An entry may be in both: with `PYTHONPATH=$PWD`, Python adds the script's directory a second time.
+    """
+    ahead: list[str] = []
+    matched = 0
+    for at, entry in enumerate(path):
+        if matched == len(base):
+            break
+        if entry == base[matched]:
+            matched += 1
+        elif entry not in path[:at]:
+            ahead.append(entry)
+    return ahead if matched == len(base) else None
 
 
 def _installed(entry: str) -> list[str]:

@@ -113,7 +113,7 @@ def _handle_rejected_result(job: JobState, round: RoundState, cause: Fault) -> b
 def _break_loop(job: JobState, round: RoundState, blame: Blame) -> bool:
     """Exclude a slot that keeps failing if a hot spare can replace it, else end the job. Return whether it ends."""
     fault = blame.cause.fault
-    record = round.seats.get(blame.cause.rank)
+    record = None if fault.of_job else round.seats.get(blame.cause.rank)
     count = job.budget.same_failures
     if record is not None and not record.suspect and job.budget.same_slot and job.has_spare_for(record):
         job.leave_out(
@@ -123,6 +123,9 @@ def _break_loop(job: JobState, round: RoundState, blame: Blame) -> bool:
         return False
     times = counted(count, "time")
     step = job.budget.furthest_step
+    is_limit_set = "num_in_job_restarts" in job.sources and job.settings.num_in_job_restarts is not None
+    if round.is_plain and step < 0 and is_limit_set:
+        return False  # the script may progress unseen, so it gets all its restarts, as under torchrun
     unsaid = "" if round.is_plain else " without any step (round.ping)"
     progress = f" without progress beyond step {step}" if step >= 0 else unsaid
     text = f"the same failure {times} in a row{progress}: {_describe_cause(blame)}"

@@ -7,7 +7,7 @@ from ....protocol.exit_codes import ExitCode
 from ....protocol.log_events.job import CompleteEvent, TerminatedEvent, WaitingEvent
 from ....protocol.messages.controller_agent import Activity
 from ..agents import intake
-from ..policies import hangs, round_summary, stopping, stragglers
+from ..policies import hangs, output_timeout, round_summary, stopping, stragglers
 from ..state import wording
 from ..state.job_state import JobState
 from ..state.phase import JobPhase, Timer
@@ -48,6 +48,7 @@ def note_all_entered(job: JobState) -> bool:
         round.times.entered = round.times.runs_since = job.now
         job.timers.pop(Timer.ENTRY, None)
         round_summary.log_running(job)
+        output_timeout.log_coverage(job)
     return False
 
 

@@ -16,6 +16,7 @@ from ..state.explanation import Explanation, explain
 from ..state.job_state import JobState
 from ..state.phase import Timer
 from ..state.roster import SlotRecord
+from . import output_timeout
 
 LOCATE_S = 3.0
 """How long ranks may take to report their positions. An idle machine needs a fraction of a second."""
@@ -54,6 +55,8 @@ def log_diagnosis(job: JobState) -> None:
         text = f"{found.text}, and {wording.ranks(found.waiting)} waited{timeout}"
         for rank in found.culprits:
             _record_culprit(job, rank, text, timed_out.fault.stale_s)
+    if found is None and timed_out.fault.of_job:
+        found = output_timeout.explain_silence(job, timed_out)
     cause = round.faults.attribute().cause
     if found is None:
         alike = sorted(each.rank for each in round.faults.findings.values() if _is_like(each, cause))

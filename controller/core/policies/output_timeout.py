@@ -1,14 +1,20 @@
 """Detects hangs of unmodified scripts by their lack of output, which is the only signal that all scripts provide.
 
 Most scripts print on one rank only, and perdure does not know which. So the timeout applies to the whole job: each
-agent's heartbeat reports how long its ranks have had no output. A timeout ends the round like any other fault. The root
-cause is unknown, so the fault is attributed to rank 0.
+agent's heartbeat reports how long its ranks have had no output. A timeout ends the round like any other fault. The
+silence does not show which rank hangs, so the fault names a rank only if that rank's process is stopped.
 """
+
+import msgspec
 
 from ....protocol.config.knobs import OFF
 from ....protocol.faults import Fault, FaultKind
+from ....protocol.log_events.job import WatchEvent
+from ....protocol.reports.position import STOPPED
 from ..saves import passing
+from ..state.blame import Finding
 from ..state.events import ProgressReported
+from ..state.explanation import Explanation
 from ..state.job_state import JobState
 from ..state.phase import IN_THE_FUNCTION
 
@@ -16,6 +22,20 @@ from ..state.phase import IN_THE_FUNCTION
 def wants_beats(job: JobState) -> bool:
     """Whether `output_timeout` is being enforced, which needs the ranks' heartbeats."""
     return job.settings.output_timeout != OFF and job.phase in IN_THE_FUNCTION and job.round.is_plain
+
+
+def log_coverage(job: JobState) -> None:
+    """Log at the start of an unmodified script whether its hangs are detected."""
+    if not job.round.is_plain or job.round.index:
+        return
+    limit = job.settings.output_timeout
+    if limit == OFF:
+        text = "hangs are not watched in this unmodified script, unless it reports to RankMonitorClient"
+        text = f"{text}; set --output-timeout to restart it when it prints nothing for that long"
+    else:
+        text = f"hangs are watched in this unmodified script: all ranks restart if none prints for {limit:g} s"
+        text = f"{text} (output_timeout)"
+    job.log(WatchEvent(text))
 
 
 def on_heartbeat(job: JobState, event: ProgressReported) -> None:
@@ -43,5 +63,20 @@ def check_output(job: JobState) -> bool:
         return False
     text = f"no rank has printed anything for {silent_s:.0f} s (output_timeout={limit:g})"
     state = round.seats[0].state
-    fault = Fault(state.slot, state.generation, round.index, FaultKind.SOFT_HANG, text, stale_s=silent_s)
+    fault = Fault(state.slot, state.generation, round.index, FaultKind.SOFT_HANG, text, stale_s=silent_s, of_job=True)
     return round.faults.add(fault, 0, job.now)
+
+
+def explain_silence(job: JobState, silence: Finding) -> Explanation:
+    """Move the fault `silence` to the first rank that is stopped, if there is one, and return the diagnosis."""
+    round, fault = job.round, silence.fault
+    stopped = tuple(sorted(rank for rank, position in round.hang.positions.items() if position.trouble == STOPPED))
+    if not stopped:
+        return Explanation((), (), f"{fault.message}; no rank is stopped, so the rank that hangs is unknown")
+    rank = stopped[0]
+    del round.faults.findings[fault.slot, fault.generation]
+    message = f"{STOPPED}, and {fault.message}"
+    own = {"slot": round.seats[rank].slot, "generation": round.generations[rank], "message": message, "of_job": False}
+    round.faults.add(msgspec.structs.replace(fault, **own), rank, silence.at)
+    round.faults.blame = None
+    return Explanation(stopped, (), f"{'hangs' if len(stopped) == 1 else 'hang'}: {fault.message}")

@@ -45,8 +45,8 @@ def _log_recovered(job: JobState, old: RoundState, new: RoundState, reserves: in
     job.log(
         RecoveredEvent(
             "; ".join(parts),
-            rank=cause.rank,
-            slot=cause.fault.slot,
+            rank=None if cause.fault.of_job else cause.rank,
+            slot=None if cause.fault.of_job else cause.fault.slot,
             kind=cause.fault.kind.value,
             world_size=new.size,
             reserves=reserves,

@@ -93,8 +93,8 @@ class Budget:
         self.restarts = 0
         """Restarts after a fault since the last progress, including the upcoming one."""
         self.rounds_without_progress = 0
-        self._causes: dict[str, list[int]] = {}
-        """For each cause of a round without progress, the rank that failed each time."""
+        self._causes: dict[str, list[int | None]] = {}
+        """For each cause of a round without progress, the rank that failed each time, if it is known."""
         self._lost: set[str] = set()
         """Agents that were lost since the last progress."""
         self._suspects = 0
@@ -191,7 +191,7 @@ class Budget:
         message = wording.plain(finding.fault.message)
         if message not in self._causes and len(self._causes) >= _CAUSES_LIMIT:
             message = "others"
-        self._causes.setdefault(message, []).append(finding.rank)
+        self._causes.setdefault(message, []).append(None if finding.fault.of_job else finding.rank)
 
     def _is_at_the_last_step(self, cause: Fault) -> bool:
         """Whether the fault is at the same step as the previous one, which indicates a loop even in long rounds."""
@@ -204,7 +204,7 @@ class Budget:
             return ""
         beyond = "a step" if self.furthest_step < 0 else f"a step beyond {self.furthest_step}"
         seen = sorted(self._causes.items(), key=lambda item: -len(item[1]))
-        parts = [f"{len(ranks)}x {text} ({wording.ranks(set(ranks))})" for text, ranks in seen[:_CAUSES_LOGGED]]
+        parts = [f"{len(ranks)}x {text}{_in_ranks(ranks)}" for text, ranks in seen[:_CAUSES_LOGGED]]
         if len(seen) > _CAUSES_LOGGED:
             parts.append(f"{sum(len(ranks) for _, ranks in seen[_CAUSES_LOGGED:])}x other causes")
         restarts = counted(limit, "restart")
@@ -246,6 +246,11 @@ class Budget:
         if self._suspects <= REPLACED_SUSPECTS_LIMIT:
             self.forgive()
         self.same_failures = 0
+
+
+def _in_ranks(ranks: list[int | None]) -> str:
+    known = {rank for rank in ranks if rank is not None}
+    return f" ({wording.ranks(known)})" if known else ""
 
 
 def _is_like(cause: Fault, last: Fault) -> bool:

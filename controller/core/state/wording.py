@@ -80,6 +80,8 @@ def ended(end: Finished) -> str:
 
 def describe(fault: Fault, rank: int | None = None, *, short: bool = False) -> str:
     """Describe a fault and where it occurred: `rank 3 (n1/1): killed by SIGKILL`."""
+    if fault.of_job:
+        return what(fault, short=short)
     who = fault.slot if rank is None else f"rank {rank} ({fault.slot})"
     return f"{who}: {what(fault, short=short)}"
 

@@ -27,7 +27,7 @@ from typing import Any
 
 import trio
 
-from ....protocol.host.children import start
+from ....protocol.host.children import shared_stdin, start
 from .fork_child import BOOT, LIMIT, MARK_NAME, MARK_ROOM, TITLE_ROOM, target_of
 from .preload import Preload, is_late
 from .reaper import claim_child, reap
@@ -161,6 +161,7 @@ class ForkServer:
                 [sys.executable, "-c", BOOT, str(descriptor), " " * TITLE_ROOM],
                 env={**self._env, MARK_NAME: "_" * MARK_ROOM},
                 cwd=self._cwd,
+                stdin=shared_stdin(),
                 stderr=subprocess.DEVNULL,
                 pass_fds=(descriptor,),
                 own_session=True,

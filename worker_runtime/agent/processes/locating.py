@@ -19,9 +19,10 @@ from pathlib import Path
 import msgspec
 import trio
 
+from ....protocol.host.process_id import is_stopped
 from ....protocol.host.text import clean, clip
 from ....protocol.messages.agent_rank import Locate, Located
-from ....protocol.reports.position import NAME_LIMIT, PLACE_LIMIT, STACKS_LIMIT, Position
+from ....protocol.reports.position import NAME_LIMIT, PLACE_LIMIT, STACKS_LIMIT, STOPPED, Position
 from ...shared.beat_page import W_RUNTIME_RAN, W_STACKS, W_STACKS_FILE
 from ...shared.stacks import format_stacks, is_for_stacks, main_thread_of
 from .rank_process import Question, RankProcess
@@ -98,7 +99,9 @@ async def _signal(process: RankProcess) -> str:
     """Signal the rank to dump its stacks. Return why it did not, or an empty string on success."""
     number = 0 if process.finished else process.beats.words[W_STACKS]
     if not signal.SIGRTMIN < number < signal.SIGRTMAX or not _stacks_file(process):
-        return "cannot print its stacks"  # an unmodified script, or a script that closed the file
+        # This is an unmodified script, perhaps below a shell, or a script that closed the file.
+        is_any_stopped = not process.finished and any(is_stopped(entry.pid) for entry in process.family())
+        return STOPPED if is_any_stopped else "cannot print its stacks"
     send(process.key, number)
     return await _wait_for_print(process, number)
 
@@ -112,7 +115,7 @@ async def _wait_for_print(process: RankProcess, number: int) -> str:
         pause_s = min(pause_s * 2, MAX_POLL_S)
         state = _status(process.pid)
         if state["State"][:1] in ("T", "t"):
-            return "is stopped (SIGSTOP, or a debugger)"
+            return STOPPED
         # The signal is pending until just before the handler starts, and blocked until the handler returns.
         handling = any(int(state[mask], 16) >> (number - 1) & 1 for mask in ("SigPnd", "ShdPnd", "SigBlk"))
         if not handling and _read_stacks(process):

@@ -14,10 +14,8 @@ import os
 import select
 import stat
 import termios
-import threading
 import time
 import tty
-from collections import deque
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -27,6 +25,7 @@ import trio
 
 from ....protocol.host.line_state import LineWriter, create_state, state_path
 from ...shared.stderr import PREFIX
+from .output_files import OutputFiles
 from .screen import LogCallback, Screen
 
 KEEP_BYTES = 65_536
@@ -37,10 +36,6 @@ CHUNK = 65_536
 PARTIAL_S = 0.2
 PARTIAL_BYTES = 65_536
 """An unfinished line is forwarded after this time or at this length."""
-QUEUE_BYTES = 4 << 20
-"""The capacity of the queue of `OutputFiles`."""
-OPEN_FILES = 64
-"""The maximum number of files that `OutputFiles` keeps open."""
 
 
 class Outlet(Protocol):
@@ -125,87 +120,6 @@ def _is_read(descriptor: int) -> bool:
     except OSError:
         return False  # closed
     return not stat.S_ISCHR(mode) or os.isatty(descriptor)
-
-
-class OutputFiles:
-    """Appends to files in one directory from a daemon thread.
-
-    Output that does not fit in the queue or cannot be written is dropped and counted.
-    """
-
-    def __init__(self, folder: str, log: LogCallback = lambda level, text: None) -> None:
-        self.folder = folder
-        self.dropped = 0
-        """The number of bytes dropped."""
-        self.error = ""
-        """The most recent reason for dropping output."""
-        self._log = log
-        self._files: dict[str, int] = {}
-        self._waiting: deque[tuple[str, bytes]] = deque()
-        self._size = 0
-        self._closed = False
-        self._wake = threading.Condition()
-        self._thread = threading.Thread(target=self._work, name="perdure-logs", daemon=True)
-        self._thread.start()
-
-    def put(self, name: str, data: bytes) -> None:
-        """Queue `data` for the file `name`. Never blocks."""
-        with self._wake:
-            if not self._closed and self._size + len(data) <= QUEUE_BYTES:
-                self._waiting.append((name, data))
-                self._size += len(data)
-                self._wake.notify()
-                return
-            self.dropped += len(data)
-        self._fail(f"the ranks print faster than {self.folder} can be written")
-
-    def close(self, within_s: float) -> None:
-        """Flush the queue, blocking for at most `within_s` seconds. The rest is lost."""
-        with self._wake:
-            self._closed = True
-            self._wake.notify()
-        self._thread.join(within_s)
-
-    def _fail(self, why: str) -> None:
-        first, self.error = not self.error, why
-        if first:
-            self._log("warning", f"the per-rank output files are incomplete: {why}")
-
-    def _work(self) -> None:
-        with suppress(OSError):
-            os.makedirs(self.folder, exist_ok=True)
-        while True:
-            with self._wake:
-                while not self._waiting and not self._closed:
-                    self._wake.wait()
-                if not self._waiting:
-                    break
-                name, data = self._waiting.popleft()
-            left = self._write(name, data)
-            with self._wake:
-                self._size -= len(data)
-                self.dropped += left
-        for descriptor in self._files.values():
-            os.close(descriptor)
-
-    def _write(self, name: str, data: bytes) -> int:
-        """Write `data` and return the number of bytes that could not be written."""
-        rest = memoryview(data)
-        try:
-            descriptor = self._file(name)
-            while rest:
-                rest = rest[os.write(descriptor, rest) :]
-        except OSError as error:
-            self._fail(f"{os.path.join(self.folder, name)}: {error.strerror}")
-        return len(rest)
-
-    def _file(self, name: str) -> int:
-        if name not in self._files:
-            if len(self._files) >= OPEN_FILES:
-                os.close(self._files.pop(next(iter(self._files))))
-            path = os.path.join(self.folder, name)
-            self._files[name] = os.open(path, os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC, 0o644)
-        return self._files[name]
 
 
 class RankStream:

@@ -17,7 +17,7 @@ from pathlib import Path
 
 import trio
 
-from ....protocol.host.children import exit_code, start
+from ....protocol.host.children import exit_code, shared_stdin, start
 from ....protocol.host.process_id import ProcessId, identify
 from ....protocol.host.signals import WARNINGS
 from ....protocol.messages.agent_rank import Located
@@ -269,6 +269,7 @@ def _execute(command: Sequence[str], slot: Slot, env: dict[str, str], descriptor
             start(
                 command,
                 env=given,
+                stdin=shared_stdin(),  # for a debugger, as under torchrun
                 stdout=output[0] if output else None,
                 stderr=error_write,
                 pass_fds=(rank_socket, beat_page),
@@ -343,11 +344,14 @@ async def _pump(process: RankProcess, drained: trio.Event) -> None:
     drained.set()
 
 
-async def kill(process: RankProcess, grace_s: float) -> str:
+async def kill(process: RankProcess, grace_s: float, first: int = signal.SIGTERM) -> str:
     """Send SIGTERM to the tree of `process`, which may already be dead, and SIGKILL after `grace_s` seconds.
 
     A rank that treats SIGTERM as a request to stop the whole job gets SIGKILL instead. Cancellation sends SIGKILL to
     the whole tree immediately.
+
+    Args:
+        first: The signal that replaces SIGTERM for each process that has a handler for it.
 
     Returns:
         TERMINATED if SIGTERM was enough, KILLED if SIGKILL was needed, or UNKILLABLE if a process survived SIGKILL,
@@ -360,9 +364,8 @@ async def kill(process: RankProcess, grace_s: float) -> str:
             return TERMINATED
         for key in members:
             # Send SIGTERM before SIGCONT, so that a stopped process runs its handler before any other code.
-            send(
-                key, signal.SIGKILL if key == process.key and process.beats.words[W_HANDLES_SIGTERM] else signal.SIGTERM
-            )
+            number = first if first != signal.SIGTERM and has_handler(key[0], first) else signal.SIGTERM
+            send(key, signal.SIGKILL if key == process.key and process.beats.words[W_HANDLES_SIGTERM] else number)
             send(key, signal.SIGCONT)
         await _wait_gone(members, grace_s)
         if not process.family():
@@ -371,6 +374,14 @@ async def kill(process: RankProcess, grace_s: float) -> str:
     except trio.Cancelled:
         process.kill_at_once()
         raise
+
+
+def has_handler(pid: int, number: int) -> bool:
+    """Whether the process catches the signal `number`. Python always catches SIGINT."""
+    with suppress(OSError):
+        status = Path(f"/proc/{pid}/status").read_bytes()
+        return bool(int(status.rpartition(b"\nSigCgt:")[2].split()[0], 16) >> (number - 1) & 1)
+    return False
 
 
 async def kill_tree_now(process: RankProcess) -> str:

@@ -3,17 +3,21 @@
 import msgspec
 import pytest
 
+from perdure.controller.core.state import wording
+from perdure.controller.core.state.commands import Log
 from perdure.controller.core.state.events import Opened, ProgressReported
 from perdure.controller.core.state.phase import JobPhase
+from perdure.protocol.config.knobs import OFF
 from perdure.protocol.names import AgentName
+from perdure.protocol.reports.position import STOPPED, Position
 
 from ..harness import RANK, CoreHarness
 
 N0, N1 = AgentName("n0"), AgentName("n1")
 
 
-def started(*, plain: bool = True) -> CoreHarness:
-    core = CoreHarness((1, 1), msgspec.structs.replace(RANK, respawn=True, output_timeout=60.0))
+def started(*, plain: bool = True, limit: float = 60.0) -> CoreHarness:
+    core = CoreHarness((1, 1), msgspec.structs.replace(RANK, respawn=True, output_timeout=limit))
     core.states = {slot: msgspec.structs.replace(state, plain=plain) for slot, state in core.states.items()}
     return core.form()
 
@@ -58,3 +62,24 @@ def test_time_without_a_controller_does_not_count() -> None:
     core.do(Opened("job", 1, 2, 2, core.job.state.settings), after_s=100.0)
     core.attach()
     assert not core.job.state.round.faults.findings
+
+
+@pytest.mark.parametrize("stopped", [None, 0, 1])
+def test_silence_names_the_stopped_rank_or_none(stopped: int | None) -> None:
+    core = started()
+    core.do(ProgressReported(N0, (), 70.0), after_s=70.0)
+    core.do(ProgressReported(N1, (), 70.0))
+    core.locate({rank: Position(trouble=STOPPED if rank == stopped else "cannot print its stacks") for rank in (0, 1)})
+    cause = core.state.round.faults.attribute().cause
+    assert len(core.state.round.faults.findings) == 1
+    core.settle()
+    lines = [line for line in core.commands if isinstance(line, Log) and line.event in ("hang", "recovered")]
+    assert [line.rank for line in lines] == [stopped, stopped]
+    for text in (lines[0].text, wording.describe(cause.fault, cause.rank)):
+        assert [rank for rank in (0, 1) if f"rank {rank}" in text] == ([] if stopped is None else [stopped])
+
+
+def test_the_start_of_an_unmodified_script_logs_whether_hangs_are_watched() -> None:
+    assert "hangs are watched" in started().told("watch")[0]
+    assert "hangs are not watched" in started(limit=OFF).told("watch")[0]
+    assert not started(plain=False).told("watch")

@@ -1,0 +1,128 @@
+"""Writes the ranks' output to files from a thread, so that a slow or dead file system affects nothing else."""
+
+import os
+import shutil
+import threading
+from collections import deque
+from contextlib import suppress
+
+from .screen import LogCallback
+
+QUEUE_BYTES = 4 << 20
+"""The default capacity of the queue of `OutputFiles`."""
+OPEN_FILES = 64
+"""The maximum number of files that `OutputFiles` keeps open."""
+
+
+class OutputFiles:
+    """Appends to files in and below one directory from a daemon thread.
+
+    Output that does not fit in the queue or cannot be written is dropped and counted.
+    """
+
+    def __init__(
+        self, folder: str, log: LogCallback = lambda level, text: None, *, queue_bytes: int = 0, file_bytes: int = 0
+    ) -> None:
+        """
+        Args:
+            queue_bytes: The capacity of the queue; 0 for QUEUE_BYTES.
+            file_bytes: The size at which a file is renamed to `NAME.1` and begun again; 0 for no limit.
+        """
+        self.folder = folder
+        self._queue_bytes, self._file_bytes = queue_bytes or QUEUE_BYTES, file_bytes
+        self.dropped = 0
+        """The number of bytes dropped."""
+        self.error = ""
+        """The most recent reason for dropping output."""
+        self._log = log
+        self._files: dict[str, int] = {}
+        self._waiting: deque[tuple[str, bytes | None]] = deque()
+        """File names with data to append, or directory names with None to delete them."""
+        self._size = 0
+        self._closed = False
+        self._wake = threading.Condition()
+        self._thread = threading.Thread(target=self._work, name="perdure-logs", daemon=True)
+        self._thread.start()
+
+    def put(self, name: str, data: bytes) -> None:
+        """Queue `data` for the file `name`. Never blocks."""
+        with self._wake:
+            if not self._closed and self._size + len(data) <= self._queue_bytes:
+                self._waiting.append((name, data))
+                self._size += len(data)
+                self._wake.notify()
+                return
+            self.dropped += len(data)
+        self._fail(f"the ranks print faster than {self.folder} can be written")
+
+    def remove(self, directory: str) -> None:
+        """Delete a subdirectory once the data that is queued now has been written. Never blocks."""
+        with self._wake:
+            self._waiting.append((directory, None))
+            self._wake.notify()
+
+    def close(self, within_s: float) -> None:
+        """Flush the queue, blocking for at most `within_s` seconds. The rest is lost."""
+        with self._wake:
+            self._closed = True
+            self._wake.notify()
+        self._thread.join(within_s)
+
+    def _fail(self, why: str) -> None:
+        first, self.error = not self.error, why
+        if first:
+            self._log("warning", f"the per-rank output files are incomplete: {why}")
+
+    def _work(self) -> None:
+        with suppress(OSError):
+            os.makedirs(self.folder, exist_ok=True)
+        while True:
+            with self._wake:
+                while not self._waiting and not self._closed:
+                    self._wake.wait()
+                if not self._waiting:
+                    break
+                name, data = self._waiting.popleft()
+            if data is None:
+                self._remove(directory=name)
+                continue
+            left = self._write(name, data)
+            with self._wake:
+                self._size -= len(data)
+                self.dropped += left
+        for descriptor in self._files.values():
+            os.close(descriptor)
+
+    def _write(self, name: str, data: bytes) -> int:
+        """Write `data` and return the number of bytes that could not be written."""
+        rest = memoryview(data)
+        try:
+            descriptor = self._file(name)
+            while rest:
+                rest = rest[os.write(descriptor, rest) :]
+            if self._file_bytes and os.fstat(descriptor).st_size >= self._file_bytes:
+                self._rotate(name)
+        except OSError as error:
+            self._fail(f"{os.path.join(self.folder, name)}: {error.strerror}")
+        return len(rest)
+
+    def _rotate(self, name: str) -> None:
+        path = os.path.join(self.folder, name)
+        os.close(self._files.pop(name))
+        os.replace(path, f"{path}.1")
+        self._file(name)
+
+    def _remove(self, directory: str) -> None:
+        for name in [name for name in self._files if name.startswith(f"{directory}/")]:
+            os.close(self._files.pop(name))
+        shutil.rmtree(os.path.join(self.folder, directory), ignore_errors=True)
+
+    def _file(self, name: str) -> int:
+        if name not in self._files:
+            if len(self._files) >= OPEN_FILES:
+                os.close(self._files.pop(next(iter(self._files))))
+            path = os.path.join(self.folder, name)
+            if "/" in name:
+                os.makedirs(os.path.dirname(path), exist_ok=True)
+            self._files[name] = os.open(path, os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC, 0o644)
+        return self._files[name]
