@@ -71,7 +71,7 @@ class FaultLine(msgspec.Struct):
 def read_plan(text: str, seed: int) -> tuple[PlannedFault, ...]:
     """Parse a chaos plan's TOML and return its faults. `seed` is used if the plan has none. Raises BadPlan."""
     try:
-        plan = _known_keys(parse_toml(text), ("seed", "fault"))
+        plan = _known_keys(parse_toml(text, _advice_for_line), ("seed", "fault"))
     except BadDocument as error:
         raise BadPlan(str(error)) from None
     given = plan.get("seed", seed)
@@ -95,6 +95,16 @@ def read_plan(text: str, seed: int) -> tuple[PlannedFault, ...]:
     random = Random(chosen_seed)
     drawn = [fault for line in lines for fault in _draw(line, random)]
     return tuple(msgspec.structs.replace(fault, number=number) for number, fault in enumerate(drawn, 1))
+
+
+def _advice_for_line(key: str, value: str) -> str:
+    """Return the fix for a line that is not TOML, but was meant to set `key` to `value`."""
+    try:
+        (name,) = _known_keys({key: value}, ("seed", *FaultLine.__struct_fields__))
+        _value_of(name, value)
+    except BadPlan as error:
+        return str(error)
+    return f"write {name} = {toml_value(value)}"
 
 
 def _as_list(given: object) -> list[object]:

@@ -271,10 +271,11 @@ def load(args: argparse.Namespace, environ: Mapping[str, str], folder: Path) -> 
     builder, context = ConfigurationBuilder(), PathContext(str(folder.absolute()), environ)
     named = getattr(args, "config", None) or environ.get(FILE_VARIABLE)
     path = folder / os.path.expanduser(named or FILE_NAME)
-    content = read_file(path, must_exist=bool(named))
+    file_context = PathContext(os.path.realpath(path.parent), environ)
+    content = read_file(path, file_context, must_exist=bool(named))
     # A source that starts with dashes would be taken for an option.
     file = Source(str, excerpt(f"./{path.name}" if path.name.startswith("-") else path.name))
-    builder.add(file, content, PathContext(os.path.realpath(path.parent), environ))
+    builder.add(file, content, file_context)
     ours = {name: text for name, text in environ.items() if name.startswith(PREFIX) and name not in RESERVED}
     builder.add(
         ENVIRONMENT, {name.removeprefix(PREFIX).lower(): unquoted(text) for name, text in ours.items()}, context
@@ -301,10 +302,20 @@ def try_folders(chosen: Configuration, names: Iterable[str]) -> None:
         raise ConfigurationError(wrong)
 
 
-def read_file(path: Path, *, must_exist: bool) -> dict[str, Any]:
+def advice_for_line(context: PathContext, key: str, value: str) -> str:
+    """Return the fix for a line that is not TOML, but was meant to set `key` to `value`."""
+    name = nearest(plain_key(key), NAMES)
+    if name is None:
+        return "correct or delete that line"
+    for _, error in map_bridge({name: value}, context).wrong:
+        return error.fix if error.example is None else f"{error.fix} {name} = {toml_value(error.example)}"
+    return f"write {name} = {toml_value(value)}"
+
+
+def read_file(path: Path, context: PathContext, *, must_exist: bool) -> dict[str, Any]:
     """Return the content of a settings file. Raises UnreadableConfiguration."""
     try:
-        return parse_toml(read_text(path))
+        return parse_toml(read_text(path), functools.partial(advice_for_line, context))
     except FileNotFoundError:
         if not must_exist and not path.is_symlink():
             return {}

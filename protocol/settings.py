@@ -168,6 +168,7 @@ class Settings(msgspec.Struct, frozen=True):
         Knob(
             "Treat a node as lost if its agent sends nothing for this long.",
             less_than={"barrier_timeout": "a lost node must be detected before the restart barrier times out"},
+            max_days=20,
         ),
     ] = 60.0
     takeover_timeout: Annotated[
@@ -419,7 +420,7 @@ class Settings(msgspec.Struct, frozen=True):
         ),
     ] = "skip"
     save_timeout: Annotated[
-        float, Knob("Fail a checkpoint that takes longer than this to write and commit.", needs=ANY_TIER)
+        float, Knob("Fail a checkpoint that takes longer than this to write and commit.", needs=ANY_TIER, max_days=20)
     ] = 600.0
 
     non_persistent_local_ckpt_dir: Annotated[

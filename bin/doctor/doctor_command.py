@@ -63,6 +63,7 @@ def check_node(args: argparse.Namespace) -> Iterator[Diagnosis]:
     try:
         chosen = configuration.load(args, os.environ, Path.cwd())
         settings = chosen.settings
+        yield from (Diagnosis(line, is_error=False) for line in chosen.warnings)
         configuration.try_folders(chosen, (SAVE, LOCAL, "ft_state_dir"))
     except ConfigurationError as error:
         yield from diagnoses_of(error.violations)

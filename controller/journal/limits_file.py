@@ -12,7 +12,7 @@ from pathlib import Path
 import msgspec
 
 from ...protocol.config.documents import BadDocument, read_text
-from ...protocol.config.section_limits import LearnedLimits, with_plain_seconds
+from ...protocol.config.section_limits import LearnedLimits, with_plain_numbers
 from ...protocol.host.files import rename_durably, sync_directory, write_atomic
 from ...protocol.run_files.versions import NewerFormat, decode_versioned, encode_readable
 
@@ -63,7 +63,7 @@ class LimitsFile:
     def _read(self) -> tuple[LearnedLimits, ...] | None:
         """Return the learned timeouts of earlier runs, or None if the file must not be modified."""
         try:
-            text = with_plain_seconds(read_text(self.path))
+            text = with_plain_numbers(read_text(self.path))
         except BadDocument as error:
             return self._set_aside(b"", error.rule)
         except FileNotFoundError:

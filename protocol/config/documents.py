@@ -11,6 +11,7 @@ import select
 import stat
 import time
 import tomllib
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -102,8 +103,11 @@ def parse_json(text: str) -> Any:
         raise BadDocument(f"the file must be valid JSON: {excerpt(str(error))}", "correct it") from None
 
 
-def parse_toml(text: str) -> dict[str, Any]:
-    """Parse TOML. Raises BadDocument, with the corrected line for a common mistake."""
+def parse_toml(text: str, advise: Callable[[str, str], str]) -> dict[str, Any]:
+    """Parse TOML. Raises BadDocument.
+
+    If an invalid line still shows its key and its value, `advise` receives both and returns the fix.
+    """
     text = _checked(text)
     try:
         return tomllib.loads(text)
@@ -111,10 +115,10 @@ def parse_toml(text: str) -> dict[str, Any]:
         found = re.search(r"\(at line (\d+),", str(error))
         line = text.rstrip("\n").split("\n")[: int(found[1]) if found else None][-1]
         rule = f"the file must be valid TOML: {excerpt(str(error))}: {excerpt(line)}"
-        raise BadDocument(rule, _corrected(line)) from None
+        raise BadDocument(rule, _fix_for(line, advise)) from None
 
 
-def _corrected(line: str) -> str:
+def _fix_for(line: str, advise: Callable[[str, str], str]) -> str:
     """Return the fix for an invalid line. Most lack quotes, or have the syntax of YAML, Python or a shell."""
     found = re.fullmatch(r"(?:export |--)?([A-Za-z][\w-]*)\s*[=:]([^#]*)(?:\s#.*)?", line.strip(), re.ASCII)
     value = found[2].strip().rstrip(",;").strip("\"'`\u201c\u201d\u2018\u2019") if found and len(line) < 200 else ""
@@ -123,7 +127,7 @@ def _corrected(line: str) -> str:
     try:
         tomllib.loads(line)
     except ValueError:
-        return f"write {found[1]} = {toml_value(value)}"
+        return advise(found[1].removeprefix("PERDURE_"), value)
     return "correct or delete that line"
 
 

@@ -51,6 +51,7 @@ class Knob(msgspec.Struct, frozen=True):
         needs: Settings without which this one has no effect, each with the reason. `a or b` requires either.
         aliases: Other spellings of values in lower case, such as those of other frameworks, each with its meaning.
         unit_s: For a whole number that measures time, its unit in seconds. A duration is then accepted too.
+        max_days: The longest duration. Timers overflow after centuries, and those of poll and ZeroMQ after 24 days.
         kind: Derived from the field's type, unless it is declared.
         name, default, choices: Filled in from the field by `knobs_of`. A number may also have choices, such as `auto`.
     """
@@ -63,6 +64,7 @@ class Knob(msgspec.Struct, frozen=True):
     needs: Mapping[str, str] = {}
     aliases: Mapping[str, Value] = {}
     unit_s: int = 0
+    max_days: int = 36_500
     kind: KnobKind = KnobKind.CHOICE
     name: str = ""
     default: Value = None
@@ -107,6 +109,7 @@ def knobs_of(settings: type[msgspec.Struct]) -> dict[str, Knob]:
 
 OFF_WORDS = frozenset({"off", "none", "null"})
 FLAG_WORDS = {"true": True, "yes": True, "on": True, "1": True, "false": False, "no": False, "off": False, "0": False}
+DAY_S = 86_400
 MEANT_AS_OFF = frozenset({"0", "-1", "false", "no", "never", "disabled", "inf", "infinite", "unlimited"})
 """Words for which an error suggests `off`. They are not accepted, because each has another meaning for some setting."""
 
@@ -134,6 +137,9 @@ def parse(knob: Knob, given: object, *, text: bool = False, context: PathContext
     if word in OFF_WORDS and knob.kind is not KnobKind.FLAG:
         return off_value(knob)
     value = value_of(knob, given, word, context or PathContext())
+    if knob.kind is KnobKind.DURATION and isinstance(value, float) and value > knob.max_days * DAY_S:
+        longest = "off" if knob.off else f"{knob.max_days}d"
+        raise Unusable(f"{knob.name} must be at most {knob.max_days} days", example=longest)
     rule = " or ".join((*([] if knob.kind is KnobKind.CHOICE else [knob.kind.value]), *knob.choices))
     if knob.kind in (KnobKind.DURATION, KnobKind.COUNT) and isinstance(value, int | float):
         rule = f"{0 if knob.zero else 1} or more"

@@ -9,7 +9,7 @@ from ..host.text import excerpt
 from ..settings import Settings
 from .documents import BadDocument, parse_json, plain_key
 from .knobs import OFF, limits_of, written_limits
-from .values import MAX_NUMBER, seconds_of
+from .values import MAX_NUMBER, seconds_of, whole_number_of
 
 OUTSIDE = "outside of sections"
 BETWEEN_HEARTBEATS = "between heartbeats"
@@ -85,16 +85,16 @@ OTHERS = ("rank_out_of_section_timeout", "initial_rank_heartbeat_timeout", "rank
 """The settings other than `rank_section_timeouts` whose timeouts can be learned."""
 
 
-def with_plain_seconds(text: str) -> bytes:
-    """Return the JSON of an `ft_state.json` with each timeout, such as `"5m"`, in seconds. Raises BadDocument."""
+def with_plain_numbers(text: str) -> bytes:
+    """Return the JSON of an `ft_state.json` with plain numbers for `"5m"` or `"8"`. Raises BadDocument."""
     content = parse_json(text)
     entries: Any = cast("dict[str, Any]", content).get("learned_limits") if isinstance(content, dict) else None
     for entry in cast("list[Any]", entries) if isinstance(entries, list) else ():
-        match entry:
-            case {"limits": dict()}:
-                entry["limits"] = dict(_plain_limit(*each) for each in cast("dict[str, Any]", entry["limits"]).items())
-            case _:
-                pass  # the decoder of the whole file reports a wrong structure
+        fields = cast("dict[str, Any]", entry) if isinstance(entry, dict) else {}  # the decoder reports anything else
+        if isinstance(fields.get("limits"), dict):
+            fields["limits"] = dict(_plain_limit(*each) for each in fields["limits"].items())
+        if (world_size := whole_number_of(fields.get("world_size"))) is not None:
+            fields["world_size"] = world_size
     return msgspec.json.encode(content)
 
 

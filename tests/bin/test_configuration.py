@@ -54,22 +54,13 @@ def test_later_sources_win_and_each_value_records_its_source(tmp_path: Path) -> 
 
 
 TEXTS = {
-    "granularity": "rank",
     "monitor_process_logdir": "/tmp",
     "preload": "transformers,my.data",
     "ft_state_dir": "/state",
     "save": "/ckpt",
-    "on_busy": "wait",
-    "exit_signal": "SIGUSR2",
-    "simulated_fault_type": "rank_hung",
-    "rerun_mode": "disabled",
     "rank_section_timeouts": "setup=600,step=9,checkpointing=420,eval=90",
     "non_persistent_local_ckpt_dir": "/local",
-    "non_persistent_local_ckpt_algo": "atomic",
     "gpu_relative_perf_threshold": "0.8",
-    "on_straggler": "swap",
-    "on_partial_checkpoint": "start_over",
-    "restart_mode": "process",
     "gpu_individual_perf_threshold": "0.8",
 }
 DURABLE = 'save = "/ckpt"\n'
@@ -100,7 +91,9 @@ def test_every_setting_can_be_set_from_every_source(tmp_path: Path, name: str) -
         value, in_file, as_text = not default, str(not default).lower(), str(not default)
         words = knob.flag if value else knob.flag.replace("--", "--no-", 1)
     else:
-        text = TEXTS.get(name)
+        text = TEXTS.get(name) or next(
+            (each for each in knob.choices if isinstance(default, str) and each != default), None
+        )
         value = text or (61.5 if isinstance(default, float) else 3)
         in_file, as_text, words = (f'"{text}"' if text else str(value)), str(value), f"{knob.flag}={value}"
     beside = BESIDE.get(name, "#\n")

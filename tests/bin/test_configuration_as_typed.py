@@ -70,9 +70,13 @@ def test_every_source_accepts_each_spelling(tmp_path, name, value, texts):
 @pytest.mark.parametrize(
     ("name", "texts"),
     [
-        ("exit_timeout", ["30:00", "1h30", "1m30m", "1,5s", "5-10", "00:90:00", "1e400", "1 month", "-1h", "nan"]),
+        (
+            "exit_timeout",
+            ["30:00", "1h30", "1m30m", "1,5s", "5-10", "00:90:00", "1e400", "1e12", "1 month", "-1h", "nan"],
+        ),
         ("exit_interval", ["1,000", "1.000", "1k", "1.5", "1e30", "true"]),
         ("exit_duration_in_mins", ["90s", "4:00"]),
+        ("heartbeat_timeout", ["25d"]),
         (
             "save",
             ["$UNSET/ck", "$EMPTY/ck", "${A:-/x}/ck", "$(pwd)", "~nobody-here/ck", "false", "100", "C:\\ck", "/a\tb"],
@@ -80,7 +84,7 @@ def test_every_source_accepts_each_spelling(tmp_path, name, value, texts):
         ("rank_section_timeouts", ["step=1,step=2", "step:30:00"]),
     ],
 )
-def test_every_source_refuses_an_ambiguous_value(tmp_path, name, texts):
+def test_every_source_refuses_an_ambiguous_or_impossible_value(tmp_path, name, texts):
     for source in (source for text in texts for source in sources(name, text)):
         assert [each.knobs for each in refusal(tmp_path, *source).violations] == [(name,)], source
 
@@ -98,7 +102,7 @@ def test_files_are_read_in_the_encodings_of_editors(tmp_path, encoding, newline)
     plain = read_plan('seed = 7\n[[fault]]\nkind = "slow_rank"\nrank = 1\nafter = 90', 0)
     assert read_plan(documents.read_text(tmp_path / "plan"), 1) == plain
 
-    entry = {"program": "x", "world_size": 8, "configured": "", "limits": {"step": "2m", "rank-heartbeat-timeout": 9}}
+    entry = {"program": "x", "world_size": "8", "configured": "", "limits": {"step": "2m", "rank-heartbeat-timeout": 9}}
     (tmp_path / NAME).write_bytes(saved(json.dumps({"learned_limits": [entry]}, indent=1)))
     (learned,) = LimitsFile(tmp_path, pytest.fail).read()
     assert learned.limits == {"step": 120, "rank_heartbeat_timeout": 9}
@@ -168,6 +172,9 @@ def test_the_fix_for_an_ambiguous_duration_can_be_pasted(tmp_path):
     [
         "soft_timeout = 30s",
         "soft_timeout: 30",
+        "export PERDURE_SOFT_TIMOUT=30",
+        "exit_interval = 1,000",
+        "exit_timeout = 30:00",
         "respawn = False # why",
         "save = /a b",
         "granularity = \u201crank\u201d",
@@ -175,18 +182,19 @@ def test_the_fix_for_an_ambiguous_duration_can_be_pasted(tmp_path):
 )
 def test_the_fix_for_a_line_that_is_not_toml_can_be_pasted(tmp_path, line):
     (found,) = refusal(tmp_path, f"# first\n{line}\n").violations
-    assert read(tmp_path, found.fix.removeprefix("write ")).settings != Settings()
+    assert read(tmp_path, re.sub(".*write (for example )?", "", found.fix)).settings != Settings()
 
 
+@pytest.mark.parametrize("wrong", ["false", "not in quotes"])
 @pytest.mark.parametrize("key", FaultLine.__struct_fields__)
-def test_the_fix_for_a_chaos_plan_can_be_pasted(key):
+def test_the_fix_for_a_chaos_plan_can_be_pasted(key, wrong):
     fault = {"kind": '["wrong_value", "slow_rank"]', "step": "1", "check": '"loss"'}
     if key in ("kind", "after", "mtbf", "times"):
         fault = {"kind": '"exit"', "after" if key == "after" else "mtbf": "1"}
     others = "[[fault]]\n" + "".join(f"{name} = {value}\n" for name, value in fault.items() if name != key)
     with pytest.raises(BadPlan) as caught:
-        read_plan(f"{others}{key} = false", 0)
-    assert read_plan(others + str(caught.value).rpartition("write for example ")[2], 0)
+        read_plan(f"{others}{key} = {wrong}", 0)
+    assert read_plan(others + re.sub(".*write (for example )?", "", str(caught.value)), 0)
 
 
 # ---- limits ---------------------------------------------------------------------------------------------------

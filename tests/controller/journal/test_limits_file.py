@@ -50,7 +50,7 @@ def test_the_oldest_entries_are_dropped(folder: Folder) -> None:
         b"",
         b"{",
         b"[]",
-        b'{"learned_limits": [{"program": "x", "world_size": "8", "configured": ""}]}',
+        b'{"learned_limits": [{"program": "x", "world_size": "many", "configured": ""}]}',
         b'{"learned_limits": [{"program": "x", "world_size": 8, "configured": "", "limits": {"step": 0}}]}',
         b'{"learned_limits": [{"program": "x", "world_size": 8, "configured": "", "limits": {"step": -5}}]}',
     ],
