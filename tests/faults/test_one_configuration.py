@@ -39,6 +39,8 @@ SET: dict[str, Any] = {
     "completion_timeout": 52.0,
     "forming_timeout": 53.0,
     "elastic_wait": 29.0,
+    "replacement_timeout": 28.0,
+    "on_sigterm": "stop",
     "startup_timeout": 54.0,
     "controller_timeout": 55.0,
     "takeover_timeout": 54.0,
