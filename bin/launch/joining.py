@@ -55,6 +55,8 @@ class Joining:
     is_external: bool = False
     """Whether the user starts the controller, with `perdure controller`."""
     plain_text: bool = False
+    is_unnamed: bool = False
+    """Whether the job's ID was derived, because the user gave none."""
 
     def dialled(self, *, leads: bool) -> str:
         """Return `AgentOptions.address`. leads: this agent starts the controller"""
@@ -142,10 +144,11 @@ def plan(args: argparse.Namespace, environ: Mapping[str, str], *, alone: bool) -
     _check(address, external=bool(external), by_address=by_address, plain_text=args.plain_text)
     if address is None and args.node_rank is not None:
         address = torchrun_address(None, "127.0.0.1", args.master_port)  # torchrun's default
-    if address is not None and not named_job(environ, args.job):
+    is_unnamed = not named_job(environ, args.job)
+    if address is not None and is_unnamed:
         args.job = _job_of_keys(environ) if by_address else address.name
         args.run_dir = args.run_dir or environ.get("PERDURE_RUN_DIR") or os.path.join("perdure-runs", address.name)
-    return Joining(address if by_address else None, bool(external), args.plain_text)
+    return Joining(address if by_address else None, bool(external), args.plain_text, is_unnamed)
 
 
 def _check(address: HostPort | None, *, external: bool, by_address: bool, plain_text: bool) -> None:

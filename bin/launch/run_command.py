@@ -110,6 +110,7 @@ def main(args: argparse.Namespace) -> int:
         controller=(*_controller_command(place, run_dir, chosen, args), *way.controller_options()) if leads else (),
         deputy=() if place.alone else _controller_of(place, run_dir, "--deputy", "--owner", str(os.getpid())),
         address=way.dialled(leads=leads),
+        is_unnamed=way.is_unnamed,
         plain_text=way.plain_text,
         evictable=cluster_defaults.is_evictable(os.environ, args.nnodes),
         forwarded=args.signals_to_handle or FORWARDED,

@@ -156,3 +156,23 @@ def test_the_first_node_exits_if_its_port_is_taken(launch):
         job = launch(launcher=options, env={"PERDURE_KEYS": new_keys().text()})
         assert job.wait_end() == ExitCode.USAGE
     assert "the port is already in use" in job.output()
+
+
+def test_without_any_shared_directory_a_replacement_resumes_from_a_replica(launch, tmp_path, port):
+    keys = tmp_path / "keys"
+    keys.touch(0o600)
+    keys.write_text(new_keys().text())
+    local = {"non_persistent_local_ckpt_dir": tmp_path / "local", "non_persistent_save_interval": 50, "replication": 1}
+    place = ["--nnodes=2", f"--rdzv-endpoint=127.0.0.1:{port}", "--run-dir=private-{}", f"--keys={keys}"]
+    source = "import saving_kit; from trainer_kit import step_together\n"
+    source += "saving_kit.train_and_save(step_together, due=True)"
+    job = launch(source, nodes=("n0", "n1"), launcher=launcher(*place, on_sigterm="drain", **local), env=UNNAMED)
+    job.wait_round(0, "resumed")
+    evicted = job.agents.pop("n1")
+    evicted.terminate()
+    assert evicted.wait(60) == ExitCode.TERMINATED
+    job.start_agent("n2", 2)  # a node reads only the local checkpoints under its own name
+    resumed = job.wait_round(1, "resumed")[1]
+    assert (resumed.slot, resumed.more["local"], resumed.more["wrong"]) == ("n2/0", True, "")
+    assert f"all ranks stop after step {resumed.more['step']}\n" in job.output("n0")
+    assert job.finish() == 0

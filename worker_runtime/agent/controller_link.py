@@ -112,19 +112,20 @@ class ControllerLink:
         environ: dict[str, str],
         handlers: Handlers,
         *,
-        starts_controller: bool = False,
+        expects_attempt: bool = False,
         given: GivenAddress | None = None,
     ) -> None:
         """
-        starts_controller: this agent starts the controller, so it never gives up waiting for a new attempt
+        expects_attempt: a job that had ended before this agent started is no reason to give up early
         given: the controller's address, if the agent joins by address
         """
         self._job, self._run_dir, self._given = job, run_dir, given
+        self._expects_attempt = expects_attempt
         self._finder = ControllerFinder(
             job,
             run_dir,
             environ,
-            starts_controller=starts_controller,
+            expects_attempt=expects_attempt,
             given=given,
             is_connected=lambda: self.up,
             refused=handlers.refused,
@@ -333,7 +334,8 @@ class ControllerLink:
 
     def _describe_unreachable(self, address: str, resolved: str) -> str:
         if self._finder.had_ended:
-            return f"the job has ended already; waiting {ANOTHER_ATTEMPT_S:g} s for another attempt of it"
+            limit = "controller_timeout" if self._expects_attempt else f"{ANOTHER_ATTEMPT_S:g} s"
+            return f"the job has ended already; waiting {limit} for another attempt of it"
         if self._given is not None and not self._given.is_shared:
             return self._given.describe_unreachable()
         here = f" (resolved to {resolved})" if resolved != address else ""

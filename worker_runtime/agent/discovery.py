@@ -33,7 +33,7 @@ class ControllerFinder:
         run_dir: Path,
         environ: dict[str, str],
         *,
-        starts_controller: bool,
+        expects_attempt: bool,
         given: GivenAddress | None,
         is_connected: Callable[[], bool],
         refused: Callable[[str], None],
@@ -43,7 +43,7 @@ class ControllerFinder:
         """See `ControllerLink` and `Handlers` for the arguments."""
         self._job, self._given = job, given
         self._is_connected, self._refused, self._ended, self._warn = is_connected, refused, ended, warn
-        self._waits_until = float("inf") if starts_controller else time.monotonic() + ANOTHER_ATTEMPT_S
+        self._waits_until = float("inf") if expects_attempt else time.monotonic() + ANOTHER_ATTEMPT_S
         self._run_dir = run_dir
         self._environ = environ
         # Each Slurm requeue starts a new attempt.

@@ -54,6 +54,8 @@ class AgentOptions:
     """The command of the failover controller; empty if this agent never starts one."""
     address: str = ""
     """The controller's `tcp://host:port`, if the agent joins by address instead of through the run directory."""
+    is_unnamed: bool = False
+    """The job's ID is derived, so a job that has ended in its run directory was probably another one."""
     plain_text: bool = False
     """The user has asked for connections without keys."""
     evictable: bool = False

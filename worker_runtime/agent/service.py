@@ -128,7 +128,7 @@ class Agent:
             options.run_dir,
             options.environ,
             handlers,
-            starts_controller=bool(options.controller),
+            expects_attempt=bool(options.controller) or options.is_unnamed,
             given=self._given,
         )
         self._link.given_local_address = options.local_addr
