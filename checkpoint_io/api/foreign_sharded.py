@@ -38,7 +38,9 @@ class _Reads:
     def add_piece(self, key: str, need: Need, *, padded: bool) -> str:
         """Add the reads of a piece. Return why the piece does not fit, or an empty string."""
         saved = self._saved[key]
-        shape = tuple(getattr(saved, "size", ("not a tensor",)))
+        if not hasattr(saved, "size"):
+            return f"{key!r} is a tensor in the state, but was not saved as a tensor"
+        shape: tuple[int, ...] = tuple(saved.size)
         if shape != need.shape and not (padded and len(shape) == len(need.shape)):
             return f"{key!r} has shape {list(need.shape)} in the state, and {list(shape)} in the checkpoint"
         if loses(saved.properties.dtype, need.dtype):

@@ -38,7 +38,7 @@ from ..writer.messages import Hashed
 FIRST_PAUSE_S = 0.002
 PAUSE_S_PER_RANK = 2e-5
 """Large jobs poll less often, so that the store serves at most 50,000 polls a second."""
-LINGER_S = 2.0
+READERS_S = 2.0
 """How long rank 0, which hosts the store, waits at the end of the job for other ranks to read the last plan."""
 KEPT_PLANS = 4
 """A planner deletes the keys of a save once it has planned this many later ones."""
@@ -106,12 +106,12 @@ class ReplicaFinder:
         with self._context.atomic():
             self.compare(Hashed(save, (), (), 0.0))
 
-    def linger(self) -> None:
+    def wait_for_readers(self) -> None:
         """Wait briefly until all ranks have read from the store who writes what, or they would write duplicates."""
         if self._last is not None:
             done = threading.Event()
             self._requests.put(done)
-            done.wait(LINGER_S)
+            done.wait(READERS_S)
 
     def end(self) -> bool:
         """Stop the comparing thread; shards without assigned writers are written in full. False if it is stuck."""
@@ -198,7 +198,7 @@ class ReplicaFinder:
         store, save = self._store, self._last
         if store is not None and save is not None and store.check([_key(save, "planned")]):
             members = int(store.get(_key(save, "planned")))
-            self._poll(lambda: store.add(_key(save, "read"), 0) >= members, LINGER_S, save)
+            self._poll(lambda: store.add(_key(save, "read"), 0) >= members, READERS_S, save)
 
     def _poll(self, is_done: Callable[[], bool], limit_s: float, save: SaveId) -> bool:
         """Poll until `is_done()`. Returns False after `limit_s`, or if the save is cancelled or the round ends."""

@@ -399,7 +399,7 @@ class Saver:
         for text in late:
             self._log("error", text)
         if self._replicas is not None and self._current_context().rank == 0:
-            self._replicas.linger()
+            self._replicas.wait_for_readers()
         return late
 
     def end_round(self) -> None:
@@ -449,7 +449,7 @@ class Saver:
         else:
             what = SaveEvent.FAILED if isinstance(outcome, Failed) else SaveEvent.BAD
             report = self._report(saving, what, outcome.tier, context, outcome.why)
-        if not isinstance(outcome, Written) or not outcome.told:
+        if not isinstance(outcome, Written) or not outcome.reported:
             self._send_report(report)
         was_done = saving.done
         saving.settle(outcome.tier, report.why)

@@ -65,9 +65,8 @@ class ShardedState:
         kept: dict[Any, Any] = {}
         count = len(self.entries)
         kinds = self._megatron.ShardedBase, self._megatron.LocalNonpersistentObject
-        if isinstance(container, list) and set(map(type, cast("list[Any]", container))) <= {int, float, str}:
-            return cast("Any", container)  # long lists of numbers are common
-        for key, each in _entries_of(container):
+        entries = [] if _is_list_of_scalars(container) else _entries_of(container)
+        for key, each in entries:
             each = self._rewrapped(container, key, each)
             if isinstance(each, kinds):
                 self.entries.append(_Entry(container, key, each, self._add(each)))
@@ -79,7 +78,7 @@ class ShardedState:
                 mirror[str(key)] = inner
         if len(self.entries) == count:
             return container
-        made = kept if isinstance(container, Mapping) else [kept.get(index) for index in range(len(container))]
+        made = [kept.get(index) for index, _ in entries] if issubclass(type(container), list) else kept
         self._copies.append((container, made))
         return made if kept else _GONE
 
@@ -178,6 +177,11 @@ def _entries_of(container: Any) -> list[tuple[Any, Any]]:
     if isinstance(container, Mapping):
         return list(cast("Mapping[Any, Any]", container).items())
     return list(enumerate(cast("list[Any]", container))) if isinstance(container, list) else []
+
+
+def _is_list_of_scalars(value: object) -> bool:
+    """Check each type once, because long lists of numbers are common."""
+    return isinstance(value, list) and set(map(type, cast("list[Any]", value))) <= {int, float, str}
 
 
 def _leaves_of(built: Any) -> Iterator[Any]:

@@ -147,7 +147,7 @@ class Written(msgspec.Struct, frozen=True, tag="written"):
     nbytes: the size of its data.
     digest: the digest of its sidecar.
     seconds: the time since `WriteSave.began`.
-    told: whether the writer has already reported this to the agent.
+    reported: whether the writer has already reported this to the agent.
     """
 
     save: SaveId
@@ -155,7 +155,7 @@ class Written(msgspec.Struct, frozen=True, tag="written"):
     nbytes: int
     digest: bytes
     seconds: float
-    told: bool = False
+    reported: bool = False
 
 
 class Failed(msgspec.Struct, frozen=True, tag="failed"):

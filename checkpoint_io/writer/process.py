@@ -380,7 +380,7 @@ class ShardWriter:
             self._free_image(task, shard)
         task.unanswered.remove(tier)
         written = Written(order.save, tier, shard.nbytes, shard.digest, monotonic() - order.began)
-        self._reply(msgspec.structs.replace(written, told=self._report_to_agent(order, written)))
+        self._reply(msgspec.structs.replace(written, reported=self._report_to_agent(order, written)))
         return None
 
     def _find_key(self, task: SaveTask) -> None:

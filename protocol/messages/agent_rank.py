@@ -257,7 +257,7 @@ class InjectInRank(msgspec.Struct, frozen=True, tag="break_down"):
 
 
 class Finish(msgspec.Struct, frozen=True, tag="finish"):
-    """The agent tells a rank or hot spare that the job is over.
+    """The agent notifies a rank or hot spare that the job is over.
 
     A process whose function returned, and a hot spare if `code` is 0, return from the decorated call. Other processes
     exit with `code`. With `exits`, all ranks have called `sys.exit`, so hot spares exit too.

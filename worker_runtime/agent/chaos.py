@@ -42,7 +42,7 @@ class InjectionError(Exception):
 
 
 async def inject(order: Harm, context: AgentContext, processes: Mapping[Slot, RankProcess], token: str) -> None:
-    """Inject a fault, or tell the controller why that fails. token: marks this agent's descendants"""
+    """Inject a fault, or report to the controller why that fails. token: marks this agent's descendants"""
     fault, process = order.fault, processes.get(order.slot)
     try:
         if fault.kind is ChaosKind.NODE_LOSS:

@@ -315,7 +315,7 @@ class RoundRun:
     # ---- after the function ---------------------------------------------------------------------------------
 
     def report_of_return(self) -> Returned:
-        """Return the message that tells the agent that the training function has returned or asked to exit."""
+        """Return the message that reports to the agent that the training function has returned or asked to exit."""
         code = None if self.exit is None else exit_status(self.exit)
         return Returned(self.enter.round, left=self.call.stop.left, exit_code=code)
 

@@ -230,7 +230,7 @@ def _record_exit(job: JobState, record: SlotRecord, exit: ExitRecord) -> None:
     last_fault = record.state.fault
     if record.state.plain and last_fault is not None and last_fault.kind is FaultKind.EXCEPTION and not exit.killed_by:
         fault = last_fault  # the exception says more than the exit code
-    # While the job is ending, a process that exits with the job's code was told to do so.
+    # While the job is ending, a process that exits with the job's code was ordered to exit.
     by_itself = not exit.killed_by and not (job.phase in ENDING and exit.code == job.code)
     _note_death(job, record, fault, by_itself=by_itself)
     if by_itself and exit.code in POLICY_CODES:

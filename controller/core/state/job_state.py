@@ -50,7 +50,7 @@ class Death:
     rank: int | None
     """Its rank in the current round, if any."""
     by_itself: bool
-    """Whether it ended without being killed or told to exit by perdure."""
+    """Whether it ended without being killed or ordered to exit by perdure."""
     given_up: bool
     """Whether the controller had already ordered it to be killed."""
     ready_s: float
