@@ -42,6 +42,7 @@ RESERVED = frozenset(
         "PERDURE_KEYS",
         "PERDURE_KEYS_FILE",
         "PERDURE_GENERATION",
+        "PERDURE_LISTEN_ADDRESS",
         "PERDURE_MARK",
         "PERDURE_NODE",
         "PERDURE_NODE_GROUP",
@@ -51,6 +52,7 @@ RESERVED = frozenset(
         "PERDURE_RUN_DIR",
         "PERDURE_SLOT",
         "PERDURE_SPARE",
+        "PERDURE_STORE_SECRET",
         "PERDURE_TOKEN",
     }
 )
@@ -260,6 +262,7 @@ METAVARS = {
     KnobKind.COUNT: "N",
     KnobKind.FOLDER: "DIR",
     KnobKind.MODULES: "MODULES",
+    KnobKind.INTERFACES: "NAMES",
     KnobKind.LIMITS: "NAME=TIME,...",
     KnobKind.SHARE: "X",
     KnobKind.FACTOR: "X",

@@ -2,6 +2,7 @@
 
 from collections.abc import Mapping
 
+from ..protocol.checkpoints import BadFolder, ControllerTerm
 from ..protocol.control.chaos import ChaosPlan
 from ..protocol.control.operator_request import OperatorRequest
 from ..protocol.messages.codec import (
@@ -22,6 +23,7 @@ from ..protocol.messages.controller_agent import (
     RelayOpen,
     Report,
     Unknown,
+    Unwritable,
 )
 from ..protocol.messages.log_line import LogLine
 from ..protocol.names import AgentName, Slot
@@ -183,6 +185,10 @@ class MessageReceiver:
             case LogLine():
                 self._log_line(agent, message)
                 return []
+            case Unwritable(folders=(BadFolder(fenced=ControllerTerm() as term, why=why),)):
+                if term == self._sender.term:
+                    raise Superseded(f"agent {agent} reports that {why}")
+                return []  # the report was meant for an earlier controller
             case _:
                 event = event_of(agent, message)
         return [] if event is None else [event]

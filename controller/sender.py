@@ -1,7 +1,9 @@
 """Sends the controller's messages to agents, directly or through relays, and resends unacknowledged directives."""
 
+import time
 from collections.abc import Callable
 
+from ..protocol.checkpoints import ControllerTerm
 from ..protocol.host.process_id import this_process
 from ..protocol.host.text import counted
 from ..protocol.log_events.processes import RefusedEvent, RelaysEvent
@@ -53,6 +55,7 @@ class MessageSender:
         self._options = options
         self._incarnation = incarnation
         self._process = this_process()
+        self.term = ControllerTerm(options.attempt, incarnation, time.time_ns() // 1_000_000)
         self._wire = wire
         self._peers = peers
         self._relays = relays
@@ -122,7 +125,7 @@ class MessageSender:
         peer = self._peers.newcomer(agent)
         if peer is not None:
             self._peers.accept(peer)
-            welcome = Welcome(self._incarnation, settings, self._options.identity, origin, self._process)
+            welcome = Welcome(self._incarnation, settings, self._options.identity, origin, self._process, self.term)
             self._send(peer, 0, encode_body(welcome))
 
     def refuse(self, agent: AgentName, reason: str) -> None:

@@ -183,6 +183,7 @@ class Controller:
             self._keys.server_public if self._keys else "",
             options.settings.heartbeat_timeout,
             options.port,
+            options.settings.network_interface,
         )
         await self._memory.publish(self._directory.endpoint, encode_readable(endpoint))
         text = f"controller incarnation {self._incarnation} of job {options.job} listens on {endpoint.address}"

@@ -147,16 +147,45 @@ class SaveReports(msgspec.Struct, frozen=True, tag="save_reports"):
     reports: tuple[SaveReport, ...]
 
 
+class ControllerTerm(msgspec.Struct, frozen=True, array_like=True):
+    """Identifies one controller among those of a job.
+
+    started_ms: The Unix time at which the controller started.
+    """
+
+    attempt: int
+    incarnation: int
+    started_ms: int = 0
+
+    def __str__(self) -> str:
+        return f"controller incarnation {self.incarnation} of attempt {self.attempt}"
+
+    @property
+    def is_first(self) -> bool:
+        return (self.attempt, self.incarnation) <= (1, 1)
+
+    def supersedes(self, other: "ControllerTerm") -> bool:
+        """Whether this controller has replaced `other`.
+
+        The counters start again if the user deletes the journal, so higher counters of a controller that started
+        earlier do not count.
+        """
+        counters, others = (self.attempt, self.incarnation), (other.attempt, other.incarnation)
+        return counters >= others and self.started_ms > other.started_ms
+
+
 class BadFolder(msgspec.Struct, frozen=True, array_like=True):
     """A node cannot use the checkpoint directory of a storage tier.
 
     why: the operation that failed and its error, or the job that owns the directory.
     in_use: another job owns the directory.
+    fenced: the controller whose orders are refused, because a newer controller of this job has taken over.
     """
 
     tier: Tier
     why: str
     in_use: bool = False
+    fenced: ControllerTerm | None = None
 
 
 class JobIdentity(msgspec.Struct, frozen=True):
@@ -193,6 +222,20 @@ class ShardHolder(msgspec.Struct, frozen=True, array_like=True, gc=False):
     spans: tuple[tuple[int, int], ...]
 
 
+class ShardTable(msgspec.Struct, frozen=True, array_like=True):
+    """The locations of some of a local checkpoint's shards, which a checkpoint daemon serves to restoring ranks."""
+
+    save: SaveId
+    holders: tuple[ShardHolder, ...]
+
+
+class Locator(msgspec.Struct, frozen=True, array_like=True):
+    """The addresses of the daemons whose `ShardTable` covers the ranks from `first` up to the next locator's."""
+
+    first: int
+    addresses: tuple[str, ...]
+
+
 class FaultRate(msgspec.Struct, frozen=True, array_like=True):
     """The job's failure statistics, from which `save_interval = auto` derives the checkpoint interval.
 
@@ -218,7 +261,8 @@ class Resume(msgspec.Struct, frozen=True, omit_defaults=True):
     local: The checkpoint is complete on the local tier. `holders` then locates the shards, except those that exist only
         on the reader's own node.
     partial: `holders` covers only the shards with the reader's own rank numbers; the others are read from the durable
-        tier.
+        tier, or located through `locators`.
+    locators: The daemons that know the other shards' locations, sorted by rank. Empty if `holders` suffices.
     """
 
     save: SaveId
@@ -228,6 +272,7 @@ class Resume(msgspec.Struct, frozen=True, omit_defaults=True):
     local: bool = False
     holders: tuple[ShardHolder, ...] = ()
     partial: bool = False
+    locators: tuple[Locator, ...] = ()
 
     @property
     def step(self) -> int:
@@ -236,12 +281,21 @@ class Resume(msgspec.Struct, frozen=True, omit_defaults=True):
     @property
     def places(self) -> tuple[ShardPlace, ...]:
         """The locations of the checkpoint's local shards, one per replica, each shard's preferred replica first."""
-        return tuple(
-            ShardPlace(rank, holder.node, holder.address)
-            for holder in self.holders
-            for first, count in holder.spans
-            for rank in range(first, first + count)
-        )
+        return places_of(self.holders)
+
+    def locators_of(self, rank: int) -> tuple[str, ...]:
+        """Return the addresses of the daemons that know the locations of the shard of `rank`."""
+        return next((each.addresses for each in reversed(self.locators) if each.first <= rank), ())
+
+
+def places_of(holders: Iterable[ShardHolder]) -> tuple[ShardPlace, ...]:
+    """Expand rank ranges per node into shard locations. The inverse of `holders_of`."""
+    return tuple(
+        ShardPlace(rank, holder.node, holder.address)
+        for holder in holders
+        for first, count in holder.spans
+        for rank in range(first, first + count)
+    )
 
 
 def holders_of(places: Iterable[ShardPlace]) -> tuple[ShardHolder, ...]:
@@ -308,6 +362,7 @@ class DepotOrders(msgspec.Struct, frozen=True, omit_defaults=True):
 
     sweep: Run last, after the agent's ranks have exited, and never confirmed.
     confirmed: A local checkpoint has been complete; see `checkpoint_io/folder/unconfirmed.py`.
+    table: The shard locations that the daemon serves as a `Locator`.
     """
 
     publish: tuple[Publish, ...] = ()
@@ -316,6 +371,7 @@ class DepotOrders(msgspec.Struct, frozen=True, omit_defaults=True):
     replicate: tuple[Replicate, ...] = ()
     sweep: tuple[Sweep, ...] = ()
     confirmed: bool = False
+    table: ShardTable | None = None
 
 
 NO_ORDERS = DepotOrders()

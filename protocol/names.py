@@ -19,6 +19,12 @@ NO_ROUND = -1
 RESERVE = -1
 """The rank value of a hot spare."""
 
+LISTEN_ADDRESS = "PERDURE_LISTEN_ADDRESS"
+"""The variable with the only address on which a rank serves the rendezvous store; empty for all addresses."""
+
+STORE_SECRET = "PERDURE_STORE_SECRET"
+"""The variable with the secret that signs perdure's values in the rendezvous store; empty if the job has no keys."""
+
 
 def slot_name(agent: AgentName, index: int) -> Slot:
     return Slot(f"{agent}/{index}")

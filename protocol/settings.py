@@ -61,6 +61,15 @@ class Settings(msgspec.Struct, frozen=True):
             off="no relays",
         ),
     ] = 1024
+    network_interface: Annotated[
+        str | None,
+        Knob(
+            "Listen on this network interface only, and give its address to other nodes. Of a comma-separated list, "
+            "each node uses the first that has an address.",
+            off="loopback on one machine, otherwise all interfaces",
+            kind=KnobKind.INTERFACES,
+        ),
+    ] = None
 
     num_in_job_restarts: Annotated[
         int | None,

@@ -31,6 +31,7 @@ from ...controller.service import Controller, ControllerOptions
 from ...protocol.config.rules import ConfigurationError
 from ...protocol.exit_codes import ExitCode
 from ...protocol.host.folder_trial import let_trials_finish
+from ...protocol.host.interfaces import NoSuchInterface, address_of_interface
 from ...protocol.log_events.job import LimitsEvent, SettingEvent, SettingsEvent
 from ...protocol.log_events.processes import DeputyEvent, LeaseEvent, ReplacedEvent
 from ...protocol.run_files.endpoint import Endpoint, EndpointError
@@ -296,7 +297,7 @@ def _run_controller(
                     "if srun was lost too, that agent will cancel the Slurm job when training ends, to free the nodes"
                 )
                 logbook.line(DeputyEvent(text))
-        where = (args.host, args.port, args.advertise, args.owner)
+        where = (_host(args.host, chosen.settings), args.port, args.advertise, args.owner)
         is_first = not memory.job.state.incarnation
         past = past_of(directory, logbook) if is_first else Past()
         file = None
@@ -339,6 +340,16 @@ def _run_controller(
     if not is_closed:
         os._exit(code)  # releasing the lease would block on the frozen file system
     return code
+
+
+def _host(given: str, settings: Settings) -> str:
+    """Return the address to listen on: that of --host, or else of network_interface. Raises WireError."""
+    if given != "*" or not settings.network_interface:
+        return given
+    try:
+        return address_of_interface(settings.network_interface)
+    except NoSuchInterface as error:
+        raise WireError(str(error)) from None
 
 
 def _log_settings(chosen: configuration.Configuration, logbook: Logbook) -> None:

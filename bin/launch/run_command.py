@@ -169,13 +169,14 @@ def _controller_command(
 ) -> tuple[str, ...]:
     """Return the command that starts a controller with this agent's configuration.
 
-    For a single-node job, the controller listens on 127.0.0.1 and exits with this agent.
+    For a single-node job, the controller exits with this agent, and by default listens on 127.0.0.1.
     """
     knobs = [*(["--config", args.config] if args.config else []), *chosen.command_line()]
     if args.local_addr and not place.alone:  # for a job that is joined by address, a later --advertise overrides it
         knobs += ["--advertise", args.local_addr]
     command = _controller_of(place, run_dir, "--agents", str(place.agents), *knobs)
-    return (*command, "--host", "127.0.0.1", "--owner", str(os.getpid())) if place.alone else command
+    loopback = () if chosen.settings.network_interface else ("--host", "127.0.0.1")
+    return (*command, *loopback, "--owner", str(os.getpid())) if place.alone else command
 
 
 def _controller_of(place: AgentIdentity, run_dir: Path, *more: str) -> tuple[str, ...]:

@@ -116,6 +116,7 @@ class Checkpointer(Saver):
             local=Path(settings.local) if settings.local is not None else None,
             node=settings.node,
             fetch=self._fetching.fetch if self._fetching is not None else None,
+            locate=self._fetching.locate if self._fetching is not None else None,
             on_bad=self._send_report,
             rank=context.rank,
             world_size=context.world_size,

@@ -32,6 +32,7 @@ from ..format.sidecar import Manifest
 from ..saving.saver import Saver
 from ..settings import CheckpointSettings
 from ..state.round_context import RoundContext
+from ..state.signed_store import ForgedValue, sign_from_environment
 from . import load as published
 from .dcp_arguments import (
     Group,
@@ -66,7 +67,7 @@ class _Group:
     because its ranks do not know what other groups save."""
 
     def __init__(self, of: Group) -> None:
-        store = self.store = of.store
+        store = self.store = None if of.store is None else sign_from_environment(of.store)
         rank = self.rank = of.rank
         world_size = self.world_size = of.world_size
         self.of = of
@@ -86,7 +87,12 @@ class _Group:
         if self.store is None:
             return mine
         life = self.store.add(f"perdure/lives/{self.rank}", 1)  # all ranks of a group get the same count
-        return int(self.store.compare_set(f"perdure/epoch/{life}", "", str(mine)).decode())
+        epoch = int(self.store.compare_set(f"perdure/epoch/{life}", "", str(mine)).decode())
+        # The count is not signed. With an earlier group's epoch, that group's signed results would pass as ours.
+        if (self.of.ranks, epoch) in _ProcessState.epochs:
+            raise ForgedValue("the counter perdure/lives in the rendezvous store was changed; see docs/security.md")
+        _ProcessState.epochs.add((self.of.ranks, epoch))
+        return epoch
 
     def _publish(self, order: Publish) -> Manifest:
         """Commit in the temporary directory, then rename the checkpoint to the caller's path."""
@@ -125,6 +131,8 @@ class _ProcessState:
     pid: int | None = None
     """The process that waits for pending checkpoints at exit. A forked child must not."""
     exiting = False
+    epochs: ClassVar[set[tuple[object, int]]] = set()
+    """The ranks and the epoch of every group that has saved in this process."""
 
 
 def temporary_directory(final: Path, save: SaveId) -> Path:

@@ -22,6 +22,7 @@ from ...protocol.checkpoints import Publish, SaveEvent, SaveId, SaveReport, Tier
 from ...protocol.errors import PerdureError
 from ...protocol.host.forking import ForkSafeProxy
 from ..format.sidecar import Manifest, checkpoint_digest
+from ..state.signed_store import ForgedValue
 from ..state.store_threads import FIRST_PAUSE_S, LONGEST_PAUSE_S
 
 FAILED = "failed: "
@@ -193,12 +194,14 @@ class Committer:
             pause = min(pause * 1.5, LONGEST_PAUSE_S)
 
     def _call_store(self, what: str, *arguments: object) -> Any:
-        """Call a method of the store. Raises ConnectionError."""
+        """Call a method of the store. Raises ConnectionError, or NotPublished for a forged value."""
         if not self._lost:
             try:
                 if self._store is None and self._connect is not None:
                     self._store = ForkSafeProxy(self._connect)
                 return getattr(self._store, what)(*arguments)
+            except ForgedValue as error:
+                raise NotPublished(f"the checkpoint's commit cannot be confirmed: {error}") from None
             except RuntimeError as error:  # all store errors are RuntimeErrors
                 self._lost = str(error).partition("\n")[0]
         raise ConnectionError(f"lost the connection to the process group's store: {self._lost}")

@@ -10,6 +10,7 @@ Rules:
 4. Commits run one at a time in the given order, oldest first, and so do deletions. A few replicas are fetched at once.
 5. Nothing here raises: every failure is reported or logged.
 6. Ownership of the directory is checked before every order, so a job that has lost it commits and deletes nothing.
+7. Each change to the durable tier is fenced by the term of the controller that ordered it (`folder/fence.py`).
 """
 
 import os
@@ -19,6 +20,7 @@ import traceback
 from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
@@ -27,6 +29,7 @@ import trio
 
 from ...protocol.checkpoints import (
     Certify,
+    ControllerTerm,
     DepotOrders,
     Prune,
     Publish,
@@ -55,8 +58,9 @@ from ..folder.catalog import (
     scan_local,
 )
 from ..folder.claim import DirectoryInUse
+from ..folder.fence import Fenced
 from ..folder.prune import prune, sweep
-from ..folder.publish import PublishFailed, publish
+from ..folder.publish import PublishFailed, publish, unguarded
 from ..folder.unconfirmed import is_unconfirmed
 from ..format.names import local_name, local_save, named, saving_save
 from ..format.sidecar import BadFormat
@@ -90,8 +94,9 @@ class _OrderAttempt:
     warnings: problems that did not make the order fail.
     """
 
-    def __init__(self, order: AnOrder) -> None:
+    def __init__(self, order: AnOrder, term: ControllerTerm | None) -> None:
         self.order = order
+        self.term = term
         self.reports: tuple[SaveReport, ...] = ()
         self.why = ""
         self.error = 0
@@ -114,6 +119,7 @@ class Work:
     """The orders of one checkpoint daemon. Tasks run in `nursery`; `on_report` and `log` must not block.
 
     check_owner: called in a worker thread before a tier is changed; see `Ownership.check`.
+    check_term: called in a worker thread before each change to the durable tier; see `Ownership.check_term`.
     """
 
     def __init__(
@@ -123,7 +129,10 @@ class Work:
         on_report: OnReport,
         log: Log,
         check_owner: Callable[[Tier], None] = lambda tier: None,
+        check_term: Callable[[ControllerTerm | None], None] = lambda term: None,
     ) -> None:
+        self._check_term = check_term
+        self._term: ControllerTerm | None = None
         self._check_owner = check_owner
         self._begin = begin
         self._nursery = nursery
@@ -148,13 +157,13 @@ class Work:
         self._differing: set[str] = set()
         """The names already logged as differing between ranks."""
 
-    def order(self, session: int, orders: DepotOrders) -> None:
+    def order(self, session: int, orders: DepotOrders, term: ControllerTerm | None = None) -> None:
         """Replace the set of orders that the controller wants this daemon to execute, and start the new ones."""
         wanted: list[AnOrder] = [*orders.publish, *orders.prune, *orders.certify, *orders.replicate]
         self._wanted = frozenset(wanted)
         self._sweeps = orders.sweep
         self._answered = self._answered & self._wanted if session == self._session else set()
-        self._session = session
+        self._session, self._term = session, term
         for order in wanted:
             if order not in self._answered and order not in self._pending:
                 self._pending.add(order)
@@ -173,9 +182,12 @@ class Work:
         await self._until_done(Replicate)  # a cancelled transfer removes its files
 
     def _sweep(self, order: Sweep) -> None:
-        with suppress(DirectoryInUse, OSError):
+        with suppress(DirectoryInUse, Fenced, OSError):
             self._check_owner(order.tier)
-            carry_out_sweep(order, self._begin)
+            carry_out_sweep(order, self._begin, self._guard(order.tier, self._term))
+
+    def _guard(self, tier: Tier, term: ControllerTerm | None) -> Callable[[], None]:
+        return partial(self._check_term, term) if tier is Tier.DURABLE else unguarded
 
     async def _until_done(self, *kinds: type[AnOrder]) -> None:
         while any(isinstance(order, kinds) for order in self._pending):
@@ -226,7 +238,7 @@ class Work:
         """Try a controller's order once and return the reports about it, or None if it should be retried."""
         if order in self._stuck or len(self._stuck) >= STUCK_LIMIT:
             return self._failed(order, "an earlier attempt is still blocked on the file system")
-        call = _OrderAttempt(order)
+        call = _OrderAttempt(order, self._term)
         token = trio.lowlevel.current_trio_token()
         threading.Thread(target=self._run, args=(call, token), name=f"depot {order}", daemon=True).start()
         is_first = order not in self._until
@@ -235,6 +247,8 @@ class Work:
             await call.done.wait()
             if not call.why:
                 return call.reports
+            if call.term != self._term and order in self._wanted:
+                return None  # the attempt may have met the fence of the controller that now repeats the order
             is_last = self._finishing or trio.current_time() + self._pause_s(order) >= until
             if call.error not in TRANSIENT or is_last or order not in self._wanted:
                 return self._failed(order, call.why)
@@ -251,8 +265,12 @@ class Work:
         """Execute the order. Runs in a worker thread."""
         try:
             self._check_owner(_tier_of(call.order))
-            call.reports = carry_out(call.order, self._begin, call.differing.append, call.warnings.append, self._over)
-        except (OrderFailed, DirectoryInUse, PublishFailed, FetchError, BadFormat, OSError) as error:
+            guard = self._guard(_tier_of(call.order), call.term)
+            guard()
+            call.reports = carry_out(
+                call.order, self._begin, call.differing.append, call.warnings.append, self._over, guard
+            )
+        except (OrderFailed, DirectoryInUse, Fenced, PublishFailed, FetchError, BadFormat, OSError) as error:
             call.why = str(error)
             call.error = (error.errno or 0) if isinstance(error, OSError) else 0
         except Exception as error:
@@ -300,20 +318,22 @@ def carry_out(
     on_report: Callable[[tuple[str, ...]], None],
     warn: Callable[[str], None],
     over: int | None = None,
+    guard: Callable[[], None] = unguarded,
 ) -> tuple[SaveReport, ...]:
     """Execute an order to commit, delete, certify or replicate a checkpoint. Return reports for the controller.
 
     on_report: called with the names whose contents differ between ranks.
     warn: called with problems that do not make the order fail.
     over: a descriptor that becomes readable to cancel replication.
+    guard: called before each commit, replacement or deletion, which it prevents by raising.
 
     Raises OrderFailed, PublishFailed, FetchError, BadFormat, OSError.
     """
     match order:
         case Publish():
-            return _publish(order, begin, on_report, warn)
+            return _publish(order, begin, on_report, warn, guard)
         case Prune():
-            return _prune(order, begin, warn)
+            return _prune(order, begin, warn, guard)
         case Certify():
             mark_certified(_folder(begin.save, "save"), order.save)
             return (SaveReport(order.save, SaveEvent.CERTIFIED, Tier.DURABLE),)
@@ -322,10 +342,16 @@ def carry_out(
 
 
 def _publish(
-    order: Publish, begin: Begin, on_report: Callable[[tuple[str, ...]], None], warn: Callable[[str], None]
+    order: Publish,
+    begin: Begin,
+    on_report: Callable[[tuple[str, ...]], None],
+    warn: Callable[[str], None],
+    guard: Callable[[], None],
 ) -> tuple[SaveReport, ...]:
     started = time.monotonic()
-    manifest = publish(_folder(begin.save, "save"), order, created=time.time(), on_report=on_report, warn=warn)
+    manifest = publish(
+        _folder(begin.save, "save"), order, created=time.time(), on_report=on_report, warn=warn, guard=guard
+    )
     save = manifest.save
     published = SaveReport(
         save,
@@ -341,16 +367,18 @@ def _publish(
     return (published, *failures((order,), begin.node, f"{save} was committed first"))
 
 
-def _prune(order: Prune, begin: Begin, warn: Callable[[str], None]) -> tuple[SaveReport, ...]:
+def _prune(
+    order: Prune, begin: Begin, warn: Callable[[str], None], guard: Callable[[], None]
+) -> tuple[SaveReport, ...]:
     local = order.tier is Tier.LOCAL
     root = _folder(begin.local, "non_persistent_local_ckpt_dir") if local else _folder(begin.save, "save")
-    problems = prune(root, order.save, order.tier, begin.node, warn=warn)
+    problems = prune(root, order.save, order.tier, begin.node, warn=warn, guard=guard)
     if problems:
         raise OrderFailed("; ".join(problems))
     return (SaveReport(order.save, SaveEvent.PRUNED, order.tier, node=begin.node if local else ""),)
 
 
-def carry_out_sweep(order: Sweep, begin: Begin) -> None:
+def carry_out_sweep(order: Sweep, begin: Begin, guard: Callable[[], None] = unguarded) -> None:
     """Delete this job's leftover checkpoints, best effort. The next job deletes whatever remains."""
     local = order.tier is Tier.LOCAL
     root = begin.local if local else begin.save
@@ -361,6 +389,7 @@ def carry_out_sweep(order: Sweep, begin: Begin) -> None:
         for name in os.listdir(folder):
             save = save_of(name)
             if save is not None and save.epoch == order.epoch and save not in order.keep:
+                guard()
                 delete_tree(folder / name)
 
 

@@ -3,22 +3,29 @@
 The daemon claims its node's local directory at the start. It claims the durable directory at the start if it scans that
 tier, and otherwise before it first changes something there. A conflict is reported to the controller, and is final:
 the daemon then neither reports the checkpoints in that directory nor changes it.
+
+Claims exclude other jobs. Within one job, the fence on the durable directory excludes the orders of older controllers
+(see `folder/fence.py`).
 """
 
 from collections.abc import Callable, Collection
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 
 import trio
 
-from ...protocol.checkpoints import BadFolder, Tier
+from ...protocol.checkpoints import BadFolder, ControllerTerm, Tier
 from ...protocol.messages.agent_depot import Begin
 from ..folder.claim import EXPIRY_S, REFRESH_S, DirectoryClaim, DirectoryInUse
+from ..folder.fence import Fence, Fenced
 
 ACQUIRE_S = EXPIRY_S + 5.0
 """How long the start waits for the local directory, whose disk may hang. The durable one has no such limit."""
 RETRY_S = 2.0
 RELEASE_S = 0.5
+FENCE_S = 5.0
+"""How often a daemon that works on the durable tier checks whether its controller has been replaced."""
 
 
 class Ownership:
@@ -31,6 +38,10 @@ class Ownership:
     """
 
     def __init__(self, begin: Begin, report: Callable[[BadFolder], None], log: Callable[[str, str], None]) -> None:
+        self._begin = begin
+        self.term: ControllerTerm | None = None
+        """The controller that this daemon serves."""
+        self._fenced: ControllerTerm | None = None
         self._scans_durable = begin.durable
         self._report = report
         self._log = log
@@ -57,6 +68,47 @@ class Ownership:
             with suppress(trio.RunFinishedError):
                 self._token.run_sync_soon(self._note_conflict, tier, error)
             raise
+
+    def check_term(self, term: ControllerTerm | None) -> None:
+        """Make sure that the controller of `term` may change the durable tier. Blocks, so call it from a worker thread.
+
+        Raises:
+            Fenced: If a newer controller has taken over. This is reported, so that the older one steps down.
+            OSError: If the directory cannot be listed or written.
+        """
+        if (fence := self._fence(term)) is None:
+            return
+        try:
+            fence.check()
+        except Fenced as error:
+            with suppress(trio.RunFinishedError):
+                self._token.run_sync_soon(self._note_fenced, fence.term, error)
+            raise
+
+    def _fence(self, term: ControllerTerm | None) -> Fence | None:
+        save, job = self._begin.save, self._begin.job
+        return None if term is None or save is None or job is None else Fence(Path(save), job.token, term)
+
+    def _note_fenced(self, term: ControllerTerm, error: Fenced) -> None:
+        if term == self.term != self._fenced:
+            self._fenced = term
+            self._report(BadFolder(Tier.DURABLE, str(error), fenced=term))
+
+    async def fence_off_predecessors(self) -> None:
+        """Stop the orders of older controllers. Errors are ignored here, because each order checks the fence again."""
+        self._fenced = None  # a report of an earlier session may have been lost
+        if (fence := self._fence(self.term)) is not None and not fence.term.is_first:
+            # Thousands of daemons must not all list the directory.
+            step = partial(self.check_term, fence.term) if self._scans_durable else fence.put_up
+            with suppress(Fenced, OSError):
+                await trio.to_thread.run_sync(step, abandon_on_cancel=True)
+
+    async def _watch_fence(self, claim: DirectoryClaim) -> None:
+        while Tier.DURABLE not in self._conflicts:
+            await trio.sleep(FENCE_S)
+            if claim.is_wanted:
+                with suppress(Fenced, OSError):
+                    await trio.to_thread.run_sync(self.check_term, self.term, abandon_on_cancel=True)
 
     async def acquire(self, unwritable: Collection[Tier]) -> bool:
         """Claim the checkpoint directories for a new controller session. Return False if another job owns one."""
@@ -92,6 +144,8 @@ class Ownership:
         async with trio.open_nursery() as nursery:
             for tier in self._claims:
                 nursery.start_soon(self._keep, tier)
+            if Tier.DURABLE in self._claims:
+                nursery.start_soon(self._watch_fence, self._claims[Tier.DURABLE])
 
     async def _keep(self, tier: Tier) -> None:
         while tier not in self._conflicts:

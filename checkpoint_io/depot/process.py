@@ -81,6 +81,7 @@ class Depot:
         self._outgoing: deque[FromDepot] = deque()
         self._wakeup = trio.Event()
         self._flushed = trio.Event()
+        self._server: DepotServer | None = None
         self._address = ""
         self._session = 0
         self._last_line = self._last_warning = ""
@@ -105,7 +106,7 @@ class Depot:
             await self._start_server(begin, nursery)
             ownership = Ownership(begin, lambda conflict: self._send(Tried((conflict,))), self._log)
             nursery.start_soon(ownership.keep)
-            work = Work(begin, nursery, self._done, self._log, ownership.check)
+            work = Work(begin, nursery, self._done, self._log, ownership.check, ownership.check_term)
             within_s = await self._listen(begin, work, ownership, nursery)
             with trio.move_on_after(within_s):
                 await work.finish()
@@ -120,7 +121,7 @@ class Depot:
     async def _start_server(self, begin: Begin, nursery: trio.Nursery) -> None:
         if begin.local is None:
             return
-        server = DepotServer(Path(begin.local) / begin.node, begin.keys, begin.host, self._log)
+        server = DepotServer(Path(begin.local) / begin.node, begin.keys, begin.host, self._log, begin.listen)
         try:
             await server.wire.bind()
         except WireError as error:
@@ -128,7 +129,7 @@ class Depot:
             return
         await nursery.start(server.wire.run)
         nursery.start_soon(server.serve)
-        self._address = server.wire.address
+        self._server, self._address = server, server.wire.address
 
     async def _listen(self, begin: Begin, work: Work, ownership: Ownership, nursery: trio.Nursery) -> float:
         """Apply the controller's orders until the job ends or the agent is gone. Return the seconds left to finish."""
@@ -137,13 +138,16 @@ class Depot:
             if isinstance(message, FinishDepot):
                 return message.within_s
             if isinstance(message, Order):
+                ownership.term = message.term
+                if self._server is not None:
+                    self._server.set_table(message.orders.table)
                 if message.session != self._session:
                     self._session = message.session
                     nursery.start_soon(self._scan_tiers, begin, ownership)
                 if message.orders.confirmed and not self._is_confirmed:
                     self._is_confirmed = True
                     nursery.start_soon(self._update_marker)
-                work.order(message.session, message.orders)
+                work.order(message.session, message.orders, message.term)
         return ORPHAN_S
 
     async def _update_marker(self) -> None:
@@ -176,7 +180,10 @@ class Depot:
             async with trio.open_nursery() as nursery:
                 local, durable = _Scan(begin.local, local_inventory), _Scan(begin.save, durable_inventory)
                 nursery.start_soon(self._scan, local, begin)
-                if begin.durable:
+                if not begin.durable:
+                    nursery.start_soon(ownership.fence_off_predecessors)  # in case the scanners are all cut off
+                else:
+                    await ownership.fence_off_predecessors()  # first, so that the scan sees their last change
                     nursery.start_soon(self._scan, durable, begin)
                     await durable.done.wait()
                 with trio.move_on_after(SCAN_S):

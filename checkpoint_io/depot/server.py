@@ -11,9 +11,11 @@ from collections import Counter
 from collections.abc import Callable
 from pathlib import Path
 
+import msgspec
 import trio
 
-from ...protocol.messages.agent_depot import SIDECAR, WINDOW, BadFrame, No, Piece, Read, decode_read, encode
+from ...protocol.checkpoints import ShardPlace, ShardTable, places_of
+from ...protocol.messages.agent_depot import LOCATIONS, SIDECAR, WINDOW, BadFrame, No, Piece, Read, decode_read, encode
 from ...protocol.run_files.keys import JobKeys
 from ...protocol.transport.router import AuthenticatedRouter
 from ...protocol.transport.trio_socket import UnknownPeer
@@ -39,12 +41,16 @@ class CannotRead(Exception):
 class DepotServer:
     """Serves local shards to other nodes. Call `serve()` inside `wire.listening()`; clients use `wire.address`."""
 
-    def __init__(self, folder: Path, keys: JobKeys | None, host: str, log: Callable[[str, str], None]) -> None:
+    def __init__(
+        self, folder: Path, keys: JobKeys | None, host: str, log: Callable[[str, str], None], listen: str = ""
+    ) -> None:
         """folder: this node's directory on the local tier.
         host: the address at which other nodes reach this one; empty to detect it.
+        listen: the only address to listen on; empty for all.
         """
         self.wire = AuthenticatedRouter(
             keys,
+            host=listen or "*",
             advertise=host,
             heartbeat_timeout_s=HEARTBEAT_S,
             expected_agents=CLIENTS,
@@ -54,6 +60,16 @@ class DepotServer:
         self._log = log
         self._limiter = trio.CapacityLimiter(READERS)
         self._unanswered: Counter[bytes] = Counter()
+        self._table: ShardTable | None = None
+        self._places: dict[int, list[ShardPlace]] = {}
+
+    def set_table(self, table: ShardTable | None) -> None:
+        """Replace the shard locations that this daemon serves as a locator."""
+        if table == self._table:
+            return
+        self._table, self._places = table, {}
+        for place in places_of(table.holders) if table is not None else ():
+            self._places.setdefault(place.rank, []).append(place)
 
     async def serve(self) -> None:
         """Answer requests until cancelled."""
@@ -87,6 +103,10 @@ class DepotServer:
         self._send(peer, reply)
 
     async def _reply(self, read: Read) -> Piece | No:
+        if read.number == LOCATIONS:
+            is_known = self._table is not None and self._table.save == read.save
+            data = msgspec.msgpack.encode(self._places.get(read.rank, []) if is_known else [])
+            return Piece(read.id, len(data), data)
         try:
             with trio.move_on_after(READ_S):
                 size, data = await trio.to_thread.run_sync(

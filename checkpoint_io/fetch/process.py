@@ -19,13 +19,15 @@ import time
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 
+import msgspec
 import xxhash
 import zmq
 
-from ...protocol.checkpoints import SaveId
+from ...protocol.checkpoints import SaveId, ShardPlace
 from ...protocol.host.files import sync_directory, write_all
 from ...protocol.messages.agent_depot import (
     FILE_LIMIT,
+    LOCATIONS,
     READ_LIMIT,
     REPLY_LIMIT,
     SIDECAR,
@@ -49,6 +51,7 @@ SILENCE_S = 20.0
 """Timeout for the peer's next reply. A checkpoint daemon reports a slow read as failed before that."""
 
 HEARTBEAT_S = 10.0
+LOCATE_PAUSE_S = 0.2
 SIDECAR_LIMIT = 256 << 20
 TEMPORARY = ".fetch-"
 """The name prefix of files that are being fetched. The fetching process holds a lock on them."""
@@ -103,6 +106,24 @@ def fetch_shard(
         raise FetchError(f"{client.what}: {error}") from None
     except (OSError, zmq.ZMQError) as error:
         raise FetchError(f"{client.what}: {error.strerror or error} ({into})") from None
+    finally:
+        client.close()
+
+
+def locate_shard(
+    address: str, keys: JobKeys | None, save: SaveId, rank: int, deadline_s: float, wanted: int | None = None
+) -> tuple[ShardPlace, ...]:
+    """Ask the locator at `address` which nodes have a rank's shard. Raises FetchError.
+
+    The locator may receive its table later than this rank received its assignment, so an empty answer is not final.
+    """
+    client = _Client(address, keys, save, rank, time.monotonic() + deadline_s, wanted)
+    try:
+        while not (places := msgspec.msgpack.decode(client.whole(LOCATIONS), type=tuple[ShardPlace, ...])):
+            time.sleep(LOCATE_PAUSE_S)
+        return places
+    except (msgspec.DecodeError, zmq.ZMQError) as error:
+        raise FetchError(f"{client.what}: {error}") from None
     finally:
         client.close()
 
@@ -340,6 +361,8 @@ def _run_task(task: FetchTask, rank: int) -> FetchAnswer:
     # The rank sends nothing while it waits for the answer, so a readable socket means EOF.
     try:
         keys, into = find_keys(task.keys, os.environ), Path(task.into)
+        if task.locates:
+            return FetchAnswer(places=locate_shard(task.address, keys, task.save, task.rank, task.deadline_s, rank))
         nbytes = fetch_shard(task.address, keys, task.save, task.rank, into, task.deadline_s, task.digest, wanted=rank)
     except FetchError as error:
         return FetchAnswer(error=str(error)[:ERROR_LIMIT])

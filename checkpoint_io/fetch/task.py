@@ -6,7 +6,7 @@ ranks must not load ZeroMQ.
 
 import msgspec
 
-from ...protocol.checkpoints import SaveId
+from ...protocol.checkpoints import SaveId, ShardPlace
 
 PACKET_LIMIT = 1 << 16
 """The maximum packet size in bytes. Only the paths in a task can be long."""
@@ -24,6 +24,7 @@ class FetchTask(msgspec.Struct, frozen=True):
     keys: the path of the job's keys.json, which need not exist; empty if the job is unencrypted.
     into: this node's directory on the local tier.
     digest: the expected digest of the sidecar, if known.
+    locates: ask the daemon at `address` for the shard's locations, instead of fetching the shard.
     """
 
     address: str
@@ -33,13 +34,15 @@ class FetchTask(msgspec.Struct, frozen=True):
     deadline_s: float
     keys: str
     digest: bytes = b""
+    locates: bool = False
 
 
 class FetchAnswer(msgspec.Struct, frozen=True, omit_defaults=True):
-    """The result of fetching a shard from another node: its size in `nbytes`, or a non-empty `error`."""
+    """The result of fetching a shard from another node: its size, its locations, or a non-empty `error`."""
 
     nbytes: int = 0
     error: str = ""
+    places: tuple[ShardPlace, ...] = ()
 
 
 def encode(message: FetchTask | FetchAnswer) -> bytes:

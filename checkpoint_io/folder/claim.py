@@ -320,7 +320,11 @@ def _notice_of(claim: Path) -> Path:
 
 def _write(path: Path, record: ClaimRecord) -> None:
     """Write a claim file in place, which keeps its lock. On a full disk it stays empty, and is still a valid claim."""
-    descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o644)
+    flags = os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC
+    try:
+        descriptor = os.open(path, flags, 0o644)
+    except FileNotFoundError:  # another host has removed the file; O_EXCL bypasses the cached lookup
+        descriptor = os.open(path, flags | os.O_EXCL, 0o644)
     try:
         with open(descriptor, "wb") as file:
             file.write(msgspec.json.encode(record) + b"\n")

@@ -1,7 +1,7 @@
 """Deletes checkpoints and the leftovers of crashes.
 
-Nothing here raises: a failed deletion is returned as a message, and is left for the next sweep. The caller decides what
-to delete; this module only checks that a directory holds the checkpoint that was named.
+A failed deletion is returned as a message, and is left for the next sweep. Only the caller's guard raises. The caller
+decides what to delete; this module only checks that a directory holds the checkpoint that was named.
 """
 
 import os
@@ -12,19 +12,30 @@ from ...protocol.checkpoints import SaveId, Tier
 from ...protocol.host.files import NEW, TRASH, delete_tree
 from ..format.names import bad_name, committed_name, local_name, saving_name
 from .catalog import FoundKind, inspect_committed, whose
-from .publish import point_tracker, read_tracker
+from .publish import point_tracker, read_tracker, unguarded
 
 
-def prune(root: Path, save: SaveId, tier: Tier, node: str = "", *, warn: Callable[[str], None]) -> list[str]:
+def prune(
+    root: Path,
+    save: SaveId,
+    tier: Tier,
+    node: str = "",
+    *,
+    warn: Callable[[str], None],
+    guard: Callable[[], None] = unguarded,
+) -> list[str]:
     """Delete a checkpoint from a tier if it exists there, and return the errors.
 
     root: the tier's directory.
     warn: called if the tracker file could not be updated. The checkpoint is deleted regardless.
+    guard: called immediately before each change to the durable tier, which it prevents by raising.
     """
     if tier is Tier.LOCAL:
         return _finish(root / node, local_name(save)) + delete_tree(root / node / local_name(save))
     problems = _finish(root, saving_name(save), bad_name(save), committed_name(save.step))
-    problems += delete_tree(root / saving_name(save)) + delete_tree(root / bad_name(save))
+    for name in (saving_name(save), bad_name(save)):
+        guard()
+        problems += delete_tree(root / name)
     published = root / committed_name(save.step)
     owner = whose(published)
     if owner is None:
@@ -32,10 +43,11 @@ def prune(root: Path, save: SaveId, tier: Tier, node: str = "", *, warn: Callabl
         if found is not None and (found.kind is FoundKind.PUBLISHED or found.unsure):
             problems.append(f"{published} was not deleted: cannot determine which checkpoint it is ({found.why})")
     elif owner == save:
+        guard()
         problems += delete_tree(published)
         try:
             if read_tracker(root) == save.step:
-                point_tracker(root)
+                point_tracker(root, guard=guard)
         except OSError as error:
             warn(f"the tracker in {root} may still name step {save.step}, which is deleted: {error}")
     return problems

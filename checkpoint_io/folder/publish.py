@@ -65,6 +65,10 @@ def _ignore(_: object) -> None:
     """Discard the argument."""
 
 
+def unguarded() -> None:
+    """Allow every change: the default `guard`, for callers that no controller can replace."""
+
+
 def publish(
     save_dir: Path,
     order: Publish,
@@ -72,24 +76,26 @@ def publish(
     created: float,
     on_report: Callable[[tuple[str, ...]], None] = _ignore,
     warn: Callable[[str], None] = _ignore,
+    guard: Callable[[], None] = unguarded,
 ) -> Manifest:
     """Commit a checkpoint whose shards are all written.
 
     created: Unix time to record in the manifest.
     on_report: called with the names whose contents differ between ranks, if there are any.
     warn: called if the tracker file could not be updated. The checkpoint is committed regardless.
+    guard: called immediately before each change, which it prevents by raising; see `fence.py`.
 
     Returns the manifest of the step, which is that of another checkpoint if that one was committed first. Raises
     PublishFailed if a retry would not help, and OSError for file system errors.
     """
     ours, final = save_dir / saving_name(order.save), save_dir / committed_name(order.save.step)
-    publishing = _Publishing(order, ours, final, created, on_report)
+    publishing = _Publishing(order, ours, final, created, on_report, guard)
     for attempt in range(_ATTEMPTS):
         try:
             if (manifest := _publish(publishing)) is not None:
                 sync_directory(save_dir)
                 try:
-                    point_tracker(save_dir, good=manifest.save)
+                    point_tracker(save_dir, good=manifest.save, guard=guard)
                 except OSError as error:
                     warn(f"{save_dir / TRACKER} may name an older step than {manifest.step}: {error}")
                 return manifest
@@ -107,7 +113,7 @@ class _Publishing(NamedTuple):
     """The arguments of one `publish` call.
 
     ours, final: the checkpoint's directory before and after the commit.
-    created, on_report: see `publish`.
+    created, on_report, guard: see `publish`.
     """
 
     order: Publish
@@ -115,6 +121,7 @@ class _Publishing(NamedTuple):
     final: Path
     created: float
     on_report: Callable[[tuple[str, ...]], None]
+    guard: Callable[[], None]
 
 
 def _publish(publishing: _Publishing) -> Manifest | None:
@@ -125,14 +132,17 @@ def _publish(publishing: _Publishing) -> Manifest | None:
     if there is not None:
         _check_replaceable(there, order.save)
         if there.usable and there.save != order.over:
+            publishing.guard()
             delete_tree(ours)
             return read_manifest(final)
     if not written:
         what = f"{final} is unusable ({there.why})" if there is not None else f"{final} does not exist either"
         raise PublishFailed(f"{order.save} cannot be committed: there is no {ours}, and {what}")
     manifest = _complete(publishing)
-    if there is not None and (there.kind is FoundKind.PUBLISHED or there.bad) and not _move_away(there, order.save):
+    is_taken = there is not None and (there.kind is FoundKind.PUBLISHED or there.bad)
+    if there is not None and is_taken and not _move_away(there, order.save, publishing.guard):
         return None
+    publishing.guard()
     return manifest if _rename(ours, final) else None
 
 
@@ -226,25 +236,28 @@ def _write_common(folder: Path, entries: list[IndexEntry], files: list[str]) -> 
     return [each for each in entries if not each.item.is_per_rank or is_sharded_object(each.item.fqn)]
 
 
-def _move_away(there: FoundSave, save: SaveId) -> bool:
+def _move_away(there: FoundSave, save: SaveId, guard: Callable[[], None]) -> bool:
     """Move a checkpoint aside to make room for `save`, and mark it as bad. Return False if the caller must retry.
 
     If the new name is taken, a concurrent commit may already have moved the old checkpoint and committed `save`. So the
     mark is written only after the move, and the directory under the new name is deleted only if that is not the case.
     """
     target = there.path.with_name(bad_name(there.save or save))
+    guard()
     if not _rename(there.path, target):
         if whose(there.path) != save:
+            guard()
             delete_tree(target)
         return False
     mark_bad(target, there.why or f"unusable, or from an earlier job: {save} has replaced it")
     return True
 
 
-def point_tracker(save_dir: Path, *, good: SaveId | None = None) -> None:
+def point_tracker(save_dir: Path, *, good: SaveId | None = None, guard: Callable[[], None] = unguarded) -> None:
     """Point `latest_checkpointed_iteration.txt` at the newest usable checkpoint. Raises OSError.
 
     good: a committed checkpoint that has just been verified, and is not read again.
+    guard: see `publish`.
 
     Other processes may update the file concurrently, so it is checked again after each write. If a process is killed in
     between, the file may name an older usable checkpoint until the next call.
@@ -255,7 +268,7 @@ def point_tracker(save_dir: Path, *, good: SaveId | None = None) -> None:
         newest = newest_usable(save_dir, good=good, named=named)
         if newest is None or named == newest:
             return
-        write_atomic(tracker, str(newest).encode())
+        write_atomic(tracker, str(newest).encode(), guard=guard)
         sync_directory(save_dir)
 
 

@@ -28,6 +28,8 @@ from ..state.round_context import RoundContext
 
 FETCH_S = 600.0
 """The timeout for fetching one shard. The process gives up much sooner on a checkpoint daemon that sends nothing."""
+LOCATE_S = 60.0
+"""The timeout for a locator's answer."""
 GRACE_S = 5.0
 """How long after its deadline the process may still reply."""
 END_S = 2.0
@@ -57,21 +59,33 @@ class Fetching:
     def fetch(self, save: SaveId, place: ShardPlace) -> None:
         """Copy the shard from `place` into this node's local tier. Raises OSError on failure."""
         settings, context = self._settings, self._context
-        task = FetchTask(place.address, save, place.rank, str(settings.local), self._limit_s, settings.keys)
-        limit_s = self._limit_s + GRACE_S
-        try:
-            # Pause hang detection, because a large shard can take long.
-            with self._lock, context.pause(limit_s):
-                answer = self._current_process().ask(encode(task), limit_s)
-        except (BadFetchPacket, _FetchFailed) as error:
-            raise OSError(f"reading from {place.address} into {settings.local}: {error}") from None
-        if answer.error:
-            raise OSError(answer.error)
+        answer = self._ask(
+            FetchTask(place.address, save, place.rank, str(settings.local), self._limit_s, settings.keys)
+        )
         world_size = context.resume.world_size if context.resume is not None else 0
         # Report the new replica, so that the controller can delete it later.
         self._report(
             SaveReport(save, SaveEvent.WRITTEN, Tier.LOCAL, place.rank, settings.node, world_size, nbytes=answer.nbytes)
         )
+
+    def locate(self, save: SaveId, rank: int, address: str) -> tuple[ShardPlace, ...]:
+        """Ask the locator at `address` which nodes have the shard of `rank`. Raises OSError on failure."""
+        settings, limit_s = self._settings, min(self._limit_s, LOCATE_S)
+        return self._ask(
+            FetchTask(address, save, rank, str(settings.local), limit_s, settings.keys, locates=True)
+        ).places
+
+    def _ask(self, task: FetchTask) -> FetchAnswer:
+        limit_s = task.deadline_s + GRACE_S
+        try:
+            # Pause hang detection, because a large shard can take long.
+            with self._lock, self._context.pause(limit_s):
+                answer = self._current_process().ask(encode(task), limit_s)
+        except (BadFetchPacket, _FetchFailed) as error:
+            raise OSError(f"reading from {task.address} into {task.into}: {error}") from None
+        if answer.error:
+            raise OSError(answer.error)
+        return answer
 
     def close(self) -> None:
         """Stop the process that fetches shards. A fetch that is running in another thread fails immediately."""

@@ -25,7 +25,7 @@ import torch
 
 from ...protocol.checkpoints import Resume, SaveEvent, SaveId, SaveReport, ShardPlace, Tier
 from ...protocol.errors import PerdureError
-from ..folder.catalog import mark_bad, read_manifest
+from ..folder.catalog import mark_bad, read_manifest, whose
 from ..format.bundle import Bundle, NoBundle
 from ..format.folder_key import NoKey, contents_of, is_seal, read_keys
 from ..format.names import committed_name, local_name, sidecar_name
@@ -55,6 +55,7 @@ class Where:
     rank, world_size: the reader's. If the world size is unchanged, the reader's own shard is tried first.
     named: the checkpoint's directory, if the user chose it instead of the job. The digest then comes from that
         directory, so it does not prove authorship. Bad shards in it are not marked.
+    locate: asks the locator at an address which nodes have a rank's shard. Raises OSError.
     """
 
     save: Path | None = None
@@ -65,6 +66,7 @@ class Where:
     rank: int = -1
     world_size: int = 0
     named: Path | None = None
+    locate: Callable[[SaveId, int, str], tuple[ShardPlace, ...]] | None = None
 
 
 class BadShard(Exception):
@@ -158,6 +160,8 @@ class Shards:
         """The ranks whose shards this node is known to have."""
         self._copies: dict[int, list[_Location]] = {}
         """The untried locations, for each rank whose shard has been looked for."""
+        self._located: set[int] = set()
+        """The ranks whose locations have been requested from the locators."""
         self._refused: set[Tier] = set()
         self._reasons: dict[int, list[str]] = {}
         """For each rank, the error at each location that was tried."""
@@ -184,7 +188,7 @@ class Shards:
 
     def is_near(self, rank: int) -> bool:
         """Whether the shard can be read without a transfer between nodes."""
-        if self._local is None or rank not in self._remote:
+        if self._local is None or not (rank in self._remote or self.resume.locators):
             return True
         return rank in self.present or os.path.exists(self._local / sidecar_name(rank))  # False if the disk fails
 
@@ -231,7 +235,7 @@ class Shards:
         copies = self._copies.get(rank)
         if copies is None:
             copies = self._copies[rank] = self._copies_of(rank)
-        while copies:
+        while copies or self._ask_locators(rank, copies):
             tier, node, far, may_lack = copies.pop(0)
             folder = self._local if tier is Tier.LOCAL else self._durable
             if folder is None or tier in self._refused or not self._fetch_if_remote(far):
@@ -258,6 +262,21 @@ class Shards:
         may_lack = rank not in self._here and (self.resume.partial or bool(far))
         here = _Location(Tier.LOCAL, self._where.node, may_lack=may_lack)
         return [here, *(_Location(Tier.LOCAL, place.node, place) for place in far), _Location(Tier.DURABLE, "")]
+
+    def _ask_locators(self, rank: int, copies: list[_Location]) -> bool:
+        """Add the locations that the controller did not send to `copies`. Return whether there are any."""
+        if rank in self._located or rank in self._remote or self._where.locate is None:
+            return False
+        self._located.add(rank)
+        for address in self.resume.locators_of(rank):
+            try:
+                places = self._where.locate(self.resume.save, rank, address)
+            except OSError as error:
+                self._reasons.setdefault(rank, []).append(f"could not be located: {error}")
+                continue
+            copies += [_Location(Tier.LOCAL, place.node, place) for place in places if place.node != self._where.node]
+            break
+        return bool(copies)
 
     def _fetch_if_remote(self, far: ShardPlace | None) -> bool:
         """Fetch a shard's replica if it is on another node. Return False if that fails."""
@@ -356,7 +375,9 @@ class Shards:
         """Mark a durable shard as bad for later jobs. Local shards are not marked: a good replica may replace them."""
         if self._durable is not None and self._where.named is None:
             with suppress(OSError):
-                mark_bad(self._durable, why, rank)
+                # A newer controller may have replaced the checkpoint that this rank was ordered to read.
+                if whose(self._durable) in (None, self.resume.save):
+                    mark_bad(self._durable, why, rank)
 
     def _flush_reports(self) -> None:
         """Pass pending reports of bad shards to `on_bad`, in the restoring thread, whichever thread found them."""

@@ -22,6 +22,7 @@ import msgspec
 
 from ...protocol.checkpoints import SaveId
 from ..state.round_context import RoundContext
+from ..state.signed_store import ForgedValue
 from ..state.store_threads import FIRST_PAUSE_S, LONGEST_PAUSE_S, StoreThreads
 from .cadence import Cadence, DueStep
 from .interval import FIRST_STEPS
@@ -158,7 +159,10 @@ class DueSteps:
         key = self._key(answer.after)
         if not store.check([key]):
             return False
-        step, saved = store.get(key).split()
+        try:
+            step, saved = store.get(key).split()
+        except ForgedValue:
+            return False  # rank 0's announcement will overwrite it
         answer.due = DueStep(int(step), saved == b"1")
         answer.known.set()
         return True

@@ -12,8 +12,9 @@ The protocol for one save:
 3. Each rank reads the result for its list. A late rank uses that result too, if another rank had the same list.
 
 Why this is safe: a rank leaves a tensor out only if the plan names another member with the same checksum, and that
-member either follows the same plan or writes everything. Every failure (a dead store, a timeout, the end of the round)
-makes a rank write everything. The commit verifies the outcome again (`format/checksums.py`), and so does a restore.
+member either follows the same plan or writes everything. Every failure (a dead store, a forged value, a timeout, the
+end of the round) makes a rank write everything. The commit verifies the outcome again (`format/checksums.py`), and so
+does a restore.
 """
 
 import threading
@@ -32,6 +33,7 @@ from ...protocol.checkpoints import SaveId
 from ..format.sidecar import digest_of
 from ..state.ownership import writers_of
 from ..state.round_context import RoundContext
+from ..state.signed_store import ForgedValue
 from ..state.store_threads import LONGEST_PAUSE_S, StoreThreads
 from ..writer.messages import Hashed
 
@@ -141,6 +143,8 @@ class ReplicaFinder:
             self._store = self._store or self._threads.connect(self._connect, monotonic() + hashed.wait_s)
             if self._store is not None:
                 writers = self._exchange(hashed)
+        except ForgedValue:
+            self._last = None
         except RuntimeError:  # the base class of all store errors
             self._store = self._last = None
         with self._lock:
@@ -181,13 +185,14 @@ class ReplicaFinder:
         if self._threads.over.is_set() or store.add(_key(save, "planners"), 1) != 1:
             return
         members: dict[str, list[int]] = {}
-        if store.check([_key(save, "members")]):
-            for entry in store.get(_key(save, "members")).decode().split():
+        with suppress(ForgedValue):  # without a plan, every rank writes everything
+            entries = store.get(_key(save, "members")) if store.check([_key(save, "members")]) else b""
+            for entry in entries.decode().split():
                 rank, _, name = entry.partition(":")
                 members.setdefault(name, []).append(int(rank))
-        lists = {name: _decode_list(store.get(_key(save, "list", name))) for name in sorted(members)}
-        for name, writers in assign(lists, members).items():
-            store.set(_key(save, "plan", name), msgspec.msgpack.encode(writers))
+            lists = {name: _decode_list(store.get(_key(save, "list", name))) for name in sorted(members)}
+            for name, writers in assign(lists, members).items():
+                store.set(_key(save, "plan", name), msgspec.msgpack.encode(writers))
         store.set(_key(save, "planned"), str(sum(map(len, members.values()))))
         self._planned.append(_keys_of(save, members))
         if len(self._planned) > KEPT_PLANS:

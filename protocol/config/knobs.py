@@ -34,6 +34,7 @@ class KnobKind(Enum):
     CHOICE = "one of a few words"
     FOLDER = "the path of a directory"
     MODULES = "a comma-separated list of modules, or auto"
+    INTERFACES = "the name of a network interface, or a comma-separated list of them"
     LIMITS = "a duration for each section name, such as step=90s,setup=10m"
     SHARE = "a number between 0 and 1"
     FACTOR = "a number, 1 or more"
@@ -119,6 +120,7 @@ EXAMPLES: dict[KnobKind, Value] = {
     KnobKind.FACTOR: 10,
     KnobKind.FOLDER: "./directory",
     KnobKind.MODULES: "transformers,datasets",
+    KnobKind.INTERFACES: "eth0",
     KnobKind.LIMITS: "step=90s,setup=10m",
 }
 
@@ -178,7 +180,7 @@ def off_value(knob: Knob) -> Value:
     raise Unusable(f"{knob.name} cannot be off: {why}", example=example_of(knob, ""))
 
 
-def value_of(knob: Knob, given: object, word: str, context: PathContext) -> Value:
+def value_of(knob: Knob, given: object, word: str, context: PathContext) -> Value:  # noqa: C901  # one case per kind
     """Convert `given`, which is `word` in lower case, to the type of `knob`. Return None if that is impossible."""
     choice = next((choice for choice in knob.choices if choice.lower() == word.replace("-", "_")), None)
     match knob.kind:
@@ -196,6 +198,8 @@ def value_of(knob: Knob, given: object, word: str, context: PathContext) -> Valu
             return directory_of(knob.name, given, context)
         case KnobKind.MODULES:
             return "auto" if word == "auto" else modules_of(knob, given)
+        case KnobKind.INTERFACES:
+            return interfaces_of(given)
         case KnobKind.LIMITS:
             return changed_limits(knob, given)
         case KnobKind.SHARE:  # kept as text, because `show` takes a float for a duration
@@ -220,6 +224,13 @@ def modules_of(knob: Knob, given: object) -> str | None:
     if "auto" in names and len(names) > 1:
         raise Unusable(f"{knob.name} must be auto or module names, not both", "leave out auto, or write", "auto")
     return ",".join(dict.fromkeys(names))
+
+
+def interfaces_of(given: object) -> str | None:
+    """Normalize a comma-separated string or a TOML list of network interface names; return None if it is invalid."""
+    words: list[object] = [*given.split(",")] if isinstance(given, str) else [*given] if isinstance(given, list) else []  # pyright: ignore[reportUnknownArgumentType]
+    names = [word.strip() if isinstance(word, str) else "" for word in words]
+    return ",".join(names) if names and all(re.fullmatch(r"\w[\w.:@-]{0,14}", name) for name in names) else None
 
 
 MAX_SECTIONS = 16

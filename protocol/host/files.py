@@ -10,7 +10,7 @@ import errno
 import os
 import secrets
 import stat
-from collections.abc import Generator
+from collections.abc import Callable, Generator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import BinaryIO
@@ -39,7 +39,9 @@ _UNSUPPORTED = frozenset({errno.EOPNOTSUPP, errno.ENOSYS, errno.EINVAL})
 
 
 @contextmanager
-def new_file(path: Path, mode: int = 0o644, *, replace: bool = True, alone: bool = False) -> Generator[BinaryIO]:
+def new_file(
+    path: Path, mode: int = 0o644, *, replace: bool = True, alone: bool = False, guard: Callable[[], None] | None = None
+) -> Generator[BinaryIO]:
     """Yield a file that becomes `path` at the end of the block, either complete and synced or not at all.
 
     Args:
@@ -47,6 +49,7 @@ def new_file(path: Path, mode: int = 0o644, *, replace: bool = True, alone: bool
         replace: Whether to replace an existing file. If False, an existing file raises FileExistsError.
         alone: Whether the caller is the only writer of `path`. The temporary name is then fixed, so killed writers
             leave at most one temporary file behind.
+        guard: Called immediately before the file gets its name, which it prevents by raising.
     """
     temporary = path.with_name(f".{path.name}.tmp" if alone else f"{NEW}{secrets.token_hex(4)}-{path.name}")
     if alone:
@@ -56,6 +59,8 @@ def new_file(path: Path, mode: int = 0o644, *, replace: bool = True, alone: bool
             yield file
             file.flush()
             os.fsync(file.fileno())
+        if guard is not None:
+            guard()
         if replace:
             os.rename(temporary, path)
         else:
@@ -80,11 +85,19 @@ def _link(temporary: Path, path: Path) -> None:
         remove_file(temporary)
 
 
-def write_atomic(path: Path, data: bytes, mode: int = 0o644, *, replace: bool = True, alone: bool = False) -> None:
+def write_atomic(
+    path: Path,
+    data: bytes,
+    mode: int = 0o644,
+    *,
+    replace: bool = True,
+    alone: bool = False,
+    guard: Callable[[], None] | None = None,
+) -> None:
     """Atomically write `data` to `path`. The other arguments are those of `new_file`."""
     for tries_left in reversed(range(WRITE_ATTEMPTS)):
         try:
-            with new_file(path, mode, replace=replace, alone=alone) as file:
+            with new_file(path, mode, replace=replace, alone=alone, guard=guard) as file:
                 file.write(data)
             return
         except FileNotFoundError:

@@ -208,13 +208,6 @@ class CopiesLagEvent(LogEvent, tag="copies_lag", frozen=True, kw_only=True):
     """The step of the checkpoint."""
 
 
-class TooWideEvent(LogEvent, tag="too_wide", frozen=True):
-    """The job has too many nodes to resume from local checkpoints.
-
-    Action: Save every checkpoint to the durable tier.
-    """
-
-
 class UnwritableEvent(LogEvent, tag="unwritable", frozen=True):
     """A node cannot write to a checkpoint directory.
 

@@ -15,6 +15,7 @@ import msgspec
 from ..checkpoints import (
     BadFolder,
     Certify,
+    ControllerTerm,
     DepotOrders,
     JobIdentity,
     Prune,
@@ -37,6 +38,9 @@ FRAME_LIMIT = 4 << 20
 REPORTS_AT_ONCE = 2000
 """Maximum reports per message, because the agent forwards each message unchanged to the controller."""
 
+REPORT_TEXT_AT_ONCE = 500_000
+"""Maximum bytes of node names and error texts per message."""
+
 READ_LIMIT = 1 << 20
 """Maximum bytes that one read may request."""
 
@@ -48,6 +52,9 @@ WINDOW = 8
 
 SIDECAR = -1
 """The file number that denotes a shard's sidecar."""
+
+LOCATIONS = -2
+"""The file number that denotes a shard's locations in the daemon's `ShardTable`, as a MessagePack list."""
 
 RANK_LIMIT = 1 << 24
 FILE_LIMIT = 16
@@ -61,6 +68,7 @@ class Begin(msgspec.Struct, frozen=True, tag="begin"):
     save, local: The durable and the local directory; None for an unused tier.
     limit_s: The timeout of one order.
     host: The address at which other nodes reach this node.
+    listen: The only address to listen on; empty for all.
     keys: None if the job runs in plain text.
     durable: This daemon is one of those that scan the durable tier.
     job, agent: The owner for which the daemon claims the directories. Without them it claims nothing.
@@ -79,6 +87,7 @@ class Begin(msgspec.Struct, frozen=True, tag="begin"):
     agent: ProcessId | None = None
     lists_all: bool = False
     ckpt_step: int | None = None
+    listen: str = ""
 
 
 class Order(msgspec.Struct, frozen=True, tag="order"):
@@ -86,10 +95,12 @@ class Order(msgspec.Struct, frozen=True, tag="order"):
 
     session: A new value means that the controller knows nothing about this daemon, which then rescans its directories
         and repeats the outstanding orders.
+    term: The controller that has given the orders; None if they are not fenced.
     """
 
     session: int
     orders: DepotOrders
+    term: ControllerTerm | None = None
 
 
 class FinishDepot(msgspec.Struct, frozen=True, tag="finish"):
@@ -219,7 +230,7 @@ def decode_read(data: bytes) -> Read:
     read = _decoded(_reads, data)
     sane = (
         0 <= read.rank < RANK_LIMIT
-        and SIDECAR <= read.number < FILE_LIMIT
+        and LOCATIONS <= read.number < FILE_LIMIT
         and read.offset >= 0
         and 0 < read.length <= READ_LIMIT
     )
@@ -240,6 +251,13 @@ def _decoded(decoder: "msgspec.msgpack.Decoder[Any]", data: bytes) -> Any:
 
 
 def in_parts(reports: Sequence[SaveReport]) -> Iterator[tuple[SaveReport, ...]]:
-    """Split `reports` into chunks of at most REPORTS_AT_ONCE."""
-    for start in range(0, len(reports), REPORTS_AT_ONCE):
-        yield tuple(reports[start : start + REPORTS_AT_ONCE])
+    """Split `reports` into chunks that fit into a message, however long their node names and error texts are."""
+    start = size = 0
+    for at, report in enumerate(reports):
+        length = len((report.node + report.why).encode(errors="replace"))
+        if at > start and (at - start == REPORTS_AT_ONCE or size + length > REPORT_TEXT_AT_ONCE):
+            yield tuple(reports[start:at])
+            start, size = at, 0
+        size += length
+    if reports:
+        yield tuple(reports[start:])

@@ -188,6 +188,7 @@ class Enter(msgspec.Struct, frozen=True, tag="enter", omit_defaults=True):
     environ: Variables that a resilient function needs and that the process was not started with.
     group_rank, group_world_size: The index of the rank's node, and the number of nodes with ranks.
     overrides: Variables that replace the usual ones of the round, such as ROLE_NAME.
+    store_secret: Signs perdure's values in the rendezvous store; empty if the job has no keys.
     """
 
     round: int
@@ -211,6 +212,7 @@ class Enter(msgspec.Struct, frozen=True, tag="enter", omit_defaults=True):
     group_rank: int = 0
     group_world_size: int = 1
     overrides: dict[str, str] = {}
+    store_secret: str = ""
 
 
 class Interrupt(msgspec.Struct, frozen=True, tag="interrupt"):

@@ -17,6 +17,7 @@ from ..checkpoints import (
     NO_FAULTS,
     NO_ORDERS,
     BadFolder,
+    ControllerTerm,
     DepotOrders,
     FaultRate,
     JobIdentity,
@@ -409,6 +410,7 @@ class Welcome(msgspec.Struct, frozen=True, tag="welcome"):
     job: The owner for which the agent's checkpoint daemon claims the directories; None without checkpoints.
     origin: Identifies the journal, and so the attempt: the Unix time at which its first controller started.
     controller: The controller's process, as in `endpoint.json`.
+    term: Identifies this controller at the fence of the checkpoint directory.
     """
 
     incarnation: int
@@ -416,6 +418,7 @@ class Welcome(msgspec.Struct, frozen=True, tag="welcome"):
     job: JobIdentity | None = None
     origin: float = 0.0
     controller: ProcessId | None = None
+    term: ControllerTerm | None = None
 
 
 class Refused(msgspec.Struct, frozen=True, tag="refused"):

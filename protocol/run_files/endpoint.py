@@ -37,6 +37,8 @@ class Endpoint(msgspec.Struct, frozen=True):
     """The controller's setting, in seconds. Agents need it to connect, before they receive the other settings."""
     port: int = 0
     """The port requested with --port, which a failover controller must reuse; 0 if any port will do."""
+    network_interface: str | None = None
+    """The controller's setting. Agents need it for their first message, which has their address."""
     version: int = 1
 
     def publish(self, path: Path) -> None:

@@ -7,6 +7,7 @@ receive keys that `perdure keys` has made, in PERDURE_KEYS or in the file that P
 
 import base64
 import binascii
+import hmac
 import os
 import stat
 from collections.abc import Mapping
@@ -46,6 +47,11 @@ class JobKeys(msgspec.Struct, frozen=True):
     def text(self) -> str:
         """Return the job's CURVE keys as a value for PERDURE_KEYS that needs no shell quoting."""
         return base64.b64encode(msgspec.json.encode(self)).decode()
+
+
+def store_secret(keys: JobKeys | None) -> str:
+    """Derive the secret that signs values in the rendezvous store. It does not reveal the keys. Empty without keys."""
+    return "" if keys is None else hmac.digest(keys.client_secret.encode(), b"rendezvous store", "sha256").hex()
 
 
 def new_keys() -> JobKeys:

@@ -10,6 +10,7 @@
 import ipaddress
 import socket
 import struct
+from contextlib import suppress
 from functools import partial
 from math import ceil
 from typing import Any, NamedTuple
@@ -17,7 +18,7 @@ from typing import Any, NamedTuple
 import trio
 import zmq
 
-from ..host.interfaces import interface_addresses
+from ..host.interfaces import NoSuchInterface, address_of_interface, interface_addresses
 from ..messages.codec import MESSAGE_LIMIT
 
 QUEUE_LIMIT = 1000
@@ -164,11 +165,20 @@ def is_loopback(host: str) -> bool:
     return is_numeric(host) and ipaddress.ip_address(host.partition("%")[0]).is_loopback
 
 
-def local_address(address: str, resolved: str) -> str:
+def listen_address(advertised: str, interface: str | None) -> str:
+    """Return the only address on which a node's sockets listen, or "" for all, given the one that it advertises."""
+    return advertised if interface or is_loopback(advertised) or advertised == "localhost" else ""
+
+
+def local_address(address: str, resolved: str, interface: str | None = None) -> str:
     """Return an address of this host for use by any host that can reach `address`. Sends no packets.
 
     `resolved` is `address` (`tcp://host:port`) with its host resolved locally. Raises WireError if there is no route.
+    `interface` is the setting network_interface. It is ignored if this host lacks it, which the agent reports later.
     """
+    if interface:
+        with suppress(NoSuchInterface):
+            return address_of_interface(interface)
     host, port = split_address(resolved)
     source = _source_address(host, port, address)
     # Many hosts map their own name to 127.0.1.1 in /etc/hosts. Other hosts resolve that name differently.

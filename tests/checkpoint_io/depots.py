@@ -10,7 +10,7 @@ import time
 from pathlib import Path
 from typing import TypeVar
 
-from perdure.protocol.checkpoints import NO_ORDERS, DepotOrders, JobIdentity, SaveReport
+from perdure.protocol.checkpoints import NO_ORDERS, ControllerTerm, DepotOrders, JobIdentity, SaveReport
 from perdure.protocol.host.process_id import this_process
 from perdure.protocol.messages.agent_depot import (
     Begin,
@@ -77,8 +77,8 @@ class DepotProcess:
         data = encode(message)
         self.sock.sendall(LENGTH.pack(len(data)) + data)
 
-    def order(self, orders: DepotOrders = NO_ORDERS, session: int = 1) -> None:
-        self.tell(Order(session, orders))
+    def order(self, orders: DepotOrders = NO_ORDERS, session: int = 1, term: ControllerTerm | None = None) -> None:
+        self.tell(Order(session, orders, term))
 
     def finish(self, within_s: float) -> int:
         """Ask the daemon to finish, and return its exit code."""

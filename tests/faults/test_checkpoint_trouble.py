@@ -13,6 +13,7 @@ from textwrap import dedent
 import pytest
 
 from perdure.checkpoint_io.folder.claim import CLAIM
+from perdure.checkpoint_io.folder.fence import FENCE
 
 from .cluster import freeze, pids, stamp, wait_new
 from .harness import Job
@@ -72,7 +73,9 @@ def unfinished(folder: Path) -> list[str]:
     """Return all files and directories other than committed checkpoints, the tracker file and claims."""
     whole = {"latest_checkpointed_iteration.txt", *(f"iter_{step:07d}" for step in published(folder))}
     strange = [
-        name for name in os.listdir(folder) if name not in whole and name != "filler" and not name.startswith(CLAIM)
+        name
+        for name in os.listdir(folder)
+        if name not in whole and name != "filler" and not name.startswith((CLAIM, FENCE))
     ]
     for name in whole & set(os.listdir(folder)):
         if name.startswith("iter_"):

@@ -245,7 +245,9 @@ class ControllerLink:
             self._endpoint, self.keys = endpoint, keys = await self._find()
             try:
                 address = await resolve_address(endpoint.address)
-                self.address = self.given_local_address or local_address(endpoint.address, address)
+                self.address = self.given_local_address or local_address(
+                    endpoint.address, address, endpoint.network_interface
+                )
             except WireError as error:
                 self._finder.warn(str(error))
                 await trio.sleep(POLL_INTERVAL_S[1])

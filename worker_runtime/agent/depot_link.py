@@ -21,6 +21,7 @@ import trio
 from ...checkpoint_io.depot.stream import Frames, send_frame
 from ...protocol.checkpoints import (
     NO_ORDERS,
+    ControllerTerm,
     DepotOrders,
     JobIdentity,
     Publish,
@@ -46,6 +47,7 @@ from ...protocol.messages.controller_agent import Stock, Unwritable
 from ...protocol.messages.log_line import LogLine
 from ...protocol.run_files.keys import JobKeys
 from ...protocol.settings import Settings
+from ...protocol.transport.wire import listen_address
 from .options import AgentOptions
 from .processes.reaper import claim_child, reap
 
@@ -88,6 +90,9 @@ class DepotLink:
         self._write = write
         self._begin: Begin | None = None
         self._session = 0
+        self._term: ControllerTerm | None = None
+        self._orders_term: ControllerTerm | None = None
+        """The controller that gave `_orders`. It differs from `_term` until a new controller's first directive."""
         self._orders = NO_ORDERS
         self._publishing: set[Publish] = set()
         """The commit orders that have no reply yet."""
@@ -114,9 +119,20 @@ class DepotLink:
         self._publishing = set(orders.publish)
         self._wakeup.set()
 
-    def begin_session(self) -> None:
+    def adopt_orders(self) -> None:
+        """Record that the current controller has sent a directive, so that the current orders are its own."""
+        if self._orders_term != self._term:
+            self._orders_term = self._term
+            self._wakeup.set()
+
+    def _current_order(self) -> Order:
+        """Return the daemon's desired state. An older controller's orders must not pass the fence of a newer one."""
+        return Order(self._session, self._orders if self._orders_term == self._term else NO_ORDERS, self._term)
+
+    def begin_session(self, term: ControllerTerm | None = None) -> None:
         """Make the daemon report its checkpoint inventory to the controller that has just accepted this agent."""
         self._session += 1
+        self._term = term
         self._wakeup.set()
 
     def change(self, begin: Begin) -> None:
@@ -237,13 +253,13 @@ class DepotLink:
             await send_frame(stream, encode(begin))
             while not self._finishing:
                 self._wakeup = trio.Event()
-                order = Order(self._session, self._orders)
+                order = self._current_order()
                 if order != sent:
                     await send_frame(stream, encode(order))
                     sent = order
                     continue  # the orders may have changed during the send
                 await self._wakeup.wait()
-            order = Order(self._session, self._orders)
+            order = self._current_order()
             if order != sent:
                 await send_frame(stream, encode(order))  # new orders may have arrived together with `finish`
             await send_frame(stream, encode(FinishDepot(FINISH_S)))
@@ -297,4 +313,5 @@ def depot_begin_message(
         *(options.node, host, save, local, settings.save_timeout, keys, durable, job, this_process() if job else None),
         lists_all=settings.most_recent_k is not None,
         ckpt_step=settings.ckpt_step,
+        listen=listen_address(host, settings.network_interface),
     )

@@ -13,6 +13,7 @@ from ...protocol.host.process_id import ProcessId, this_process
 from ...protocol.messages.controller_agent import Welcome
 from ...protocol.run_files.endpoint import Endpoint, EndpointError
 from ...protocol.run_files.keys import JobKeys
+from ...protocol.settings import Settings
 
 TURN_S = (2.0, 16.0)
 """The first and the longest time for which one of two addresses is tried."""
@@ -23,11 +24,18 @@ HANDSHAKES_S = 10.0
 class GivenAddress:
     """The controller's address from the command line, and what the agent has learned from the controllers there."""
 
-    def __init__(self, job: str, address: str, keys: JobKeys | None, heartbeat_timeout_s: float) -> None:
+    def __init__(self, job: str, address: str, keys: JobKeys | None, settings: Settings) -> None:
         """address: `tcp://host:port`; keys: None only if the user has asked for plain text"""
         self.keys = keys
         self.endpoint = Endpoint(
-            job, 0, 0, address, this_process(), keys.server_public if keys else "", heartbeat_timeout_s
+            job,
+            0,
+            0,
+            address,
+            this_process(),
+            keys.server_public if keys else "",
+            settings.heartbeat_timeout,
+            network_interface=settings.network_interface,
         )
         self.origin = 0.0
         """See `Welcome.origin`; 0 until a controller has accepted the agent."""

@@ -24,6 +24,7 @@ from ...protocol.checkpoints import SaveReport, SaveReports
 from ...protocol.config.rules import ConfigurationError
 from ...protocol.control.signal_task import receive_signals
 from ...protocol.exit_codes import ExitCode
+from ...protocol.host.interfaces import interface_problem
 from ...protocol.host.process_id import this_process
 from ...protocol.host.signals import WARNINGS, ending_signals
 from ...protocol.log_events.checkpoints import DepotEvent
@@ -122,7 +123,7 @@ class Agent:
         self._given: GivenAddress | None = None
         if options.address:
             keys = keys_from_environment(options.environ)
-            self._given = GivenAddress(options.job, options.address, keys, options.settings.heartbeat_timeout)
+            self._given = GivenAddress(options.job, options.address, keys, options.settings)
         self._link = ControllerLink(
             options.job,
             options.run_dir,
@@ -273,7 +274,7 @@ class Agent:
         self._context.output.copy_to(settings.monitor_process_logdir)
         if settings.heartbeat_interval != former.heartbeat_interval or not machine.table.begun:
             self._heartbeats.interval_changed.set()
-        self._depot.begin_session()
+        self._depot.begin_session(welcome.term)
         begin = depot_begin_message(self._options, settings, self._link.address, self._link.keys, welcome.job)
         if begin is not None and self._depot.begun:
             self._depot.change(begin)
@@ -289,12 +290,15 @@ class Agent:
         """Return why this node cannot run the job with the controller's settings; empty if it can."""
         if self._machine.table.begun:
             return ""
+        if problem := interface_problem(settings.network_interface, self._link.address):
+            return f"agent {self._options.agent}: {problem}"
         violations = check_environment(self._options.environ, self._options.stack, settings, plain=self._options.plain)
         return f"agent {self._options.agent}: {ConfigurationError(violations)}" if violations else ""
 
     def _directed(self, incarnation: int, directive: Directive) -> None:
         self._controllers.job_ended |= directive.phase is Phase.END
         self._do(self._machine.directed(incarnation, directive, time.monotonic()))
+        self._depot.adopt_orders()
         for process in list(self._ranks.processes.values()) if directive.phase is Phase.ABORT else ():
             self._ranks.report_if_dying(process)
         settings = self._machine.job.settings

@@ -22,10 +22,12 @@ from ...protocol.messages.agent_rank import (
 from ...protocol.messages.codec import BadMessage, decode_from_rank, encode_rank
 from ...protocol.messages.controller_agent import ExitRecord, Phase
 from ...protocol.messages.log_line import LogLine
-from ...protocol.names import RESERVE, Slot
+from ...protocol.names import LISTEN_ADDRESS, RESERVE, STORE_SECRET, Slot
 from ...protocol.reports.model_hash import HashedParameters, ModelHash
 from ...protocol.reports.position import Position
+from ...protocol.run_files.keys import store_secret
 from ...protocol.settings import OFF, Settings
+from ...protocol.transport.wire import listen_address
 from ..shared.beat_page import W_AUTO, W_GROUP_TIMEOUT
 from ..shared.section_times import seen_times
 from .context import AgentContext
@@ -142,7 +144,12 @@ class RankSupervisor:
                     context.options.command_of(index),
                     action.slot,
                     action.generation,
-                    {**self.environment.base, **variables, **self.environment.of_rank(index, log.error_file)},
+                    {
+                        **self.environment.base,
+                        **variables,
+                        **self._store_variables(),
+                        **self.environment.of_rank(index, log.error_file),
+                    },
                     outlets=log.outlets(context.output.outlets, watches=machine.job.settings.output_timeout != OFF),
                     fork_server=server,
                     settings=machine.job.settings,
@@ -164,6 +171,11 @@ class RankSupervisor:
             local = machine.slots[action.slot]
             if await self._first_store.is_opened_while(lambda: early.may_open_store(local)):
                 context.do(early.opened_store(local))
+
+    def _store_variables(self) -> dict[str, str]:
+        """Return the variables that protect the rendezvous store. They follow the current controller connection."""
+        link, interface = self._context.link, self._machine.job.settings.network_interface
+        return {LISTEN_ADDRESS: listen_address(link.address, interface), STORE_SECRET: store_secret(link.keys)}
 
     async def _give_way(self) -> None:
         """Briefly leave the CPUs to a round that has started without the new process, while its ranks connect."""
@@ -193,7 +205,8 @@ class RankSupervisor:
         for line in self.environment.announce(enter.settings) if missing else ():
             self._context.log(line)
         overrides = self.environment.of_rank(enter.local_rank, log.error_file)
-        return msgspec.structs.replace(enter, environ=missing, overrides=overrides)
+        secret = store_secret(self._context.link.keys)
+        return msgspec.structs.replace(enter, environ=missing, overrides=overrides, store_secret=secret)
 
     async def _kill(self, action: KillProcess) -> None:
         if action.slot in self._spawning:

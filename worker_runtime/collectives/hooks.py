@@ -88,10 +88,22 @@ class TorchHooks:
         """The port of the round's store."""
         self.hosts_store = False
         """Whether perdure hosts the store in this process, which keeps it alive for the whole round."""
+        self.on_distributed_import: Callable[[], None] | None = None
+        """Called if `torch.distributed` is imported during the current round."""
         self._makers = {HELPER: self._around_helper, STORE: self._around_store, DDP: _around_ddp, **(makers or {})}
         self._wrapped: dict[tuple[str, str], tuple[Callable[..., Any], Callable[..., Any]]] = {}
         """The original function and its replacement, for each applied patch."""
-        self._watchers = {COMPILER_RULES: _exclude_from_compile, **(watchers or {})}
+        self._watchers = {
+            COMPILER_RULES: _exclude_from_compile,
+            "torch.distributed": self._distributed_imported,
+            **(watchers or {}),
+        }
+
+    def _distributed_imported(self, module: ModuleType) -> None:
+        callback, self.on_distributed_import = self.on_distributed_import, None
+        if callback is not None and self.connections is not None:
+            with suppress(OSError):  # the training function itself listens on MASTER_PORT
+                callback()
 
     def limit(self, settings: Settings) -> None:
         """Record the job's `hard_timeout`, against which NCCL timeouts are checked."""

@@ -16,16 +16,21 @@ BACKLOG = 4096
 
 
 class Port:
-    """A listening TCP socket on all interfaces, which reserves a port for the next round."""
+    """A listening TCP socket, which reserves a port for the next round."""
 
-    def __init__(self, preferred: int = 0) -> None:
-        """Listen on the port `preferred`, or on any free one if that is 0 or in use."""
+    def __init__(self, preferred: int = 0, host: str = "") -> None:
+        """Listen on the port `preferred`, or on any free one if that is 0 or in use. host: an address, or "" for all"""
         try:
-            held = _listen(preferred)
+            held = _listen(preferred, host)
         except OSError:
-            held = _listen(0)
+            held = _listen(0, host)
+        self.host = host
         self._held: socket.socket | None = held
         self.number: int = held.getsockname()[1]
+
+    @property
+    def is_open(self) -> bool:
+        return self._held is not None
 
     def take_over(self) -> int:
         """Transfer ownership of the listening fd to the caller. Returns -1 if it is already closed or transferred."""
@@ -38,7 +43,10 @@ class Port:
             self._held = None
 
 
-def _listen(number: int) -> socket.socket:
+def _listen(number: int, host: str) -> socket.socket:
+    if host:
+        family = socket.AF_INET6 if ":" in host else socket.AF_INET
+        return socket.create_server((host, number), family=family, backlog=BACKLOG)
     try:
         return socket.create_server(("", number), family=socket.AF_INET6, dualstack_ipv6=True, backlog=BACKLOG)
     except (OSError, ValueError):
@@ -48,7 +56,8 @@ def _listen(number: int) -> socket.socket:
 def host_store(port: Port | None, address: str, number: int) -> Any:
     """Start the round's TCPStore at `address:number` on rank 0, using the socket of `port` if it has that number.
 
-    Returns None if torch is not imported yet. The trainer's `init_process_group` then starts the store.
+    Returns None, and closes `port`, if torch is not imported yet. A store that `init_process_group` starts
+    listens on all interfaces, so call this again after the import if `port` has a host.
     """
     distributed = sys.modules.get("torch.distributed")
     if distributed is None or not distributed.is_available():
@@ -56,7 +65,11 @@ def host_store(port: Port | None, address: str, number: int) -> Any:
             port.close()
         return None
     fd = None
-    if port is not None and port.number == number:
+    if port is not None and port.host and (port.host != address or not port.is_open):
+        # The node's address has changed with a new controller, or torch was imported during the round.
+        port.close()
+        fd = _listen(number, address).detach()
+    elif port is not None and port.number == number:
         fd = port.take_over()
     with contextlib.ExitStack() as undo:
         if fd is not None:

@@ -13,6 +13,7 @@ from datetime import timedelta
 from typing import TYPE_CHECKING, Any, Protocol
 
 from ...checkpoint_io.settings import CheckpointSettings
+from ...checkpoint_io.state.signed_store import sign
 from ...protocol.checkpoints import NO_FAULTS, Resume, SaveId, SaveReport, Tier, due_tiers
 from ...protocol.messages.agent_rank import Enter
 from ..collectives.hooks import ATTEMPT_S
@@ -178,7 +179,7 @@ class Checkpoints:
                 round=round.index,
                 function=enter.function if enter is not None else 0,
                 resume=round.resume,
-                store=None if enter is None else lambda: _store_of(enter),
+                store=None if enter is None else lambda: _store_of(enter, self._note),
                 section=lambda: _section_of(round),
                 atomic=round.atomic,
                 pause=lambda limit_s: round.pause(max=min(limit_s, PAUSE_LIMIT_S)),
@@ -226,11 +227,11 @@ def _section_of(round: CheckpointRound) -> AbstractContextManager[None]:
     return round.section("checkpointing")
 
 
-def _store_of(enter: Enter) -> Any:
+def _store_of(enter: Enter, note: Callable[[str, str], None]) -> Any:
     """Make one attempt to connect to the round's store. The timeout is short because the interpreter must not exit
     while a thread is in torch's C++ code, and torch's retries can take three times the timeout."""
     distributed = sys.modules["torch.distributed"]
     limit = timedelta(seconds=ATTEMPT_S)
     store = distributed.TCPStore(enter.master_addr, enter.master_port, is_master=False, timeout=limit)
     store.set_timeout(timedelta(seconds=STORE_LIMIT_S))
-    return store
+    return sign(store, enter.store_secret, enter.round, lambda text: note("warning", text))

@@ -15,6 +15,7 @@ import msgspec
 
 from ...protocol.exit_codes import ExitCode
 from ...protocol.messages.agent_rank import Enter, Finish, Leaving, Ready
+from ...protocol.names import LISTEN_ADDRESS
 from ...protocol.reports.checked_step import CheckedStep
 from ...protocol.settings import Settings
 from ..collectives.abort import Hook
@@ -267,7 +268,7 @@ class _SupervisedCall:
     def _wait_at_barrier(self, ready: Ready) -> RoundRun | Finish:
         """Report that this process is at the restart barrier, and wait for a rank assignment or the end of the job."""
         self._close_port()
-        self._port = Port(int(os.environ.pop(FIRST_PORT, 0)))
+        self._port = Port(int(os.environ.pop(FIRST_PORT, 0)), os.environ.get(LISTEN_ADDRESS, ""))
         self._link.send(msgspec.structs.replace(ready, port=self._port.number))
         while True:
             order = self._link.orders.get()

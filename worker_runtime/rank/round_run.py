@@ -247,11 +247,19 @@ class RoundRun:
         around.torch.connections = self._connections
         around.torch.store_port = enter.master_port
         around.caches.enter(enter.round, enter.rank, enter.world_size)
+        around.torch.hosts_store, around.torch.on_distributed_import = False, None
         if enter.rank == 0:
-            self._store = host_store(port, enter.master_addr, enter.master_port)
+            self._host_store(port)
         elif port is not None:
             port.close()
-        around.torch.hosts_store = self._store is not None
+
+    def _host_store(self, port: Port | None) -> None:
+        """Start the round's store, now or when the training function imports torch."""
+        hooks = self._around.torch
+        self._store = host_store(port, self.enter.master_addr, self.enter.master_port)
+        hooks.hosts_store = self._store is not None
+        if self._store is None and port is not None and port.host:
+            hooks.on_distributed_import = lambda: self._host_store(port)
 
     def _round(self) -> Round:
         enter = self.enter

@@ -11,6 +11,7 @@ import msgspec
 import torch
 import torch.distributed
 
+from ...checkpoint_io.state.signed_store import sign_from_environment
 from ...protocol.host.process_id import this_process
 from ..agent.processes import tree
 from ..rank.round import Round
@@ -93,7 +94,7 @@ class Trial:
 
     def report(self, stage: Literal["ready", "armed"]) -> None:
         """Record the observations of all ranks. This is a barrier through the store, independent of the backend."""
-        store = dist.PrefixStore(f"selftest/{stage}", dist.distributed_c10d._get_default_store())
+        store = sign_from_environment(dist.PrefixStore(f"selftest/{stage}", dist.distributed_c10d._get_default_store()))
         store.set(str(self.round.rank), msgspec.json.encode(self.found))
         self.found = _new_observation()
         if self.round.rank == 0:

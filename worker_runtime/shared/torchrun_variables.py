@@ -1,6 +1,7 @@
 """The environment variables that torchrun sets to describe a rank's place in the job."""
 
 from ...protocol.messages.agent_rank import Enter
+from ...protocol.names import STORE_SECRET
 
 UNLIMITED = 1_000_000
 """TORCHELASTIC_MAX_RESTARTS if there is no limit, because programs expect a number."""
@@ -37,4 +38,5 @@ def torchrun_variables(enter: Enter) -> dict[str, str]:
 
 def round_variables(enter: Enter) -> dict[str, str]:
     """Return the variables of a process that takes part in a round."""
-    return {**torchrun_variables(enter), **enter.overrides, "PERDURE_ROUND": str(enter.round)}
+    secret = {STORE_SECRET: enter.store_secret} if enter.store_secret else {}
+    return {**torchrun_variables(enter), **enter.overrides, "PERDURE_ROUND": str(enter.round), **secret}

@@ -8,7 +8,17 @@ from itertools import islice
 
 import msgspec
 
-from ....protocol.checkpoints import NO_FAULTS, NO_ORDERS, Certify, DepotOrders, Prune, Replicate, Sweep, Tier
+from ....protocol.checkpoints import (
+    NO_FAULTS,
+    NO_ORDERS,
+    Certify,
+    DepotOrders,
+    Prune,
+    Replicate,
+    ShardTable,
+    Sweep,
+    Tier,
+)
 from ....protocol.messages.controller_agent import Activity, Directive, Kill, Phase, Seat, Stage
 from ....protocol.names import NO_ROUND
 from ..saves.orders import first_rank
@@ -43,6 +53,7 @@ def changed_directives(job: JobState) -> list[Direct]:
     seats_of = round.seats_of if shared.phase in (Phase.RUN, Phase.HOLD) else {}
     orders = (saves.publications, saves.durable_prunes, saves.certifications, saves.local_prunes, saves.replicas)
     depots_work = any(orders) or shared.phase is Phase.END
+    tables = _tables(job)
     is_witnessed = job.phase is JobPhase.ABORTING and job.round.faults.has_witness
     out: list[Direct] = []
     for name, agent in job.touched.items():
@@ -53,7 +64,7 @@ def changed_directives(job: JobState) -> list[Direct]:
             directive = _with_seats(directive, round, agent, seats)
         if agent.has_slot_orders or job.round.hang.shown:
             directive = _with_slot_orders(directive, job.round, agent)
-        if depots_work and (depot := _for_depot(job, agent, shared.depot)) != shared.depot:
+        if (depots_work or agent.node in tables) and (depot := _for_depot(job, agent, shared.depot)) != shared.depot:
             directive = msgspec.structs.replace(directive, depot=depot)
         if (before := job.sent.get(name)) != directive:
             job.sent[name] = directive
@@ -154,7 +165,12 @@ def _for_depot(job: JobState, agent: AgentRecord, shared: DepotOrders) -> DepotO
         prune += [Prune(save, Tier.LOCAL) for save in list(saves.local_prunes.get(node, ()))[-PRUNES_AT_ONCE:]]
         replicate = tuple(saves.replicas.get(node, {}).values())
     sweep = _sweeps(job, agent) if job.phase in ENDING else ()
-    return DepotOrders(publish, tuple(prune), certify, replicate, sweep, shared.confirmed)
+    table = _tables(job).get(node)
+    return DepotOrders(publish, tuple(prune), certify, replicate, sweep, shared.confirmed, table)
+
+
+def _tables(job: JobState) -> dict[str, ShardTable]:
+    return {} if job.round.resumes_from is None else job.round.resumes_from.tables
 
 
 def _sweeps(job: JobState, agent: AgentRecord) -> tuple[Sweep, ...]:

@@ -12,7 +12,7 @@ from ..policies import learned_limits, replacement, replacing
 from ..policies.placement import CannotPlace, place, world_size
 from ..policies.round_summary import NO_CHECKPOINT
 from ..saves import fault_rate, resume_wait, retention
-from ..saves.choose import NoCheckpoint, choose, log_unreachable_checkpoint, warn_if_too_wide
+from ..saves.choose import NoCheckpoint, choose, log_unreachable_checkpoint
 from ..state import wording
 from ..state.job_state import JobState, StopState
 from ..state.phase import JobPhase, Timer
@@ -155,8 +155,6 @@ def _open_round(job: JobState, index: int, seats: dict[int, SlotRecord], plan: R
         before=job.round,
         moved=moved,
     )
-    if index == 0:
-        warn_if_too_wide(job)
     sizing.warn_if_smaller(job, size_before)
     job.stop = StopState()  # any planned restart has now happened
     replacing.end_drained(job)

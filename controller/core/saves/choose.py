@@ -11,34 +11,21 @@ one. It ignores those that are older than the results of the preceding functions
 
 from collections.abc import Iterable
 
-import msgspec
-
 from ....protocol.checkpoints import (
     RESUME_CANDIDATES,
     Resume,
     SaveId,
-    ShardHolder,
-    ShardPlace,
     abandoned_by_rollback,
     checkpoint_digest,
-    holders_of,
 )
 from ....protocol.exit_codes import ExitCode
 from ....protocol.host.text import plural
-from ....protocol.log_events.checkpoints import SaveLostEvent, SaveUnfinishedEvent, TooWideEvent
+from ....protocol.log_events.checkpoints import SaveLostEvent, SaveUnfinishedEvent
 from ..state import wording
-from ..state.depots import Depots
 from ..state.job_state import JobState
-from ..state.resume_plan import PLACES_LIMIT, ResumePlan
+from ..state.resume_plan import ResumePlan
 from ..state.saves import CheckpointRecord, age_of
-from . import partial
-
-PLACES_BYTES = 100_000
-"""Maximum size of the shard locations in the 128 KiB packet to a rank, enough for about 20,000 consecutive ranks. A
-checkpoint that needs more is usable only if it is also on the durable tier."""
-_HOLDER_BYTES = 12
-_SPAN_BYTES = 7
-_TOO_WIDE = f"the list of shard locations exceeds the {PLACES_BYTES} bytes that can be sent to a rank"
+from . import locations, partial
 
 
 class NoCheckpoint(Exception):
@@ -61,12 +48,13 @@ def choose(job: JobState, *, first: bool) -> ResumePlan | None:
     wanted, reachable = job.settings.ckpt_step, job.depots.reachable()
     on_local = {record.save for record in allowed if record.local_is_good(reachable)}
     good = [record for record in allowed if record.durable_is_good or record.save in on_local]
-    for record in _best_first(job, good, allowed):
-        plan = _on_local(record, job.depots, reachable) if record.save in on_local else None
-        if plan is not None:
-            return plan
-        if record.durable_is_good:
+    if good:
+        record = _best_first(job, good, allowed)[0]
+        if record.save not in on_local:
             return ResumePlan(_resume(record, record.digest))
+        digests = (record.local.digests[rank] for rank in range(record.world_size))
+        resume = _resume(record, checkpoint_digest(digests) if record.seen else b"")
+        return locations.plan_local_resume(resume, record, job.depots, reachable)
     if wanted is not None and first:
         steps = {r.step for r in job.saves.records.values() if r.durable_is_good or r.local_is_good(reachable)}
         available = f"complete: {_steps(steps)}" if steps else "no other step has one either"
@@ -104,7 +92,7 @@ def better_if_committed(job: JobState) -> CheckpointRecord | None:
     for record in _best_first(job, allowed, allowed):
         if pending is not None and record.step != pending.step:
             break
-        if record.durable_is_good or (record.local_is_good(reachable) and _on_local(record, job.depots, reachable)):
+        if record.durable_is_good or record.local_is_good(reachable):
             return None
         publication = job.saves.publications.get(record.save)
         if pending is None and publication is not None and not publication.is_late and record.durable.sound:
@@ -135,32 +123,11 @@ def log_unreachable_checkpoint(job: JobState, plan: ResumePlan | None, *, first:
         text = f"step {record.step} of the local tier was never finished by the job that saved it, and is ignored"
         job.log(SaveUnfinishedEvent(text, step=record.step))
         return
-    if missing := partial.missing_ranks(record, reachable):
-        text = (
-            f"step {record.step} of the local tier is lost: no reachable node has the data of {wording.ranks(missing)}"
-        )
-    elif record.local.sound and _on_local(record, job.depots, reachable) is None:
-        text = f"step {record.step} of the local tier cannot be used: {_TOO_WIDE}"
-    else:
+    if not (missing := partial.missing_ranks(record, reachable)):
         return
+    text = f"step {record.step} of the local tier is lost: no reachable node has the data of {wording.ranks(missing)}"
     left = "no other checkpoint is left" if plan is None else f"falling back to step {step}"
     job.log(SaveLostEvent(f"{text}; {left}", level="error" if plan is None else "warning", step=record.step))
-
-
-def warn_if_too_wide(job: JobState) -> None:
-    """Warn at the first round, rather than at the first fault, if the job is too large for local-only checkpoints."""
-    if job.settings.non_persistent_local_ckpt_dir is None:
-        return
-    if not _fits_in_packet(ShardHolder(node, job.depots.address(node), ((0, 1),)) for node in job.round.ranks_on):
-        text = f"with {len(job.round.ranks_on)} nodes, the job can resume only from checkpoints on the durable tier"
-        fix = "set save, and do not set non_persistent_save_interval"
-        job.log(TooWideEvent(f"{text}: {_TOO_WIDE}; {fix}", level="warning" if job.settings.save else "error"))
-
-
-def _fits_in_packet(holders: Iterable[ShardHolder]) -> bool:
-    return (
-        sum(_HOLDER_BYTES + len(h.node) + len(h.address) + _SPAN_BYTES * len(h.spans) for h in holders) <= PLACES_BYTES
-    )
 
 
 def has_other(job: JobState, save: SaveId) -> bool:
@@ -203,24 +170,3 @@ def _steps(steps: set[int]) -> str:
 def _resume(record: CheckpointRecord, digest: bytes) -> Resume:
     known = digest if record.seen else b""
     return Resume(record.save, record.world_size, known, durable=record.durable_is_good)
-
-
-def _on_local(record: CheckpointRecord, depots: Depots, reachable: frozenset[str]) -> ResumePlan | None:
-    """Return a plan to resume from the local tier, or None if the shard locations do not fit into a packet."""
-    digest = checkpoint_digest(record.local.digests[rank] for rank in range(record.world_size)) if record.seen else b""
-    plan = ResumePlan(msgspec.structs.replace(_resume(record, digest), local=True))
-    addresses = {node: depots.address(node) for node in reachable}
-    for rank in range(record.world_size):
-        nodes = [node for node in record.local.usable_holders(rank) if node in reachable]
-        plan.places[rank] = tuple(ShardPlace(rank, node, addresses[node]) for node in nodes)
-        for node in nodes:
-            plan.own.setdefault(node, set()).add(rank)
-    plan.wide = record.world_size - max(len(ranks) for ranks in plan.own.values()) > PLACES_LIMIT
-    if not plan.wide:
-        return plan
-    if record.durable_is_good:
-        plan.resume = msgspec.structs.replace(plan.resume, partial=True)
-        return plan
-    plan.places = {rank: places[:1] for rank, places in plan.places.items()}
-    holders = holders_of(place for places in plan.places.values() for place in places)
-    return plan if _fits_in_packet(holders) else None

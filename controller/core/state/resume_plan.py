@@ -3,10 +3,7 @@
 A shard that exists only on the reader's own node is omitted. If the shard has other locations, all are sent, including
 the reader's, because its own file may turn out to be damaged.
 
-In a large job that would send ten thousand locations to each of a thousand nodes. There, a node receives only the
-locations of the shards with its own rank numbers. With an unchanged layout these are most of what it reads, and it
-usually has them already; the rest come from the durable tier. For a checkpoint that exists only on the local tier,
-every node receives one location per shard.
+`saves/locations.py` decides which locations are sent in a large job.
 """
 
 from __future__ import annotations
@@ -15,7 +12,7 @@ from dataclasses import dataclass, field
 
 import msgspec
 
-from ....protocol.checkpoints import Resume, ShardPlace, Tier, holders_of
+from ....protocol.checkpoints import Resume, ShardPlace, ShardTable, Tier, holders_of
 
 PLACES_LIMIT = 256
 """The maximum number of remote shards for which a node receives all locations."""
@@ -35,7 +32,9 @@ class ResumePlan:
     places: dict[int, tuple[ShardPlace, ...]] = field(default_factory=dict[int, tuple[ShardPlace, ...]])
     own: dict[str, set[int]] = field(default_factory=dict[str, set[int]])
     wide: bool = False
-    """Whether every node lacks more than PLACES_LIMIT shards."""
+    """Whether there are too many shard locations to send all of them to each node."""
+    tables: dict[str, ShardTable] = field(default_factory=dict[str, ShardTable])
+    """The shard locations that a node's checkpoint daemon serves as a locator, by node."""
     _cache: dict[tuple[str, tuple[int, ...]], Resume] = field(default_factory=dict[tuple[str, tuple[int, ...]], Resume])
 
     @property

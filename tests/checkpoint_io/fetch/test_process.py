@@ -362,7 +362,7 @@ def test_no_request_reaches_another_file(depot: DepotProcess, tmp_path: Path) ->
         for save in (SaveId(1, 1, 1), SaveId(-1, 1, 1), SaveId(1, -1, 1), SaveId(1, 1, -1), SaveId(10**18, 1, 1)):
             assert isinstance(client.ask(encode(Read(1, save, 1, 0, 0, 100))), No)
         for bad in (
-            Read(1, SAVE, -1, 0, 0, 100), Read(1, SAVE, 1, -2, 0, 100), Read(1, SAVE, 1, 0, -1, 100),
+            Read(1, SAVE, -1, 0, 0, 100), Read(1, SAVE, 1, -3, 0, 100), Read(1, SAVE, 1, 0, -1, 100),
             Read(1, SAVE, 1, 0, 0, READ_LIMIT + 1), Read(1, SAVE, 1, 0, 0, 0), Read(1, SAVE, 1, 99, 0, 1),
         ):  # fmt: skip
             assert isinstance(client.ask(encode(bad)), No)

@@ -23,7 +23,16 @@ from perdure.checkpoint_io.restore import fetch_client as fetching
 from perdure.checkpoint_io.restore.fetch_client import Fetching
 from perdure.checkpoint_io.settings import CheckpointSettings
 from perdure.checkpoint_io.state.round_context import RoundContext
-from perdure.protocol.checkpoints import SaveEvent, SaveReport, ShardPlace, Tier, holders_of
+from perdure.protocol.checkpoints import (
+    DepotOrders,
+    Locator,
+    SaveEvent,
+    SaveReport,
+    ShardPlace,
+    ShardTable,
+    Tier,
+    holders_of,
+)
 from perdure.protocol.run_files.keys import new_keys
 from perdure.worker_runtime.rank.interrupt import FunctionCall, Interrupter, RoundInterrupted
 
@@ -199,6 +208,25 @@ def test_a_restore_leaves_nothing_behind(site: Site) -> None:
         assert helpers() == set()
     finally:
         checkpointer.close()
+
+
+def test_a_restore_asks_locators_for_the_shards_that_it_was_not_sent(site: Site) -> None:
+    """The first locator has exited, and the second receives its table only after the rank has started to ask."""
+    with DepotProcess("gone", KEYS, local=site.root / "a") as gone:
+        locators = (Locator(0, (gone.address, site.depot.address)), Locator(2, (site.depot.address,)))
+    assert site.context.resume is not None
+    resume = msgspec.structs.replace(site.context.resume, holders=(), partial=True, locators=locators)
+    table = DepotOrders(table=ShardTable(SAVE, holders_of(site.places)))
+    checkpointer = Checkpointer(site.settings, site.reports.append, lambda *_: None)
+    state = {"w": torch.zeros_like(WHOLE)}
+    try:
+        checkpointer.begin(replace(site.context, resume=resume))
+        with once_begun(lambda _: site.depot.order(table)):
+            assert checkpointer.restore(state) == SAVE.step
+    finally:
+        checkpointer.close()
+    assert torch.equal(state["w"], WHOLE)
+    assert {report.event for report in site.reports} == {SaveEvent.WRITTEN}
 
 
 # ---- what goes wrong ------------------------------------------------------------------------------------------

@@ -364,16 +364,3 @@ def test_a_round_planned_right_after_failover_uses_checkpoints_written_during_th
         core.do(Attached(core.hello(agent, saves=tuple(shards))))
     assert core.index == 1
     assert core.resumed == (150, "local")
-
-
-@pytest.mark.parametrize("fits", [True, False])
-def test_a_local_checkpoint_with_too_many_locations_is_skipped_with_a_message(
-    monkeypatch: pytest.MonkeyPatch, fits: bool
-) -> None:
-    monkeypatch.setattr("perdure.controller.core.saves.choose.PLACES_BYTES", 1000 if fits else 50)
-    core = SavingHarness((PLACES_LIMIT + 1,) * 2, BOTH).open()
-    assert bool(core.told("too_wide")) is not fits
-    core.written(100, LOCAL)
-    core.restart("n1/0")
-    assert (core.resume("n1") is not None) is fits
-    assert any("step 100 of the local tier cannot be used" in text for text in core.told("save_lost")) is not fits
