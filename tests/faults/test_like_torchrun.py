@@ -242,9 +242,7 @@ def test_a_missing_module_is_not_retried(both):
 # ---- signals ----------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize(
-    ("name", "code"), [("SIGTERM", 143), ("SIGINT", 130), ("SIGHUP", 129), ("SIGQUIT", 131), ("SIGUSR1", 75)]
-)
+@pytest.mark.parametrize(("name", "code"), [("SIGTERM", 143), ("SIGHUP", 129), ("SIGQUIT", 131), ("SIGUSR1", 75)])
 def test_the_ranks_get_the_launchers_signal(both, name, code):
     if name == "SIGHUP" and signal.getsignal(signal.SIGHUP) is signal.SIG_IGN:
         pytest.skip("the tests run under nohup")
@@ -258,6 +256,23 @@ def test_the_ranks_get_the_launchers_signal(both, name, code):
     theirs, ours = both(f"--nproc-per-node=2 {more} t.py", source, send=signal.Signals[name])
     assert ours.saw == theirs.saw == {"0-0": name, "0-1": name}
     assert (theirs.code, ours.code) == (1, code)
+
+
+@pytest.mark.parametrize("saves", [False, True])
+def test_ctrl_c_raises_unless_the_script_saves_on_sigterm(both, saves):
+    source = f"""
+        if {saves}:
+            signal.signal(signal.SIGTERM, lambda *_: (report("saved"), os._exit(0)))
+        try:
+            meet()
+            time.sleep(600)
+        except KeyboardInterrupt:
+            report("raised")
+            raise
+        """
+    theirs, ours = both("--nproc-per-node=2 t.py", source, send=signal.SIGINT)
+    assert [*theirs.saw.values(), theirs.code] == ["raised", "raised", 1]
+    assert [*ours.saw.values(), ours.code] == [*["saved" if saves else "raised"] * 2, 130]
 
 
 def test_a_rank_that_ignores_the_signal_is_killed_after_the_shutdown_timeout(both):

@@ -29,13 +29,13 @@ def agent_joined(job: JobState, hello: Hello) -> None:
     """Update the job's full size and minimum size, which are fixed once the first round is planned."""
     if job.phase is not JobPhase.FORMING:
         return
-    roster, settings = job.roster, job.settings
-    agents = max(job.expected, hello.expected, len(roster.agents))
-    job.full_size = _allowed(settings, roster.size * agents // len(roster.agents))  # missing agents count as average
+    settings, ranks, present = job.settings, job.roster.not_lost(), job.roster.agents_not_lost()
+    agents = max(job.expected, hello.expected, present)
+    job.full_size = _allowed(settings, ranks * agents // present)  # missing agents count as average
     if not hello.min_agents:
         return
     if hello.min_agents >= hello.expected:
-        least = roster.size * hello.min_agents // len(roster.agents)
+        least = ranks * hello.min_agents // present
     else:
         least = hello.min_agents * len(hello.slots)
         least = min(least, settings.min_world_size) if "min_world_size" in job.sources else least

@@ -63,7 +63,7 @@ def test_an_agent_leaves_although_a_rank_outlives_sigkill(
         )
     )
 
-    async def kill(process: Any, grace_s: float) -> str:
+    async def kill(process: Any, grace_s: float, _first: int) -> str:
         if held == "while it closes its files":
             await trio.sleep_forever()
         return UNKILLABLE if held == "before it dies" else TERMINATED

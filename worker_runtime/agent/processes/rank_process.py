@@ -364,7 +364,7 @@ async def kill(process: RankProcess, grace_s: float, first: int = signal.SIGTERM
             return TERMINATED
         for key in members:
             # Send SIGTERM before SIGCONT, so that a stopped process runs its handler before any other code.
-            number = first if first != signal.SIGTERM and has_handler(key[0], first) else signal.SIGTERM
+            number = _signal_for(key[0], first)
             send(key, signal.SIGKILL if key == process.key and process.beats.words[W_HANDLES_SIGTERM] else number)
             send(key, signal.SIGCONT)
         await _wait_gone(members, grace_s)
@@ -376,12 +376,20 @@ async def kill(process: RankProcess, grace_s: float, first: int = signal.SIGTERM
         raise
 
 
-def has_handler(pid: int, number: int) -> bool:
-    """Whether the process catches the signal `number`. Python always catches SIGINT."""
-    with suppress(OSError):
-        status = Path(f"/proc/{pid}/status").read_bytes()
-        return bool(int(status.rpartition(b"\nSigCgt:")[2].split()[0], 16) >> (number - 1) & 1)
-    return False
+def _signal_for(pid: int, wanted: int) -> int:
+    """Return `wanted` if the process has a handler for it, and otherwise SIGTERM.
+
+    Python always catches SIGINT, so that shows nothing. A handler for SIGTERM usually saves a checkpoint, which a
+    KeyboardInterrupt would prevent, so it takes precedence over SIGINT.
+    """
+    if wanted == signal.SIGTERM:
+        return wanted
+    try:
+        caught = int(Path(f"/proc/{pid}/status").read_bytes().rpartition(b"\nSigCgt:")[2].split()[0], 16) << 1
+    except OSError:
+        return signal.SIGTERM
+    prefers_sigterm = wanted == signal.SIGINT and caught >> signal.SIGTERM & 1
+    return wanted if caught >> wanted & 1 and not prefers_sigterm else signal.SIGTERM
 
 
 async def kill_tree_now(process: RankProcess) -> str:

@@ -91,3 +91,13 @@ def test_a_smaller_world_is_a_warning_and_is_in_the_last_line(min_agents):
     run_until(core, JobPhase.ENDED)
     assert (core.finished.code, core.finished.level) == (0, "warning")
     assert wording.ended(core.finished).endswith("; the world was as small as 2 of 4 ranks")
+
+
+def test_a_node_that_is_replaced_before_the_start_does_not_count():
+    core = CoreHarness((2, 2, 2), expected=2)
+    for agent in core.nodes:
+        core.do(Attached(core.hello(agent, expected=2, min_agents=2)))
+        if agent == "n1":
+            core.silent(agent)
+    core.gate("n0/0", "n0/1", "n2/0", "n2/1")
+    assert (len(core.seats), core.told("smaller_world")) == (4, [])
