@@ -111,7 +111,6 @@ class ReplayedJob:
         self._directory, self._log = directory, logbook
         self._failing = False
         self._counts = b""
-        self._retry_at = 0.0
         self._checking: Future[None] | None = None
         header = require_own_journal(directory.journal, job_id)
         leadership = self._claim(attempt, _published_incarnation(directory, attempt), is_first=header is None)
@@ -133,7 +132,9 @@ class ReplayedJob:
             self._warn(f"removed a partially written record ({counted(file.cut, 'byte')}) from the end of the journal")
         self._tail_bytes = file.end if file is not None else 0
         self.journal = JournalWriter(directory, leadership, header or new_header(job_id, attempt), file)
-        self._close_gap()
+        if file is None:  # replace the journal before any agent finds this controller
+            self._snapshot()
+            wait([self.journal.sync()], CLOSE_TIMEOUT_S)
 
     def _claim(self, attempt: int, above: int, *, is_first: bool) -> Leadership:
         try:
@@ -170,8 +171,8 @@ class ReplayedJob:
 
     def _close_gap(self) -> None:
         """Start a snapshot if the journal lacks events, unless the disk is frozen or has just refused one."""
-        if self.journal.has_gap and time.monotonic() >= self._retry_at and self._patience_s() > 0:
-            self._retry_at = time.monotonic() + SNAPSHOT_RETRY_S
+        may_retry = time.monotonic() >= self.journal.snapshot_failed_at + SNAPSHOT_RETRY_S
+        if self.journal.has_gap and may_retry and self._patience_s() > 0:
             self._snapshot()
 
     def _snapshot(self) -> None:
@@ -181,6 +182,7 @@ class ReplayedJob:
         try:
             self.journal.restart_from(PendingSnapshot(self.job))
         except OSError as error:
+            self.journal.snapshot_failed_at = time.monotonic()
             self._warn(f"cannot start the process that encodes a snapshot: {error.strerror}; retrying later")
 
     @property

@@ -24,7 +24,11 @@ from ...protocol.host.folder_trial import TRIAL, TRIAL_S, check_writable, within
 from ...protocol.run_files.verdict import JobEnd
 from ...protocol.run_files.versions import NewerFormat, decode_versioned, encode_readable
 from ..log.logbook import READABLE_NAME, STRUCTURED_NAME
+from .format import FORMAT
 from .journal import JournalError, read_header
+
+JOURNALS_KEPT = 3
+"""How many archived attempts keep their journal. It has megabytes, and serves only to reproduce a crash."""
 
 _OTHERS_MAY_WRITE = stat.S_IWGRP | stat.S_IWOTH
 _DIRECTORY_MODE = 0o777 & ~_OTHERS_MAY_WRITE
@@ -149,6 +153,10 @@ class RunDirectory:
             raise RunDirectoryError(
                 f"cannot archive the finished attempt {number} of {self.path}: {error.strerror} ({error.filename})"
             ) from error
+        old = self.path / f"attempt-{number - JOURNALS_KEPT}" / self.journal.name
+        with contextlib.suppress(JournalError):
+            if 1 < read_header(old).format <= FORMAT:  # a journal of format 1 is part of its attempt's history
+                remove_file(old)
         return number + 1
 
     def last_attempt(self) -> Path | None:

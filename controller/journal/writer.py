@@ -5,6 +5,7 @@ after the first event that cannot be stored, nothing is appended until a snapsho
 mechanism therefore shortens a long journal, replaces one that was removed, and closes a gap after a full disk.
 """
 
+import math
 import os
 import queue
 import threading
@@ -41,6 +42,7 @@ class JournalWriter:
         self.notices: queue.SimpleQueue[LogEvent] = queue.SimpleQueue()
         """Lines for the log."""
         self.snapshot_bytes = 0
+        self.snapshot_failed_at = -math.inf
         self.is_snapshotting = self.is_closed = False
         self.busy_since: float | None = None
         """When the thread began its current task."""
@@ -202,6 +204,7 @@ class JournalWriter:
             if isinstance(new, Journal):
                 new.abandon()
             remove_file(self._leadership.path / self._directory.journal.name)
+            self._gap, self.snapshot_failed_at = _describe(error), time.monotonic()
             self._warn_once("snapshot", f"no snapshot could be stored: {_describe(error)}; retrying")
         else:
             old, self._file = self._file, new

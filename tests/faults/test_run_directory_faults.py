@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from .cluster import freeze, same_processes, stamp, wait_new, wait_phase
+from .cluster import freeze, kill_controller, same_processes, stamp, wait_new, wait_phase
 from .harness import Job
 from .processes import lives
 from .test_network_faults import Network
@@ -74,6 +74,20 @@ def test_a_job_recovers_while_its_run_directory_is_frozen_or_full(disk: Path, la
     assert job.finish() == 0
     job.assert_rounds(3)
     assert job.reason() == "completed"
+
+
+def test_a_new_controller_waits_for_a_frozen_run_directory(disk: Path, launch: Callable[..., Job]) -> None:
+    job = launch(nodes=("n0", "n1"), nproc=1, run_dir=disk / "run", controller_timeout=120)
+    before = job.wait_round(0)
+    wait_phase(job, "running")
+    kill_controller(job)
+    with frozen(disk):
+        job.start_controller()
+        wait_output(job, "has not responded for 5 s; waiting for it", name="controller")
+    job.wait_log("controller_back")
+    same_processes(before, job)
+    assert job.finish() == 0
+    job.assert_rounds(1)
 
 
 def test_a_job_restores_a_removed_run_directory_and_its_next_controller_continues(

@@ -77,7 +77,7 @@ async def keep_controller(
         log(f"the controller (pid {pid}) {how}; restarting it")
 
 
-def _start(command: Sequence[str], *, is_restart: bool) -> int:
+def _start(command: Sequence[str], *, is_restart: bool = False) -> int:
     """Start the controller with SIGINT blocked, because a starting Python would print a traceback for it or lose it."""
     env = {**os.environ, VARIABLE: state_path(), RESTARTED: "1" if is_restart else ""}
     return start(command, env=env, own_session=True, blocking={signal.SIGINT})

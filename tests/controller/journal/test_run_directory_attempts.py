@@ -67,6 +67,15 @@ def test_a_requeued_job_does_not_continue_the_old_journal(tmp_path: Path) -> Non
     assert verdict.reason == ("attempt 1 ended without an exit status: the scheduler has started attempt 2 of the job")
 
 
+def test_only_the_newest_attempts_keep_their_journals(tmp_path: Path) -> None:
+    for attempt in range(1, 6):
+        run = make_run_directory(tmp_path, attempt)
+        run.write_exit_status(75, "preempted")
+        run.rotate_finished()
+    assert sorted(path.parent.name[-1] for path in run.path.glob("attempt-*/journal")) == ["3", "4", "5"]
+    assert len(list(run.path.glob("attempt-*/verdict.json"))) == 5
+
+
 def test_attempts_that_left_no_files_are_counted(tmp_path: Path) -> None:
     assert attempt_number(make_run_directory(tmp_path), restarted(3).get) == 4
     run = make_run_directory(tmp_path, attempt=4)
