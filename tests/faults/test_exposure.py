@@ -134,3 +134,21 @@ def test_new_controller_puts_up_the_fence_and_steps_down_at_a_newer_one(launch, 
     Fence(saves, token, ControllerTerm(1, 3, time.time_ns() // 1_000_000)).put_up()
     assert "incarnation 3 of attempt 1 has taken over" in job.wait_log("replaced", "steps down")["text"]
     assert job.finish() == 0
+
+
+def test_async_save_of_an_unmodified_script_signs_its_values(launch, tmp_path):
+    script = f"""
+    import os, torch, torch.distributed as dist
+    from perdure.checkpoint_io import async_save
+    dist.init_process_group("gloo")
+    for name in "ab":
+        async_save({{"w": torch.arange(1 << 20)}}, checkpoint_id="{tmp_path}/" + name).result()
+    dist.barrier()
+    store = dist.TCPStore("127.0.0.1", int(os.environ["MASTER_PORT"]))
+    answers = [store.get(key) for key in store.list_keys() if key.endswith("/published")]
+    assert len(answers) == 2 and all(answers), "without a signature, the answer of a successful commit is empty"
+    dist.barrier()
+    dist.destroy_process_group()
+    """
+    assert launch(script, head="", nproc=2, num_in_job_restarts=0).wait_end() == 0
+    assert (tmp_path / "b" / ".metadata").exists()

@@ -89,6 +89,6 @@ def _split(shards: Iterable[tuple[ShardPlace, ...]]) -> Iterator[list[ShardPlace
         part += places
         if size >= TABLE_BYTES:
             yield part
-            part, named, size = [], set(), 0
+            part, named, size = [], set[tuple[int, str]](), 0
     if part:
         yield part

@@ -15,7 +15,9 @@ import trio
 
 from perdure.protocol.checkpoints import (
     BadFolder,
+    ControllerTerm,
     DepotOrders,
+    Prune,
     Publish,
     Replicate,
     SaveEvent,
@@ -26,7 +28,7 @@ from perdure.protocol.checkpoints import (
     Sweep,
     Tier,
 )
-from perdure.protocol.messages.agent_depot import Begin
+from perdure.protocol.messages.agent_depot import Begin, Order
 from perdure.protocol.messages.controller_agent import Stock, Unwritable
 from perdure.protocol.names import AgentName
 from perdure.protocol.run_files.keys import new_keys
@@ -263,3 +265,18 @@ def test_the_first_message_to_the_daemon(tmp_path: Path) -> None:
     late = AgentOptions("j", AgentName("n9"), "n9", "h", 9, 10, "", tmp_path, ("true",), 1, Settings())
     begin = depot_begin_message(late, msgspec.structs.replace(settings, save="/s"), "10.0.0.1", None)
     assert begin == Begin("n9", "10.0.0.1", "/s", "/l", 7.0, None, False)
+
+
+def test_orders_of_a_replaced_controller_are_not_sent_under_the_new_term() -> None:
+    link = DepotLink({}, lambda message: None, lambda level, text: None)
+    first, second = ControllerTerm(1, 1, 1000), ControllerTerm(1, 2, 2000)
+    orders = DepotOrders(prune=(Prune(SaveId(1, 7, 0), Tier.DURABLE),))
+    link.begin_session(first)
+    link.order(orders)
+    link.adopt_orders()
+    link.begin_session(first)
+    assert link._current_order() == Order(2, orders, first), "the same controller after a reconnect"
+    link.begin_session(second)
+    assert link._current_order() == Order(3, DepotOrders(), second)
+    link.adopt_orders()
+    assert link._current_order() == Order(3, orders, second)
