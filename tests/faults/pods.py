@@ -141,7 +141,7 @@ class Cluster:
             is_over = all(pod.process.poll() is not None for pod in self.pods)
             if (is_over and not condition()) or time.monotonic() > end:
                 outputs = "\n".join(f"--- {pod.folder.name}\n{pod.output[-5000:]}" for pod in self.pods)
-                raise AssertionError(f"waited in vain for {what}\n{outputs}")
+                raise AssertionError(f"timed out waiting for {what}\n{outputs}")
             time.sleep(0.05)
         return found
 

@@ -86,6 +86,8 @@ class GivenAddress:
         """Return what to log about a controller that cannot be reached."""
         text = f"waiting for a controller at {self.endpoint.address}, for at most controller_timeout"
         if self.controller is None:
-            return f"{text}: check that the first node is running, and that the port is open"
+            interface = self.endpoint.network_interface
+            on = f" on {interface} (network_interface)" if interface else ""
+            return f"{text}: check that the first node is running, and that it has this address{on} with the port open"
         why = "this agent cannot take over, because it does not share the controller's run directory"
         return f"{text}; {why}"

@@ -4,7 +4,7 @@ import msgspec
 import pytest
 
 from perdure.controller.core.phases.evictions import GATHER_S
-from perdure.controller.core.state.events import REVISION, Opened, StopAsked
+from perdure.controller.core.state.events import Opened, StopAsked
 from perdure.controller.core.state.phase import JobPhase
 from perdure.protocol.exit_codes import ExitCode
 from perdure.protocol.messages.controller_agent import Phase, SlotState, Stage
@@ -122,12 +122,12 @@ def test_a_replacement_may_still_be_starting_at_the_deadline_and_each_loss_gets_
 def test_the_wait_and_an_eviction_outlast_a_failover():
     core = CoreHarness((1, 1), FIXED).form()
     evict(core, "n1")
-    core.do(Opened("job", 1, 2, 2, FIXED, revision=REVISION))
+    core.do(Opened("job", 1, 2, 2, FIXED))
     core.attach()
     evict(core, "n1")
     stop_ranks(core)
     leave(core, "n1")
-    core.do(Opened("job", 1, 3, 2, FIXED, revision=REVISION))
+    core.do(Opened("job", 1, 3, 2, FIXED))
     core.attach("n0")
     assert len(core.told("planned")) == 1
     while core.phase is JobPhase.PLANNING:
