@@ -1,60 +1,85 @@
-"""`perdure inspect JOURNAL`: prints the history of a running or finished job."""
+"""`perdure inspect [RUN_DIR]`: prints the history of a running or finished job, starting with a summary."""
 
 import argparse
-import os
+import gc
+import shlex
 import sys
+import time
 from collections.abc import Iterator
-from pathlib import Path
 
-from ..controller.journal.journal import JournalError
-from ..controller.story.json_lines import encode_round
-from ..controller.story.story import JobHistory, RoundHistory, find_journal, read_history
-from ..controller.story.text import format_history, format_round
+from ..controller.history.attempt import AttemptHistory, RoundHistory
+from ..controller.history.reader import HistoryReader
+from ..controller.history.records import HistoryError
+from ..controller.log.lines import one_line
+from ..controller.model.build import attempts_of_job, build_model
+from ..controller.views.details import format_history, format_round
+from ..controller.views.json_lines import encode_round
+from ..controller.views.summary import summary
+from ..controller.views.terminal import console_for, render
 from ..protocol.exit_codes import ExitCode
+from .viewing import add_job_argument, find_viewed_job, print_lines
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument(
-        "journal", type=Path, metavar="JOURNAL", help="A journal file, a run directory, or its attempt-N directory."
-    )
+    add_job_argument(parser)
+    parser.add_argument("--details", action="store_true", help="After the summary, show every round of every attempt.")
     parser.add_argument("--round", type=int, metavar="N", help="Show only round N of the job, in full detail.")
-    parser.add_argument("--json", action="store_true", help="Print one line of JSON per round.")
+    parser.add_argument("--attempt", type=int, metavar="N", help="Show the job as of attempt N. (default: the last)")
+    parser.add_argument("--all-frames", action="store_true", help="Also show perdure's own frames in stacks.")
+    parser.add_argument("--json", action="store_true", help="Print one line of JSON per round of the attempt.")
 
 
 def main(args: argparse.Namespace) -> int:
-    """Print a job's history of rounds, faults and recoveries. Returns 0, or 1 if the journal is missing or damaged."""
+    """Print a job's incidents, goodput and rounds. Returns 0, or 1 if its history is missing or damaged."""
+    gc.disable()  # a long history is millions of objects, and none of them is garbage
     try:
-        story = read_history(find_journal(args.journal))
-        lines = _lines(story, args)
-    except (JournalError, LookupError) as error:
-        print(f"perdure inspect: {error.args[0]}", file=sys.stderr)
+        reader = HistoryReader(find_viewed_job(args))
+        attempts = attempts_of_job(_until_attempt(reader.read(), args.attempt))
+        rounds = _selected_rounds(attempts[-1], args.round)
+    except HistoryError as error:
+        print(f"perdure inspect: {error}", file=sys.stderr)
         return int(ExitCode.FAILED)
-    try:
-        for line in lines:
-            print(line)
-        sys.stdout.flush()
-    except BrokenPipeError:
-        # The reader, such as `head`, has exited. Redirect stdout so that Python's final flush does not fail.
-        os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
-    if story.trouble:
-        print(f"perdure inspect: {story.trouble}; the history above ends at that point", file=sys.stderr)
+    finally:
+        gc.freeze()
+        gc.enable()
+    history = attempts[-1]
+    if args.json:
+        incidents = build_model(attempts, time.time()).incidents
+        by_round = {each.round: each for each in incidents if each.attempt == history.header.attempt}
+        print_lines(encode_round(history, round, by_round.get(round.index)).decode() for round in rounds)
+    elif args.round is not None:
+        print_lines(format_round(history, rounds[0], all_frames=args.all_frames))
+    else:
+        print_lines(_summary(list(attempts), args, str(reader.path)))
+    if damage := next((attempt.damage for attempt in attempts if attempt.damage), ""):
+        print(f"perdure inspect: {damage}; the history above is incomplete", file=sys.stderr)
         return int(ExitCode.FAILED)
     return int(ExitCode.COMPLETED)
 
 
-def _lines(story: JobHistory, args: argparse.Namespace) -> Iterator[str]:
-    chapters = _selected_rounds(story, args.round)
-    if args.json:
-        return (encode_round(story, chapter).decode() for chapter in chapters)
-    return format_history(story) if args.round is None else format_round(story, chapters[0])
+def _summary(attempts: list[AttemptHistory], args: argparse.Namespace, path: str) -> Iterator[str]:
+    has_details = args.details or args.all_frames
+    yield from render(console_for(sys.stdout), summary(build_model(attempts, time.time()), is_complete=has_details))
+    for attempt in attempts if has_details else ():
+        yield ""
+        yield from format_history(attempt, all_frames=args.all_frames)
+    if not has_details:
+        yield ""
+        yield one_line(f"for stacks and events: perdure inspect {shlex.quote(path)} --details, or --round N")
 
 
-def _selected_rounds(story: JobHistory, number: int | None) -> list[RoundHistory]:
+def _until_attempt(attempts: list[AttemptHistory], number: int | None) -> list[AttemptHistory]:
+    numbers = [attempt.header.attempt for attempt in attempts]
+    if number is not None and number not in numbers:
+        raise HistoryError(f"there is no attempt {number}; the history has attempts {', '.join(map(str, numbers))}")
+    return attempts if number is None else attempts[: numbers.index(number) + 1]
+
+
+def _selected_rounds(history: AttemptHistory, number: int | None) -> list[RoundHistory]:
     """Return the history of round `number`; for None, of all rounds, or of the startup if no round has begun."""
     if number is None:
-        return story.rounds or story.chapters
-    chapter = story.chapter(number)
-    if chapter is not None:
-        return [chapter]
-    known = f"rounds 0 to {len(story.rounds) - 1}" if story.rounds else "no round"
-    raise LookupError(f"there is no round {number} in {story.path}; the journal has {known}")
+        return history.rounds or [history.forming]
+    if (round := history.round(number)) is not None:
+        return [round]
+    known = f"rounds {history.rounds[0].index} to {history.rounds[-1].index}" if history.rounds else "no round"
+    raise HistoryError(f"there is no round {number} in {history.path}; the history has {known}")

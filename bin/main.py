@@ -25,7 +25,8 @@ COMMANDS = {
     "keys": "make the keys for a job whose nodes join by address, without a shared run directory",
     "doctor": "check this node, or all nodes under srun, for problems that would break a job",
     "selftest": "inject real faults into a small job on this node, or under srun on several, and check the recovery",
-    "inspect": "show a job's history of rounds, faults and recoveries",
+    "status": "show whether a job is healthy, with its step, checkpoints, incidents and goodput",
+    "inspect": "show a job's incidents and goodput, and the history of its rounds",
     "stop": "save a checkpoint and stop a running job",
     "drain": "remove a node or rank from a running job without losing a step",
     "reload": "restart a running job in new processes, to pick up changes to the script",
@@ -35,6 +36,7 @@ COMMANDS = {
 }
 MODULES = {
     "inspect": "inspect_command",
+    "status": "status_command",
     **{name: f"{name}.{name}_command" for name in ("checkpoints", "doctor", "selftest")},
     **{name: f"launch.{name}_command" for name in ("run", "controller", "slurm", "keys")},
     **{name: f"control.{name}_command" for name in ("stop", "drain", "reload", "grow", "chaos")},

@@ -28,6 +28,7 @@ from ..protocol.messages.controller_agent import (
 from ..protocol.messages.log_line import LogLine
 from ..protocol.names import AgentName, Slot
 from ..protocol.reports.model_hash import HashedParameters, ModelHash
+from ..protocol.reports.round_progress import RoundProgress
 from ..protocol.transport.wire import Disconnected, Received
 from .clock import Clock
 from .core.replicas.comparison import ReplicaComparison
@@ -42,10 +43,10 @@ from .core.state.events import (
     Silent,
     event_of,
 )
-from .core.stragglers.search import StragglerDetector
 from .journal.leadership import Superseded
 from .journal.replay import ReplayedJob
 from .log.logbook import Logbook
+from .monitor import JobMonitor
 from .options import ControllerOptions
 from .peers import Peer, Peers
 from .refusals import REASONS_LIMIT, Refusals
@@ -66,6 +67,7 @@ class MessageReceiver:
         clock: Clock,
         logbook: Logbook,
         refusals: Refusals,
+        monitor: JobMonitor,
         *,
         authenticated: bool,
     ) -> None:
@@ -78,7 +80,7 @@ class MessageReceiver:
         self._log = logbook
         self._refusals = refusals
         self._authenticated = authenticated
-        self._stragglers = StragglerDetector()
+        self._monitor, self._stragglers = monitor, monitor.stragglers
         self._replicas = ReplicaComparison()
         self._logged_once: set[str] = set()
         self._requesters: dict[str, tuple[bytes, int]] = {}
@@ -158,7 +160,7 @@ class MessageReceiver:
         accepted = ((member, beat) for member, beat in beats if member is not None and self._peers.is_accepted(member))
         return [event for member, beat in accepted for event in self._events_of(member, beat, now)]
 
-    def _events_of(self, peer: Peer, message: FromAgent, now: float) -> list[Event]:
+    def _events_of(self, peer: Peer, message: FromAgent, now: float) -> list[Event]:  # noqa: C901 - a case per message
         """Return the events for `message`.
 
         Every event is journaled. Heartbeats and model hashes arrive by the thousand, so they are analysed here, and
@@ -181,6 +183,9 @@ class MessageReceiver:
                 return self._accept_relayed(peer, message, now)
             case RelayOpen():
                 self._sender.announce_relay(peer, message.address)
+                return []
+            case RoundProgress():
+                self._monitor.progressed(agent, message)
                 return []
             case LogLine():
                 self._log_line(agent, message)

@@ -9,6 +9,7 @@ Only the abort after a rank's failure does not wait for the disk (`need_sync`). 
          ├─ _watch_owner              the death of the agent that started this controller -> inbox, or exit
          ├─ enforce_time_limits             the time at which the job must save and exit -> inbox
          ├─ _maintain                 checks the leadership and repairs the run directory, once per second
+         ├─ JobMonitor.run            publishes the live status, once per second
          └─ _main_loop
 
 `receiver.py` turns frames into events, and `sender.py` delivers messages. All decisions about the job are in `core/`.
@@ -57,6 +58,7 @@ from .journal.leadership import BEAT_S, Superseded
 from .journal.replay import ReplayedJob
 from .journal.run_directory import RunDirectory
 from .log.logbook import Logbook
+from .monitor import JobMonitor
 from .options import ControllerOptions
 from .peers import Peers
 from .receiver import MessageReceiver
@@ -64,6 +66,7 @@ from .refusals import Refusals
 from .relays import Relays
 from .sender import MessageSender
 from .time_limits import enforce_time_limits
+from .views.words import describe_goodput
 
 SHUTDOWN_TIMEOUT_S = 2.0
 """Seconds to wait for agents to acknowledge the end of the job, and for file operations that may hang."""
@@ -130,6 +133,7 @@ class Controller:
         """Learned timeouts for the next job."""
         self._incarnation = memory.incarnation
         self._refusals = Refusals(logbook)
+        self._monitor = JobMonitor(memory.job, directory.path, logbook)
         self._wire = AuthenticatedRouter(
             keys,
             host=options.host,
@@ -142,17 +146,20 @@ class Controller:
         shared = self._peers, self._relays, self._clock, logbook
         self._sender = MessageSender(options, self._incarnation, self._wire, *shared, self._inbox.put)
         self._receiver = MessageReceiver(
-            options, memory, self._sender, *shared, self._refusals, authenticated=keys is not None
+            options, memory, self._sender, *shared, self._refusals, self._monitor, authenticated=keys is not None
         )
 
     async def run(self) -> int:
         """Control the job until it ends, and return its exit code. Raises Superseded if a newer controller leads."""
+        lost: list[Superseded] = []
         try:
             return await self._lead()
         except BaseExceptionGroup as group:
             lost = [error for error in group.exceptions if isinstance(error, Superseded)]
             if not lost:
                 raise
+        finally:
+            self._monitor.close(is_replaced=bool(lost))
         raise lost[0]
 
     async def _lead(self) -> int:
@@ -168,6 +175,8 @@ class Controller:
             await self._await_final_acks()
             await self._store_learned_timeouts()
             self._refusals.log_totals()
+            assert self._finished is not None
+            await self._log_end(self._finished)
             nursery.cancel_scope.cancel()
         assert self._finished is not None
         return self._finished.code
@@ -267,6 +276,7 @@ class Controller:
         state = self._memory.job.state
         began = time.time() - (self._clock.now() - state.began)
         nursery.start_soon(self._maintain)
+        nursery.start_soon(self._monitor.run)
         nursery.start_soon(enforce_time_limits, state.settings, began, self._inbox.put, self._warn_of_time_limit)
         self._woke_at = self._clock.now()
         while self._finished is None:
@@ -314,7 +324,7 @@ class Controller:
 
     async def _decide(self, events: list[Event]) -> None:
         """Journal the events, apply them to the job's state machine, sync the journal, and execute the commands."""
-        now = self._clock.now()
+        now, at = self._clock.now(), self._monitor.now()
         commands = self._memory.take(events, now)
         deadline = self._memory.job.deadline()
         if deadline is not None and deadline <= now:
@@ -324,12 +334,18 @@ class Controller:
             if not self._memory.is_safe:  # waiting for the disk counts toward no timeout, and is logged already
                 self._clock.exclude_suspension(self._woke_at)
         kinds = {*map(type, commands)}
+        is_last = Finished in kinds or (Strike in kinds and any(type(c) is Strike and not c.agent for c in commands))
+        if is_last:  # this process is about to end, or to kill itself
+            self._monitor.decided(events, commands, at)
+            await self._monitor.flush()
         if Finished in kinds:
             await self._write_verdict(next(command for command in commands if type(command) is Finished))
         if Log in kinds and kinds <= {Accept, Direct, Log}:  # send first, so that no rank waits for logging
             self._execute_all([command for command in commands if type(command) is not Log])
             commands = [command for command in commands if type(command) is Log]
         self._execute_all(commands)
+        if not is_last:
+            self._monitor.decided(events, commands, at)
 
     def _execute_all(self, commands: list[Command]) -> None:
         for command in commands:
@@ -355,14 +371,16 @@ class Controller:
                 self._inject_fault(command)
             case Finished():
                 self._finished = command
-                self._log_end(command)
 
-    def _log_end(self, end: Finished) -> None:
-        self._log.line(EndedEvent(wording.ended(end), level=end.level))
+    async def _log_end(self, end: Finished) -> None:
         if end.level == "error":
             self._log.line(
                 InspectEvent(f"for the job history, run: perdure inspect {shlex.quote(self._directory.short)}")
             )
+        goodput = await self._monitor.goodput()
+        text = f"{wording.ended(end)}; goodput {describe_goodput(goodput)}"
+        seconds = {part.value: round(each, 3) for part, each in goodput.seconds.items()} if goodput else {}
+        self._log.line(EndedEvent(text, level=end.level, goodput=goodput and goodput.ratio, seconds=seconds))
 
     async def _write_verdict(self, end: Finished) -> None:
         self._memory.store_counts()

@@ -81,8 +81,8 @@ def main() -> None:
     title(f"2. Train again, injecting the faults in {PLAN.name}")
     broken, report = run(folder / "broken", PLAN)
 
-    title("3. The job history, read from the journal: perdure inspect")
-    subprocess.run([*PERDURE, "inspect", str(folder / "broken" / "run" / "journal")], check=True)
+    title("3. The incidents and their cost: perdure inspect")
+    subprocess.run([*PERDURE, "inspect", str(folder / "broken" / "run")], check=True)
 
     title("4. The outcome of each fault: perdure chaos")
     print(report)

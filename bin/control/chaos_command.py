@@ -13,10 +13,11 @@ from pathlib import Path
 import msgspec
 import trio
 
-from ...controller.journal.journal import JournalError
-from ...controller.log.logbook import STRUCTURED_NAME
-from ...controller.story.chaos import format_outcomes, outcomes
-from ...controller.story.story import find_journal, read_history
+from ...controller.history.attempt import AttemptHistory
+from ...controller.history.reader import HistoryReader
+from ...controller.history.records import HistoryError, LoggedLine
+from ...controller.model.build import build_model
+from ...controller.views.chaos import format_outcomes, outcomes
 from ...protocol.config.documents import BadDocument, read_text
 from ...protocol.control.chaos import ChaosPlan, PlannedFault
 from ...protocol.exit_codes import ExitCode
@@ -25,7 +26,9 @@ from ..chaos_plan import BadPlan, read_plan
 from . import live_job
 
 POLL_S = 0.2
-"""Seconds between polls of the job log. Shared file systems do not notify other nodes of changes."""
+"""Seconds between polls of the job's history. Shared file systems do not notify other nodes of changes."""
+FIRST_STEP_S = 30.0
+SILENCE_S = 900.0
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -46,22 +49,25 @@ def main(args: argparse.Namespace) -> int:
     if run_dir is None:
         return int(ExitCode.USAGE)
     faults: tuple[PlannedFault, ...] = ()
+    reader = HistoryReader(run_dir) if isinstance(run_dir, Path) else None
     try:
         if args.plan is not None:
             faults = read_plan(read_text(args.plan, pipes=True), secrets.randbits(32))
-            since = _size_of_log(run_dir) if isinstance(run_dir, Path) else 0
+            earlier = _earlier_lines(reader) if reader is not None else set[float]()
             trio.run(live_job.ask, run_dir, ChaosPlan(secrets.token_hex(8), faults))
-            if isinstance(run_dir, Path):
-                _follow(run_dir, since)
-        if not isinstance(run_dir, Path):
+            if reader is not None:
+                _follow(reader, earlier)
+                _await_first_step(reader)
+        if reader is None:
             text = "for the outcomes, run `perdure chaos --run-dir DIR` on the controller's node"
             print(f"the controller has accepted the plan; {text}" if args.plan else text, file=sys.stderr)
             return int(ExitCode.COMPLETED if args.plan else ExitCode.USAGE)
-        found = outcomes(read_history(find_journal(run_dir)))
+        attempts = reader.read()
+        found = outcomes(attempts[-1], build_model(attempts, time.time()).incidents)
     except (BadPlan, BadDocument, OSError) as error:
         print(printable(f"perdure chaos: {args.plan}: {error}"), file=sys.stderr)
         return int(ExitCode.USAGE)
-    except (*live_job.UNREACHABLE, JournalError) as error:
+    except (*live_job.UNREACHABLE, HistoryError) as error:
         print(f"perdure chaos: {error}", file=sys.stderr)
         return int(ExitCode.FAILED)
     for line in map(_encode, found) if args.json else format_outcomes(found):
@@ -74,23 +80,46 @@ def _encode(outcome: object) -> str:
     return msgspec.json.encode(outcome).decode()
 
 
-def _size_of_log(run_dir: Path) -> int:
-    path = run_dir / STRUCTURED_NAME
-    return path.stat().st_size if path.exists() else 0
+def _chaos_lines(history: AttemptHistory) -> list[LoggedLine]:
+    lines = (line for round in (history.forming, *history.rounds) for line in round.lines)
+    return [line for line in lines if line.event in ("chaos", "chaos_plan", "chaos_over")]
 
 
-def _follow(run_dir: Path, since: int) -> None:
-    """Print fault injection events from the job's log until the chaos plan or the job ends."""
-    rest = b""
+def _earlier_lines(reader: HistoryReader) -> set[float]:
+    """Return the times of the lines of earlier plans. A job that has not started yet has none."""
+    try:
+        return {line.at for line in _chaos_lines(reader.read()[-1])}
+    except HistoryError:
+        return set()
+
+
+def _follow(reader: HistoryReader, earlier: set[float]) -> None:
+    """Print the fault injection events from the job's history until the chaos plan or the job ends."""
+    shown, deadline = 0, time.monotonic() + live_job.REACH_S
     while True:
-        with open(run_dir / STRUCTURED_NAME, "rb") as file:
-            file.seek(since)
-            new = file.read()
-        since += len(new)
-        *lines, rest = (rest + new).split(b"\n")
-        for line in map(msgspec.json.decode, lines):
-            if line["event"] in ("chaos", "chaos_plan"):
-                print(line["text"], file=sys.stderr)
-            elif line["event"] in ("chaos_over", "ended"):
+        try:
+            history = reader.read()[-1]
+        except HistoryError:  # the controller's first records may not be visible yet
+            if shown or time.monotonic() > deadline:
+                raise
+        else:
+            lines = [line for line in _chaos_lines(history) if line.at not in earlier]
+            for line in (line for line in lines[shown:] if line.event != "chaos_over"):
+                print(line.text, file=sys.stderr)
+            if history.end is not None or len(lines) < shown or any(line.event == "chaos_over" for line in lines):
                 return
+            if time.time() - max(history.last, history.live.at if history.live else 0.0) > SILENCE_S:
+                raise HistoryError(f"the controller of {reader.path} has been silent for over {SILENCE_S:g} s")
+            shown = len(lines)
+        time.sleep(POLL_S)
+
+
+def _await_first_step(reader: HistoryReader) -> None:
+    """Wait up to FIRST_STEP_S for a ping of the last round, which shows how many steps the last fault has cost."""
+    deadline = time.monotonic() + FIRST_STEP_S
+    while time.monotonic() < deadline:
+        history = reader.read()[-1]
+        rounds = history.rounds
+        if history.end is not None or len(rounds) < 2 or rounds[-1].progress or all(r.reached < 0 for r in rounds):
+            return
         time.sleep(POLL_S)

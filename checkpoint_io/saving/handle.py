@@ -1,7 +1,8 @@
 """The handle that `round.checkpointer.save` returns."""
 
 import threading
-from collections.abc import Iterable, Mapping
+import time
+from collections.abc import Callable, Iterable, Mapping
 from typing import TypeVar
 
 from ...protocol.checkpoints import SaveId, Tier
@@ -24,7 +25,8 @@ class Saving:
             print(saving.failures)
     """
 
-    def __init__(self, save: SaveId, tiers: Iterable[Tier]) -> None:
+    def __init__(self, save: SaveId, tiers: Iterable[Tier], waited: Callable[[float], object] = lambda _: None) -> None:
+        self._waited = waited
         self.save = save
         self.tiers = frozenset(tiers)
         self._open = set(self.tiers)
@@ -62,8 +64,13 @@ class Saving:
         Returns:
             The value of `done`. Check `failures` to see whether the shard was written.
         """
-        if not self.done and self._pending.acquire(timeout=-1 if timeout is None else max(timeout, 0.0)):
+        if self.done:
+            return True
+        began = time.monotonic()
+        if self._pending.acquire(timeout=-1 if timeout is None else max(timeout, 0.0)):
             self._pending.release()
+        if threading.current_thread() is threading.main_thread():
+            self._waited(time.monotonic() - began)
         return self.done
 
     def settle(self, tier: Tier, why: str = "") -> None:

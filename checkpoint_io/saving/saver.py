@@ -294,7 +294,7 @@ class Saver:
 
     def _track(self, asked: _SaveRequest) -> Saving:
         """Start tracking a checkpoint, and return its handle."""
-        saving = Saving(asked.save, asked.folders)
+        saving = Saving(asked.save, asked.folders, asked.context.waited)
         self._savings = {**unfinished(self._savings), asked.save: (saving, asked.context)}
         self._steps.add(asked.save.step)
         if self._due_steps is not None and Tier.DURABLE in saving.tiers:

@@ -28,6 +28,7 @@ class RoundContext:
     must_save: whether the job stops after a step, which must then be saved. May wait for the ranks to agree.
     is_last: like `must_save`, but answers from current knowledge without waiting.
     faults: the job's fault rate so far.
+    waited: receives the seconds for which `Saving.wait` has blocked.
     group: the global rank of each rank here, if these ranks are a subgroup.
     """
 
@@ -47,3 +48,4 @@ class RoundContext:
     group: tuple[int, ...] = ()
     function: int = 0
     faults: FaultRate = NO_FAULTS
+    waited: Callable[[float], object] = lambda seconds: None

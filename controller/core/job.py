@@ -11,6 +11,7 @@ Rules:
 5. After a failover, no round is planned and no rank times out until every agent has reconnected or timed out.
 """
 
+from collections import deque
 from collections.abc import Callable
 from math import inf
 
@@ -67,6 +68,7 @@ from .state.events import (
 )
 from .state.job_state import JobState
 from .state.phase import JobPhase, Timer
+from .state.round import RoundState
 
 HANDLERS: dict[type[Event], Callable[..., None]] = {
     Opened: failover.on_opened,
@@ -140,6 +142,9 @@ RULES: dict[JobPhase, tuple[tuple[Timer | None, Rule], ...]] = {
 }
 """The rules of each phase, in order. A rule with a timer runs only when that timer fires."""
 
+NEW_ROUNDS_KEPT = 8
+"""More than the rounds that can begin between two iterations of the controller's loop."""
+
 _SAVES = Timer.SAVES  # enum member lookup is slow in Python 3.11
 
 
@@ -148,11 +153,14 @@ class Job:
 
     def __init__(self) -> None:
         self.state = JobState()
+        self.new_rounds: deque[RoundState] = deque(maxlen=NEW_ROUNDS_KEPT)
+        """The rounds that have begun and that the history has not taken yet. No rule reads this."""
 
     def on(self, event: Event, now: float) -> list[Command]:
         """Process one event and return the resulting commands. `now` is in seconds and monotonic per controller."""
         job = self.state
         job.before, job.now, job.commands = job.now, now, []
+        round = job.round
         HANDLERS[type(event)](job, event)
         moved = True
         while moved:  # the rules common to all phases are guarded by cheap checks, because this is the hot path
@@ -167,6 +175,9 @@ class Job:
             for timer, rule in RULES[job.phase]:
                 if not moved and (timer is None or (job.timers.get(timer, inf) <= now and job.is_due(timer))):
                     moved = rule(job)
+            if job.round is not round:
+                round = job.round
+                self.new_rounds.append(round)
             moved = moved or ((job.chaos.waiting or job.chaos.last) and chaos.inject_when_due(job))
         if job.touched:
             job.commands += directives.changed_directives(job)

@@ -24,6 +24,7 @@ from ...protocol.host.folder_trial import TRIAL, TRIAL_S, check_writable, within
 from ...protocol.run_files.verdict import JobEnd
 from ...protocol.run_files.versions import NewerFormat, decode_versioned, encode_readable
 from ..log.logbook import READABLE_NAME, STRUCTURED_NAME
+from ..log.rotation import HISTORY_NAME
 from .format import FORMAT
 from .journal import JournalError, read_header
 
@@ -176,7 +177,9 @@ class RunDirectory:
 
     def _move_files(self, moving: Path) -> None:
         """Move the attempt's files into `moving`. The endpoint goes first, so that no agent dials a dead controller."""
-        for path in (self.endpoint, self.journal, self.counts, self.log, self.log_json):
+        rotated = (path for log in (self.log, self.log_json) for path in self.path.glob(f"{log.name}.[0-9]*"))
+        records = (self.path / HISTORY_NAME, self.log, self.log_json, *rotated)
+        for path in (self.endpoint, self.journal, self.counts, *records):
             with contextlib.suppress(FileNotFoundError):
                 os.rename(path, moving / path.name)
         # The attempt's keys are no longer needed.

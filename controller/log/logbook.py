@@ -19,6 +19,7 @@ from ...protocol.log_events.processes import LogGapEvent
 from ..core.state.commands import Log
 from .lines import LogRecord, readable, structured
 from .outputs import LogFile, Output, target_of
+from .rotation import ROTATION, Rotation
 
 READABLE_NAME = "perdure.log"
 STRUCTURED_NAME = "perdure.jsonl"
@@ -30,7 +31,9 @@ _TIMEOUT_EVENTS = frozenset({"hang", "fault", "kill", "killed", "observed", "nod
 class Logbook:
     """Writes one job's log. `line` and `write` are thread-safe, and never block or raise."""
 
-    def __init__(self, directory: Path | None, job: str, host: str, stream: TextIO | None = None) -> None:
+    def __init__(
+        self, directory: Path | None, job: str, host: str, stream: TextIO | None = None, rotation: Rotation = ROTATION
+    ) -> None:
         """
         Args:
             directory: The directory for the two log files, or None to write no files.
@@ -44,8 +47,10 @@ class Logbook:
         self._streams: list[Output] = []
         self._structured: list[Output] = []
         if directory is not None:
-            self._readable.append(Output(LogFile(directory / READABLE_NAME), self._readable_gap))
-            self._structured.append(Output(LogFile(directory / STRUCTURED_NAME), self._structured_gap))
+            text = LogFile(directory / READABLE_NAME, rotation, lambda: readable(self._removed(), host))
+            self._readable.append(Output(text, self._readable_gap))
+            data = LogFile(directory / STRUCTURED_NAME, rotation, lambda: structured(self._removed(), {}))
+            self._structured.append(Output(data, self._structured_gap))
         if stream is not None:
             gap = self._readable_gap if directory is None else self._stream_gap
             self._streams.append(Output(target_of(stream), gap))
@@ -96,6 +101,10 @@ class Logbook:
 
     def _gap(self, count: int, why: str = ": this output could not be written") -> LogRecord:
         text = f"{counted(count, 'line')} left out here{why}"
+        return self._record(LogGapEvent.event_name(), text, "warning", None, None, None, self._host)
+
+    def _removed(self) -> LogRecord:
+        text = "earlier lines are missing: this file was removed while the job was running"
         return self._record(LogGapEvent.event_name(), text, "warning", None, None, None, self._host)
 
     def _readable_gap(self, count: int) -> bytes:

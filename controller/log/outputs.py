@@ -19,9 +19,13 @@ from pathlib import Path
 from typing import Any, TextIO
 
 from ...protocol.host.line_state import VARIABLE, LineWriter, ends_mid_line
+from .rotation import Rotation
 
 QUEUE_LIMIT = 8 << 20
 """The capacity of one output's queue in bytes."""
+
+CHECK_S = 1.0
+"""How often an idle output checks that its file still exists."""
 
 _STALL_TIMEOUT_S = 1.0
 """How long a write waits for a stalled reader. After one timeout, writes fail immediately until the reader resumes."""
@@ -37,6 +41,9 @@ class LogTarget:
 
     def write(self, data: bytes) -> None:
         raise NotImplementedError
+
+    def check(self) -> None:
+        """Repair the destination while there is nothing to write. Raises OSError."""
 
     def close(self) -> None:
         """Close the log destination without blocking."""
@@ -87,18 +94,23 @@ class Descriptor(LogTarget):
 
 
 class LogFile(LogTarget):
-    """A log file that is opened at the first write and reopened after every error."""
+    """A log file that is rotated by size, and reopened after every error and when it has been removed or replaced."""
 
-    def __init__(self, path: Path) -> None:
+    def __init__(self, path: Path, rotation: Rotation, removed: Callable[[], bytes]) -> None:
+        """`removed` formats the line with which a file starts that replaces a removed one."""
         self.name = str(path)
-        self._path = path
+        self._path, self._rotation, self._removed = path, rotation, removed
         self._open: Descriptor | None = None
+        self._was_removed = False
 
     def write(self, data: bytes) -> None:
+        self._close_if_stale(len(data))
         if self._open is None:
+            self._rotation.make_room(self._path, len(data))
             # With O_NONBLOCK a FIFO that is full or has no reader raises an error. Regular files ignore the flag.
             flags = os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC | os.O_NONBLOCK
-            self._open = Descriptor(self.name, os.open(self._path, flags, 0o600))
+            self._open = Descriptor(self.name, os.open(self._path, flags, 0o666))
+            data = self._removed() + data if self._was_removed else data
             if ends_mid_line(self._path):  # a killed writer may have left half a line
                 data = b"\n" + data
         try:
@@ -106,6 +118,26 @@ class LogFile(LogTarget):
         except OSError:
             self.close()
             raise
+        self._was_removed = False
+
+    def check(self) -> None:
+        self._close_if_stale(0)
+        if self._was_removed:
+            self.write(b"")
+
+    def _close_if_stale(self, more: int) -> None:
+        """Close the file if its name no longer leads to it, or if `more` bytes would exceed its size limit."""
+        if self._open is None:
+            return
+        try:
+            found = os.stat(self._path)
+            is_ours = os.path.samestat(found, os.fstat(self._open.fd))
+        except OSError:
+            self._was_removed = True
+            self.close()
+        else:
+            if not is_ours or self._rotation.is_due(found, more):
+                self.close()
 
     def close(self) -> None:
         if self._open is not None:
@@ -183,15 +215,21 @@ class Output:
 
     def _run(self) -> None:
         while (data := self._next()) is not None:
-            self._write(data)
+            if data:
+                self._write(data)
+                continue
+            with contextlib.suppress(OSError):
+                self._target.check()
         self._target.close()
 
     def _next(self) -> bytes | None:
+        """Return the next line; nothing if there has been none for CHECK_S; or None once the output is closed."""
         with self._changed:
             while not self._queue:
                 if self._closing:
                     return None
-                self._changed.wait()
+                if not self._changed.wait(CHECK_S):
+                    return b""
             data = self._queue.popleft()
             self._waiting -= len(data)
             return data

@@ -230,8 +230,11 @@ class ReplicasEvent(LogEvent, tag="replicas", frozen=True, kw_only=True):
     """The diagnosis."""
 
 
-class ChaosPlanEvent(LogEvent, tag="chaos_plan", frozen=True):
+class ChaosPlanEvent(LogEvent, tag="chaos_plan", frozen=True, kw_only=True):
     """A fault injection plan was accepted."""
+
+    faults: Sequence[tuple[int, str]]
+    """The number and kind of each planned fault."""
 
 
 class ChaosEvent(LogEvent, tag="chaos", frozen=True, kw_only=True):

@@ -178,11 +178,16 @@ class EndingEvent(LogEvent, tag="ending", frozen=True):
     """
 
 
-class EndedEvent(LogEvent, tag="ended", frozen=True):
-    """The job has ended.
+class EndedEvent(LogEvent, tag="ended", frozen=True, kw_only=True):
+    """The job has ended. This is the last line, and gives the [goodput](monitoring.md#goodput).
 
     Action: Look up the code in [Exit codes](exit-codes.md).
     """
+
+    goodput: float | None
+    """The productive share of the wall time of all attempts, from 0 to 1, or null if it is unknown."""
+    seconds: dict[str, float]
+    """The wall time by its parts."""
 
 
 class InspectEvent(LogEvent, tag="inspect", frozen=True):
@@ -198,3 +203,13 @@ class LimitsEvent(LogEvent, tag="limits", frozen=True):
 
 class LearnedEvent(LogEvent, tag="learned", frozen=True):
     """A timeout was learned for the next run."""
+
+
+class StillWaitingEvent(LogEvent, tag="still_waiting", frozen=True, kw_only=True):
+    """The job has waited for 15 s or more instead of training. The line repeats whenever the wait has doubled.
+
+    Action: If the wait is longer than you expect, check the ranks, nodes or storage that the message names.
+    """
+
+    waited_s: float
+    """The seconds so far."""

@@ -63,7 +63,7 @@ class VerdictEvent(LogEvent, tag="verdict", frozen=True):
 
 
 class LogGapEvent(LogEvent, tag="log_gap", frozen=True, kw_only=True):
-    """Lines are missing here, because this output could not be written.
+    """Lines are missing here, because this output could not be written or its file was removed.
 
     Action: Check the file system, or the program that reads the output.
     """
@@ -136,4 +136,11 @@ class RankEvent(LogEvent, tag="rank", frozen=True):
     """A message from perdure's runtime inside a rank.
 
     Action: After a warning or an error, the message gives the fix.
+    """
+
+
+class HistoryEvent(LogEvent, tag="history", frozen=True):
+    """The job's history cannot be written, was removed, or can be written again. Training is not affected.
+
+    Action: Check the space and health of the run directory's file system.
     """

@@ -35,11 +35,12 @@ from ..names import NO_ROUND, AgentName, Slot
 from ..reports.checked_step import CheckedStep
 from ..reports.model_hash import HashedParameters, ModelHash, RequestParameterHashes
 from ..reports.position import Position
+from ..reports.round_progress import RoundProgress
 from ..reports.step_times import StepTimes
 from ..settings import Settings
 from .log_line import LogLine
 
-PROTOCOL_VERSION = 8
+PROTOCOL_VERSION = 9
 
 
 SAVES_REMEMBERED = 8
@@ -508,7 +509,16 @@ class Forward(msgspec.Struct, frozen=True, tag="forward"):
 
 
 FromAgent = (
-    Hello | Relayable | LogLine | ModelHash | HashedParameters | RelayOpen | Relayed | ChaosPlan | OperatorRequest
+    Hello
+    | Relayable
+    | LogLine
+    | RoundProgress
+    | ModelHash
+    | HashedParameters
+    | RelayOpen
+    | Relayed
+    | ChaosPlan
+    | OperatorRequest
 )
 """ChaosPlan and OperatorRequest come from commands such as `perdure chaos` and `perdure drain`, which have the job's
 keys and send no Hello."""

@@ -1,15 +1,15 @@
-"""`perdure inspect` on the journals of real jobs: one that has ended, and one that runs."""
+"""`perdure inspect` on the run directories of real jobs: one that has ended, and one that runs."""
 
 import json
 import os
+import re
+import shutil
 import subprocess
 import sys
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-
-from perdure.controller.journal.journal import read_records
 
 PERDURE = Path(sys.executable).with_name("perdure")
 
@@ -70,14 +70,18 @@ def inspect(*arguments: object) -> "subprocess.CompletedProcess[str]":
 
 
 def test_the_history_of_a_finished_job(run_dir: Path) -> None:
-    done = inspect(run_dir)
+    brief = inspect(run_dir).stdout
+    assert "\n2 incidents\n" in brief
+    assert "rank 1: ValueError: boom" in brief
+    assert "ROUND 0" not in brief
+    done = inspect(run_dir, "--details")
     assert (done.returncode, done.stderr) == (0, "")
     assert "job demo, attempt 1: ended with code 0 (COMPLETED)" in done.stdout
     assert "/train.py:9, step 0\n" in done.stdout
     assert "killed by SIGKILL" in done.stdout
     assert " takes rank 0; after rank " in done.stdout
     assert "; world 2, 0 hot spares; " in done.stdout
-    assert inspect(run_dir / "journal").stdout.splitlines()[3:] == done.stdout.splitlines()[3:]
+    assert inspect(run_dir / "journal", "--details").stdout == done.stdout
 
 
 def test_one_round_and_json(run_dir: Path) -> None:
@@ -91,19 +95,19 @@ def test_one_round_and_json(run_dir: Path) -> None:
 
 def test_inspecting_a_running_job_does_not_disturb_it(running: Path) -> None:
     before = (running / "lock").read_bytes()
-    done = inspect(running)
+    done = inspect(running, "--details")
     assert done.returncode == 0
-    assert "its controller is alive: controller of job demo" in done.stdout
-    assert "at the end of the journal" in done.stdout
+    assert re.match("job demo, attempt 1: (healthy|recovering|starting) after", done.stdout)
+    assert "at its last record" in done.stdout
     assert (running / "lock").read_bytes() == before
 
 
 def test_damage_is_reported_after_the_readable_history(run_dir: Path, tmp_path: Path) -> None:
-    content = bytearray((run_dir / "journal").read_bytes())
-    before_last, _ = list(read_records(run_dir / "journal"))[-2]  # damage in the last record is a torn tail
-    content[before_last] ^= 0xFF
-    (tmp_path / "journal").write_bytes(content)
-    done = inspect(tmp_path)
+    file = shutil.copytree(run_dir / "history", tmp_path / "history") / "1.jsonl"
+    file.write_bytes(file.read_bytes().replace(b'"type":"entered"', b'"type":"ent\xff\n\0ed"', 1))
+    done = inspect(tmp_path, "--details")
+    assert "ROUND 2" in done.stdout, "the records after the damage are read"
+    assert "the history has 1 gap" in done.stdout
     assert done.returncode == 1
     assert "ROUND 0" in done.stdout
     assert "is damaged at offset" in done.stderr
@@ -113,7 +117,7 @@ def test_damage_is_reported_after_the_readable_history(run_dir: Path, tmp_path: 
     ("arguments", "why"),
     [
         (["no-such-place"], "does not exist"),
-        (["."], "contains no journal"),
+        (["."], "contains no history"),
         ([__file__], "is not a perdure journal"),
     ],
 )

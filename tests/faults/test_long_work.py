@@ -154,7 +154,9 @@ train()
     assert len(job.events("evaluated")) == 1
     lines = job.log("hang")
     assert [line["rank"] for line in lines] == [1, 0, 0]
-    story = subprocess.run([PERDURE, "inspect", job.run_dir], capture_output=True, text=True, timeout=120).stdout
+    story = subprocess.run(
+        [PERDURE, "inspect", job.run_dir, "--details"], capture_output=True, text=True, timeout=120
+    ).stdout
     for text in (*(line["text"] for line in lines), job.output("controller"), story):
         assert "(soft_timeout=3)" in text
         assert "round.pause(max=SECONDS)" in text

@@ -167,8 +167,10 @@ def test_every_setting_reaches_agents_and_ranks(launch: Callable[..., Job], tmp_
         "n0-0.1.stderr",
         "n1-0.1.stderr",
     ]
-    assert job.log("ended")[-1]["text"].endswith(
-        "2 of 2 checkpoints committed, 4 of 4 checkpoints complete on the local tier"
+    assert (
+        job.log("ended")[-1]["text"]
+        .partition("; goodput ")[0]
+        .endswith("2 of 2 checkpoints committed, 4 of 4 checkpoints complete on the local tier")
     )
 
 

@@ -13,7 +13,7 @@ _VALUES = (str, bytes, int, float, type(None), Enum, msgspec.Struct, type(lambda
 
 def assert_same_state(one: Job, other: Job) -> None:
     partners: dict[int, object] = {}
-    pairs = deque([("job", one, other)])
+    pairs = deque([("job", one.state, other.state)])
     while pairs:
         path, left, right = pairs.popleft()
         assert type(left) is type(right), path

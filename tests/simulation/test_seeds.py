@@ -6,11 +6,14 @@ from pathlib import Path
 import pytest
 
 from perdure.controller.core.agents import intake
-from perdure.controller.journal.format import JournalHeader
+from perdure.controller.core.job import Job
+from perdure.controller.core.state.events import Opened
+from perdure.controller.history.attempt import AttemptHistory
+from perdure.controller.history.recorder import HistoryRecorder
 from perdure.controller.journal.replay import decode_entry
-from perdure.controller.story.json_lines import encode_round
-from perdure.controller.story.story import JobHistory
-from perdure.controller.story.text import format_history, format_round
+from perdure.controller.model.build import build_model
+from perdure.controller.views.details import format_history, format_round
+from perdure.controller.views.json_lines import encode_round
 from perdure.worker_runtime.agent.machine import gathering
 
 from .chaos import run_in_vain, run_seed
@@ -69,14 +72,26 @@ def test_invariants_hold_when_the_journal_loses_the_reason_for_an_abort(plain: b
 @pytest.mark.slow
 def test_inspect_shows_every_round_of_every_job() -> None:
     for seed in range(FIRST, FIRST + SEEDS):
-        world, story = run_seed(seed), JobHistory(Path("journal"), JournalHeader(1, "job", 1, 0.0))
-        for record in world.controller.journal:
-            story.take(decode_entry(record))
-        assert list(format_history(story))
-        assert len(story.rounds) == world.controller.job.state.round.index + 1, f"seed {seed}"
-        for chapter in story.rounds:
-            assert list(format_round(story, chapter))
-            assert encode_round(story, chapter)
+        world, job, records, base = run_seed(seed), Job(), [], 0.0
+        recorder = HistoryRecorder(job)
+        for entry in map(decode_entry, world.controller.journal):
+            if isinstance(entry.event, Opened):
+                recorder, base = HistoryRecorder(job), entry.event.wall - entry.now
+            records += recorder.decided([entry.event], job.on(entry.event, entry.now), base + entry.now)
+        history = AttemptHistory(Path("run"), records[0])
+        for record in records[1:]:
+            history.add(record)
+        assert list(format_history(history))
+        assert [round.index for round in history.rounds] == list(range(job.state.round.index + 1)), f"seed {seed}"
+        for round in history.rounds:
+            assert list(format_round(history, round))
+            assert encode_round(history, round)
+            assert list(history.seats(round)) == list(range(round.world_size)), f"seed {seed}"
+        if history.rounds:
+            seats = {rank: seat.slot for rank, seat in history.seats(history.rounds[-1]).items()}
+            assert seats == {rank: record.slot for rank, record in job.state.round.seats.items()}, f"seed {seed}"
+        goodput = build_model([history], history.last).goodput
+        assert sum(goodput.seconds.values()) == pytest.approx(history.last - history.began), f"seed {seed}"
 
 
 def test_fast_path_for_reports_does_not_change_the_trace(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -69,6 +69,7 @@ from .machine.reconcile import JobTerms
 from .options import FORWARDED, AgentOptions
 from .processes.guarding import keep_guard
 from .processes.reaper import become_subreaper, reaper
+from .progress_reports import ProgressReporter
 from .supervisor import RankSupervisor
 
 DELIVERY_S = 2.0
@@ -136,6 +137,7 @@ class Agent:
         self._context: AgentContext = AgentContext(options, machine, self._link, self._do)
         self._ranks = RankSupervisor(self._context, self._token)
         self._heartbeats = HeartbeatReader(self._context, self._ranks.processes)
+        self._progress = ProgressReporter(self._context, self._ranks.processes)
         self._controllers = ControllerHost(self._context)
         self._depot = DepotLink(
             self._ranks.environment.base,
@@ -171,6 +173,7 @@ class Agent:
                 nursery.start_soon(self._clock)
                 nursery.start_soon(self._heartbeats.send_heartbeats)
                 nursery.start_soon(self._heartbeats.sample_pages)
+                nursery.start_soon(self._progress.run)
                 if not self._leaving.is_set():
                     self._do(self._machine.start(time.monotonic()))
                 await self._leaving.wait()
@@ -209,7 +212,10 @@ class Agent:
             match action:
                 case SendToRank() | Spawn() | HoldPort() | KillProcess() | LocateRank() | LogLingering():
                     self._ranks.do(action)
-                case Report() | SaveReports() | StopRequest():
+                case Report():
+                    self._link.deliver(action)
+                    self._progress.slots_changed(action)
+                case SaveReports() | StopRequest():
                     self._link.deliver(action)
                 case OrderDepot():
                     self._depot.order(action.orders)

@@ -67,6 +67,7 @@ class Checkpoints:
         note: Callable[[str, str], None],
         called: Callable[[int], object] = lambda step: None,
         agent: int = -1,
+        waited: Callable[[float], object] = lambda seconds: None,
     ) -> None:
         """Store the callbacks for the checkpointer, which is created at its first use.
 
@@ -75,8 +76,9 @@ class Checkpoints:
             note: Receives the level and text of a log line.
             called: Receives the step of each `save` call, so that the controller can find ranks that skipped one.
             agent: The file descriptor of the socket to the agent.
+            waited: Receives the seconds for which `Saving.wait` has blocked, which count as a checkpoint stall.
         """
-        self._agent = agent
+        self._agent, self._waited = agent, waited
         self._settings: CheckpointSettings | None = None
         """None if the job has no checkpoint directory."""
         self._report = report_save
@@ -185,6 +187,7 @@ class Checkpoints:
                 pause=lambda limit_s: round.pause(max=min(limit_s, PAUSE_LIMIT_S)),
                 cancelled=self._cancelled,
                 called=self._note_save,
+                waited=self._waited,
                 must_save=last.must_save,
                 is_last=last.is_known,
                 faults=enter.faults if enter is not None else NO_FAULTS,

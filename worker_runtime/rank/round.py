@@ -32,8 +32,10 @@ from ..shared.beat_page import (
     W_RESUMED,
     W_SECTIONS,
     W_STEP,
+    W_STRIDE,
     W_USED,
     W_WAITED,
+    note_early_ping,
 )
 from ..shared.section_times import SHORT_NS, note_outside, note_section
 from ..shared.stderr import print_line
@@ -277,6 +279,8 @@ class Round:
             words[W_STEP] = STEP_MAX
         except TypeError:
             raise TypeError(f"round.ping(step) takes an integer, not {type(step).__name__}: {step!r:.80}") from None
+        if not words[W_STRIDE]:
+            note_early_ping(words, now)
         words[W_PING] = now
         words[SPENT_THEN] = words[SPENT]
 

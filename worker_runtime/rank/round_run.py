@@ -107,6 +107,7 @@ class RankRuntime:
             self.link.note,
             lambda step: note_save(self.page.words, step),
             supervised.socket_fd,
+            self.page.note_checkpoint_wait,
         )
         self.link.on_drop = self.checkpoints.drop
         self.results = Results(self.link.send, self.link.note, self.link.send)

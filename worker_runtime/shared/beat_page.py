@@ -36,7 +36,7 @@ from ...protocol.messages.controller_agent import SAVES_REMEMBERED
 from ...protocol.settings import Settings
 
 PAGE_BYTES = 8192
-MAGIC = 0x3154_4145_4250_0007
+MAGIC = 0x3154_4145_4250_0008
 """Identifies a heartbeat page and the version of its layout."""
 
 SECTIONS_RECORDED = 16
@@ -54,6 +54,10 @@ W_STEP = 8
 W_PING = 9
 W_HEARTBEAT = 10
 """When the trainer's heartbeat client last sent a heartbeat in this round."""
+W_FIRST_PING = 11
+W_FIRST_STEP = 12
+W_STRIDE = 13
+"""The steps between the round's first two pings, at least 1; 0 until the second ping."""
 W_AUTO = 16
 W_IN_COLLECTIVE = 17
 """When the main thread was last probed, if it was in a collective then; otherwise 0. See `wait_probe.py`."""
@@ -192,6 +196,14 @@ def _nanoseconds(limit_s: float) -> int:
     return 0 if limit_s * 1e9 > STEP_MAX else int(limit_s * 1e9)
 
 
+def note_early_ping(words: "memoryview[int]", now: int) -> None:
+    """Record the round's first or second ping, whose step is already in the heartbeat page."""
+    if not words[W_FIRST_PING]:
+        words[W_FIRST_STEP], words[W_FIRST_PING] = words[W_STEP], now
+    elif words[W_STEP] != words[W_FIRST_STEP]:
+        words[W_STRIDE] = min(max(words[W_STEP] - words[W_FIRST_STEP], 1), STEP_MAX)
+
+
 def note_save(words: "memoryview[int]", step: int) -> None:
     """Record in the heartbeat page that the rank has called `save` for a checkpoint of `step`."""
     count = words[W_SAVES]
@@ -313,7 +325,7 @@ class BeatPage:
         for at in range(W_SPENT, W_SPENT_THEN + SPENT_WORDS):
             words[at] = 0
         words[W_STEP] = -1
-        words[W_PING] = 0
+        words[W_PING] = words[W_FIRST_PING] = words[W_STRIDE] = 0
         words[W_AUTO] = words[W_ENTERED] = now
         words[W_DYING] = ALIVE
         words[W_ROUND] = index
@@ -389,6 +401,16 @@ class BeatPage:
         # The modulo keeps the index in range even if a faulty rank has overwritten its page.
         at = W_NAMES + number % MAX_SECTIONS * NAME_WORDS
         return self.words[at : at + NAME_WORDS].tobytes().rstrip(b"\0").decode("ascii", "replace")
+
+    def checkpoint_section(self) -> int:
+        """Return the name index of the section `checkpointing`, which every job has."""
+        return next((number for number in range(MAX_SECTIONS) if self.section_name(number) == "checkpointing"), 0)
+
+    def note_checkpoint_wait(self, seconds: float) -> None:
+        """Count the main thread's wait for a checkpoint as time in the section `checkpointing`, unless that is open."""
+        at = W_IN_SECTIONS + self.checkpoint_section()
+        if self.words[at] >= 0:
+            self.words[at] += int(seconds * 1e9)
 
     def detach_after_fork(self) -> None:
         """In a forked child, replace the heartbeat page with private memory at the same address.

@@ -56,7 +56,8 @@ def on_plan(job: JobState, event: Planned) -> None:
             job.commands.append(Answer(plan.name, why))
             return
         chaos.plan, chaos.waiting, chaos.ran_s = plan.name, list(plan.faults), 0.0
-        job.log(ChaosPlanEvent(f"{counted(len(plan.faults), 'fault')} will be injected into this job", level="warning"))
+        text = f"{counted(len(plan.faults), 'fault')} will be injected into this job"
+        job.log(ChaosPlanEvent(text, level="warning", faults=[(each.number, each.kind.value) for each in plan.faults]))
     job.commands.append(Answer(plan.name))
 
 

@@ -133,12 +133,6 @@ def moves(old: RoundState, new: RoundState) -> str:
     return _format_runs(_moved(old, new), _one_move)
 
 
-def seating(round: RoundState) -> str:
-    """Describe the rank assignment: `ranks 0-7: n0/0-7, rank 8: n4/0`."""
-    seats = (Move(rank, record, respawned=False, was=None) for rank, record in sorted(round.seats.items()))
-    return _format_runs(seats, lambda run: f"{ranks(move.rank for move in run)}: {_slots(run)}")
-
-
 def _format_runs(every: Iterable[Move], describe_run: Callable[[list[Move]], str]) -> str:
     runs: list[list[Move]] = []
     for move in every:

@@ -91,6 +91,8 @@ class StragglerDetector:
     """Tracks the step times of all ranks in the current round and detects stragglers."""
 
     def __init__(self) -> None:
+        self.samples = 0
+        """The number of samples so far, over all rounds."""
         self._reset(NO_ROUND, 0.0)
 
     def _reset(self, round: int, now: float) -> None:
@@ -102,10 +104,20 @@ class StragglerDetector:
         self._sampled_at = self._reported_at = self._paused_until = now
         self._lost = 0.0
         """Microseconds lost to stragglers since the last score report."""
+        self._lost_in_round = 0.0
         self._start_s = 0.0
         """Seconds from planning the round to its first steps. Overestimated after a controller restart."""
         self._noise: deque[float] = deque(maxlen=9)
         """Recent estimates of the standard deviation of work time between consecutive samples."""
+
+    def lost_s(self, round: int) -> float:
+        """Return the seconds that stragglers have cost `round` so far."""
+        return self._lost_in_round / 1e6 if round == self._round else 0.0
+
+    def work_s(self, round: int) -> dict[int, float]:
+        """Return each measured rank's work time per step in the latest sample of `round`, in seconds."""
+        tracks = self._tracks.values() if round == self._round else ()
+        return {track.rank: exp(track.work) / 1e6 for track in tracks if track.samples}
 
     def wants_times(self, job: JobState, now: float) -> bool:
         """Whether `hear` would process step times now."""
@@ -139,6 +151,7 @@ class StragglerDetector:
         self._updated.add(rank)
 
     def _sample(self, settings: Settings, now: float) -> StragglersSearched | None:
+        self.samples += 1
         self._updated.clear()
         self._sampled_at = now
         tracks = [track for track in self._tracks.values() if track.steps > 0]
@@ -186,6 +199,7 @@ class StragglerDetector:
             if track.slow:  # simultaneous stragglers overlap, so only the largest loss counts
                 lost, track.reported = max(lost, track.lost - track.reported), track.lost
         self._lost += lost
+        self._lost_in_round += lost
 
     def _report(self, tracks: list[Track], settings: Settings, now: float) -> Scores | None:
         """Return the ranks' relative speeds if a report is due, else None."""

@@ -91,11 +91,6 @@ def test_unchanged_ranks_are_not_mentioned() -> None:
     assert wording.moves(seated(*n0), seated(*n0[:3])) == ""
 
 
-def test_the_rank_assignment_is_grouped_by_agent() -> None:
-    n0, n1 = agent("n0", 2), agent("n1", 2)
-    assert wording.seating(seated(*n0, n1[1])) == "ranks 0-1: n0/0-1, rank 2: n1/1"
-
-
 def test_killed_ranks_are_grouped_by_the_timeout_that_expired() -> None:
     late = {
         3: "not out within 120 s (barrier_timeout)",

@@ -1,18 +1,24 @@
-"""The report of `perdure chaos`, which is computed from the journal alone."""
+"""The report of `perdure chaos`, which is computed from the history alone."""
+
+from pathlib import Path
 
 import msgspec
 import pytest
 
-from perdure.controller.core.state.events import Missed, Opened, Planned, StepFaultInjected
-from perdure.controller.story.chaos import Outcome, format_outcomes, outcomes
-from perdure.controller.story.story import read_history
+from perdure.controller.core.state.events import Missed, Planned, StepFaultInjected
+from perdure.controller.views.chaos import Outcome, format_outcomes, outcomes
 from perdure.protocol.control.chaos import ChaosKind, ChaosPlan, PlannedFault, Recurrence
 from perdure.protocol.messages.controller_agent import Stage
 from perdure.protocol.reports.checked_step import CheckedStep, Rejection
 
-from .past import Past
+from ..past import Past, running
 
 NAN = Rejection("loss", "nan", "nan", "")
+
+
+@pytest.fixture
+def past(tmp_path: Path) -> Past:
+    return running(tmp_path)
 
 
 def plan(past: Past, *kinds: ChaosKind, rank: int = 1) -> None:
@@ -21,8 +27,7 @@ def plan(past: Past, *kinds: ChaosKind, rank: int = 1) -> None:
 
 
 def report(past: Past) -> list[Outcome]:
-    past.close()
-    return outcomes(read_history(past.path))
+    return outcomes(past.read(), past.model().incidents)
 
 
 def test_report_has_detection_time_root_cause_and_cost(past: Past) -> None:
@@ -30,14 +35,20 @@ def test_report_has_detection_time_root_cause_and_cost(past: Past) -> None:
     past.failed(0, 1, after=0.002)
     past.gathered(0, 0, 1, 2)
     past.entered(1, 0, 1, 2)
+    unknown = list(format_outcomes(report(past)))
+    assert unknown[1].endswith("lost steps unknown")
+    assert unknown[2].endswith("0 steps lost, and an unknown number after 1 fault")
+    past.trained(1, range(6, 9))  # from the trainer's own checkpoint of step 5
     (outcome,) = found = report(past)
-    assert (outcome.found_ms, outcome.back_ms, outcome.lost_steps) == (2.0, 12.0, 8)
+    assert (outcome.found_ms, outcome.back_ms, outcome.lost_steps) == (2.0, 12.0, 2)
     assert (outcome.whom, outcome.found_by, outcome.rightly) == ("rank 1 (n0/1)", "its own report", True)
     first, second, last = format_outcomes(found)
     assert first == "   1  exception: rank 1 (n0/1), in round 0"
     assert second.strip().startswith("detected after 2.0 ms by its own report: rank 1 (n0/1): ValueError: boom")
-    assert second.endswith("; diagnosed correctly; recovered after 12.0 ms; 8 steps lost")
-    assert last == "1 fault injected, 1 detected, 1 of 1 diagnosed correctly, 8 steps lost"
+    assert second.endswith(
+        "; diagnosed correctly; recovered after 12.0 ms; 2 steps lost; back at its step after 2012.0 ms"
+    )
+    assert last == "1 fault injected, 1 detected, 1 of 1 diagnosed correctly, 2 steps lost"
 
 
 def test_wrong_root_cause_is_reported(past: Past) -> None:
@@ -83,7 +94,7 @@ def test_corruption_that_shows_in_a_later_step_counts_as_detected(past: Past) ->
 def test_controller_failover_loses_no_steps(past: Past) -> None:
     plan(past, ChaosKind.CONTROLLER_LOSS)
     past.now = 50.0  # the new controller has a different monotonic clock
-    past.write(Opened("llama", 1, 2, 1, past.settings, 1_800_000_002.0))
+    past.opened(1_800_000_002.0)
     past.attached(after=0.25)
     (outcome,) = report(past)
     assert (outcome.found_by, outcome.lost_steps) == ("its successor", 0)
@@ -91,3 +102,8 @@ def test_controller_failover_loses_no_steps(past: Past) -> None:
     assert outcome.found_ms is not None
     assert outcome.back_ms - outcome.found_ms == pytest.approx(250.0, abs=1.0)
     assert msgspec.json.decode(msgspec.json.encode(outcome))["kind"] == "controller_loss"
+
+
+def test_faults_that_were_never_due_are_listed(past: Past) -> None:
+    past.write(Planned(ChaosPlan("a", (PlannedFault(1, ChaosKind.SIGKILL, step=500),))))
+    assert [(each.kind, each.missed) for each in report(past)] == [(ChaosKind.SIGKILL, "the fault is not due yet")]

@@ -1,49 +1,34 @@
-"""The job history read from a journal: its rounds, their root causes, and the readable part of a damaged journal."""
+"""The rounds of a job as `perdure inspect --details` and `--json` show them."""
 
 import json
 from pathlib import Path
 
-import msgspec
 import pytest
 
 from perdure.controller.core.state.events import Stocked, StopAsked
-from perdure.controller.journal.journal import Journal, JournalError
-from perdure.controller.story.json_lines import encode_round
-from perdure.controller.story.story import JobHistory, attempts, find_journal, read_history
-from perdure.controller.story.text import format_history, format_round
+from perdure.controller.views.details import format_history, format_round
+from perdure.controller.views.json_lines import encode_round
 from perdure.protocol.faults import FaultKind
-from perdure.protocol.messages.controller_agent import Stage
 from perdure.protocol.names import AgentName
 
-from .past import Past
+from ..past import Past, running
 
 
-def render(story: JobHistory, round: int | None = None) -> str:
-    chapter = None if round is None else story.chapter(round)
-    return "\n".join(format_history(story) if chapter is None else format_round(story, chapter))
+@pytest.fixture
+def past(tmp_path: Path) -> Past:
+    return running(tmp_path)
 
 
-def recover(past: Past) -> None:
-    """Record that rank 1 raises in round 0 and all ranks enter round 1."""
-    past.failed(0, 1)
-    past.gathered(0, 0, 1, 2)
-    past.entered(1, 0, 1, 2)
-
-
-def complete(past: Past, round: int) -> None:
-    past.reported(*(past.state("n0", i, Stage.RETURNED, round=round, step=99) for i in range(3)), after=5.0)
-    past.reported(*(past.state("n0", i, Stage.OUTSIDE, round=round) for i in range(3)))
-    for index in range(3):
-        past.died(round, index, code=0)
-    past.close()
+def render(story, round=None, **options):
+    lines = format_history(story, **options) if round is None else format_round(story, story.round(round), **options)
+    return "\n".join(lines)
 
 
 def test_round_shows_its_root_cause_and_times(past: Past) -> None:
-    recover(past)
-    complete(past, 1)
-    story = read_history(past.path)
+    past.recover()
+    past.complete(1)
+    story = past.read()
     text = render(story)
-    assert "job llama, attempt 1: ended with code 0 (COMPLETED)" in text
     assert "budget      2 rounds, 1 rank fault\n" in text
     assert "ROUND 0" in text
     assert "3 ranks, 0 hot spares; formed in 0.500 s, ran 1.0 s to step 7" in text
@@ -59,12 +44,11 @@ def test_round_shows_its_root_cause_and_times(past: Past) -> None:
 
 
 def test_times_use_the_wall_clock_recorded_by_each_controller(past: Past) -> None:
-    recover(past)
+    past.recover()
     past.now = 5.0  # another machine's clock
     past.opened(wall=1_800_000_100.0)
-    past.close()
-    story = read_history(past.path)
-    assert story.chapters[1].began == pytest.approx(1_800_000_000.5)
+    story = past.read()
+    assert story.rounds[0].began == pytest.approx(1_800_000_000.5)
     assert story.last == pytest.approx(1_800_000_100.0)
     assert "2 controller incarnations" in render(story)
     assert "controller incarnation 2 took over from the journal" in render(story, 1)
@@ -74,29 +58,25 @@ def test_node_replaced_while_no_controller_was_running(past: Past) -> None:
     """One event ends a round and starts the next. The new processes reuse the old slots and generations."""
     past.opened()
     past.attached(pid=200)
-    past.close()
-    story = read_history(past.path)
+    story = past.read()
     assert "agent_lost of rank 0: slot n0/0, generation 1, pid 100," in render(story)
-    assert [note.log.event for note in story.rounds[0].notes if note.log.level == "error"] == ["agent_lost"]
+    assert [note.event for note in story.rounds[0].lines if note.level == "error"] == ["agent_lost"]
 
 
 def test_killed_process_shows_its_signal_and_stderr_tail(past: Past) -> None:
     past.died(0, 2, stderr="terminate called\nwithout reason")
-    past.close()
-    text = render(read_history(past.path))
+    text = render(past.read())
     assert "signal of rank 2" in text
     assert "killed by SIGKILL" in text
     assert "stderr      | terminate called\n              | without reason" in text
     assert "NO END" in text
-    assert "no controller is running" in text
 
 
 def test_process_killed_by_perdure_shows_the_reason(past: Past) -> None:
     past.failed(0, 1, kind=FaultKind.SOFT_HANG, message="no progress for 2 s (soft_timeout=2)", detail="", stale_s=2.0)
     past.died(0, 1, code=-15, killed_by="no progress for 4 s (hard_timeout=4)")
     past.gathered(0, 0, 2)
-    past.close()
-    text = render(read_history(past.path))
+    text = render(past.read())
     assert "2.00 s without progress at detection" in text
     assert "process     killed by SIGTERM, by perdure: no progress for 4 s (hard_timeout=4)" in text
     assert "killed: rank 1 (hard_timeout=4)" in text
@@ -106,8 +86,7 @@ def test_concurrent_failures_and_victims_are_listed_separately(past: Past) -> No
     past.failed(0, 0, message="RuntimeError: Connection closed by peer", peer_error=True)
     past.failed(0, 1, after=0.001)
     past.failed(0, 2, after=0.001, message="KeyError: 'k'")
-    past.close()
-    text = render(read_history(past.path), 0)
+    text = render(past.read(), 0)
     assert "exception of rank 1" in text
     assert "also failed" in text
     assert "rank 2 (n0/2): KeyError: 'k'" in text
@@ -116,10 +95,9 @@ def test_concurrent_failures_and_victims_are_listed_separately(past: Past) -> No
 
 
 def test_repeated_root_cause_is_abbreviated_unless_its_round_is_selected(past: Past) -> None:
-    recover(past)
+    past.recover()
     past.failed(1, 1)
-    past.close()
-    story = read_history(past.path)
+    story = past.read()
     assert render(story).count("Traceback") == 1
     assert "root cause  the same as in round 0; exception of rank 1" in render(story)
     assert "Traceback" in render(story, 1)
@@ -127,8 +105,7 @@ def test_repeated_root_cause_is_abbreviated_unless_its_round_is_selected(past: P
 
 def test_long_traceback_is_shortened_unless_its_round_is_selected(past: Past) -> None:
     past.failed(0, 1, detail="\n".join(f"frame {number}" for number in range(100)))
-    past.close()
-    story = read_history(past.path)
+    story = past.read()
     assert "70 lines omitted, shown with --round" in render(story)
     assert "frame 99" in render(story)
     assert "frame 50" not in render(story)
@@ -140,24 +117,22 @@ def test_budgets_are_counted_against_their_limits(tmp_path: Path) -> None:
     past.opened()
     past.attached()
     past.entered(0, 0, 1, 2)
-    recover(past)
-    past.close()
-    text = render(read_history(past.path))
+    past.recover()
+    text = render(past.read())
     assert "budget      2 of 8 rounds (max_iterations), 1 of 5 rank faults (max_rank_faults)" in text
     assert "rank fault 1 of 5, round 2 of 8" in text
 
 
 def test_text_from_ranks_cannot_control_the_terminal(past: Past) -> None:
     past.failed(0, 1, message="bad\x1b[2J", detail="a\x1b[31m\nb\x07")
-    past.close()
-    text = render(read_history(past.path))
+    text = render(past.read())
     assert text.replace("\n", "").isprintable()
 
 
 def test_json_output_has_one_complete_object_per_round(past: Past) -> None:
-    recover(past)
-    complete(past, 1)
-    story = read_history(past.path)
+    past.recover()
+    past.complete(1)
+    story = past.read()
     first, second = [json.loads(encode_round(story, chapter)) for chapter in story.rounds]
     assert (first["round"], first["outcome"], first["world_size"], first["end"]) == (0, "fault", 3, None)
     assert first["phases"] == {
@@ -168,9 +143,10 @@ def test_json_output_has_one_complete_object_per_round(past: Past) -> None:
         "enter_ms": 3.0,
         "total_ms": 10.0,
     }
+    assert first["cause"]["life"] == 1
     assert first["cause"]["kind"] == "exception"
     assert first["cause"]["detail"].startswith("Traceback")
-    assert first["seats"]["1"] == {"slot": "n0/1", "generation": 1, "pid": 101, "host": "n0"}
+    assert first["seats"]["1"] == {"slot": "n0/1", "generation": 1, "life": 1, "pid": 101, "host": "n0"}
     assert (second["round"], second["outcome"]) == (1, "completed")
     assert second["end"] == {"code": 0, "reason": "completed"}
 
@@ -180,88 +156,9 @@ def test_job_that_never_ran_shows_its_exit_status(tmp_path: Path) -> None:
     past.opened()
     past.write(StopAsked(143, "SIGTERM to the controller"))
     past.tick(20.0)
-    past.close()
-    story = read_history(past.path)
+    story = past.read()
     assert "code 143 (TERMINATED): SIGTERM to the controller" in render(story)
-    assert json.loads(encode_round(story, story.chapters[0]))["end"]["code"] == 143
-
-
-# ---- unreadable journals ----------------------------------------------------------------------------------------
-
-
-def test_damaged_record_reports_its_offset_and_keeps_the_earlier_history(past: Past) -> None:
-    recover(past)
-    offset = past.write(StopAsked(143, "the damaged one"))
-    past.write(StopAsked(143, "behind it"))
-    past.close()
-    content = bytearray(past.path.read_bytes())
-    content[offset + 20] ^= 0xFF
-    past.path.write_bytes(content)
-    story = read_history(past.path)
-    assert f"damaged at offset {offset}" in story.trouble
-    assert "ROUND 1" in render(story)
-
-
-def test_partial_last_record_is_not_an_error(past: Past) -> None:
-    recover(past)
-    past.close()
-    whole = past.path.read_bytes()
-    past.path.write_bytes(whole[:-3])
-    story = read_history(past.path)
-    assert story.trouble == ""
-    assert "ROUND 0" in render(story)
-    assert past.path.read_bytes() == whole[:-3], "reading must not modify the journal"
-
-
-def test_undecodable_record_is_reported(past: Past) -> None:
-    journal = Journal.open(past.path, "llama", 1)
-    offset = journal.append(msgspec.msgpack.encode(["not", "an", "event"]))
-    journal.close()
-    story = read_history(past.path)
-    assert f"the record at offset {offset} is not an event that this version" in story.trouble
-
-
-def test_event_that_cannot_be_replayed_is_reported(past: Past) -> None:
-    gone = past.state("n0", 0, Stage.GONE, round=0)  # without an exit record, which no agent ever sends
-    past.reported(gone)
-    past.close()
-    assert "Reported at offset" in read_history(past.path).trouble
-
-
-@pytest.mark.parametrize(("write", "why"), [
-    (lambda path: path.write_bytes(b"hello\n" * 100), "not a perdure journal"),
-    (lambda path: path.write_bytes(b""), "not a perdure journal"),
-    (lambda path: Journal.open(path, "llama", 1).close(), "contains no events"),
-    (lambda path: path.mkdir(), "not a regular file"),
-])  # fmt: skip
-def test_file_that_is_not_a_job_journal_is_rejected(tmp_path: Path, write: object, why: str) -> None:
-    assert callable(write)
-    write(tmp_path / "journal")
-    with pytest.raises(JournalError, match=why):
-        read_history(tmp_path / "journal")
-
-
-def test_journal_that_does_not_start_with_opened_is_rejected(tmp_path: Path) -> None:
-    past = Past(tmp_path)
-    past.attached()
-    past.close()
-    with pytest.raises(JournalError, match="not a valid journal: its first event, at offset"):
-        read_history(past.path)
-
-
-def test_a_journal_is_found_in_a_run_directory_and_in_old_attempts(tmp_path: Path) -> None:
-    with pytest.raises(JournalError, match="contains no journal"):
-        find_journal(tmp_path)
-    with pytest.raises(JournalError, match="does not exist"):
-        find_journal(tmp_path / "nowhere")
-    for name in ("attempt-2", "attempt-10", "attempt-11.moving"):
-        (tmp_path / name).mkdir()
-        (tmp_path / name / "journal").touch()
-    assert attempts(tmp_path) == [2, 10]
-    assert find_journal(tmp_path) == tmp_path / "attempt-10" / "journal"
-    (tmp_path / "journal").touch()
-    assert find_journal(tmp_path) == tmp_path / "journal"
-    assert find_journal(tmp_path / "attempt-2") == tmp_path / "attempt-2" / "journal"
+    assert json.loads(encode_round(story, story.forming))["end"]["code"] == 143
 
 
 # ---- checkpoints ----------------------------------------------------------------------------------------------
@@ -275,9 +172,9 @@ def test_committed_and_resumed_checkpoints_are_listed(tmp_path: Path) -> None:
     past.entered(0, 0, 1, 2)
     for step in range(10, 90, 10):
         past.saved(step, 0)
-    recover(past)
-    complete(past, 1)
-    story = read_history(past.path)
+    past.recover()
+    past.complete(1)
+    story = past.read()
     text = render(story)
     assert text.count("resumed     from step 80 (round 0), durable tier, saved by 3 ranks\n") == 1
     assert "step 10 (round 0) is committed: 3 ranks, 3.0 kB; durable after 0.25 s\n" in text
@@ -288,3 +185,14 @@ def test_committed_and_resumed_checkpoints_are_listed(tmp_path: Path) -> None:
     assert [each["step"] for each in first["checkpoints"]] == list(range(10, 90, 10))
     assert (first["resume"], second["checkpoints"]) == (None, [])
     assert (second["resume"]["step"], second["resume"]["local"], second["resume"]["durable"]) == (80, False, True)
+
+
+def test_perdures_own_frames_are_hidden_unless_requested(past: Past) -> None:
+    own = '  File "/venv/site-packages/perdure/worker_runtime/rank/entry.py", line 9, in call\n    run()\n    ^^^^^\n'
+    past.failed(
+        0, 1, detail=f'Traceback:\n{own * 2}  File "/perdure/train.py", line 3, in train\n    step()\n{own}Boom'
+    )
+    hidden = [line.partition("| ")[2] for line in render(past.read()).splitlines() if "| " in line]
+    user = ['  File "/perdure/train.py", line 3, in train', "    step()"]
+    assert hidden == ["Traceback:", "  [2 frames of perdure]", *user, "  [1 frame of perdure]", "Boom"]
+    assert render(past.read(), all_frames=True).count("entry.py") == 3

@@ -1,9 +1,9 @@
 """The report of `perdure chaos`: how each injected fault was detected, its diagnosed root cause and its cost.
 
-The report is computed from the journal alone.
+The report is computed from the job's history alone.
 """
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 
 import msgspec
 
@@ -11,8 +11,10 @@ from ...protocol.control.chaos import NODE_FAULTS, STEP_FAULTS, ChaosKind
 from ...protocol.faults import FaultKind
 from ...protocol.host.text import counted
 from ..core.state import wording
-from ..core.state.blame import Finding
-from .story import JobHistory, LoggedLine, RoundHistory
+from ..history.attempt import AttemptHistory, RoundHistory
+from ..history.records import LoggedLine, RankFailure
+from ..model.incidents import as_fault
+from ..model.types import Incident
 
 INJECTION_EVENT = "chaos"
 """Log event that records a fault injection; see `controller/core/policies/chaos.py`."""
@@ -48,7 +50,8 @@ class Outcome(msgspec.Struct, frozen=True):
     blamed: the rank identified as the root cause or, for a corrupted step, the diagnosis.
     rightly: whether `blamed` matches the target or the planned diagnosis; None if `blamed` is empty.
     back_ms: time until all ranks were running again, or all agents had reconnected to the new controller.
-    lost_steps: number of steps that had to be repeated.
+    lost_steps: number of steps that had to be repeated; None if that is unknown.
+    cost_ms: time until training was back at the step that it had reached.
     """
 
     number: int
@@ -64,68 +67,71 @@ class Outcome(msgspec.Struct, frozen=True):
     rightly: bool | None = None
     back_ms: float | None = None
     lost_steps: int | None = None
+    cost_ms: float | None = None
 
 
-def outcomes(story: JobHistory) -> list[Outcome]:
-    """Return the outcome of each fault in the job's most recent plan, in order."""
-    notes = [(note, chapter) for chapter in story.chapters for note in chapter.notes]
+def outcomes(history: AttemptHistory, incidents: Sequence[Incident]) -> list[Outcome]:
+    """Return the outcome of each fault in the attempt's most recent plan, in order."""
+    by_round = {each.round: each for each in incidents if each.attempt == history.header.attempt}
+    notes = [(note, chapter) for chapter in (history.forming, *history.rounds) for note in chapter.lines]
     notes.sort(key=lambda each: each[0].at)
-    plans = [place for place, (note, _) in enumerate(notes) if note.log.event == "chaos_plan"]
+    plans = [place for place, (note, _) in enumerate(notes) if note.event == "chaos_plan"]
     logged = notes[plans[-1] :] if plans else notes
-    injections = [number for number, (note, _) in enumerate(logged) if note.log.event == INJECTION_EVENT]
+    injections = [number for number, (note, _) in enumerate(logged) if note.event == INJECTION_EVENT]
     found: dict[int, Outcome] = {}
-    for place, following in zip(injections, [*injections[1:], len(logged)], strict=True):
+    for place, following in zip(injections, [*injections[1:], len(logged)], strict=False):
         note, chapter = logged[place]
         after = [each for each, _ in logged[place + 1 : following]]
-        if note.log.fields["kind"] == ChaosKind.BIT_FLIP:  # detected only when the checkpoint is read
-            after = [each for each, _ in logged[place + 1 :] if each.log.event in BAD_CHECKPOINT_EVENTS]
-        if note.log.fields["kind"] in STEP_FAULTS:  # the diagnosis may come after the next injection
+        if note.fields["kind"] == ChaosKind.BIT_FLIP:  # detected only when the checkpoint is read
+            after = [each for each, _ in logged[place + 1 :] if each.event in BAD_CHECKPOINT_EVENTS]
+        if note.fields["kind"] in STEP_FAULTS:  # the diagnosis may come after the next injection
             after = [each for each, _ in logged[place + 1 :] if _is_diagnosis_of(note, each)] or after
-        outcome = _outcome(story, note, chapter, after)
+        outcome = _outcome(note, chapter, after, by_round.get(chapter.index))
         # if the injection failed, a second log line reports that and replaces the first
         found[outcome.number] = outcome
-    reason = "the job ended before the fault was due" if story.ended is not None else "the fault is not due yet"
-    found.update({f.number: Outcome(f.number, f.kind, "", missed=reason) for f in story.job.state.chaos.waiting})
+    reason = "the job ended before the fault was due" if history.end is not None else "the fault is not due yet"
+    for number, kind in logged[0][0].fields.get("faults", ()) if plans else ():
+        found.setdefault(number, Outcome(number, ChaosKind(kind), "", missed=reason))
     return list(found.values())
 
 
 def _is_diagnosis_of(injection: LoggedLine, note: LoggedLine) -> bool:
-    line, injected = note.log, injection.log
-    return line.event == "result" and (line.rank, line.fields["step"]) == (injected.rank, injected.fields["step"])
+    return note.event == "result" and (note.rank, note.fields["step"]) == (injection.rank, injection.fields["step"])
 
 
-def _outcome(story: JobHistory, injection: LoggedLine, chapter: RoundHistory, after: list[LoggedLine]) -> Outcome:
-    fields, round = injection.log.fields, chapter.round
-    assert round is not None, "faults are injected only during a round"
+def _outcome(
+    injection: LoggedLine, chapter: RoundHistory, after: list[LoggedLine], incident: Incident | None
+) -> Outcome:
+    fields = injection.fields
+    assert chapter.index is not None, "faults are injected only during a round"
     kind = ChaosKind(fields["kind"])
-    whom = f"rank {injection.log.rank}" + (f" ({injection.log.slot})" if injection.log.slot else "")
+    whom = f"rank {injection.rank}" + (f" ({injection.slot})" if injection.slot else "")
     if kind in NODE_FAULTS:
         whom = f"node {fields['node']}"
     if kind is ChaosKind.CONTROLLER_LOSS:
         whom = "the controller"
-    outcome = Outcome(fields["number"], kind, whom, round.index, fields["step"])
+    outcome = Outcome(fields["number"], kind, whom, chapter.index, fields["step"])
     if fields["missed"]:
-        return msgspec.structs.replace(outcome, missed=injection.log.text.partition("did not strike: ")[2])
-    warning = next((each for each in after if each.log.level in ("warning", "error")), None)
+        return msgspec.structs.replace(outcome, missed=injection.text.partition("did not strike: ")[2])
+    warning = next((each for each in after if each.level in ("warning", "error")), None)
     if warning is not None:
         found_ms = _ms(injection.at, warning.at)
-        outcome = msgspec.structs.replace(outcome, found=warning.log.text, found_ms=found_ms)
+        outcome = msgspec.structs.replace(outcome, found=warning.text, found_ms=found_ms)
     if kind in STEP_FAULTS:
         return _with_diagnosis(outcome, injection, after)
     if kind in (ChaosKind.BIT_FLIP, ChaosKind.DISK_FULL, ChaosKind.DISK_FROZEN):
         return outcome
     if kind is ChaosKind.CONTROLLER_LOSS:
-        back = [each.at for each in after if each.log.event == "agent"]
+        back = [each.at for each in after if each.event == "agent"]
         return msgspec.structs.replace(
             outcome,
             found_by="its successor" if warning else "",
             back_ms=_ms(injection.at, back[-1]) if back else None,
             lost_steps=0 if back else None,
         )
-    verdict = chapter.verdict
-    if verdict is None or warning is None:
+    if chapter.failure is None or incident is None or warning is None:
         return outcome
-    return _with_root_cause(story, outcome, injection, chapter, verdict.cause)
+    return _with_root_cause(outcome, injection, chapter.failure.cause, incident)
 
 
 def _with_diagnosis(outcome: Outcome, injection: LoggedLine, after: list[LoggedLine]) -> Outcome:
@@ -138,37 +144,27 @@ def _with_diagnosis(outcome: Outcome, injection: LoggedLine, after: list[LoggedL
     last = after[-1]
     return msgspec.structs.replace(
         outcome,
-        found=last.log.text,
+        found=last.text,
         found_by="its check",
         found_ms=_ms(injection.at, last.at),
-        blamed=last.log.fields["verdict"],
-        rightly=last.log.fields["verdict"] == injection.log.fields["verdict"],
+        blamed=last.fields["verdict"],
+        rightly=last.fields["verdict"] == injection.fields["verdict"],
     )
 
 
-def _with_root_cause(
-    story: JobHistory, outcome: Outcome, injection: LoggedLine, chapter: RoundHistory, cause: Finding
-) -> Outcome:
+def _with_root_cause(outcome: Outcome, injection: LoggedLine, cause: RankFailure, incident: Incident) -> Outcome:
     """Add the root cause, recovery time and lost steps of a fault that ended its round."""
-    round, following = chapter.round, story.chapter(outcome.round + 1)
-    assert round is not None
-    blamed = round.seats[cause.rank]
-    rightly = blamed.slot == injection.log.slot
-    if outcome.kind in NODE_FAULTS:
-        rightly = blamed.agent.node == injection.log.fields["node"]
-    back = following.entered if following is not None else None
-    lost = None
-    if following is not None and following.round is not None:
-        plan = following.round.resumes_from
-        lost = max(chapter.step, outcome.step) - (plan.resume.step if plan is not None else -1)
+    rightly = cause.node == injection.fields["node"] if outcome.kind in NODE_FAULTS else cause.slot == injection.slot
+    restart_s, cost_s = incident.restart_s, None if incident.is_open else incident.cost_s
     return msgspec.structs.replace(
         outcome,
-        found_by=FOUND_BY[cause.fault.kind],
-        found=wording.describe(cause.fault, cause.rank, short=True),
-        blamed=f"rank {cause.rank} ({blamed.slot})",
+        found_by=FOUND_BY[FaultKind(cause.kind)],
+        found=wording.describe(as_fault(cause), cause.rank, short=True),
+        blamed=f"rank {cause.rank} ({cause.slot})",
         rightly=rightly,
-        back_ms=_ms(injection.at, back) if back is not None else None,
-        lost_steps=lost,
+        back_ms=None if restart_s is None else _ms(injection.at, incident.detected + restart_s),
+        lost_steps=incident.lost_steps,
+        cost_ms=None if cost_s is None else _ms(injection.at, incident.began + cost_s),
     )
 
 
@@ -188,10 +184,12 @@ def format_outcomes(found: list[Outcome]) -> Iterator[str]:
     injected = [each for each in found if not each.missed]
     detected = [each for each in injected if each.found]
     blamed = [each.rightly for each in injected if each.rightly is not None]
-    lost = sum(each.lost_steps or 0 for each in injected)
+    lost = f"{counted(sum(each.lost_steps or 0 for each in injected), 'step')} lost"
+    if unknown := sum(each.lost_steps is None and each.back_ms is not None for each in injected):
+        lost += f", and an unknown number after {counted(unknown, 'fault')}"
     yield (
         f"{counted(len(injected), 'fault')} injected, {len(detected)} detected, "
-        f"{sum(blamed)} of {len(blamed)} diagnosed correctly, {counted(lost, 'step')} lost"
+        f"{sum(blamed)} of {len(blamed)} diagnosed correctly, {lost}"
     )
 
 
@@ -209,4 +207,8 @@ def _describe(each: Outcome) -> str:
         parts.append(f"recovered after {each.back_ms} ms")
     if each.lost_steps is not None:
         parts.append(f"{counted(each.lost_steps, 'step')} lost")
+    elif each.back_ms is not None:
+        parts.append("lost steps unknown")
+    if each.cost_ms is not None:
+        parts.append(f"back at its step after {each.cost_ms} ms")
     return "; ".join(parts)

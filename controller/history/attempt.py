@@ -1,0 +1,236 @@
+"""The history of one attempt of a job, assembled from its records. No rule of the core is involved."""
+
+from dataclasses import dataclass, field
+from pathlib import Path
+
+import msgspec
+
+from .records import (
+    AttemptEnded,
+    ControllerReplaced,
+    HistoryHeader,
+    HistoryRecord,
+    JobCounters,
+    LinesOmitted,
+    LiveStatus,
+    LoggedLine,
+    ProcessEnd,
+    ProcessExited,
+    ProgressSample,
+    RankFailure,
+    RankTimes,
+    RecordsLost,
+    ResumedFrom,
+    RoundBegan,
+    RoundEntered,
+    RoundFailed,
+    SeatRecord,
+    SeatsAssigned,
+)
+
+_LEAVING_EVENTS = frozenset({"complete", "left", "terminated", "ending"})
+
+
+@dataclass(slots=True, eq=False)
+class RoundHistory:
+    """One round, or the time before the first round. All times are Unix times."""
+
+    index: int | None
+    """None before the first round."""
+    began: float
+    world_size: int = 0
+    function: int = 0
+    resume: ResumedFrom | None = None
+    entered: float | None = None
+    """When all ranks had entered the training function."""
+    completed: float | None = None
+    left: float | None = None
+    """When the round completed, stopped for a planned restart, or was cut short by the end of the job."""
+    failure: RoundFailed | None = None
+    spares: int = 0
+    """The number of hot spares when all ranks had entered."""
+    step: int = -1
+    """The highest step that a rank reported with its fault or its return."""
+    story: str = ""
+    """The log line that describes the recovery into the next round."""
+    phases: dict[str, float | None] = field(default_factory=dict[str, float | None])
+    """The duration of each stage of that recovery, in milliseconds."""
+    lines: list[LoggedLine] = field(default_factory=list[LoggedLine])
+    omitted: dict[str, int] = field(default_factory=dict[str, int])
+    """The number of lines of each event that the rate limit left out."""
+    progress: list[ProgressSample] = field(default_factory=list[ProgressSample])
+    assignment: SeatsAssigned | None = None
+    """Read this through `AttemptHistory.seats`."""
+
+    @property
+    def fault(self) -> float | None:
+        """When the round's first fault was detected."""
+        return None if self.failure is None else self.failure.at
+
+    @property
+    def outcome(self) -> str:
+        """How the round ended: `fault`, `completed`, or else `open`."""
+        if self.failure is not None:
+            return "fault"
+        return "open" if self.completed is None else "completed"
+
+    @property
+    def reached(self) -> int:
+        """The highest step that is known from any source, or -1."""
+        return max(self.step, self.progress[-1].step if self.progress else -1)
+
+
+class AttemptHistory:
+    """One attempt's rounds and end. `path` is the run directory, or its `attempt-N` directory."""
+
+    def __init__(self, path: Path, header: HistoryHeader) -> None:
+        self.path = path
+        self.header = header
+        """The header of the latest controller."""
+        self.began = self.last = header.at
+        self.forming = RoundHistory(None, header.at)
+        self.rounds: list[RoundHistory] = []
+        self.rank_times: list[RankTimes] = []
+        self.gaps: list[RecordsLost] = []
+        """The periods for which records are missing, or may be."""
+        self.end: AttemptEnded | None = None
+        self.phase = "forming"
+        self.rank_faults = 0
+        self.ending = ""
+        """The log line that announced the end."""
+        self.live: LiveStatus | None = None
+        self.is_controller_gone = False
+        """Whether the controller ran on the reader's own machine, and no longer exists."""
+        self.failovers: list[float] = []
+        self.damage = ""
+        """Why a part of the stored history is unreadable; empty if all is readable."""
+        self._by_index: dict[int, RoundHistory] = {}
+        self._exits: dict[tuple[str, int, int], ProcessEnd] = {}
+        self._seats: tuple[RoundHistory | None, dict[int, SeatRecord]] = None, {}
+        if header.incarnation > 1:
+            self.gaps.append(RecordsLost(header.at, header.at, "the records of earlier controllers are missing"))
+
+    def round(self, index: int) -> RoundHistory | None:
+        return self._by_index.get(index)
+
+    def exit_of(self, failure: RankFailure) -> ProcessEnd | None:
+        """Return how the failed process ended, in its round or later."""
+        return failure.exit or self._exits.get((failure.slot, failure.generation, failure.pid))
+
+    def seats(self, round: RoundHistory) -> dict[int, SeatRecord]:
+        """Return the known rank assignments of `round`. Asking for rounds in ascending order is fastest."""
+        cached, seats = self._seats
+        chain: list[RoundHistory] = []
+        link: RoundHistory | None = round
+        while (
+            link is not None and link is not cached and link.assignment is not None and len(chain) <= len(self.rounds)
+        ):
+            chain.append(link)
+            link = None if link.assignment.base is None else self._by_index.get(link.assignment.base)
+        seats = dict(seats) if link is cached else {}
+        for each in reversed(chain):
+            assert each.assignment is not None
+            seats.update((seat.rank, seat) for seat in each.assignment.seats)
+        seats = {rank: seats[rank] for rank in range(round.world_size) if rank in seats}
+        self._seats = round, seats
+        return seats
+
+    def add(self, record: HistoryRecord) -> None:  # noqa: C901 - one case per type of record
+        """Apply the next record."""
+        match record:
+            case LoggedLine():
+                self._add_line(record)
+            case ProgressSample():
+                self._round(record.round, record.at).progress.append(record)
+            case JobCounters():
+                self._add_counters(record)
+            case RoundBegan() | RoundEntered() | SeatsAssigned() | RoundFailed() | LinesOmitted():
+                self._add_to_round(self._round(record.round, record.at), record)
+            case RankTimes():
+                self.rank_times.append(record)
+            case ProcessExited():
+                self._exits[record.slot, record.generation, record.pid] = record.exit
+            case RecordsLost():
+                self.gaps.append(record)
+            case HistoryHeader():
+                self._add_controller(record)
+            case AttemptEnded():
+                self.end = record
+            case ControllerReplaced():
+                return
+        self.last = max(self.last, record.at)
+
+    def _add_counters(self, record: JobCounters) -> None:
+        self.phase, self.rank_faults = record.phase, record.rank_faults
+        if record.step >= 0:
+            round = self._round(record.round, record.at)
+            round.step = max(round.step, record.step)
+
+    def _add_controller(self, header: HistoryHeader) -> None:
+        if header.incarnation == self.header.incarnation and header.at == self.header.at:
+            return  # the controller's file was removed, and it has started another
+        if self.end is None:
+            why = f"controller incarnation {self.header.incarnation} was lost, perhaps with its last records"
+            self.gaps.append(RecordsLost(self.last, max(header.at, self.last), why))
+        self.failovers.append(header.at)
+        if not header.has_rounds:
+            self._by_index.clear()  # the journal was lost too, so the rounds count from 0 again
+        self.header = header
+
+    def _round(self, index: int | None, at: float) -> RoundHistory:
+        if index is None:
+            return self.forming
+        round = self._by_index.get(index)
+        if round is None:
+            round = self._by_index[index] = RoundHistory(index, at)
+            self.rounds.append(round)
+        return round
+
+    def _add_line(self, line: LoggedLine) -> None:
+        round = self._round(line.round, line.at)
+        round.lines.append(line)
+        if line.event in _LEAVING_EVENTS:
+            round.left = round.left or line.at
+            if line.event == "complete":
+                round.completed = line.at
+            elif line.event == "ending":
+                self.ending = line.text
+        elif line.event == "recovered" and line.round and (before := self._by_index.get(line.round - 1)):
+            before.story, before.phases = line.text, line.fields.get("phases", {})
+
+    @staticmethod
+    def _add_to_round(
+        round: RoundHistory, record: RoundBegan | RoundEntered | SeatsAssigned | RoundFailed | LinesOmitted
+    ) -> None:
+        match record:
+            case RoundBegan():
+                round.world_size, round.function, round.resume = record.world_size, record.function, record.resume
+            case RoundEntered():
+                if round.entered is None:
+                    round.entered, round.spares = record.at, record.spares
+            case SeatsAssigned():
+                round.assignment = round.assignment or record
+            case RoundFailed():
+                round.failure = record if round.failure is None else _merged(round.failure, record)
+                round.step = max(round.step, *(each.step for each in failures_of(record)))
+            case LinesOmitted():
+                round.omitted[record.event] = round.omitted.get(record.event, 0) + record.count
+
+
+def failures_of(record: RoundFailed) -> tuple[RankFailure, ...]:
+    """Return all failures of a round, starting with the root cause."""
+    return record.cause, *record.companions, *record.victims
+
+
+def _merged(old: RoundFailed, new: RoundFailed) -> RoundFailed:
+    """Return the newer record of a failed round, with the times and exits that only an earlier controller knew."""
+    known = {(each.slot, each.generation): each for each in failures_of(old)}
+
+    def completed(each: RankFailure) -> RankFailure:
+        was = known.get((each.slot, each.generation))
+        if was is None:
+            return each
+        return msgspec.structs.replace(each, at=was.at or each.at, pid=each.pid or was.pid, exit=each.exit or was.exit)
+
+    companions, victims = tuple(map(completed, new.companions)), tuple(map(completed, new.victims))
+    return msgspec.structs.replace(new, at=old.at, cause=completed(new.cause), companions=companions, victims=victims)

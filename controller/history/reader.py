@@ -1,0 +1,205 @@
+"""Finds a job's run directory and reads its history. Takes no lock and writes nothing, so the job may be running.
+
+An unfinished last line is ignored. A damaged line is skipped and reported, and the records after it are still read.
+"""
+
+import contextlib
+import os
+import re
+import time
+from pathlib import Path
+
+import msgspec
+
+from ...protocol.host.process_id import ProcessId, boot_id, is_alive
+from ...protocol.run_files.verdict import JobEnd
+from ...protocol.run_files.versions import NewerFormat
+from ..log.logbook import STRUCTURED_NAME
+from ..log.rotation import HISTORY_NAME
+from .attempt import AttemptHistory
+from .early_releases import read_early_release
+from .records import (
+    LIVE_SUFFIX,
+    VERSION,
+    AttemptEnded,
+    ControllerReplaced,
+    HistoryError,
+    HistoryHeader,
+    HistoryRecord,
+    LiveStatus,
+    RecordsLost,
+)
+from .writer import segment_paths
+
+GONE_AFTER_S = 3.0
+
+_decoder = msgspec.json.Decoder(HistoryRecord)
+
+
+class _HeaderVersion(msgspec.Struct):
+    version: int
+
+
+class HistoryReader:
+    """Reads the history of a run directory, or of one `attempt-N` directory. A file stands for its directory.
+
+    Each call of `read` decodes only the records that are new, and updates the objects that earlier calls returned.
+    """
+
+    def __init__(self, given: Path) -> None:
+        self.path = given
+        self._readers: dict[Path, _AttemptReader] = {}
+
+    def read(self) -> list[AttemptHistory]:
+        """Return all attempts that have a history, oldest first. Raises HistoryError if there is none."""
+        try:
+            self.path = _directory_of(self.path)
+            archived = [self.path / f"attempt-{number}" for number in _attempt_numbers(self.path)]
+            if any(folder not in self._readers for folder in archived):
+                self._readers.pop(self.path, None)  # the current attempt has been archived
+            readers = [self._readers.setdefault(each, _AttemptReader(each)) for each in (*archived, self.path)]
+            attempts = [attempt for reader in readers if (attempt := reader.read()) is not None]
+        except PermissionError as error:
+            raise HistoryError(f"you may not read {error.filename}: ask the job's owner for permission") from None
+        except OSError as error:
+            raise HistoryError(f"cannot read {error.filename or self.path}: {error.strerror}") from None
+        if not attempts:
+            raise HistoryError(
+                f"{self.path} contains no history of a job; give the run directory of the job (--run-dir, "
+                "PERDURE_RUN_DIR, or perdure-runs/JOB where it was started)"
+            )
+        return attempts
+
+
+def _directory_of(given: Path) -> Path:
+    if given.is_dir():
+        return given
+    if given.name != "journal" and not given.exists():
+        raise HistoryError(f"{given} does not exist; give the path of a run directory")
+    if given.name not in ("journal", STRUCTURED_NAME):
+        raise HistoryError(f"{given} is not a perdure journal; give the path of a run directory")
+    return _directory_of(given.parent)
+
+
+def _attempt_numbers(run_dir: Path) -> list[int]:
+    return sorted(int(found[1]) for name in os.listdir(run_dir) if (found := re.fullmatch(r"attempt-(\d+)", name)))
+
+
+def newest_run_dir(*parents: Path) -> Path | None:
+    """Return the run directory in one of `parents` whose controller started last, or None."""
+    started: dict[Path, float] = {}
+    for path in (path for parent in parents for path in parent.glob("*/endpoint.json")):
+        with contextlib.suppress(OSError):
+            started[path.parent] = path.stat().st_mtime
+    return max(started, key=started.__getitem__, default=None)
+
+
+class _AttemptReader:
+    """Reads one attempt's history files, and remembers how far it has read."""
+
+    def __init__(self, folder: Path) -> None:
+        self._folder = folder
+        self._history: AttemptHistory | None = None
+        self._segment = folder
+        self._offset = 0
+        self._first_line = b""
+        """The header of `_segment`, which identifies the file."""
+
+    def read(self) -> AttemptHistory | None:
+        directory = self._folder / HISTORY_NAME
+        segments = [path for path in segment_paths(directory) if _first_line(path)] if directory.is_dir() else []
+        if self._segment not in segments or _first_line(self._segment) != self._first_line:
+            self._history, self._offset = None, 0
+        else:
+            segments = segments[segments.index(self._segment) :]
+        for path, following in zip(segments, [*segments[1:], None], strict=False):
+            self._read_segment(path, following)
+        history = self._history or read_early_release(self._folder)
+        if history is None:
+            return None
+        if history.end is None and (end := _read_verdict(self._folder)) is not None:
+            # A later attempt writes the exit status of a lost one, so its time is not the time of the end.
+            history.end = AttemptEnded(history.last, end.code, end.cause or end.reason)
+            history.gaps.append(RecordsLost(history.last, history.last, "the attempt's last records are missing"))
+        history.live = _read_live(self._segment.with_suffix(LIVE_SUFFIX)) if self._history else None
+        history.is_controller_gone = history.live is not None and _is_gone(history.live)
+        return history
+
+    def _read_segment(self, path: Path, following: Path | None) -> None:
+        if path != self._segment:
+            self._offset = 0
+        self._segment, self._first_line = path, _first_line(path)
+        header = _header(path, self._first_line)
+        with open(path, "rb") as file:
+            file.seek(self._offset or len(self._first_line))
+            start, data = file.tell(), file.read()
+        data = data[: data.rfind(b"\n") + 1]
+        if self._history is None:
+            self._history = AttemptHistory(self._folder, header)
+        elif not self._offset:
+            self._history.add(header)
+        self._offset = start + len(data)
+        records = self._decode(self._history, data, start)
+        if following is not None and records and isinstance(records[-1], ControllerReplaced):
+            replaced_at = _header(following, _first_line(following)).at
+            records = [record for record in records if record.at <= replaced_at]
+        for record in records:
+            self._history.add(record)
+
+    def _decode(self, history: AttemptHistory, data: bytes, offset: int) -> list[HistoryRecord]:
+        with contextlib.suppress(msgspec.DecodeError, UnicodeError):
+            return _decoder.decode_lines(data)
+        records: list[HistoryRecord] = []
+        for line in data.split(b"\n")[:-1]:
+            try:
+                records.append(_decoder.decode(line))
+            except (msgspec.DecodeError, UnicodeError):
+                why = f"{self._segment} is damaged at offset {offset}"
+                history.damage = history.damage or why
+                if not records or not isinstance(records[-1], RecordsLost):
+                    at = records[-1].at if records else history.last
+                    records.append(RecordsLost(at, at, why))
+            offset += len(line) + 1
+        return records
+
+
+def _first_line(path: Path) -> bytes:
+    """Return the header line of a history file, or nothing if it has not been written completely."""
+    with open(path, "rb") as file:
+        line = file.readline()
+    return line if line.endswith(b"\n") else b""
+
+
+def _header(path: Path, line: bytes) -> HistoryHeader:
+    try:
+        version = msgspec.json.decode(line, type=_HeaderVersion).version
+        if version > VERSION:
+            raise HistoryError(
+                f"{path} has history format {version}, and this perdure reads formats up to {VERSION}: a newer perdure "
+                "wrote it; upgrade perdure"
+            )
+        return msgspec.json.decode(line, type=HistoryHeader)
+    except (msgspec.DecodeError, UnicodeError) as error:
+        raise HistoryError(f"{path} is damaged at offset 0 ({error}); move it away to see the other files") from None
+
+
+def _is_gone(live: LiveStatus) -> bool:
+    # In a container, a live controller's pid is not visible, so its status must also have stopped changing.
+    process, is_stale = ProcessId(*live.controller), time.time() - live.at > GONE_AFTER_S
+    return is_stale and process.boot == boot_id() and not is_alive(process)
+
+
+def _read_verdict(folder: Path) -> JobEnd | None:
+    try:
+        return JobEnd.read(folder / "verdict.json")
+    except NewerFormat as error:
+        raise HistoryError(str(error)) from None
+    except msgspec.MsgspecError:
+        return None
+
+
+def _read_live(path: Path) -> LiveStatus | None:
+    try:
+        return msgspec.json.decode(path.read_bytes(), type=LiveStatus)
+    except (OSError, msgspec.DecodeError, UnicodeError):
+        return None

@@ -1,0 +1,301 @@
+"""Turns the core's decisions into history records, without I/O.
+
+The recorder compares the job's state with what it has recorded so far. A new controller therefore repeats the records
+of the current round by itself, and so does a recorder after `start_over`. Work that grows with the number of ranks is
+done only once a restart is over, so that it does not delay the restart.
+
+The history stays small in three ways: a rank assignment is stored as its changes, only DETAILED failures of a round
+keep their tracebacks, and each log event has a rate limit.
+"""
+
+from collections import Counter
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass, field
+
+import msgspec
+
+from ...protocol.config.knobs import show
+from ...protocol.log_events.faults import FaultEvent
+from ...protocol.messages.controller_agent import ExitRecord, SlotState, Stage
+from ...protocol.names import AgentName
+from ...protocol.settings import KNOBS, Settings
+from ..core.job import Job
+from ..core.state.blame import Finding, find_root_cause
+from ..core.state.commands import Command, Finished, Log
+from ..core.state.events import Attached, Event, Opened, Reported
+from ..core.state.roster import SlotRecord
+from ..core.state.round import RoundState
+from .records import (
+    ALIVE_INTERVAL_S,
+    VERSION,
+    AttemptEnded,
+    HistoryHeader,
+    HistoryRecord,
+    JobCounters,
+    LinesOmitted,
+    LoggedLine,
+    ProcessEnd,
+    ProcessExited,
+    RankFailure,
+    ResumedFrom,
+    RoundBegan,
+    RoundEntered,
+    RoundFailed,
+    SeatRecord,
+    SeatsAssigned,
+)
+
+DETAILED = 32
+"""How many failures of a round keep their traceback and stderr, starting with the root cause."""
+NO_DETAIL = "(not recorded, because too many ranks failed; see the event `fault` in perdure.jsonl)"
+
+PRELIMINARY_LIMIT = 1024
+"""With more failures than this, a round's root cause is not recomputed until its restart is over."""
+
+LINES_PER_ROUND, FAULT_LINES_PER_ROUND, LINE_INTERVAL_S = 2000, 64, 20.0
+"""Each event may have this many lines in a round, and then one per interval. Failures have records of their own."""
+
+_FAULT = FaultEvent.event_name()
+_RETURNED = Stage.RETURNED
+
+Process = tuple[SlotRecord, int]
+"""A slot and a generation. A restarted agent has new slot records with the same names."""
+
+
+@dataclass(slots=True)
+class _OpenRound:
+    """A round that may still change, and what has been recorded about it."""
+
+    state: RoundState
+    inherited: frozenset[tuple[str, int]]
+    """The findings whose times are on an earlier controller's clock."""
+    is_entered: bool = False
+    has_seats: bool = False
+    fault_at: float | None = None
+    evidence: tuple[int, int, str] = (0, 0, "")
+    exits: dict[Process, SlotState] = field(default_factory=dict[Process, SlotState])
+
+
+class HistoryRecorder:
+    """Produces the history records of one controller. Each method takes the Unix time `at` of the call."""
+
+    def __init__(self, job: Job) -> None:
+        self._job = job
+        self._open: list[_OpenRound] = []
+        self._recorded_round = -1
+        self._seats: tuple[int, dict[SlotRecord, int], list[SeatRecord]] | None = None
+        """The index, `rank_of` and seats of the last round whose rank assignment was recorded."""
+        self._survivors: dict[SlotRecord, int] = {}
+        """The generation of each process that outlived its recorded failure."""
+        self._counters: JobCounters | None = None
+        self._returned = (-1, -1)
+        """The last round from which a rank returned, and the highest step at which one did."""
+        self._lines = Counter[str]()
+        self._line_at: dict[str, float] = {}
+        self._omitted = Counter[tuple[int | None, str]]()
+        self._clock = (0.0, 0.0)
+        """The same moment on the core's clock and as Unix time."""
+        self._inherited = {
+            round.index: frozenset(round.faults.findings) for round in (job.state.closed, job.state.round) if round
+        }
+        self._has_rounds = bool(job.state.round.seats)
+        self.start_over()
+
+    def start_over(self) -> None:
+        """Forget what has been recorded about the current round, because those records were lost."""
+        state = self._job.state
+        self._job.new_rounds.clear()
+        self._job.new_rounds.extend(round for round in (state.closed, state.round) if round and round.seats)
+        self._open, self._recorded_round, self._seats, self._counters = [], -1, None, None
+
+    def decided(self, events: Iterable[Event], commands: Iterable[Command], at: float) -> list[HistoryRecord]:
+        """Return the records for `events`, which the core has answered with `commands`."""
+        self._clock = self._job.state.now, at
+        began = list(self._begin_rounds(at))
+        records: list[HistoryRecord] = []
+        for event in events:
+            if type(event) is Reported:
+                self._note_states(event.agent, event.slots, at, records)
+            elif type(event) is Attached:
+                self._note_states(event.hello.agent, (*event.hello.pending, *event.hello.slots), at, records)
+            elif type(event) is Opened:
+                records.append(self._header(event, at))
+        records += began
+        end = None
+        for command in commands:
+            if type(command) is Log and self._admits(command, at):
+                records.append(_line(command, at))
+            elif type(command) is Finished:
+                end = AttemptEnded(at, command.code, command.reason)
+        records += self._update_rounds(at, is_last=end is not None)
+        records += self._changed_counters(at)
+        return records if end is None else [*records, *self._report_omitted(at), end]
+
+    def tick(self, at: float) -> list[HistoryRecord]:
+        """Return the records that are due by time: new evidence during a long restart, and a sign of life."""
+        records: list[HistoryRecord] = []
+        for each in self._open:
+            if each.fault_at is not None and len(each.state.faults.findings) <= PRELIMINARY_LIMIT:
+                records += self._failure(each, is_final=False)
+        if self._counters is not None and at - self._counters.at >= ALIVE_INTERVAL_S:
+            self._counters = None
+            records += (*self._changed_counters(at), *self._report_omitted(at))
+        return records
+
+    def _header(self, opened: Opened, at: float) -> HistoryHeader:
+        settings, defaults = self._job.state.settings, Settings()
+        changed = {name: show(value) for name in KNOBS if (value := getattr(settings, name)) != getattr(defaults, name)}
+        limits = settings.max_iterations, settings.max_rank_faults, settings.num_in_job_restarts
+        return HistoryHeader(
+            at, VERSION, opened.job, opened.attempt, opened.incarnation, changed, *limits, self._has_rounds
+        )
+
+    def _changed_counters(self, at: float) -> Iterator[JobCounters]:
+        state, last = self._job.state, self._counters
+        round, step = self._returned if self._returned[0] >= 0 else (state.round.index, -1)
+        now = state.phase.value, round, step, state.budget.rank_faults
+        if last is None or now != (last.phase, last.round, last.step, last.rank_faults):
+            self._counters = JobCounters(at, *now)
+            yield self._counters
+
+    # ---- log lines --------------------------------------------------------------------------------------------
+
+    def _admits(self, log: Log, at: float) -> bool:
+        self._lines[log.event] += 1
+        is_over = self._lines[log.event] > (FAULT_LINES_PER_ROUND if log.event == _FAULT else LINES_PER_ROUND)
+        if is_over and at - self._line_at[log.event] < LINE_INTERVAL_S:
+            self._omitted[log.round, log.event] += 1
+            return False
+        self._line_at[log.event] = at
+        return True
+
+    def _report_omitted(self, at: float) -> list[LinesOmitted]:
+        omitted, self._omitted = self._omitted, Counter[tuple[int | None, str]]()
+        return [LinesOmitted(at, round, event, count) for (round, event), count in omitted.items()]
+
+    # ---- rounds -----------------------------------------------------------------------------------------------
+
+    def _begin_rounds(self, at: float) -> Iterator[HistoryRecord]:
+        while self._job.new_rounds:
+            round = self._job.new_rounds.popleft()
+            if round.index > self._recorded_round:
+                self._recorded_round = round.index
+                self._open.append(_OpenRound(round, self._inherited.pop(round.index, frozenset())))
+                self._lines.clear()
+                function = sum(first <= round.index for first in self._job.state.budget.first_rounds) - 1
+                yield from self._report_omitted(at)
+                yield RoundBegan(at, round.index, round.size, function, _resumed_from(round))
+
+    def _note_states(
+        self, name: AgentName, states: Iterable[SlotState], at: float, records: list[HistoryRecord]
+    ) -> None:
+        for state in states:
+            if state.stage is _RETURNED:
+                self._returned = max(self._returned, (state.round, state.step))
+            elif state.exit is not None:
+                agent = self._job.state.roster.agents.get(name)
+                record = agent.slots.get(state.slot) if agent is not None else None
+                if record is None:
+                    continue
+                for each in self._open:
+                    if record in each.state.rank_of:
+                        each.exits.setdefault((record, state.generation), state)
+                if self._survivors.get(record) == state.generation:
+                    del self._survivors[record]
+                    records.append(ProcessExited(at, state.slot, state.generation, state.pid, _end(state.exit)))
+
+    def _update_rounds(self, at: float, *, is_last: bool) -> Iterator[HistoryRecord]:
+        state = self._job.state
+        for each in tuple(self._open):
+            round = each.state
+            if each.fault_at is None and round.times.fault is not None:
+                each.fault_at = at
+                if len(round.faults.findings) <= PRELIMINARY_LIMIT:
+                    yield from self._failure(each, is_final=False)
+            if not each.is_entered and round.times.entered is not None:
+                each.is_entered = True
+                yield RoundEntered(at, round.index, len(state.reserves))
+            is_over = is_last or (round is not state.round and round is not state.closed)
+            if not each.has_seats and (each.is_entered or is_over):
+                each.has_seats = True
+                yield self._seats_of(each, at)
+            if is_over:
+                self._open.remove(each)
+                yield from self._failure(each, is_final=True)
+
+    def _seats_of(self, each: _OpenRound, at: float) -> SeatsAssigned:
+        round = each.state
+        base, rank_of, before = self._seats or (None, None, list[SeatRecord]())
+        # A round shares `rank_of` with its predecessor if no process has changed.
+        seats = before if rank_of is round.rank_of else [_seat(each, rank) for rank in range(round.size)]
+        self._seats = round.index, round.rank_of, seats
+        if seats is before:
+            return SeatsAssigned(at, round.index, base, ())
+        changed = tuple(seat for seat in seats if seat.rank >= len(before) or seat != before[seat.rank])
+        return SeatsAssigned(at, round.index, base, changed)
+
+    def _failure(self, each: _OpenRound, *, is_final: bool) -> Iterator[RoundFailed]:
+        """Yield the record of a failed round. A preliminary one has only DETAILED failures, and only if it has news."""
+        round = each.state
+        evidence = len(round.faults.findings), len(each.exits), round.hang.diagnosis
+        if each.fault_at is None or not round.faults.findings or (evidence == each.evidence and not is_final):
+            return
+        each.evidence = evidence
+        # `attribute` would change the core's state, because the rules check whether its result is cached.
+        blame = round.faults.blame or find_root_cause(list(round.faults.findings.values()))
+        findings = (blame.cause, *blame.companions, *blame.victims)[: None if is_final else DETAILED]
+        failures = tuple(self._rank_failure(each, found, place < DETAILED) for place, found in enumerate(findings))
+        for failure in failures[:DETAILED] if is_final else ():
+            if failure.exit is None:
+                self._survivors[round.seats[failure.rank]] = failure.generation
+        split = 1 + len(blame.companions)
+        stacks = {rank: at.stacks for rank, at in sorted(round.hang.positions.items()) if at.stacks}
+        killed = dict(sorted(round.faults.killed.items())) if is_final or len(round.faults.killed) <= DETAILED else {}
+        others = failures[1:split], failures[split:]
+        yield RoundFailed(each.fault_at, round.index, failures[0], *others, killed, round.hang.diagnosis, stacks)
+
+    def _rank_failure(self, each: _OpenRound, finding: Finding, is_detailed: bool) -> RankFailure:
+        fault, record = finding.fault, each.state.seats[finding.rank]
+        now, wall = self._clock
+        at = None if (fault.slot, fault.generation) in each.inherited else wall - (now - finding.at)
+        state = _state_of(each, record, fault.generation)
+        end = _end(state.exit) if state is not None and state.exit is not None else None
+        detail = fault.detail
+        if not is_detailed:
+            detail, end = detail and NO_DETAIL, end and msgspec.structs.replace(end, stderr="")
+        return RankFailure(
+            finding.rank, at, record.node, record.agent.host, state.pid if state else 0, fault.slot, fault.generation,
+            fault.round, fault.kind.value, fault.message, detail, fault.code, fault.error, fault.place, fault.step,
+            fault.entered, fault.peer_error, fault.in_collective, fault.stale_s, fault.interpreter_runs, fault.reused,
+            fault.of_job, end,
+        )  # fmt: skip
+
+
+def _state_of(each: _OpenRound, record: SlotRecord, generation: int) -> SlotState | None:
+    """Return the last state of a process of the round, which its slot forgets when the next process starts."""
+    return each.exits.get((record, generation)) or (record.state if record.state.generation == generation else None)
+
+
+def _seat(each: _OpenRound, rank: int) -> SeatRecord:
+    record, generation = each.state.seats[rank], each.state.generations[rank]
+    state = _state_of(each, record, generation)
+    return SeatRecord(rank, record.slot, generation, state.pid if state else 0, record.agent.host)
+
+
+def _end(exit: ExitRecord) -> ProcessEnd:
+    return ProcessEnd(exit.code, exit.oom, exit.killed_by, exit.stderr)
+
+
+def _line(log: Log, at: float) -> LoggedLine:
+    fields = {name: value for name, value in log.fields.items() if (log.event, name) != (_FAULT, "detail")}
+    return LoggedLine(at, log.event, log.text, log.level, log.round, log.rank, log.slot, log.host, fields)
+
+
+def _resumed_from(round: RoundState) -> ResumedFrom | None:
+    if round.resumes_from is None:
+        return None
+    resume = round.resumes_from.resume
+    save = resume.save
+    return ResumedFrom(
+        save.step, save.epoch, save.round, resume.world_size, resume.local, resume.durable, resume.digest.hex()
+    )

@@ -1,0 +1,69 @@
+"""Describes what a job that is not training waits for. Each description has a bounded length and cost."""
+
+from collections.abc import Collection, Iterable
+from heapq import nsmallest
+
+from ...protocol.host.text import counted
+from ..core.state import wording
+from ..core.state.job_state import JobState
+from ..core.state.phase import JobPhase, Timer
+from ..core.state.roster import COMING, LEAVING
+
+NAMED = 8
+"""The most ranks, slots or agents that a description names."""
+
+
+def waiting_for(job: JobState, *, awaits_first_step: bool) -> str:
+    """Return what the job waits for, worded to follow "waiting for"; empty if it trains or runs the user's script."""
+    round = job.round
+    if Timer.ATTACH in job.timers:
+        return f"{counted(len(job.roster.away), 'agent')} to reconnect"
+    match job.phase:
+        case JobPhase.FORMING | JobPhase.PLANNING:
+            return _before_a_round(job)
+        case JobPhase.RUNNING if round.to_enter:
+            return f"{_ranks(round.to_enter)} to enter the training function"
+        case JobPhase.RUNNING if awaits_first_step:
+            resume = round.resumes_from
+            work = f"restore step {resume.resume.step} ({resume.tier.value} tier)" if resume else "set up"
+            return f"the first step: the ranks {work}"
+        case JobPhase.COMPLETING if not round.is_plain:
+            return f"{_ranks(round.to_return)} to return from the training function"
+        case JobPhase.ABORTING:
+            return f"{_ranks(round.to_settle)} to leave the training function"
+        case JobPhase.STOPPING:
+            return _commits(job) or "the agents to stop their ranks"
+        case _:
+            return ""
+
+
+def _before_a_round(job: JobState) -> str:
+    roster = job.roster
+    missing = max(job.expected, 1) - roster.agents_not_lost()
+    if job.phase is JobPhase.FORMING and missing > 0:
+        return f"{missing} of {counted(max(job.expected, 1), 'agent')} to join"
+    for standings, verb in ((COMING, "start"), (LEAVING, "exit")):
+        if slots := [record.slot for standing in standings for record in roster.census.of[standing]]:
+            return f"{_names(slots)} to {verb}"
+    if Timer.BACKOFF in job.timers:
+        return "the end of the delay between restarts without progress"
+    if job.keeps_saves and roster.without_inventory:
+        return f"the checkpoint inventory of {_names([agent.name for agent in roster.without_inventory])}"
+    return _commits(job) or "more ranks"
+
+
+def _commits(job: JobState) -> str:
+    return f"the commit of {wording.listing(job.saves.publications)}" if job.saves.publications else ""
+
+
+def _ranks(ranks: Collection[int]) -> str:
+    return wording.ranks(nsmallest(NAMED, ranks)) + _more(len(ranks))
+
+
+def _names(names: Iterable[str]) -> str:
+    names = list(names)
+    return ", ".join(nsmallest(NAMED, names)) + _more(len(names))
+
+
+def _more(count: int) -> str:
+    return f" and {count - NAMED} more" if count > NAMED else ""

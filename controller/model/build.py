@@ -1,0 +1,115 @@
+"""Builds the model of a job from its history and live status. Pure: the time is an argument."""
+
+from collections.abc import Iterator, Sequence
+from itertools import zip_longest
+
+from ..history.attempt import AttemptHistory
+from .health import health_of
+from .incidents import describe_incidents
+from .timeline import Timeline
+from .types import MAX_COLUMNS, MAX_POINTS, BudgetUse, HeatColumn, JobModel, SavedStep, StepPoint
+
+_UNUSABLE_EVENTS = frozenset({"bad_save", "struck", "save_lost"})
+
+
+def build_model(attempts: Sequence[AttemptHistory], now: float) -> JobModel:
+    """Return the model of the job whose last attempt is the last of `attempts`, at the Unix time `now`."""
+    attempts = attempts_of_job(attempts)
+    current = attempts[-1]
+    round = current.rounds[-1] if current.rounds else None
+    live = current.live if current.end is None else None
+    latest = live.progress if live is not None else None
+    if latest and (round is None or latest.round != round.index or any(s.at > latest.at for s in round.progress[-1:])):
+        latest = None
+    until = max(current.last, live.at if live is not None else 0.0)
+    timeline = Timeline(attempts, until, latest)
+    incidents, repeated_nodes = describe_incidents(timeline.setbacks)
+    checkpoints, newest = _checkpoints(attempts)
+    ping = timeline.points[-1][-1] if timeline.points else None
+    steps = [each.reached for attempt in attempts for each in attempt.rounds if each.reached >= 0]
+    header = current.header
+    return JobModel(
+        job=header.job,
+        attempt=header.attempt,
+        round=round and round.index,
+        phase=current.phase,
+        began=attempts[0].began,
+        until=until,
+        now=now,
+        end=current.end,
+        health=health_of(current, now),
+        waiting_for=live.waiting_for if live is not None else "",
+        step=latest.step if latest else steps[-1] if steps else None,
+        progress_at=ping and ping.at,
+        step_s=(live and live.step_s) or timeline.step_s,
+        world_size=round.world_size if round else 0,
+        spares=live.spares if live is not None and live.spares is not None else round.spares if round else 0,
+        slowest=live.slowest if live is not None else (),
+        budgets=(
+            BudgetUse("num_in_job_restarts", live and live.restarts, header.num_in_job_restarts),
+            BudgetUse("max_rank_faults", current.rank_faults, header.max_rank_faults),
+            BudgetUse("max_iterations", (round.index or 0) + 1 if round else 0, header.max_iterations),
+        ),
+        failovers=tuple(at for attempt in attempts for at in attempt.failovers),
+        progress=tuple(_thinned(timeline.points)),
+        rollbacks=tuple(timeline.rollbacks),
+        incidents=incidents,
+        repeated_nodes=repeated_nodes,
+        checkpoints=checkpoints,
+        newest_checkpoints=newest,
+        goodput=timeline.goodput,
+        heat_map=tuple(_heat_map(attempts)),
+        gaps=tuple(gap for attempt in attempts for gap in attempt.gaps),
+    )
+
+
+def attempts_of_job(attempts: Sequence[AttemptHistory]) -> Sequence[AttemptHistory]:
+    """Return the attempts after the last earlier one that completed its training, which belonged to another job."""
+    ends = [attempt.end for attempt in attempts[:-1]]
+    done = [place for place, end in enumerate(ends) if end and not end.code and end.reason.startswith("completed")]
+    return attempts[done[-1] + 1 :] if done else attempts
+
+
+def _thinned(rounds: list[list[StepPoint]]) -> Iterator[StepPoint]:
+    every = sum(map(len, rounds)) // MAX_POINTS + 1
+    for points in rounds:
+        yield from dict.fromkeys((*points[::every], points[-1]))
+
+
+def _checkpoints(attempts: Sequence[AttemptHistory]) -> tuple[tuple[SavedStep, ...], dict[str, SavedStep]]:
+    """Return all checkpoints that the job completed, and the newest usable one on each tier."""
+    saved: list[SavedStep] = []
+    usable: dict[str, dict[int, SavedStep]] = {"local": {}, "durable": {}}
+    for attempt, round in ((each, round) for each in attempts for round in (each.forming, *each.rounds)):
+        number, resume = attempt.header.attempt, round.resume
+        if resume is not None:
+            for tier in (tier for tier in usable if getattr(resume, tier)):
+                usable[tier].setdefault(resume.step, SavedStep(None, resume.step, tier, number))
+        for line in round.lines:
+            fields = line.fields
+            if line.event in ("checkpoint", "local_save"):
+                tier = "durable" if line.event == "checkpoint" else "local"
+                saved.append(
+                    SavedStep(line.at, fields["step"], tier, number, fields.get("nbytes"), fields.get("durable_s"))
+                )
+                usable[tier].pop(fields["step"], None)
+                usable[tier][fields["step"]] = saved[-1]
+            for tier in fields.get("tiers", [fields.get("tier", "local")]) if line.event in _UNUSABLE_EVENTS else ():
+                usable[tier].pop(fields["step"], None)
+    return tuple(saved), {tier: next(reversed(steps.values())) for tier, steps in usable.items() if steps}
+
+
+def _heat_map(attempts: Sequence[AttemptHistory]) -> Iterator[HeatColumn]:
+    """Merge the samples within each MAX_COLUMNS-th of the time, keeping the slowest value of each group of ranks."""
+    samples = [sample for attempt in attempts for sample in attempt.rank_times]
+    times = [sample.at for sample in samples] or [0.0]
+    began, width_s = min(times), (max(times) - min(times)) / (MAX_COLUMNS - 1) or 1.0
+    columns: dict[int, list[int]] = {}
+    for place, sample in enumerate(samples):
+        columns.setdefault(place if len(samples) <= MAX_COLUMNS else int((sample.at - began) / width_s), []).append(
+            place
+        )
+    for places in columns.values():
+        last = samples[places[-1]]
+        rows = zip_longest(*(samples[place].work_s for place in places if samples[place].width == last.width))
+        yield HeatColumn(last.at, last.width, tuple(max(filter(None, row), default=None) for row in rows))

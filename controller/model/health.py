@@ -1,0 +1,98 @@
+"""Decides whether a job is healthy, and gives the reasons."""
+
+from collections.abc import Iterator
+
+from ...protocol.exit_codes import ExitCode
+from ...protocol.host.text import counted, lasting
+from ..core.state import wording
+from ..history.attempt import AttemptHistory
+from ..history.progress import stall_limit_s
+from ..history.records import AttemptEnded, LiveStatus
+from .types import Health, HealthState
+
+SILENCE_LIMIT_S = 20.0
+"""A live status of this age means that the controller no longer runs. It allows for caches of shared file systems."""
+
+LONG_WAIT_S = 900.0
+"""A start or a recovery that has waited this long for one thing counts as stalled."""
+
+_ON_REQUEST = frozenset({ExitCode.REQUEUE, ExitCode.HANGUP, ExitCode.INTERRUPTED, ExitCode.TERMINATED})
+_CHECKPOINT_FAILURES = {"save_failed": "", "unpublished": "durable"}
+_CHECKPOINT_SUCCESSES = {"checkpoint": "durable", "local_save": "local"}
+
+
+def health_of(attempt: AttemptHistory, now: float) -> Health:
+    """Return the health of the job whose latest attempt is `attempt`, at the Unix time `now`."""
+    if attempt.end is not None:
+        return _after_the_end(attempt.end)
+    live = attempt.live
+    silent_s = now - max(attempt.last, live.at if live else 0.0)
+    if attempt.is_controller_gone:
+        return Health(HealthState.UNRESPONSIVE, (f"the controller died {lasting(max(silent_s, 0.0))} ago",))
+    if silent_s > SILENCE_LIMIT_S:
+        why = "it is dead or suspended, or cannot write the run directory"
+        return Health(HealthState.UNRESPONSIVE, (f"the controller has been silent for {lasting(silent_s)}: {why}",))
+    if attempt.ending:
+        state = HealthState.HEALTHY if attempt.ending.startswith("ending the job with code 0") else HealthState.STOPPED
+        return Health(state, (attempt.ending.partition("\n")[0],))
+    if live is None:
+        return Health(
+            HealthState.RECOVERING if attempt.rounds else HealthState.STARTING, ("the controller is starting",)
+        )
+    return _while_waiting(attempt, live) if live.waiting_for else _while_training(attempt, live)
+
+
+def _after_the_end(end: AttemptEnded) -> Health:
+    state = HealthState.STOPPED if end.code in _ON_REQUEST else HealthState.FAILED
+    reason = end.reason.partition("\n")[0].removesuffix(":")
+    return Health(state if end.code else HealthState.COMPLETED, (f"exit code {end.code}: {reason}",))
+
+
+def _while_waiting(attempt: AttemptHistory, live: LiveStatus) -> Health:
+    waited_s = live.at - live.waiting_since
+    reason = f"waiting for {live.waiting_for} ({lasting(waited_s)} so far)"
+    if waited_s > LONG_WAIT_S:
+        return Health(HealthState.STALLED, (reason,))
+    if any(round.failure is not None for round in attempt.rounds[-2:]) and live.progress is None:
+        return Health(HealthState.RECOVERING, (reason,))
+    if live.disconnected_agents or (attempt.rounds and attempt.rounds[-1].failure is not None):
+        return Health(HealthState.RECOVERING, (reason,))
+    return Health(HealthState.STARTING if live.progress is None else HealthState.HEALTHY, (reason,))
+
+
+def _while_training(attempt: AttemptHistory, live: LiveStatus) -> Health:
+    problems, notes = list(_problems(attempt, live)), list[str]()
+    progress = live.progress
+    if live.phase == "released":
+        notes.append("the training function has returned, and the script continues")
+    elif progress is None:
+        notes.append("the ranks have reported no step, so their progress is unknown")
+    elif (quiet_s := live.at - progress.at) > stall_limit_s(_ping_interval_s(attempt, live)):
+        quiet = f"no progress for {lasting(quiet_s)} after step {progress.step}"
+        if not live.activity:
+            return Health(HealthState.STALLED, (quiet, *problems))
+        notes.append(f"{quiet}, in a declared `{live.activity}`")
+    return Health(HealthState.DEGRADED if problems else HealthState.HEALTHY, (*problems, *notes))
+
+
+def _ping_interval_s(attempt: AttemptHistory, live: LiveStatus) -> float:
+    """Return the usual time between pings. Until it is known, the time until the first ping is an upper bound."""
+    assert live.progress is not None
+    if live.step_s is not None:
+        return live.step_s * max(live.progress.stride, 1)
+    entered = attempt.rounds[-1].entered if attempt.rounds else None
+    return 0.0 if entered is None else live.progress.first_at - entered
+
+
+def _problems(attempt: AttemptHistory, live: LiveStatus) -> Iterator[str]:
+    if live.disconnected_agents:
+        yield f"{counted(live.disconnected_agents, 'agent')} disconnected"
+    if live.stragglers:
+        yield f"slow {wording.ranks(live.stragglers)}"
+    failing: dict[str, tuple[int, str]] = {}
+    for line in attempt.rounds[-1].lines if attempt.rounds else ():
+        if line.event in _CHECKPOINT_FAILURES:
+            failing[line.fields.get("tier", _CHECKPOINT_FAILURES[line.event])] = line.fields["step"], line.text
+        elif (tier := _CHECKPOINT_SUCCESSES.get(line.event)) in failing and line.fields["step"] >= failing[tier][0]:
+            del failing[tier]
+    yield from (f"the latest checkpoint failed: {text}" for _, text in failing.values())

@@ -1,0 +1,128 @@
+"""Describes a job's incidents, each with the action that its root cause calls for."""
+
+from collections import Counter
+from collections.abc import Sequence
+
+import msgspec
+
+from ...protocol.config.timeout_advice import advice_for
+from ...protocol.faults import DYING, Fault, FaultKind
+from ...protocol.host.text import signal_name
+from ..core.state import wording
+from ..history.records import RankFailure
+from .timeline import Setback
+from .types import Incident
+
+ATTEMPT_LOST = "attempt_lost"
+
+_NODE_KINDS = frozenset({FaultKind.NODE_LOST, FaultKind.AGENT_LOST, FaultKind.HEALTH_CHECK, FaultKind.WRONG_PARAMETERS})
+"""The faults that point to the node rather than to the program."""
+
+_ACTIONS = {
+    FaultKind.EXCEPTION: "read the traceback; fix the program if the error repeats",
+    FaultKind.EXIT: "read the process's stderr",
+    FaultKind.SIGNAL: "read the process's stderr and the node's kernel log",
+    FaultKind.OOM: "use less host memory, or request more",
+    FaultKind.SOFT_HANG: "read the stack of the hung rank",
+    FaultKind.HARD_HANG: "read the stack of the hung rank",
+    FaultKind.BARRIER_LATE: "find out what blocked the rank",
+    FaultKind.NODE_LOST: "check the node and its network",
+    FaultKind.AGENT_LOST: "read the agent's stderr",
+    FaultKind.HEALTH_CHECK: "drain the node and have its devices checked",
+    FaultKind.WRONG_PARAMETERS: "drain the node and have its devices checked",
+}
+
+
+def as_fault(failure: RankFailure) -> Fault:
+    """Return the stored failure as a `Fault`, for the functions that describe one."""
+    fields = {name: getattr(failure, name) for name in Fault.__struct_fields__ if hasattr(failure, name)}
+    return msgspec.convert(fields, Fault)
+
+
+def describe_incidents(setbacks: Sequence[Setback]) -> tuple[tuple[Incident, ...], dict[str, int]]:
+    """Return the incidents, and the number of incidents of each node that caused several.
+
+    Faults that were injected on purpose do not count against a node. Neither does anything in a single-node job, where
+    one node has all faults.
+    """
+    causes = [each.round.failure.cause if each.round and each.round.failure else None for each in setbacks]
+    real = [cause for cause, each in zip(causes, setbacks, strict=True) if cause and not _is_injected(each)]
+    by_node = Counter(cause.node for cause in real if not cause.peer_error and not cause.of_job)
+    places = Counter((cause.kind, cause.error, cause.place) for cause in real if cause.place)
+    has_peers = len(by_node) > 1 or any(map(_has_several_agents, {id(e.attempt): e for e in setbacks}.values()))
+    repeated = {node: count for node, count in by_node.most_common() if count > 1 and has_peers}
+    nodes_at: dict[str, set[str]] = {}
+    for cause in real:
+        nodes_at.setdefault(cause.place, set()).add(cause.node)
+
+    def action(setback: Setback, cause: RankFailure) -> str:
+        if _is_injected(setback):
+            return "none: the fault was injected"
+        kind, times = FaultKind(cause.kind), places[cause.kind, cause.error, cause.place]
+        is_bug = times > 1 and kind not in _NODE_KINDS and (len(nodes_at[cause.place]) > 1 or not has_peers)
+        if cause.peer_error:
+            return "check the network, because no rank failed by itself"
+        if is_bug:
+            return f"fix the program, which failed {times} times at this place"
+        if cause.node in repeated and not cause.of_job:
+            return f"drain the node, which failed {repeated[cause.node]} times: perdure drain {cause.node}"
+        advice = advice_for(cause.message)
+        return f"{_ACTIONS[kind]}; {advice}" if advice else _ACTIONS[kind]
+
+    incidents = tuple(
+        _incident(each, action(each, cause) if cause else "find out why the scheduler ended all processes")
+        for each, cause in zip(setbacks, causes, strict=True)
+    )
+    return incidents, repeated
+
+
+def _is_injected(setback: Setback) -> bool:
+    round = setback.round
+    if round is None or round.failure is None:
+        return False
+    cause = round.failure.cause
+    injected = (line for line in round.lines if line.event == "chaos" and not line.fields.get("missed"))
+    is_lost = cause.kind in (FaultKind.NODE_LOST, FaultKind.AGENT_LOST)
+    return any(line.slot == cause.slot or (is_lost and line.fields.get("node") == cause.node) for line in injected)
+
+
+def _has_several_agents(setback: Setback) -> bool:
+    attempt = setback.attempt
+    return len({seat.slot.rpartition("/")[0] for seat in attempt.seats(attempt.rounds[0]).values()}) > 1
+
+
+def _incident(setback: Setback, action: str) -> Incident:
+    round = setback.round
+    incident = Incident(
+        attempt=setback.attempt.header.attempt,
+        round=round and round.index,
+        began=setback.began,
+        detected=setback.detected,
+        kind=ATTEMPT_LOST,
+        summary="the attempt was lost without an exit status",
+        step=round.reached if round is not None and round.reached >= 0 else None,
+        action=action,
+        restart_s=None if setback.entered is None else max(setback.entered - setback.detected, 0.0),
+        lost_steps=setback.lost_steps,
+        cost_s=None if setback.until is None else setback.until - setback.began,
+        is_open=setback.is_open,
+    )
+    if round is None or round.failure is None:
+        return incident
+    failure, cause = round.failure, round.failure.cause
+    exit = setback.attempt.exit_of(cause)
+    if cause.message == DYING and exit is not None:  # the restart was over before the kernel reported the signal
+        how = f"killed by {signal_name(-exit.code)}" if exit.code < 0 else f"exited with code {exit.code}"
+        kind = FaultKind.OOM if exit.oom else FaultKind.SIGNAL if exit.code < 0 else FaultKind.EXIT
+        cause = msgspec.structs.replace(cause, kind=kind.value, message=how, exit=exit)
+    return msgspec.structs.replace(
+        incident,
+        kind=cause.kind,
+        summary=wording.what(msgspec.structs.replace(as_fault(cause), step=-1), short=True),
+        rank=None if cause.of_job else cause.rank,
+        node="" if cause.of_job else cause.node,
+        others=len(failure.companions) + len(failure.victims),
+        detail=cause.detail or (cause.exit.stderr if cause.exit else ""),
+        hang=failure.hang,
+        stacks=failure.stacks,
+    )

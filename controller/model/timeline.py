@@ -1,0 +1,241 @@
+"""Walks through a job's rounds once, and assigns every second of its wall time to one `Part`.
+
+A cursor moves only forward, and each move is booked to a part. The parts therefore add up to the wall time, whatever
+records are missing and however the clocks of two controllers disagree.
+
+The first run of a step is productive, and each further run is recomputed. The steps come from the trainer's own pings,
+so this also holds for a trainer that keeps its own checkpoints. A ping marks the end of a step, so training starts one
+usual ping interval before a round's first ping. Between two samples, steps are taken to be equally long.
+"""
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from itertools import pairwise
+from statistics import median
+
+import msgspec
+
+from ...protocol.exit_codes import ExitCode
+from ...protocol.faults import FaultKind
+from ..history.attempt import AttemptHistory, RoundHistory
+from ..history.progress import stall_limit_s
+from ..history.records import ALIVE_INTERVAL_S, ProgressSample, RoundFailed
+from .types import Goodput, Part, Rollback, Span, StepPoint
+
+_SILENT = frozenset(
+    kind.value
+    for kind in (
+        FaultKind.SOFT_HANG, FaultKind.HARD_HANG, FaultKind.BARRIER_LATE, FaultKind.NODE_LOST, FaultKind.AGENT_LOST,
+    )
+)  # fmt: skip
+"""The faults that are detected only some time after they have stopped the training."""
+
+
+@dataclass(slots=True)
+class Setback:
+    """The times and lost steps of an incident. `round` has no failure if the whole attempt was lost."""
+
+    attempt: AttemptHistory
+    round: RoundHistory | None
+    began: float
+    detected: float
+    entered: float | None = None
+    until: float | None = None
+    is_open: bool = False
+    lost_steps: int | None = None
+
+
+class Timeline:
+    """The goodput, progress, rollbacks and setbacks of `attempts`, up to the Unix time `until`.
+
+    `latest` is a sample of the last round that is newer than its history.
+    """
+
+    def __init__(self, attempts: Sequence[AttemptHistory], until: float, latest: ProgressSample | None) -> None:
+        self.points: list[list[StepPoint]] = []
+        """The pings of each round that has any."""
+        self.rollbacks: list[Rollback] = []
+        self.setbacks: list[Setback] = []
+        self.step_s: float | None = None
+        """The usual time per step in the last round that has one."""
+        self._began = self._cursor = attempts[0].began
+        self._until = max(until, self._began)
+        self._seconds = dict.fromkeys(Part, 0.0)
+        self._spans: list[Span] = []
+        self._highest: dict[int, int] = {}
+        """The highest step so far of each resilient function."""
+        self._position: tuple[int, int] | None = None
+        """The function and step at which training last was."""
+        self._unresumed: Setback | None = None
+        """The setback that ended the training at `_position`, until the next round's first step is known."""
+        self._latest = {id(attempts[-1].rounds[-1]): [latest]} if latest and attempts[-1].rounds else {}
+        self._has_pings = bool(self._latest) or any(round.progress for each in attempts for round in each.rounds)
+        for attempt, following in zip(attempts, [*attempts[1:], None], strict=True):
+            self._walk_attempt(attempt, self._until if following is None else attempt.last)
+            if following is not None:
+                self._walk_between(attempt, following)
+        if self._has_pings and self.setbacks and self.setbacks[-1].until is None:
+            self.setbacks[-1].is_open = True
+            self._end_setback(self._until)
+
+    @property
+    def goodput(self) -> Goodput:
+        wall_s = self._until - self._began
+        ratio = min(self._seconds[Part.PRODUCTIVE] / wall_s, 1.0) if self._has_pings and wall_s else None
+        return Goodput(wall_s, self._seconds, ratio, tuple(self._spans))
+
+    def _book(self, until: float, part: Part, shares: Sequence[tuple[Part, float]] = ()) -> None:
+        """Move the cursor to `until`. The time goes to `part`, except for the fractions in `shares`."""
+        until = min(until, self._until)
+        began, left = self._cursor, until - self._cursor
+        if left <= 0:
+            return
+        for other, share in shares:
+            taken = min(share * (until - began), left)
+            self._seconds[other] += taken
+            left -= taken
+        self._seconds[part] += left
+        self._cursor = until
+        if self._spans and self._spans[-1].part is part:
+            began = self._spans.pop().began
+        self._spans.append(Span(part, began, until))
+
+    # ---- attempts and rounds ----------------------------------------------------------------------------------
+
+    def _walk_attempt(self, attempt: AttemptHistory, last: float) -> None:
+        joined = [line.at for line in attempt.forming.lines if line.event in ("agent", "agents")]
+        self._book(max(joined, default=attempt.began if attempt.rounds else last), Part.WAITING)
+        between, index = Part.SETUP, -1
+        for round, following in zip(attempt.rounds, [*attempt.rounds[1:], None], strict=False):
+            assert round.index is not None
+            self._book(round.began, between if round.index <= index + 1 else Part.UNKNOWN)
+            end = round.fault or round.left
+            if end is None:  # the round is running, or the record of its end is missing
+                end = last if following is None else max((each.at for each in round.progress), default=round.began)
+            self._book(round.entered or end, between)
+            if round.entered is not None and self.setbacks and self.setbacks[-1].entered is None:
+                self.setbacks[-1].entered = round.entered
+            self._walk_round(attempt, round, end)
+            is_final = round.completed is not None or (following is None and bool(attempt.ending))
+            between = Part.SETUP if is_final and not round.fault else Part.RESTART
+            between, index = between if round.fault or round.left else Part.UNKNOWN, round.index
+        self._book(last, between)
+
+    def _walk_between(self, attempt: AttemptHistory, following: AttemptHistory) -> None:
+        if attempt.end is None or attempt.end.code == ExitCode.CONTROLLER_LOST:
+            round = attempt.rounds[-1] if attempt.rounds else None
+            if round is not None and round.failure is None and round.left is None:
+                self._begin_setback(Setback(attempt, round, attempt.last, attempt.last))
+            # The attempt died at some time before its next sign of life was due.
+            self._book(min(attempt.last + ALIVE_INTERVAL_S, following.began), Part.UNKNOWN)
+        self._book(following.began, Part.WAITING)
+
+    def _walk_round(self, attempt: AttemptHistory, round: RoundHistory, end: float) -> None:
+        samples = [*round.progress, *self._latest.get(id(round), ())]
+        failure = round.failure
+        if samples:
+            self._walk_training(attempt, round, samples)
+            began = self._walk_after_last_ping(samples[-1], failure, end)
+        else:
+            began = max(end - failure.cause.stale_s, self._cursor) if failure else end
+            self._book(began, Part.SETUP if self._has_pings and round.step < 0 else Part.UNKNOWN)
+            self._book(end, Part.DETECTION)
+            self._resume(attempt, round, round.resume.step if round.resume else None, began, is_certain=False)
+        if (reached := max(round.step, samples[-1].step if samples else -1)) >= 0:
+            self._position, self._unresumed = (round.function, reached), None
+            self._highest[round.function] = max(self._highest.get(round.function, -1), reached)
+        if failure is not None:
+            self._begin_setback(Setback(attempt, round, min(began, failure.at), failure.at))
+
+    def _walk_training(self, attempt: AttemptHistory, round: RoundHistory, samples: list[ProgressSample]) -> None:
+        assert round.index is not None
+        first_at, first_step, stride = min(s.first_at for s in samples), samples[0].first_step, samples[-1].stride
+        samples = [ProgressSample(first_at, round.index, first_step, first_at, first_step), *samples]
+        rates = [
+            (new.at - old.at - (new.checkpoint_s - old.checkpoint_s)) / (new.step - old.step)
+            for old, new in pairwise(samples)
+            if new.step > old.step
+        ]
+        self.step_s = max(median(rates), 0.0) if rates else self.step_s
+        base = _step_before(round, first_step, stride)
+        start = max(first_at - (self.step_s or 0.0) * max(first_step - base, 0), self._cursor)
+        self._book(start, Part.SETUP)
+        self._resume(attempt, round, base, start, is_certain=True)
+        highest = self._highest.get(round.function, base)
+        if base >= highest:
+            self._end_setback(start)
+        origin = msgspec.structs.replace(samples[0], at=start, step=base)
+        for old, new in pairwise([origin, *samples]):
+            if new.step < old.step and old is not origin:  # the trainer counts each epoch's steps from the start
+                highest = self._highest[round.function] = new.step
+            self._walk_steps(old, new, highest if new.step >= old.step else old.step - 1)
+        number = attempt.header.attempt
+        self.points.append([StepPoint(each.at, each.step, number, round.index) for each in samples])
+
+    def _walk_steps(self, old: ProgressSample, new: ProgressSample, highest: int) -> None:
+        """Book the time between two samples. Steps up to `highest` have run before."""
+        took_s = new.at - old.at
+        spent = (
+            (Part.CHECKPOINT, new.checkpoint_s - old.checkpoint_s),
+            (Part.UNKNOWN, new.idle_s - old.idle_s),
+            (Part.STRAGGLER, new.straggler_s - old.straggler_s),
+        )
+        # A total falls when a new controller starts counting.
+        shares = [(part, seconds / took_s) for part, seconds in spent if seconds > 0 and took_s > 0]
+        if old.step < highest:
+            repeated = (highest - old.step) / (new.step - old.step) if new.step > highest else 1.0
+            self._book(old.at + repeated * took_s, Part.RECOMPUTED, shares)
+        if new.step >= highest:
+            self._end_setback(self._cursor)
+        self._book(new.at, Part.PRODUCTIVE, shares)
+
+    def _walk_after_last_ping(self, last: ProgressSample, failure: RoundFailed | None, end: float) -> float:
+        """Book the time from a round's last ping to its end. Return when the round's fault occurred."""
+        ping_interval_s = (self.step_s or 0.0) * max(last.stride, 1)
+        is_silent = failure is not None and failure.cause.kind in _SILENT
+        stale_s = failure.cause.stale_s if failure is not None else 0.0
+        began = end if not is_silent else max(end - stale_s, self._cursor) if stale_s else self._cursor
+        self._book(min(self._cursor + last.late_checkpoint_s, began), Part.CHECKPOINT)
+        if failure is not None:  # the unfinished step is lost
+            self._book(min(self._cursor + ping_interval_s, began), Part.RECOMPUTED)
+        is_stalled = began - self._cursor > stall_limit_s(ping_interval_s)
+        is_behind = bool(self.setbacks) and self.setbacks[-1].until is None
+        self._book(began, Part.UNKNOWN if is_stalled else Part.RECOMPUTED if is_behind else Part.PRODUCTIVE)
+        self._book(end, Part.DETECTION)
+        return began
+
+    # ---- setbacks ---------------------------------------------------------------------------------------------
+
+    def _begin_setback(self, setback: Setback) -> None:
+        if self._has_pings:
+            self._end_setback(setback.began)
+        if self._unresumed is None:
+            self._unresumed = setback
+        elif self._position is not None:
+            setback.lost_steps = 0  # no step has run since the previous setback
+        self.setbacks.append(setback)
+
+    def _end_setback(self, at: float) -> None:
+        if self.setbacks and self.setbacks[-1].until is None:
+            self.setbacks[-1].until = max(at, self.setbacks[-1].detected)
+
+    def _resume(
+        self, attempt: AttemptHistory, round: RoundHistory, step: int | None, at: float, *, is_certain: bool
+    ) -> None:
+        """Note that `round` continues after `step`. Only the round's first ping makes that certain."""
+        if step is None or round.index is None:
+            return
+        function, reached = self._position or (round.function, step)
+        lost = max(reached - step, 0) if function == round.function else 0
+        if self._unresumed is not None and (self._position is not None or is_certain):
+            self._unresumed.lost_steps = lost
+        if lost and (is_certain or round.step >= 0):
+            self.rollbacks.append(Rollback(at, attempt.header.attempt, round.index, reached, step))
+
+
+def _step_before(round: RoundHistory, first_step: int, stride: int) -> int:
+    """Return the step after which a round continued, given its first ping and the steps between two pings."""
+    stride = max(stride, 1)
+    if round.resume is not None and abs(first_step - round.resume.step) <= stride:
+        return round.resume.step
+    return max(first_step - stride, min(first_step - 1, 0))

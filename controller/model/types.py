@@ -1,0 +1,229 @@
+"""The model of a job, which `perdure status`, `perdure inspect` and every other view show.
+
+    reader = HistoryReader(run_dir)                  # controller/history/reader.py; raises HistoryError
+    model = build_model(reader.read(), time.time())  # controller/model/build.py
+
+Keep the reader to refresh a view, because it decodes only new records. Reading does I/O and may take seconds for a long
+job, so it never runs on the controller's loop. The model covers all attempts since the job was last completed.
+
+    JobModel
+      health       Health          one state, and the reasons
+      progress     [StepPoint]     step against time; at most MAX_POINTS, plus two per round
+      rollbacks    [Rollback]      each time that steps had to be repeated
+      incidents    [Incident]      root cause, stacks, cost and recommended action
+      checkpoints  [SavedStep]     each complete checkpoint on each tier; see also `newest_checkpoints`
+      goodput      Goodput         the wall time by `Part`, in total and as a timeline
+      heat_map     [HeatColumn]    work time by rank; at most MAX_COLUMNS columns of at most 128 values
+      gaps         [RecordsLost]   periods for which the history is incomplete
+
+All types are msgspec structs, so `msgspec.to_builtins` gives JSON. Times named `at`, `began` or `until` are Unix times.
+None means unknown, and a view must show it as unknown rather than as 0. Messages, stacks and node names come from the
+user's program and must be escaped.
+"""
+
+from enum import Enum
+
+import msgspec
+
+from ..history.records import AttemptEnded, RecordsLost, SlowRank
+
+MAX_POINTS = 2000
+MAX_COLUMNS = 240
+
+
+class Part(str, Enum):
+    """What a job spends wall time on. The values are JSON keys."""
+
+    PRODUCTIVE = "productive"
+    RECOMPUTED = "recomputed"
+    DETECTION = "detection"
+    RESTART = "restart"
+    SETUP = "setup"
+    CHECKPOINT = "checkpoint"
+    STRAGGLER = "straggler"
+    WAITING = "waiting"
+    UNKNOWN = "unknown"
+
+
+PART_LABELS = {
+    Part.PRODUCTIVE: "productive training",
+    Part.RECOMPUTED: "recomputed steps",
+    Part.DETECTION: "detection",
+    Part.RESTART: "restart",
+    Part.SETUP: "setup and restore",
+    Part.CHECKPOINT: "checkpoint stalls",
+    Part.STRAGGLER: "straggler loss",
+    Part.WAITING: "waiting for resources",
+    Part.UNKNOWN: "unknown",
+}
+
+
+class Span(msgspec.Struct, frozen=True, gc=False):
+    """A period of the job. Checkpoint stalls and straggler loss are spread over the training spans."""
+
+    part: Part
+    began: float
+    until: float
+
+
+class Goodput(msgspec.Struct, frozen=True):
+    """The job's wall time and its parts, which add up to it.
+
+    seconds: has every `Part`.
+    ratio: the productive share of the wall time, from 0 to 1; None if the job reported no step.
+    spans: consecutive periods that cover the wall time.
+    """
+
+    wall_s: float
+    seconds: dict[Part, float]
+    ratio: float | None
+    spans: tuple[Span, ...]
+
+
+class StepPoint(msgspec.Struct, frozen=True, gc=False):
+    """A ping. Connect only the points of one attempt and round."""
+
+    at: float
+    step: int
+    attempt: int
+    round: int
+
+
+class Rollback(msgspec.Struct, frozen=True):
+    """Training continued at `at` after `to_step`, although it had reached `from_step`."""
+
+    at: float
+    attempt: int
+    round: int
+    from_step: int
+    to_step: int
+
+
+class Incident(msgspec.Struct, frozen=True, kw_only=True):
+    """A fault that ended a round, or the loss of a whole attempt."""
+
+    attempt: int
+    round: int | None
+    began: float
+    """When the fault occurred. For a hang or a silent node, this is the last progress."""
+    detected: float
+    kind: str
+    """A value of `FaultKind`, or `attempt_lost`."""
+    summary: str
+    """The root cause in one line."""
+    rank: int | None = None
+    node: str = ""
+    step: int | None = None
+    """The step that training had reached."""
+    others: int = 0
+    """The number of other ranks that failed."""
+    detail: str = ""
+    """The root cause's traceback or the end of its stderr. `views/frames.py` hides perdure's own frames."""
+    hang: str = ""
+    stacks: dict[int, str] = {}
+    """The stacks of hung ranks, by rank."""
+    action: str = ""
+    """What the user should do."""
+    restart_s: float | None = None
+    """From the detection until all ranks were back in the training function."""
+    lost_steps: int | None = None
+    cost_s: float | None = None
+    """From `began` until training was back at its highest step, the next incident began, or the history ends."""
+    is_open: bool = False
+    """Whether the history ends before training was back at its highest step."""
+
+
+class SavedStep(msgspec.Struct, frozen=True, gc=False):
+    """A complete checkpoint on the tier `local` or `durable`. `at` is None if an earlier job saved it."""
+
+    at: float | None
+    step: int
+    tier: str
+    attempt: int
+    nbytes: int | None = None
+    seconds: float | None = None
+
+
+class HeatColumn(msgspec.Struct, frozen=True):
+    """For each `width` consecutive ranks, the slowest one's work time per step, without its waits for other ranks."""
+
+    at: float
+    width: int
+    work_s: tuple[float | None, ...]
+
+
+class HealthState(str, Enum):
+    """The job's state in one word. The values are JSON values."""
+
+    STARTING = "starting"
+    HEALTHY = "healthy"
+    COMPLETED = "completed"
+    DEGRADED = "degraded"
+    """Training continues, but stragglers, failed checkpoints or disconnected agents need attention."""
+    RECOVERING = "recovering"
+    STOPPED = "stopped"
+    """The job is ending or has ended on request, or to be requeued."""
+    STALLED = "stalled"
+    UNRESPONSIVE = "unresponsive"
+    """The job has not ended, and its controller no longer publishes a status."""
+    FAILED = "failed"
+
+
+SEVERITY = {
+    **dict.fromkeys((HealthState.STARTING, HealthState.HEALTHY, HealthState.COMPLETED), 0),
+    **dict.fromkeys((HealthState.DEGRADED, HealthState.RECOVERING, HealthState.STOPPED), 1),
+    **dict.fromkeys((HealthState.STALLED, HealthState.UNRESPONSIVE, HealthState.FAILED), 2),
+}
+"""0 is fine, 1 deserves a look, and 2 needs action. This is the exit code of `perdure status`."""
+
+
+class Health(msgspec.Struct, frozen=True):
+    state: HealthState
+    reasons: tuple[str, ...] = ()
+
+
+class BudgetUse(msgspec.Struct, frozen=True):
+    """The use of one limit on restarts in the current attempt. `limit` is None if the setting is off."""
+
+    setting: str
+    used: int | None
+    limit: int | None
+
+
+class JobModel(msgspec.Struct, frozen=True, kw_only=True):
+    """Everything that the views show about a job."""
+
+    job: str
+    attempt: int
+    round: int | None
+    phase: str
+    began: float
+    until: float
+    """The job's end, or the latest sign of life of its controller."""
+    now: float
+    """The time for which the model was built."""
+    end: AttemptEnded | None
+    health: Health
+    waiting_for: str
+    step: int | None
+    progress_at: float | None
+    """The time of the latest ping."""
+    step_s: float | None
+    """The recent time per step."""
+    world_size: int
+    spares: int
+    slowest: tuple[SlowRank, ...]
+    budgets: tuple[BudgetUse, ...]
+    failovers: tuple[float, ...]
+    """When a new controller took over."""
+    progress: tuple[StepPoint, ...]
+    rollbacks: tuple[Rollback, ...]
+    incidents: tuple[Incident, ...]
+    repeated_nodes: dict[str, int]
+    """The number of incidents of each node that was the root cause of several, most first."""
+    checkpoints: tuple[SavedStep, ...]
+    newest_checkpoints: dict[str, SavedStep]
+    """By tier, the newest checkpoint that has not been found unusable."""
+    goodput: Goodput
+    heat_map: tuple[HeatColumn, ...]
+    gaps: tuple[RecordsLost, ...]

@@ -1,0 +1,181 @@
+"""Keeps the job's history and live status, and logs long waits. It only reads the core's state.
+
+Monitoring must never end a job, so a bug here is logged once, recorded as a gap, and otherwise ignored.
+"""
+
+import contextlib
+import time
+import traceback
+from collections.abc import Generator, Sequence
+from heapq import nlargest
+from pathlib import Path
+from statistics import median
+
+import trio
+
+from ..protocol.host.process_id import this_process
+from ..protocol.host.text import lasting
+from ..protocol.log_events.job import StillWaitingEvent
+from ..protocol.log_events.processes import HistoryEvent
+from ..protocol.names import AgentName
+from ..protocol.reports.round_progress import RoundProgress
+from .core.job import Job
+from .core.policies.stragglers import is_severe
+from .core.state.commands import Command, Log
+from .core.state.events import Event
+from .core.state.phase import IN_THE_FUNCTION
+from .core.stragglers.search import StragglerDetector
+from .history.progress import AGE_SHARE, ProgressTracker, rank_times
+from .history.reader import HistoryReader
+from .history.recorder import HistoryRecorder
+from .history.records import ControllerReplaced, HistoryError, LiveStatus, RecordsLost, SlowRank
+from .history.waits import NAMED, waiting_for
+from .history.writer import HistoryWriter
+from .log.logbook import Logbook
+from .model.build import build_model
+from .model.types import Goodput
+
+STATUS_INTERVAL_S = 1.0
+RANK_TIMES_INTERVAL_S = 600.0
+"""The longest time between two records of the ranks' work times."""
+
+LONG_WAIT_S = 15.0
+"""A wait is logged after this time, and again whenever its duration has doubled."""
+
+FLUSH_TIMEOUT_S, READ_TIMEOUT_S = 1.0, 4.0
+
+SLOWEST = 3
+"""How many of the slowest ranks the live status names."""
+
+
+class JobMonitor:
+    """The history and live status of one controller. Create it before the core gets the controller's first event."""
+
+    def __init__(self, job: Job, run_dir: Path, logbook: Logbook) -> None:
+        self.stragglers = StragglerDetector()
+        self._job, self._run_dir, self._log = job, run_dir, logbook
+        self._recorder, self._progress = HistoryRecorder(job), ProgressTracker()
+        self._writer = HistoryWriter(run_dir, lambda text: logbook.line(HistoryEvent(text, level="warning")))
+        self._epoch = time.time() - time.clock_gettime(time.CLOCK_BOOTTIME)
+        self._began = self._rank_times_at = self._waiting_since = self.now()
+        self._wait: tuple[object, ...] = ()
+        self._long_wait_s = LONG_WAIT_S
+        self._slowest: tuple[SlowRank, ...] = ()
+        self._sample = 0
+        self._has_failed = False
+        process = this_process()
+        self._process = process.boot, process.pid, process.start
+
+    def now(self) -> float:
+        """Return the Unix time on a clock that never jumps."""
+        return self._epoch + time.clock_gettime(time.CLOCK_BOOTTIME)
+
+    def decided(self, events: Sequence[Event], commands: Sequence[Command], at: float) -> None:
+        """Record what the core has made of `events` at the time `at`."""
+        if not events and not commands:
+            return
+        with self._contained():
+            self._writer.append(self._recorder.decided(events, commands, at))
+
+    def progressed(self, agent: AgentName, report: RoundProgress) -> None:
+        if 0 <= report.round <= self._job.state.round.index:
+            with self._contained():
+                lost_s = self.stragglers.lost_s(report.round)
+                self._writer.append(self._progress.report(agent, report, lost_s, self.now()))
+
+    async def run(self) -> None:
+        """Publish the live status, and record what is due by time."""
+        while True:
+            with self._contained():
+                at = self.now()
+                if self._writer.end_gap(at):
+                    self._recorder.start_over()
+                    self._writer.append(self._recorder.decided((), (), at))
+                self._writer.append(self._recorder.tick(at))
+                self._compare_ranks(at)
+                self._writer.publish(self._status(at))
+            await trio.sleep(STATUS_INTERVAL_S)
+
+    async def flush(self) -> None:
+        """Wait up to FLUSH_TIMEOUT_S until the records are in the file, because this process is about to end."""
+        self._writer.append(self._progress.flush())
+        await trio.to_thread.run_sync(self._writer.wait, FLUSH_TIMEOUT_S, abandon_on_cancel=True)
+
+    async def goodput(self) -> Goodput | None:
+        """Return the job's goodput, or None if its history cannot be read within READ_TIMEOUT_S. Call `flush` first."""
+
+        def read() -> Goodput | None:
+            with self._contained(), contextlib.suppress(HistoryError):
+                return build_model(HistoryReader(self._run_dir).read(), self.now()).goodput
+
+        with trio.move_on_after(READ_TIMEOUT_S if self._writer.wait(0.0) else 0.0):
+            return await trio.to_thread.run_sync(read, abandon_on_cancel=True)
+
+    def close(self, *, is_replaced: bool) -> None:
+        if is_replaced:
+            self._writer.append([ControllerReplaced(self.now())])
+        self._writer.close(FLUSH_TIMEOUT_S)
+
+    @contextlib.contextmanager
+    def _contained(self) -> Generator[None]:
+        try:
+            yield
+        except Exception:
+            if not self._has_failed:
+                self._has_failed = True
+                why = "a bug in perdure made records go missing from here on"
+                self._log.line(HistoryEvent(f"{why}; the job continues\n{traceback.format_exc()}", level="error"))
+                self._writer.append([RecordsLost(self.now(), self.now(), why)])
+
+    def _compare_ranks(self, at: float) -> None:
+        """Take over a new sample of the straggler detector, whose rate already falls with the size of the job."""
+        round = self._job.state.round
+        if self.stragglers.samples == self._sample:
+            return
+        self._sample, work = self.stragglers.samples, self.stragglers.work_s(round.index)
+        if not work:
+            return
+        usual_s = median(work.values())
+        slowest = nlargest(SLOWEST, work, key=work.__getitem__)
+        self._slowest = tuple(SlowRank(r, round.seats[r].slot, work[r], work[r] / usual_s) for r in slowest)
+        if at - self._rank_times_at >= min((at - self._began) * AGE_SHARE, RANK_TIMES_INTERVAL_S):
+            self._rank_times_at = at
+            self._writer.append([rank_times(at, round.index, [work.get(rank) for rank in range(round.size)])])
+
+    def _status(self, at: float) -> LiveStatus:
+        job, latest = self._job.state, self._progress.latest
+        progress = latest if latest is not None and latest.round == job.round.index else None
+        if progress is None:
+            self._slowest = ()
+        # A trainer that never pings has no first step to wait for.
+        expects_pings = latest is not None or job.budget.furthest_step >= 0 or job.round.resumes_from is not None
+        waiting = waiting_for(job, awaits_first_step=progress is None and expects_pings and not job.round.is_plain)
+        self._note_wait(waiting, at)
+        found = job.round.stragglers.found
+        return LiveStatus(
+            at=at,
+            controller=self._process,
+            phase=job.phase.value,
+            spares=job.roster.census.ready if job.phase in IN_THE_FUNCTION and not job.round.to_enter else None,
+            agents=job.roster.agents_not_lost(),
+            disconnected_agents=len(job.links),
+            restarts=job.budget.restarts,
+            waiting_for=waiting,
+            waiting_since=self._waiting_since,
+            progress=progress,
+            step_s=self._progress.step_s,
+            activity=self._progress.activity if progress is not None else "",
+            slowest=self._slowest,
+            stragglers=tuple(sorted(rank for rank, each in found.items() if is_severe(job, each))[:NAMED]),
+        )
+
+    def _note_wait(self, waiting: str, at: float) -> None:
+        job = self._job.state
+        wait = (job.phase, job.round.index, bool(job.round.to_enter), bool(waiting))
+        if wait != self._wait:
+            self._wait, self._waiting_since, self._long_wait_s = wait, at, LONG_WAIT_S
+        waited_s = at - self._waiting_since
+        if waiting and waited_s >= self._long_wait_s:
+            self._long_wait_s = 2 * waited_s
+            line = StillWaitingEvent(f"waiting for {waiting} ({lasting(waited_s)} so far)", waited_s=round(waited_s, 1))
+            self._log.write(Log.of(line, job.round.index if job.round.seats else None))

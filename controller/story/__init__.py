@@ -1,1 +1,0 @@
-"""A job's history, reconstructed from its journal."""

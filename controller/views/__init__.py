@@ -1,0 +1,1 @@
+"""Shows a job's history and model: `perdure inspect`, `perdure status` and the report of `perdure chaos`."""

@@ -1,0 +1,118 @@
+"""The screen and the JSON object of `perdure status`. Their sizes do not depend on the job's size or age."""
+
+from collections.abc import Iterator
+from typing import Any
+
+import msgspec
+from rich.console import Group, RenderableType
+from rich.text import Text
+
+from ...protocol.host.text import counted, shortened
+from ..model.types import PART_LABELS, SEVERITY, JobModel, Part, SavedStep
+from .terminal import incident_cause, incident_cost, incident_time, labelled, plain, state_style, table
+from .words import duration
+
+RECENT_INCIDENTS = 3
+NODES = 3
+REASONS, REASON_WIDTH = 3, 130
+
+_BUDGET_WORDS = {
+    "num_in_job_restarts": "restarts without progress",
+    "max_rank_faults": "rank faults",
+    "max_iterations": "rounds",
+}
+
+
+def status_screen(model: JobModel) -> RenderableType:
+    state = model.health.state
+    round = "" if model.round is None else f", round {model.round}"
+    head = Text.assemble(
+        plain(f"job {model.job}: "), (state.value.upper(), state_style(state)), f" (attempt {model.attempt}{round})"
+    )
+    parts: list[RenderableType] = [head, labelled(_rows(model))]
+    if recent := model.incidents[-RECENT_INCIDENTS:]:
+        rows = ((incident_time(model, e), shortened(e.node, 20), incident_cost(e), incident_cause(e)) for e in recent)
+        parts += ["", table(("incident at", "node", "cost", "root cause"), rows, is_cut=True)]
+    return Group(*parts)
+
+
+def _rows(model: JobModel) -> Iterator[tuple[str, str]]:
+    yield from (("why", shortened(reason, REASON_WIDTH)) for reason in model.health.reasons[:REASONS])
+    yield "step", _step(model)
+    yield "ranks", f"{model.world_size}, and {counted(model.spares, 'hot spare')}"
+    if len(model.slowest) > 1:
+        slowest = (f"{each.rank} ({each.slot}) {each.ratio:.2f}x" for each in model.slowest)
+        yield "slowest", f"{', '.join(slowest)} the median work time"
+    saved = [_checkpoint(each, model.now) for each in model.newest_checkpoints.values()]
+    yield "checkpoints", "; ".join(saved) or "none known to perdure"
+    limited = [each for each in model.budgets if each.limit is not None and each.used is not None]
+    if model.end is None:
+        yield "budget", ", ".join(f"{e.used} of {e.limit} {_BUDGET_WORDS[e.setting]}" for e in limited) or "no limit"
+    yield "goodput", _goodput(model)
+    nodes = [f"{node} ({count} times)" for node, count in list(model.repeated_nodes.items())[:NODES]]
+    yield "incidents", str(len(model.incidents)) + (f"; repeatedly on {', '.join(nodes)}" if nodes else "")
+    if model.gaps:
+        yield "history", f"{counted(len(model.gaps), 'gap')}; see perdure inspect"
+
+
+def _step(model: JobModel) -> str:
+    if model.step is None:
+        return "none reported"
+    parts = [str(model.step)]
+    if model.step_s:
+        parts.append(f"{1 / model.step_s:.1f} steps/s" if model.step_s < 1 else f"{model.step_s:.1f} s per step")
+    if model.progress_at is not None:
+        parts.append(f"last progress {duration(model.now - model.progress_at)} ago")
+    return ", ".join(parts)
+
+
+def _checkpoint(saved: SavedStep, now: float) -> str:
+    age = "from an earlier job" if saved.at is None else f"{duration(now - saved.at)} old"
+    return f"{saved.tier}: step {saved.step}, {age}"
+
+
+def _goodput(model: JobModel) -> str:
+    goodput = model.goodput
+    if goodput.ratio is None:
+        return "unknown (no step times were reported)"
+    lost = sorted((part for part in Part if part is not Part.PRODUCTIVE), key=lambda part: -goodput.seconds[part])[:3]
+    shares = {part: goodput.seconds[part] / goodput.wall_s * 100 for part in lost}
+    losses = ", ".join(f"{PART_LABELS[part]} {share:.1f} %" for part, share in shares.items() if share >= 0.05)
+    return f"{goodput.ratio * 100:.1f} % of {duration(goodput.wall_s)}" + (f"; {losses}" if losses else "")
+
+
+def status_record(model: JobModel) -> dict[str, Any]:
+    """Return the object that `perdure status --json` prints. Its keys are a released interface; null means unknown."""
+    now, goodput = model.now, model.goodput
+    recent = [msgspec.structs.asdict(each) for each in model.incidents[-RECENT_INCIDENTS:]]
+    record = {
+        "job": model.job,
+        "attempt": model.attempt,
+        "round": model.round,
+        "phase": model.phase,
+        "time": now,
+        "health": model.health.state,
+        "severity": SEVERITY[model.health.state],
+        "reasons": model.health.reasons,
+        "waiting_for": model.waiting_for,
+        "exit_code": model.end and model.end.code,
+        "step": model.step,
+        "steps_per_s": 1 / model.step_s if model.step_s else None,
+        "since_progress_s": None if model.progress_at is None else max(now - model.progress_at, 0.0),
+        "world_size": model.world_size,
+        "spares": model.spares,
+        "slowest": model.slowest,
+        "checkpoints": {
+            tier: {"step": each.step, "age_s": None if each.at is None else now - each.at}
+            for tier, each in model.newest_checkpoints.items()
+        },
+        "budget": {each.setting: {"used": each.used, "limit": each.limit} for each in model.budgets},
+        "goodput": {"ratio": goodput.ratio, "wall_s": goodput.wall_s, "seconds": goodput.seconds},
+        "incident_count": len(model.incidents),
+        "incidents": [
+            {key: value for key, value in each.items() if key not in ("detail", "stacks")} for each in recent
+        ],
+        "repeated_nodes": dict(list(model.repeated_nodes.items())[:NODES]),
+        "gap_count": len(model.gaps),
+    }
+    return msgspec.to_builtins(record)

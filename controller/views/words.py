@@ -1,0 +1,51 @@
+"""The short phrases that several views share. The controller imports this module, so it does not import rich."""
+
+import time
+
+from ...protocol.exit_codes import ExitCode
+from ..history.records import RecordsLost
+from ..model.types import PART_LABELS, Goodput, Part
+
+UNKNOWN_SHARE = 0.005
+"""A smaller share of unknown time is not mentioned beside the goodput."""
+
+
+def describe_goodput(goodput: Goodput | None) -> str:
+    """Return a phrase such as `93.1 % of 2 h 5 min (most lost to restart: 4 min 2 s)`, or why it is unknown."""
+    if goodput is None:
+        return "unknown (the history could not be read)"
+    if goodput.ratio is None:
+        return "unknown (no step times were reported)"
+    seconds = goodput.seconds
+    worst = max((part for part in Part if part not in (Part.PRODUCTIVE, Part.UNKNOWN)), key=seconds.__getitem__)
+    notes = [f"most lost to {PART_LABELS[worst]}: {duration(seconds[worst])}"]
+    if seconds[Part.UNKNOWN] > UNKNOWN_SHARE * goodput.wall_s:
+        notes.append(f"unknown: {duration(seconds[Part.UNKNOWN])}")
+    return f"{goodput.ratio * 100:.1f} % of {duration(goodput.wall_s)} ({', '.join(notes)})"
+
+
+def describe_gap(gap: RecordsLost) -> str:
+    length = f" for {duration(gap.until - gap.at)}" if gap.until > gap.at else ""
+    return f"{date_and_time(gap.at)}{length}: {gap.why}"
+
+
+def exit_code_name(code: int) -> str:
+    try:
+        return ExitCode(code).name
+    except ValueError:
+        return "from the training script"
+
+
+def date_and_time(at: float) -> str:
+    return time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(at))
+
+
+def duration(seconds: float) -> str:
+    """Format a duration with two units at most, such as `0.012 s`, `4 min 2 s` or `3 d 4 h`."""
+    if seconds < 100:
+        return f"{seconds:.1f} s" if seconds >= 1 else f"{max(seconds, 0.0):.3f} s"
+    minutes, rest = divmod(round(seconds), 60)
+    hours, minutes = divmod(minutes, 60)
+    if hours >= 48:
+        return f"{hours // 24} d {hours % 24} h"
+    return f"{hours} h {minutes} min" if hours else f"{minutes} min {rest} s"

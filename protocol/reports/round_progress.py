@@ -1,0 +1,26 @@
+"""The progress of a round, which the agents of its first and last node report for goodput and `perdure status`."""
+
+import msgspec
+
+
+class RoundProgress(msgspec.Struct, frozen=True, tag="progress", omit_defaults=True):
+    """The latest ping of an agent's ranks in `round`. All values are totals, so a lost report does not matter.
+
+    first_step: The step of the round's first ping.
+    since_first_s, age_s: The time from the first ping to the latest, and from the latest to this report.
+    stride: The steps between the first two pings; 0 until there are two.
+    checkpoint_s, late_checkpoint_s: The time that a rank was blocked by checkpoints before and after the latest ping.
+    activity: The pause or section other than `step` that a rank is in; empty if none.
+    is_last: A rank has left the round, so this may be the round's last report.
+    """
+
+    round: int
+    step: int
+    first_step: int
+    since_first_s: float
+    age_s: float
+    stride: int = 0
+    checkpoint_s: float = 0.0
+    late_checkpoint_s: float = 0.0
+    activity: str = ""
+    is_last: bool = False
