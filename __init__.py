@@ -33,6 +33,7 @@ __all__ = [
     "RoundInterrupted",
     "SeenSamples",
     "StateMismatch",
+    "StepChecker",
     "StepsDiffer",
     "UnknownSection",
     "Untrusted",
@@ -41,6 +42,9 @@ __all__ = [
     "current_round",
     "determinism_probe",
     "register_reset",
+    "configure",
+    "exclude_node",
+    "forbid_restart",
     "require",
     "resilient",
     "update_rms",
@@ -65,6 +69,7 @@ _MODULES = {
     "RoundInterrupted": "worker_runtime",
     "SeenSamples": "worker_runtime",
     "StateMismatch": "checkpoint_io.restore.plan",
+    "StepChecker": "worker_runtime.trainers.step_checker",
     "StepsDiffer": "worker_runtime.results.agreement",
     "UnknownSection": "worker_runtime.rank.round",
     "Untrusted": "checkpoint_io.restore.restore",
@@ -72,6 +77,9 @@ _MODULES = {
     "current_round": "worker_runtime.rank.process_hooks",
     "determinism_probe": "worker_runtime",
     "register_reset": "worker_runtime.rank.process_hooks",
+    "configure": "worker_runtime.trainers.job_requests",
+    "exclude_node": "worker_runtime.trainers.job_requests",
+    "forbid_restart": "worker_runtime.trainers.job_requests",
     "require": "worker_runtime",
     "resilient": "worker_runtime",
     "update_rms": "worker_runtime",
@@ -104,6 +112,8 @@ if TYPE_CHECKING:
     from perdure.worker_runtime.results.samples import RepeatedSample
     from perdure.worker_runtime.results.step_snapshot import CannotReplay
     from perdure.worker_runtime.results.steps import ResultRejected
+    from perdure.worker_runtime.trainers.job_requests import configure, exclude_node, forbid_restart
+    from perdure.worker_runtime.trainers.step_checker import StepChecker
 
 
 def __dir__() -> list[str]:

@@ -7,7 +7,7 @@ alias of a package also covers that package's submodules.
 import sys
 from importlib import import_module
 from importlib.machinery import ModuleSpec
-from types import ModuleType
+from types import CodeType, ModuleType
 
 MOVED = {
     "bin.checkpoints_command": "bin.checkpoints.checkpoints_command",
@@ -18,8 +18,11 @@ MOVED = {
     "checkpoint_io.drop_in": "checkpoint_io.api.drop_in",
     "checkpoint_io.foreign": "checkpoint_io.api.foreign",
     "checkpoint_io.formats": "checkpoint_io.format.sidecar",
+    "checkpoint_io.nvrx_local": "integrations.nvrx.local_checkpoints",
     "checkpoint_io.published": "checkpoint_io.api.load",
     "checkpoint_io.sources": "checkpoint_io.restore.locate",
+    "inprocess": "integrations.nvrx.inprocess",
+    "megatron": "integrations.megatron",
     "protocol.chaos": "protocol.control.chaos",
     "protocol.endpoint": "protocol.run_files.endpoint",
     "protocol.keys": "protocol.run_files.keys",
@@ -32,6 +35,8 @@ MOVED = {
     "worker_runtime.results.replay": "worker_runtime.results.step_snapshot",
     "worker_runtime.round": "worker_runtime.rank.round",
     "worker_runtime.supervision": "worker_runtime.rank.supervision",
+    "worker_runtime.trainers.nvrx": "integrations.nvrx.fault_tolerance",
+    "worker_runtime.trainers.rerun_state_machine": "integrations.megatron.rerun_state_machine",
 }
 """The current module for each alias. Both names are relative to `perdure`."""
 
@@ -50,6 +55,12 @@ class AliasImporter:
 
     def create_module(self, spec: ModuleSpec) -> None:
         return None
+
+    def get_code(self, name: str) -> CodeType:
+        """Return the code that `python -m` runs for an alias."""
+        spec = self.find_spec(name)
+        assert spec is not None
+        return compile(f"import runpy; runpy.run_module({spec.loader_state!r}, run_name='__main__')", name, "exec")
 
     def exec_module(self, module: ModuleType) -> None:
         # The import system returns whatever `sys.modules` holds under the name after this call.

@@ -7,7 +7,6 @@ from ..protocol.checkpoints import JobIdentity
 from ..protocol.config.section_limits import LearnedLimits
 from ..protocol.settings import Settings
 from .core.state.retries import Past
-from .journal.limits_file import LimitsFile
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,10 +32,8 @@ class ControllerOptions:
     """The origin of each setting that does not have its default value."""
     past: Past = field(default_factory=Past)
     """The outcome of the job's earlier attempts."""
-    limits_file: LimitsFile | None = None
-    """The file of learned timeouts, or None if timeouts are not learned."""
     limits: tuple[LearnedLimits, ...] = ()
-    """The contents of `limits_file` at startup."""
+    """The timeouts that earlier runs have learned."""
     node: str = ""
     """The node name of this machine, as its agent reports it."""
     renew_lease: Callable[[], bool] = lambda: False

@@ -85,6 +85,7 @@ class MessageReceiver:
         self._logged_once: set[str] = set()
         self._requesters: dict[str, tuple[bytes, int]] = {}
         """The routing id and session that await the answer to each request, by the request's name."""
+        self._timeout_s = options.settings.heartbeat_timeout
         self.next_silence_check = clock.now() + options.settings.heartbeat_timeout
 
     def receive(self, item: Received | Disconnected) -> list[Event]:
@@ -254,9 +255,11 @@ class MessageReceiver:
     def detect_silence(self) -> list[Event]:
         """Return events for the agents that have sent nothing for `heartbeat_timeout`."""
         now = self._clock.now()
+        settings = self._memory.job.state.settings
+        if settings.heartbeat_timeout < self._timeout_s:  # the agents have yet to receive the script's shorter timeout
+            self._timeout_s, self.next_silence_check = settings.heartbeat_timeout, now + settings.heartbeat_timeout
         if now < self.next_silence_check:
             return []
-        settings = self._options.settings
         silent = self._peers.drop_timed_out(now, settings.heartbeat_interval, settings.heartbeat_timeout)
         oldest = min((peer.last_received_at for peer in self._peers.all()), default=now)
         self.next_silence_check = max(oldest + settings.heartbeat_timeout, now + settings.heartbeat_timeout / 100)

@@ -15,12 +15,14 @@ Only the abort after a rank's failure does not wait for the disk (`need_sync`). 
 `receiver.py` turns frames into events, and `sender.py` delivers messages. All decisions about the job are in `core/`.
 """
 
+import functools
 import os
 import shlex
 import signal
 import time
 from contextlib import suppress
 from dataclasses import dataclass, field
+from pathlib import Path
 
 import trio
 
@@ -29,7 +31,7 @@ from ..protocol.control.signal_task import receive_signals
 from ..protocol.exit_codes import code_of_signal
 from ..protocol.host.process_id import this_process
 from ..protocol.host.signals import WARNINGS, ending_signals
-from ..protocol.log_events.job import EndedEvent, InspectEvent, NoticeEvent, TimeLimitEvent
+from ..protocol.log_events.job import EndedEvent, InspectEvent, LimitsEvent, NoticeEvent, TimeLimitEvent
 from ..protocol.log_events.processes import ConnectionsEvent, FrozenEvent, ListeningEvent
 from ..protocol.messages.controller_agent import (
     Harm,
@@ -43,6 +45,7 @@ from ..protocol.transport.router import AuthenticatedRouter
 from ..protocol.transport.wire import Disconnected, Received
 from .clock import Clock
 from .core.phases.failover import AGE_TICK_S
+from .core.policies.script_requests import merged
 from .core.state import wording
 from .core.state.commands import Accept, Answer, Command, Direct, Finished, KeepLimits, Log, Refuse, Strike, need_sync
 from .core.state.events import (
@@ -50,11 +53,13 @@ from .core.state.events import (
     Missed,
     Opened,
     Orphaned,
+    ScriptConfigured,
     StopAsked,
     Tick,
 )
 from .core.state.phase import ENDING, JobPhase
 from .journal.leadership import BEAT_S, Superseded
+from .journal.limits_file import LimitsFile
 from .journal.replay import ReplayedJob
 from .journal.run_directory import RunDirectory
 from .log.logbook import Logbook
@@ -131,6 +136,7 @@ class Controller:
         self._finished: Finished | None = None
         self._learned: tuple[LearnedLimits, ...] = ()
         """Learned timeouts for the next job."""
+        self._read_limits = functools.lru_cache(1)(self._read_limits_file)
         self._incarnation = memory.incarnation
         self._refusals = Refusals(logbook)
         self._monitor = JobMonitor(memory.job, directory.path, logbook)
@@ -324,6 +330,7 @@ class Controller:
 
     async def _decide(self, events: list[Event]) -> None:
         """Journal the events, apply them to the job's state machine, sync the journal, and execute the commands."""
+        events = [self._with_learned_timeouts(each) if type(each) is ScriptConfigured else each for each in events]
         now, at = self._clock.now(), self._monitor.now()
         commands = self._memory.take(events, now)
         deadline = self._memory.job.deadline()
@@ -346,6 +353,21 @@ class Controller:
         self._execute_all(commands)
         if not is_last:
             self._monitor.decided(events, commands, at)
+
+    def _with_learned_timeouts(self, event: ScriptConfigured) -> ScriptConfigured:
+        """Add the timeouts of earlier runs to the script's settings, which may enable learning or move its file."""
+        state = self._memory.job.state
+        settings = merged(state, event.values)
+        if event.values == state.script.asked or not settings.calc_ft_timeouts:
+            return event
+        return ScriptConfigured(event.values, event.ignored, self._read_limits(settings.ft_state_dir))
+
+    def _read_limits_file(self, folder: str | None) -> tuple[LearnedLimits, ...]:
+        return self._limits_file(folder).read()
+
+    def _limits_file(self, folder: str | None) -> LimitsFile:
+        path = Path(folder or self._directory.path)
+        return LimitsFile(path, lambda text: self._log.line(LimitsEvent(text, level="warning")))
 
     def _execute_all(self, commands: list[Command]) -> None:
         for command in commands:
@@ -399,9 +421,10 @@ class Controller:
 
     async def _store_learned_timeouts(self) -> None:
         """Store the learned timeouts for the next job."""
-        if self._learned and self._options.limits_file is not None:
+        if self._learned:
+            file = self._limits_file(self._memory.job.state.settings.ft_state_dir)
             with trio.move_on_after(SHUTDOWN_TIMEOUT_S):
-                await trio.to_thread.run_sync(self._options.limits_file.keep, self._learned, abandon_on_cancel=True)
+                await trio.to_thread.run_sync(file.keep, self._learned, abandon_on_cancel=True)
 
     async def _await_final_acks(self) -> None:
         """Wait up to SHUTDOWN_TIMEOUT_S until every agent has acknowledged the end of the job."""

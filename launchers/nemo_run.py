@@ -8,6 +8,9 @@ run.run(task, executor=executor, plugins=[FaultTolerancePlugin(), PreemptionPlug
 
 In NeMo-Run's batch script, srun kills all tasks when one fails, and the job is requeued regardless of its exit code.
 The plugins therefore replace srun with a shell function that behaves like perdure's own batch script.
+
+Like Bridge's plugins, they pass the script the overrides that turn on Bridge's fault tolerance and signal handler. The
+script is then started through `python -m perdure.megatron`, so that perdure serves both without a change to it.
 """
 # NeMo-Run is not installed everywhere, and has no types for much of what is used here.
 # pyright: reportMissingImports=false, reportMissingTypeStubs=false, reportUntypedBaseClass=false
@@ -15,7 +18,9 @@ The plugins therefore replace srun with a shell function that behaves like perdu
 # pyright: reportUnknownParameterType=false, reportAttributeAccessIssue=false
 
 import os
+import re
 import shlex
+import warnings
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
@@ -25,6 +30,9 @@ import nemo_run as run
 from ..protocol.errors import PerdureError
 from ..protocol.settings import KNOBS
 from .batch_script import LAST, srun_function
+
+PYTHON = re.compile(r"(\S*/)?python[\d.]*")
+ADAPTER = "perdure.megatron"
 
 
 class UnsupportedJob(PerdureError, ValueError):
@@ -42,8 +50,9 @@ class FaultTolerancePlugin(run.Plugin):
         num_job_retries_on_failure: Maximum number of requeues in a row without training progress.
         initial_rank_heartbeat_timeout: Seconds to wait for a rank's first heartbeat.
         rank_heartbeat_timeout: Maximum seconds between two heartbeats of a rank.
-        script_args_converter_fn: Returns extra arguments for the script. It receives this plugin, which has the
-            attributes that Megatron Bridge passes. By default no arguments are added, because perdure needs none.
+        script_args_converter_fn: Returns the script's extra arguments. It receives this plugin, which has the
+            attributes that Megatron Bridge passes. The default gives Bridge's `ft.enable_ft_package=true` and
+            `ft.calc_ft_timeouts=...`. For a script that rejects these, pass `no_arguments`.
 
     Raises:
         UnsupportedJob: From `setup`, if the executor is not a `SlurmExecutor`, or is grouped or heterogeneous.
@@ -63,7 +72,7 @@ class FaultTolerancePlugin(run.Plugin):
     def setup(self, task: "run.Partial | run.Script", executor: "run.Executor") -> None:
         if not self.enable_ft_package:
             return
-        run_under_perdure(task, executor)
+        check_executor(executor)
         export_settings(
             executor,
             calc_ft_timeouts=self.calc_ft_timeouts,
@@ -72,7 +81,9 @@ class FaultTolerancePlugin(run.Plugin):
             initial_rank_heartbeat_timeout=self.initial_rank_heartbeat_timeout,
             rank_heartbeat_timeout=self.rank_heartbeat_timeout,
         )
-        add_arguments(task, self)
+        overrides = {"ft.enable_ft_package": self.enable_ft_package, "ft.calc_ft_timeouts": self.calc_ft_timeouts}
+        add_arguments(task, self, [f"{name}={str(value).lower()}" for name, value in overrides.items()])
+        run_under_perdure(task, executor)
 
 
 @dataclass(kw_only=True)
@@ -87,7 +98,8 @@ class PreemptionPlugin(run.Plugin):
             handle it themselves.
         enable_exit_handler_for_data_loader: If False, the signal kills DataLoader workers, so their ranks fail before
             saving. Unlike in Megatron Bridge, the default is therefore True.
-        script_args_converter_fn: See `FaultTolerancePlugin`.
+        script_args_converter_fn: See `FaultTolerancePlugin`. The default gives Bridge's
+            `train.exit_signal_handler=True` and `train.exit_signal_handler_for_dataloader=...`.
 
     Raises:
         UnsupportedJob: From `setup`, as in `FaultTolerancePlugin`.
@@ -102,26 +114,48 @@ class PreemptionPlugin(run.Plugin):
     script_args_converter_fn: Callable[[Any], list[str]] | None = None
 
     def setup(self, task: "run.Partial | run.Script", executor: "run.Executor") -> None:
-        run_under_perdure(task, executor)
+        check_executor(executor)
         executor.signal = f"B:USR1@{self.preempt_time}"
         export_settings(executor, preempt_time=self.preempt_time, exit_signal_handler=self.enable_exit_handler)
         if self.enable_exit_handler:
             export_settings(executor, exit_signal_handler_for_dataloader=self.enable_exit_handler_for_data_loader)
-        add_arguments(task, self)
+            loaders = f"train.exit_signal_handler_for_dataloader={self.enable_exit_handler_for_data_loader}"
+            add_arguments(task, self, ["train.exit_signal_handler=True", loaders])
+        else:
+            add_arguments(task, self, [])
+        run_under_perdure(task, executor)
+
+
+def no_arguments(plugin: run.Plugin) -> list[str]:
+    """The `script_args_converter_fn` for a script that is not Megatron Bridge's. NeMo-Run cannot serialize a lambda."""
+    return []
 
 
 def export_settings(executor: "run.Executor", **values: int) -> None:
     executor.env_vars.update({KNOBS[name].variable: str(value).lower() for name, value in values.items()})
 
 
-def add_arguments(task: "run.Partial | run.Script", plugin: run.Plugin) -> None:
-    if plugin.script_args_converter_fn is not None:
-        task.args.extend(plugin.script_args_converter_fn(plugin))
+def add_arguments(task: "run.Partial | run.Script", plugin: run.Plugin, default: list[str]) -> None:
+    """Add the converter's arguments, or else `default`. A script that gets any is started as one of Bridge."""
+    converter = plugin.script_args_converter_fn
+    arguments = default if converter is None else converter(plugin)
+    if not arguments:
+        return
+    if not isinstance(task, run.Script) or task.inline:
+        warnings.warn(
+            f"{type(plugin).__name__} cannot pass {' '.join(arguments)} to an inline script or a function. For "
+            "Megatron Bridge, set these fields and call perdure.megatron.enable() there",
+            stacklevel=2,
+        )
+        return
+    task.args = [*task.args, *arguments]
+    if task.path != ADAPTER and PYTHON.fullmatch(task.entrypoint):
+        task.args = [*(["-m"] if task.m else []), task.path, *task.args]
+        task.path, task.m = ADAPTER, True
 
 
-def run_under_perdure(task: "run.Partial | run.Script", executor: "run.Executor") -> None:
-    """Make perdure start the task's ranks. Idempotent, because each plugin calls it. Raises UnsupportedJob."""
-    function = srun_function()
+def check_executor(executor: "run.Executor") -> None:
+    """Raise UnsupportedJob unless perdure can run the tasks of `executor`."""
     if not isinstance(executor, run.SlurmExecutor):
         raise UnsupportedJob(
             f"{type(executor).__name__} is not a SlurmExecutor: with other executors, put `perdure run` in the "
@@ -129,6 +163,11 @@ def run_under_perdure(task: "run.Partial | run.Script", executor: "run.Executor"
         )
     if executor.run_as_group or executor.heterogeneous:
         raise UnsupportedJob("grouped and heterogeneous Slurm jobs are not supported: add each task as a separate job")
+
+
+def run_under_perdure(task: "run.Partial | run.Script", executor: "run.Executor") -> None:
+    """Make perdure start the task's ranks. Idempotent, because each plugin calls it."""
+    function = srun_function()
     if function in (executor.setup_lines or ""):
         return
     start = f"perdure run --nproc {executor.nproc_per_node()} --"

@@ -304,7 +304,6 @@ def _run_controller(
         if chosen.settings.calc_ft_timeouts:
             folder = Path(chosen.settings.ft_state_dir or directory.path)
             file = LimitsFile(folder, lambda text: logbook.line(LimitsEvent(text, level="warning")))
-        keeps_saves = chosen.settings.save or chosen.settings.non_persistent_local_ckpt_dir
         series = joining.series_of(os.environ, job) if joining.serves_address(args, os.environ) else ""
         options = ControllerOptions(
             job,
@@ -318,11 +317,10 @@ def _run_controller(
             signalled=signalled,
             sources=chosen.sources,
             past=past,
-            limits_file=file,
             limits=file.read() if file is not None and is_first else (),
             node=find_node(os.environ),
             renew_lease=lease.renew,
-            identity=job_identity(directory, job, failover=args.deputy, series=series) if keeps_saves else None,
+            identity=job_identity(directory, job, failover=args.deputy, series=series),
         )
         for path, mode in ((directory.keys, 0o600), (directory.identity, 0o644)):
             with suppress(FileNotFoundError):

@@ -39,6 +39,7 @@ from .policies import (
     replacement,
     replacing,
     replica_mismatch,
+    script_requests,
     stopping,
     stragglers,
 )
@@ -57,7 +58,9 @@ from .state.events import (
     ProgressReported,
     ReplicasCompared,
     Reported,
+    RestartRestricted,
     SavesReported,
+    ScriptConfigured,
     Silent,
     StepFaultInjected,
     Stocked,
@@ -89,6 +92,8 @@ HANDLERS: dict[type[Event], Callable[..., None]] = {
     StragglersSearched: stragglers.on_search,
     ReplicasCompared: replica_mismatch.on_comparison,
     StopAsked: evictions.on_stop_request,
+    ScriptConfigured: script_requests.on_settings,
+    RestartRestricted: script_requests.on_restriction,
     Tick: links.tick,
 }
 """The function that records each type of event in the state."""
@@ -106,6 +111,7 @@ RULES: dict[JobPhase, tuple[tuple[Timer | None, Rule], ...]] = {
         (None, forming.start_when_complete),
     ),
     JobPhase.PLANNING: (
+        (None, script_requests.end_if_restart_is_forbidden),
         (None, evictions.release_nodes),
         (None, replacing.replace_processes),
         (Timer.REPLACEMENT, replacement.on_timeout),

@@ -8,6 +8,7 @@ import msgspec
 
 from ..checkpoints import NO_FAULTS, FaultRate, Resume, SaveId, SaveReports
 from ..control.chaos import PlannedFault, StepFaultReport
+from ..control.script_requests import RestartRequest, ScriptSettings
 from ..faults import Fault
 from ..names import NO_ROUND
 from ..reports.checked_step import CheckedStep
@@ -291,5 +292,7 @@ FromRank = (
     | Importing
     | Signalled
     | StepFaultReport
+    | ScriptSettings
+    | RestartRequest
 )
 ToRank = Enter | Interrupt | HoldSteps | StopAt | Locate | RequestParameterHashes | CancelSaves | InjectInRank | Finish

@@ -26,9 +26,11 @@ from ..checkpoints import (
     SaveReport,
     SaveReports,
 )
+from ..config.knobs import Value
 from ..config.section_limits import LearnedLimits, SeenTime
 from ..control.chaos import ChaosPlan, PlannedFault, StepFaultReport
 from ..control.operator_request import OperatorRequest
+from ..control.script_requests import RestartRequest, ScriptSettings
 from ..faults import Fault
 from ..host.process_id import ProcessId
 from ..names import NO_ROUND, AgentName, Slot
@@ -395,6 +397,8 @@ class Directive(msgspec.Struct, frozen=True, tag="directive", omit_defaults=True
     plain: bool | None = None
     warm_up_is_set: bool = False
     """The user has set `section_warmup_timeout`, so it also extends an out-of-section timeout that the user has set."""
+    from_script: dict[str, Value] = {}
+    """The settings that the training script has changed. They replace those in `Welcome`."""
 
 
 class Harm(msgspec.Struct, frozen=True, tag="harm"):
@@ -441,7 +445,18 @@ class Unknown(msgspec.Struct, frozen=True, tag="unknown"):
 
 # ---- relays: see `controller/relays.py` -----------------------------------------------------------------------
 
-Delivered = Report | SaveReports | Stock | Unwritable | SectionTimes | StopRequest | InjectionFailed | StepFaultReport
+Delivered = (
+    Report
+    | SaveReports
+    | Stock
+    | Unwritable
+    | SectionTimes
+    | StopRequest
+    | InjectionFailed
+    | StepFaultReport
+    | ScriptSettings
+    | RestartRequest
+)
 """The messages that an agent resends until they are acknowledged."""
 Relayable = Delivered | Heartbeat | Acknowledge
 

@@ -12,7 +12,7 @@ SUBMIT = """
 import json, sys
 from pathlib import Path
 import nemo_run as run
-from perdure.launchers.nemo_run import FaultTolerancePlugin, PreemptionPlugin, UnsupportedJob
+from perdure.launchers.nemo_run import FaultTolerancePlugin, PreemptionPlugin, UnsupportedJob, no_arguments
 
 def written(task, *plugins, **options):
     executor = run.SlurmExecutor(account="a", packager=run.Packager(), nodes=2, ntasks_per_node=8, **options)
@@ -44,6 +44,7 @@ print("RESULT" + json.dumps({
     "reversed": written(script(), *reversed(both)),
     "container": written(script(), further, container_image="nvcr.io/x", srun_args=["--mpi=pmix"]),
     "inline": written(run.Script(inline="echo 'a b' && python t.py"), FaultTolerancePlugin()),
+    "other": written(script(), FaultTolerancePlugin(script_args_converter_fn=no_arguments)),
     "off": written(script(), FaultTolerancePlugin(enable_ft_package=False)),
     "refused": [refused(run.LocalExecutor()), refused(group)],
 }))
@@ -67,7 +68,14 @@ def last_srun(batch: str) -> str:
 
 def test_perdure_starts_the_ranks_and_srun_kills_no_task(told: dict[str, list[str]]) -> None:
     batch, started = told["script"]
-    assert started.endswith("exec perdure run --nproc 8 -- python t.py --lr 3")
+    command, _, overrides = started.partition(" --lr 3 ")
+    assert command.endswith("exec perdure run --nproc 8 -- python -m perdure.megatron t.py")
+    assert overrides.split() == [
+        "ft.enable_ft_package=true",
+        "ft.calc_ft_timeouts=true",
+        "train.exit_signal_handler=True",
+        "train.exit_signal_handler_for_dataloader=True",
+    ]
     for line in ("#SBATCH --no-kill", "#SBATCH --ntasks-per-node=1", "#SBATCH --signal=B:USR1@90"):
         assert line in batch.splitlines()
     for variable in (
@@ -86,7 +94,11 @@ def test_perdure_starts_the_ranks_and_srun_kills_no_task(told: dict[str, list[st
 def test_the_order_of_the_plugins_changes_nothing(told: dict[str, list[str]]) -> None:
     one, other = (sorted(re.sub(r"it_\d+", "it", told[name][0]).splitlines()) for name in ("script", "reversed"))
     assert one == other
-    assert told["script"][1] == told["reversed"][1]
+    assert sorted(told["script"][1].split()) == sorted(told["reversed"][1].split())
+
+
+def test_a_script_that_gets_no_arguments_is_started_as_it_is(told: dict[str, list[str]]) -> None:
+    assert told["other"][1].endswith("exec perdure run --nproc 8 -- python t.py --lr 3")
 
 
 def test_a_container_has_the_run_directory_where_the_batch_script_has_it(told: dict[str, list[str]]) -> None:
@@ -94,7 +106,9 @@ def test_a_container_has_the_run_directory_where_the_batch_script_has_it(told: d
     (run_dir,) = re.findall(r"^export PERDURE_RUN_DIR=(.*)/perdure-runs/\$SLURM_JOB_ID$", batch, re.MULTILINE)
     assert f"{run_dir}:{run_dir}" in last_srun(batch)
     assert "--mpi=pmix --no-kill --wait=0 --kill-on-bad-exit=0" in last_srun(batch)
-    assert started.endswith("python t.py --lr 3 ft.calc=True"), "what the converter returns are further arguments"
+    assert started.endswith("perdure.megatron t.py --lr 3 ft.calc=True"), (
+        "what the converter returns are further arguments"
+    )
 
 
 def test_an_inline_script_is_run_by_each_rank(told: dict[str, list[str]]) -> None:

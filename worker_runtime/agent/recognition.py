@@ -28,6 +28,14 @@ _IMPORT = re.compile(
     r"|import[ \t]+(?P<whole>[^\n#;]+))",
     re.MULTILINE,
 )
+_ADAPTERS = r"(?:integrations\.)?(?:megatron|(?:nvrx\.)?inprocess)\b"
+_ADAPTER = re.compile(
+    rf"^[ \t]*(?:(?:import|from)[ \t]+)?perdure\.{_ADAPTERS}"
+    r"|^[ \t]*from[ \t]+perdure[.\w]*[ \t]+import[ \t][^\n#]*\b(?:megatron|inprocess)\b",
+    re.MULTILINE,
+)
+"""A use of an adapter that makes the script resilient. Even a conditional one counts, because the script's settings
+must precede the first round."""
 _NEEDS_US = re.compile(r"^Requires-Dist: perdure\b", re.MULTILINE)
 
 
@@ -38,7 +46,7 @@ def calls_resilient(command: Sequence[str], cwd: Path, environ: Mapping[str, str
     """
     words = [part for word in command for part in _words(word)]
     pairs = list(zip(["", *words], words, strict=False))
-    if any(before == "-c" and _is_decorated(word) for before, word in pairs):
+    if any(before in ("-c", "-m") and _is_decorated(word) for before, word in pairs):
         return True
     scripts = [cwd / word for before, word in pairs if word.endswith(".py") or _PYTHON.search(before)]
     scripts = [script for script in scripts if isfile(script)]
@@ -67,6 +75,8 @@ def _paths(environ: Mapping[str, str], cwd: Path) -> list[Path]:
 
 def _is_decorated(source: str) -> bool:
     """Return whether `source` uses perdure's `resilient` outside of any condition, or imports it for other modules."""
+    if _ADAPTER.search(source):
+        return True
     if "perdure" not in source or "resilient" not in source:
         return False
     try:

@@ -18,6 +18,7 @@ import os
 import signal
 import time
 
+import msgspec
 import trio
 
 from ...protocol.checkpoints import SaveReport, SaveReports
@@ -97,6 +98,7 @@ class Agent:
         self._token = os.urandom(16).hex()
         """Inherited in the environment by all descendants of this agent, so that the guard can find them."""
         # An unencrypted job has no keys.json, which its endpoint file shows.
+        self._welcome: Welcome | None = None
         keys_path = "" if options.plain_text else str(options.run_dir / "keys.json")
         terms = JobTerms(options.job, options.settings, options.node, keys_path)
         order = options.order if options.deputy else None
@@ -272,7 +274,11 @@ class Agent:
         )
 
     def _welcomed(self, welcome: Welcome) -> None:
-        machine = self._machine
+        self._adopt_settings(welcome)
+        self._depot.begin_session(welcome.term)
+
+    def _adopt_settings(self, welcome: Welcome) -> None:
+        machine, self._welcome = self._machine, welcome
         former, settings = machine.job.settings, welcome.settings
         if not machine.table.begun:
             self._ranks.configure(settings)
@@ -280,7 +286,6 @@ class Agent:
         self._context.output.copy_to(settings.monitor_process_logdir)
         if settings.heartbeat_interval != former.heartbeat_interval or not machine.table.begun:
             self._heartbeats.interval_changed.set()
-        self._depot.begin_session(welcome.term)
         begin = depot_begin_message(self._options, settings, self._link.address, self._link.keys, welcome.job)
         if begin is not None and self._depot.begun:
             self._depot.change(begin)
@@ -302,6 +307,10 @@ class Agent:
         return f"agent {self._options.agent}: {ConfigurationError(violations)}" if violations else ""
 
     def _directed(self, incarnation: int, directive: Directive) -> None:
+        if directive.from_script and (welcome := self._welcome) is not None and incarnation == welcome.incarnation:
+            settings = msgspec.structs.replace(welcome.settings, **directive.from_script)
+            if settings != welcome.settings:
+                self._adopt_settings(msgspec.structs.replace(welcome, settings=settings))
         self._controllers.job_ended |= directive.phase is Phase.END
         self._do(self._machine.directed(incarnation, directive, time.monotonic()))
         self._depot.adopt_orders()

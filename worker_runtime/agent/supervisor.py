@@ -7,6 +7,7 @@ import msgspec
 import trio
 
 from ...protocol.control.chaos import StepFaultReport
+from ...protocol.control.script_requests import RestartRequest, ScriptSettings
 from ...protocol.log_events.faults import KillEvent, LingersEvent, StandsEvent, UnkillableEvent
 from ...protocol.messages.agent_rank import (
     RANK_MESSAGE_LIMIT,
@@ -75,6 +76,7 @@ class RankSupervisor:
         """The ports that are reserved for slots without a process."""
         self._first_store = FirstStore()
         self._times = SlowestTimes()
+        self._script_settings: ScriptSettings | None = None
 
     def open_ports(self) -> None:
         self._machine.table.early.ports = self._first_store.open()
@@ -311,8 +313,8 @@ class RankSupervisor:
                 self.forks.importing(process.slot, process.generation, message)
             case ModelHash() | HashedParameters():
                 context.link.send_unreliable(msgspec.structs.replace(message, slot=process.slot))
-            case StepFaultReport():
-                context.link.deliver(message)
+            case StepFaultReport() | RestartRequest() | ScriptSettings():
+                self._deliver(message)
             case Signalled():
                 if not machine.table.kill_reason(process.slot, process.generation):
                     context.do(machine.signalled(message.number, process.slot, time.monotonic()))
@@ -321,6 +323,13 @@ class RankSupervisor:
                     self._report_section_times(process, returned=isinstance(message, Returned))
                 step = process.beats.read().step
                 context.do(machine.rank_message(process.slot, process.generation, message, step, time.monotonic()))
+
+    def _deliver(self, message: StepFaultReport | RestartRequest | ScriptSettings) -> None:
+        """Pass a rank's message on to the controller. All ranks send the same settings, so only changes are sent."""
+        if message != self._script_settings:
+            self._context.link.deliver(message)
+        if isinstance(message, ScriptSettings):
+            self._script_settings = message
 
     def _report_section_times(self, process: RankProcess, *, returned: bool) -> None:
         """Report the section durations of a rank that has left its function. returned: it left without a fault"""

@@ -22,6 +22,7 @@ import weakref
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
+from importlib import import_module
 from types import ModuleType
 from typing import Any, ClassVar, cast
 
@@ -147,6 +148,11 @@ def _forget_lightning_rank(module: Any) -> None:
         module.rank_zero_only.rank = int(os.environ["RANK"])
 
 
+def _reset_megatron(module: Any) -> None:
+    # Imported by name, because the runtime does not depend on integrations. The script need not have imported it.
+    import_module("perdure.integrations.megatron.resets").reset_global_state()
+
+
 def _reset_compiled_code(dynamo: Any) -> None:
     """Call `torch._dynamo.reset`, unless Dynamo has seen no code since the last reset.
 
@@ -212,24 +218,12 @@ CACHES = (
         "Inductor's autotuning group", "torch._inductor.distributed_autotune", _set(None, "_AUTOTUNE_PG"), since=(2, 11)
     ),
     # ---- other packages ----
-    GlobalCache("Megatron's groups", "megatron.core.parallel_state", _called("destroy_model_parallel")),
-    GlobalCache("Megatron's buffers", "megatron.core.parallel_state", _called("destroy_global_memory_buffer")),
+    GlobalCache("Megatron's state", "megatron.core", _reset_megatron),
     GlobalCache(
-        "Megatron's number of microbatches",
-        "megatron.core.num_microbatches_calculator",
-        _called("destroy_num_microbatches_calculator"),
-    ),
-    GlobalCache(
-        "Megatron's state of result validation",
-        "megatron.core.rerun_state_machine",
+        "the rerun state machine",
+        "perdure.integrations.megatron.rerun_state_machine",
         _called("destroy_rerun_state_machine"),
     ),
-    GlobalCache(
-        "perdure's state machine for Megatron",
-        "perdure.worker_runtime.trainers.rerun_state_machine",
-        _called("destroy_rerun_state_machine"),
-    ),
-    GlobalCache("Megatron's arguments", "megatron.training.global_vars", _called("destroy_global_vars")),
     GlobalCache("userbuffers of Transformer Engine", "transformer_engine.pytorch.module.base", _called("destroy_ub")),
     GlobalCache("DeepSpeed's groups", "deepspeed.utils.groups", _forget_deepspeed_groups),
     GlobalCache("DeepSpeed's backend", "deepspeed.comm.comm", _set(None, "cdb")),

@@ -505,6 +505,17 @@ class Round:
         number = _number(step, "should_stop(step)")
         return not self._stop.passes(number) and self._is_last(number)
 
+    def resumed_after(self, step: int) -> None:
+        """Report that the trainer has loaded its own checkpoint of `step`. `exit_interval` counts from there.
+
+        Example:
+            ```python
+            round.resumed_after(trainer.load_latest_checkpoint())
+            ```
+        """
+        if every := self.settings.exit_interval:
+            self._stop.limit = (step // every + 1) * every
+
     def _leave_page(self) -> None:
         void = memoryview(bytearray(PAGE_BYTES)).cast("q")
         self._words = void

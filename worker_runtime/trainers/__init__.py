@@ -1,1 +1,1 @@
-"""Drop-in replacements for the fault tolerance APIs of nvidia-resiliency-ext and Megatron."""
+"""The public functions and classes that only framework adapters need. The adapters are in `integrations/`."""

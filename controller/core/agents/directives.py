@@ -88,7 +88,14 @@ def _shared(job: JobState) -> Directive:
     phase, round = _PHASES[job.phase], job.round
     depot = _CONFIRMED if job.saves.last_local is not None else NO_ORDERS
     common = Directive(
-        NO_ROUND, phase, cause=job.reason, code=job.code, completed=job.completed, epoch=job.epoch, depot=depot
+        NO_ROUND,
+        phase,
+        cause=job.reason,
+        code=job.code,
+        completed=job.completed,
+        epoch=job.epoch,
+        depot=depot,
+        from_script=job.script.changed,
     )
     if job.preview is not None and not round.seats and phase is not Phase.END:
         phase, round = Phase.HOLD, job.preview

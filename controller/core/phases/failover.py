@@ -5,7 +5,7 @@ from ....protocol.host.text import counted
 from ....protocol.log_events.processes import ControllerBackEvent
 from ....protocol.names import NO_ROUND
 from ..agents import configuration, links
-from ..policies import chaos, hangs, stopping
+from ..policies import chaos, hangs, script_requests, stopping
 from ..saves import copies, fault_rate
 from ..state.commands import Refuse
 from ..state.events import Attached, Opened
@@ -20,7 +20,7 @@ AGE_TICK_S = 10.0
 def on_opened(job: JobState, event: Opened) -> None:
     """Initialise the job, or after a failover restart its timers and wait for the agents to reconnect."""
     first = job.incarnation == 0
-    configuration.opened(job, event.settings, event.sources, first=first)
+    configuration.opened(job, *script_requests.with_script_settings(job, event.settings, event.sources), first=first)
     job.incarnation = event.incarnation
     former, job.node = job.node, event.node
     job.expected = event.expected or job.expected

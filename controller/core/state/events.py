@@ -3,9 +3,11 @@
 import msgspec
 
 from ....protocol.checkpoints import BadFolder, SaveReport
+from ....protocol.config.knobs import Value
 from ....protocol.config.section_limits import LearnedLimits
 from ....protocol.control.chaos import ChaosPlan, StepFaultReport
 from ....protocol.control.operator_request import OperatorRequest
+from ....protocol.control.script_requests import RestartRequest, ScriptSettings
 from ....protocol.messages import controller_agent as messages
 from ....protocol.messages.controller_agent import Hello, RankBeat, SectionTimes, SlotState
 from ....protocol.names import AgentName
@@ -188,6 +190,22 @@ class ReplicasCompared(msgspec.Struct, frozen=True, tag="replicas", omit_default
     dispute: Dispute | None = None
 
 
+class ScriptConfigured(msgspec.Struct, frozen=True, tag="script_settings"):
+    """The training script has called `perdure.configure`. `limits` are the learned timeouts that its values select."""
+
+    values: dict[str, Value]
+    ignored: tuple[str, ...] = ()
+    limits: tuple[LearnedLimits, ...] = ()
+
+
+class RestartRestricted(msgspec.Struct, frozen=True, tag="restart_request"):
+    """A rank of `agent` asks that the next restart leave out its node, or that the job end instead."""
+
+    agent: AgentName
+    ends_job: bool
+    reason: str
+
+
 class Tick(msgspec.Struct, frozen=True, tag="tick"):
     """The time returned by `Job.deadline` has been reached."""
 
@@ -211,6 +229,8 @@ Event = (
     | TimesReported
     | StragglersSearched
     | ReplicasCompared
+    | ScriptConfigured
+    | RestartRestricted
     | Tick
 )
 
@@ -253,4 +273,10 @@ def event_of(agent: AgentName, message: messages.FromAgent) -> Event | None:
         case messages.Heartbeat() if message.ranks:
             return ProgressReported(agent, message.ranks, message.quiet_s)
         case _:
-            return None
+            return _script_event(agent, message)
+
+
+def _script_event(agent: AgentName, message: messages.FromAgent) -> Event | None:
+    if isinstance(message, RestartRequest):
+        return RestartRestricted(agent, message.ends_job, message.reason)
+    return ScriptConfigured(message.values, message.ignored) if isinstance(message, ScriptSettings) else None

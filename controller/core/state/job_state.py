@@ -31,6 +31,7 @@ from .retries import Past, Retries
 from .roster import AgentRecord, LeftOut, Roster, SlotRecord, Standing
 from .round import RoundState, before_the_first
 from .saves import Saves
+from .script import ScriptState
 from .verdicts import Verdicts
 
 STOP_GRACE_S = 10.0
@@ -173,6 +174,7 @@ class JobState:
     """For each rank that was moved off a straggling slot, that slot."""
     late_codes: dict[SlotRecord, int] = field(default_factory=dict[SlotRecord, int])
     """Non-zero exit codes of processes that exited after they had left the training function."""
+    script: ScriptState = field(default_factory=ScriptState)
     code: int = 0
     """The job's exit code, once it is ending."""
     reason: str = ""

@@ -8,6 +8,8 @@ from perdure.worker_runtime.agent.recognition import calls_resilient
 
 DECORATED = "import perdure\n\n@perdure.resilient\ndef train(round): ...\n"
 FILES = {
+    "adapted.py": "import perdure\nif wanted:\n    perdure.megatron.enable()\n",
+    "wrapped.py": "from perdure import inprocess\n",
     "decorated.py": DECORATED,
     "renamed.py": "from perdure import resilient as keep\n",
     "plain.py": "import torch\n",
@@ -27,6 +29,9 @@ FILES = {
     "guarded.py": "import perdure\nif __name__ == '__main__':\n    perdure.resilient(train)()\n",
 }
 COMMANDS = {
+    "python adapted.py": True,
+    "python wrapped.py": True,
+    "python -m perdure.megatron plain.py": True,
     "python decorated.py --lr 3": True,
     "python3.11 -u -X dev renamed.py": True,
     "python plain.py": False,

@@ -239,7 +239,8 @@ def _fail(level: str, text: str) -> None:
 
 
 def test_a_missing_cache_is_logged_once_and_the_others_are_reset(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setitem(sys.modules, "megatron.core.parallel_state", ModuleType("megatron.core.parallel_state"))
+    for name in ("megatron.core", "megatron.core.parallel_state"):
+        monkeypatch.setitem(sys.modules, name, ModuleType(name))
     cdb = ModuleType("deepspeed.comm.comm")
     cdb.cdb = object()  # pyright: ignore[reportAttributeAccessIssue]
     monkeypatch.setitem(sys.modules, "deepspeed.comm.comm", cdb)
@@ -248,9 +249,10 @@ def test_a_missing_cache_is_logged_once_and_the_others_are_reset(monkeypatch: py
     memories.forget()
     memories.forget()
     assert [note.partition(" cannot be reset between rounds: AttributeError")[0] for note in notes] == [
-        "warning: Megatron's groups (megatron.core.parallel_state)",
-        "warning: Megatron's buffers (megatron.core.parallel_state)",
+        "warning: Megatron's state (megatron.core)",
     ]
+    assert "destroy_model_parallel" in notes[0]
+    assert "destroy_global_memory_buffer" in notes[0]
     assert cdb.cdb is None  # pyright: ignore[reportAttributeAccessIssue]
 
 

@@ -72,16 +72,21 @@ class AgentOutput:
         self._old_folders: list[OutputFiles] = []
 
     def copy_to(self, folder: str | None) -> None:
-        """Copy the output of ranks started from now on to files in `folder`. None turns copying off."""
+        """Copy the ranks' further output to files in `folder`. None turns copying off."""
         if folder == (None if self._folder is None else self._folder.folder):
             return
         if self._folder is not None:
             self._old_folders.append(self._folder)
         self._folder = None if folder is None else OutputFiles(folder, self._log)
 
+    def put(self, name: str, data: bytes, /) -> None:
+        """Append a rank's output to its file, if there is a directory for copies."""
+        if self._folder is not None:
+            self._folder.put(name, data)
+
     @property
     def outlets(self) -> Outlets:
-        copies = () if self._folder is None else (self._folder,)
+        copies = (self,)  # the script can set the directory after its process has started
         shown = self._screens.get(1)
         return Outlets(
             stdout=None if shown is None else (shown, *copies),

@@ -9,18 +9,16 @@ The object is pickled, so the trust rules of `restore` apply.
 """
 
 import os
+import pickle
 from collections.abc import Sequence
-from contextlib import AbstractContextManager
 from importlib import import_module
 from pathlib import Path
-from typing import Any, Protocol
+from typing import Any
 
 from torch import Tensor
 from torch.distributed.tensor import DTensor
 
-from ..protocol.checkpoints import Resume
-from .api.checkpointer import Checkpointer
-from .restore.restore import StateMismatch
+from ... import Round, StateMismatch
 
 try:
     # Imported by name because the package has no type annotations.
@@ -28,7 +26,7 @@ try:
     _base: Any = import_module("nvidia_resiliency_ext.checkpointing.local.ckpt_managers.base_manager")
 except ImportError as error:
     raise ImportError(
-        f"perdure.checkpoint_io.nvrx_local needs nvidia-resiliency-ext ({error}), "
+        f"perdure's LocalCheckpointManager needs nvidia-resiliency-ext ({error}), "
         "which has no wheel for Python 3.13 and newer; for older ones: pip install nvidia-resiliency-ext"
     ) from error
 
@@ -38,20 +36,6 @@ CheckpointingException: Any = _base.CheckpointingException
 
 WAIT_LIMIT_S = 86_400.0
 """Longer than any `save_timeout`, so the writer always gives up first."""
-
-
-class _Round(Protocol):
-    """The part of `perdure.Round` that this module needs."""
-
-    @property
-    def rank(self) -> int: ...
-    @property
-    def world_size(self) -> int: ...
-    @property
-    def resume(self) -> Resume | None: ...
-    @property
-    def checkpointer(self) -> Checkpointer: ...
-    def section(self, name: str) -> AbstractContextManager[None]: ...
 
 
 class LocalCheckpointManager:
@@ -77,7 +61,7 @@ class LocalCheckpointManager:
 
     def __init__(
         self,
-        round: _Round,
+        round: Round,
         root_local_ckpt_dir: str | os.PathLike[str] | None = None,
         session_id: str = "",
         repl_strategy: object = None,
@@ -154,7 +138,7 @@ class LocalCheckpointManager:
         try:
             _refuse_sharded(tensors)
             specs = tuple((tensor.shape, tensor.dtype) for tensor in tensors)
-            named = _named(self._round.rank, tensors, (specs, state_dict))
+            named = _named(self._round.rank, tensors, (specs, _Pickled(state_dict, self._round.rank)))
             saving = self._round.checkpointer.save(iteration, named)
         finally:
             state_dict.insert_tensors(tensors)
@@ -178,6 +162,31 @@ class LocalCheckpointManager:
                 "round.checkpointer.save, which supports resharding"
             )
         return resume.step
+
+
+class MegatronLocalCheckpoints(LocalCheckpointManager):
+    """The manager for Megatron, which loads its own durable checkpoint if there is no usable local one."""
+
+    def find_latest(self) -> int:
+        resume = self._round.resume
+        is_usable = resume is not None and resume.local and resume.world_size == self._round.world_size
+        return super().find_latest() if is_usable else -1
+
+
+class _Pickled:
+    """Unpickles to `value`. The checkpointer refuses objects that hold tensors, because it cannot fill them in place.
+
+    Here `load` returns a new object, and Megatron's keeps small tensors such as RNG states after `pop_tensors`.
+    """
+
+    def __init__(self, value: object, rank: int) -> None:
+        try:
+            self._data = pickle.dumps(value)
+        except (pickle.PicklingError, AttributeError, TypeError) as error:
+            raise TypeError(f"'nvrx.{rank}.hollow', the {type(value).__name__}, cannot be pickled: {error}") from error
+
+    def __reduce__(self) -> tuple[object, tuple[bytes]]:
+        return pickle.loads, (self._data,)
 
 
 def _named(rank: int, tensors: Sequence[Tensor], hollow: object) -> dict[str, Any]:

@@ -13,7 +13,7 @@ from perdure.protocol.messages.agent_rank import HoldSteps, Returned
 from perdure.protocol.settings import Settings
 from perdure.worker_runtime.agent.machine.hang import Limits, check_hang, progress_of
 
-from ..harness import Rank, trainer
+from ...worker_runtime.harness import Rank, trainer
 
 HEAD = """
 import json

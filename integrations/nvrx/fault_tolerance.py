@@ -1,52 +1,31 @@
 """A drop-in for nvidia-resiliency-ext's `RankMonitorClient`, which Megatron-LM and Megatron Bridge use.
 
-Heartbeats and sections are written to the shared-memory heartbeat page, where the agent checks them for hangs
-(`agent/machine/hang.py`). This needs no message, monitor process or collective. The client works in a script started by
-`perdure run`, and in a resilient function.
+Heartbeats and sections go to a `ProgressMonitor`, which needs no message, monitor process or collective. The client
+works in a script started by `perdure run`, and in a resilient function.
 
 Timeouts come from the job's settings and are the same for every rank. With `calc_ft_timeouts`, the job learns them from
-the durations recorded in the page. Learned timeouts apply from the next run on, whatever state a trainer loads.
+the measured durations. Learned timeouts apply from the next run on, whatever state a trainer loads.
 """
 
 import logging
 import os
-import sys
-from collections.abc import Collection, Mapping
-from dataclasses import asdict, dataclass, field
-from threading import get_ident, main_thread
-from time import monotonic_ns
+import socket
+from collections.abc import Callable, Collection, Mapping
+from dataclasses import asdict, dataclass, field, replace
+from enum import Enum
 from typing import Any
 
-from ...protocol.errors import PerdureError
-from ..collectives.wait_probe import WaitProbe
-from ..rank.supervision import NotSupervised, supervision
-from ..shared.beat_page import (
-    MAX_SECTIONS,
-    W_AUTO,
-    W_DEPTH,
-    W_ENTRIES,
-    W_FIRST_HEARTBEAT_LIMIT,
-    W_HEARTBEAT,
-    W_HEARTBEAT_LIMIT,
-    W_HEARTBEATS,
-    W_LEARNS,
-    W_LEFT,
-    W_LIMITS,
-    W_OUTSIDE_LIMIT,
-    W_ROUND,
-    W_USED,
-    W_WATCHED,
-    BeatPage,
-    close_outermost,
-    open_outermost,
+from ... import (
+    MonitorStatus,
+    NotSupervised,
+    PerdureError,
+    ProgressMonitor,
+    exclude_node,
+    forbid_restart,
 )
-from ..shared.section_times import note_heartbeat, note_outside, note_section
 
 TIMEOUTS = "current_timeouts"
 """The only key in the result of `state_dict`."""
-
-NO_PAGE = -2
-"""A round number that no heartbeat page ever holds."""
 
 _logger = logging.getLogger("RankMonitorClient")
 
@@ -69,6 +48,11 @@ class HeartbeatTimeouts:
     subsequent: float | None = None
     were_calculated: bool = False
 
+    @property
+    def are_valid(self) -> bool:
+        """Whether both timeouts are set."""
+        return self.initial is not None and self.subsequent is not None
+
 
 @dataclass(frozen=True)
 class SectionTimeouts:
@@ -86,6 +70,52 @@ class SectionTimeouts:
     calculated_sections: frozenset[str] = frozenset()
     is_out_of_section_calculated: bool = False
 
+    @property
+    def are_valid(self) -> bool:
+        """Whether all timeouts are set."""
+        return None not in (*self.section.values(), self.out_of_section)
+
+    @property
+    def were_calculated(self) -> bool:
+        """Whether `calculate_and_set_section_timeouts` has returned True for all timeouts."""
+        return self.calculated_sections == frozenset(self.section) and self.is_out_of_section_calculated
+
+
+@dataclass(frozen=True)
+class RankInfo:
+    """The identity of a rank's process."""
+
+    global_rank: int
+    local_rank: int
+    host: str
+    pid: int
+
+
+class WorkloadAction(Enum):
+    """What the job does at its next restart: nothing special, leave out this node, or end."""
+
+    Continue = 0
+    ExcludeThisNode = 1
+    ShutdownWorkload = 2
+
+
+@dataclass(frozen=True)
+class WorkloadControlRequest:
+    """The argument of `send_workload_control_request`. `description` appears in the job's log."""
+
+    action: WorkloadAction
+    description: str = "<not set>"
+
+
+@dataclass(frozen=True)
+class FaultToleranceConfig:
+    """The timeouts in effect, in seconds, under the names of nvidia-resiliency-ext's configuration."""
+
+    initial_rank_heartbeat_timeout: float | None
+    rank_heartbeat_timeout: float | None
+    rank_section_timeouts: Mapping[str, float | None]
+    rank_out_of_section_timeout: float | None
+
 
 class RankMonitorClient:
     """Reports this rank's progress for hang detection, with sections, heartbeats or both.
@@ -94,9 +124,15 @@ class RankMonitorClient:
     or close sections, or calculate timeouts raise RankMonitorClientError before `init_workload_monitoring`. In a
     resilient function, they also raise it outside the main thread.
 
+    Attributes:
+        iter_idx: The number of heartbeats and completed sections since the client was created.
+        loaded_hb_timeouts, loaded_section_timeouts: The timeouts that `load_state_dict` has received, or None.
+        rank_monitor_socket, launcher_connector, timeouts_calc, chkpt_manager: Always None, because the client has no
+            connection of its own and the controller calculates the timeouts.
+
     Example::
 
-        from perdure.worker_runtime.trainers.nvrx import RankMonitorClient
+        from perdure.integrations.nvrx.fault_tolerance import RankMonitorClient
 
         client = RankMonitorClient()
         client.init_workload_monitoring()
@@ -107,25 +143,36 @@ class RankMonitorClient:
         client.shutdown_workload_monitoring()
     """
 
+    CURRENT_TIMEOUTS_STATE_KEY = TIMEOUTS
+    rank_monitor_socket = launcher_connector = timeouts_calc = chkpt_manager = None
+
     def __init__(self) -> None:
-        self._page: BeatPage | None = None
-        self._probe: WaitProbe | None = None
-        """Probes the main thread outside a resilient function, where there is no runtime thread to do so."""
-        self._round = NO_PAGE
-        """The round in which this client was last called."""
-        self._names: tuple[str, ...] = ()
-        """The sections that have a timeout in that round, in the order of their numbers in the heartbeat page."""
-        self._open: set[str] = set()
-        self._interrupted: set[str] = set()
-        """Sections that were open when a round ended. The trainer may still close them."""
-        self._has_loaded = False
+        self.logger = _logger
+        self.iter_idx = 0
+        self.loaded_hb_timeouts: HeartbeatTimeouts | None = None
+        self.loaded_section_timeouts: SectionTimeouts | None = None
+        self._monitor: ProgressMonitor | None = None
         self._calculated: frozenset[str] = frozenset()
         self._calculated_outside = self._calculated_heartbeats = False
 
     @property
     def is_initialized(self) -> bool:
         """Whether monitoring has been started and not shut down."""
-        return self._page is not None
+        return self._monitor is not None
+
+    @property
+    def rank_info(self) -> RankInfo | None:
+        """This process's identity in the current round; None if the client is not initialized."""
+        rank, local_rank = (int(os.environ.get(name, -1)) for name in ("RANK", "LOCAL_RANK"))
+        return None if self._monitor is None else RankInfo(rank, local_rank, socket.gethostname(), os.getpid())
+
+    @property
+    def cfg(self) -> FaultToleranceConfig | None:
+        """The timeouts in effect; None if the client is not initialized."""
+        if self._monitor is None:
+            return None
+        beats, sections = self.hb_timeouts, self.section_timeouts
+        return FaultToleranceConfig(beats.initial, beats.subsequent, sections.section, sections.out_of_section)
 
     def init_workload_monitoring(self, num_warmup_iters: int | None = None) -> None:
         """Start hang detection for this rank.
@@ -139,29 +186,31 @@ class RankMonitorClient:
         Raises:
             RankMonitorClientError: If the client is already initialized, or the script runs without `perdure run`.
         """
-        if self._page is not None:
+        if self._monitor is not None:
             raise RankMonitorClientError("RankMonitorClient is already initialized")
         try:
-            page = supervision().page
+            self._monitor = ProgressMonitor()
         except NotSupervised as error:
             raise RankMonitorClientError(f"cannot start monitoring: {error}") from None
-        self._page = page
-        if not self._words()[W_AUTO]:
-            self._probe = WaitProbe(page)
-            self._probe.start()
         self._warn_if_state_ignored()
 
     def shutdown_workload_monitoring(self) -> None:
         """Close all sections, and stop expecting heartbeats and sections. Does nothing if not initialized."""
-        if self._page is None:
-            return
-        self.end_all_sections()
-        words = self._page.words
-        words[W_LEFT] = monotonic_ns()  # write this first, because the remaining timeouts count from it
-        words[W_USED] = words[W_HEARTBEAT] = words[W_WATCHED] = 0
-        if self._probe is not None:
-            self._probe.stop()
-        self._page, self._probe, self._round = None, None, NO_PAGE
+        if self._monitor is not None:
+            self._call(ProgressMonitor.close)
+            self._monitor = None
+
+    def send_workload_control_request(self, req: Any) -> None:
+        """Ask that the next restart leave out this node, or that the job end instead. The current round continues.
+
+        Args:
+            req: A `WorkloadControlRequest` of this module or of nvidia-resiliency-ext.
+        """
+        self._started()
+        action = WorkloadAction[req.action.name]
+        if action is not WorkloadAction.Continue:
+            request = {WorkloadAction.ExcludeThisNode: exclude_node, WorkloadAction.ShutdownWorkload: forbid_restart}
+            request[action](str(req.description))
 
     # ---- heartbeats and sections ------------------------------------------------------------------------------
 
@@ -170,8 +219,8 @@ class RankMonitorClient:
 
         The next heartbeat is due within `rank_heartbeat_timeout`, unless the trainer uses sections in the meantime.
         """
-        words = self._words()
-        note_heartbeat(words, words[W_WATCHED], monotonic_ns())
+        self._call(ProgressMonitor.heartbeat)
+        self.iter_idx += 1
 
     def start_section(self, section: str) -> None:
         """Open a section, which must be closed within its timeout. Sections may overlap in any order.
@@ -182,15 +231,7 @@ class RankMonitorClient:
         Raises:
             RankMonitorClientError: If the section is unknown or already open.
         """
-        words, number = self._words(), self._number(section)
-        if section in self._open:
-            raise RankMonitorClientError(f"section {section!r} is already open: call end_section first")
-        now = monotonic_ns()
-        if not words[W_DEPTH]:
-            note_outside(words, now)
-        open_outermost(words, number, now)
-        self._open.add(section)
-        self._interrupted.discard(section)
+        self._call(ProgressMonitor.begin_section, section)
 
     def end_section(self, section: str) -> None:
         """Close a section.
@@ -201,70 +242,44 @@ class RankMonitorClient:
         Raises:
             RankMonitorClientError: If the section is unknown or not open.
         """
-        words, number = self._words(), self._number(section)
-        if section in self._interrupted:  # already closed by the end of its round
-            self._interrupted.remove(section)
-            return
-        if section not in self._open:
-            raise RankMonitorClientError(f"section {section!r} is not open")
-        now = monotonic_ns()
-        entered = close_outermost(words, number)
-        self._open.remove(section)
-        words[W_ENTRIES + number] += 1
-        words[W_USED] = 1
-        words[W_LEFT] = now
-        if sys.exc_info()[0] is None:
-            note_section(words, number, entered, now)
+        self._call(ProgressMonitor.end_section, section)
+        self.iter_idx += 1
 
     def end_all_sections(self) -> None:
         """Close all open sections."""
-        self._words()
-        self._interrupted.clear()
-        for section in tuple(self._open):
-            self.end_section(section)
+        self._call(ProgressMonitor.end_all_sections)
 
-    def _number(self, section: str) -> int:
-        """Return the index of a section name in the heartbeat page."""
-        if section not in self._names:
-            known, fix = ", ".join(self._names), f"add it to rank_section_timeouts, as in {section}=90"
-            raise RankMonitorClientError(f"section {section!r} has no timeout (known sections: {known}): {fix}")
-        return self._names.index(section)
-
-    def _words(self) -> "memoryview[int]":
-        """Return the words of the heartbeat page. Resynchronize after a restart, because each round clears the page."""
-        if self._page is None:
+    def _started(self) -> ProgressMonitor:
+        if self._monitor is None:
             raise RankMonitorClientError("RankMonitorClient is not initialized: call init_workload_monitoring() first")
-        words = self._page.words
-        if words[W_AUTO] and get_ident() != main_thread().ident:
-            raise RankMonitorClientError("in a resilient function, call RankMonitorClient from the main thread only")
-        if words[W_ROUND] != self._round:
-            names = (self._page.section_name(number) for number in range(MAX_SECTIONS))
-            self._names = tuple(name for name in names if name)
-            self._interrupted, self._open = self._interrupted | self._open, set()
-            self._round = words[W_ROUND]
-            words[W_WATCHED] = monotonic_ns()
-        return words
+        return self._monitor
+
+    def _call(self, method: Callable[..., None], *arguments: str) -> None:
+        """Call a method of the monitor, and raise its errors as the type that trainers expect."""
+        monitor = self._started()
+        try:
+            method(monitor, *arguments)
+        except (ValueError, RuntimeError) as error:
+            raise RankMonitorClientError(str(error)) from None
 
     # ---- timeouts ---------------------------------------------------------------------------------------------
 
     @property
     def section_timeouts(self) -> SectionTimeouts:
         """The section timeouts in effect for this rank; empty if the client is not initialized."""
-        if self._page is None:
+        if self._monitor is None:
             return SectionTimeouts()
-        words = self._page.words
-        limits = {name: _seconds(words[W_LIMITS + number]) for number, name in enumerate(self._names)}
-        outside = _seconds(words[W_OUTSIDE_LIMIT])
+        status = self._monitor.status()
+        limits, outside = status.section_timeouts, status.out_of_section_timeout
         return SectionTimeouts(limits, outside, self._calculated, self._calculated_outside)
 
     @property
     def hb_timeouts(self) -> HeartbeatTimeouts:
         """The heartbeat timeouts in effect for this rank; empty if the client is not initialized."""
-        if self._page is None:
+        if self._monitor is None:
             return HeartbeatTimeouts()
-        words = self._page.words
-        first, further = _seconds(words[W_FIRST_HEARTBEAT_LIMIT]), _seconds(words[W_HEARTBEAT_LIMIT])
-        return HeartbeatTimeouts(first, further, self._calculated_heartbeats)
+        status = self._monitor.status()
+        return HeartbeatTimeouts(status.first_heartbeat_timeout, status.heartbeat_timeout, self._calculated_heartbeats)
 
     def calculate_and_set_hb_timeouts(self, skip_if_not_ready: bool = False) -> bool:
         """Check whether the job can learn heartbeat timeouts. This is not a collective call, and it is optional.
@@ -278,8 +293,10 @@ class RankMonitorClient:
         Raises:
             RankMonitorClientError: If fewer than two heartbeats were sent and `skip_if_not_ready` is False.
         """
-        ready = self._words()[W_HEARTBEATS] > 1
-        self._calculated_heartbeats = self._learns(ready, "two heartbeats", skip_if_not_ready)
+        status = self._started().status()
+        self._calculated_heartbeats = _learns(
+            status, "" if status.heartbeats > 1 else "two heartbeats", skip_if_not_ready
+        )
         return self._calculated_heartbeats
 
     def calculate_and_set_section_timeouts(
@@ -302,24 +319,22 @@ class RankMonitorClient:
             RankMonitorClientError: If a section is unknown, or a measurement is missing and `skip_if_not_ready` is
                 False.
         """
-        words = self._words()
-        wanted = tuple(self._names if selected_sections is None else selected_sections)
-        unseen = [name for name in wanted if not words[W_ENTRIES + self._number(name)]]
-        if calc_out_of_section and sum(words[W_ENTRIES:W_LIMITS]) < 2:
+        status = self._started().status()
+        completed = status.sections_completed
+        wanted = tuple(completed if selected_sections is None else selected_sections)
+        if unknown := [name for name in wanted if name not in completed]:
+            known = f"known sections: {', '.join(completed)}"
+            raise RankMonitorClientError(
+                f"section {unknown[0]!r} has no timeout ({known}): add it to rank_section_timeouts"
+            )
+        unseen = [name for name in wanted if not completed[name]]
+        if calc_out_of_section and sum(completed.values()) < 2:
             unseen.append("the time between two sections")
-        if not self._learns(not unseen, ", ".join(unseen), skip_if_not_ready):
+        if not _learns(status, ", ".join(unseen), skip_if_not_ready):
             return False
         self._calculated |= frozenset(wanted)
         self._calculated_outside = self._calculated_outside or calc_out_of_section
         return True
-
-    def _learns(self, ready: bool, unseen: str, skip: bool) -> bool:
-        if not ready and not skip:
-            raise RankMonitorClientError(f"cannot calculate timeouts yet; not measured so far: {unseen}")
-        learns = bool(self._words()[W_LEARNS])
-        if ready and not learns:
-            _warn_on_rank_0("timeouts are unchanged: set calc_ft_timeouts = true to let perdure learn them")
-        return ready and learns
 
     def state_dict(self) -> dict[str, Any]:
         """Return the heartbeat and section timeouts in effect, which are the same on all ranks.
@@ -342,19 +357,30 @@ class RankMonitorClient:
         Args:
             state: A result of `state_dict`. If it has timeouts and `calc_ft_timeouts` is off, a warning is logged.
         """
-        self._has_loaded = bool(state.get(TIMEOUTS))
+        loaded: Mapping[str, Any] = state.get(TIMEOUTS) or {}
+        if "heartbeat" in loaded:
+            self.loaded_hb_timeouts = HeartbeatTimeouts(**loaded["heartbeat"])
+        if "section" in loaded:
+            saved = SectionTimeouts(**loaded["section"])  # JSON has made a list of the set
+            self.loaded_section_timeouts = replace(saved, calculated_sections=frozenset(saved.calculated_sections))
         self._warn_if_state_ignored()
 
     def _warn_if_state_ignored(self) -> None:
-        if self._has_loaded and self._page is not None and not self._page.words[W_LEARNS]:
+        has_loaded = self.loaded_hb_timeouts or self.loaded_section_timeouts
+        if has_loaded and self._monitor is not None and not self._monitor.status().learns_timeouts:
             _warn_on_rank_0("ignoring the timeouts loaded from an earlier run: the job's settings apply")
+
+
+def _learns(status: MonitorStatus, unseen: str, skip: bool) -> bool:
+    """Return whether the job can learn timeouts. `unseen` lists the missing measurements."""
+    if unseen and not skip:
+        raise RankMonitorClientError(f"cannot calculate timeouts yet; not measured so far: {unseen}")
+    if not unseen and not status.learns_timeouts:
+        _warn_on_rank_0("timeouts are unchanged: set calc_ft_timeouts = true to let perdure learn them")
+    return not unseen and status.learns_timeouts
 
 
 def _warn_on_rank_0(text: str) -> None:
     """Log a warning on rank 0 only, because it would be the same on every rank."""
     if os.environ.get("RANK", "0") == "0":
         _logger.warning(text)
-
-
-def _seconds(nanoseconds: int) -> float | None:
-    return nanoseconds / 1e9 if nanoseconds else None

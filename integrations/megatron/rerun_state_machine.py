@@ -8,26 +8,23 @@ Open diagnoses are stored in the job's journal, not in checkpoints.
 """
 
 import logging
+import sys
 from collections.abc import Callable, Iterator, Sequence
 from enum import Enum
+from functools import partial
 from math import isfinite
 from statistics import median
-from typing import Any, Literal, NoReturn
+from typing import Any, Literal, NoReturn, cast
 
 import torch
 
-from ...protocol.exit_codes import ExitCode
-from ...protocol.reports.checked_step import CheckedStep
-from ..rank.results import Results
-from ..results.agreement import PeerResultRejected, place
-from ..results.checks import Rule
-from ..results.step_snapshot import Batches, Conditions, check_modules
-from ..results.steps import CPU, CheckedSteps, ResultRejected
-from ..shared.stderr import print_line
+from ... import PeerResultRejected, ResultRejected, StepChecker
 
 _logger = logging.getLogger("RerunStateMachine")
 
 ORIGINAL = "megatron.core.rerun_state_machine"
+FAILED_VALIDATION = 17
+"""The exit code, the same in Megatron and in perdure, for a result that is invalid wherever it is computed."""
 
 
 class RerunMode(str, Enum):
@@ -106,7 +103,7 @@ class RerunDataIterator:
 
     def __init__(self, iterable: Iterator[Any]) -> None:
         self.iterable = iterable
-        self._batches: Batches[Any] | None = None
+        self._batches: Any = None
         """The microbatches of the current step; None outside a step that can be rerun."""
 
     def __iter__(self) -> Iterator[Any]:
@@ -117,7 +114,7 @@ class RerunDataIterator:
 
     def advance(self) -> None:
         """Start recording the microbatches of a new step."""
-        self._batches = Batches(self.iterable)
+        self._batches = StepChecker.record(self.iterable)
 
     def check(self) -> None:
         """Raise CannotReplay if a microbatch was changed in place."""
@@ -198,8 +195,7 @@ class RerunStateMachine:
         """The number of the current step. The trainer initializes it to the number of completed steps."""
         self._save, self._restore = state_save_func, state_restore_func
         self._spike_baseline = spike_baseline
-        self._modules: tuple[torch.nn.Module, ...] = ()
-        self._outside = Results(_log_nonfatal_rejections, lambda level, text: print_line(text))
+        self._checker = StepChecker()
         self._run: Iterator[None] | None = None
         self._iterators: list[RerunDataIterator] = []
         self._has_failed = False
@@ -220,8 +216,7 @@ class RerunStateMachine:
         Raises:
             CannotReplay: If `modules` is empty or contains anything but `torch.nn.Module` objects.
         """
-        check_modules("watch(*model)", modules)
-        self._modules = modules
+        self._checker.watch(*modules)
 
     def set_mode(self, mode: RerunMode) -> None:
         """Change the rerun mode. Call this between steps, on all ranks."""
@@ -236,15 +231,6 @@ class RerunStateMachine:
         """Raise ValueError, because tracker files are not supported."""
         text = f"result_rejected_tracker_filename={tracker_file_name}: tracker files are not supported"
         raise ValueError(f"{text}; the job's log has a `result` event for each rejected result")
-
-    @property
-    def _results(self) -> Results:
-        """The current round's result validation state, or the state machine's own outside a resilient function."""
-        return Results.present or self._outside
-
-    @property
-    def _steps(self) -> CheckedSteps:
-        return self._results.steps(twice=_RUNS_TWICE[self.mode])
 
     # ---- steps ------------------------------------------------------------------------------------------------
 
@@ -265,14 +251,14 @@ class RerunStateMachine:
         """
         if self._run is None:
             self.current_iteration += 1
-            self._run = self._results.compared(self.current_iteration, self._modules, self._begin(data_iterator))
+            self._run = self._begin(data_iterator)
         should_run = False
         try:
             should_run = next(self._run, False) is None
         except (ResultRejected, PeerResultRejected) as error:
-            if Results.present is not None:
+            if self._checker.is_in_round:
                 raise
-            print_line(str(error))
+            print(f"perdure: {error}", file=sys.stderr, flush=True)
             self._has_failed = True
         finally:
             if not should_run:
@@ -282,17 +268,29 @@ class RerunStateMachine:
         return should_run
 
     def _begin(self, data_iterator: DataIterators) -> Iterator[None]:
+        step = self.current_iteration
         if self.mode is RerunMode.DISABLED:
-            return iter((None,))
-        self._iterators = _listed(data_iterator)
+            return self._checker.run_once(step)
+        self._iterators = self._rewindable(data_iterator)
         for each in self._iterators:
             each.advance()
-        device = torch.device("cuda", torch.cuda.current_device()) if torch.cuda.is_initialized() else CPU
-        conditions = _TrainerConditions(self._modules, self._save, self._restore)
-        return self._steps.run(self.current_iteration, self._iterators, conditions, device, self._modules)
+        restore = partial(self._restore, self._save()) if self._save and self._restore else None
+        return self._checker.runs(step, self._iterators, twice=_RUNS_TWICE[self.mode], restore=restore)
+
+    def _rewindable(self, data_iterator: DataIterators) -> list[RerunDataIterator]:
+        """Return the data iterators as a list without None. Raise TypeError for one that cannot be rewound."""
+        given = listed(data_iterator)
+        for each in given:
+            if not isinstance(each, RerunDataIterator):
+                raise TypeError(
+                    f"a {type(each).__name__} cannot be rewound for a rerun: wrap it with RerunDataIterator"
+                )
+        return given
 
     def _injects(self) -> bool:
-        return self._injector.hits(self._steps.round, self.current_iteration, self._runs, *place())
+        distributed = torch.distributed
+        place = (distributed.get_rank(), distributed.get_world_size()) if distributed.is_initialized() else (0, 1)
+        return self._injector.hits(self._checker.round_index, self.current_iteration, self._runs, *place)
 
     def _end(self) -> None:
         self._run, self._runs = None, 0
@@ -307,7 +305,7 @@ class RerunStateMachine:
             A tuple `(should_checkpoint, should_exit, exit_code)`. It is `(False, True, 17)` after a fatal result was
             rejected twice outside a resilient function, and `(False, False, 0)` otherwise.
         """
-        return False, self._has_failed, int(ExitCode.FAILED_VALIDATION) if self._has_failed else 0
+        return False, self._has_failed, FAILED_VALIDATION if self._has_failed else 0
 
     # ---- checks -----------------------------------------------------------------------------------------------
 
@@ -345,7 +343,7 @@ class RerunStateMachine:
             def rejects(value: float) -> bool:
                 return is_hit or bool(rejection_func(torch.tensor(value, dtype=torch.double)))
 
-            self._steps.validate(message, result, Rule(finite=False, rejects=rejects, harmless=not fatal))
+            self._checker.validate(message, result, rejects, fatal=fatal)
         elif rejection_func(result):
             text = f"step {self.current_iteration}: {message}: {result.item()}"
             if fatal:
@@ -402,40 +400,10 @@ class RerunStateMachine:
         _logger.info("ignoring the saved state of Megatron's rerun state machine: perdure uses its journal instead")
 
 
-def _listed(data_iterator: DataIterators) -> list[RerunDataIterator]:
-    """Return the data iterators as a list without None. Raise TypeError for one that cannot be rewound."""
-    if data_iterator is None:
-        return []
-    given = list(data_iterator) if isinstance(data_iterator, list | tuple) else [data_iterator]
-    iterators = [each for each in given if isinstance(each, RerunDataIterator)]
-    for each in given:
-        if each is not None and each not in iterators:
-            raise TypeError(f"a {type(each).__name__} cannot be rewound for a rerun: wrap it with RerunDataIterator")
-    return iterators
-
-
-class _TrainerConditions:
-    """A snapshot of the RNG state, the buffers, and the state that the trainer's own callbacks save and restore."""
-
-    def __init__(
-        self, modules: Sequence[torch.nn.Module], save: Callable[[], Any] | None, restore: Callable[[Any], None] | None
-    ) -> None:
-        self._common = Conditions(modules)
-        self._kept = save() if save is not None else None
-        self._restore = restore
-
-    def restore(self) -> None:
-        self._common.restore()
-        if self._restore is not None:
-            self._restore(self._kept)
-
-
-def _log_nonfatal_rejections(checked: CheckedStep) -> None:
-    """Print the non-fatal rejections to stderr, because there is no job log outside a resilient function."""
-    for each in checked.rejected:
-        if each.harmless or not each.again:
-            again = "and the rerun was rejected too" if each.again else "but the rerun was accepted"
-            print_line(f"{each.check} is {each.why} in step {checked.step}, {again}")
+def listed(data_iterator: Any) -> list[Any]:
+    """Return the distinct data iterators of a step as a list without None."""
+    given = cast("Sequence[Any]", data_iterator if isinstance(data_iterator, list | tuple) else [data_iterator])
+    return list({id(each): each for each in given if each is not None}.values())
 
 
 _greatest: dict[str, dict[int, float]] = {}

@@ -24,7 +24,7 @@ from torch.distributed.device_mesh import DeviceMesh
 from torch.distributed.tensor import DTensor, Replicate
 from torch.testing._internal.distributed.fake_pg import FakeStore
 
-from ..warm import run_warm
+from ...warm import run_warm
 
 try:
     from nvidia_resiliency_ext.checkpointing.local.basic_state_dict import BasicTensorAwareStateDict
@@ -324,7 +324,7 @@ def test_without_nvrx_the_error_names_the_extra() -> None:
     script = "import sys; sys.modules['nvidia_resiliency_ext'] = None; import perdure.checkpoint_io.nvrx_local"
     done = run_warm([sys.executable, "-W", "ignore", "-c", script])
     last = done.stderr.splitlines()[-1]
-    assert last.startswith("ImportError: perdure.checkpoint_io.nvrx_local needs nvidia-resiliency-ext")
+    assert last.startswith("ImportError: perdure's LocalCheckpointManager needs nvidia-resiliency-ext")
     assert last.endswith("pip install nvidia-resiliency-ext")
 
 

@@ -1,0 +1,161 @@
+"""Applies what the training script asks of its job: settings, and restrictions of the next restart.
+
+Rules for settings:
+1. The launcher wins. A setting from perdure.toml, the environment or the command line keeps its value, and one line
+   reports a different value in the script. A script's value that conflicts with the launcher's is dropped likewise.
+2. Every other value takes effect, or ends the job with an error that names the launcher's option.
+3. A rank sends its settings before it first reports that it is ready, so they precede the first round. The latest
+   settings replace earlier ones, because a reloaded script or a second training function may have others.
+"""
+
+from collections.abc import Iterator, Mapping
+from typing import Any, cast
+
+import msgspec
+
+from ....protocol.config.knobs import Value, show
+from ....protocol.config.rules import Violation, cite, order_violations, world_violations
+from ....protocol.exit_codes import ExitCode
+from ....protocol.log_events.job import PlannedEvent, SettingsEvent
+from ....protocol.settings import KNOBS, LOCAL, SAVE, Settings
+from ..state.events import RestartRestricted, ScriptConfigured
+from ..state.job_state import JobState
+from ..state.phase import ENDING
+from . import chaos
+
+SCRIPT = "script"
+"""The source of a setting that the script has set."""
+
+READ_AT_LAUNCH = frozenset(
+    {
+        "controller_timeout",
+        "elastic_wait",
+        "exit_duration_in_mins",
+        "forming_timeout",
+        "gpu_health_check",
+        "num_job_retries_on_failure",
+        "preempt_time",
+        "preload",
+        "relay_min_agents",
+        "startup_timeout",
+    }
+)
+"""Settings that are in use before any script runs."""
+
+
+def on_settings(job: JobState, event: ScriptConfigured) -> None:
+    """Merge the script's settings into the job's, or end the job if one cannot take effect."""
+    if event.values == job.script.asked or job.phase in ENDING:
+        return
+    job.script.asked = event.values
+    before = job.settings
+    sources = {name: source for name, source in job.sources.items() if source != SCRIPT}
+    launchers = _with(before, {name: KNOBS[name].default for name in job.sources.keys() - sources.keys()})
+    taken = _yield_to_launcher(job, event.values, launchers, sources)
+    settings, sources = _with(launchers, taken), sources | dict.fromkeys(taken, SCRIPT)
+    changed = [name for name in KNOBS if getattr(settings, name) != getattr(before, name)]
+    if wrong := [*_conflicts(settings), *_too_late(job, settings, changed)]:
+        cited = (cite(each, settings, sources) for each in wrong)
+        job.end(ExitCode.USAGE, "; ".join(f"{each.given}: {each.rule}; {each.fix}" for each in cited))
+        return
+    job.settings, job.sources = settings, sources
+    job.script.changed = job.script.changed | {name: getattr(settings, name) for name in changed}
+    if changed:
+        listed = ", ".join(f"{name} = {show(getattr(settings, name))}" for name in changed)
+        job.log(SettingsEvent(f"settings from the script: {listed}"))
+        job.touch_all()
+    if event.ignored:
+        job.log(SettingsEvent(f"fields of the script that have no effect in perdure: {', '.join(event.ignored)}"))
+    if "simulate_fault" in changed:
+        planned, job.chaos.waiting = [each for each in job.chaos.waiting if each.number != chaos.SIMULATED], []
+        chaos.simulate(job, was_injected=job.chaos.has_simulated)
+        job.chaos.waiting += planned
+    if {"calc_ft_timeouts", "ft_state_dir"}.intersection(changed):
+        job.learning.known = event.limits
+
+
+def merged(job: JobState, asked: Mapping[str, Value]) -> Settings:
+    """Return the job's settings with those of the script's values that the launcher has not set."""
+    free = (name for name in asked if name in KNOBS and job.sources.get(name, SCRIPT) == SCRIPT)
+    return _with(job.settings, {name: asked[name] for name in free})
+
+
+def with_script_settings(
+    job: JobState, settings: Settings, sources: Mapping[str, str]
+) -> tuple[Settings, Mapping[str, str]]:
+    """Return a new controller's settings and sources with those of the script, which does not send them again."""
+    kept = [name for name, source in job.sources.items() if source == SCRIPT and name not in sources]
+    settings = _with(settings, {name: getattr(job.settings, name) for name in kept})
+    job.script.changed = {name: getattr(settings, name) for name in job.script.changed}
+    return settings, {**sources, **dict.fromkeys(kept, SCRIPT)}
+
+
+def _with(settings: Settings, values: Mapping[str, Value]) -> Settings:
+    return msgspec.structs.replace(settings, **cast(dict[str, Any], values))
+
+
+def _conflicts(settings: Settings) -> list[Violation]:
+    return [*order_violations(settings), *world_violations(settings)]
+
+
+def _yield_to_launcher(
+    job: JobState, asked: Mapping[str, Value], launchers: Settings, sources: Mapping[str, str]
+) -> dict[str, Value]:
+    """Return the script's values that do not contradict the launcher, and log one line for each of the others."""
+    taken = {name: value for name, value in asked.items() if name in KNOBS and name not in sources}
+    overruled = {name: name for name in asked if name in sources and asked[name] != getattr(launchers, name)}
+    while clashes := [each.knobs for each in _conflicts(_with(launchers, taken)) if sources.keys() & set(each.knobs)]:
+        lost = {name: other for knobs in clashes for name in knobs for other in knobs if other in sources}
+        lost = {name: other for name, other in lost.items() if name in taken}
+        if not lost:
+            break
+        overruled |= lost
+        taken = {name: value for name, value in taken.items() if name not in lost}
+    for name, winner in overruled.items():
+        theirs = f"{winner} = {show(getattr(launchers, winner))} ({sources[winner]})"
+        text = f"the script has {name} = {show(asked[name])}, and the launcher has {theirs}: the launcher wins"
+        job.log(SettingsEvent(text, level="warning"))
+    return taken
+
+
+def _too_late(job: JobState, settings: Settings, changed: list[str]) -> Iterator[Violation]:
+    """Yield a violation for each changed setting that can no longer take effect."""
+    relayed = job.expected >= (settings.relay_min_agents or job.expected + 1)
+    for name in changed:
+        if name in READ_AT_LAUNCH:
+            why = "the setting is read before the script starts"
+        elif name == "heartbeat_timeout" and (relayed or settings.heartbeat_timeout > Settings().heartbeat_timeout):
+            why = "the connections to the controller exist before the script starts"
+        elif job.round.seats and job.round.is_plain:
+            why = "the first round began before the script set it"
+        elif job.round.seats and name in (SAVE, LOCAL):
+            why = "a running job cannot change its checkpoint directories"
+        else:
+            continue
+        value = getattr(settings, name)
+        flag = KNOBS[name].flag.replace("--", "--no-", 1) if value is False else KNOBS[name].flag
+        option = flag if isinstance(value, bool) else f"{flag} {show(value).removesuffix(' s')}"
+        yield Violation((name,), f"this cannot take effect, because {why}", f"pass {option} to the launcher")
+
+
+def on_restriction(job: JobState, event: RestartRestricted) -> None:
+    """Record that the next restart must leave out the agent's node, or must not happen."""
+    agent = job.roster.agents.get(event.agent)
+    if agent is None or job.phase in ENDING:
+        return
+    why = f"requested by a rank on {agent.node}: {event.reason}"
+    if event.ends_job:
+        job.script.forbids_restart = job.script.forbids_restart or why
+        job.log(PlannedEvent(f"the job will end instead of restarting, as {why}", level="warning"))
+        return
+    for each in job.roster.on_node(agent.node):
+        for record in each.slots.values():
+            job.roster.dismiss(record, why)
+        job.touch(each)
+    job.log(PlannedEvent(f"the next round will leave out node {agent.node}, as {why}", level="warning"))
+
+
+def end_if_restart_is_forbidden(job: JobState) -> bool:
+    """End the job instead of planning a restart, if a rank has asked for that."""
+    why = job.script.forbids_restart
+    return bool(why and job.round.seats) and job.end(ExitCode.FAILED, f"not restarting, as {why}")

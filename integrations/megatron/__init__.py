@@ -1,0 +1,52 @@
+"""Puts perdure behind the resiliency configuration of Megatron Bridge and Megatron-LM. See docs/megatron.md.
+
+Importing this package imports neither torch nor Megatron.
+"""
+
+import os
+import sys
+
+from ... import NotSupervised, require
+from .seams import UnsupportedVersion, when_imported
+
+__all__ = ["UnsupportedVersion", "enable"]
+
+
+def enable() -> None:
+    """Make `pretrain()` of Megatron Bridge or Megatron-LM run under perdure's restarts, timeouts and stops.
+
+    Call this once before `pretrain()`, either before or after Megatron is imported. Without `perdure run`, it prints a
+    notice and leaves Megatron unchanged.
+
+    Raises:
+        UnsupportedVersion: If Megatron lacks a function that perdure replaces. If Megatron is imported later, the
+            import raises this error.
+
+    Example:
+        ```python
+        import perdure.megatron
+
+        perdure.megatron.enable()
+        pretrain(config, forward_step)
+        ```
+    """
+    try:
+        require()
+    except NotSupervised as error:
+        if "PERDURE_SLOT" not in os.environ:  # a rank's child, such as a checkpoint worker, imports the script again
+            print(f"perdure: not supervised, so Megatron runs unchanged: {error}", file=sys.stderr)
+        return
+    when_imported("megatron.bridge.training.pretrain", _install_bridge)
+    when_imported("megatron.training", _install_megatron_lm)
+
+
+def _install_bridge() -> None:
+    from .bridge import install
+
+    install()
+
+
+def _install_megatron_lm() -> None:
+    from .megatron_lm import install
+
+    install()

@@ -1,0 +1,166 @@
+"""Reports the progress of Megatron's training loop, and ends the loop when the job stops.
+
+Bridge and Megatron-LM call the same fault tolerance hooks around steps, evaluation steps and saves, whether or not
+fault tolerance is enabled. These hooks become sections and pings.
+
+Both save and exit when their signal handler has received a signal on any rank. That handler is replaced by perdure's
+agreed stop, which needs no collective per step, and also covers `perdure stop`, planned restarts and stragglers.
+"""
+
+from collections.abc import Callable
+from contextlib import AbstractContextManager
+from functools import partial
+from typing import Any, ClassVar
+
+from ... import Round, current_round
+from .seams import replace, skipped
+
+DEFAULT_SECTIONS = "setup=600,step=180,checkpointing=420"
+SIGNAL_HANDLER_SEAMS = tuple(
+    f"DistributedSignalHandler.{name}" for name in ("__enter__", "release", "signals_received")
+)
+
+
+class LoopProgress:
+    """The progress of one round. As a context manager, it is the instance that Megatron's hooks report to.
+
+    Args:
+        round: The current round.
+        uses_sections: Put setup and steps into sections. Otherwise `soft_timeout` applies to each step.
+    """
+
+    current: "ClassVar[LoopProgress | None]" = None
+
+    def __init__(self, round: Round, *, uses_sections: bool) -> None:
+        settings = round.settings
+        self.stops = False
+        """Whether all ranks stop after the latest step."""
+        self._round = round
+        is_asked_for = settings.calc_ft_timeouts or settings.rank_section_timeouts != DEFAULT_SECTIONS
+        self._uses_sections = uses_sections or is_asked_for
+        self._open: dict[str, AbstractContextManager[None]] = {}
+        self._step: int | None = None
+        self._is_evaluating = False
+
+    def __enter__(self) -> None:
+        LoopProgress.current = self
+        if self._uses_sections:
+            self._enter("setup")
+
+    def __exit__(self, *error: Any) -> None:
+        LoopProgress.current = None
+        while self._open:
+            self._open.popitem()[1].__exit__(*error)
+
+    def on_training_step_start(self) -> None:
+        self._is_evaluating = False
+        if self._uses_sections and "setup" not in self._open:  # a round's first step warms up, so it counts as setup
+            self._enter("step")
+
+    def on_training_step_end(self) -> None:
+        self._leave("step", "setup")
+
+    def on_eval_step_start(self) -> None:
+        if not self._is_evaluating:  # the first step of an evaluation may start data loaders and compile
+            self._pause(self._round.settings.section_warmup_timeout)
+        elif self._uses_sections:
+            self._enter("step")
+        self._is_evaluating = True
+
+    def on_eval_step_end(self) -> None:
+        self._leave("pause", "step")
+        if self._step is not None:
+            self._round.ping(self._step)
+        else:  # training may follow, and its first step must still count as setup
+            self._restart_setup()
+
+    def on_checkpointing_start(self) -> None:
+        self._enter("checkpointing")
+
+    def on_checkpointing_end(self) -> None:
+        self._leave("checkpointing")
+
+    def shutdown(self) -> None:
+        """Megatron now closes its loggers, which may upload data."""
+        self._leave("setup")
+        self._pause(self._round.settings.exit_timeout)
+
+    def finish_step(self, step: int) -> bool:
+        """Report that `step` is complete, and return whether all ranks stop after it."""
+        if self._step is None:
+            self._round.resumed_after(step - 1)
+        self._step = step
+        self._round.ping(step)
+        self.stops = self._round.should_stop(step)
+        return self.stops
+
+    def _restart_setup(self) -> None:
+        if "setup" in self._open:
+            self._leave("setup")
+            self._enter("setup")
+
+    def _pause(self, limit_s: float) -> None:
+        if limit_s:
+            self._enter("pause", self._round.pause(max=limit_s))
+
+    def _enter(self, name: str, context: AbstractContextManager[None] | None = None) -> None:
+        self._leave(name)
+        context = context or self._round.section(name)
+        context.__enter__()
+        self._open[name] = context
+
+    def _leave(self, *names: str) -> None:
+        for name in names:
+            if context := self._open.pop(name, None):
+                context.__exit__(None, None, None)
+
+
+HOOKS = (
+    "on_training_step_start",
+    "on_training_step_end",
+    "on_eval_step_start",
+    "on_eval_step_end",
+    "on_checkpointing_start",
+    "on_checkpointing_end",
+    "shutdown",
+)
+HOOK_SEAMS = (*HOOKS, "setup", "maybe_setup_simulated_fault")
+
+
+def install_hooks(fault_tolerance: Any, signal_handler: Any) -> None:
+    """Connect Megatron's fault tolerance module and its `DistributedSignalHandler` class to `LoopProgress.current`."""
+    for name in HOOKS:
+        replace(fault_tolerance, name, partial(_report, getattr(LoopProgress, name)))
+    # Megatron's own simulated fault would recur after every restart.
+    for name in ("setup", "maybe_setup_simulated_fault"):
+        replace(fault_tolerance, name, skipped)
+    replace(signal_handler, "__enter__", lambda original, handler: handler)  # pyright: ignore[reportUnknownLambdaType, reportUnknownArgumentType]
+    replace(signal_handler, "release", skipped)
+    replace(signal_handler, "signals_received", _signals_received)
+
+
+def _report(method: Callable[[LoopProgress], None], *args: object, **kwargs: object) -> None:
+    if LoopProgress.current is not None:
+        method(LoopProgress.current)
+
+
+def _signals_received(*args: object) -> list[bool]:
+    return [LoopProgress.current is not None and LoopProgress.current.stops]
+
+
+def decide_exit(step: int, train: Any, decide: Callable[[], bool]) -> bool:
+    """Call Megatron's `checkpoint_and_decide_exit` as `decide`, so that it saves and exits if the job stops.
+
+    train: the object with Megatron's field `exit_signal_handler`.
+    """
+    if LoopProgress.current is not None and LoopProgress.current.finish_step(step):
+        train.exit_signal_handler = True
+    return decide()
+
+
+def refuse_nesting() -> None:
+    if current_round() is not None:
+        raise RuntimeError(
+            "pretrain() was called inside a resilient function: remove @perdure.resilient, because "
+            "perdure.megatron.enable() makes pretrain() itself resilient"
+        )

@@ -1,0 +1,91 @@
+"""Looks after the processes in which Megatron writes checkpoints. Even a synchronous save uses some.
+
+- A scheduler sends its signal to every process. A worker that died of it would make the last save wait forever.
+- A worker that outlived its round would write into a directory that the next round is about to write again.
+"""
+
+import multiprocessing
+import os
+import signal
+import sys
+from collections.abc import Callable
+from contextlib import suppress
+from multiprocessing import resource_tracker
+from multiprocessing.process import BaseProcess
+from multiprocessing.queues import Queue
+from pathlib import Path
+from typing import Any
+from unittest import mock
+
+from .seams import fields_of
+
+STOP_SIGNALS = (signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR2)
+RESULT_QUEUES = (
+    "megatron.core.dist_checkpointing.strategies.filesystem_async",
+    "nvidia_resiliency_ext.checkpointing.async_ckpt.filesystem_async",
+)
+"""The modules whose global `_results_queue` lives in one of the workers."""
+KILL_LIMIT_S = 5.0
+
+_workers: set[BaseProcess] = set()
+
+
+def tracking_workers(function: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+    """Call `function`, and record the processes that it starts. They inherit a mask that blocks the stop signals."""
+    resource_tracker.ensure_running()  # its start would unblock SIGTERM
+    before = set(multiprocessing.active_children())
+    mask = signal.pthread_sigmask(signal.SIG_BLOCK, STOP_SIGNALS)
+    try:
+        return function(*args, **kwargs)
+    finally:
+        signal.pthread_sigmask(signal.SIG_SETMASK, mask)
+        alive = set(multiprocessing.active_children())
+        _workers.intersection_update(alive)
+        _workers.update(alive - before)
+
+
+def schedule_async_save(original: Callable[..., Any], *args: Any) -> None:
+    """Finalize a local checkpoint of perdure at once. It needs no worker, and Megatron's would ignore the request."""
+    request = args[-1]
+    if getattr(request.async_fn, "__module__", "").startswith("perdure."):
+        for finalize in request.finalize_fns:
+            finalize()
+    else:
+        original(*args)
+
+
+def kill_workers(queue: Any) -> None:
+    """Kill the recorded processes and their children. `queue` is Megatron's `AsyncCallsQueue`, or None."""
+    for name in RESULT_QUEUES:
+        if (results := getattr(sys.modules.get(name), "_results_queue", None)) is not None:
+            results._manager.shutdown()  # it removes its temporary directory, which a kill would leave behind
+            vars(sys.modules[name])["_results_queue"] = None
+    while _workers:
+        worker = _workers.pop()
+        if worker.pid is not None and worker.is_alive():
+            _kill_tree(worker.pid)
+            worker.join(KILL_LIMIT_S)
+    if queue is not None:
+        _abandon(queue)
+
+
+def _abandon(queue: Any) -> None:
+    """Close Megatron's queue without a process group, and keep its leftovers from waiting for the dead workers."""
+    caller = getattr(queue, "persistent_caller", None)
+    with mock.patch("torch.distributed.get_rank", return_value=int(os.environ.get("RANK", 0))):  # for a log line
+        queue.close(abort=True)
+    if caller is not None:
+        caller.close = mock.Mock()  # its destructor calls this again
+        for channel in fields_of(caller).values():
+            if isinstance(channel, Queue):
+                channel.cancel_join_thread()
+
+
+def _kill_tree(pid: int) -> None:
+    with suppress(OSError):  # the process has exited
+        os.kill(pid, signal.SIGSTOP)  # so that it starts no further child
+        for task in Path(f"/proc/{pid}/task").iterdir():
+            for child in (task / "children").read_text().split():
+                _kill_tree(int(child))
+    with suppress(OSError):
+        os.kill(pid, signal.SIGKILL)

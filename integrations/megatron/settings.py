@@ -1,0 +1,144 @@
+"""Translates between Megatron's configuration and the job's settings, in both directions.
+
+The script's values go to `perdure.configure`, which knows Bridge's field names and lets the launcher win. Where
+Megatron itself acts on a field, the winning value is then written back into Megatron's configuration.
+
+A *block* is an object with the fields of one of Bridge's configuration classes, such as `config.checkpoint`.
+"""
+
+import os
+import signal
+from collections.abc import Mapping
+from typing import Any
+
+from ... import Round
+from .seams import fields_of
+
+Blocks = Mapping[str, Any]
+"""The blocks by their name in Bridge's `ConfigContainer`. A block that the script does not use is None."""
+
+WHOLE_BLOCKS = {"ft": "enable_ft_package", "nvrx_straggler": "enabled", "inprocess_restart": "enabled"}
+"""The blocks that perdure serves completely, each with the field that enables it."""
+
+LOCAL_FIELDS = ("non_persistent_local_ckpt_dir", "non_persistent_save_interval", "non_persistent_local_ckpt_algo")
+HEARTBEAT_S = 30.0
+"""The default of `heartbeat_interval`."""
+HEARTBEATS_PER_REPORT = 4
+"""Step times travel with heartbeats, and a straggler is reported once it has been slow for three intervals."""
+
+
+def is_enabled(blocks: Blocks, name: str) -> bool:
+    return bool(getattr(blocks[name], WHOLE_BLOCKS[name], False))
+
+
+def is_url(folder: object) -> bool:
+    return "://" in str(folder)
+
+
+def script_settings(blocks: Blocks, model_parallel_size: int) -> dict[str, Any]:
+    """Return the argument for `perdure.configure`."""
+    settings: dict[str, Any] = {name: fields_of(blocks[name]) for name in WHOLE_BLOCKS if blocks[name] is not None}
+    rerun, train, checkpoint = blocks["rerun_state_machine"], blocks["train"], blocks["checkpoint"]
+    settings |= _fields(rerun, "rerun_mode", "check_for_nan_in_loss", "check_for_spiky_loss")
+    if rerun.check_for_spiky_loss:
+        settings |= _fields(rerun, "spiky_loss_factor")
+    # Megatron's default of False is not sent: perdure handles the signal unless the launcher turns that off.
+    if train.exit_signal_handler:
+        number = train.exit_signal
+        name = number if isinstance(number, str) else signal.Signals(number).name
+        settings |= {"exit_signal_handler": True, "exit_signal": name}
+        if getattr(train, "exit_signal_handler_for_dataloader", False):
+            settings["exit_signal_handler_for_dataloader"] = True
+    settings["async_save"] = bool(checkpoint.async_save)
+    if checkpoint.non_persistent_ckpt_type == "local":
+        settings |= _fields(checkpoint, *LOCAL_FIELDS)
+        settings["replication"] = checkpoint.replication_factor - 1 if checkpoint.replication else 0
+        if checkpoint.load:  # Megatron then falls back to its durable checkpoint, which the controller does not know
+            settings["on_partial_checkpoint"] = "start_over"
+    if model_parallel_size > 1:
+        settings["world_size_multiple_of"] = model_parallel_size
+    _add_implied(blocks, settings)
+    return settings
+
+
+def _add_implied(blocks: Blocks, settings: dict[str, Any]) -> None:
+    """Add the settings that perdure needs in order to behave as the enabled blocks describe."""
+    restart: dict[str, Any] = settings["inprocess_restart"] if is_enabled(blocks, "inprocess_restart") else {}
+    if restart.get("active_world_size"):
+        settings["min_world_size"] = restart["active_world_size"]
+    if is_enabled(blocks, "ft"):
+        save = blocks["checkpoint"].save
+        if blocks["ft"].calc_ft_timeouts and save and not is_url(save):
+            # Beside the checkpoints, as in Megatron, but not in Megatron's own ft_state.json.
+            settings["ft_state_dir"] = os.path.join(save, "perdure")
+        if restart:  # soft_timeout does not apply inside a section
+            settings["rank_section_timeouts"] = {"step": restart["soft_timeout"]}
+    if is_enabled(blocks, "nvrx_straggler"):
+        interval_s = blocks["nvrx_straggler"].report_time_interval / HEARTBEATS_PER_REPORT
+        if 0 < interval_s < restart.get("heartbeat_interval", HEARTBEAT_S):
+            (restart or settings)["heartbeat_interval"] = interval_s
+
+
+def _fields(block: Any, *names: str) -> dict[str, Any]:
+    return {name: getattr(block, name) for name in names if hasattr(block, name)}
+
+
+def adopt_job_settings(blocks: Blocks, round: Round) -> None:
+    """Write the job's settings into the fields that Megatron acts on. Raises ValueError if Megatron cannot obey one."""
+    settings, checkpoint = round.settings, blocks["checkpoint"]
+    # The controller has merged these with the script's values, and has logged the differences.
+    for name in ("rerun_mode", "check_for_nan_in_loss", "check_for_spiky_loss", "spiky_loss_factor"):
+        if (value := getattr(settings, name)) is not None:
+            setattr(blocks["rerun_state_machine"], name, value)
+    checkpoint.async_save = settings.async_save
+    if settings.non_persistent_local_ckpt_dir is not None:
+        checkpoint.non_persistent_ckpt_type = "local"
+        for name in LOCAL_FIELDS:
+            setattr(checkpoint, name, getattr(settings, name))
+    elif checkpoint.non_persistent_ckpt_type == "local":
+        checkpoint.non_persistent_ckpt_type = checkpoint.non_persistent_save_interval = None
+    _adopt_launchers_settings(blocks, round)
+    if round.rank == 0 and settings.calc_ft_timeouts and settings.ft_state_dir is not None:
+        os.makedirs(settings.ft_state_dir, exist_ok=True)
+
+
+def _adopt_launchers_settings(blocks: Blocks, round: Round) -> None:
+    """Adopt the settings that the script does not send, because the controller would act on them as well."""
+    settings, checkpoint = round.settings, blocks["checkpoint"]
+    if isinstance(settings.save_interval, str):
+        raise ValueError(f"save_interval = {settings.save_interval}: Megatron needs a number of steps")
+    if settings.save is not None and checkpoint.load in (None, checkpoint.save):
+        checkpoint.load = settings.save
+    for name in ("save", "save_interval", "most_recent_k", "ckpt_step"):
+        _overrule(round, checkpoint, name)
+    for name in ("exit_interval", "exit_duration_in_mins"):
+        if _overrule(round, blocks["train"], name):
+            setattr(blocks["train"], name, None)  # perdure requests these stops
+
+
+def _overrule(round: Round, block: Any, name: str) -> bool:
+    """Replace a field by the launcher's setting of the same name, and return whether the launcher has set it."""
+    value = getattr(round.settings, name)
+    if value is None:
+        return False
+    if not hasattr(block, name):
+        raise ValueError(f"{name} = {value}: this version of Megatron has no such option; leave it out")
+    own = getattr(block, name)
+    is_same = own == value or (isinstance(own, str) and os.path.abspath(own) == os.path.abspath(value))
+    if own not in (None, -1) and not is_same and round.rank == 0 and round.index == 0:
+        round.log(f"the script has {name} = {own}, and the launcher has {name} = {value}: the launcher wins", "warning")
+    setattr(block, name, value)
+    return True
+
+
+def warn_of_lost_progress(checkpoint: Any, round: Round) -> None:
+    """Log a warning if a restart would not resume from the job's newest checkpoint, as it would not without perdure."""
+    save, load = checkpoint.save, checkpoint.load
+    if round.rank or round.index or not save:
+        return
+    if not load or os.path.abspath(load) != os.path.abspath(save):
+        round.log(
+            f"load = {load}: a restart will not resume from the checkpoints in {save}; set load to save", "warning"
+        )
+    elif getattr(checkpoint, "ckpt_step", None) is not None:
+        round.log(f"ckpt_step = {checkpoint.ckpt_step}: every restart will go back to that step", "warning")

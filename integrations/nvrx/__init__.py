@@ -1,0 +1,1 @@
+"""Replacements for the classes of nvidia-resiliency-ext, for code that was written against them."""

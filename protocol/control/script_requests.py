@@ -1,0 +1,25 @@
+"""What a training script asks of its job. Each message goes from a rank through its agent to the controller."""
+
+import msgspec
+
+from ..config.knobs import Value
+
+
+class ScriptSettings(msgspec.Struct, frozen=True, tag="script_settings"):
+    """The settings that the script has passed to `perdure.configure`, parsed and by name.
+
+    ignored: The harmless fields of other frameworks that have no effect.
+    """
+
+    values: dict[str, Value]
+    ignored: tuple[str, ...] = ()
+
+
+class RestartRequest(msgspec.Struct, frozen=True, tag="restart_request"):
+    """A rank restricts the job's next restart.
+
+    ends_job: End the job instead of restarting. Otherwise restart without the rank's node.
+    """
+
+    ends_job: bool
+    reason: str

@@ -1,0 +1,109 @@
+"""Settings from the script: the launcher wins, the others reach the agents, and what comes too late is an error."""
+
+import pytest
+
+from perdure.controller.core.state.events import Opened, RestartRestricted, ScriptConfigured
+from perdure.controller.core.state.phase import JobPhase
+from perdure.protocol.exit_codes import ExitCode
+from perdure.protocol.settings import Settings
+
+from ..harness import CoreHarness
+
+
+def forming(layout=(2, 2), **launchers):
+    core = CoreHarness(layout, Settings(**launchers))
+    core.state.sources = dict.fromkeys(launchers, "perdure.toml")
+    core.attach()
+    return core
+
+
+def start(core):
+    core.gate(*core.states)
+    core.enter(*core.seats)
+
+
+def test_the_scripts_settings_shape_the_first_round_and_reach_every_agent():
+    core = forming()
+    for _ in range(2):
+        core.do(ScriptConfigured({"active_world_size": 2, "soft_timeout": 5.0, "hard_timeout": 90.0}))
+    start(core)
+    assert len(core.seats) == 2
+    assert core.told("settings") == ["settings from the script: active_world_size = 2, soft_timeout = 5 s"]
+    assert core.order("n0").from_script == core.order("n1").from_script == {"active_world_size": 2, "soft_timeout": 5}
+
+
+def test_the_launcher_wins_with_one_line_even_if_it_sets_the_default():
+    core = forming(soft_timeout=60.0, granularity="rank")
+    core.do(ScriptConfigured({"soft_timeout": 5.0, "granularity": "rank"}))
+    assert core.state.settings.soft_timeout == 60
+    assert core.told("settings") == [
+        "the script has soft_timeout = 5 s, and the launcher has soft_timeout = 60 s (perdure.toml): the launcher wins"
+    ]
+
+
+def test_a_value_that_conflicts_with_another_of_the_launcher_is_dropped():
+    core = forming(active_world_size=2)
+    core.do(ScriptConfigured({"active_world_size": 4, "min_world_size": 4}))
+    start(core)
+    assert (len(core.seats), core.state.settings.min_world_size) == (2, 1)
+    assert "min_world_size = 4, and the launcher has active_world_size = 2" in core.told("settings")[1]
+
+
+@pytest.mark.parametrize(
+    ("values", "is_running", "fix"),
+    [
+        ({"soft_timeout": 100.0}, False, "raise hard_timeout above 100 s"),
+        ({"heartbeat_timeout": 100.0}, False, "pass --heartbeat-timeout 100 to the launcher"),
+        ({"gpu_health_check": False}, False, "pass --no-gpu-health-check to the launcher"),
+        ({"save": "/ck"}, True, "pass --save /ck to the launcher"),
+    ],
+)
+def test_a_value_that_cannot_take_effect_ends_the_job(values, is_running, fix):
+    core = forming()
+    if is_running:
+        start(core)
+    core.do(ScriptConfigured(values))
+    assert core.ending[0] == ExitCode.USAGE
+    assert fix in core.ending[1]
+
+
+def test_the_first_round_waits_for_the_checkpoints_in_a_directory_from_the_script():
+    core = forming()
+    core.do(ScriptConfigured({"non_persistent_local_ckpt_dir": "/local", "non_persistent_save_interval": 5}))
+    core.gate(*core.states)
+    assert core.phase is JobPhase.FORMING
+
+
+def test_later_settings_replace_earlier_ones():
+    core = forming()
+    core.do(ScriptConfigured({"soft_timeout": 5.0}))
+    start(core)
+    core.do(ScriptConfigured({"max_iterations": 3}))
+    assert core.order("n0").from_script == {"soft_timeout": 60, "max_iterations": 3}
+
+
+def test_a_new_controller_keeps_the_scripts_settings_unless_it_has_its_own():
+    core = forming()
+    core.do(ScriptConfigured({"soft_timeout": 5.0, "max_iterations": 3}))
+    start(core)
+    core.do(Opened("job", 1, 2, 2, Settings(max_iterations=9), sources={"max_iterations": "--max-iterations"}))
+    core.attach()
+    assert core.order("n1").from_script == {"soft_timeout": 5, "max_iterations": 9}
+
+
+def test_an_excluded_node_is_left_out_of_the_next_round():
+    core = CoreHarness().form()
+    core.do(RestartRestricted("n1", False, "its disk is full"))
+    assert len(core.seats) == 4
+    core.fault("n0/0")
+    core.settle()
+    assert core.seats == ["n0/0", "n0/1"]
+
+
+def test_a_forbidden_restart_ends_the_job_at_the_next_fault():
+    core = CoreHarness().form()
+    core.do(RestartRestricted("n1", True, "the data is gone"))
+    assert core.phase is JobPhase.RUNNING
+    core.fault("n0/0")
+    core.settle()
+    assert core.ending == (ExitCode.FAILED, "not restarting, as requested by a rank on host1: the data is gone")

@@ -1,0 +1,258 @@
+"""Each block of Megatron Bridge's resiliency configuration, through the real `pretrain()` with real faults."""
+
+import json
+import os
+import signal
+from pathlib import Path
+
+import pytest
+
+from .conftest import SHIM
+
+pytestmark = [pytest.mark.fault, pytest.mark.xdist_group("bridge")]
+
+DEADLINE_S = 240
+LAYOUTS = {
+    "dp": {},
+    "tp": {"tensor_model_parallel_size": 2},
+    "pp": {"pipeline_model_parallel_size": 2},
+    "tp-pp": {"tensor_model_parallel_size": 2, "pipeline_model_parallel_size": 2},
+    "tp-dp": {"tensor_model_parallel_size": 2},
+    "pp-dp": {"pipeline_model_parallel_size": 2},
+}
+whole_matrix = pytest.mark.skipif(not os.environ.get("BRIDGE_MATRIX"), reason="set BRIDGE_MATRIX=1 for all layouts")
+_undisturbed = {}
+
+
+def size_of(layout):
+    return 4 if "-" in layout else 2
+
+
+def options(layout="dp", faults=(), **blocks):
+    return {"blocks": {"model": LAYOUTS[layout], **blocks}, "faults": list(faults)}
+
+
+def reports(job, word):
+    path = job.home / "reports.jsonl"
+    return [each for each in map(json.loads, path.read_text().splitlines()) if each["word"] == word]
+
+
+def resumed_from(job):
+    return [each["step"] for each in reports(job, "begin") if each["rank"] == 0]
+
+
+def weights(job):
+    return {each["rank"]: each["weights"] for each in reports(job, "end")}
+
+
+def logged(job, event):
+    return [line["text"] for line in job.log(event)]
+
+
+def tracked_step(job):
+    return int((job.home / "checkpoints" / "latest_checkpointed_iteration.txt").read_text())
+
+
+@pytest.fixture
+def undisturbed(pretrain):
+    """Return a function that gives the final weights of a layout without faults."""
+
+    def weights_of(layout):
+        if layout not in _undisturbed:
+            quick = options(layout, checkpoint={"save": None, "load": None})
+            job = pretrain(quick, nproc=size_of(layout), home="undisturbed")
+            assert job.wait_end(DEADLINE_S) == 0
+            assert len(weights(job)) == size_of(layout)
+            _undisturbed[layout] = weights(job)
+        return _undisturbed[layout]
+
+    return weights_of
+
+
+def layouts(*usual):
+    return pytest.mark.parametrize(
+        "layout", [each if each in usual else pytest.param(each, marks=whole_matrix) for each in LAYOUTS]
+    )
+
+
+@layouts("tp")
+def test_in_process_restart_with_a_spare_survives_each_kind_of_fault(pretrain, undisturbed, layout):
+    size = size_of(layout)
+    restart = {
+        "enabled": True, "granularity": "rank", "active_world_size": size, "max_iterations": 20, "soft_timeout": 8.0,
+        "hard_timeout": 12.0, "heartbeat_interval": 2.0, "heartbeat_timeout": 40.0, "barrier_timeout": 100.0,
+        "completion_timeout": 90.0, "last_call_wait": 0.5, "termination_grace_time": 2.0, "empty_cuda_cache": False,
+        "max_rank_faults": 7, "monitor_process_logdir": "logs", "monitor_thread_interval": 2.0,
+    }  # fmt: skip
+    train = {"exit_signal_handler": True, "exit_signal_handler_for_dataloader": True}
+    faults = ("raise:1:6", "kill:0:10", "hang:1:14", "preempt:0:18")
+    given = options(layout, faults, inprocess_restart=restart, train=train)
+    job = pretrain(given, nproc=size + 1)
+    assert job.wait_end(DEADLINE_S) == 128 + signal.SIGTERM
+    assert resumed_from(job) == [0, 4, 8, 12]
+    assert tracked_step(job) == 18
+    second, third = ({each["pid"] for each in reports(job, "begin") if each["step"] == step} for step in (4, 8))
+    assert second == {each["pid"] for each in reports(job, "begin") if each["step"] == 0}
+    assert len(third - second) == 1, "only the killed process is replaced"
+    assert any("soft_timeout=8" in line["text"] for line in job.log())
+    assert any("inprocess_restart.monitor_thread_interval" in text for text in logged(job, "settings"))
+    assert list((job.home / "logs").iterdir())
+
+    job = pretrain(given, nproc=size + 1)
+    assert job.wait_end(DEADLINE_S) == 0
+    assert resumed_from(job)[-1] == 18
+    assert weights(job) == undisturbed(layout)
+
+
+@layouts("pp")
+def test_sections_find_a_hang_and_async_checkpoints_survive_a_kill_in_a_save(pretrain, undisturbed, layout):
+    given = options(
+        layout,
+        ("kill_in_save:0:8", "hang:1:11", "preempt:1:18"),
+        ft={"enable_ft_package": True},
+        checkpoint={"async_save": True, "most_recent_k": 1},
+        train={"exit_signal_handler": True, "exit_signal": int(signal.SIGUSR1)},
+    )
+    job = pretrain(given, nproc=size_of(layout), rank_section_timeouts="step=8")
+    assert job.wait_end(DEADLINE_S) == 75
+    assert resumed_from(job)[:2] == [0, 4]
+    assert len({each["pid"] for each in reports(job, "begin")}) == size_of(layout) + 1, "the others restart in process"
+    assert any("in section 'step'" in line["text"] for line in job.log())
+    assert tracked_step(job) == 18
+
+    job = pretrain(given, nproc=size_of(layout))
+    assert job.wait_end(DEADLINE_S) == 0
+    assert resumed_from(job)[-1] == 18
+    assert weights(job) == undisturbed(layout)
+    assert [each.name for each in (job.home / "checkpoints").glob("iter_*")] == ["iter_0000020"]
+
+
+@layouts("tp-pp")
+def test_synchronous_checkpoints_survive_a_kill_in_a_save(pretrain, undisturbed, layout):
+    given = options(layout, ("raise:1:6", "kill_in_save:0:12"), checkpoint={"most_recent_k": 1})
+    job = pretrain(given, nproc=size_of(layout))
+    assert job.wait_end(DEADLINE_S) == 0
+    assert resumed_from(job) == [0, 4, 8]
+    assert weights(job) == undisturbed(layout)
+
+
+@pytest.mark.parametrize(
+    ("algorithm", "is_async"), [("fully_parallel", True), pytest.param("atomic", False, marks=whole_matrix)]
+)
+def test_local_checkpoints_are_replicated_and_survive_a_kill_in_a_save(pretrain, undisturbed, algorithm, is_async):
+    checkpoint = {
+        "save_interval": 16, "async_save": is_async, "non_persistent_ckpt_type": "local", "replication": True,
+        "non_persistent_save_interval": 3, "non_persistent_local_ckpt_dir": "local",
+        "non_persistent_local_ckpt_algo": algorithm, "replication_jump": 1, "replication_factor": 2,
+    }  # fmt: skip
+    given = options("dp", ("lose_disk:1:8", "kill_in_local_save:0:12", "raise:0:18"), checkpoint=checkpoint)
+    job = pretrain(given, nproc=1, nodes=("n0", "n1"))
+    assert job.wait_end(DEADLINE_S) == 0
+    assert resumed_from(job) in ([0, 6, 9, 15], [0, 6, 9, 16]), "the async checkpoint of step 16 may be complete"
+    assert weights(job) == undisturbed("dp")
+
+
+def test_a_simulated_fault_happens_once_and_timeouts_are_learned(pretrain, undisturbed):
+    ft = {
+        "enable_ft_package": True, "calc_ft_timeouts": True, "simulate_fault": True, "simulated_fault_rank": 1,
+        "simulated_fault_type": "rank_killed", "simulated_fault_base_delay": 1,
+    }  # fmt: skip
+    given = {**options("dp", ft=ft, train={"exit_interval": 16}), "step_s": 0.1}
+    job = pretrain(given)
+    assert job.wait_end(DEADLINE_S) == 0
+    assert [(line["rank"], line["kind"]) for line in job.log("fault") if line["level"] == "error"] == [(1, "signal")]
+    assert tracked_step(job) == 16
+    assert any("step" in text for text in logged(job, "learned"))
+
+    job = pretrain(given)
+    assert job.wait_end(DEADLINE_S) == 0
+    assert any("learned by earlier runs" in text for text in logged(job, "limits"))
+    assert weights(job) == undisturbed("dp")
+
+
+def test_a_straggler_is_named_and_stops_the_job_with_a_checkpoint(pretrain):
+    straggler = {
+        "enabled": True, "report_time_interval": 4.0, "calc_relative_gpu_perf": True, "stop_if_detected": True,
+        "calc_individual_gpu_perf": False, "num_gpu_perf_scores_to_print": 1, "gpu_relative_perf_threshold": 0.9,
+        "gpu_individual_perf_threshold": 0.5, "enable_logging": True, "profiling_interval": 2, "logger_name": "mine",
+    }  # fmt: skip
+    train = {"train_iters": 1000, "eval_interval": 1000}
+    given = options("dp", nvrx_straggler=straggler, train=train, checkpoint={"save_interval": 1000})
+    job = pretrain({**given, "step_s": 0.1, "slow_rank": 1})
+    assert job.wait_end(DEADLINE_S) == 98
+    assert {line["rank"] for line in job.log("straggler")} == {1}
+    assert tracked_step(job) == job.log("stop_step")[0]["step"]
+
+
+def verdicts(job):
+    return {(line["step"], line["rank"], line["verdict"]) for line in job.log("result")}
+
+
+def test_a_transient_nan_is_rerun_and_changes_no_weight(pretrain, undisturbed):
+    rerun = {"rerun_mode": "validate_results", "error_injection_rate": 14}
+    job = pretrain(options("dp", ("nan:1:3",), rerun_state_machine=rerun, checkpoint={"save": None, "load": None}))
+    assert job.wait_end(DEADLINE_S) == 0
+    assert verdicts(job) == {(3, 1, "transient"), (14, 1, "transient")}
+    assert resumed_from(job) == [0]
+    assert weights(job) == undisturbed("dp")
+
+
+def test_a_spike_is_rerun(pretrain):
+    rerun = {"rerun_mode": "validate_results", "check_for_spiky_loss": True, "spiky_loss_factor": 5.0}
+    train = {"train_iters": 103, "eval_interval": 200, "global_batch_size": 2}
+    given = options("dp", ("spike:0:102",), rerun_state_machine=rerun, train=train, checkpoint={"save": None})
+    job = pretrain(given, nproc=1)
+    assert job.wait_end(DEADLINE_S) == 0
+    assert verdicts(job) == {(102, 0, "transient")}
+
+
+@pytest.mark.parametrize(("spares", "code"), [(0, 16), (1, 17)])
+def test_a_lasting_nan_ends_the_job_with_megatrons_exit_codes(pretrain, spares, code):
+    given = options("dp", ("nan:1:6:always",), rerun_state_machine={"rerun_mode": "validate_results"})
+    job = pretrain(given, nproc=1, nodes=("n0", "n1", "n2")[: 2 + spares], active_world_size=2)
+    assert job.wait_end(DEADLINE_S) == code
+    assert tracked_step(job) == 4
+
+
+def test_the_launcher_wins_and_its_values_reach_bridge(pretrain, tmp_path):
+    given = options("dp", ("nan:1:2", "raise:0:5"), inprocess_restart={"enabled": True, "soft_timeout": 50.0})
+    settings = {"save": tmp_path / "other", "save_interval": 3, "exit_interval": 4, "rerun_mode": "validate_results"}
+    for last in (4, 8):
+        job = pretrain(given, soft_timeout=70, **settings)
+        assert job.wait_end(DEADLINE_S) == 0
+        assert (tmp_path / "other" / "latest_checkpointed_iteration.txt").read_text() == str(last)
+    assert resumed_from(job) == [0, 4, 4]
+    lines = [line["text"] for line in job.log() if "the launcher wins" in line["text"]]
+    assert sorted(text.split()[3] for text in lines) == ["rerun_mode", "save", "save_interval", "soft_timeout"]
+    assert not (job.home / "checkpoints").exists()
+
+
+def test_a_field_that_cannot_take_effect_names_the_launcher_option(pretrain):
+    job = pretrain(options(inprocess_restart={"enabled": True, "heartbeat_timeout": 100.0}), nproc=1)
+    assert job.wait_end(DEADLINE_S) == 78
+    assert "pass --heartbeat-timeout 100 to the launcher" in job.output()
+
+
+def test_an_unmodified_script_runs_through_the_module_with_process_restarts(pretrain, undisturbed):
+    given = options("dp", ("raise:1:6",), ft={"enable_ft_package": True}, inprocess_restart={"enabled": False})
+    job = pretrain({**given, "enable": False}, through=("-m", "perdure.megatron"))
+    assert job.wait_end(DEADLINE_S) == 0
+    assert resumed_from(job) == [0, 4]
+    assert len({each["pid"] for each in reports(job, "begin")}) == 4
+    assert weights(job) == undisturbed("dp")
+
+
+def test_bridges_caches_are_reset_in_a_resilient_function_without_the_adapter(pretrain, undisturbed):
+    given = options("dp", ("raise:1:6", "raise:0:10", "kill:0:14"))
+    job = pretrain({**given, "enable": False, "decorated": True})
+    assert job.wait_end(DEADLINE_S) == 0
+    assert resumed_from(job) == [0, 4, 8, 12]
+    assert weights(job) == undisturbed("dp")
+
+
+def test_the_example_runs(pretrain, launch):
+    example = Path(__file__).resolve().parents[3] / "examples" / "megatron_bridge.py"
+    source = f"import runpy, {SHIM}\nimport perdure.megatron\nrunpy.run_path({str(example)!r}, run_name='__main__')"
+    job = launch(source, head="", nproc=2, torch=True, env={"TMPDIR": pretrain.temporary})
+    assert job.wait_end(DEADLINE_S) == 0
+    assert (job.folder / "checkpoints" / "latest_checkpointed_iteration.txt").read_text() == "20"

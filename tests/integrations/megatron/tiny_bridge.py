@@ -1,0 +1,153 @@
+"""Bridge's own `pretrain()` with a tiny GPT, under `perdure.megatron`. The only argument is a JSON object:
+
+blocks: fields by the block of Bridge's configuration, such as {"ft": {"enable_ft_package": true}}
+home: the working directory
+faults: "kind:rank:step" strings. Each fault happens once per directory.
+step_s, slow_rank: extra seconds in each step, and the rank that takes three times as long
+"""
+
+import hashlib
+import json
+import os
+import shutil
+import signal
+import sys
+import time
+from pathlib import Path
+
+import perdure.megatron
+from perdure.tests.integrations.megatron import bridge_on_cpu  # noqa: F401
+
+# isort: split
+import torch
+from megatron.bridge.training import config as bridge
+from megatron.bridge.training.callbacks import Callback
+from megatron.bridge.training.gpt_step import forward_step
+from megatron.bridge.training.pretrain import pretrain
+
+from perdure.examples.megatron_bridge import tiny_gpt
+from perdure.worker_runtime.results import device
+
+JOB_LOG = Path("run/perdure.log").absolute()
+OPTIONAL = {
+    "ft": bridge.FaultToleranceConfig,
+    "nvrx_straggler": bridge.NVRxStragglerDetectionConfig,
+    "inprocess_restart": bridge.InProcessRestartConfig,
+}
+
+
+def configuration(blocks):
+    config = tiny_gpt()
+    for name, fields in blocks.items():
+        if name in OPTIONAL:
+            setattr(config, name, OPTIONAL[name]())
+        for field, value in fields.items():
+            assert hasattr(getattr(config, name), field), field
+            setattr(getattr(config, name), field, value)
+    return config
+
+
+def wait_for(condition):
+    deadline = time.monotonic() + 60
+    while not condition():
+        assert time.monotonic() < deadline
+        time.sleep(0.02)
+
+
+def wait_for_shards(step):
+    """Wait until both nodes have both ranks' shards of the local checkpoint, and the controller knows that."""
+    wait_for(lambda: len(list(Path("local").glob(f"*/iter_{step:07d}.*/__*.shard"))) == 4)
+    wait_for(lambda: any("LOCAL_SAVE" in line and f"step {step} " in line for line in JOB_LOG.read_text().splitlines()))
+
+
+class Faults(Callback):
+    def __init__(self, faults=(), step_s=0.0, slow_rank=None):
+        self.faults, self.step_s, self.slow_rank = faults, step_s, slow_rank
+
+    def report(self, word, context):
+        weights = b"".join(each.detach().numpy().tobytes() for each in context.model[0].parameters())
+        facts = {"word": word, "rank": torch.distributed.get_rank(), "step": context.state.train_state.step}
+        facts |= {"weights": hashlib.sha256(weights).hexdigest(), "pid": os.getpid(), "at": time.time()}
+        with open("reports.jsonl", "a") as file:
+            file.write(json.dumps(facts) + "\n")
+
+    def is_due(self, kind, step):
+        fault = f"{kind}:{torch.distributed.get_rank()}:{step}"
+        if f"{fault}:always" in self.faults:
+            return True
+        if fault not in self.faults or os.path.exists(fault):
+            return False
+        open(fault, "w").close()
+        return True
+
+    def on_train_start(self, context):
+        self.report("begin", context)
+        to_yaml = type(context.state.cfg).to_yaml
+
+        def die_in_save(path):
+            """Bridge has just written its tracker files, and the checkpoint still lacks its run_config.yaml."""
+            if self.is_due("kill_in_save", int(os.path.dirname(path).rpartition("_")[2])):
+                os.kill(os.getpid(), signal.SIGKILL)
+            to_yaml(context.state.cfg, path)
+
+        context.state.cfg.to_yaml = die_in_save
+
+    def on_train_end(self, context):
+        self.report("end", context)
+
+    def on_train_step_start(self, context):
+        step = context.state.train_state.step + 1
+        time.sleep(self.step_s * (3 if torch.distributed.get_rank() == self.slow_rank else 1))
+        if self.is_due("raise", step):
+            raise RuntimeError("on purpose")
+        if self.is_due("kill", step):
+            os.kill(os.getpid(), signal.SIGKILL)
+        if self.is_due("lose_disk", step):
+            wait_for_shards(step // 3 * 3)
+            shutil.rmtree(Path("local", os.environ["PERDURE_NODE"]))
+            os.kill(os.getpid(), signal.SIGKILL)
+        if self.is_due("kill_in_local_save", step):
+            wait_for_shards(step - 3)
+            saving = sys.modules["perdure.checkpoint_io.saving.image"].Image
+            saving.fill = lambda *arguments: os.kill(os.getpid(), signal.SIGKILL)
+        if self.is_due("hang", step):
+            time.sleep(3600)
+        if self.is_due("preempt", step):
+            os.killpg(0, context.state.cfg.train.exit_signal)  # this rank, and the workers that it has started
+            # The remaining steps are so short that they could finish first.
+            wait_for(lambda: "all ranks stop after" in JOB_LOG.read_text())
+        for kind, factor in (("nan", float("nan")), ("spike", 1e4)):
+            if self.is_due(kind, step):
+                self.corrupt(
+                    context,
+                    factor,
+                    runs=2 if f"{kind}:{torch.distributed.get_rank()}:{step}:always" in self.faults else 1,
+                )
+
+    def corrupt(self, context, factor, runs):
+        """Scale the last layer's output in the first microbatch of the step's first `runs` runs."""
+        layer = next(each for name, each in context.model[0].named_modules() if name.endswith("final_layernorm"))
+        calls = 2 // context.state.cfg.data_parallel_size * (runs - 1) + 1
+
+        def scale(module, inputs, output):
+            nonlocal calls
+            calls -= 1
+            if not calls:
+                hook.remove()
+            return output * factor
+
+        hook = layer.register_forward_hook(scale)
+
+
+if __name__ == "__main__":
+    options = json.loads(sys.argv[1])
+    if options.pop("enable", True):
+        perdure.megatron.enable()
+    device.boot_id = lambda: os.environ["PERDURE_NODE"]  # each node's CPUs count as a device of their own
+    os.chdir(options.pop("home", "."))
+    blocks, is_decorated = options.pop("blocks", {}), options.pop("decorated", False)
+
+    def main():
+        pretrain(configuration(blocks), forward_step, callbacks=[Faults(**options)])
+
+    perdure.resilient(lambda round: main())() if is_decorated else main()

@@ -1,0 +1,41 @@
+"""`RankMonitorClient` has the public members of the original, and its requests reach the controller."""
+
+import warnings
+
+import pytest
+
+from perdure.integrations.nvrx import fault_tolerance as ours
+
+from ...faults.conftest import launch, pytest_runtest_makereport  # noqa: F401
+from ...faults.harness import SCRIPT
+
+
+@pytest.mark.parametrize("name", ["RankMonitorClient", "HeartbeatTimeouts", "SectionTimeouts"])
+def test_no_public_member_is_missing(name):
+    with warnings.catch_warnings(action="ignore"):
+        original = pytest.importorskip("nvidia_resiliency_ext.fault_tolerance.rank_monitor_client")
+    public = {each for each in dir(getattr(original, name)()) if not each.startswith("_")}
+    assert public - set(dir(getattr(ours, name)())) == set()
+
+
+REQUESTS = """
+from perdure.integrations.nvrx.fault_tolerance import RankMonitorClient, WorkloadAction, WorkloadControlRequest
+
+client = RankMonitorClient()
+client.init_workload_monitoring()
+assert client.hb_timeouts.are_valid and client.section_timeouts.are_valid and client.rank_info.global_rank == RANK
+emit("started", size=WORLD, node=os.environ["PERDURE_NODE"])
+if RANK == WORLD - 1:
+    action = WorkloadAction.ShutdownWorkload if RESTART else WorkloadAction.ExcludeThisNode
+    client.send_workload_control_request(WorkloadControlRequest(action, "on purpose"))
+    sys.exit(3)
+time.sleep(600)
+"""
+
+
+@pytest.mark.fault
+def test_a_script_excludes_its_node_and_then_ends_the_job(launch):  # noqa: F811
+    job = launch(REQUESTS, head=SCRIPT, nproc=1, nodes=("n0", "n1"))
+    assert job.wait_end() == 1
+    assert "not restarting, as requested by a rank on n0: on purpose" in job.reason()
+    assert job.events("started")[-1].more == {"size": 1, "node": "n0"}
