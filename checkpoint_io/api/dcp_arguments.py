@@ -33,20 +33,20 @@ class Group:
     ranks: tuple[int, ...] = ()
 
 
-def _in_greater_world() -> bool:
-    return dist.is_available() and dist.is_initialized() and dist.get_world_size() > 1
+def is_distributed() -> bool:
+    return dist.is_available() and dist.is_initialized()
 
 
 def group_of(process_group: Any, *, no_dist: bool) -> Group:
     """Return the ranks that save or load together. Raises ValueError if this process is not one of them."""
-    if no_dist or not (dist.is_available() and dist.is_initialized()):
+    if no_dist or not is_distributed():
         if process_group is not None:
             raise ValueError(
                 "process_group cannot be combined with no_dist=True; leave one of them out"
                 if no_dist
                 else "process_group needs an initialized torch.distributed: call init_process_group first"
             )
-        return Group(None, 0, 1, (dist.get_rank(),) if no_dist and _in_greater_world() else ())
+        return Group(None, 0, 1, (dist.get_rank(),) if is_distributed() and dist.get_world_size() > 1 else ())
     group = process_group if process_group is not None else dist.group.WORLD
     rank, size = dist.get_rank(group), dist.get_world_size(group)
     if rank < 0:
@@ -82,9 +82,9 @@ def folder_to_load(checkpoint_id: str | os.PathLike[str] | None, storage_reader:
 def _folder(checkpoint_id: str | os.PathLike[str] | None, storage: Any, else_: str) -> Path:
     if checkpoint_id is None and storage is None:
         raise ValueError(f"no checkpoint directory was given: pass checkpoint_id=PATH, or {else_}")
+    # As in torch, checkpoint_id overrides the path of the storage.
     if checkpoint_id is None:
         return Path(os.path.abspath(local_path(storage.path, f"the path of {type(storage).__name__}")))
-    # As in torch, checkpoint_id overrides the path of the storage.
     return Path(os.path.abspath(local_path(checkpoint_id, "checkpoint_id")))
 
 

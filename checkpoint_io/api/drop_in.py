@@ -41,6 +41,7 @@ from .dcp_arguments import (
     folder_to_load,
     folder_to_save,
     group_of,
+    is_distributed,
     refuse_stager,
 )
 from .store_commit import Committer, NotPublished
@@ -104,11 +105,6 @@ class _Group:
         with suppress(OSError):
             _sweep(final)
         return manifest
-
-
-def _world() -> Any:
-    """Return the default process group, which is a new object in each round."""
-    return dist.group.WORLD if dist.is_available() and dist.is_initialized() else None
 
 
 def _replace_checkpoint(new: Path, final: Path) -> None:
@@ -210,19 +206,18 @@ def async_save(
             atexit.register(_at_exit)
         group = _group(group_of(process_group, no_dist=no_dist))
         save = SaveId(group.calls, group.epoch, 0)
+        aside = temporary_directory(final, save)
         group.calls += 1
         group.folders[save] = final
         published = group.committer.expect(save)
         done = _Saved()
         done.set_running_or_notify_cancel()
-        published.add_done_callback(
-            partial(_forward_result, done=done, final=final, aside=temporary_directory(final, save), rank=group.rank)
-        )
+        published.add_done_callback(partial(_forward_result, done=done, final=final, aside=aside, rank=group.rank))
         published.add_done_callback(lambda _: group.folders.pop(save, None))
         try:
             _refuse_folder(final, replaces)
             # A skipped checkpoint needs no handling here: it is reported to the committer as failed.
-            group.saver.save(save.step, state_dict, into=str(temporary_directory(final, save)), home=str(final.parent))
+            group.saver.save(save.step, state_dict, into=str(aside), home=str(final.parent))
         except BaseException as error:
             group.committer.give_up(save, f"{type(error).__name__}: {error}")
             raise
@@ -432,7 +427,8 @@ def _forward_result(published: "Future[Manifest | None]", done: _Saved, final: P
 
 def _group(of: Group) -> _Group:
     """Return a process group's saving state. All such states are dropped first if the default group has changed."""
-    if _ProcessState.world is not (world := _world()):
+    world = dist.group.WORLD if is_distributed() else None  # a new object in each round
+    if _ProcessState.world is not world:
         _drop_groups()
         _ProcessState.world = world
     if of not in _ProcessState.groups:

@@ -10,7 +10,7 @@ import warnings
 from collections.abc import MutableMapping
 from itertools import pairwise
 from pathlib import Path
-from typing import Any, cast
+from typing import Any
 
 import torch
 import torch.distributed as dist
@@ -25,6 +25,7 @@ from ..format.sidecar import BadFormat, Item, Sidecar
 from ..restore.locate import Shards, dtype_of
 from ..restore.plan import Misfit
 from ..restore.restore import RestoreError, StateMismatch, Where, read, restore
+from .dcp_arguments import is_distributed
 from .foreign import is_foreign, load_foreign, read_foreign
 
 __all__ = ["load", "read_back"]
@@ -59,7 +60,7 @@ def load(
     folder = _folder(local_path(path, "path"), step)
     if rank is not None:
         return load_from(folder, state, rank, _saving_world(folder, rank), trust=trust)
-    rank, world_size = (dist.get_rank(), dist.get_world_size()) if _in_group() else (0, 1)
+    rank, world_size = (dist.get_rank(), dist.get_world_size()) if is_distributed() else (0, 1)
     return load_from(folder, state, rank, world_size, trust=trust)
 
 
@@ -181,10 +182,6 @@ def _folder(path: Path, step: int | None) -> Path:
     return folder
 
 
-def _in_group() -> bool:
-    return dist.is_available() and dist.is_initialized()
-
-
 def _resume_from(folder: Path) -> Resume:
     """Return a `Resume` that names the committed checkpoint in `folder`, from its manifest. Raises BadFormat."""
     try:
@@ -192,31 +189,23 @@ def _resume_from(folder: Path) -> Resume:
         digest = bytes.fromhex(manifest.digest)
     except (BadFormat, ValueError) as error:
         raise BadFormat(f"{folder / MANIFEST}: {error}") from error
-    save = manifest.save
-    return Resume(save, manifest.world_size, digest, durable=True)
+    return Resume(manifest.save, manifest.world_size, digest, durable=True)
 
 
 def _nest(state: dict[str, Any], path: tuple[str | int, ...], value: object) -> None:
     """Put `value` at `path`. An integer key is a list index."""
     inside: Any = state
     for key, following in pairwise(path):
-        inside = _enter(inside, key, [] if isinstance(following, int) else {})
-    _set(inside, path[-1], value)
+        _make_place(inside, key)
+        if inside[key] is None:
+            inside[key] = [] if isinstance(following, int) else {}
+        inside = inside[key]
+    _make_place(inside, path[-1])
+    inside[path[-1]] = value
 
 
-def _enter(inside: Any, key: str | int, new: Any) -> Any:
-    if isinstance(key, int):
-        known = cast("list[Any]", inside)
-        found = known[key] if key < len(known) else None
-    else:
-        found = cast("dict[str, Any]", inside).get(key)
-    if found is None:
-        found = new
-        _set(inside, key, found)
-    return found
-
-
-def _set(inside: Any, key: str | int, value: object) -> None:
+def _make_place(inside: Any, key: str | int) -> None:
     if isinstance(key, int):
         inside.extend([None] * (key + 1 - len(inside)))
-    inside[key] = value
+    else:
+        inside.setdefault(key, None)

@@ -171,9 +171,8 @@ class Committer:
         try:
             manifest = self._publish(report.save, self._collect(key, deadline))
         except Exception as error:
-            self._call_store(
-                "set", f"{key}/published", str(error) if isinstance(error, NotPublished) else _format_error(error)
-            )
+            why = str(error) if isinstance(error, NotPublished) else f"{type(error).__name__}: {error}"
+            self._call_store("set", f"{key}/published", why)
             raise
         self._call_store("set", f"{key}/published", "")
         return manifest
@@ -220,10 +219,6 @@ class Committer:
                 )
         digest = checkpoint_digest(bytes.fromhex(each) for each, _, _ in written)
         return self._publisher(Publish(save, self._world_size, digest))
-
-
-def _format_error(error: Exception) -> str:
-    return f"{type(error).__name__}: {error}"
 
 
 def _settle(future: "Future[Manifest | None]", outcome: Manifest | Exception | None) -> None:

@@ -13,7 +13,7 @@ from collections.abc import Callable, Generator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 
-from ...protocol.host.files import new_file
+from ...protocol.host.files import new_file, read_at
 from .names import BUNDLE, sidecar_name
 from .sidecar import DIGEST, checkpoint_digest, digest_of
 from .write_behind import WriteBehind
@@ -64,7 +64,7 @@ class Bundle:
         self.path = folder / BUNDLE
         try:
             self._file = os.open(self.path, os.O_RDONLY | os.O_CLOEXEC)
-            index = self._read(_HEAD.size + world_size * _ENTRY.size, 0)
+            index = read_at(self._file, _HEAD.size + world_size * _ENTRY.size, 0)
         except OSError as error:
             raise NoBundle(f"{self.path}: {error.strerror}") from error
         if len(index) < _HEAD.size + world_size * _ENTRY.size or _HEAD.unpack_from(index) != (_MAGIC, world_size):
@@ -86,14 +86,6 @@ class Bundle:
         if hasattr(self, "_file"):
             os.close(self._file)
 
-    def _read(self, nbytes: int, at: int) -> bytes:
-        parts: list[bytes] = []
-        while nbytes and (part := os.pread(self._file, nbytes, at)):
-            parts.append(part)
-            nbytes -= len(part)
-            at += len(part)
-        return b"".join(parts)
-
     def damage(self) -> str:
         """Describe the damage to the file that bundles all shard sidecars; an empty string if it is intact."""
         bad = [rank for rank in range(len(self.digests)) if self.sidecar(rank) is None]
@@ -109,7 +101,7 @@ class Bundle:
         if length > os.fstat(self._file).st_size:
             return None
         try:
-            data = self._read(length, at)
+            data = read_at(self._file, length, at)
         except OSError:
             return None
         return data if digest_of(data) == self.digests[rank] else None

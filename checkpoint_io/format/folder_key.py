@@ -34,11 +34,7 @@ _SEAL = 32
 
 
 class NoKey(Exception):
-    """A checkpoint directory has no usable key to authenticate pickles. `missing` is True if there is no key file."""
-
-    def __init__(self, why: str, *, missing: bool = False) -> None:
-        super().__init__(why)
-        self.missing = missing
+    """A checkpoint directory has no usable key to authenticate pickles."""
 
 
 def path_of(folder: Path) -> Path:
@@ -52,7 +48,7 @@ def read_keys(folder: Path) -> tuple[bytes, ...]:
         # Do not block on a FIFO or follow a symbolic link.
         descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC | os.O_NOFOLLOW | os.O_NONBLOCK)
     except FileNotFoundError as error:
-        raise NoKey(f"{path} does not exist", missing=True) from error
+        raise NoKey(f"{path} does not exist") from error
     except OSError as error:
         raise NoKey(f"{path} cannot be read: {error.strerror}") from error
     try:

@@ -221,10 +221,7 @@ def lies_in(offsets: tuple[int, ...], sizes: tuple[int, ...], shape: tuple[int, 
     """Whether a chunk, given by its offsets and sizes, lies within a tensor of `shape`."""
     if not len(offsets) == len(sizes) == len(shape):
         return False
-    for begin, length, whole in zip(offsets, sizes, shape, strict=True):
-        if not 0 <= begin <= begin + length <= whole:
-            return False
-    return True
+    return all(0 <= at <= at + size <= whole for at, size, whole in zip(offsets, sizes, shape, strict=True))
 
 
 def _overlap(parts: list[_Part]) -> tuple[_Part, _Part] | None:

@@ -88,9 +88,7 @@ class TensorFactory:
             made = self._dtensor(node, node.sharding)
         else:
             made = torch.empty(node.shape, dtype=dtype, device=self._device(node.device, like))
-        if node.is_parameter:
-            return torch.nn.Parameter(made, requires_grad=node.requires_grad)
-        return made.requires_grad_(node.requires_grad)
+        return with_saved_flags(made, node)
 
     def is_parameter(self, tensor: Tensor) -> bool:
         """Whether `tensor` has the memory of a parameter of a model or optimizer in the state."""
@@ -186,6 +184,13 @@ class TensorFactory:
             if is_dtensor(each):
                 found.setdefault(tuple(each.shape), {}).setdefault(sharding_of(each, self._meshes), each)
         return found
+
+
+def with_saved_flags(tensor: Tensor, node: TensorNode) -> Tensor:
+    """Make a new tensor a parameter, and make it require gradients, if the saved one did."""
+    if node.is_parameter:
+        return torch.nn.Parameter(tensor, requires_grad=node.requires_grad)
+    return tensor.requires_grad_(node.requires_grad)
 
 
 def address_of(tensor: Tensor) -> int:

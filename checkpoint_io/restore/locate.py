@@ -39,10 +39,6 @@ AHEAD = 64
 Fetch = Callable[[SaveId, ShardPlace], None]
 
 
-def _ignore(report: SaveReport) -> None:
-    """Discard the report."""
-
-
 @dataclass(frozen=True)
 class Where:
     """The locations from which one rank can read a checkpoint's shards.
@@ -62,7 +58,7 @@ class Where:
     local: Path | None = None
     node: str = ""
     fetch: Fetch | None = None
-    on_bad: Callable[[SaveReport], None] = _ignore
+    on_bad: Callable[[SaveReport], None] = lambda report: None
     rank: int = -1
     world_size: int = 0
     named: Path | None = None

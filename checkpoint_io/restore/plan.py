@@ -28,7 +28,7 @@ from ..format.names import named
 from ..format.pieces import as_chunk, parse_piece
 from ..format.sidecar import SMALL_BYTES, Item, Sidecar
 from ..state.boxes import Box, intersection, subtract
-from ..state.dtensors import is_dtensor
+from ..state.dtensors import is_dtensor, local_of
 from ..state.ownership import Chunk
 from .locate import RestoreError, dtype_of
 
@@ -246,9 +246,7 @@ class Plan:
         """
         left_to = dict(zip(own.held, own.writers, strict=False))
         unseen = {left_to.get(fqn, -1) for fqn in self.unseen()}
-        if -1 in unseen:
-            return None
-        return sorted(unseen)
+        return None if -1 in unseen else sorted(unseen)
 
     def unseen(self) -> list[str]:
         """Return the names of the tensors and values to restore that are in no sidecar so far."""
@@ -476,10 +474,8 @@ def _part_of(
     key = tensor.shape, id(tensor.device_mesh), tuple(tensor.placements)
     if key not in known:
         known[key] = chunk_of(fqn, tensor)
-    if (chunk := known[key]) is None:
-        return None
-    with torch.no_grad():
-        return tensor.to_local(), chunk.offsets
+    chunk = known[key]
+    return None if chunk is None else (local_of(tensor), chunk.offsets)
 
 
 def loses(saved: torch.dtype, wanted: torch.dtype) -> bool:

@@ -20,9 +20,9 @@ small tensors of rank r modulo the old size, and a note names those that differe
 
 from collections.abc import Callable, Collection, Iterable, Mapping, MutableMapping
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from time import monotonic
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, TypeVar
 
 import torch
 
@@ -94,23 +94,27 @@ def fill(
     began = monotonic()
     sharded = ShardedState(state, wrappers)
 
-    def attempt(shards: Shards, own: Sidecar) -> tuple[Restored, Target]:
+    def attempt(shards: Shards, own: Sidecar) -> tuple[_Passes, Target]:
         saved = saved_state(own, resume, where, set(map(str, state)), same_world=shards.same_world)
         if not partial:
             refuse_lacking_shards(state, sharded.containers, saved.root.entries.get(CONTAINERS))
         target = Target(sharded.rest, saved, partial=partial)
         flat = target.flat
-        wanted = _Wanted(flat.tensors | sharded.targets(), [*flat.values, *sharded.objects], sharded.padded())
-        restored, values = _read(wanted, shards, own, target.check, trust=trust, partial=partial)
+        tensors, names, padded = flat.tensors | sharded.targets(), [*flat.values, *sharded.objects], sharded.padded()
+        plan = Plan(
+            resume.save, tensors, names, kin=shards.kin, same_world=shards.same_world, partial=partial, padded=padded
+        )
+        passes = _Passes(shards, plan)
+        values = passes.run(own, target.check, trust=trust)
         target.deliver({name: value for name, value in values.items() if name in flat.values})
         sharded.deliver(values)
-        return restored, target
+        return passes, target
 
     try:
-        restored, target = _from_committed_tier(Shards(resume, where), attempt)
+        passes, target = _from_committed_tier(Shards(resume, where), attempt)
     except Misfit as misfit:
         raise StateMismatch(resume.save, misfit.reasons) from misfit.__cause__
-    notes = restored.notes
+    notes = passes.notes()
     if target.left_out and not partial:
         notes += (
             f"{named(target.left_out)}: saved by only some ranks and not in this rank's state, so not restored on "
@@ -118,7 +122,8 @@ def fill(
         )
     if orphans := of_missing_ranks(resume, where, set(map(str, state)), target.flat.paths):
         notes += (f"{named(orphans)}: saved only by ranks that no longer exist; lost unless another rank asks for it",)
-    return replace(restored, seconds=monotonic() - began, notes=notes), target.flat
+    used = tuple((shard.rank, shard.tier, shard.node) for shard in passes.used.values())
+    return Restored(resume.save, passes.reader.nbytes, monotonic() - began, used, notes), target.flat
 
 
 def read(
@@ -127,7 +132,8 @@ def read(
     """Fill tensors from a checkpoint by their flattened names, and return the saved values with the given names."""
 
     def attempt(shards: Shards, own: Sidecar) -> dict[str, object]:
-        return _read(_Wanted(tensors, values), shards, own, lambda _: None, trust=trust, partial=False)[1]
+        plan = Plan(resume.save, tensors, values, kin=shards.kin, same_world=shards.same_world)
+        return _Passes(shards, plan).run(own, lambda _: None, trust=trust)
 
     return _from_committed_tier(Shards(resume, where), attempt)
 
@@ -144,55 +150,44 @@ def _from_committed_tier(shards: Shards, attempt: Callable[[Shards, Sidecar], _T
     raise RestoreError(shards.resume.save, shards.lost())  # no other sidecar says what this rank saved
 
 
-class _Wanted(NamedTuple):
-    """The tensors to fill and the values to read, by name. For `padded`, see `Plan`."""
-
-    tensors: Mapping[str, torch.Tensor]
-    values: Collection[str]
-    padded: Collection[str] = ()
-
-
-def _read(
-    wanted: _Wanted,
-    shards: Shards,
-    own: Sidecar,
-    check: Callable[[Mapping[str, object]], None],
-    *,
-    trust: bool,
-    partial: bool,
-) -> tuple[Restored, dict[str, object]]:
-    """Fill the wanted tensors and read the wanted values, which `check` receives before any tensor is changed."""
-    began, save = monotonic(), shards.resume.save
-    tensors, values, padded = wanted
-    plan = Plan(save, tensors, values, kin=shards.kin, same_world=shards.same_world, partial=partial, padded=padded)
-    shards.wanted = plan
-    reader = ShardReader()
-    passes = _Passes(shards, plan, reader)
-    try:
-        passes.plan(own)
-        found = passes.unpickled(passes.read_values(), trust)
-        check(found)
-        plan.zero_padding()
-        passes.read_tensors()
-    finally:
-        reader.close()
-    used = tuple((shard.rank, shard.tier, shard.node) for shard in passes.used.values())
-    return Restored(save, reader.nbytes, monotonic() - began, used, _notes(plan, shards)), found
-
-
 class _Passes:
     """Runs the passes of one restore, and plans again if a shard turns out to be bad."""
 
-    def __init__(self, shards: Shards, plan: Plan, reader: ShardReader) -> None:
+    def __init__(self, shards: Shards, plan: Plan) -> None:
         self._shards = shards
         self._plan = plan
-        self._reader = reader
+        self.reader = ShardReader()
         self.used: dict[int, FoundShard] = {}
         """The replica that was last read, by rank."""
 
+    def run(self, own: Sidecar, check: Callable[[Mapping[str, object]], None], *, trust: bool) -> dict[str, object]:
+        """Fill the plan's tensors and return its values, which `check` receives before any tensor is changed."""
+        self._shards.wanted = self._plan
+        try:
+            self._plan_reads(own)
+            found = self._unpickled(self._read_values(), trust)
+            check(found)
+            self._plan.zero_padding()
+            self._read(self._plan.chunks, self.reader.read_chunks)
+        finally:
+            self.reader.close()
+        return found
+
+    def notes(self) -> tuple[str, ...]:
+        """Return log lines about anything that is not bit for bit what this rank saved."""
+        plan, size = self._plan, self._shards.resume.world_size
+        notes: list[str] = []
+        if moved := sorted(plan.unproven & plan.differing):
+            text = f"not the same on all {size} ranks that saved it; rank r now has that of rank r % {size}"
+            notes.append(f"{named(moved)}: {text}")
+        if plan.converted:
+            kinds = sorted({f"{saved} to {wanted}" for saved, wanted in plan.converted.values()})
+            notes.append(f"{named(sorted(plan.converted))}: converted, {', '.join(kinds).replace('torch.', '')}")
+        return tuple(notes)
+
     # ---- locate and plan --------------------------------------------------------------------------------------
 
-    def plan(self, own: Sidecar) -> None:
+    def _plan_reads(self, own: Sidecar) -> None:
         """Find a shard to read each tensor element and value from, or raise StateMismatch or RestoreError.
 
         If the world size is unchanged, start with the rank's own shard and the writers that its sidecar names. With an
@@ -255,18 +250,18 @@ class _Passes:
 
     # ---- read -------------------------------------------------------------------------------------------------
 
-    def read_values(self) -> dict[str, tuple[bytes, FoundShard]]:
+    def _read_values(self) -> dict[str, tuple[bytes, FoundShard]]:
         """Return the pickled bytes and the source shard of each value, by name."""
         pickled: dict[str, tuple[bytes, FoundShard]] = {}
 
         def read(shard: FoundShard, items: list[Item]) -> None:
-            for fqn, data in self._reader.read_values(shard, items).items():
+            for fqn, data in self.reader.read_values(shard, items).items():
                 pickled[fqn] = data, shard
 
         self._read(self._plan.values, read)
         return pickled
 
-    def unpickled(self, pickled: Mapping[str, tuple[bytes, FoundShard]], trust: bool) -> dict[str, object]:
+    def _unpickled(self, pickled: Mapping[str, tuple[bytes, FoundShard]], trust: bool) -> dict[str, object]:
         """Unpickle the checkpoint's non-tensor values, and report all failures in one error."""
         found: dict[str, object] = {}
         reasons: list[str] = []
@@ -287,9 +282,6 @@ class _Passes:
         if untrusted:
             raise Untrusted(self._shards.resume.save, [_why_untrusted(untrusted, self._shards.no_key)])
         return found
-
-    def read_tensors(self) -> None:
-        self._read(self._plan.chunks, self._reader.read_chunks)
 
     def _read(self, planned: dict[int, list[_T]], read: Callable[[FoundShard, list[_T]], None]) -> None:
         """Do the planned reads shard by shard. Replace a bad shard with other sources, and read those too."""
@@ -327,17 +319,3 @@ def _why_untrusted(values: list[str], no_key: str) -> str:
         f"{', '.join(values[:_SHOWN])}{more}; unpickling that runs code, and it is not known that this user wrote "
         f"it{why}. If you trust the writer, pass trust=True: round.checkpointer.restore(state, trust=True)"
     )
-
-
-def _notes(plan: Plan, shards: Shards) -> tuple[str, ...]:
-    """Return log lines about anything that is not bit for bit what this rank saved."""
-    notes: list[str] = []
-    if moved := sorted(plan.unproven & plan.differing):
-        size = shards.resume.world_size
-        notes.append(
-            f"{named(moved)}: not the same on all {size} ranks that saved it; rank r now has that of rank r % {size}"
-        )
-    if plan.converted:
-        kinds = sorted({f"{saved} to {wanted}" for saved, wanted in plan.converted.values()})
-        notes.append(f"{named(sorted(plan.converted))}: converted, {', '.join(kinds).replace('torch.', '')}")
-    return tuple(notes)

@@ -1,8 +1,9 @@
 """The structure of the state that a rank saved, as a restore needs it before any data is read."""
 
+from collections import Counter
 from collections.abc import Callable, Container, Iterable
 from dataclasses import dataclass
-from functools import cached_property
+from functools import cache, partial
 
 from ...protocol.checkpoints import Resume
 from ..format.sidecar import BadFormat, Item, Sidecar
@@ -32,8 +33,8 @@ def saved_state(own: Sidecar, resume: Resume, where: Where, parts: Container[str
         root = decode_structure(own.structure) if own.structure else _of_format_1(own, resume, where, parts)
     except BadFormat as error:
         raise RestoreError(resume.save, [f"shard {own.rank}: {error}"]) from error
-    names = _NamesOfAllRanks(resume, where)
-    return SavedState(root, same_world, lambda name: name in names.counts, names.is_in_all)
+    counts = cache(partial(_count_names, resume, where))
+    return SavedState(root, same_world, lambda name: name in counts(), lambda name: counts()[name] == resume.world_size)
 
 
 def of_missing_ranks(resume: Resume, where: Where, parts: Container[str], wanted: Container[str]) -> list[str]:
@@ -78,26 +79,15 @@ def prefixes(name: str) -> Iterable[str]:
     yield name
 
 
-class _NamesOfAllRanks:
-    def __init__(self, resume: Resume, where: Where) -> None:
-        self._resume = resume
-        self._where = where
-
-    @cached_property
-    def counts(self) -> dict[str, int]:
-        """For each name and each prefix of a name, the number of ranks that saved it."""
-        shards = Shards(self._resume, self._where, wanted=())
-        ranks: dict[frozenset[str], int] = {}
-        for sidecar in shards.look(range(self._resume.world_size)):
-            names = frozenset(sidecar.held).union(item.fqn for item in sidecar.items)
-            ranks[names] = ranks.get(names, 0) + 1
-        if lost := shards.lost():
-            raise RestoreError(self._resume.save, lost)
-        counts: dict[str, int] = {}
-        for names, count in ranks.items():
-            for prefix in {prefix for name in names for prefix in prefixes(name)}:
-                counts[prefix] = counts.get(prefix, 0) + count
-        return counts
-
-    def is_in_all(self, name: str) -> bool:
-        return self.counts.get(name) == self._resume.world_size
+def _count_names(resume: Resume, where: Where) -> Counter[str]:
+    """Return, for each saved name and each prefix of a name, the number of ranks that saved it."""
+    shards = Shards(resume, where, wanted=())
+    sidecars = shards.look(range(resume.world_size))
+    ranks = Counter(frozenset(each.held).union(item.fqn for item in each.items) for each in sidecars)
+    if lost := shards.lost():
+        raise RestoreError(resume.save, lost)
+    counts = Counter[str]()
+    for names, count in ranks.items():
+        for prefix in {prefix for name in names for prefix in prefixes(name)}:
+            counts[prefix] += count
+    return counts

@@ -302,7 +302,7 @@ def _ranges_of_chunk(read: ChunkRead) -> Iterable[Range]:
             return (Range(item.file, at, at + nbytes, target),)
         return _runs(item, at, nbytes, dtype, target.view(-1))
     pieces = [(part, begin - first) for part, (begin, _) in zip(parts, spans, strict=True)]
-    finish = _copier(need, dtype, strides_of(chunk.sizes), pieces)
+    finish = partial(_copy_parts, need, dtype, strides_of(chunk.sizes), pieces)
     return (Range(item.file, at, at + nbytes, finish=finish),)
 
 
@@ -323,18 +323,14 @@ def _copy_run(name: str, target: torch.Tensor, dtype: torch.dtype, data: torch.T
     convert_into(name, target, data.view(dtype))
 
 
-def _copier(
-    need: Need, dtype: torch.dtype, strides: tuple[int, ...], pieces: Sequence[tuple[Box, int]]
-) -> Callable[[torch.Tensor], None]:
-    """Return a function that copies bytes just read into a tensor. pieces: boxes, each with its first element read."""
-
-    def copy(data: torch.Tensor) -> None:
-        elements = data.view(dtype)
-        try:
-            for part, begin in pieces:
-                convert_into(need.fqn, need.part(part), elements.as_strided(part.sizes, strides, begin))
-        except RuntimeError as error:
-            error.add_note(f"while {need.fqn} was filled")
-            raise
-
-    return copy
+def _copy_parts(
+    need: Need, dtype: torch.dtype, strides: tuple[int, ...], pieces: Sequence[tuple[Box, int]], data: torch.Tensor
+) -> None:
+    """Copy bytes just read into a tensor. pieces: boxes, each with the index of its first element in `data`."""
+    elements = data.view(dtype)
+    try:
+        for part, begin in pieces:
+            convert_into(need.fqn, need.part(part), elements.as_strided(part.sizes, strides, begin))
+    except RuntimeError as error:
+        error.add_note(f"while {need.fqn} was filled")
+        raise

@@ -29,7 +29,7 @@ from ..format.structure import ListNode, MappingNode, Node, TensorNode, ValueNod
 from ..state.dtensors import local_of
 from ..state.flatten import Path, flatten, is_one_value, is_same_view
 from ..state.statefuls import is_stateful, refuse_hidden_state
-from .allocate import CannotCreate, TensorFactory, address_of, new_key, new_mapping, tensors_held_by
+from .allocate import CannotCreate, TensorFactory, address_of, new_key, new_mapping, tensors_held_by, with_saved_flags
 from .pickled import contains_tensors, entries_of, merged, reused
 from .plan import Misfit, overlaps_itself
 from .saved_state import SavedState, prefixes
@@ -298,7 +298,8 @@ class Target:
             self._reshapes += 1
             container[key] = self._allocate(saved, place)
         elif saved is not None and place.flexible and not self._factory.is_model_state(given):
-            container[key] = self._allocated.setdefault(saved.tied_to or place.name, _empty_like(given, saved))
+            separate = with_saved_flags(torch.empty_like(given), saved)
+            container[key] = self._allocated.setdefault(saved.tied_to or place.name, separate)
             self._shadowed.append((given, container[key]))
         elif (saved is not None or not self._partial) and (address := address_of(given)):
             source = saved.tied_to or place.name if saved is not None else place.name
@@ -397,13 +398,6 @@ def _hand_over(given: Any, made: Any, key: Any, updated: set[int] | None) -> Non
 def _is_direct(place: _Place) -> bool:
     """Whether the tensor was given as it is or by its module, not through another object."""
     return place.owner is None or isinstance(place.owner, torch.nn.Module)
-
-
-def _empty_like(given: Tensor, saved: TensorNode) -> Tensor:
-    made = torch.empty_like(given)
-    if saved.is_parameter:
-        return torch.nn.Parameter(made, requires_grad=saved.requires_grad)
-    return made.requires_grad_(saved.requires_grad)
 
 
 def _fill_shadowed(stateful: Any, shadowed: list[tuple[Tensor, Tensor]]) -> None:

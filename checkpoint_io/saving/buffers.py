@@ -12,7 +12,7 @@ from typing import NamedTuple
 import torch
 
 from ...protocol.host.forking import no_fork
-from ...protocol.host.versions import is_tested
+from ...protocol.host.versions import untested_torch
 from ..state.flatten import Flat
 from ..state.layout import Layout, build_layout
 from ..state.round_context import RoundContext
@@ -150,7 +150,7 @@ class Buffers:
 
     def _check_torch(self) -> None:
         """Warn once, early, if an untested torch cannot read perdure's checkpoints. The check takes a second."""
-        if self._checked or is_tested(torch.__version__):
+        if self._checked or not untested_torch(torch.__version__):
             return
         self._checked = True
         try:

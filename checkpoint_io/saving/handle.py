@@ -2,12 +2,9 @@
 
 import threading
 import time
-from collections.abc import Callable, Iterable, Mapping
-from typing import TypeVar
+from collections.abc import Callable, Iterable
 
 from ...protocol.checkpoints import SaveId, Tier
-
-_T = TypeVar("_T")
 
 
 class Saving:
@@ -83,8 +80,3 @@ class Saving:
             self._open.discard(tier)
             if not self._open:
                 self._pending.release()
-
-
-def unfinished(savings: Mapping[SaveId, tuple[Saving, _T]]) -> dict[SaveId, tuple[Saving, _T]]:
-    """Return the checkpoints whose shard on this rank is still being written."""
-    return {save: known for save, known in savings.items() if not known[0].done}

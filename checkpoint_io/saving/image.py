@@ -42,13 +42,14 @@ class Image:
 
     size: its size in bytes once it is laid out, which the writer maps. It only grows.
     known_size: the size last sent to the writer; 0 if the writer does not know this buffer.
+    allocated: the number of bytes that it has now.
     """
 
     def __init__(self, index: int) -> None:
         self.index = index
         self.fd = os.memfd_create(f"perdure-image-{index}", os.MFD_CLOEXEC)
         self.layout: Layout | None = None
-        self.size = self.known_size = self._capacity = 0
+        self.size = self.known_size = self.allocated = 0
         self._map: mmap.mmap | None = None
         self._bytes: Tensor | None = None
         self._views: list[Tensor] = []
@@ -57,20 +58,15 @@ class Image:
         self.pinning = Pinning()
         self._streams: dict[torch.device, Any] = {}
 
-    @property
-    def allocated(self) -> int:
-        """The number of bytes that are currently allocated for this staging buffer."""
-        return self._capacity
-
     def reserve(self, layout: Layout) -> None:
         """Set the staging buffer's next size. It is at least one page, because an empty file cannot be mapped."""
-        self.size = max(self._capacity, layout.image_bytes, PAGE)
+        self.size = max(self.allocated, layout.image_bytes, PAGE)
 
     def lay_out(self, layout: Layout, stopped: Callable[[], bool] = lambda: False) -> None:
         """Prepare this staging buffer for `layout`, reusing its memory if that is large enough. Raises StagingError."""
         self.layout = None
         self._views, self._shapes, self._dtypes = [], [], []
-        if self.size > self._capacity:
+        if self.size > self.allocated:
             self._unmap()
             self._grow(self.size, stopped)
             self._populate(stopped)
@@ -105,7 +101,7 @@ class Image:
         self._map = mmap.mmap(self.fd, size)
         with no_fork():
             self._bytes = torch.frombuffer(self._map, dtype=torch.uint8)
-        self._capacity = size
+        self.allocated = size
 
     def _check_room(self, at: int, nbytes: int) -> None:
         """Raise StagingError unless `nbytes` more fit in memory, which the node's other ranks allocate concurrently."""
@@ -122,7 +118,7 @@ class Image:
         whole = self._bytes
         if whole is None:
             return
-        for at in range(0, self._capacity, _STRIDE):
+        for at in range(0, self.allocated, _STRIDE):
             if stopped():
                 return
             with no_fork():
@@ -142,7 +138,7 @@ class Image:
         if self._map is not None and self.pinning.memory is None:
             self._map.close()
         self._map = None
-        self._capacity = 0
+        self.allocated = 0
 
     def fill(self, sources: Sequence[Tensor]) -> None:
         """Copy a state's tensors into this staging buffer, and wait. The first copy from a GPU pins the buffer."""

@@ -47,6 +47,7 @@ KEPT_PLANS = 4
 
 ChecksumList = tuple[tuple[bytes, ...], tuple[int, ...]]
 """The checksums of a rank's shareable tensors, and their sizes in bytes."""
+_LISTS = msgspec.msgpack.Decoder(tuple[tuple[bytes, ...], tuple[int, ...]])
 
 
 def assign(lists: Mapping[str, ChecksumList], members: Mapping[str, list[int]]) -> dict[str, list[int]]:
@@ -190,7 +191,7 @@ class ReplicaFinder:
             for entry in entries.decode().split():
                 rank, _, name = entry.partition(":")
                 members.setdefault(name, []).append(int(rank))
-            lists = {name: _decode_list(store.get(_key(save, "list", name))) for name in sorted(members)}
+            lists = {name: _LISTS.decode(store.get(_key(save, "list", name))) for name in sorted(members)}
             for name, writers in assign(lists, members).items():
                 store.set(_key(save, "plan", name), msgspec.msgpack.encode(writers))
         store.set(_key(save, "planned"), str(sum(map(len, members.values()))))
@@ -229,7 +230,3 @@ def _keys_of(save: SaveId, lists: Iterable[str]) -> list[str]:
     """A checkpoint's store keys. `planned` comes first, so that no rank starts to read a plan that is being deleted."""
     keys = [_key(save, each) for each in ("planned", "members", "count", "planners", "read")]
     return keys + [_key(save, kind, name) for name in lists for kind in ("list", "plan")]
-
-
-def _decode_list(data: bytes) -> ChecksumList:
-    return msgspec.msgpack.decode(data, type=tuple[tuple[bytes, ...], tuple[int, ...]])

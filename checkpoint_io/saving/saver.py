@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from operator import index
 from time import monotonic
-from typing import Any, NamedTuple, SupportsIndex
+from typing import Any, SupportsIndex
 
 import msgspec
 
@@ -29,10 +29,10 @@ from ..state.sharded import ShardedState, Wrappers
 from ..state.store_threads import join_connecting_threads
 from ..state.values import dump_each
 from ..writer.messages import Damaged, Failed, Hashed, ImageReleased, WriteSave, Written
-from .buffers import Buffers, Prepared, Unavailable
+from .buffers import Buffers, Unavailable
 from .cadence import Cadence
 from .due_steps import DueSteps
-from .handle import Saving, unfinished
+from .handle import Saving
 from .image import Image, StagingError
 from .replicas import ReplicaFinder
 from .writer_client import Outcome, Writer
@@ -62,19 +62,6 @@ class _SaveRequest:
     began: float
     folders: dict[Tier, str]
     home: str | None
-
-
-class _Snapshot(NamedTuple):
-    """A snapshot of a state.
-
-    image: the staging buffer with the tensors.
-    values: the pickled values, by name.
-    foreign: for each value, the classes in it that are not plain data.
-    """
-
-    image: Image
-    values: Mapping[str, bytes]
-    foreign: Mapping[str, frozenset[str]]
 
 
 class Saver:
@@ -255,7 +242,8 @@ class Saver:
                 image.fill(sources)
                 values, foreign = dump_each(flat.values)
                 check_collectives()
-                order = self._order(asked, flat, prepared, _Snapshot(image, values, foreign))
+                self._log_foreign(foreign)
+                order = self._order(asked, flat, prepared.number, image, values, seal=bool(foreign))
             except BaseException:
                 prepared.staging.release(image.index)
                 raise
@@ -292,10 +280,13 @@ class Saver:
             self._warned.add(topic)
             self._log("warning", f"checkpoints: {text}")
 
+    def _unfinished(self) -> dict[SaveId, tuple[Saving, RoundContext]]:
+        return {save: known for save, known in self._savings.items() if not known[0].done}
+
     def _track(self, asked: _SaveRequest) -> Saving:
         """Start tracking a checkpoint, and return its handle."""
         saving = Saving(asked.save, asked.folders, asked.context.waited)
-        self._savings = {**unfinished(self._savings), asked.save: (saving, asked.context)}
+        self._savings = {**self._unfinished(), asked.save: (saving, asked.context)}
         self._steps.add(asked.save.step)
         if self._due_steps is not None and Tier.DURABLE in saving.tiers:
             self._cadence.called(asked.save, asked.began)
@@ -303,7 +294,7 @@ class Saver:
 
     def _skip(self, asked: _SaveRequest, why: str) -> None:
         """Skip a checkpoint, and report that to the controller, which logs it once for all ranks."""
-        busy = ", ".join(str(save.step) for save in unfinished(self._savings))
+        busy = ", ".join(str(save.step) for save in self._unfinished())
         text = f"{why} (being written: step {busy})" if busy else why
         self._report_not_saved(asked, f"skipped: {text}")
 
@@ -321,16 +312,15 @@ class Saver:
         if self._replicas is not None:
             self._replicas.abstain(save)
 
-    def _order(self, asked: _SaveRequest, flat: Flat, prepared: Prepared, copied: _Snapshot) -> WriteSave:
+    def _order(
+        self, asked: _SaveRequest, flat: Flat, layout: int, image: Image, values: Mapping[str, bytes], *, seal: bool
+    ) -> WriteSave:
         """Build the request to the writer process, which carries everything that is not in the staging buffer."""
-        image, values, foreign = copied
-        if foreign:
-            self._log_foreign(foreign)
         return WriteSave(
             save=asked.save,
             rank=asked.context.rank,
             world_size=asked.context.world_size,
-            layout=prepared.number,
+            layout=layout,
             image=image.index,
             began=asked.began,
             deadline_s=self._settings.save_timeout,
@@ -338,7 +328,7 @@ class Saver:
             local_dir=asked.folders.get(Tier.LOCAL),
             durable_dir=asked.folders.get(Tier.DURABLE),
             home=asked.home,
-            seal=bool(foreign),
+            seal=seal,
             node=self._settings.node,
             function=asked.context.function,
         )

@@ -71,12 +71,9 @@ class Staging:
     def start(self) -> None:
         """Lay out, in the background, the staging buffers that do not have the current layout yet."""
         with self._changed:
-            self._start()
-
-    def _start(self) -> None:
-        if self._thread is None and not self._closing and _State.PENDING in self._states:
-            self._thread = threading.Thread(target=self._lay_out, name="perdure-staging", daemon=True)
-            self._thread.start()
+            if self._thread is None and not self._closing and _State.PENDING in self._states:
+                self._thread = threading.Thread(target=self._lay_out, name="perdure-staging", daemon=True)
+                self._thread.start()
 
     def _lay_out(self) -> None:
         while True:
@@ -118,7 +115,7 @@ class Staging:
                     return image
                 if _State.PENDING not in self._states:
                     return None
-                self._start()
+                self.start()
                 if not self._changed.wait(until - monotonic()) and monotonic() >= until:
                     raise StagingError(
                         f"allocating {self._layout.image_bytes:,} bytes of staging memory took more than {READY_S:g} "
@@ -140,8 +137,7 @@ class Staging:
         """Wait up to `timeout` seconds until a staging buffer is free or waits for its layout. False on timeout."""
         with self._changed:
             return self._changed.wait_for(
-                lambda: self._closing or any(state in _OBTAINABLE for state in self._states),
-                timeout,
+                lambda: self._closing or any(state in _OBTAINABLE for state in self._states), timeout
             )
 
     def hold(self, image: Image) -> None:
@@ -163,7 +159,7 @@ class Staging:
                 return
             current = self.images[index].layout is self._layout
             self._states[index] = _State.FREE if current else _State.PENDING
-            self._start()
+            self.start()
             self._changed.notify_all()
 
     def resize(self, layout: Layout) -> None:
@@ -177,7 +173,7 @@ class Staging:
             for index, state in enumerate(self._states):
                 if state in (_State.FREE, _State.UNAVAILABLE):
                     self._states[index] = _State.PENDING
-            self._start()
+            self.start()
             self._changed.notify_all()
 
     def close(self) -> None:

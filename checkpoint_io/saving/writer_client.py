@@ -19,6 +19,7 @@ Rules:
 import os
 import select
 import signal
+import socket
 import subprocess
 import sys
 import threading
@@ -56,7 +57,6 @@ from ..writer.messages import (
     encode,
     receive_reply,
     send,
-    socket_pair,
 )
 
 Outcome = Written | Failed | Damaged | ImageReleased | Hashed
@@ -127,7 +127,7 @@ class Child:
 
     def __init__(self, agent: int) -> None:
         """Start a writer process. See `Writer` for `agent`. Raises OSError."""
-        ours, theirs = socket_pair()
+        ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         try:
             with theirs:
                 self.pid = _launch(theirs.fileno(), agent)
@@ -174,14 +174,10 @@ class Child:
                 flight.due = min(flight.due, limit)
         self._try_send(Abandon(epoch, round))
 
-    def drop(self, save: SaveId) -> None:
-        """Cancel the unwritten tiers of `save`. The process replies once it has removed the partial files."""
-        flight = self.flights.get(save)
-        if flight is not None and flight.left:
-            self._try_send(DropSave(save))
-
-    def assign(self, order: AssignWriters) -> None:
-        if order.save in self.flights:
+    def forward(self, order: DropSave | AssignWriters) -> None:
+        """Send a request about a checkpoint if this process has that checkpoint, and has a tier left to cancel."""
+        flight = self.flights.get(order.save)
+        if flight is not None and (flight.left or isinstance(order, AssignWriters)):
             self._try_send(order)
 
     def _try_send(self, order: Abandon | DropSave | AssignWriters) -> None:
@@ -279,8 +275,7 @@ class Writer:
         self._wakes = 0.0
         """When the monitor thread next checks the deadlines."""
         self._closed = False
-        self._drops: deque[SaveId] = deque()  # not protected by the lock, because `drop` must not block
-        self._assignments: deque[AssignWriters] = deque()
+        self._to_forward: deque[DropSave | AssignWriters] = deque()  # not under the lock, as `drop` must not block
         self._pid = os.getpid()
         self._wakeup_fd = -1
         """The eventfd that wakes the monitor thread, or -1 if the thread is not running."""
@@ -352,12 +347,12 @@ class Writer:
 
     def drop(self, saves: Iterable[SaveId]) -> None:
         """Cancel the unwritten tiers of `saves` without blocking. Do not call this after `close`."""
-        self._drops.extend(saves)
+        self._to_forward.extend(map(DropSave, saves))
         self._wake_thread()
 
     def assign(self, save: SaveId, writers: tuple[int, ...]) -> None:
         """Tell the writer process which rank writes each tensor that it hashed. Non-blocking; a no-op after `close`."""
-        self._assignments.append(AssignWriters(save, writers))
+        self._to_forward.append(AssignWriters(save, writers))
         self._wake_thread()
 
     def close(self) -> None:
@@ -467,14 +462,10 @@ class Writer:
             now = monotonic()
             for child in list(self._children):
                 self._receive_replies(child)
-            while self._drops:
-                save = self._drops.popleft()
+            while self._to_forward:
+                order = self._to_forward.popleft()
                 for child in self._children:
-                    child.drop(save)
-            while self._assignments:
-                order = self._assignments.popleft()
-                for child in self._children:
-                    child.assign(order)
+                    child.forward(order)
             for child in list(self._children):
                 self._check_deadlines(child, now)
             over = self._closed and not self._children

@@ -14,6 +14,7 @@ As in torch, the data starts at a multiple of 64 bytes from the start of the arc
 
 import functools
 import io
+import math
 import pickle
 import struct
 import sys
@@ -140,9 +141,7 @@ def _pickled(dtype: torch.dtype, shape: tuple[int, ...]) -> tuple[bytes, int]:
     rebuild, arguments = cast("tuple[Any, tuple[Any, ...]]", small.__reduce_ex__(2))
     strides = torch.empty(shape, dtype=torch.uint8, device="meta").stride()
     storage, offset, _, _, *rest = arguments
-    elements = 1
-    for size in shape:
-        elements *= size
+    elements = math.prod(shape)
     nbytes = elements * dtype.itemsize
     if isinstance(storage, torch.UntypedStorage):
         stand_in = _StorageStandIn(torch.UntypedStorage, nbytes)

@@ -17,7 +17,7 @@ import decimal
 import enum
 import fractions
 import io
-import operator
+import math
 import pathlib
 import pickle
 import pickletools
@@ -30,8 +30,9 @@ from _compat_pickle import IMPORT_MAPPING, NAME_MAPPING
 from collections.abc import Iterable, Mapping
 from functools import cache, reduce
 from importlib import import_module
-from typing import Any, cast
+from typing import Any, NoReturn, cast
 
+import numpy
 import torch
 
 __all__ = ["NoValue", "NotData", "as_data", "as_object", "dump", "dump_each", "foreign_in"]
@@ -88,7 +89,8 @@ _PLAIN: dict[tuple[str, str], object] = {
     **_of([torch.Size, torch.device]),
 }
 _BY_STATE = (argparse.Namespace, types.SimpleNamespace, uuid.UUID, collections.OrderedDict, torch.Tensor)
-"""The types whose state a pickle may set, in addition to NumPy's arrays and dtypes."""
+_NUMPY_BY_STATE: Any = (numpy.ndarray, numpy.dtype)
+"""The types whose state a pickle may set."""
 _ARRAYS = ("numpy._core.multiarray", "numpy.core.multiarray")
 
 
@@ -102,9 +104,6 @@ def _of_torch() -> dict[tuple[str, str], object]:
 
 
 def _of_numpy(module: str, name: str) -> object | None:
-    numpy: Any = _numpy()
-    if numpy is None:
-        return None
     if module in _ARRAYS and name in ("_reconstruct", "scalar"):
         for home in _ARRAYS:
             try:
@@ -114,16 +113,8 @@ def _of_numpy(module: str, name: str) -> object | None:
     if module == "numpy":
         found = getattr(numpy, name, None)
         if found in (numpy.ndarray, numpy.dtype) or (isinstance(found, type) and issubclass(found, numpy.generic)):
-            return found
+            return cast("object", found)
     return None
-
-
-@cache
-def _numpy() -> Any:
-    try:
-        return import_module("numpy")
-    except ImportError:
-        return None
 
 
 def _enum_of(module: str, name: str) -> type[enum.Enum] | None:
@@ -164,7 +155,7 @@ class _Written(pickle.Pickler):
             self.outer.update(".".join((module, *names[:count])) for count in range(1, len(names)))
         if isinstance(obj, type | types.FunctionType | types.BuiltinFunctionType):
             self._see(obj)
-        elif not isinstance(obj, torch.Tensor | torch.dtype | torch.layout) and not _is_dtype(obj):
+        elif not isinstance(obj, torch.Tensor | torch.dtype | torch.layout | numpy.dtype):
             self._see(cast("type[object]", type(obj)))
         return NotImplemented
 
@@ -176,11 +167,6 @@ class _Written(pickle.Pickler):
 
 
 _encode: object = getattr(import_module("_codecs"), "encode")  # noqa: B009
-
-
-def _is_dtype(obj: object) -> bool:
-    numpy = _numpy()
-    return numpy is not None and isinstance(obj, numpy.dtype)
 
 
 _cache: dict[tuple[type, str], bytes] = {}
@@ -250,6 +236,10 @@ class _Unknown:
         return f"{self.module}.{self.name}"
 
 
+def _refuse(*_: object, **__: object) -> NoReturn:
+    raise NotData(["something that torch.save does not write"])
+
+
 _Unpickler: Any = vars(pickle)["_Unpickler"]
 _STEPS: dict[int, Any] = _Unpickler.dispatch
 _BUILD = _STEPS[pickle.BUILD[0]]
@@ -257,6 +247,8 @@ _BUILD = _STEPS[pickle.BUILD[0]]
 
 class _DataUnpickler(_Unpickler):  # pyright: ignore[reportUntypedBaseClass]
     """A restricted unpickler, based on the pure-Python one so that each opcode can be checked."""
+
+    stack: Any
 
     def __init__(self, file: Any, **options: Any) -> None:
         _Unpickler.__init__(self, file, **options)
@@ -290,9 +282,8 @@ class _DataUnpickler(_Unpickler):  # pyright: ignore[reportUntypedBaseClass]
         return unknown
 
     def _reduce(self) -> None:
-        stack = cast("list[Any]", getattr(self, "stack"))  # noqa: B009
-        arguments = stack.pop()
-        stack[-1] = self._called(stack[-1], arguments)
+        arguments = self.stack.pop()
+        self.stack[-1] = self._called(self.stack[-1], arguments)
 
     def _called(self, function: Any, arguments: Any) -> Any:
         if not isinstance(arguments, tuple):
@@ -318,19 +309,16 @@ class _DataUnpickler(_Unpickler):  # pyright: ignore[reportUntypedBaseClass]
         return found if found is not None else self._not_known(outer.module, inner)
 
     def _new(self) -> None:
-        stack = cast("list[Any]", getattr(self, "stack"))  # noqa: B009
-        arguments = stack.pop()
-        kind = stack.pop()
+        arguments = self.stack.pop()
+        kind = self.stack.pop()
         if kind not in _BY_STATE:
             raise NotData([str(kind) if isinstance(kind, _Unknown) else getattr(kind, "__name__", repr(kind))])
-        stack.append(cast("Any", kind).__new__(kind, *arguments))
+        self.stack.append(cast("Any", kind).__new__(kind, *arguments))
 
     def _build(self) -> None:
-        stack = cast("list[Any]", getattr(self, "stack"))  # noqa: B009
-        state, made = stack[-1], stack[-2]
-        numpy = _numpy()
-        if numpy is not None and isinstance(made, numpy.ndarray | numpy.dtype):
-            stack.pop()
+        state, made = self.stack[-1], self.stack[-2]
+        if isinstance(made, _NUMPY_BY_STATE):
+            self.stack.pop()
             made.__setstate__(state)
             if isinstance(made, numpy.dtype) and not _is_sound(made):
                 raise NoValue("it contains a NumPy dtype whose fields are out of bounds")
@@ -340,9 +328,6 @@ class _DataUnpickler(_Unpickler):  # pyright: ignore[reportUntypedBaseClass]
         if not isinstance(made, torch.Tensor) and not isinstance(state, dict):
             raise NotData([f"a state of {type(state).__name__} for {type(made).__qualname__}"])
         _BUILD(self)
-
-    def _refuse(self) -> None:
-        raise NotData(["something that torch.save does not write"])
 
     dispatch: dict[int, Any] = dict(_STEPS)
     dispatch[pickle.REDUCE[0]] = _reduce
@@ -356,7 +341,7 @@ def _is_sound(dtype: Any) -> bool:
     """Whether an unpickled NumPy dtype's fields are in bounds. A forged dtype could otherwise read other memory."""
     base = dtype.base
     if base is not dtype:
-        return dtype.itemsize == base.itemsize * reduce(operator.mul, dtype.shape, 1) and _is_sound(base)
+        return dtype.itemsize == base.itemsize * math.prod(dtype.shape) and _is_sound(base)
     fields = cast("dict[str, tuple[Any, ...]]", dtype.fields or {})
     return all(
         each[1] >= 0 and each[1] + each[0].itemsize <= dtype.itemsize and _is_sound(each[0]) for each in fields.values()
@@ -374,11 +359,7 @@ def _member(kind: type[enum.Enum], given: tuple[Any, ...]) -> enum.Enum:
     raise NoValue(f"{kind.__module__}.{kind.__qualname__} has no member of value {given!r} any more")
 
 
-def _no_load(*_: object, **__: object) -> object:
-    raise NotData(["something that torch.save does not write"])
-
-
-_DATA: Any = types.SimpleNamespace(Unpickler=_DataUnpickler, load=_no_load, __name__=__name__)
+_DATA: Any = types.SimpleNamespace(Unpickler=_DataUnpickler, load=_refuse, __name__=__name__)
 
 
 def as_data(data: bytes) -> object:
@@ -390,7 +371,7 @@ def as_data(data: bytes) -> object:
     except Exception as error:
         raise NoValue(f"cannot be read: {type(error).__name__}: {error}") from error
     if not _is_archive(data):
-        raise NotData(["something that torch.save does not write"])
+        _refuse()
     try:
         return torch.load(io.BytesIO(data), map_location="cpu", weights_only=False, pickle_module=_DATA)
     except NotData:

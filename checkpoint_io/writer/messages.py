@@ -14,7 +14,7 @@ from typing import Any, TypeVar, cast
 import msgspec
 
 from ...protocol.checkpoints import SaveId, Tier
-from ...protocol.host.files import write_all
+from ...protocol.host.files import read_at, write_all
 from ...protocol.messages.log_line import LogLine
 from ..format.sidecar import Item
 
@@ -204,10 +204,6 @@ _to_writer: msgspec.msgpack.Decoder[ToWriter] = msgspec.msgpack.Decoder(cast(Any
 _from_writer: msgspec.msgpack.Decoder[FromWriter | Large] = msgspec.msgpack.Decoder(cast(Any, FromWriter | Large))
 
 
-def socket_pair() -> tuple[socket.socket, socket.socket]:
-    return socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-
-
 def encode(message: ToWriter | FromWriter) -> bytes:
     data = _encoder.encode(message)
     if len(data) > MESSAGE_LIMIT:
@@ -272,15 +268,10 @@ def receive_reply(end: socket.socket) -> FromWriter | None:
 def _read(descriptor: int, size: int) -> bytes:
     if not 0 < size <= MESSAGE_LIMIT:
         raise BadWriterPacket(f"a message of {size} bytes is announced, from 1 to {MESSAGE_LIMIT} are allowed")
-    parts: list[bytes] = []
-    at = 0
-    while at < size:
-        part = os.pread(descriptor, size - at, at)
-        if not part:
-            raise BadWriterPacket(f"a message of {size} bytes is announced, but only {at} arrived")
-        parts.append(part)
-        at += len(part)
-    return b"".join(parts)
+    data = read_at(descriptor, size, 0)
+    if len(data) < size:
+        raise BadWriterPacket(f"a message of {size} bytes is announced, but only {len(data)} arrived")
+    return data
 
 
 def _decode(decoder: "msgspec.msgpack.Decoder[T]", data: bytes) -> T:

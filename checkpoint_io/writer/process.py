@@ -27,6 +27,7 @@ import threading
 import traceback
 from collections import deque
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from time import monotonic
@@ -142,12 +143,6 @@ class SaveTask:
         if monotonic() >= self.due:
             raise Late
 
-    def late(self, tier: Tier) -> str:
-        order = self.order
-        return (
-            f"{self.folder(tier)}: not written within {order.deadline_s:g} s of the save; the disk is too slow for it"
-        )
-
 
 class ShardWriter:
     """The pending shards of this process, and the threads that write them."""
@@ -254,11 +249,11 @@ class ShardWriter:
             self._finish(task)
 
     def _reply(self, reply: FromWriter) -> None:
-        try:
+        with suppress(OSError):  # the rank is gone, which the main thread notices too
             send(self._end, encode(reply))
-        except OSError:
-            # The rank is gone, which the main thread notices too.
-            pass
+
+    def _warn(self, text: str) -> None:
+        self._reply(LogLine.of(CheckpointsEvent(clip(text, WHY_LIMIT), level="warning")))
 
     def _report_to_agent(self, order: WriteSave, written: Written) -> bool:
         """Report a written shard to the agent. Return False if the rank must report it instead."""
@@ -331,8 +326,7 @@ class ShardWriter:
         try:
             task.copy_from(shard, self._buffer)
         except OSError as error:
-            text = f"{task.folder(Tier.LOCAL)}: {name_of(error)}; the durable copy is made from memory instead"
-            self._reply(LogLine.of(CheckpointsEvent(clip(text, WHY_LIMIT), level="warning")))
+            self._warn(f"{task.folder(Tier.LOCAL)}: {name_of(error)}; the durable copy is made from memory instead")
         else:
             self._release(task)
 
@@ -344,8 +338,7 @@ class ShardWriter:
                 self._fail(task, Tier.DURABLE, f"{error} ({tries} tries; {reason})" if tries > 1 else str(error))
                 break
             if tries == 1:
-                text = f"{task.order.save}, durable tier: {error}; retrying"
-                self._reply(LogLine.of(CheckpointsEvent(clip(text, WHY_LIMIT), level="warning")))
+                self._warn(f"{task.order.save}, durable tier: {error}; retrying")
             pause, tries = min(pause * 2, LONGEST_PAUSE_S), tries + 1
         self._finish(task)
 
@@ -370,7 +363,8 @@ class ShardWriter:
         except ShardUnwritable as error:
             return error
         except Late:
-            return ShardUnwritable(task.late(tier))
+            late = f"not written within {order.deadline_s:g} s of the save; the disk is too slow for it"
+            return ShardUnwritable(f"{task.folder(tier)}: {late}")
         except DamagedCopy as error:
             self._reply(Damaged(order.save, Tier.LOCAL, clip(str(error), WHY_LIMIT)))
             return ShardUnwritable(f"its copy on the local tier is damaged: {error}")
@@ -394,10 +388,8 @@ class ShardWriter:
         except (NoKey, OSError) as error:
             if str(error) not in self._logged_key_errors:
                 self._logged_key_errors.add(str(error))
-                text = (
-                    f"checkpoints: a later job needs restore(state, trust=True), because values are not sealed: {error}"
-                )
-                self._reply(LogLine.of(CheckpointsEvent(clip(text, WHY_LIMIT), level="warning")))
+                why = f"values are not sealed: {error}"
+                self._warn(f"checkpoints: a later job needs restore(state, trust=True), because {why}")
 
     def _finish(self, task: SaveTask, why: str = GIVEN_UP) -> None:
         """Report a shard as failed on the tiers that are not written yet, and release its resources."""

@@ -38,8 +38,7 @@ class ShardContents:
         self._extra = list(layout.items[layout.share :])
         self._share_spans: list[Span] = [(0, layout.share_bytes)]
         self._extra_spans: list[Span] = [(layout.share_bytes, layout.size)]
-        self._writers = dict(zip(layout.held, layout.writers, strict=False))
-        self._held = list(layout.held)
+        self._writers = dict.fromkeys(layout.held, -1) | dict(zip(layout.held, layout.writers, strict=False))
         self._checks: dict[str, bytes] = {}
 
     def hash(self, image: memoryview, stop: Callable[[], bool]) -> tuple[tuple[bytes, ...], tuple[int, ...]]:
@@ -62,7 +61,6 @@ class ShardContents:
         items = self._share + self._extra
         for number, writer in others.items():
             item = items[number]
-            self._held.append(item.fqn)
             self._writers[item.fqn], self._checks[item.fqn] = writer, item.digest
         ends = [item.at for item in items[1:]] + [layout.size]
         placed = [(item, (item.at, end)) for item, end in zip(items, ends, strict=True)]
@@ -90,8 +88,8 @@ class ShardContents:
                 items=items,
                 files=files,
                 extra=len(extra),
-                held=tuple(self._held),
-                writers=tuple(self._writers.get(name, -1) for name in self._held),
+                held=tuple(self._writers),
+                writers=tuple(self._writers.values()),
                 checks=self._checks,
                 seal=seal(key, contents(order.save, order.rank, order.world_size, items)) if key is not None else b"",
                 function=order.function,

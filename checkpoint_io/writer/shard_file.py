@@ -15,7 +15,7 @@ import errno
 import os
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
-from typing import NamedTuple, Protocol
+from typing import NamedTuple
 
 from xxhash import xxh3_64, xxh3_64_intdigest
 
@@ -41,17 +41,6 @@ class ShardUnwritable(Exception):
 
 class DamagedCopy(Exception):
     """The local file that was being copied is corrupt or unreadable."""
-
-
-class ByteSource(Protocol):
-    """The source of a file's bytes."""
-
-    @property
-    def size(self) -> int: ...
-
-    def chunks(self) -> Iterator[Sequence[memoryview]]:
-        """Yield CHUNK bytes at a time, in one or more views. The views are valid until the next chunk is requested."""
-        ...
 
 
 class ByteMemory:
@@ -111,6 +100,10 @@ class Copy:
             done += count
 
 
+ByteSource = ByteMemory | Copy
+"""A file's bytes. `chunks` yields CHUNK bytes at a time, in views that are valid until the next chunk is requested."""
+
+
 class WrittenShard(NamedTuple):
     """The data files of a written shard, and the digest of its sidecar."""
 
@@ -164,7 +157,7 @@ class _Attempt:
         names = [data_name(rank, number) for number in range(len(sources))]
         self._clear([*names, data_name(rank, len(names)), sidecar_name(rank)])
         self._check_space(sum(source.size for source in sources))
-        files = tuple(self._write_data(name, source) for name, source in zip(names, sources, strict=True))
+        files = tuple(self._write_temporary(name, source) for name, source in zip(names, sources, strict=True))
         summary = sidecar(files)
         self._write_temporary(sidecar_name(rank), ByteMemory(summary))
         self._check()
@@ -242,22 +235,16 @@ class _Attempt:
                 os.makedirs(self._folder, exist_ok=True)
         raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT))
 
-    def _write_data(self, name: str, source: ByteSource) -> DataFile:
-        return DataFile(source.size, self._write_temporary(name, source))
-
-    def _write_temporary(self, name: str, source: ByteSource) -> tuple[int, ...]:
-        """Write and sync a file under its temporary name, and return the digests of its chunks."""
+    def _write_temporary(self, name: str, source: ByteSource) -> DataFile:
+        """Write and sync a file under its temporary name."""
         file = self._create(name)
         try:
             reserve(file, 0, source.size, grow=True)
             digests = self._copy(file, source)
             os.fsync(file)
-        except BaseException:
-            os.close(file)
-            raise
-        # NFS reports an exceeded quota on close.
-        os.close(file)
-        return digests
+        finally:
+            os.close(file)  # NFS reports an exceeded quota here
+        return DataFile(source.size, digests)
 
     def _copy(self, file: int, source: ByteSource) -> tuple[int, ...]:
         digests: list[int] = []

@@ -113,6 +113,16 @@ def write_all(descriptor: int, data: bytes | memoryview) -> None:
         rest = rest[os.write(descriptor, rest) :]
 
 
+def read_at(descriptor: int, nbytes: int, at: int) -> bytes:
+    """Read `nbytes` from offset `at`, continuing after short reads. The result is shorter if the file ends first."""
+    parts: list[bytes] = []
+    while nbytes and (part := os.pread(descriptor, nbytes, at)):
+        parts.append(part)
+        nbytes -= len(part)
+        at += len(part)
+    return b"".join(parts)
+
+
 def remove_file(path: Path) -> None:
     """Remove `path`, ignoring errors. The next cleanup of the directory removes leftovers."""
     try:

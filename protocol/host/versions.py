@@ -15,10 +15,6 @@ def numbers(version: str) -> tuple[int, ...]:
     return tuple(int(part) for part in found[0].split(".")) if found else ()
 
 
-def is_tested(torch: str) -> bool:
-    return numbers(torch)[:2] in TESTED_TORCH
-
-
 def untested_torch(version: str) -> str:
     """Return a warning if perdure was not tested with this version of torch, else an empty string."""
     return _untested("torch", version, TESTED_TORCH)

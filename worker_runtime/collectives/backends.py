@@ -17,6 +17,8 @@ from time import monotonic
 from types import FrameType
 from typing import Any, NamedTuple
 
+C10D = "torch.distributed.distributed_c10d"
+
 OTHERWISE_ABORTED = frozenset({"gloo", "fake"})
 """The names of backends to skip: gloo is aborted through its sockets, and `fake` does not communicate."""
 
@@ -42,13 +44,13 @@ def backends() -> list[Backend]:
     """Return this process's torch.distributed backends that need an abort."""
     distributed: Any = sys.modules.get("torch.distributed")
     # A module that is still being imported is already in sys.modules, but lacks most of its contents.
-    c10d: Any = sys.modules.get("torch.distributed.distributed_c10d")
+    c10d: Any = sys.modules.get(C10D)
     if not hasattr(distributed, "is_available") or not distributed.is_available() or not hasattr(c10d, "_world"):
         return []
     found: list[Backend] = []
     seen: set[int] = set()
     registered = dict(c10d._world.pg_names)
-    for group, name in (_unregistered(c10d) | registered).items():
+    for group, name in (_unregistered() | registered).items():
         for device, backend in _of_group(group):
             if id(backend) not in seen and _name(backend) not in OTHERWISE_ABORTED:
                 seen.add(id(backend))
@@ -57,14 +59,21 @@ def backends() -> list[Backend]:
     return found
 
 
-def _unregistered(c10d: Any) -> dict[Any, str]:
-    """Return the group that the main thread is creating, if its backends exist already, with its name."""
+def c10d_frames() -> Iterator[FrameType]:
+    """Yield the main thread's frames in `distributed_c10d`, innermost first."""
     frame: FrameType | None = sys._current_frames().get(threading.main_thread().ident or 0)  # pyright: ignore[reportPrivateUsage]
     while frame is not None:
-        if frame.f_code.co_name == "_new_process_group_helper" and frame.f_globals is vars(c10d):
+        if frame.f_globals.get("__name__") == C10D:
+            yield frame
+        frame = frame.f_back
+
+
+def _unregistered() -> dict[Any, str]:
+    """Return the group that the main thread is creating, if its backends exist already, with its name."""
+    for frame in c10d_frames():
+        if frame.f_code.co_name == "_new_process_group_helper":
             variables = frame.f_locals
             return {variables["pg"]: variables["group_name"]} if "eager_backend" in variables else {}
-        frame = frame.f_back
     return {}
 
 

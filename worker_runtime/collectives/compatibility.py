@@ -4,20 +4,17 @@ Without these checks a protection would be lost silently. A rank logs each probl
 `bin/doctor/torch_check.py` runs the same checks for `perdure doctor`. This module never imports torch.
 """
 
-import ctypes
 import dis
 import os
 import platform
-import sys
 from collections.abc import Callable, Mapping
 from types import ModuleType
 from typing import Any
 
 from ...protocol.host import futex
 from ...protocol.host.versions import untested_python, untested_torch
-from .gloo_waits import SYMBOLS, library_path
-
-C10D = "torch.distributed.distributed_c10d"
+from .backends import C10D
+from .gloo_waits import SYMBOLS, torch_library
 
 PRIVATE_NAMES = ("_world.pg_map", "_world.pg_names", "_world.group_count", "ProcessGroup._get_backend")
 """The private attributes of C10D that the abort and the teardown use."""
@@ -81,8 +78,6 @@ def _why_lost_waits_unsupported() -> str:
         return f"the futex system call of {platform.machine()} is unknown"
     if not os.access("/proc/self/syscall", os.R_OK):
         return "/proc/self/syscall cannot be read"
-    try:
-        library = ctypes.CDLL(library_path(sys.modules["torch"].__file__ or ""), mode=os.RTLD_NOLOAD | os.RTLD_LAZY)
-    except OSError:
+    if (library := torch_library()) is None:
         return "torch has not loaded libtorch_cpu.so"
     return next((f"torch does not export {name}" for name in SYMBOLS if not hasattr(library, name)), "")

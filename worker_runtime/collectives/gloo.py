@@ -46,11 +46,8 @@ _FDS = "/proc/self/fd"
 _EPOLL = "anon_inode:[eventpoll]"
 _WATCHED = re.compile(rb"^tfd: *(\d+) .* ino: *([0-9a-f]+)", re.MULTILINE)
 
-
-class _Known:
-    """The listener inodes of all gloo devices. They are process-wide, because a device may outlive its round."""
-
-    listeners: set[int] = set()
+_listeners: set[int] = set()
+"""The listener inodes of all gloo devices. They are process-wide, because a device may outlive its round."""
 
 
 class GlooConnections:
@@ -67,12 +64,12 @@ class GlooConnections:
     @contextlib.contextmanager
     def opening(self) -> Generator[None]:
         """Record listening sockets that appear during the block as gloo's. Wrap torch's creation of a group in this."""
-        before = _socket_inodes()
+        before = {inode for _, inode in _fds()[0]}
         self._opening.append(before)
         try:
             yield
         finally:
-            _Known.listeners |= _listening(_fds()[0], before)
+            _listeners.update(_listening(_fds()[0], before))
             self._opening.remove(before)
 
     def close(self) -> None:
@@ -90,7 +87,7 @@ class GlooConnections:
             fresh: set[int] = set()
             for before in list(self._opening):
                 fresh |= _listening(sockets, before)
-            marks = _Known.listeners | fresh
+            marks = _listeners | fresh
             count, done = 0, set[int]()
             for epoll in epolls:
                 watched = _watched_by(epoll)
@@ -136,10 +133,6 @@ def _fds() -> tuple[list[tuple[int, int]], list[int]]:
         elif target == _EPOLL:
             epolls.append(int(name))
     return sockets, epolls
-
-
-def _socket_inodes() -> set[int]:
-    return {inode for _, inode in _fds()[0]}
 
 
 def _listening(sockets: list[tuple[int, int]], excluded: set[int]) -> set[int]:

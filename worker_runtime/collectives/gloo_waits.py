@@ -70,22 +70,18 @@ class LostWaits:
             return 0
         sleepers = set(_sleepers())
         lasting, self._seen = sleepers & self._seen, sleepers
-        library = self._torch() if lasting else None
-        return 0 if library is None else sum(_wake(library, address) for _, address in lasting)
-
-    def _torch(self) -> Any:
-        """Return the library that contains gloo, or None if torch has not loaded it."""
-        if self._library is None:
-            file: str | None = getattr(sys.modules.get("torch"), "__file__", None)
-            if file is not None:
-                with suppress(OSError):
-                    self._library = ctypes.CDLL(library_path(file), mode=os.RTLD_NOLOAD | os.RTLD_LAZY)
-        return self._library
+        if lasting and self._library is None:
+            self._library = torch_library()
+        return 0 if self._library is None else sum(_wake(self._library, address) for _, address in lasting)
 
 
-def library_path(torch_file: str) -> str:
-    """Return the path of the library that contains gloo, given `torch.__file__`."""
-    return os.path.join(os.path.dirname(torch_file), "lib", "libtorch_cpu.so")
+def torch_library() -> ctypes.CDLL | None:
+    """Return the library that contains gloo, or None if torch has not loaded it."""
+    if file := getattr(sys.modules.get("torch"), "__file__", None):
+        path = os.path.join(os.path.dirname(file), "lib", "libtorch_cpu.so")
+        with suppress(OSError):
+            return ctypes.CDLL(path, mode=os.RTLD_NOLOAD | os.RTLD_LAZY)
+    return None
 
 
 def _sleepers() -> Iterator[Sleeper]:

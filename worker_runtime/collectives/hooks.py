@@ -170,8 +170,7 @@ class TorchHooks:
                 made = original(*args, **kwargs)
             if PIPELINE.search(str(kwargs.get("group_desc") or "")) and len(args) > 1 and isinstance(args[1], int):
                 self._note_stage(args[1])
-            group = _group_in(made)
-            note_group(group)
+            note_group(_group_in(made))
             if timeout_s := check_nccl_group(made, self._hard_s):
                 self._note_nccl(timeout_s)
             return made
@@ -251,7 +250,7 @@ def check_nccl_group(made: Any, hard_s: float) -> float:
     Raises:
         ConfigurationError: If the group is refused.
     """
-    group: Any = cast(Any, made)[0] if isinstance(made, tuple) else made
+    group = _group_in(made)
     if not hasattr(group, "_get_backend"):
         return 0.0
     torch: Any = sys.modules["torch"]

@@ -14,10 +14,8 @@ the same order, so creations are reported as the operations of an extra group wi
 import os
 import re
 import sys
-import threading
 from collections.abc import Iterator
 from contextlib import suppress
-from types import FrameType
 from typing import Any, NamedTuple
 
 import msgspec
@@ -30,10 +28,9 @@ from ...protocol.reports.position import (
     Run,
     runs_of,
 )
-from .backends import backends
+from .backends import C10D, backends, c10d_frames
 from .devices import has_queued_work
 
-_MODULE = "torch.distributed.distributed_c10d"
 _PARTNERS = {"send": "dst", "isend": "dst", "recv": "src", "irecv": "src"}
 """The point-to-point functions, and the argument that names the peer."""
 _PAIR = re.compile(r"(send|recv) \d+(?:->|<-)(\d+)$")
@@ -90,7 +87,7 @@ def operations(since_ns: int, *, ask_device: bool = False) -> Operations:
         since_ns: The wall time at which the round began. A group of an earlier round may have had the same name.
         ask_device: Whether a GPU may be queried, which would invalidate the capture of a CUDA graph.
     """
-    c10d: Any = sys.modules.get(_MODULE)
+    c10d: Any = sys.modules.get(C10D)
     if not hasattr(c10d, "_world"):
         return Operations()
     making, made = _making(c10d), int(c10d._world.group_count)
@@ -103,7 +100,7 @@ def operations(since_ns: int, *, ask_device: bool = False) -> Operations:
 
 def _making(c10d: Any) -> tuple[Operation, ...]:
     """Return the process group creation in which the main thread waits for other ranks, if any."""
-    for frame in _frames():
+    for frame in c10d_frames():
         name, given = frame.f_code.co_name, frame.f_locals
         if name == "_new_group_with_tag" and not given.get("use_local_synchronization"):  # torch does not count those
             ranks: list[int] = given.get("ranks") or list(range(c10d.get_world_size()))
@@ -187,20 +184,11 @@ def _operation(entry: Entry, groups: dict[str, KnownGroup]) -> Operation:
 
 def _called(c10d: Any, groups: dict[str, KnownGroup]) -> tuple[Operation, ...]:
     """Return the operation for the torch.distributed function that the main thread is in, if any."""
-    for frame in _frames():
+    for frame in c10d_frames():
         name = frame.f_code.co_name
         if name in c10d.__all__ and "group" in frame.f_code.co_varnames:
             return _call(c10d, groups, name, frame.f_locals)
     return ()
-
-
-def _frames() -> Iterator[FrameType]:
-    """Yield the main thread's frames in `distributed_c10d`, innermost first."""
-    frame: FrameType | None = sys._current_frames().get(threading.main_thread().ident or 0)  # pyright: ignore[reportPrivateUsage]
-    while frame is not None:
-        if frame.f_globals.get("__name__") == _MODULE:
-            yield frame
-        frame = frame.f_back
 
 
 def _call(c10d: Any, groups: dict[str, KnownGroup], name: str, given: dict[str, Any]) -> tuple[Operation, ...]:

@@ -23,10 +23,10 @@ from time import monotonic_ns
 from typing import Any
 
 from ..shared.beat_page import W_COLLECTING, W_LOADING, W_WAITED, BeatPage
+from .backends import C10D
 from .device_waits import DeviceWaits
 from .hooks import Maker
 
-C10D = "torch.distributed.distributed_c10d"
 FUNCTIONAL = "torch.distributed._functional_collectives"
 COMPILED_AUTOGRAD = "torch._dynamo.compiled_autograd"
 FSDP = "torch.distributed.fsdp."

@@ -14,11 +14,8 @@ from torch.utils.hooks import RemovableHandle
 from ...protocol.control.chaos import Change, ChaosKind, PlannedFault, Recurrence
 from .device import name_of
 from .fsdp import managed_by_fsdp
-from .signature import local_part
+from .signature import INTEGERS, local_part
 from .step_faults import StepFaults
-
-_INTEGER_TYPES = {1: torch.int8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
-"""Integer types by size in bytes."""
 
 
 def changed(value: Tensor, fault: PlannedFault) -> Tensor:
@@ -35,7 +32,7 @@ def changed(value: Tensor, fault: PlannedFault) -> Tensor:
             flipped = fault.draw % (1 << (bits - 1)) or 1
         case _:
             return value * change
-    return (value.view(_INTEGER_TYPES[value.element_size()]) ^ flipped).view(value.dtype)
+    return (value.view(INTEGERS[value.element_size()]) ^ flipped).view(value.dtype)
 
 
 class Injection:

@@ -8,7 +8,6 @@ gradients.
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from functools import partial
-from types import TracebackType
 from typing import Any
 
 from torch import Tensor, nn
@@ -60,7 +59,7 @@ class Recorder:
                 )
         return self
 
-    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, at: TracebackType | None) -> None:
+    def __exit__(self, *_: object) -> None:
         for _, hook in self._hooks:
             hook.remove()
         self._hooks.clear()

@@ -19,18 +19,13 @@ CONSEQUENCES = {
 """The consequence to log for a difference that is not attributed to a single device."""
 
 
-class PeriodicReruns:
+class PeriodicReruns(RerunSchedule):
     """Selects the steps of one round that `replay_every` runs twice, and compares their runs."""
 
     def __init__(self, every: int | None, doubted: tuple[int, ...], note: Callable[[str, str], None]) -> None:
         """See `RerunSchedule` for `every` and `doubted`. `note` receives the level and text of a log line."""
-        self._replays = RerunSchedule(every, doubted)
-        self._doubted = doubted
+        super().__init__(every, doubted)
         self._note = note
-
-    def begin(self, step: int) -> bool:
-        """Start `step`, and return whether it must run twice."""
-        return self._replays.begin(step)
 
     def compare(
         self, step: int, first: Run, second: Run, again: Callable[[], Generator[None, None, Run]], device: torch.device
@@ -52,7 +47,7 @@ class PeriodicReruns:
         elif third.outcome == first.outcome:
             like = ThirdRun.LIKE_FIRST
         rank, world_size = place()
-        diagnosis = self._replays.diagnose(step, who, ThirdRun(greatest(like, device).number), world_size=world_size)
+        diagnosis = self.diagnose(step, who, ThirdRun(greatest(like, device).number), world_size=world_size)
         if diagnosis is MismatchCause.WARM_UP or weight < who.number:
             return third, None
         is_harmless = diagnosis is MismatchCause.NOT_DETERMINISTIC

@@ -97,21 +97,20 @@ class _MegatronStates:
     def __init__(self) -> None:
         self._tracker: Any = getattr(sys.modules.get(MEGATRON), "_CUDA_RNG_STATE_TRACKER", None)
         states: dict[str, Any] = self._tracker.get_states() if self._tracker is not None else {}
-        self._kept = {name: (each, each.get_state() if _is_generator(each) else None) for name, each in states.items()}
+        self._kept = {
+            name: (each, each.get_state() if isinstance(each, torch.Generator) else None)
+            for name, each in states.items()
+        }
 
     def restore(self) -> None:
         for state, value in self._kept.values():
-            if _is_generator(state):
+            if value is not None:
                 state.set_state(value)
         if self._kept:
             self._tracker.set_states({name: state for name, (state, _) in self._kept.items()})
 
     def states(self) -> list[Tensor]:
         return [state if value is None else value for state, value in self._kept.values()]
-
-
-def _is_generator(state: object) -> bool:
-    return isinstance(state, torch.Generator)
 
 
 class RandomNumbers:

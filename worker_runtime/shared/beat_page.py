@@ -337,11 +337,10 @@ class BeatPage:
         size changes, which alters the duration of the work.
         """
         words, sections = self.words, limits_of(settings.rank_section_timeouts)
-        end = W_NAMES + MAX_SECTIONS * NAME_WORDS
         table = b"".join(name.encode().ljust(LIMIT_NAME_BYTES, b"\0") for name in sections)
-        new = memoryview(table.ljust(8 * (end - W_NAMES), b"\0")).cast("q")
-        if words[W_NAMES:end] != new or words[W_WORLD] != world_size:
-            words[W_NAMES:end] = new
+        new = memoryview(table.ljust(8 * (W_ENTRIES - W_NAMES), b"\0")).cast("q")
+        if words[W_NAMES:W_ENTRIES] != new or words[W_WORLD] != world_size:
+            words[W_NAMES:W_ENTRIES] = new
             words[W_WORLD] = world_size
             for at in (*range(W_ENTRIES, W_ENTRIES + MAX_SECTIONS), *range(W_TIMES, TIMES_END)):
                 words[at] = 0

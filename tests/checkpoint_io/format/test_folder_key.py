@@ -28,9 +28,8 @@ def value(fqn: str, digest: bytes) -> Item:
 
 
 def test_the_key_is_created_once_and_is_private(tmp_path: Path) -> None:
-    with pytest.raises(NoKey) as caught:
+    with pytest.raises(NoKey, match="does not exist"):
         read_keys(tmp_path)
-    assert caught.value.missing
     key = make_key(tmp_path)
     assert make_key(tmp_path) == key
     assert read_keys(tmp_path) == (key,)

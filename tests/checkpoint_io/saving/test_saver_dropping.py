@@ -55,7 +55,7 @@ def await_passed_on(writer: Writer) -> None:
     end = time.monotonic() + 20
     while True:
         with writer._lock:  # pyright: ignore[reportPrivateUsage]
-            if not writer._drops:  # pyright: ignore[reportPrivateUsage]
+            if not writer._to_forward:  # pyright: ignore[reportPrivateUsage]
                 return
         assert time.monotonic() < end
         time.sleep(0.001)

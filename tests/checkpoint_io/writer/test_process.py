@@ -56,10 +56,10 @@ def test_the_writer_reports_a_shard_directly_to_the_agent(tmp_path: Path) -> Non
             )
             for each in written
         ]
-        assert all(each.told for each in written)
+        assert all(each.reported for each in written)
         agent.close()
         trainer.write(8, durable=tmp_path / "d")
-        assert [each.told for each in trainer.finish(8) if isinstance(each, Written)] == [False]
+        assert [each.reported for each in trainer.finish(8) if isinstance(each, Written)] == [False]
 
 
 def test_two_tiers_the_durable_one_holds_only_the_share(trainer: Trainer, tmp_path: Path) -> None:

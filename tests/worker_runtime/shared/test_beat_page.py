@@ -96,7 +96,7 @@ def test_steps_of_every_kind(page: BeatPage, round: Round, step: int, shown: int
 
 
 def test_wrong_names_and_values_are_refused_where_they_are_made(round: Round) -> None:
-    unknown = r"'stpe' has no timeout \(known sections: setup, step, checkpointing\): set rank_sec"
+    unknown = r"'stpe' has no timeout \(known sections: setup, step, checkpointing\): add it to rank_section_timeouts"
     with pytest.raises(ValueError, match=unknown):
         round.section("stpe")
     with pytest.raises(TypeError, match="an integer"):

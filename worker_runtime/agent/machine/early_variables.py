@@ -74,10 +74,9 @@ class EarlyVariables:
 
     def _has_first_store(self, local: LocalSlot) -> bool:
         directive = self._directive
-        is_preview = directive is not None and directive.round == NO_ROUND
-        return (
-            directive is not None and is_preview and any((s.slot, s.rank) == (local.slot, 0) for s in directive.seats)
-        )
+        if directive is None or directive.round != NO_ROUND:
+            return False
+        return any((seat.slot, seat.rank) == (local.slot, 0) for seat in directive.seats)
 
     def may_open_store(self, local: LocalSlot) -> bool:
         """Whether the process is expected to be the first round's rank 0, and has not reached a resilient function."""

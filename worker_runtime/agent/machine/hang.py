@@ -228,9 +228,8 @@ def _progress_timeouts(progress: RankProgress, limits: Limits) -> list[RunningTi
     general, since = _general_timeout(progress.last(with_ping=True), limits), progress.setup_since
     if since == -OFF:
         return [general]
-    setting = f"rank_section_timeouts: setup={limits.setup_s:g}"
-    what, also = "in setup, before the first ping,", f"; no first ping within {setting}"
-    setup = RunningTimeout(since, *limits.escalation_s(limits.setup_s), what, setting, _with_hard(setting, limits))
+    setup = _timeout(since, limits.setup_s, limits, "in setup, before the first ping,", "rank_section_timeouts: setup")
+    also = f"; no first ping within {setup.soft}"
     return [setup, general._replace(soft=general.soft + also, hard=general.hard + also)]
 
 
@@ -245,10 +244,6 @@ def _before_first_section(progress: RankProgress, limits: Limits) -> list[Runnin
     else:
         last = progress.last(with_ping=True)
     return [_timeout(last, limits.outside_s, limits, "outside of sections", "rank_out_of_section_timeout")]
-
-
-def _with_hard(setting: str, limits: Limits) -> str:
-    return f"{setting}, hard_timeout={limits.hard_s:g}"
 
 
 def _general_timeout(last: float, limits: Limits) -> RunningTimeout:
@@ -279,21 +274,16 @@ def _report_timeouts(progress: RankProgress, limits: Limits) -> list[RunningTime
 
 def _timeout(since: float, limit_s: float, limits: Limits, what: str, setting: str) -> RunningTimeout:
     setting = f"{setting}={limit_s:g}"
-    return RunningTimeout(since, *limits.escalation_s(limit_s), what, setting, _with_hard(setting, limits))
+    hard = f"{setting}, hard_timeout={limits.hard_s:g}"
+    return RunningTimeout(since, *limits.escalation_s(limit_s), what, setting, hard)
 
 
 def _section_timeout(section: RankSection, progress: RankProgress, limits: Limits) -> RunningTimeout:
     limit_s = limits.of_section(section)
     is_warm = limit_s == limits.sections.get(section.name, OFF)
-    setting = f"rank_section_timeouts: {section.name}={limit_s:g}" if is_warm else f"section_warmup_timeout={limit_s:g}"
-    what = f"in section {section.name!r}"
-    return RunningTimeout(
-        max(section.entered, progress.pause_until),
-        *limits.escalation_s(limit_s),
-        what,
-        setting,
-        _with_hard(setting, limits),
-    )
+    setting = f"rank_section_timeouts: {section.name}" if is_warm else "section_warmup_timeout"
+    since = max(section.entered, progress.pause_until)
+    return _timeout(since, limit_s, limits, f"in section {section.name!r}", setting)
 
 
 @dataclass(frozen=True, slots=True)

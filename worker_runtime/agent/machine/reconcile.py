@@ -5,10 +5,12 @@ The slot records what has been done, so `reconcile_slot` is idempotent and can b
 
 from dataclasses import dataclass
 
+import msgspec
+
 from ....protocol.messages.agent_rank import CancelSaves, Enter, Finish, HoldSteps, Interrupt, StopAt
 from ....protocol.messages.controller_agent import Directive, Phase, Report, Seat, Stage
 from ....protocol.settings import Settings
-from .actions import Action, SendToRank
+from .actions import Action, LocateRank, SendToRank
 from .slot import LocalSlot
 
 
@@ -48,6 +50,18 @@ def reconcile_slot(local: LocalSlot, directive: Directive, terms: JobTerms) -> l
         case Phase.HOLD:
             pass
     return actions
+
+
+def position_actions(local: LocalSlot, directive: Directive) -> list[Action]:
+    """Return the actions for the controller's unanswered requests for a rank's position and stacks in a hung round."""
+    position = local.state.position
+    if directive.locate and local.stage is Stage.RUNNING and local.state.round == directive.round > local.located:
+        local.located = directive.round
+        return [LocateRank(local.slot, local.generation, directive.round)]
+    if local.slot in directive.show and position is not None and not position.stacks and local.stacks:
+        local.change(position=msgspec.structs.replace(position, stacks=local.stacks))
+        return [Report((local.state,))]
+    return []
 
 
 def _may_leave_function(local: LocalSlot, directive: Directive) -> bool:

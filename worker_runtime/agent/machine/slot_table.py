@@ -14,8 +14,7 @@ from .desired_state import DesiredState
 from .early_variables import EarlyVariables
 from .gathering import Outbox
 from .lingering import track_lingering
-from .positions import position_actions
-from .reconcile import reconcile_slot
+from .reconcile import position_actions, reconcile_slot
 from .slot import LocalSlot
 
 

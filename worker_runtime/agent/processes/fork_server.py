@@ -25,6 +25,7 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from typing import Any
 
+import msgspec
 import trio
 
 from ....protocol.host.children import shared_stdin, start
@@ -105,20 +106,17 @@ class ForkServer:
         """Keep a fork server running, replacing it up to RESTARTS times."""
         self._serving = True
         try:
-            await self._keep_serving()
+            for attempt in range(RESTARTS + 1):
+                try:
+                    await self._serve_once()
+                except _PreloadFailed as error:
+                    self._reduce_preload(error, one=attempt + 1 < RESTARTS)
+                except (OSError, ForkRefused) as error:
+                    self._log(f"fork server: {error}; ranks start without the fork server until it is restarted")
+            self._log(f"fork server: gave up after {RESTARTS + 1} attempts; ranks start without it from now on")
         finally:
             self._serving = False
             self._not_ready()
-
-    async def _keep_serving(self) -> None:
-        for attempt in range(RESTARTS + 1):
-            try:
-                await self._serve_once()
-            except _PreloadFailed as error:
-                self._reduce_preload(error, one=attempt + 1 < RESTARTS)
-            except (OSError, ForkRefused) as error:
-                self._log(f"fork server: {error}; ranks start without the fork server until it is restarted")
-        self._log(f"fork server: gave up after {RESTARTS + 1} attempts; ranks start without it from now on")
 
     def _reduce_preload(self, error: "_PreloadFailed", *, one: bool) -> None:
         if one and error.module:
@@ -173,7 +171,7 @@ class ForkServer:
         assert self._sock is not None
         with trio.move_on_after(READY_S):
             try:
-                await self._sock.send(json.dumps(self.preload.message()).encode())
+                await self._sock.send(json.dumps(msgspec.to_builtins(self.preload)).encode())
                 reply = await self._receive()
             except ForkRefused:
                 if self.preload.rest:

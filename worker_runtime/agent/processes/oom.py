@@ -15,19 +15,8 @@ from .tree import is_exiting
 SETTLE_S = 1.0
 """A process that survives an increment for this long was not its victim."""
 
-_COUNTERS: dict[str, "_Counter"] = {}
-
-
-class _Counter:
-    """The `oom_kill` count in one file."""
-
-    def __init__(self, path: str) -> None:
-        self.path = path
-        self.claimed: set[int] = set()
-        """The counter values that were already attributed to a rank's death."""
-
-    def read(self) -> int:
-        return read_count(self.path)
+_claimed: set[tuple[str, int]] = set()
+"""The counter files and values that were already attributed to a rank's death."""
 
 
 def read_count(path: str) -> int:
@@ -54,33 +43,32 @@ class OomWatch:
 
     def __init__(self, pid: int) -> None:
         self.pid = pid
-        path = count_file(pid)
-        self._counter = _COUNTERS.setdefault(path, _Counter(path)) if path else None
-        self._base = self._counter.read() if self._counter else 0
+        self._path = count_file(pid)
+        self._base = read_count(self._path) if self._path else 0
         self._seen = (time.monotonic(), self._base)
 
     @property
     def usable(self) -> bool:
         """Whether this machine counts OOM kills."""
-        return self._counter is not None
+        return self._path is not None
 
     def look(self) -> None:
         """Discard OOM kills that the process has survived by SETTLE_S. Call this periodically while it runs."""
-        if self._counter is None:
+        if self._path is None:
             return
         now = time.monotonic()
         since, count = self._seen
         if now - since < SETTLE_S or is_exiting(self.pid):
             return
         self._base = count
-        self._seen = (now, self._counter.read())
+        self._seen = (now, read_count(self._path))
 
     def claim(self) -> bool:
         """Return whether the OOM killer killed the process. Call this only once, because it consumes a counted kill."""
-        if self._counter is None:
+        if self._path is None:
             return False
-        for rise in range(self._base + 1, self._counter.read() + 1):
-            if rise not in self._counter.claimed:
-                self._counter.claimed.add(rise)
+        for rise in range(self._base + 1, read_count(self._path) + 1):
+            if (self._path, rise) not in _claimed:
+                _claimed.add((self._path, rise))
                 return True
         return False

@@ -59,9 +59,6 @@ class Preload(msgspec.Struct, frozen=True):
     cut: str = ""
     """Why the recording of imports stopped early, or an empty string if it is complete."""
 
-    def message(self) -> dict[str, Any]:
-        return msgspec.to_builtins(self)
-
     @property
     def rest(self) -> tuple[str, ...]:
         """The preloaded modules outside the base set of torch, numpy and perdure."""
@@ -81,21 +78,14 @@ def is_late(name: str) -> bool:
     return name in LATE_NAMES or name.startswith(LATE_PREFIXES)
 
 
-def plain(*modules: str) -> Preload:
-    """Return a list of imports for the fork server: `modules`, without environment changes."""
-    return Preload(tuple(PreloadStep(module) for module in modules))
-
-
 def preload_of(reported: Imported, wanted: str | None) -> Preload:
     """Return what the fork server imports for ranks with the imports `reported`. `wanted` is the `preload` setting."""
     named = () if wanted in (None, AUTO) else tuple(str(wanted).split(","))
     steps: list[PreloadStep] = []
     for module, environ in _environments(reported):
         base = module.partition(".")[0] in BASE
-        if base or wanted == AUTO or module in named:
-            steps.append(PreloadStep(module, environ, base))
-        else:
-            steps.append(PreloadStep("", environ))
+        is_kept = base or wanted == AUTO or module in named
+        steps.append(PreloadStep(module if is_kept else "", environ, base))
     last = _decoded(reported.changes)
     known = {step.module for step in steps}
     more = WITH_TORCH if "torch" in known else ()
@@ -145,16 +135,11 @@ def disagreement(preload: Preload, reported: Imported | None) -> str:
     if "torch" in ours and "torch" not in theirs:
         return reported.cut or "the script had not imported torch"
     for module in ours.keys() & theirs.keys():
-        names = {name for name in {**ours[module], **theirs[module]} if not _same(name, ours[module], theirs[module])}
-        if names:
+        if names := {name for name, _ in ours[module].items() ^ theirs[module].items()}:
             return f"the script had different values of {_listed(names)} when {module} was imported"
     if preload.paths != reported.paths:
         return "the script had a different sys.path"
     return ""
-
-
-def _same(name: str, ours: Environment, theirs: Environment) -> bool:
-    return (name in ours) == (name in theirs) and ours.get(name) == theirs.get(name)
 
 
 def _listed(names: set[str]) -> str:

@@ -55,10 +55,10 @@ class ProcessEntry:
 Table = dict[int, ProcessEntry]
 
 
-def read_entry(pid: int) -> ProcessEntry | None:
-    """Return the /proc entry of `pid`, or None if there is no such process."""
+def read_entry(pid: int, thread: str = "") -> ProcessEntry | None:
+    """Return the /proc entry of `pid` or of one of its threads, or None if that does not exist."""
     try:
-        with open(f"/proc/{pid}/stat", "rb") as file:
+        with open(f"/proc/{pid}/task/{thread}/stat" if thread else f"/proc/{pid}/stat", "rb") as file:
             return ProcessEntry(pid, file.read())
     except (OSError, IndexError, ValueError):
         return None
@@ -79,22 +79,17 @@ def is_exiting(pid: int) -> bool:
     leader = read_entry(pid)
     if leader is None:
         return True
-    if not (leader.dead or leader.flags & PF_DYING):
+    if not _is_dying(leader):
         return False
     try:
         threads = os.listdir(f"/proc/{pid}/task")
     except OSError:
         return True
-    return all(_is_dying_thread(pid, thread) for thread in threads)
+    return all(_is_dying(read_entry(pid, thread)) for thread in threads)
 
 
-def _is_dying_thread(pid: int, thread: str) -> bool:
-    try:
-        with open(f"/proc/{pid}/task/{thread}/stat", "rb") as file:
-            entry = ProcessEntry(pid, file.read())
-    except (OSError, IndexError, ValueError):
-        return True
-    return entry.dead or bool(entry.flags & PF_DYING)
+def _is_dying(thread: ProcessEntry | None) -> bool:
+    return thread is None or thread.dead or bool(thread.flags & PF_DYING)
 
 
 def command_of(pid: int) -> str:

@@ -18,7 +18,7 @@ from perdure.protocol.names import Slot
 from perdure.worker_runtime.agent.processes import fork_server, tree
 from perdure.worker_runtime.agent.processes.fork_child import target_of
 from perdure.worker_runtime.agent.processes.fork_server import ForkServer
-from perdure.worker_runtime.agent.processes.preload import plain
+from perdure.worker_runtime.agent.processes.preload import Preload, PreloadStep
 from perdure.worker_runtime.agent.processes.rank_process import finish, kill, spawn, wait_exit
 from perdure.worker_runtime.agent.processes.reaper import children
 
@@ -27,12 +27,16 @@ Until = Callable[[Callable[[], bool]], Awaitable[None]]
 SLOT = Slot("n0/0")
 
 
+def preloading(*modules: str) -> Preload:
+    return Preload(tuple(PreloadStep(module) for module in modules))
+
+
 @asynccontextmanager
 async def serving(
     env: dict[str, str], log: Callable[[str], None], *modules: str, cwd: Path
 ) -> AsyncIterator[ForkServer]:
     """A ready fork server that has imported little, so that tests are quick."""
-    server = ForkServer(env, log, plain(*(modules or ("json",))), str(cwd))
+    server = ForkServer(env, log, preloading(*(modules or ("json",))), str(cwd))
     async with trio.open_nursery() as nursery:
         nursery.start_soon(server.serve)
         await server.ready.wait()
@@ -182,7 +186,7 @@ def test_only_this_interpreter_with_a_script_or_module_is_forked(
 
 def test_a_different_environment_falls_back_to_exec(env: dict[str, str], tmp_path: Path) -> None:
     (tmp_path / "a.py").touch()
-    server = ForkServer(env, print, plain(), str(tmp_path))
+    server = ForkServer(env, print, preloading(), str(tmp_path))
     command = [sys.executable, "a.py"]
     assert not trio.run(server.wait_ready)  # the server is not running
     server.ready.set()
@@ -241,7 +245,7 @@ def test_a_rank_does_not_wait_for_a_blocked_fork_server(
     lines: list[str] = []
 
     async def main() -> None:
-        server = ForkServer({**env, "PYTHONPATH": str(tmp_path)}, lines.append, plain("endless"), str(tmp_path))
+        server = ForkServer({**env, "PYTHONPATH": str(tmp_path)}, lines.append, preloading("endless"), str(tmp_path))
         async with trio.open_nursery() as nursery:
             nursery.start_soon(server.serve)
             await trio.testing.wait_all_tasks_blocked()
@@ -269,7 +273,7 @@ def test_a_rank_waits_for_a_fork_server_that_is_still_importing(run, env, tmp_pa
     lines = []
 
     async def main():
-        server = ForkServer({**env, "PYTHONPATH": str(tmp_path)}, lines.append, plain("heavy"), str(tmp_path))
+        server = ForkServer({**env, "PYTHONPATH": str(tmp_path)}, lines.append, preloading("heavy"), str(tmp_path))
         async with trio.open_nursery() as nursery:
             nursery.start_soon(server.serve)
             await trio.testing.wait_all_tasks_blocked()

@@ -28,7 +28,7 @@ AGENT = textwrap.dedent(
     import os, sys, trio
     from perdure.worker_runtime.agent.processes import guarding, rank_process as processes, reaper
     from perdure.worker_runtime.agent.processes.fork_server import ForkServer
-    from perdure.worker_runtime.agent.processes.preload import plain
+    from perdure.worker_runtime.agent.processes.preload import Preload, PreloadStep
     RANK = '''
     import os, signal, socket, time
     signal.signal(signal.SIGTERM, signal.SIG_IGN)
@@ -46,7 +46,7 @@ AGENT = textwrap.dedent(
         async with trio.open_nursery() as nursery:
             await nursery.start(reaper.reaper)
             await nursery.start(guarding.keep_guard, sys.argv[1], print)
-            server = ForkServer(env, print, plain("json"))
+            server = ForkServer(env, print, Preload((PreloadStep("json"),)))
             nursery.start_soon(server.serve)
             await server.ready.wait()
             for index, fork in enumerate((None, server)):
