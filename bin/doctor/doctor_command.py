@@ -58,7 +58,6 @@ def main(args: argparse.Namespace) -> int:
 
 
 def check_node(args: argparse.Namespace) -> Iterator[Diagnosis]:
-    """Yield the problems of the configuration and of this node."""
     settings = Settings()
     try:
         chosen = configuration.load(args, os.environ, Path.cwd())

@@ -56,7 +56,6 @@ def facts(environ: Mapping[str, str]) -> dict[str, str]:
 
 
 def check(environ: Mapping[str, str], settings: Settings, nproc: int) -> Iterator[Diagnosis]:
-    """Yield the problems of this node for running `nproc` ranks."""
     yield from (Diagnosis(text) for text in (requirements.missing(), requirements.too_few_files(nproc)) if text)
     stack = observe(environ)
     yield from diagnoses_of(check_environment(environ, stack, settings))

@@ -33,7 +33,6 @@ class SelftestReport(msgspec.Struct, frozen=True):
 
 
 def row(result: CaseResult) -> str:
-    """Format the result of one self-test case as a table row."""
     seconds = result.recovery_s
     recovery = "-" if seconds is None else f"{seconds * 1000:.0f} ms" if seconds < 1 else f"{seconds:.1f} s"
     survivors = "-" if result.survivors is None else f"{result.survivors} of {result.world_size}"
@@ -42,6 +41,5 @@ def row(result: CaseResult) -> str:
 
 
 def summary(results: Sequence[CaseResult], duration_s: float) -> str:
-    """Return the self-test's summary line: how many cases passed, failed and were skipped, and the duration."""
     counts = Counter(result.status for result in results)
     return f"{counts['pass']} passed, {counts['fail']} failed, {counts['skip']} skipped in {duration_s:.0f} s"

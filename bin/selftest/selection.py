@@ -8,11 +8,7 @@ from ..options import nearest
 
 
 def select(patterns: Sequence[str]) -> list[SelftestCase]:
-    """Return the self-test cases that match any of the shell-style `patterns`, in the order in which they run.
-
-    Raises:
-        ValueError: A pattern matches no case.
-    """
+    """Return the cases that match a shell-style pattern, in running order. Raises ValueError if one matches none."""
     for pattern in patterns:
         if not any(fnmatchcase(name, pattern) for name in BY_NAME):
             meant = nearest(pattern, BY_NAME)

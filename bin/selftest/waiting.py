@@ -36,11 +36,7 @@ class Waiter:
         self._signal = self._signal or number
 
     def until(self, poll: Callable[[], T | None], within_s: float, *, interruptible: bool = True) -> T | None:
-        """Return the first result of `poll` that is not None, or None after `within_s` seconds.
-
-        Raises:
-            SelftestInterrupted: A signal has arrived, and `interruptible` is true.
-        """
+        """Return the first result of `poll` that is not None, or None after `within_s`. Raises SelftestInterrupted."""
         deadline = time.monotonic() + within_s
         while True:
             if self._signal and interruptible:

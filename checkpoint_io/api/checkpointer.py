@@ -32,7 +32,6 @@ class Checkpointer(Saver):
     """
 
     def __init__(self, settings: CheckpointSettings, on_report: OnReport, note: Note, agent: int = -1) -> None:
-        """The arguments are those of `Saver`."""
         super().__init__(settings, on_report, note, keeps=settings.keeps, agent=agent)
         self._fetching: Fetching | None = None
         self._has_restored = self._warned_rollback = False

@@ -39,24 +39,7 @@ def load(
     step: int | None = None,
     rank: int | None = None,
 ) -> int | None:
-    """Fill `state` in place from a checkpoint. Each rank calls this independently, in a world of any size.
-
-    Args:
-        path: One checkpoint (`iter_0000100`), or the directory that contains the checkpoints.
-        state: A dict like the one that was saved. Top-level entries that it lacks are not loaded.
-        trust: Unpickle whatever the checkpoint contains.
-        step: The step to load from a directory of checkpoints. Default: the newest good one.
-        rank: Load what this rank of the saving job saved, instead of the caller's own rank.
-
-    Returns:
-        The step of the checkpoint, or None if the checkpoint does not record one.
-
-    Raises:
-        FileNotFoundError: There is no such checkpoint.
-        StateMismatch: `state` does not fit the checkpoint.
-        RestoreError, BadFormat: The checkpoint is damaged.
-        Untrusted, NotTrusted: Reading the checkpoint would run code, and `trust` is False.
-    """
+    """The form `load(path, state)` of `drop_in.load`, which documents the arguments, the result and the errors."""
     folder = _folder(local_path(path, "path"), step)
     if rank is not None:
         return load_from(folder, state, rank, _saving_world(folder, rank), trust=trust)
@@ -164,7 +147,6 @@ def _saving_world(folder: Path, rank: int) -> int:
 
 
 def _folder(path: Path, step: int | None) -> Path:
-    """Return the checkpoint directory that `path` and `step` select."""
     if (path / MANIFEST).exists() or is_foreign(path):
         if step is not None and path.name != committed_name(step):
             raise FileNotFoundError(f"{path} is a single checkpoint, and is not {committed_name(step)}")

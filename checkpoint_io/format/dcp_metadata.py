@@ -83,7 +83,6 @@ class _Pickle:
         self._infos = [info + self._text(name) for name in data_names]
 
     def metadata(self, entries: list[IndexEntry], save_id: str) -> None:
-        """Write the pickle of the whole `Metadata` object of `torch.distributed.checkpoint`."""
         tilings = dict.fromkeys(entry.tiling for entry in entries)
         self._write(self._object(_METADATA, "Metadata") + self._text("state_dict_metadata") + _DICT + _MARK)
         chunks = {tiling: self._chunks(tiling) for tiling in tilings}

@@ -218,7 +218,6 @@ def _check_covered(fqn: str, shape: tuple[int, ...], parts: list[_Part]) -> None
 
 
 def lies_in(offsets: tuple[int, ...], sizes: tuple[int, ...], shape: tuple[int, ...]) -> bool:
-    """Whether a chunk, given by its offsets and sizes, lies within a tensor of `shape`."""
     if not len(offsets) == len(sizes) == len(shape):
         return False
     return all(0 <= at <= at + size <= whole for at, size, whole in zip(offsets, sizes, shape, strict=True))

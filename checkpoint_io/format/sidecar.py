@@ -130,7 +130,6 @@ class SidecarOf(msgspec.Struct, Generic[ItemT], frozen=True):
 
     @property
     def nbytes(self) -> int:
-        """The total size of the shard's data files."""
         return sum(file.size for file in self.files)
 
 

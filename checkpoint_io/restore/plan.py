@@ -160,7 +160,6 @@ class Plan:
         self._fitting: set[str] = set()
         """Names for which some shard has the whole tensor in a fitting form. Misfits in other shards are ignored."""
         self._offers: dict[int, _Offer] = {}
-        """The offer of each shard that was added, by rank."""
         self._values = frozenset(values)
         self._unseen_values = set(self._values)
         self._values_left = set(self._values)

@@ -59,10 +59,7 @@ class Buffers:
     """The staging buffers of one process. All public methods are for the training thread."""
 
     def __init__(self, writer: Writer, *, atomic: bool, note: Callable[[str, str], None]) -> None:
-        """writer: the writer process, which this class starts and sends each layout to.
-        atomic: stage everything that the rank holds, not only its share.
-        note: receives the level and the text of a log line.
-        """
+        """Starts `writer`, and sends it each layout. atomic: stage all that the rank holds, not only its share."""
         self._writer = writer
         self._atomic = atomic
         self._note = note
@@ -78,7 +75,6 @@ class Buffers:
         self._checked = False
 
     def begin(self) -> None:
-        """Start a round."""
         self.end_round()
         self._threads = StoreThreads()
         self._request = None

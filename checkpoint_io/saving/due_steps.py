@@ -116,7 +116,6 @@ class DueSteps:
         return self._cadence.after(self._reached, monotonic(), rate, context.world_size)
 
     def _await_announcement(self, step: int) -> DueStep:
-        """Wait for rank 0's announcement of the next step at which the ranks save or poll."""
         answer, limit_s = self._answer, self._patience_s
         if not answer.known.is_set():
             with self._context.pause(limit_s):

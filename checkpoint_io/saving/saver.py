@@ -284,7 +284,6 @@ class Saver:
         return {save: known for save, known in self._savings.items() if not known[0].done}
 
     def _track(self, asked: _SaveRequest) -> Saving:
-        """Start tracking a checkpoint, and return its handle."""
         saving = Saving(asked.save, asked.folders, asked.context.waited)
         self._savings = {**self._unfinished(), asked.save: (saving, asked.context)}
         self._steps.add(asked.save.step)

@@ -108,7 +108,6 @@ class SaveInFlight:
         return bool(self.left) or self.reads
 
     def where(self) -> str:
-        """Return the directory of the first tier that has no result."""
         tier = self.left[0] if self.left else self.order.tiers[-1]
         return str(self.order.local_dir if tier is Tier.LOCAL else self.order.durable_dir)
 
@@ -253,12 +252,7 @@ class Writer:
     def __init__(
         self, on_outcome: Callable[[Outcome], None], note: Callable[[str, str], None], agent: int = -1
     ) -> None:
-        """
-        Args:
-            on_outcome: Called with each outcome.
-            note: Logs a message, given its level and text.
-            agent: The descriptor of the rank's socket to its agent, on which the process reports written shards, or -1.
-        """
+        """agent: the descriptor of the rank's socket to its agent, on which written shards are reported, or -1."""
         self._agent = agent
         self._on_outcome = on_outcome
         self._log = note

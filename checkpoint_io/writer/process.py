@@ -166,7 +166,6 @@ class ShardWriter:
         ]
 
     def run(self) -> None:
-        """Serve a rank's requests to write shards until the rank closes the socket."""
         for thread in self._threads:
             thread.start()
         self._reply(WriterReady())

@@ -24,7 +24,6 @@ class MemoryGroup:
     version: int
     """The cgroup version, 1 or 2."""
     folder: Path
-    """The cgroup's directory."""
     top: Path
     """The directory of the outermost ancestor that is visible to this process."""
 

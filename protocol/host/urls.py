@@ -25,15 +25,7 @@ def url_fix(given: str | os.PathLike[str]) -> str:
 
 
 def local_path(given: str | os.PathLike[str], name: str) -> Path:
-    """Convert an argument to a path.
-
-    Args:
-        given: The value of the argument.
-        name: The name of the argument, for the error message.
-
-    Raises:
-        ValueError: If the value is a URL.
-    """
+    """Convert the argument called `name` to a path. Raises ValueError if it is a URL."""
     if fix := url_fix(given):
         raise ValueError(f"{name} {os.fspath(given)!r} is a URL: {URL_RULE}; {fix}")
     return Path(given)

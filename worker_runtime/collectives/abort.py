@@ -33,8 +33,6 @@ def bounded(
     """Call `hook` in a separate thread, and return its result or raise its exception.
 
     Args:
-        hook: The function to call.
-        limit_s: The timeout in seconds.
         what: The name of the hook, for the thread and the error message.
         meanwhile: Called every MEANWHILE_S while `hook` is running.
         afterwards: Called in the hook's thread after `hook`, without being waited for.
@@ -68,8 +66,6 @@ def bounded(
 
 
 class RoundAbort:
-    """Aborts the communicators of one round, so that no thread stays blocked in a collective."""
-
     def __init__(
         self, steps: Sequence[Hook], connections: GlooConnections, note: Note, deadlines: StepDeadlines | None = None
     ) -> None:

@@ -30,8 +30,6 @@ Key = tuple[str, str]
 
 
 class Backend(NamedTuple):
-    """One backend of a process group."""
-
     key: Key
     backend: Any
     text: str

@@ -17,10 +17,9 @@ MAX_PENDING_PAIRS = 1000
 
 
 class DeviceWaits:
-    """Measures how long the GPU that holds most of this process's memory waits for other ranks.
+    """Measures the waits of the GPU that holds most of this process's memory.
 
-    Args:
-        add: Called with the nanoseconds of each wait, some steps later.
+    `add` is called with the nanoseconds of each wait, some steps later.
     """
 
     def __init__(self, add: Callable[[int], None]) -> None:

@@ -49,8 +49,6 @@ PROBES_PER_LIMIT = 16
 
 
 class WaitProbe:
-    """Records in the heartbeat page whether this process's main thread is waiting for other ranks."""
-
     def __init__(self, page: BeatPage) -> None:
         self._page = page
         self._due_ns = 0

@@ -110,7 +110,6 @@ def _reduce(numbers: list[int], device: torch.device) -> list[int]:
 
 
 def _gather(numbers: list[int], device: torch.device) -> list[list[int]]:
-    """Return the `numbers` of each rank."""
     device = collective_device(device)
     rows = torch.empty(place()[1], len(numbers), dtype=torch.long, device=device)
     dist.all_gather(list(rows.unbind()), torch.tensor(numbers, device=device))  # pyright: ignore[reportUnknownMemberType]

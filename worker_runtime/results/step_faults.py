@@ -15,7 +15,6 @@ class StepFaults:
         self._faults: list[PlannedFault] = []
 
     def begin(self, faults: tuple[PlannedFault, ...]) -> None:
-        """Start a round with the faults that are to be injected into its steps."""
         self._faults = list(faults)
 
     def add(self, fault: PlannedFault) -> None:

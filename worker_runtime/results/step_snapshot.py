@@ -135,7 +135,6 @@ class RandomNumbers:
         self._megatron.restore()
 
     def digest(self) -> str:
-        """Return a hash of all RNG states in the snapshot."""
         states = [self._torch, *self._cuda.values(), *self._megatron.states()]
         numbers = (self._python, self._of_numpy, [int(signature(state)) for state in states])
         return xxhash.xxh3_64_hexdigest(pickle.dumps(numbers))

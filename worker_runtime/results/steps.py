@@ -73,8 +73,6 @@ class ResultRejected(PerdureError, RuntimeError):
 
 
 class CheckedSteps:
-    """Runs the training steps of one round, checks their results, and reruns a step if one is rejected."""
-
     def __init__(
         self,
         round: int,
@@ -87,10 +85,8 @@ class CheckedSteps:
         note: Callable[[str, str], None],
         faults: StepFaults | None = None,
     ) -> None:
-        """Set up the checks for `round`.
-
+        """
         Args:
-            round: The round number.
             doubted: Steps that were rejected in an earlier round. They are reported even if they are accepted.
             baselines: The recent values, by the name of the check.
             report: Receives the report on a checked step, for the controller.

@@ -35,8 +35,6 @@ class SelftestFault(RuntimeError):
 
 
 class Trial:
-    """The state of one rank in one round of `perdure selftest`."""
-
     def __init__(self, round: Round, job: SelftestJob) -> None:
         self.round = round
         self.job = job

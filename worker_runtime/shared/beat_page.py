@@ -155,7 +155,7 @@ class OpenSection(NamedTuple):
 
 
 class BeatReading(NamedTuple):
-    """A snapshot of a heartbeat page. Timestamps are CLOCK_MONOTONIC nanoseconds, or 0 for "not in this round"."""
+    """A snapshot of a heartbeat page; see the `W_` constants. Timestamps are 0 for "not in this round"."""
 
     step: int
     """The last pinged step, or -1 before the first ping."""
@@ -168,15 +168,12 @@ class BeatReading(NamedTuple):
     sections: tuple[OpenSection, ...]
     """The open sections, outermost first."""
     left_ns: int
-    """When a section last ended."""
     uses_sections: bool
     """Whether the trainer has used a section other than `checkpointing`."""
     completed: int
     """How many sections the process has completed, over all rounds."""
     heartbeat_ns: int
-    """When the trainer's heartbeat client last sent a heartbeat."""
     watched_ns: int
-    """When the trainer created its heartbeat client."""
     dying: int
     """ALIVE, EXITING or RAISED."""
     code: int
@@ -184,11 +181,8 @@ class BeatReading(NamedTuple):
     saves: tuple[tuple[int, int], ...] = ()
     """See `RankBeat`. Includes the `save` calls made before the ping of `step`."""
     entered_ns: int = 0
-    """When the round began."""
     in_collective_ns: int = 0
-    """See W_IN_COLLECTIVE."""
     pause_max_ns: int = 0
-    """See W_PAUSE_MAX."""
 
 
 def _nanoseconds(limit_s: float) -> int:
@@ -424,6 +418,5 @@ class BeatPage:
         unmap_page(self._address)
 
     def close(self) -> None:
-        """Unmap the heartbeat page and close its descriptor."""
         self.unmap()
         os.close(self.fd)

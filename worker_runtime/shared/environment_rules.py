@@ -55,7 +55,6 @@ class Stack(msgspec.Struct, frozen=True):
     """A machine's torch and NCCL versions, and whether its ranks can see a GPU."""
 
     cuda: bool = False
-    """Whether the ranks can see a GPU."""
     torch: str | None = None
     nccl: str | None = None
     """The NCCL version. This and `torch` are None if unknown."""
@@ -124,7 +123,6 @@ def check_environment(
 
     Args:
         environ: The environment before perdure adds its defaults.
-        stack: What is installed on this machine.
         settings: The job's settings, or None before the controller has sent them.
         plain: Whether the program is an unmodified script.
     """

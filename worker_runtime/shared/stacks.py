@@ -57,7 +57,6 @@ def is_for_stacks(path: str) -> bool:
 
 
 def print_now(file: int) -> None:
-    """Print the stacks of all threads."""
     if is_for_stacks(f"/proc/self/fd/{file}"):
         faulthandler.dump_traceback(file, all_threads=True)
 

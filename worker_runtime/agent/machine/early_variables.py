@@ -24,14 +24,10 @@ class EarlyPorts:
     """The port for the first round's torch store and the hot spares' MASTER_PORT, both reserved by the agent."""
 
     store: int
-    """For the first round's store, in case this agent has rank 0."""
     unserved: int
-    """The MASTER_PORT of hot spares."""
 
 
 class EarlyVariables:
-    """Derives the torchrun variables for processes that start before they have a rank, from the desired state."""
-
     def __init__(self) -> None:
         self.ports: EarlyPorts | None = None
         """Set by the service. If None, processes are started immediately and without these variables."""

@@ -288,8 +288,6 @@ def _section_timeout(section: RankSection, progress: RankProgress, limits: Limit
 
 @dataclass(frozen=True, slots=True)
 class HangCheck:
-    """The result of a hang check."""
-
     soft: bool
     """The rank must be interrupted."""
     hard: bool

@@ -24,7 +24,6 @@ class Lingering:
     since: float
     """When the process left the function or started to exit."""
     remind_at: float
-    """When to log the next reminder about the process."""
     code: int | None = None
     """The exit code that an exiting interpreter expects; None while the script is still running."""
     where: str = ""
@@ -48,7 +47,6 @@ class LocalSlot:
     interrupted: int = NO_ROUND
     """The last round in which the process was interrupted."""
     interrupted_at: float = 0.0
-    """When the process was last interrupted."""
     hangs_since: float = 0.0
     """When the process was last found to be hung."""
     covered: bool = False

@@ -39,7 +39,6 @@ class SlotWatchdog:
             yield step_deadline(local, step_s)
 
     def check(self, pages: Mapping[Slot, RankProgress], now: float) -> None:
-        """Act on all expired hang, startup, recovery and exit timeouts of the agent's processes."""
         settings = self._job.settings
         self._check_hangs(pages, now)
         for local in self._table.slots.values():
