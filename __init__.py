@@ -26,9 +26,11 @@ __all__ = [
     "PeerResultRejected",
     "PerdureError",
     "ProgressMonitor",
+    "RandomState",
     "RepeatedSample",
     "RestoreError",
     "ResultRejected",
+    "ResumableLoader",
     "Round",
     "RoundInterrupted",
     "SeenSamples",
@@ -41,6 +43,7 @@ __all__ = [
     "__version__",
     "current_round",
     "determinism_probe",
+    "exact_state",
     "register_reset",
     "configure",
     "exclude_node",
@@ -62,9 +65,11 @@ _MODULES = {
     "PeerResultRejected": "worker_runtime.results.agreement",
     "PerdureError": "protocol.errors",
     "ProgressMonitor": "worker_runtime.rank.progress",
+    "RandomState": "integrations.pytorch.random_state",
     "RepeatedSample": "worker_runtime.results.samples",
     "RestoreError": "checkpoint_io.restore.locate",
     "ResultRejected": "worker_runtime.results.steps",
+    "ResumableLoader": "integrations.pytorch.loader",
     "Round": "worker_runtime",
     "RoundInterrupted": "worker_runtime",
     "SeenSamples": "worker_runtime",
@@ -76,6 +81,7 @@ _MODULES = {
     "ValuesDiffer": "worker_runtime.results.agreement",
     "current_round": "worker_runtime.rank.process_hooks",
     "determinism_probe": "worker_runtime",
+    "exact_state": "integrations.pytorch.state",
     "register_reset": "worker_runtime.rank.process_hooks",
     "configure": "worker_runtime.trainers.job_requests",
     "exclude_node": "worker_runtime.trainers.job_requests",
@@ -92,6 +98,9 @@ if TYPE_CHECKING:
     from perdure.checkpoint_io.restore.locate import RestoreError
     from perdure.checkpoint_io.restore.plan import StateMismatch
     from perdure.checkpoint_io.restore.restore import Untrusted
+    from perdure.integrations.pytorch.loader import ResumableLoader
+    from perdure.integrations.pytorch.random_state import RandomState
+    from perdure.integrations.pytorch.state import exact_state
     from perdure.protocol.config.rules import ConfigurationError
     from perdure.protocol.errors import PerdureError
     from perdure.worker_runtime import (

@@ -7,7 +7,7 @@
 At the same world size, a run with faults ends with bitwise the same parameters as a run without, because:
 
 - The training function can be restarted at any time: it builds all its state or restores it from a checkpoint.
-- The step number alone determines a step's data and dropout masks.
+- `exact_state` adds the random number generators and DDP's bucket layout to the model, optimizer and loader.
 - `round.checkpointer` commits checkpoints atomically, and all ranks resume from the same one.
 - `round.replayable` reruns a step with an implausible loss before the optimizer uses its gradients.
 """
@@ -17,14 +17,14 @@ import hashlib
 import os
 import sysconfig
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import torch
 import torch.distributed as dist
 import torch.nn.functional as F
 from torch import Tensor, nn
-from torch.distributed.checkpoint.state_dict import get_state_dict, set_state_dict
 from torch.nn.parallel import DistributedDataParallel
+from torch.utils.data import DataLoader, DistributedSampler
 
 import perdure
 
@@ -64,7 +64,8 @@ class GPT(nn.Module):
         self.blocks = nn.Sequential(*(Block(width, heads, dropout) for _ in range(layers)))
         self.norm, self.head = nn.LayerNorm(width), nn.Linear(width, VOCABULARY, bias=False)
 
-    def forward(self, tokens: Tensor, targets: Tensor) -> Tensor:
+    def forward(self, windows: Tensor) -> Tensor:
+        tokens, targets = windows[:, :-1].long(), windows[:, 1:].long()
         x = self.token(tokens) + self.position(torch.arange(tokens.shape[1], device=tokens.device))
         logits = self.head(self.norm(self.blocks(x)))
         return F.cross_entropy(logits.flatten(0, 1), targets.flatten())
@@ -78,20 +79,6 @@ def read_corpus() -> Tensor:
         if len(text) >= CORPUS_BYTES:
             break
     return torch.frombuffer(text[:CORPUS_BYTES], dtype=torch.uint8)
-
-
-def batch_of(step: int, corpus: Tensor, rank: int, world_size: int, size: int, context: int) -> tuple[Tensor, Tensor]:
-    """Return this rank's part of the global batch, which depends only on the step number."""
-    generator = torch.Generator().manual_seed(step)
-    starts = torch.randint(len(corpus) - context, (size * world_size,), generator=generator)[rank::world_size]
-    windows = torch.stack([corpus[start : start + context + 1] for start in starts.tolist()]).long()
-    return windows[:, :-1], windows[:, 1:]
-
-
-def state_of(model: nn.Module, optimizer: torch.optim.Optimizer) -> dict[str, Any]:
-    """Return the state to checkpoint. It refers to the live tensors, so a restore updates them in place."""
-    of_model, of_optimizer = get_state_dict(model, optimizer)
-    return {"model": of_model, "optimizer": of_optimizer}
 
 
 def digest_of(model: nn.Module) -> str:
@@ -109,44 +96,30 @@ def train(round: perdure.Round, options: argparse.Namespace) -> Result:
         if on_gpu:
             torch.cuda.set_device(device)  # otherwise every rank also creates a CUDA context on GPU 0
         dist.init_process_group("nccl" if on_gpu else "gloo")
-        rank, world_size = dist.get_rank(), dist.get_world_size()
-        corpus = read_corpus()
+        rank = dist.get_rank()
+        windows = read_corpus().unfold(0, options.context + 1, options.context)
+        loader = perdure.ResumableLoader(DataLoader(windows, options.batch_size, sampler=DistributedSampler(windows)))
 
-        torch.manual_seed(0)
+        torch.manual_seed(rank)  # DDP copies rank 0's parameters; each rank has its own dropout masks
         model = GPT(options.context).to(device)
-        optimizer = torch.optim.AdamW(model.parameters(), lr=1e-3)
-        start = 0
-        if round.resume is not None:
-            state = state_of(model, optimizer)
-            start = round.checkpointer.restore(state) or 0
-            set_state_dict(model, optimizer, model_state_dict=state["model"], optim_state_dict=state["optimizer"])
         parallel = DistributedDataParallel(model)
+        optimizer = torch.optim.AdamW(model.parameters(), lr=1e-3)
+        state = perdure.exact_state(model=parallel, optimizer=optimizer, loader=loader)
+        start = round.checkpointer.restore(state) or 0
 
-        def batch(step: int) -> tuple[Tensor, Tensor]:
-            return batch_of(step, corpus, rank, world_size, options.batch_size, options.context)
-
-        def loss_of(tokens: Tensor, targets: Tensor) -> Tensor:
-            return parallel(tokens.to(device), targets.to(device))
-
-        # DDP rebuilds its gradient buckets after the first backward pass, which changes the order of summation.
-        # Run that pass here, or the first step after a resume would round differently.
-        loss = loss_of(*batch(0))
-        loss.backward()
-
-    data = map(batch, range(start + 1, options.steps + 1))
+    data = loader.cycle()
     for step in range(start + 1, options.steps + 1):
         with round.section("step"):
-            torch.manual_seed(step * world_size + rank)
             optimizer.zero_grad()
             for batches in round.replayable(step, data, parallel):
-                loss = loss_of(*next(batches))
+                loss = parallel(next(batches).to(device))
                 loss.backward()
                 round.validate("loss", loss, rejects=lambda value: value > UNLIKELY_LOSS, fatal=False)
             optimizer.step()
         round.ping(step)
         stopping = round.should_stop(step)
         if stopping or step == options.steps or round.checkpointer.due(step):
-            round.checkpointer.save(step, state_of(model, optimizer))
+            round.checkpointer.save(step, state)
             if rank == 0:
                 print(f"step={step} loss={loss.item():.4f} round={round.index}", flush=True)
         start = step
@@ -155,8 +128,7 @@ def train(round: perdure.Round, options: argparse.Namespace) -> Result:
 
     model.eval()
     with torch.no_grad():
-        tokens, targets = batch_of(0, corpus, 0, 1, 16, options.context)
-        final_loss = model(tokens.to(device), targets.to(device)).item()
+        final_loss = model(windows[:: len(windows) // 16].to(device)).item()
     dist.destroy_process_group()
     return Result(rank, start, final_loss, digest_of(model))
 

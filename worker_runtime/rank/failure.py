@@ -14,7 +14,8 @@ from ..shared.peer_errors import blames_a_peer
 CHAIN_LIMIT = 32
 
 _PACKAGE = os.path.dirname(os.path.dirname(os.path.dirname(os.path.abspath(__file__))))
-_OURS = tuple(os.path.join(_PACKAGE, room) + os.sep for room in ("worker_runtime", "protocol", "checkpoint_io"))
+_DIRECTORIES = ("worker_runtime", "protocol", "checkpoint_io", "integrations")
+_OURS = tuple(os.path.join(_PACKAGE, name) + os.sep for name in _DIRECTORIES)
 _STDLIB = tuple({sysconfig.get_path(name) + os.sep for name in ("stdlib", "platstdlib")})
 _INSTALLED = (f"{os.sep}site-packages{os.sep}", f"{os.sep}dist-packages{os.sep}")
 _COLLECTIVE = f"{os.sep}torch{os.sep}distributed{os.sep}"

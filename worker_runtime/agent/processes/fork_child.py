@@ -115,6 +115,7 @@ def main() -> None:
         signal.signal(number, signal.SIG_IGN)  # schedulers send these to every process of the job
     sock = socket.socket(fileno=int(sys.argv[1]))
     preload = json.loads(sock.recv(LIMIT))
+    sys.argv = preload["argv"] or sys.argv  # a library may copy the arguments when it is imported, as torchtitan does
     with _discard_stdout(), _infrequent_gc():
         imports = Imports(preload["paths"])
         imports.run(preload["steps"])

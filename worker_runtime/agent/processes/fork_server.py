@@ -60,8 +60,14 @@ class ForkServer:
     """A handle for a fork server. Run `serve` as a task, and call `fork` if `can_fork` and `wait_ready` are true."""
 
     def __init__(
-        self, env: Mapping[str, str], log: Callable[[str], None], preload: Preload, cwd: str | None = None
+        self,
+        env: Mapping[str, str],
+        log: Callable[[str], None],
+        preload: Preload,
+        cwd: str | None = None,
+        argv: Sequence[str] = (),
     ) -> None:
+        self._argv = list(argv)
         self._env = dict(env)
         self._log = log
         self.preload = preload
@@ -171,7 +177,7 @@ class ForkServer:
         assert self._sock is not None
         with trio.move_on_after(READY_S):
             try:
-                await self._sock.send(json.dumps(msgspec.to_builtins(self.preload)).encode())
+                await self._sock.send(json.dumps(msgspec.to_builtins(self.preload) | {"argv": self._argv}).encode())
                 reply = await self._receive()
             except ForkRefused:
                 if self.preload.rest:

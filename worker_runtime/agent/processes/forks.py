@@ -20,7 +20,9 @@ class Forks:
 
     def __init__(self, environ: Mapping[str, str], command: Sequence[str], log: Callable[[str], None]) -> None:
         self._environ = dict(environ)
-        self._forkable = target_of(command, os.getcwd()) is not None
+        target = target_of(command, os.getcwd())
+        self._forkable = target is not None
+        self._argv = () if target is None else ("-m" if target.is_module else target.name, *target.arguments)
         self._log = log
         self._reported: dict[Slot, Imported] = {}
         self._wanted: str | None = None
@@ -90,7 +92,7 @@ class Forks:
         if preload.cut:
             self._log(f"fork server: most modules cannot be preloaded: {preload.cut}")
         self._preload = preload
-        self._server = ForkServer(self._environ, self._log, preload)
+        self._server = ForkServer(self._environ, self._log, preload, argv=self._argv)
         self._scope = trio.CancelScope()
         self._nursery.start_soon(self._serve, self._server, self._scope)
 

@@ -1,0 +1,1 @@
+"""What the adapters for Hugging Face, Lightning and torchtitan have in common."""

@@ -1,0 +1,82 @@
+"""Applies the right hang timeout to each phase of a framework's training.
+
+| phase | timeout |
+|---|---|
+| until the round's first step has finished | `setup` |
+| a step | `soft_timeout` for each micro-batch; the section `step` if the user has set or learns its timeout |
+| a batch of an evaluation | `eval` if the user has defined it, otherwise `setup` |
+| the framework's own save | the section `checkpointing` |
+| the script after training | `setup` |
+
+Long work is a pause and not a section. Any section but `checkpointing` would enable the out-of-section timeout, which
+then replaces a shorter `soft_timeout`.
+"""
+
+from collections.abc import Callable, Generator
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
+
+from ... import Round
+
+Phase = Callable[[], AbstractContextManager[None]]
+
+LONGEST_S = 1e8
+"""The length of a pause whose timeout is off."""
+
+
+def _timeouts(text: str) -> dict[str, float]:
+    pairs = (pair.partition("=") for pair in text.split(","))
+    return {name: LONGEST_S if limit == "off" else min(float(limit), LONGEST_S) for name, _, limit in pairs}
+
+
+class TrainingPhases:
+    """Keeps the rank in one phase at a time."""
+
+    def __init__(self, round: Round) -> None:
+        settings = round.settings
+        timeouts, defaults = (_timeouts(each.rank_section_timeouts) for each in (settings, type(settings)()))
+        uses_section = timeouts["step"] != defaults["step"] or settings.calc_ft_timeouts
+        evaluation_s = timeouts.get("eval", timeouts.get("evaluation", timeouts["setup"]))
+        self._round = round
+        self._step: Phase = (lambda: round.section("step")) if uses_section else nullcontext
+        self._evaluation: Phase = lambda: round.pause(max=evaluation_s)
+        self._saving: Phase = lambda: round.section("checkpointing")
+        self._long_work: Phase = lambda: round.pause(max=timeouts["setup"])
+        self._phase: Phase = nullcontext
+        self._entered = ExitStack()
+
+    def begin_step(self) -> None:
+        self._enter(self._step)
+
+    def end_step(self) -> None:
+        self._enter(nullcontext)
+
+    def end_training(self) -> None:
+        self._enter(self._long_work)
+
+    def evaluating(self) -> AbstractContextManager[None]:
+        return self._during(self._evaluation)
+
+    def saving(self) -> AbstractContextManager[None]:
+        return self._during(self._saving)
+
+    def progress(self) -> None:
+        """Restart the timeout after a micro-batch, or a batch of an evaluation."""
+        if self._phase is self._evaluation:
+            self._enter(self._evaluation)
+        elif self._phase is nullcontext:
+            with self._round.pause(max=1):  # a ping would end the setup, and count as a step for straggler detection
+                pass
+
+    def _enter(self, phase: Phase) -> None:
+        self._entered.close()
+        self._phase = phase
+        self._entered.enter_context(phase())
+
+    @contextmanager
+    def _during(self, phase: Phase) -> Generator[None]:
+        before = self._phase
+        self._enter(phase)
+        try:
+            yield
+        finally:
+            self._enter(before)

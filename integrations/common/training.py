@@ -1,0 +1,191 @@
+"""One round of a framework's training, and the decorator that runs a script's main function in such rounds.
+
+An adapter calls `end_step` at a *step boundary*: a point after the optimizer update, the evaluation and the framework's
+own save, at which no gradient is pending. Only there does perdure save or stop.
+
+With a checkpoint directory (`save`, or the local tier), perdure saves the whole state asynchronously and restores it
+exactly. It also saves whenever the framework has, so that a restart never goes back further than it would without
+perdure. Without a directory, a restart uses the framework's own checkpoints.
+"""
+
+import functools
+import inspect
+from collections.abc import Callable, Mapping
+from typing import Any, Protocol
+
+import torch
+
+from ... import Round, resilient
+from ..pytorch.random_state import get_random, set_random
+from .patches import FrameworkPatches
+from .phases import TrainingPhases
+
+
+class StepSource(Protocol):
+    """An adapter's view of its framework at a step boundary."""
+
+    def state(self) -> Mapping[str, Any]:
+        """Return the state for perdure's checkpoint."""
+        ...
+
+    def save_natively(self) -> None:
+        """Write a checkpoint with the framework, and return when it is complete."""
+        ...
+
+
+class FrameworkRound:
+    """One round of a script that trains with a framework.
+
+    Attributes:
+        patches: Undone when the round ends.
+        saves: Whether perdure saves the state. If not, restarts use the framework's own checkpoints.
+        framework_saved: Set by the adapter when the framework has saved, until the next step boundary.
+        step: The step of the latest boundary, or at which training began.
+    """
+
+    def __init__(self, round: Round, framework: str) -> None:
+        settings = round.settings
+        self.round = round
+        self.patches = FrameworkPatches()
+        self.phases = TrainingPhases(round)
+        self.saves = settings.save is not None or settings.non_persistent_local_ckpt_dir is not None
+        self.framework_saved = False
+        self.step = self._saved_step = 0
+        self._framework = framework
+        self._has_interval = bool(settings.save_interval or settings.non_persistent_save_interval)
+        self.has_trained = False
+
+    @property
+    def resumes(self) -> bool:
+        """Whether this round resumes from one of perdure's checkpoints."""
+        return self.saves and self.round.resume is not None
+
+    def begin_training(self) -> None:
+        """Note that the script has asked the framework to train."""
+        if self.has_trained:
+            raise RuntimeError(
+                f"{self._framework} is asked to train a second time in one resilient function, so a restart could not "
+                "know which training a checkpoint belongs to: give each training a resilient function of its own"
+            )
+        self.has_trained = True
+        if not self.saves:
+            self.use_native_checkpoints("the job has no checkpoint directory (set save, or --save of perdure run)")
+        elif not self._has_interval:
+            self.log(
+                f"save_interval is not set, so perdure saves when {self._framework} does, at a stop and at the end"
+            )
+
+    def use_native_checkpoints(self, reason: str) -> None:
+        self.saves = False
+        self.log(f"restarts use the checkpoints of {self._framework}, which may not resume exactly, because {reason}")
+
+    def log(self, text: str) -> None:
+        if self.round.rank == 0:
+            self.round.log(text)
+
+    def note_ignored(self, option: str) -> None:
+        """Log that the script's choice of a checkpoint is replaced by perdure's."""
+        self.log(f"resuming from perdure's checkpoint instead of {option}; to use that, set another save directory")
+
+    def begin_steps(self, step: int) -> None:
+        """Note the step from which training continues."""
+        self.step = self._saved_step = step
+
+    def end_step(self, step: int, source: StepSource) -> None:
+        """Report progress, and save or stop if that is due. Does nothing if no step has finished since the last call.
+
+        Raises:
+            SystemExit: With code 0, if the ranks stop here. The rest of the script must not run, because it would take
+                the model for a finished one.
+        """
+        if step == self.step:
+            return
+        round, self.step = self.round, step
+        self.phases.end_step()
+        round.ping(step)
+        stops = round.should_stop(step)
+        if self.saves:
+            if stops or self.framework_saved or (self._has_interval and round.checkpointer.due(step)):
+                self._save(source)
+        elif stops and not self.framework_saved:
+            source.save_natively()
+        if stops:
+            raise SystemExit(0)
+        self.framework_saved = False
+        self.phases.begin_step()
+
+    def end_last_step(self, step: int, source: StepSource) -> None:
+        """Save the finished training, so that a fault in the rest of the script repeats no step."""
+        self.step = step
+        self.phases.end_step()
+        self.round.ping(step)
+        if self.saves and step != self._saved_step:
+            self._save(source)
+        self.phases.end_training()
+
+    def _save(self, source: StepSource) -> None:
+        with self.phases.saving():  # collecting the state runs the framework's and the user's hooks
+            state = source.state()
+        self.round.checkpointer.save(self.step, state)
+        self._saved_step = self.step
+
+
+class SavedValue:
+    """An entry of a state whose structure the restore cannot know in advance. It receives what was saved."""
+
+    def __init__(self, value: Any = None) -> None:
+        self.value = value
+
+    def state_dict(self) -> dict[str, Any]:
+        return {} if self.value is None else {"value": self.value}
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        self.value = state["value"]
+
+
+def resilient_main(
+    function: Callable[..., Any] | None,
+    hooks: Mapping[str, Any],
+    framework: str,
+    attach: Callable[[FrameworkRound], None],
+) -> Any:
+    """Implement an adapter's `resilient`. `attach` patches the framework at the start of each round."""
+    if function is None:
+        return functools.partial(resilient_main, hooks=hooks, framework=framework, attach=attach)
+    takes_round = "round" in inspect.signature(function).parameters
+
+    @functools.wraps(function)
+    def main(*args: Any, **kwargs: Any) -> Any:
+        # The script may build its model and data with unseeded or earlier seeded generators.
+        seed, random, rounds = torch.initial_seed(), get_random(), 0
+
+        def attempt(round: Round) -> Any:
+            nonlocal rounds
+            if rounds:
+                # This also seeds a GPU that the first round has initialized.
+                torch.manual_seed(seed)  # pyright: ignore[reportUnknownMemberType]
+                set_random(random)
+            rounds += 1
+            call = functools.partial(function, *args, **kwargs)
+            if takes_round:
+                call = functools.partial(_call_with_round, function, round, args, kwargs)
+            return _run(FrameworkRound(round, framework), attach, call) if round.supervised else call()
+
+        attempt.__qualname__ = getattr(function, "__qualname__", "main")
+        return resilient(**hooks)(attempt)()
+
+    return main
+
+
+def _call_with_round(function: Callable[..., Any], round: Round, args: tuple[Any, ...], kwargs: Any) -> Any:
+    place = list(inspect.signature(function).parameters).index("round")
+    if place < len(args):
+        return function(*args[:place], round, *args[place:], **kwargs)
+    return function(*args, round=round, **kwargs)
+
+
+def _run(training: FrameworkRound, attach: Callable[[FrameworkRound], None], call: Callable[[], Any]) -> Any:
+    with training.patches:
+        training.patches.callback(training.phases.end_step)
+        attach(training)
+        return call()

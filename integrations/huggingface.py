@@ -1,0 +1,315 @@
+"""Fault tolerance for a script that trains with Hugging Face's `Trainer` or a subclass. See docs/huggingface.md.
+
+The adapter wraps methods of the trainer instead of adding a callback, because no callback runs at a step boundary:
+`on_step_end` precedes the evaluation and the save, and `on_step_begin` follows the loading of the next batches. The
+boundary is the call of `get_batch_samples`.
+"""
+
+import dataclasses
+import json
+from collections.abc import Callable, Mapping
+from functools import partial
+from importlib import import_module
+from pathlib import Path
+from typing import Any, TypeVar
+
+from torch.distributed.fsdp import FullyShardedDataParallel
+
+from .common import files
+from .common.patches import FrameworkPatches, ignored, require
+from .common.training import FrameworkRound, SavedValue, resilient_main
+from .pytorch.loader import ResumableLoader
+from .pytorch.random_state import RandomSnapshot, get_random, set_random
+from .pytorch.seeking import is_plain_loader
+from .pytorch.state import bucket_layouts
+
+__all__ = ["resilient"]
+
+Main = TypeVar("Main", bound=Callable[..., Any])
+
+_module: Any = import_module("transformers.trainer")
+
+RESUMED = "perdure"
+"""Passed as the checkpoint's path, so that the trainer takes its branches for a resume."""
+
+
+def resilient(function: Main | None = None, /, **hooks: Any) -> Main:
+    """Decorate the function that builds a `Trainer` and calls `train`, so that the training survives faults.
+
+    Args:
+        function: Must create the `TrainingArguments`, the model and the trainer. It receives the `Round` only if it has
+            a parameter `round`.
+        **hooks: The keyword arguments of `perdure.resilient`.
+
+    Returns:
+        The decorated function. Without `perdure run`, it runs once and the trainer is unchanged.
+
+    Example:
+        ```python
+        @perdure.huggingface.resilient
+        def main():
+            Trainer(build_model(), TrainingArguments("out"), train_dataset=dataset).train()
+        ```
+    """
+    return resilient_main(function, hooks, "transformers", _attach)
+
+
+def _attach(training: FrameworkRound) -> None:
+    patches, phases, kind = training.patches, training.phases, _module.Trainer
+
+    def train(original: Any, trainer: Any, resume_from_checkpoint: Any = None, *args: Any, **kwargs: Any) -> Any:
+        training.begin_training()
+        checkpoint = _TrainerAdapter(training, trainer).choose_checkpoint(resume_from_checkpoint)
+        return original(trainer, checkpoint, *args, **kwargs)
+
+    patches.wrap(kind, "train", train)
+    for name in ("evaluate", "predict"):
+        patches.inside(kind, name, phases.evaluating)
+    patches.inside(kind, "save_model", phases.saving)
+    for name in ("on_prediction_step", "on_substep_end"):
+        patches.before(_module.CallbackHandler, name, phases.progress)
+
+
+class _TrainerAdapter:
+    """Connects one call of `Trainer.train` to the round."""
+
+    def __init__(self, training: FrameworkRound, trainer: Any) -> None:
+        self._training, self._trainer = training, trainer
+        self._loader: Any = None
+        self._position: ResumableLoader[Any] | None = None
+        """Tracks the DataLoader inside accelerate's. None if the trainer has to skip batches by itself."""
+        self._is_tracked = False
+        """Whether `_position` knows the running epoch."""
+        self._epoch = self._batches = self._batches_per_epoch = 0
+        self._trial: Any = None
+        self._buckets: Mapping[str, Any] = {}
+        self._prepared: Any = None
+        self._restored: dict[str, Any] | None = None
+        """What remains to be restored when the first epoch begins."""
+        self._random: RandomSnapshot | None = None
+        self._is_finished = False
+        patches = training.patches
+        patches.wrap(trainer, "get_train_dataloader", self._get_loader)
+        patches.wrap(trainer, "_init_training_state", self._initialize)
+        patches.wrap(trainer, "_prepare_for_training", self._prepare)
+        patches.wrap(trainer, "_run_epoch", self._run_epoch)
+        patches.wrap(trainer, "get_batch_samples", self._get_batches)
+        patches.wrap(trainer, "_load_rng_state", self._load_random)
+        patches.wrap(trainer, "_save_checkpoint", partial(_save_atomically, training, trainer))
+        patches.before(trainer, "_finalize_training", self._finish)
+        patches.wrap(_module, "skip_first_batches", self._skip_batches)
+
+    def choose_checkpoint(self, requested: Any) -> Any:
+        """Return the checkpoint that the trainer should load itself, given the one that the script requested."""
+        training, trainer = self._training, self._trainer
+        plugin = getattr(trainer.accelerator.state, "fsdp_plugin", None) if trainer.is_fsdp_enabled else None
+        is_fsdp1 = isinstance(trainer.model, FullyShardedDataParallel) or getattr(plugin, "fsdp_version", 2) == 1
+        if training.saves and (trainer.is_deepspeed_enabled or is_fsdp1):
+            training.use_native_checkpoints("perdure cannot save the state of DeepSpeed or FSDP1")
+        if not training.saves:
+            return files.recorded_latest(trainer.args.output_dir) or requested
+        if training.resumes and requested:
+            training.note_ignored(f"resume_from_checkpoint={requested!r}")
+        return None if training.resumes else requested
+
+    # ---- saving -----------------------------------------------------------------------------------------------
+
+    def state(self) -> Mapping[str, Any]:
+        trainer = self._trainer
+        tracked = self._position
+        if tracked is not None and not self._batches:
+            tracked.end_epoch()
+        elif tracked is not None and not (self._is_tracked and tracked.running):
+            tracked = None  # the trainer has skipped batches by itself, or has not yet noticed the end of a stream
+        callbacks = [each.state() for each in self._stateful_callbacks()]
+        progress = {
+            "state": json.dumps(dataclasses.asdict(trainer.state)),
+            "callbacks": [each.get("attributes", {}) for each in callbacks],
+            "persistent": list(getattr(trainer, "_eval_dataloaders", ())),
+            "flos": trainer.current_flos,
+            "epoch": self._epoch,
+            "batches": self._batches,
+            "batches_per_epoch": self._batches_per_epoch,
+            # accelerate loads one batch ahead.
+            "loader": None if tracked is None else tracked.state_dict(tracked.position - self._batches),
+            "random": get_random(),
+            "buckets": {name: each.state_dict() for name, each in self._buckets.items()},
+            # A training that has reached max_steps may be extended.
+            "stopped_early": self._is_finished and trainer.state.global_step < trainer.state.max_steps,
+        }
+        return {**self._objects(), "trainer": SavedValue((progress,))}
+
+    def save_natively(self) -> None:
+        if not getattr(self._trainer, "is_distributed_loading_by_transformers", False):  # the trainer cannot save these
+            self._trainer._save_checkpoint(self._trainer.model_wrapped, self._trial)
+
+    def _objects(self) -> dict[str, Any]:
+        trainer = self._trainer
+        model = trainer.accelerator.unwrap_model(trainer.model, keep_torch_compile=False)
+        objects = {
+            "model": _trained_tensors(model) if getattr(model, "peft_config", None) else model,
+            "optimizer": getattr(trainer.optimizer, "optimizer", trainer.optimizer),
+            "scheduler": trainer.lr_scheduler,
+            "scaler": trainer.accelerator.scaler,
+        }
+        return {name: each for name, each in objects.items() if each is not None}
+
+    def _stateful_callbacks(self) -> list[Any]:
+        callbacks = self._trainer.callback_handler.callbacks
+        return [each for each in callbacks if isinstance(each, _module.ExportableState)]
+
+    # ---- restoring --------------------------------------------------------------------------------------------
+
+    def _get_loader(self, original: Any) -> Any:
+        loader = self._loader = original()
+        inner: Any = getattr(loader, "base_dataloader", None)
+        # A dispatching loader reads all ranks' batches on rank 0, so its position is not a number of steps.
+        if self._training.saves and type(loader).__name__ == "DataLoaderShard" and is_plain_loader(inner):
+            self._position = ResumableLoader(inner, lookahead=1)
+            self._training.patches.callback(self._position.close)
+            self._training.patches.replace(inner, "__iter__", self._iterate)  # accelerate calls it by name
+        return loader
+
+    def _iterate(self) -> Any:
+        assert self._position is not None
+        self._is_tracked = True
+        return iter(self._position)
+
+    def _initialize(self, original: Any, max_steps: int, steps: int, epochs: int, checkpoint: Any, trial: Any) -> Any:
+        """Return the epoch and the batch at which training continues."""
+        training, trainer = self._training, self._trainer
+        start = original(max_steps, steps, epochs, checkpoint, trial)
+        if training.resumes:
+            # The trainer needs the position before it creates the optimizer, and one restore must deliver both.
+            self._prepared = trainer._prepare_for_training(max_steps, self._loader, None)
+            start = self._restore(max_steps)
+            trainer.state.init_training_references(trainer, max_steps, epochs, trial)
+        training.begin_steps(trainer.state.global_step)
+        return start
+
+    def _prepare(self, original: Any, *args: Any, **kwargs: Any) -> Any:
+        prepared, self._prepared = self._prepared, None
+        if prepared is None:
+            prepared = original(*args, **kwargs)
+            self._buckets = bucket_layouts("model", self._trainer.model_wrapped)
+        return prepared
+
+    def _restore(self, max_steps: int) -> tuple[int, int]:
+        trainer, saved = self._trainer, SavedValue()
+        self._training.round.checkpointer.restore({**self._objects(), "trainer": saved})
+        (progress,) = saved.value
+        for name in self._buckets.keys() & progress["buckets"].keys():
+            self._buckets[name].load_state_dict(progress["buckets"][name])
+        fresh, trainer.state = trainer.state, type(trainer.state)(**json.loads(progress["state"]))
+        trainer.state.stateful_callbacks = fresh.stateful_callbacks
+        trainer.state.compute_steps(trainer.args, max_steps)
+        if trainer.state.best_model_checkpoint and not Path(trainer.state.best_model_checkpoint).is_dir():
+            trainer.state.best_model_checkpoint = None
+        trainer.current_flos = progress["flos"]
+        self._is_finished = progress["stopped_early"] or trainer.state.global_step >= max_steps
+        self._restored, self._random = progress, progress["random"]
+        return progress["epoch"], progress["batches"]
+
+    def _resume_epoch(self, progress: dict[str, Any]) -> int:
+        """Restore what `on_train_begin` would have reset, and the loader. Return the number of batches to skip."""
+        args, batches = self._trainer.args, progress["batches"]
+        for callback, attributes in zip(self._stateful_callbacks(), progress["callbacks"], strict=False):
+            callback.__dict__.update(attributes)
+        for name in progress["persistent"]:
+            # Persistent workers draw their seed from the global generator at the first evaluation only.
+            is_named = hasattr(self._trainer.eval_dataset, "keys") and name in self._trainer.eval_dataset
+            iter(self._trainer.get_eval_dataloader(name if is_named else None).base_dataloader)
+        if args.ignore_data_skip:
+            return 0
+        if hasattr(self._loader.dataset, "__len__") and progress["batches_per_epoch"] != self._batches_per_epoch:
+            batches = batches * self._batches_per_epoch // progress["batches_per_epoch"]  # another world or batch size
+            return batches - batches % args.gradient_accumulation_steps
+        if self._position is not None and progress["loader"] is not None:
+            self._position.load_state_dict(progress["loader"])
+            self._is_tracked = True
+            self._load_random(None, RESUMED)
+        return batches
+
+    def _skip_batches(self, original: Any, loader: Any, *args: Any, **kwargs: Any) -> Any:
+        return loader if self._is_tracked and loader is self._loader else original(loader, *args, **kwargs)
+
+    def _load_random(self, original: Any, checkpoint: Any) -> None:
+        if checkpoint != RESUMED:
+            original(checkpoint)
+        elif self._random is not None:
+            set_random(self._random)
+            self._random = None
+
+    # ---- the loop ---------------------------------------------------------------------------------------------
+
+    def _run_epoch(self, original: Any, **options: Any) -> None:
+        if self._is_finished:  # the trainer would take another step
+            self._trainer.control.should_training_stop = True
+            return
+        self._epoch, self._trial, self._is_tracked = options["epoch"], options["trial"], False
+        self._batches_per_epoch = options["steps_in_epoch"]
+        restored, self._restored = self._restored, None
+        if restored is not None:
+            options |= {
+                "resume_from_checkpoint": RESUMED,
+                "steps_trained_in_current_epoch": self._resume_epoch(restored),
+            }
+        self._batches = options["steps_trained_in_current_epoch"] if self._epoch == options["epochs_trained"] else 0
+        original(**options)
+        if self._batches >= self._batches_per_epoch or not self._trainer.control.should_training_stop:
+            self._epoch, self._batches = self._epoch + 1, 0
+
+    def _get_batches(self, original: Any, *args: Any, **kwargs: Any) -> Any:
+        self._training.end_step(self._trainer.state.global_step, self)
+        result = original(*args, **kwargs)
+        self._batches += len(result[0])
+        return result
+
+    def _finish(self) -> None:
+        self._load_random(None, RESUMED)  # in case the restored training was already finished
+        self._is_finished = True
+        self._training.end_last_step(self._trainer.state.global_step, self)
+
+
+def _trained_tensors(model: Any) -> dict[str, Any]:
+    """Return the tensors of a PEFT model that training changes. The script loads the frozen ones in every round."""
+    trained = {name for name, each in model.named_parameters() if each.requires_grad}
+    trained |= {name for name, _ in model.named_buffers()}
+    return {name: each for name, each in model.state_dict().items() if name in trained}
+
+
+def _save_atomically(
+    training: FrameworkRound, trainer: Any, original: Any, model: Any, trial: Any, **more: Any
+) -> None:
+    """Let the trainer save into a hidden directory, then rename the checkpoint, push it and delete older ones."""
+    args, state, wait = trainer.args, trainer.state, trainer.accelerator.wait_for_everyone
+    directory = Path(trainer._get_output_dir(trial=trial))
+    hidden, name = directory / files.PARTIAL, f"{_module.PREFIX_CHECKPOINT_DIR}-{state.global_step}"
+    with training.phases.saving():
+        if args.local_process_index == 0:
+            files.remove(hidden)
+        wait()
+        with FrameworkPatches() as patches:
+            patches.replace(trainer, "_get_output_dir", lambda trial: str(hidden))  # pyright: ignore[reportUnknownLambdaType, reportUnknownArgumentType]
+            patches.replace(trainer, "_push_from_checkpoint", ignored)
+            original(model, trial, **more)
+        best = directory / f"{_module.PREFIX_CHECKPOINT_DIR}-{state.best_global_step}"
+        if state.best_global_step and (best.name == name or best.exists()):
+            state.best_model_checkpoint = str(best)
+        if args.should_save:
+            state.save_to_json(str(hidden / name / _module.TRAINER_STATE_NAME))
+        wait()
+        if args.process_index == 0:
+            files.publish(hidden / name, directory / name)
+            if not training.saves and not args.save_only_model:
+                files.record_latest(args.output_dir, str(directory / name))
+        wait()
+        if args.local_process_index == 0:
+            files.publish_on_node(hidden / name, directory / name)
+            files.remove(hidden)
+        if args.push_to_hub:
+            trainer._push_from_checkpoint(str(directory / name))
+        if args.should_save:
+            rotate = require(_module, "rotate_checkpoints")
+            rotate(str(directory), args.save_total_limit, state.best_model_checkpoint, use_mtime=True)
+    training.framework_saved = True

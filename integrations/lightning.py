@@ -1,0 +1,383 @@
+"""Fault tolerance for a script that trains with Lightning's `Trainer`. See docs/lightning.md.
+
+The adapter wraps Lightning's loops instead of adding a callback, because the callbacks of a batch run before its
+validation and its plateau schedulers. A step boundary follows `on_advance_end`: that of the epoch loop in the middle of
+an epoch, and that of the fit loop after an epoch's last batch.
+
+Every counter of the loops is complete at such a boundary. So a resume turns off Lightning's restart logic, which
+guesses the interrupted hook from the counters and starts the epoch's data from the beginning.
+"""
+
+import copy
+import sys
+from collections.abc import Callable, Mapping
+from functools import partial
+from importlib import import_module
+from importlib.util import find_spec
+from pathlib import Path
+from typing import Any, TypeVar
+
+from .common import files
+from .common.patches import FrameworkPatches, ignored
+from .common.training import FrameworkRound, SavedValue, resilient_main
+from .pytorch.loader import ResumableLoader
+from .pytorch.random_state import get_random, set_random
+from .pytorch.state import bucket_layouts
+
+__all__ = ["resilient"]
+
+Main = TypeVar("Main", bound=Callable[..., Any])
+
+PACKAGES = ("lightning.pytorch", "pytorch_lightning")
+"""The two names under which Lightning is distributed. Their classes are distinct."""
+
+
+def resilient(function: Main | None = None, /, **hooks: Any) -> Main:
+    """Decorate the function that builds a `Trainer` and calls `fit`, so that the training survives faults.
+
+    Args:
+        function: Must create the module and the trainer. It receives the `Round` only if it has a parameter `round`.
+        **hooks: The keyword arguments of `perdure.resilient`.
+
+    Returns:
+        The decorated function. Without `perdure run`, it runs once and the trainer is unchanged.
+
+    Example:
+        ```python
+        @perdure.lightning.resilient
+        def main():
+            lightning.Trainer(max_epochs=10).fit(MyModule(), loader)
+        ```
+    """
+    return resilient_main(function, hooks, "Lightning", _attach)
+
+
+def _attach(training: FrameworkRound) -> None:
+    names = [name for name in PACKAGES if name in sys.modules]
+    for name in names or [name for name in PACKAGES if find_spec(name.partition(".")[0])]:
+        _attach_package(training, import_module(name))
+
+
+def _attach_package(training: FrameworkRound, package: Any) -> None:
+    patches, phases = training.patches, training.phases
+
+    def fit(original: Any, trainer: Any, *args: Any, **kwargs: Any) -> Any:
+        training.begin_training()
+        _FitAdapter(training, trainer, package)
+        return original(trainer, *args, **kwargs)
+
+    patches.wrap(package.Trainer, "fit", fit)
+    patches.wrap(package.Trainer, "save_checkpoint", partial(_save_checkpoint, training))
+    for loop, step in (
+        (package.loops._EvaluationLoop, "_evaluation_step"),
+        (package.loops._PredictionLoop, "_predict_step"),
+    ):
+        patches.inside(loop, "run", phases.evaluating)
+        patches.before(loop, step, phases.progress)
+    patches.wrap(package.plugins.TorchCheckpointIO, "save_checkpoint", _save_file)
+    for strategy in (package.strategies.ModelParallelStrategy, package.strategies.FSDPStrategy):
+        patches.wrap(strategy, "save_checkpoint", _save_shards)
+    if training.round.settings.exit_signal_handler:
+        # Lightning's handler runs a collective inside the signal handler, and exits without saving.
+        patches.replace(
+            package.trainer.connectors.signal_connector._SignalConnector, "register_signal_handlers", ignored
+        )
+
+
+class _FitAdapter:
+    """Connects one call of `Trainer.fit` to the round."""
+
+    def __init__(self, training: FrameworkRound, trainer: Any, package: Any) -> None:
+        self._training, self._trainer = training, trainer
+        self._is_sharded = isinstance(trainer.strategy, package.strategies.ModelParallelStrategy)
+        self._loaders: list[ResumableLoader[Any]] = []
+        self._buckets: Mapping[str, Any] = {}
+        self._in_epoch = False
+        """Whether the latest step boundary is in the middle of an epoch."""
+        self._restored: dict[str, Any] | None = None
+        """What remains to be restored when the loops begin."""
+        self._partial_metrics: dict[str, Any] = {}
+        """The restored sums of the epoch's logged values, until each is logged again."""
+        self._has_ended = False
+        known = (package.strategies.SingleDeviceStrategy, package.strategies.DDPStrategy)
+        is_known = self._is_sharded or isinstance(trainer.strategy, known)
+        if training.saves and (not is_known or isinstance(trainer.strategy, package.strategies.DeepSpeedStrategy)):
+            training.use_native_checkpoints(f"perdure cannot save the state of {type(trainer.strategy).__name__}")
+        patches, loop, connector = training.patches, trainer.fit_loop, trainer._checkpoint_connector
+        patches.wrap(connector, "_select_ckpt_path", self._choose_checkpoint)
+        patches.wrap(connector, "resume_start", self._restore)
+        patches.wrap(package.loops.fetchers._DataFetcher, "setup", self._track_loaders)
+        patches.wrap(package.loops.fetchers._DataFetcher, "__iter__", self._iterate)
+        patches.callback(self._close_loaders)
+        patches.wrap(loop, "run", self._run)
+        patches.wrap(loop, "on_advance_start", self._begin_epoch)
+        patches.wrap(loop.epoch_loop, "on_advance_end", self._end_batch)
+        patches.wrap(loop, "on_advance_end", self._end_epoch)
+        patches.before(loop, "on_run_end", self._finish)
+        if training.resumes:
+            patches.before(trainer, "_run_stage", self._forget_restart)
+            patches.wrap(loop.epoch_loop._results, "update_metrics", self._update_metric)
+
+    # ---- saving -----------------------------------------------------------------------------------------------
+
+    def state(self) -> Mapping[str, Any]:
+        trainer, loop = self._trainer, self._trainer.fit_loop
+        with FrameworkPatches() as patches:
+            if self._is_sharded:  # the strategy would copy or gather the shards
+                patches.replace(trainer.strategy, "lightning_module_state_dict", dict)
+                patches.replace(trainer.strategy, "optimizer_state", ignored)
+            checkpoint = trainer._checkpoint_connector.dump_checkpoint(False)
+        unused = len(getattr(loop._data_fetcher, "batches", ())) if self._in_epoch else 0
+        results = loop.epoch_loop._results.items() if self._in_epoch else ()
+        progress = {
+            "in_epoch": self._in_epoch,
+            "loaders": [each.state_dict(unused if each.running else 0) for each in self._loaders],
+            "random": get_random(),
+            "buckets": {name: each.state_dict() for name, each in self._buckets.items()},
+            "persistent": [getattr(each, "_iterator", None) is not None for each in self._validation_loaders()],
+            "should_stop": trainer.should_stop,
+            "accumulation": trainer.accumulate_grad_batches,
+            "reloaded": loop._last_train_dl_reload_epoch,
+            "metrics": {
+                name: each.detach().cpu() for name, each in trainer._logger_connector._callback_metrics.items()
+            },
+            "sums": self._partial_metrics | {name: _sums(each) for name, each in results if each.is_tensor},
+        }
+        tensors = {name: checkpoint.pop(name) for name in ("state_dict", "optimizer_states")}
+        return {
+            **self._sharded_objects(),
+            "tensors": SavedValue(tensors),
+            "trainer": SavedValue(checkpoint),
+            "progress": SavedValue((progress,)),
+        }
+
+    def save_natively(self) -> None:
+        self._trainer.save_checkpoint(str(Path(self._trainer.default_root_dir, "stopped.ckpt")))
+
+    def _validation_loaders(self) -> list[Any]:
+        return getattr(self._trainer.fit_loop.epoch_loop.val_loop._combined_loader, "flattened", [])
+
+    def _sharded_objects(self) -> dict[str, Any]:
+        """Return what ModelParallelStrategy loads in place instead of from the checkpoint's dict."""
+        strategy = self._trainer.strategy
+        return {"model": strategy.model, "optimizers": list(strategy.optimizers)} if self._is_sharded else {}
+
+    # ---- restoring --------------------------------------------------------------------------------------------
+
+    def _choose_checkpoint(self, original: Any, function: Any, requested: Any, **more: Any) -> Any:
+        training = self._training
+        if function != "fit":
+            return original(function, requested, **more)
+        if training.resumes:
+            if requested:
+                training.note_ignored(f"ckpt_path={str(requested)!r}")
+            return None
+        latest = None if training.round.resume else files.recorded_latest(self._trainer.default_root_dir)
+        return original(function, latest or requested, **more)
+
+    def _restore(self, original: Any, *args: Any, **kwargs: Any) -> None:
+        original(*args, **kwargs)
+        if not self._training.resumes or self._trainer.state.fn != "fit":
+            return
+        saved = {name: SavedValue() for name in ("tensors", "trainer", "progress")}
+        self._training.round.checkpointer.restore({**self._sharded_objects(), **saved})
+        self._trainer._checkpoint_connector._loaded_checkpoint = saved["trainer"].value | saved["tensors"].value
+        self._restored = saved["progress"].value[0]
+
+    def _forget_restart(self) -> None:
+        loop = self._trainer.fit_loop
+        for each in (loop, loop.epoch_loop, loop.epoch_loop.val_loop):
+            each.on_iteration_done()
+
+    def _track_loaders(self, original: Any, fetcher: Any, combined: Any) -> None:
+        """Give the training's fetcher wrapped loaders. The trainer and its own checkpoints keep the user's."""
+        if combined is self._trainer.fit_loop._combined_loader and self._training.saves:
+            # Lightning loads one batch ahead if it does not know the length.
+            lookahead = int(not all(map(_has_length, combined.flattened)))
+            self._loaders = [ResumableLoader(each, lookahead=lookahead) for each in combined.flattened]
+            combined = copy.copy(combined)
+            combined._flattened = list(self._loaders)
+        original(fetcher, combined)
+
+    def _iterate(self, original: Any, fetcher: Any) -> Any:
+        iterator, loop = original(fetcher), self._trainer.fit_loop
+        if fetcher is loop._data_fetcher:  # a CombinedLoader gets its length from its iterator
+            loop._combined_loader._iterator = fetcher.combined_loader._iterator
+        return iterator
+
+    def _close_loaders(self) -> None:
+        for loader in self._loaders:
+            loader.close()
+
+    def _restore_position(self, saved: dict[str, Any]) -> None:
+        for loader, position in zip(self._loaders, saved["loaders"], strict=True):
+            loader.load_state_dict(position)
+        set_random(saved["random"])
+
+    def _continue_epoch(self, saved: dict[str, Any], once: FrameworkPatches, original: Any, fetcher: Any) -> None:
+        """Replace the start of the epoch loop, in the first epoch after a restore."""
+        once.close()
+        loop = self._trainer.fit_loop
+        self._trainer.accumulate_grad_batches = saved["accumulation"]
+        self._restore_position(saved)
+        counters = loop.epoch_loop.batch_progress.current
+        if len(self._loaders) == 1:  # the loader's position differs in a world of another size
+            counters.increment_by(self._loaders[0].position - counters.completed)
+        iterables = fetcher.combined_loader._flattened
+        iterables[:] = [each if each.running else () for each in self._loaders]
+        iter(fetcher)
+        fetcher.combined_loader._flattened = list(self._loaders)
+        with FrameworkPatches() as patches:
+            patches.replace(loop.epoch_loop, "_restarting", True)  # keeps the iterator
+            original(fetcher)
+
+    def _update_metric(self, original: Any, name: str, *args: Any, **kwargs: Any) -> None:
+        if name in self._partial_metrics:
+            metric = self._trainer.fit_loop.epoch_loop._results[name]
+            for attribute, value in self._partial_metrics.pop(name).items():
+                setattr(metric, attribute, value.to(getattr(metric, attribute).device))
+        original(name, *args, **kwargs)
+
+    # ---- the loops --------------------------------------------------------------------------------------------
+
+    def _run(self, original: Any) -> None:
+        training, trainer, saved = self._training, self._trainer, self._restored
+        if training.saves and any(hasattr(each, "consolidate_state_dict") for each in trainer.optimizers):
+            training.use_native_checkpoints("perdure cannot save the state of a ZeroRedundancyOptimizer")
+        self._buckets = bucket_layouts("model", trainer.strategy.model)
+        training.begin_steps(trainer.global_step)
+        if saved is not None:
+            for name in self._buckets.keys() & saved["buckets"].keys():
+                self._buckets[name].load_state_dict(saved["buckets"][name])
+            device = trainer.strategy.root_device
+            trainer._logger_connector._callback_metrics.update(
+                {n: each.to(device) for n, each in saved["metrics"].items()}
+            )
+            trainer.should_stop, self._partial_metrics = saved["should_stop"], saved["sums"]
+        original()
+        if saved is not None and not self._has_ended:
+            self._repeat_end(saved)
+        training.phases.end_training()
+
+    def _repeat_end(self, saved: dict[str, Any]) -> None:
+        """Run the last hooks of a training that was restored after its last step. They may still change the model."""
+        loop = self._trainer.fit_loop
+        loop.on_run_start()
+        if saved["in_epoch"]:
+            loop.on_advance_start()
+            loop.advance()
+            loop.on_advance_end()
+        else:
+            set_random(saved["random"])
+        loop.on_run_end()
+
+    def _begin_epoch(self, original: Any) -> None:
+        saved, self._restored = self._restored, None
+        loop = self._trainer.fit_loop
+        if saved is None:
+            original()
+            return
+        loop._last_train_dl_reload_epoch = saved["reloaded"]
+        for loader, had_workers in zip(self._validation_loaders(), saved["persistent"], strict=False):
+            if had_workers:  # persistent workers draw their seed from the global generator at their first use only
+                iter(loader)
+        if not saved["in_epoch"]:
+            self._restore_position(saved)
+            original()
+            return
+        # Run the epoch's start hooks again, because they often set attributes that no checkpoint holds.
+        for counters in (loop.epoch_progress.total, loop.epoch_progress.current):
+            counters.ready, counters.started = counters.ready - 1, counters.started - 1
+        original()
+        once = self._training.patches.enter_context(FrameworkPatches())
+        once.replace(loop.epoch_loop, "reset", ignored)
+        once.wrap(loop.epoch_loop, "on_run_start", partial(self._continue_epoch, saved, once))
+
+    def _end_batch(self, original: Any, *args: Any) -> None:
+        original(*args)
+        trainer, loop = self._trainer, self._trainer.fit_loop
+        self._training.phases.progress()
+        if loop.epoch_loop._num_ready_batches_reached() or (trainer.should_stop and loop._can_stop_early):
+            return
+        self._in_epoch = True
+        if trainer.global_step == trainer.max_steps:  # saved in the middle of the epoch, so that it can be extended
+            self._training.end_last_step(trainer.global_step, self)
+        else:
+            self._training.end_step(trainer.global_step, self)
+
+    def _end_epoch(self, original: Any) -> None:
+        with self._training.phases.evaluating():  # the hooks at an epoch's end often evaluate or write samples
+            original()
+        self._in_epoch, self._partial_metrics = False, {}
+        for loader in self._loaders:
+            loader.end_epoch()
+        self._training.end_step(self._trainer.global_step, self)
+
+    def _finish(self) -> None:
+        self._has_ended = True
+        self._training.end_last_step(self._trainer.global_step, self)
+
+
+def _sums(metric: Any) -> dict[str, Any]:
+    return {name: getattr(metric, name).detach().cpu() for name in metric._defaults}
+
+
+def _has_length(loader: Any) -> bool:
+    try:
+        len(loader)
+    except (TypeError, NotImplementedError):
+        return False
+    return True
+
+
+def _is_local(path: object) -> bool:
+    return "://" not in str(path)
+
+
+def _save_checkpoint(
+    training: FrameworkRound,
+    original: Any,
+    trainer: Any,
+    filepath: Any,
+    weights_only: Any = None,
+    *args: Any,
+    **more: Any,
+) -> None:
+    if trainer.interrupted:  # ModelCheckpoint(save_on_exception=True) and OnExceptionCheckpoint
+        training.log(f"{filepath} is not saved after an exception, because the state may be in the middle of a step")
+        return
+    with training.phases.saving():
+        original(trainer, filepath, weights_only, *args, **more)
+    if weights_only or trainer.state.fn != "fit":
+        return
+    training.framework_saved = True
+    if training.saves or trainer.fit_loop._should_accumulate():  # a checkpoint lacks the pending gradients
+        return
+    if trainer.is_global_zero and _is_local(filepath) and _is_local(trainer.default_root_dir):
+        files.record_latest(trainer.default_root_dir, str(filepath))
+
+
+def _save_file(original: Any, plugin: Any, checkpoint: Any, path: Any, *args: Any, **kwargs: Any) -> None:
+    """Save one file atomically. Lightning moves a temporary file, which is a copy if that is on another disk."""
+    if not _is_local(path):
+        original(plugin, checkpoint, path, *args, **kwargs)
+        return
+    hidden = files.hidden_name(Path(path))
+    original(plugin, checkpoint, hidden, *args, **kwargs)
+    hidden.replace(path)
+
+
+def _save_shards(original: Any, strategy: Any, checkpoint: Any, filepath: Any, *args: Any, **kwargs: Any) -> None:
+    """Save a checkpoint that may be a directory with the files of all ranks atomically."""
+    if not _is_local(filepath):
+        original(strategy, checkpoint, filepath, *args, **kwargs)
+        return
+    final = Path(strategy.broadcast(filepath))
+    hidden = files.hidden_name(final)
+    if strategy.is_global_zero:
+        files.remove(hidden)
+    strategy.barrier()
+    original(strategy, checkpoint, hidden, *args, **kwargs)
+    strategy.barrier()
+    if strategy.is_global_zero:
+        files.publish(hidden, final)

@@ -1,0 +1,153 @@
+"""Fault tolerance for torchtitan's `Trainer` and its subclasses. See docs/torchtitan.md.
+
+The step boundary is the call of `should_continue_training`, which follows the framework's save and its validation.
+"""
+
+import os
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+from importlib import import_module
+from pathlib import Path
+from typing import Any, TypeVar
+
+import torch.distributed as dist
+
+from .common.patches import FrameworkPatches, require
+from .common.training import FrameworkRound, resilient_main
+from .pytorch.loader import ResumableLoader
+from .pytorch.state import exact_state
+
+__all__ = ["resilient"]
+
+Main = TypeVar("Main", bound=Callable[..., Any])
+
+ERROR_HANDLING = "TORCH_NCCL_ASYNC_ERROR_HANDLING"
+MARKERS = (".metadata", "model.safetensors.index.json")
+"""torchtitan takes a directory with one of these files for a complete checkpoint."""
+
+
+def resilient(function: Main | None = None, /, **hooks: Any) -> Main:
+    """Decorate torchtitan's `main`, or a function that builds a `Trainer` and trains, so that it survives faults.
+
+    Args:
+        function: Must create the trainer. It receives the `Round` only if it has a parameter `round`.
+        **hooks: The keyword arguments of `perdure.resilient`.
+
+    Returns:
+        The decorated function. Without `perdure run`, it runs once and the trainer is unchanged.
+
+    Example:
+        ```python
+        from torchtitan.train import Trainer, main
+
+        perdure.torchtitan.resilient(main)(Trainer)
+        ```
+    """
+    return resilient_main(function, hooks, "torchtitan", _attach)
+
+
+def _attach(training: FrameworkRound) -> None:
+    def train(original: Any, trainer: Any) -> Any:
+        training.begin_training()
+        adapter = _TitanAdapter(training, trainer)
+        try:
+            result = original(trainer)
+            if adapter.has_stopped:  # torch's `record`, which decorates `train`, swallows the exit
+                raise SystemExit(0)
+            return result
+        except BaseException as error:
+            if not isinstance(error, Exception):  # torchtitan's main would leave the trainer's threads running
+                trainer.close()
+            raise
+
+    training.patches.wrap(require(import_module("torchtitan.train"), "Trainer"), "train", train)
+    if os.environ.get(ERROR_HANDLING) == "0":
+        training.patches.wrap(dist, "init_process_group", partial(_init_process_group, training))
+
+
+def _init_process_group(training: FrameworkRound, original: Any, *args: Any, **kwargs: Any) -> Any:
+    """Undo torchtitan's setting for the NCCL watchdog, which would end healthy processes after another rank's fault."""
+    os.environ[ERROR_HANDLING] = "0"
+    training.log(f"{ERROR_HANDLING} stays 0, because torchtitan's value would end healthy ranks")
+    return original(*args, **kwargs)
+
+
+class _TitanAdapter:
+    """Connects one call of `Trainer.train` to the round."""
+
+    def __init__(self, training: FrameworkRound, trainer: Any) -> None:
+        self._training, self._trainer, self._manager = training, trainer, trainer.checkpointer
+        self._loader: ResumableLoader[Any] = ResumableLoader(trainer.dataloader)
+        self.has_stopped = False
+        patches, phases = training.patches, training.phases
+        patches.wrap(self._manager, "load", self._load)
+        patches.wrap(self._manager, "save", self._save)
+        patches.wrap(trainer, "batch_generator", self._batches)
+        patches.wrap(trainer, "should_continue_training", self._continues)
+        patches.before(trainer, "forward_backward_step", phases.progress)
+        if validator := getattr(trainer, "validator", None):
+            patches.inside(validator, "validate", phases.evaluating)
+
+    def state(self) -> dict[str, Any]:
+        trainer = self._trainer
+        # Names are unique over the pipeline stages, so the checkpoint also fits another layout.
+        model = {name: each for part in trainer.model_parts for name, each in part.state_dict().items()}
+        own = {"optimizer": trainer.optimizers, "lr_scheduler": trainer.lr_schedulers, "train_state": trainer}
+        # The manager also has the states that a subclass has added.
+        entries = {**getattr(self._manager, "states", {}), **own, "model": model, "dataloader": self._loader}
+        return exact_state(**entries)
+
+    def save_natively(self) -> None:
+        manager = self._manager
+        if manager.enable:
+            with FrameworkPatches() as patches:
+                patches.replace(manager, "interval", 1)
+                manager.save(self._trainer.step)
+
+    def _load(self, original: Any, step: int = -1) -> bool:
+        training, manager = self._training, self._manager
+        if training.resumes:
+            if step != -1:
+                training.note_ignored(f"checkpoint.load_step={step}")
+            training.round.checkpointer.restore(self.state())
+            loaded = True
+        else:
+            with FrameworkPatches() as patches:
+                # Version 0.2 ignores initial_load_path once the folder exists, even with only an unfinished checkpoint.
+                if manager.enable and step == -1 and manager._find_load_step() == -1:
+                    patches.replace(manager, "folder", os.path.join(manager.folder, "none"))
+                loaded = original(step=step)
+        training.begin_steps(self._trainer.step)
+        return loaded
+
+    def _save(self, original: Any, curr_step: int, last_step: bool = False) -> Any:
+        training, manager = self._training, self._manager
+        if not manager.enable or not manager._should_save(curr_step, last_step):
+            return original(curr_step, last_step=last_step)
+        with training.phases.saving():
+            # After a restart, torchtitan may overwrite a checkpoint, which must not look complete meanwhile.
+            for name in MARKERS if training.round.rank == 0 else ():
+                with suppress(FileNotFoundError):
+                    Path(manager._create_checkpoint_id(curr_step), name).unlink()
+            dist.barrier()  # pyright: ignore[reportUnknownMemberType]
+            training.framework_saved = True
+            return original(curr_step, last_step=last_step)
+
+    def _batches(self, original: Any, loader: Any) -> Any:
+        return original(self._loader if loader is self._trainer.dataloader else loader)
+
+    def _continues(self, original: Any) -> bool:
+        training, step = self._training, self._trainer.step
+        if not original():
+            training.end_last_step(step, self)
+            return False
+        try:
+            training.end_step(step, self)
+        except SystemExit:
+            self.has_stopped = True
+            if (future := getattr(self._manager, "save_future", None)) is not None:
+                with training.phases.saving():
+                    future.result()
+            raise
+        return True

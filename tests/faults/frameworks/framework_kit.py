@@ -1,0 +1,80 @@
+"""What the scripts of test_integrations.py share: their options, their faults and the digest of their result."""
+
+import hashlib
+import json
+import os
+import random
+import signal
+import time
+from pathlib import Path
+
+import numpy as np
+import torch
+
+import perdure
+
+OPTIONS = json.loads(os.environ.get("SCRIPT_OPTIONS", "{}"))
+FAULTS = json.loads(os.environ.get("SCRIPT_FAULTS", "{}"))
+"""Maps "PLACE STEP" to "KIND RANK". Each fault happens once per directory."""
+STEPS = 20
+SAVE_EVERY = 10
+SLOW_S = 6.0
+
+
+def enter_directory():
+    """Call this after the imports, which the fork server could otherwise not repeat."""
+    os.chdir(os.environ.get("SCRIPT_DIRECTORY", "."))
+
+
+def rank():
+    return int(os.environ["RANK"])
+
+
+def reach(place, step):
+    """Record a step, and inject the fault that is planned for this place."""
+    if place == "step" and rank() == 0:
+        with open("steps", "a") as file:
+            print(os.environ.get("PERDURE_ROUND", 0), step, file=file)
+    if place == "step" and rank() == OPTIONS.get("straggler"):
+        time.sleep(0.5)
+    kind, _, victim = FAULTS.get(f"{place} {step}", "").partition(" ")
+    done = Path(f"fault-{place}-{step}")
+    if not kind or int(victim) != rank() or done.exists():
+        return
+    done.touch()
+    if kind == "raise":
+        raise ValueError("injected")
+    if kind in ("hang", "slow"):
+        time.sleep(SLOW_S if kind == "slow" else 600)
+        return
+    os.kill(os.getpid(), signal.SIGKILL if kind == "kill" else signal.SIGTERM)
+    if kind == "preempt":  # the order to hold must arrive before the remaining steps are done
+        stop = perdure.current_round()._stop
+        deadline = time.monotonic() + 60
+        while not stop.held and time.monotonic() < deadline:
+            time.sleep(0.01)
+
+
+def die_in_torch_save(step_of):
+    """Make `torch.save` a place for faults, after half of its file has been written."""
+    save = torch.save
+
+    def half_save(value, file, *args, **kwargs):
+        if isinstance(file, str | Path):
+            Path(file).write_bytes(b"half")
+        reach("save", step_of())
+        save(value, file, *args, **kwargs)
+
+    torch.save = half_save
+
+
+def noise():
+    return (torch.rand(()).item() + random.random() + np.random.rand()) / 3
+
+
+def finish(model, *more):
+    """Write the digest of this rank's parameters and random number generators."""
+    digest = hashlib.sha256(repr(more).encode())
+    for each in model.state_dict().values():
+        digest.update((each.to_local() if hasattr(each, "to_local") else each).detach().float().numpy().tobytes())
+    Path(f"digest-{rank()}").write_text(f"{digest.hexdigest()[:16]} {more} {noise()}")

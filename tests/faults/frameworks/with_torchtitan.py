@@ -1,0 +1,47 @@
+"""torchtitan's own `main` with a tiny Llama, FSDP2 and gradient accumulation."""
+
+import os
+import random
+
+import torchtitan_on_cpu
+
+# isort: split
+import numpy as np
+import torch
+from framework_kit import OPTIONS, SAVE_EVERY, STEPS, enter_directory, finish, noise, reach
+from torch.distributed.checkpoint import FileSystemWriter
+from torchtitan import train
+
+import perdure
+
+
+class Trainer(train.Trainer):
+    current = 0
+
+    def train_step(self, *args):
+        Trainer.current = self.step
+        super().train_step(*args)
+        noise()
+        reach("step", self.step)
+
+    def train(self):
+        validate = self.validator.validate
+        self.validator.validate = lambda *args: (reach("evaluation", self.step), validate(*args))
+        super().train()
+        reach("end", 0)
+        finish(torch.nn.ModuleList(self.model_parts), self.step, self.ntokens_seen)
+
+
+commit = FileSystemWriter.finish
+FileSystemWriter.finish = lambda *args, **kwargs: (reach("save", Trainer.current), commit(*args, **kwargs))[1]
+main = perdure.torchtitan.resilient(train.main)
+enter_directory()
+torchtitan_on_cpu.configure(
+    *(f"--training.steps={STEPS}", f"--training.global_batch_size={4 * int(os.environ['WORLD_SIZE'])}"),
+    *("--checkpoint.enable", f"--checkpoint.interval={SAVE_EVERY}", "--checkpoint.folder=out"),
+    *("--validation.enable", "--validation.dataset=words", "--validation.freq=6", "--validation.steps=1"),
+    *("--validation.seq_len=16", "--validation.local_batch_size=2", *OPTIONS.get("args", ())),
+)
+random.seed(0)
+np.random.seed(0)
+main(Trainer)

@@ -1,0 +1,208 @@
+"""Hugging Face, Lightning and torchtitan with one added line: faults do not change a bit of the result.
+
+The reference is the same script without perdure's launcher. Set TESTS_ALL_FRAMEWORK_CASES=1 for more configurations.
+"""
+
+import json
+import os
+import shutil
+import socket
+import sys
+from contextlib import ExitStack
+from importlib.util import find_spec
+from pathlib import Path
+
+import pytest
+
+from perdure.protocol.exit_codes import ExitCode
+
+from ..warm import WITH_TORCH, WarmPopen
+
+pytestmark = [pytest.mark.fault, pytest.mark.xdist_group("integrations")]
+
+SCRIPTS = Path(__file__).with_name("frameworks")
+EXAMPLES = Path(__file__).parents[2] / "examples"
+MODULES = {"huggingface": "accelerate", "lightning": "lightning", "torchtitan": "torchtitan"}
+PRELOADED = ("transformers.trainer", "transformers.models.gpt2.modeling_gpt2", "lightning.pytorch", "tyro")
+DEADLINE_S = 400.0
+OFFLINE = {"HF_HUB_OFFLINE": "1", "OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": "lo"}
+
+wider = pytest.mark.skipif("TESTS_ALL_FRAMEWORK_CASES" not in os.environ, reason="set TESTS_ALL_FRAMEWORK_CASES=1")
+
+
+@pytest.fixture(autouse=True)
+def _preload(monkeypatch):
+    if missing := [name for name in MODULES.values() if not find_spec(name)]:
+        pytest.skip(f"not installed: {missing}")
+    monkeypatch.setattr(WarmPopen, "imports", (*WITH_TORCH, *PRELOADED))
+
+
+class Script:
+    """One configuration of a framework's script. All its jobs have the same working directory."""
+
+    def __init__(self, launch, folder, framework, ranks, options):
+        self.launch, self.folder, self.ranks = launch, folder, ranks
+        self.command = [sys.executable, str(SCRIPTS / f"with_{framework}.py")]
+        self.env = {**OFFLINE, "SCRIPT_OPTIONS": json.dumps(options)}
+        self.work = folder / "work"
+        self.work.mkdir()
+
+    def run_alone(self, name="alone"):
+        """Run the script without a launcher in the directory `name`, and return the ranks' digests."""
+        folder = self.folder / name
+        folder.mkdir(exist_ok=True)
+        with socket.create_server(("127.0.0.1", 0)) as free:
+            place = {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(free.getsockname()[1])}
+        env = {**os.environ, **self.env, **place, "TORCHELASTIC_RUN_ID": "alone", "TMPDIR": str(folder)}
+        env |= dict.fromkeys(("WORLD_SIZE", "LOCAL_WORLD_SIZE"), str(self.ranks))
+        with ExitStack() as stack:
+            output, ranks = stack.enter_context(open(folder / "output", "w")), []
+            for rank in map(str, range(self.ranks)):
+                own = {**env, "RANK": rank, "LOCAL_RANK": rank}
+                ranks.append(
+                    stack.enter_context(WarmPopen(self.command, env=own, cwd=folder, stdout=output, stderr=output))
+                )
+                stack.callback(ranks[-1].kill)
+            assert not any(each.wait(DEADLINE_S) for each in ranks), (folder / "output").read_text()[-6000:]
+        return self.digests(folder)
+
+    def run_job(self, faults, code=0, *, save=True, **settings):
+        usual = {"soft_timeout": 60, "hard_timeout": 90, "completion_timeout": 90, "barrier_timeout": 120}
+        usual |= {"termination_grace_time": 60}
+        usual |= {"save": self.folder / "saved", "save_interval": 3, "async_save": False} if save else {}
+        env = {**self.env, "SCRIPT_FAULTS": json.dumps(faults), "SCRIPT_DIRECTORY": str(self.work)}
+        job = self.launch("", command=self.command, nproc=self.ranks, env=env, torch=True, **usual | settings)
+        assert job.wait_end(DEADLINE_S) == code, job.output()[-9000:]
+        assert {path.name for path in self.work.glob("fault-*")} >= {f"fault-{x.replace(' ', '-')}" for x in faults}
+        return job
+
+    def digests(self, folder=None):
+        return [((folder or self.work) / f"digest-{rank}").read_text() for rank in range(self.ranks)]
+
+    def last_step(self):
+        return int((self.work / "steps").read_text().split()[-1])
+
+    def first_steps(self):
+        """Return the first step of each round since the last call."""
+        path, first = self.work / "steps", {}
+        for line in path.read_text().splitlines():
+            first.setdefault(*map(int, line.split()))
+        path.unlink()
+        return list(first.values())
+
+
+@pytest.fixture
+def script(launch, tmp_path):
+    return lambda framework, ranks=2, **options: Script(launch, tmp_path, framework, ranks, options)
+
+
+@pytest.mark.parametrize(("framework", "ranks"), [("huggingface", 3), ("lightning", 3), ("torchtitan", 2)])
+def test_faults_and_a_preemption_change_no_bit(script, framework, ranks):
+    """Three ranks make DDP's bucket layout matter. Steps 6 and 12 end an epoch."""
+    run = script(framework, ranks)
+    faults = {"step 5": "raise 1", "evaluation 6": "slow 1", "step 8": "kill 1", "save 10": "kill 0"}
+    faults |= {"step 14": "hang 1", "step 16": "preempt 1"}
+    job = run.run_job(faults, ExitCode.TERMINATED, soft_timeout=5, async_save=True)
+    hangs = [line["text"] for line in job.log("hang")]
+    assert len(hangs) == 1, "the evaluation, which takes longer than soft_timeout, is no hang"
+    assert not list(run.work.glob("digest-*")), "the rest of the script does not run after a stop"
+    stopped = run.last_step()
+    first = run.first_steps()
+    assert first[0] == 1 < first[-1] <= 13
+    run.run_job({"end 0": "raise 0"})
+    assert run.first_steps() == [stopped + 1], "neither the stop nor the fault after the training repeats a step"
+    assert run.digests() == run.run_alone()
+
+
+@pytest.mark.parametrize("framework", MODULES)
+def test_the_frameworks_own_checkpoints_are_resumed_and_never_half_written(script, framework):
+    """The reference is the framework's own resume, which is not exact."""
+    run = script(framework)
+    run.run_alone()
+    (saved,) = (run.folder / "alone" / "out").glob("*10*")
+    for folder in (run.work, run.folder / "resumed"):
+        (folder / "out").mkdir(parents=True)
+        (shutil.copytree if saved.is_dir() else shutil.copy)(saved, folder / "out" / saved.name)
+    run.run_job({"save 20": "kill 0"}, save=False)
+    assert run.first_steps() == [11, 11]
+    assert run.digests() == run.run_alone("resumed")
+
+
+EPOCHS = {"max_steps": -1, "max_epochs": 3, "num_sanity_val_steps": 0}
+BEST = {"load_best_model_at_end": True, "save_strategy": "epoch", "metric_for_best_model": "loss"}
+CASES = [
+    pytest.param("lightning", {"fsdp": True}, id="lightning-fsdp"),
+    pytest.param("huggingface", {"fsdp": True, "args": {"save_strategy": "no"}}, id="huggingface-fsdp"),
+    *(
+        pytest.param(framework, options, id=f"{framework}-{name}", marks=wider)
+        for framework, name, options in (
+            ("huggingface", "workers", {"args": {"dataloader_num_workers": 2, "dataloader_persistent_workers": True}}),
+            ("huggingface", "stream", {"stream": True, "args": {"eval_strategy": "steps", "eval_steps": 4}}),
+            (
+                "huggingface",
+                "sharded-stream",
+                {"stream": True, "args": {"accelerator_config": {"dispatch_batches": False}}},
+            ),
+            *([("huggingface", "lora", {"lora": True})] if find_spec("peft") else []),
+            ("huggingface", "by-length", {"args": {"train_sampling_strategy": "group_by_length"}}),
+            ("huggingface", "best", {"patience": 2, "args": BEST}),
+            ("lightning", "workers", {"loader": {"num_workers": 2, "persistent_workers": True}, "args": EPOCHS}),
+            ("lightning", "stream", {"stream": True, "package": "pytorch_lightning", "scaler": True}),
+            ("lightning", "cycle", {"combined": "max_size_cycle", "average": True, "args": {"val_check_interval": 4}}),
+            ("lightning", "longest", {"combined": "max_size", "patience": 2}),
+            ("torchtitan", "tensor", {"args": ["--parallelism.tensor_parallel_degree=2"]}),
+            ("torchtitan", "ddp", {"args": ["--parallelism.data_parallel_replicate_degree=2"]}),
+        )
+    ),
+]
+
+
+@pytest.mark.parametrize(("framework", "options"), CASES)
+def test_other_configurations_resume_exactly(script, framework, options):
+    run = script(framework, **options)
+    run.run_job({"step 5": "raise 1", "step 8": "raise 0", "step 16": "raise 1", "end 0": "raise 1"})
+    assert run.first_steps() == [1, 4, 7, 16]
+    assert run.digests() == run.run_alone()
+
+
+@wider
+@pytest.mark.parametrize("framework", MODULES)
+def test_without_a_directory_restarts_and_stops_use_the_frameworks_checkpoints(script, framework):
+    """The script never asks for a resume, and the step section has a timeout."""
+    run = script(framework, resumes=False)
+    faults = {"step 13": "hang 1", "step 15": "preempt 0"}
+    job = run.run_job(faults, ExitCode.TERMINATED, save=False, rank_section_timeouts="step=5", section_warmup_timeout=5)
+    assert "in section 'step'" in job.output()
+    assert run.first_steps() == [1, 11]
+    assert [*run.work.glob("out/*1[56]"), *run.work.glob("stopped.ckpt")]
+
+
+@wider
+@pytest.mark.parametrize("framework", ["huggingface", "lightning"])
+def test_a_smaller_world_continues(script, framework):
+    run = script(framework, 3)
+    run.run_job({"step 8": "preempt 0"}, ExitCode.TERMINATED)
+    stopped = run.last_step()
+    run.first_steps()
+    run.ranks = 2
+    run.run_job({})
+    assert run.last_step() == 20
+    assert run.first_steps() == [stopped + 1]
+
+
+@wider
+@pytest.mark.parametrize("framework", ["huggingface", "lightning"])
+def test_the_example_runs(launch, tmp_path, framework):
+    command = [sys.executable, str(EXAMPLES / f"train_{framework}.py")]
+    options = {"save": tmp_path / "saved", "save_interval": 10, "soft_timeout": 60, "hard_timeout": 80}
+    job = launch("", command=command, nproc=2, env=OFFLINE, torch=True, **options)
+    assert job.wait_end(DEADLINE_S) == 0, job.output()
+    assert list(job.folder.glob("out/*.ckpt")) or (job.folder / "out" / "model.safetensors").exists()
+
+
+@wider
+@pytest.mark.parametrize("framework", MODULES)
+def test_a_slow_rank_is_named(script, framework):
+    steady = {"args": {"eval_strategy": "no", "save_strategy": "no"}} if framework == "huggingface" else {}
+    job = script(framework, straggler=1, **steady).run_job({}, save=False, heartbeat_interval=0.5)
+    assert {rank for line in job.log("straggler") for rank in line["ranks"]} == {1}

@@ -1,0 +1,38 @@
+"""Renaming a framework's checkpoint into place, and finding the newest one of this job."""
+
+from perdure.integrations.common import files
+
+
+def fill(folder, **texts):
+    folder.mkdir(parents=True, exist_ok=True)
+    for name, text in texts.items():
+        (folder / name).write_text(text)
+
+
+def read(folder):
+    return {each.name: each.read_text() for each in folder.iterdir()}
+
+
+def test_a_checkpoint_replaces_an_older_one_and_keeps_additional_files(tmp_path):
+    fill(tmp_path / "hidden", weights="new")
+    fill(tmp_path / "final", weights="old", card="of a subclass")
+    files.publish(tmp_path / "hidden", tmp_path / "final")
+    files.publish_on_node(tmp_path / "hidden", tmp_path / "final")
+    assert read(tmp_path / "final") == {"weights": "new", "card": "of a subclass"}
+    assert [each.name for each in tmp_path.iterdir()] == ["final"]
+
+
+def test_a_node_with_its_own_disk_publishes_its_files(tmp_path):
+    for text in ("first", "second"):
+        fill(tmp_path / "hidden", random=text)
+        files.publish_on_node(tmp_path / "hidden", tmp_path / "final")
+        assert read(tmp_path / "final") == {"random": text}
+
+
+def test_only_this_jobs_checkpoint_is_resumed_unasked(tmp_path, monkeypatch):
+    monkeypatch.setenv("TORCHELASTIC_RUN_ID", "one")
+    assert files.recorded_latest(str(tmp_path)) is None
+    files.record_latest(str(tmp_path), str(tmp_path / "checkpoint-5"))
+    assert files.recorded_latest(str(tmp_path)) == str(tmp_path / "checkpoint-5")
+    monkeypatch.setenv("TORCHELASTIC_RUN_ID", "two")
+    assert files.recorded_latest(str(tmp_path)) is None

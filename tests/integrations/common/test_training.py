@@ -1,0 +1,44 @@
+"""The decorator that the adapters share, with a framework that is only a class."""
+
+import pytest
+
+from perdure.protocol.messages.agent_rank import Raised, Returned
+
+from ...worker_runtime.harness import trainer
+
+SOURCE = """
+from perdure.integrations.common.training import resilient_main
+
+class Framework:
+    def train(self): pass
+
+original = Framework.train
+
+def attach(training):
+    training.patches.before(Framework, "train", training.begin_training)
+    if training.round.index == 0:
+        training.patches.before(Framework, "renamed", print)
+
+@resilient_main(None, {"finalize": [lambda: print(Framework.train is original)]}, "Toy", attach)
+def main(round, name):
+    print(name, round.index, torch.rand(()).item())
+    for _ in range(3 - round.index):
+        Framework().train()
+
+main("round")
+"""
+
+
+@pytest.mark.slow
+def test_rounds_start_alike_and_what_cannot_be_resumed_is_refused():
+    with trainer(SOURCE, torch=True) as rank:
+        rank.start()
+        assert "TypeError: Framework has no attribute 'renamed'" in rank.expect(Raised).fault.message
+        rank.start(1)
+        assert "Toy is asked to train a second time" in rank.expect(Raised).fault.message
+        rank.start(2)
+        rank.expect(Returned)
+        _, out, _ = rank.finish()
+    number = out.split()[-1]
+    assert out.splitlines() == ["True", f"round 1 {number}", "True", f"round 2 {number}"]
+    assert "the job has no checkpoint directory" in rank.notes[0].text
