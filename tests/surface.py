@@ -18,7 +18,7 @@ import typing
 from pathlib import Path
 from unittest import mock
 
-SAMPLE = Path(__file__).parent / "stored" / "782fc1d"
+STORED = Path(__file__).parent / "stored"
 
 MODULES = ("perdure", "perdure.checkpoint_io", "perdure.worker_runtime")
 """Everything in their `__all__` is public."""
@@ -145,13 +145,14 @@ def key_paths(value, path):
 
 def json_keys(sample):
     with tempfile.TemporaryDirectory() as folder:
-        here = Path(shutil.copytree(sample, f"{folder}/sample"))
-        (here / "run").chmod(0o700)
-        tiers = f"--save={here}/checkpoints", f"--local={here}/local"
+        shutil.copytree(sample, f"{folder}/run")
+        Path(folder, "run").chmod(0o700)
+        shutil.copytree(STORED / "checkpoints" / "format1-782fc1d", f"{folder}/save")
         for name, words in {
-            "inspect": ("inspect", f"{here}/run"),
-            "list": ("checkpoints", "list", *tiers),
-            "verify": ("checkpoints", "verify", *tiers),
+            "inspect": ("inspect", f"{folder}/run"),
+            "list": ("checkpoints", "list", f"--save={folder}/save"),
+            "verify": ("checkpoints", "verify", f"--save={folder}/save"),
+            **({"status": ("status", f"{folder}/run")} if find("perdure.bin.status_command.main") else {}),
         }.items():
             text, decoder = run(*words, "--json").strip(), json.JSONDecoder()
             assert text, name
@@ -164,13 +165,13 @@ def json_keys(sample):
 def logged_events(sample):
     """Yield the events in a release's sample, for the releases that did not declare theirs."""
     if find("perdure.protocol.log_events.catalog.DECLARED") is None:
-        lines = [json.loads(line) for line in Path(sample, "run/perdure.jsonl").read_text().splitlines()]
+        lines = [json.loads(line) for line in Path(sample, "perdure.jsonl").read_text().splitlines()]
         for line in lines:
             yield f"event {line['event']}"
             yield from (f"event {line['event']} {key}" for key in line.keys() - lines[0].keys())
 
 
 if __name__ == "__main__":
-    sample = sys.argv[1] if sys.argv[1:] else SAMPLE
+    sample = sys.argv[1] if sys.argv[1:] else STORED / "finished" / "782fc1d"
     lines = {*python_names(), *flags(), *constants(), *json_keys(sample), *logged_events(sample)}
     print(*sorted(lines), sep="\n")
