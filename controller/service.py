@@ -201,6 +201,11 @@ class Controller:
             options.settings.network_interface,
         )
         await self._memory.publish(self._directory.endpoint, encode_readable(endpoint))
+        # Agents that cannot find this controller must not be declared lost, so no timeout starts before they can.
+        with trio.move_on_after(options.settings.controller_timeout):
+            while not self._memory.journal.is_written(self._directory.endpoint.name) and not self._inbox.items:
+                await trio.sleep(BEAT_S)
+                await self._memory.maintain(options.renew_lease)
         text = f"controller incarnation {self._incarnation} of job {options.job} listens on {endpoint.address}"
         self._log.line(ListeningEvent(text, incarnation=self._incarnation, replayed_events=self._memory.recovered))
 

@@ -144,7 +144,11 @@ class Leadership:
         except OSError as error:
             if error.errno not in FULL:
                 raise
-            self._delete(older)  # frees as much space as the claim needs
+            if self.follows_the_dead and older:  # a dead controller needs no fence, and a rename needs no space
+                os.rename(self._folder / older[0], self.path)
+                _overwrite(self.path / "holder", b"", 0o644)
+            else:
+                self._delete(older)  # frees as much space as the claim needs
         self.verify()
         self.beat()
 
@@ -187,13 +191,13 @@ class Leadership:
 
     def write(self, name: str, content: bytes, mode: int = 0o644) -> None:
         """Replace the JSON file `name` in the run directory: atomically, or in place if the disk is full."""
-        self.verify()
         try:
+            self.verify()
             with new_file(self.path / name, mode, alone=True) as file:
                 file.write(content)
             self.install(name)
         except OSError as error:
-            self.verify()
+            self._newest_claims()  # raises if the error came from a successor
             if error.errno not in FULL or not (self._run_dir / name).exists():
                 raise
             _overwrite(self._run_dir / name, content, mode)

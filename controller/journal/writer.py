@@ -72,6 +72,10 @@ class JournalWriter:
         file = self._file
         return file.end if file is not None else 0
 
+    def is_written(self, name: str) -> bool:
+        """Whether the file that was passed to `keep` is on disk."""
+        return name in self._files and name not in self._unwritten
+
     def append(self, payloads: list[bytes], size: int) -> None:
         """Queue events of `size` bytes in total. If a frozen disk has let MEMORY_LIMIT bytes pile up, drop them."""
         if self._is_dropping:
@@ -230,10 +234,10 @@ class JournalWriter:
     # ---- small files ------------------------------------------------------------------------------------------
 
     def _keep(self, name: str, content: bytes, mode: int, is_written: bool) -> None:
-        self._files[name] = content, mode
         if not is_written:
             self._unwritten.add(name)
-            self._write_files()
+        self._files[name] = content, mode
+        self._write_files()
 
     def _write_files(self) -> None:
         # In the order of the first `keep`, because agents expect the keys to exist before the endpoint.

@@ -1,6 +1,7 @@
 """The run directory of a real job freezes, fills up or is removed, and two controllers share it without a lock."""
 
 import contextlib
+import json
 import os
 import shutil
 import signal
@@ -12,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from .cluster import freeze, kill_controller, same_processes, stamp, wait_new, wait_phase
-from .harness import Job
+from .harness import PERDURE, Job
 from .processes import lives
 from .test_network_faults import Network
 
@@ -118,7 +119,7 @@ def test_a_job_restores_a_removed_run_directory_and_its_next_controller_continue
     assert job.finish() == 0
     modes = {path.name: path.stat().st_mode & 0o777 for path in (job.run_dir, *job.run_dir.iterdir())}
     assert (modes["run"], modes["keys.json"]) == (0o710, 0o600)
-    assert {modes[name] for name in ("journal", "verdict.json")} == {0o640}
+    assert {modes[name] for name in ("perdure.log", "perdure.jsonl", "journal", "verdict.json")} == {0o640}
 
 
 # ---- one leader ---------------------------------------------------------------------------------------------------
@@ -216,3 +217,5 @@ def test_one_controller_leads_after_a_partition_with_separate_locks(
     assert job.finish() == 0
     job.assert_rounds(4)
     assert job.endpoint()["incarnation"] == 2
+    shown = subprocess.run([PERDURE, "inspect", job.run_dir, "--json"], capture_output=True, text=True, check=True)
+    assert [json.loads(line)["round"] for line in shown.stdout.splitlines()] == [0, 1, 2, 3]
