@@ -40,7 +40,6 @@ def main(args: argparse.Namespace) -> int:
         print(f"perdure inspect: {error}", file=sys.stderr)
         return int(ExitCode.FAILED)
     finally:
-        gc.freeze()
         gc.enable()
     history = attempts[-1]
     if args.json:

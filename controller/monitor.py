@@ -28,14 +28,13 @@ from .core.stragglers.search import StragglerDetector
 from .history.progress import AGE_SHARE, ProgressTracker, rank_times
 from .history.reader import HistoryReader
 from .history.recorder import HistoryRecorder
-from .history.records import ControllerReplaced, HistoryError, LiveStatus, RecordsLost, SlowRank
+from .history.records import STATUS_INTERVAL_S, ControllerReplaced, HistoryError, LiveStatus, RecordsLost, SlowRank
 from .history.waits import NAMED, waiting_for
 from .history.writer import HistoryWriter
 from .log.logbook import Logbook
 from .model.build import build_model
 from .model.types import Goodput
 
-STATUS_INTERVAL_S = 1.0
 RANK_TIMES_INTERVAL_S = 600.0
 """The longest time between two records of the ranks' work times."""
 
@@ -84,17 +83,20 @@ class JobMonitor:
                 self._writer.append(self._progress.report(agent, report, lost_s, self.now()))
 
     async def run(self) -> None:
-        """Publish the live status, and record what is due by time."""
         while True:
-            with self._contained():
-                at = self.now()
-                if self._writer.end_gap(at):
-                    self._recorder.start_over()
-                    self._writer.append(self._recorder.decided((), (), at))
-                self._writer.append(self._recorder.tick(at))
-                self._compare_ranks(at)
-                self._writer.publish(self._status(at))
+            self.refresh()
             await trio.sleep(STATUS_INTERVAL_S)
+
+    def refresh(self) -> None:
+        """Publish the live status, and record what is due by time."""
+        with self._contained():
+            at = self.now()
+            if self._writer.end_gap(at):
+                self._recorder.start_over()
+                self._writer.append(self._recorder.decided((), (), at))
+            self._writer.append(self._recorder.tick(at))
+            self._compare_ranks(at)
+            self._writer.publish(self._status(at))
 
     async def flush(self) -> None:
         """Wait up to FLUSH_TIMEOUT_S until the records are in the file, because this process is about to end."""

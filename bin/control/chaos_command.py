@@ -108,7 +108,7 @@ def _follow(reader: HistoryReader, earlier: set[float]) -> None:
                 print(line.text, file=sys.stderr)
             if history.end is not None or len(lines) < shown or any(line.event == "chaos_over" for line in lines):
                 return
-            if time.time() - max(history.last, history.live.at if history.live else 0.0) > SILENCE_S:
+            if time.time() - history.alive_at > SILENCE_S:
                 raise HistoryError(f"the controller of {reader.path} has been silent for over {SILENCE_S:g} s")
             shown = len(lines)
         time.sleep(POLL_S)
@@ -120,6 +120,11 @@ def _await_first_step(reader: HistoryReader) -> None:
     while time.monotonic() < deadline:
         history = reader.read()[-1]
         rounds = history.rounds
-        if history.end is not None or len(rounds) < 2 or rounds[-1].progress or all(r.reached < 0 for r in rounds):
+        if (
+            history.end is not None
+            or len(rounds) < 2
+            or history.pings(rounds[-1])
+            or all(r.reached < 0 for r in rounds)
+        ):
             return
         time.sleep(POLL_S)

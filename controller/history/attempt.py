@@ -28,6 +28,8 @@ from .records import (
     SeatsAssigned,
 )
 
+END_IS_MISSING = "the attempt's last records are missing"
+
 _LEAVING_EVENTS = frozenset({"complete", "left", "terminated", "ending"})
 
 
@@ -110,6 +112,20 @@ class AttemptHistory:
         if header.incarnation > 1:
             self.gaps.append(RecordsLost(header.at, header.at, "the records of earlier controllers are missing"))
 
+    @property
+    def alive_at(self) -> float:
+        """The time of the attempt's end, or of its last sign of life."""
+        has_ended = self.phase == "ended"
+        return self.last if self.live is None or has_ended else max(self.last, self.live.at)
+
+    def pings(self, round: RoundHistory) -> list[ProgressSample]:
+        """Return the round's recorded pings, and the one in the live status if that is newer."""
+        latest = self.live and self.live.progress
+        if latest is None or round is not self._by_index.get(latest.round):
+            return round.progress
+        is_newer = not round.progress or latest.at > round.progress[-1].at
+        return [*round.progress, latest] if is_newer else round.progress
+
     def round(self, index: int) -> RoundHistory | None:
         return self._by_index.get(index)
 
@@ -155,7 +171,7 @@ class AttemptHistory:
             case HistoryHeader():
                 self._add_controller(record)
             case AttemptEnded():
-                self.end = record
+                self.end, self.gaps = record, [gap for gap in self.gaps if gap.why != END_IS_MISSING]
             case ControllerReplaced():
                 return
         self.last = max(self.last, record.at)

@@ -7,7 +7,9 @@ import contextlib
 import os
 import re
 import time
+from math import inf
 from pathlib import Path
+from typing import BinaryIO
 
 import msgspec
 
@@ -16,7 +18,7 @@ from ...protocol.run_files.verdict import JobEnd
 from ...protocol.run_files.versions import NewerFormat
 from ..log.logbook import STRUCTURED_NAME
 from ..log.rotation import HISTORY_NAME
-from .attempt import AttemptHistory
+from .attempt import END_IS_MISSING, AttemptHistory
 from .early_releases import read_early_release
 from .records import (
     LIVE_SUFFIX,
@@ -31,6 +33,7 @@ from .records import (
 )
 from .writer import segment_paths
 
+CHUNK_BYTES = 4 << 20
 GONE_AFTER_S = 3.0
 
 _decoder = msgspec.json.Decoder(HistoryRecord)
@@ -100,12 +103,16 @@ class _AttemptReader:
     def __init__(self, folder: Path) -> None:
         self._folder = folder
         self._history: AttemptHistory | None = None
+        self._archived: AttemptHistory | None = None
         self._segment = folder
         self._offset = 0
         self._first_line = b""
         """The header of `_segment`, which identifies the file."""
 
     def read(self) -> AttemptHistory | None:
+        if self._archived is not None:
+            return self._archived
+        end = _read_verdict(self._folder)  # first, because the controller writes it after its last record
         directory = self._folder / HISTORY_NAME
         segments = [path for path in segment_paths(directory) if _first_line(path)] if directory.is_dir() else []
         if self._segment not in segments or _first_line(self._segment) != self._first_line:
@@ -117,12 +124,14 @@ class _AttemptReader:
         history = self._history or read_early_release(self._folder)
         if history is None:
             return None
-        if history.end is None and (end := _read_verdict(self._folder)) is not None:
+        if history.end is None and end is not None:
             # A later attempt writes the exit status of a lost one, so its time is not the time of the end.
             history.end = AttemptEnded(history.last, end.code, end.cause or end.reason)
-            history.gaps.append(RecordsLost(history.last, history.last, "the attempt's last records are missing"))
+            history.gaps.append(RecordsLost(history.last, history.last, END_IS_MISSING))
         history.live = _read_live(self._segment.with_suffix(LIVE_SUFFIX)) if self._history else None
         history.is_controller_gone = history.live is not None and _is_gone(history.live)
+        if self._folder.name.startswith("attempt-") and history.end is not None:
+            self._archived = history
         return history
 
     def _read_segment(self, path: Path, following: Path | None) -> None:
@@ -130,21 +139,22 @@ class _AttemptReader:
             self._offset = 0
         self._segment, self._first_line = path, _first_line(path)
         header = _header(path, self._first_line)
-        with open(path, "rb") as file:
-            file.seek(self._offset or len(self._first_line))
-            start, data = file.tell(), file.read()
-        data = data[: data.rfind(b"\n") + 1]
         if self._history is None:
             self._history = AttemptHistory(self._folder, header)
         elif not self._offset:
             self._history.add(header)
-        self._offset = start + len(data)
-        records = self._decode(self._history, data, start)
-        if following is not None and records and isinstance(records[-1], ControllerReplaced):
-            replaced_at = _header(following, _first_line(following)).at
-            records = [record for record in records if record.at <= replaced_at]
-        for record in records:
-            self._history.add(record)
+        self._offset = self._offset or len(self._first_line)
+        with open(path, "rb") as file:
+            until = _header(following, _first_line(following)).at if following and _was_replaced(file) else inf
+            file.seek(self._offset)
+            while data := file.read(CHUNK_BYTES) + file.readline():
+                whole = data[: data.rfind(b"\n") + 1]
+                for record in self._decode(self._history, whole, self._offset):
+                    if record.at <= until:
+                        self._history.add(record)
+                self._offset += len(whole)
+                if len(whole) < len(data):
+                    return
 
     def _decode(self, history: AttemptHistory, data: bytes, offset: int) -> list[HistoryRecord]:
         with contextlib.suppress(msgspec.DecodeError, UnicodeError):
@@ -161,6 +171,15 @@ class _AttemptReader:
                     records.append(RecordsLost(at, at, why))
             offset += len(line) + 1
         return records
+
+
+def _was_replaced(file: BinaryIO) -> bool:
+    """Whether the last record of the history file is `ControllerReplaced`."""
+    file.seek(max(file.seek(0, os.SEEK_END) - 256, 0))
+    try:
+        return isinstance(_decoder.decode(file.read().splitlines()[-1]), ControllerReplaced)
+    except (msgspec.DecodeError, UnicodeError):
+        return False
 
 
 def _first_line(path: Path) -> bytes:

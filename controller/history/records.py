@@ -20,6 +20,8 @@ SEGMENT_SUFFIX, LIVE_SUFFIX = ".jsonl", ".live.json"
 
 ALIVE_INTERVAL_S = 60.0
 """A running controller writes a record at least this often."""
+STATUS_INTERVAL_S = 1.0
+"""A running controller publishes its live status this often."""
 
 
 class HistoryError(Exception):

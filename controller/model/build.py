@@ -18,28 +18,24 @@ def build_model(attempts: Sequence[AttemptHistory], now: float) -> JobModel:
     current = attempts[-1]
     round = current.rounds[-1] if current.rounds else None
     live = current.live if current.end is None else None
-    latest = live.progress if live is not None else None
-    if latest and (round is None or latest.round != round.index or any(s.at > latest.at for s in round.progress[-1:])):
-        latest = None
-    until = max(current.last, live.at if live is not None else 0.0)
-    timeline = Timeline(attempts, until, latest)
+    timeline = Timeline(attempts)
     incidents, repeated_nodes = describe_incidents(timeline.setbacks)
     checkpoints, newest = _checkpoints(attempts)
     ping = timeline.points[-1][-1] if timeline.points else None
     steps = [each.reached for attempt in attempts for each in attempt.rounds if each.reached >= 0]
-    header = current.header
+    header, pings = current.header, current.pings(round) if round else []
     return JobModel(
         job=header.job,
         attempt=header.attempt,
         round=round and round.index,
         phase=current.phase,
         began=attempts[0].began,
-        until=until,
+        until=current.alive_at,
         now=now,
         end=current.end,
         health=health_of(current, now),
         waiting_for=live.waiting_for if live is not None else "",
-        step=latest.step if latest else steps[-1] if steps else None,
+        step=max(pings[-1].step, round.step) if round and pings else steps[-1] if steps else None,
         progress_at=ping and ping.at,
         step_s=(live and live.step_s) or timeline.step_s,
         world_size=round.world_size if round else 0,

@@ -26,7 +26,7 @@ def health_of(attempt: AttemptHistory, now: float) -> Health:
     if attempt.end is not None:
         return _after_the_end(attempt.end)
     live = attempt.live
-    silent_s = now - max(attempt.last, live.at if live else 0.0)
+    silent_s = now - attempt.alive_at
     if attempt.is_controller_gone:
         return Health(HealthState.UNRESPONSIVE, (f"the controller died {lasting(max(silent_s, 0.0))} ago",))
     if silent_s > SILENCE_LIMIT_S:

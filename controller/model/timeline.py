@@ -19,7 +19,7 @@ from ...protocol.exit_codes import ExitCode
 from ...protocol.faults import FaultKind
 from ..history.attempt import AttemptHistory, RoundHistory
 from ..history.progress import stall_limit_s
-from ..history.records import ALIVE_INTERVAL_S, ProgressSample, RoundFailed
+from ..history.records import ALIVE_INTERVAL_S, STATUS_INTERVAL_S, ProgressSample, RoundFailed
 from .types import Goodput, Part, Rollback, Span, StepPoint
 
 _SILENT = frozenset(
@@ -46,12 +46,9 @@ class Setback:
 
 
 class Timeline:
-    """The goodput, progress, rollbacks and setbacks of `attempts`, up to the Unix time `until`.
+    """The goodput, progress, rollbacks and setbacks of `attempts`,."""
 
-    `latest` is a sample of the last round that is newer than its history.
-    """
-
-    def __init__(self, attempts: Sequence[AttemptHistory], until: float, latest: ProgressSample | None) -> None:
+    def __init__(self, attempts: Sequence[AttemptHistory]) -> None:
         self.points: list[list[StepPoint]] = []
         """The pings of each round that has any."""
         self.rollbacks: list[Rollback] = []
@@ -59,7 +56,7 @@ class Timeline:
         self.step_s: float | None = None
         """The usual time per step in the last round that has one."""
         self._began = self._cursor = attempts[0].began
-        self._until = max(until, self._began)
+        self._until = max(attempts[-1].alive_at, self._began)
         self._seconds = dict.fromkeys(Part, 0.0)
         self._spans: list[Span] = []
         self._highest: dict[int, int] = {}
@@ -68,10 +65,9 @@ class Timeline:
         """The function and step at which training last was."""
         self._unresumed: Setback | None = None
         """The setback that ended the training at `_position`, until the next round's first step is known."""
-        self._latest = {id(attempts[-1].rounds[-1]): [latest]} if latest and attempts[-1].rounds else {}
-        self._has_pings = bool(self._latest) or any(round.progress for each in attempts for round in each.rounds)
+        self._has_pings = any(each.pings(round) for each in attempts for round in each.rounds)
         for attempt, following in zip(attempts, [*attempts[1:], None], strict=True):
-            self._walk_attempt(attempt, self._until if following is None else attempt.last)
+            self._walk_attempt(attempt, attempt.alive_at)
             if following is not None:
                 self._walk_between(attempt, following)
         if self._has_pings and self.setbacks and self.setbacks[-1].until is None:
@@ -125,13 +121,14 @@ class Timeline:
         if attempt.end is None or attempt.end.code == ExitCode.CONTROLLER_LOST:
             round = attempt.rounds[-1] if attempt.rounds else None
             if round is not None and round.failure is None and round.left is None:
-                self._begin_setback(Setback(attempt, round, attempt.last, attempt.last))
+                self._begin_setback(Setback(attempt, round, attempt.alive_at, attempt.alive_at))
             # The attempt died at some time before its next sign of life was due.
-            self._book(min(attempt.last + ALIVE_INTERVAL_S, following.began), Part.UNKNOWN)
+            interval_s = ALIVE_INTERVAL_S if attempt.live is None else STATUS_INTERVAL_S
+            self._book(min(attempt.alive_at + interval_s, following.began), Part.UNKNOWN)
         self._book(following.began, Part.WAITING)
 
     def _walk_round(self, attempt: AttemptHistory, round: RoundHistory, end: float) -> None:
-        samples = [*round.progress, *self._latest.get(id(round), ())]
+        samples = attempt.pings(round)
         failure = round.failure
         if samples:
             self._walk_training(attempt, round, samples)

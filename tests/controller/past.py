@@ -53,6 +53,8 @@ class Past:
         self.wall += seconds
 
     def store(self, records: list) -> None:
+        if not records:
+            return
         self.file.parent.mkdir(parents=True, exist_ok=True)
         with open(self.file, "ab") as file:
             file.write(msgspec.json.Encoder().encode_lines(records))
@@ -67,6 +69,8 @@ class Past:
 
     def opened(self, wall: float | None = None, expected: int = 1) -> None:
         """Start the first controller, or one that takes over."""
+        if self._incarnation:
+            self.store(self.progress.flush())
         self._incarnation += 1
         self.wall = wall or self.wall
         self.recorder, self.progress = HistoryRecorder(self.job), ProgressTracker()
@@ -80,8 +84,10 @@ class Past:
             report = RoundProgress(
                 round, step, first, self.wall - first_at, 0.0, steps.step * (step != first), **totals
             )
-            self.store(self.progress.report(AgentName("n0"), report, 0.0, self.wall))
-        self.store(self.progress.flush())
+            self.ping(report)
+
+    def ping(self, report: RoundProgress) -> None:
+        self.store(self.progress.report(AgentName("n0"), report, 0.0, self.wall))
 
     def attached(self, agent: str = "n0", slots: int = 3, after: float = 0.5, pid: int = 100, **state: Any) -> None:
         """Connect an agent whose slots are idle."""

@@ -57,7 +57,7 @@ class ProgressReporter:
         """Return the pages of the ranks that have pinged in the current round."""
         directive = self._context.machine.job.directive
         pages = (process.beats for process in self._processes.values() if not process.finished)
-        return [page for page in pages if page.words[W_ROUND] == directive.round and page.words[W_PING]]
+        return [page for page in pages if page.words[W_ROUND] == directive.round and page.words[W_FIRST_PING]]
 
 
 def _progress(pages: list[BeatPage], *, is_last: bool) -> RoundProgress:
@@ -73,7 +73,7 @@ def _progress(pages: list[BeatPage], *, is_last: bool) -> RoundProgress:
         beat.step,
         words[W_FIRST_STEP],
         max(beat.ping_ns - words[W_FIRST_PING], 0) / 1e9,
-        max(now - beat.ping_ns, 0) / 1e9,
+        max(now - (beat.ping_ns or words[W_FIRST_PING]), 0) / 1e9,
         words[W_STRIDE],
         before_s,
         max(max(total for _, total in spent) - before_s, 0.0),

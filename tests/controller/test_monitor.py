@@ -1,0 +1,229 @@
+"""The live status that the controller publishes, and the health and the screens that follow from it."""
+
+import io
+import json
+import os
+import pty
+import subprocess
+import sys
+import time
+from pathlib import Path
+
+import pytest
+
+from perdure.bin.main import main
+from perdure.controller.core.state.events import SavesReported, Stocked
+from perdure.controller.history.reader import HistoryReader
+from perdure.controller.log.logbook import Logbook
+from perdure.controller.model.build import build_model
+from perdure.controller.monitor import JobMonitor
+from perdure.controller.views.status import status_record, status_screen
+from perdure.controller.views.summary import summary
+from perdure.controller.views.terminal import console_for, render
+from perdure.protocol.checkpoints import SaveEvent, SaveId, SaveReport, Tier
+from perdure.protocol.reports.step_times import StepTimes
+
+from .past import START, Past, running
+
+
+class Watched(Past):
+    """A job whose records go through a real monitor and its thread."""
+
+    def __init__(self, folder, **settings):
+        super().__init__(folder, **settings)
+        self.log = io.StringIO()
+        self.logbook = Logbook(None, "llama", "here", self.log)
+        self.monitor = JobMonitor(self.job, folder, self.logbook)
+        self.monitor.now = lambda: self.wall
+        self.monitor._began = self.monitor._rank_times_at = self.wall
+
+    def write(self, event, after=0.0):
+        self.wait(after)
+        self.monitor.decided([event], self.job.on(event, self.now), self.wall)
+
+    def ping(self, report):
+        self.monitor.progressed("n0", report)
+
+    def model(self, later=0.0):
+        self.monitor.refresh()
+        deadline = time.monotonic() + 20
+        while True:
+            assert self.monitor._writer.wait(20)
+            attempts = HistoryReader(self.path).read()
+            if attempts[-1].live and attempts[-1].live.at == self.wall:
+                model = build_model(attempts, self.wall + later)
+                self.wait(0.001)
+                return model
+            assert time.monotonic() < deadline
+
+    def health(self, later=0.0):
+        health = self.model(later).health
+        return health.state.value, "; ".join(health.reasons)
+
+
+@pytest.fixture
+def watch(tmp_path):
+    jobs = []
+
+    def start(**settings):
+        jobs.append(Watched(tmp_path, **settings))
+        return jobs[-1]
+
+    yield start
+    for job in jobs:
+        job.monitor.close(is_replaced=False)
+        job.logbook.close()
+
+
+def screen(content, width=None):
+    console = console_for(io.StringIO())
+    console.width = width or console.width
+    return render(console, content)
+
+
+def test_health_follows_the_job_and_names_what_it_waits_for(watch):
+    job = watch(save="/saves")
+    job.opened()
+    assert job.health() == ("starting", "waiting for 1 of 1 agent to join (0.0 s so far)")
+    job.attached()
+    job.wait(16.0)
+    assert job.health()[1] == "waiting for the checkpoint inventory of n0 (17 s so far)"
+    job.write(Stocked("n0", "tcp://n0", ()))
+    job.entered(0, 0, 2)
+    assert job.health()[1].startswith("waiting for rank 1 to enter the training function")
+    job.entered(0, 1)
+    assert job.health() == ("healthy", "the ranks have reported no step, so their progress is unknown")
+    job.trained(0, range(1, 11), 0.5)
+    job.saved(10, 0)
+    record = status_record(job.model())
+    assert (record["health"], record["step"], record["steps_per_s"], record["world_size"]) == ("healthy", 10, 2.0, 3)
+    assert record["checkpoints"] == {"durable": {"step": 10, "age_s": 0.0}}
+    assert job.health(later=105.0)[0] == "unresponsive"
+    job.wait(105.0)
+    assert job.health() == ("stalled", "no progress for 2 min after step 10")
+    job.trained(0, range(11, 12), activity="evaluation")
+    job.wait(105.0)
+    assert job.health() == ("healthy", "no progress for 2 min after step 11, in a declared `evaluation`")
+    job.trained(0, range(12, 21))
+    failed = SaveReport(SaveId(20, int(START), 0), SaveEvent.FAILED, Tier.DURABLE, 1, "", 3, why="disk full")
+    job.write(SavesReported("n0", (failed,)))
+    assert job.health()[0] == "degraded"
+    job.saved(21, 0)
+    assert job.health()[0] == "healthy"
+    job.failed(0, 1, step=20)
+    job.gathered(0, 1)
+    assert job.health() == ("recovering", "waiting for ranks 0, 2 to leave the training function (0.0 s so far)")
+    job.gathered(0, 0, 2)
+    job.entered(1, 0, 1, 2)
+    assert job.health()[1].startswith("waiting for the first step: the ranks restore step 21 (durable tier)")
+    job.wait(1000.0)
+    assert job.health()[0] == "stalled"
+    job.logbook.close()
+    waits = [line.partition("STILL_WAITING ")[2] for line in job.log.getvalue().splitlines()]
+    assert [each[:35] for each in waits] == [
+        "waiting for the checkpoint inventor",
+        "waiting for the first step: the ran",
+    ]
+
+
+def test_ten_thousand_ranks_and_a_straggler_fit_on_one_screen(watch):
+    job, ranks = watch(heartbeat_interval=10.0), range(10_000)
+    job.opened()
+    job.attached(slots=len(ranks))
+    job.entered(0, *ranks)
+    for step in range(1, 9):
+        job.trained(0, range(step, step + 1), 10.0)
+        times = [StepTimes(rank, 0, step, step * 10**7, 0 if rank == 7777 else step * 5 * 10**6) for rank in ranks]
+        if event := job.monitor.stragglers.hear(job.job.state, "n0", times, job.now):
+            job.write(event)
+        job.monitor.refresh()
+    job.trained(0, range(9, 10), 10.0)
+    model = job.model()
+    assert (model.health.state.value, model.health.reasons) == ("degraded", ("slow rank 7777",))
+    assert 20 < status_record(model)["goodput"]["seconds"]["straggler"] <= 40
+    lines = screen(status_screen(model), 80)
+    assert len(lines) <= 24
+    assert "7777 (n0/7777) 2.00x" in "".join(lines)
+    column = model.heat_map[-1]
+    assert len(column.work_s) <= 128
+    assert (column.work_s[0], column.work_s[7777 // column.width]) == (5.0, 10.0)
+
+
+def test_a_lost_attempt_counts_until_its_last_live_status(watch):
+    job = watch()
+    job.opened()
+    job.attached()
+    job.entered(0, 0, 1, 2)
+    job.trained(0, range(1, 1001))
+    job.model()
+    job.monitor.close(is_replaced=False)
+    assert HistoryReader(job.path).read()[0].rounds[0].progress[-1].step < 1000
+    (job.path / "attempt-1").mkdir()
+    (job.path / "history").rename(job.path / "attempt-1" / "history")
+    second = running(job.path, job.wall + 100, attempt=2)
+    second.trained(0, range(901, 1100))
+    record = status_record(second.model())
+    assert (record["incidents"][0]["lost_steps"], record["goodput"]["seconds"]["unknown"]) == (100, pytest.approx(1.0))
+
+
+def test_a_bug_in_the_monitor_does_not_end_the_job(watch, monkeypatch):
+    job = watch()
+    job.opened()
+    monkeypatch.setattr(job.monitor._recorder, "decided", lambda *_: 1 / 0)
+    job.attached()
+    job.entered(0, 0, 1, 2)
+    assert [gap.why for gap in job.model().gaps] == ["a bug in perdure made records go missing from here on"]
+
+
+def test_many_incidents_with_markup_and_control_characters_stay_text_on_one_screen(tmp_path):
+    past = Past(tmp_path)
+    past.opened(expected=2)
+    past.attached()
+    past.attached("n1", slots=1)
+    for round in range(50):
+        past.entered(round, 0, 1, 2)
+        past.entered(round, 0, agent="n1")
+        past.trained(round, range(round + 1, round + 2))
+        past.failed(round, 1, step=round + 1, place="", message="[bold red]:smile: \x1b[2J" + "long " * 100)
+        past.gathered(round, 0, 1, 2)
+        past.gathered(round, 0, agent="n1")
+    model = past.model()
+    lines = screen(status_screen(model), 80)
+    assert len(lines) <= 24
+    assert all(len(line) <= 80 and line.isprintable() for line in lines)
+    assert sum(" 1 step" in line or " 0 steps" in line or "over " in line for line in lines) == 3
+    text = "\n".join(screen(summary(model)))
+    assert text.count(r"rank 1: [bold red]:smile: \x1b[2J") == 40
+    assert "50 incidents, the last 40 shown" in text
+    assert "nodes that failed repeatedly: n0 (50 times)" in text
+    assert "perdure drain n0" in text
+
+
+def test_the_commands_find_the_newest_job_and_status_exits_with_its_severity(tmp_path, monkeypatch, capsys):
+    monkeypatch.chdir(tmp_path)
+    for name in ("PERDURE_RUN_DIR", "PERDURE_JOB", "SLURM_JOB_ID"):
+        monkeypatch.delenv(name, raising=False)
+    assert (main(["status"]), main(["inspect"])) == (3, 1)
+    assert capsys.readouterr().err.count("found no job in") == 2
+    for age_s, name in ((200, "dead"), (100, "done")):
+        past = running(tmp_path / "perdure-runs" / name, time.time() - age_s, job=name)
+        (past.path / "endpoint.json").touch()
+        os.utime(past.path / "endpoint.json", (past.wall, past.wall))
+    past.complete(0)
+    assert (main(["status", "--json", "--watch"]), main(["status", "dead", "--json"])) == (0, 2)
+    records = map(json.loads, capsys.readouterr().out.splitlines())
+    assert [(each["job"], each["health"]) for each in records] == [("done", "completed"), ("dead", "unresponsive")]
+    assert main(["inspect"]) == 0
+    assert capsys.readouterr().out.startswith("job done, attempt 1: ended with code 0 (COMPLETED)")
+
+
+@pytest.mark.parametrize("no_color", ["", "1"])
+def test_a_terminal_gets_colour_unless_no_color_is_set(tmp_path, no_color):
+    running(tmp_path).complete(0)
+    ours, theirs = pty.openpty()
+    with open(ours, "rb", buffering=0) as terminal, open(theirs, "wb") as stdout:
+        command = [Path(sys.executable).with_name("perdure"), "status", tmp_path]
+        subprocess.run(command, stdout=stdout, env={"TERM": "xterm", "NO_COLOR": no_color}, timeout=60, check=True)
+        shown = terminal.read(65536)
+    assert b"COMPLETED" in shown
+    assert (b"\x1b[" in shown) is not bool(no_color)
