@@ -20,13 +20,18 @@ RERUN_SEAMS = {ORIGINAL: ("RerunStateMachine", "RerunErrorInjector", "RerunDataI
 
 def install_reruns() -> None:
     module: Any = import_module(ORIGINAL)
-    module.RerunStateMachine, module.RerunErrorInjector = _MachineForMegatron, RerunErrorInjector
+    module.RerunStateMachine = _MachineForMegatron
 
 
 class _MachineForMegatron(RerunStateMachine):
-    """Accepts Megatron's `RerunDataIterator`. During a step, that iterator reads from one of perdure's."""
+    """Accepts Megatron's error injector and data iterator. During a step, the iterator reads from one of perdure's."""
 
     _borrowed: tuple[Any, ...] = ()
+
+    def __init__(self, error_injector: Any = None, **arguments: Any) -> None:
+        theirs = error_injector or RerunErrorInjector()
+        ours = RerunErrorInjector(theirs.error_injection_rate, theirs.error_injection_type)
+        super().__init__(error_injector=ours, **arguments)
 
     def _rewindable(self, data_iterator: DataIterators) -> list[RerunDataIterator]:
         given, theirs = listed(data_iterator), import_module(ORIGINAL).RerunDataIterator

@@ -33,6 +33,7 @@ from ..shared.beat_page import (
     open_outermost,
 )
 from ..shared.section_times import note_heartbeat, note_outside, note_section
+from ..shared.step_times import note_step_section
 from .round import unknown_section
 from .supervision import supervision
 
@@ -139,6 +140,8 @@ class ProgressMonitor:
         words[W_IN_SECTIONS + number] += now - words[W_WAITED] - self._open.pop(name)
         words[W_ENTRIES + number] += 1
         words[W_USED] = 1
+        if name == "step" and words[W_AUTO]:  # waits for other ranks are measured only in a resilient function
+            note_step_section(words, now)
         if sys.exc_info()[0] is None:
             note_section(words, number, entered, now)
 

@@ -39,7 +39,7 @@ from ..shared.beat_page import (
 )
 from ..shared.section_times import SHORT_NS, note_outside, note_section
 from ..shared.stderr import print_line
-from ..shared.step_times import SPENT, SPENT_THEN
+from ..shared.step_times import SPENT, SPENT_THEN, note_step_section
 from .checkpoints import Checkpoints, round_over_error
 from .interrupt import FunctionCall
 from .results import Results
@@ -81,7 +81,7 @@ class Section:
     """The context manager of one named section. It is reentrant, because open sections are kept in the heartbeat
     page."""
 
-    __slots__ = ("_number", "_spent", "_used", "_words")
+    __slots__ = ("_is_step", "_number", "_spent", "_used", "_words")
 
     def __init__(self, words: "memoryview[int]", number: int, name: str) -> None:
         """`number` is the index of `name` in the heartbeat page."""
@@ -90,6 +90,7 @@ class Section:
         self._spent = W_IN_SECTIONS + number
         # perdure itself opens "checkpointing" for each save, so it does not show that the trainer uses sections.
         self._used = name != "checkpointing"
+        self._is_step = name == "step"
 
     def __enter__(self) -> None:
         now = monotonic_ns()
@@ -116,6 +117,8 @@ class Section:
             words[W_USED] = 1
         words[W_LEFT] = now
         words[W_DEPTH] = top
+        if self._is_step and not words[W_PING]:
+            note_step_section(words, now)
         if now - words[W_SECTIONS + 1 + 2 * top] > SHORT_NS and kind is None and top < SECTIONS_RECORDED:
             note_section(words, self._number, words[W_SECTIONS + 1 + 2 * top], now)
 

@@ -119,6 +119,9 @@ W_COLLECTING = W_SPENT + 2
 """Time spent in garbage collection."""
 W_STAGE = W_SPENT + 3
 """The rank's pipeline stage, starting at 1, or 0 if none is known. This word is not a time."""
+W_STEP_SECTIONS = W_SPENT + 4
+W_STEP_SECTION_END = W_SPENT + 5
+"""How many sections named "step" ended before the round's first ping, and when the last of them did."""
 W_IN_SECTIONS = W_SPENT + 8
 """The start of one word per name: time spent in such sections, excluding waits for other ranks."""
 SPENT_WORDS = 8 + MAX_SECTIONS

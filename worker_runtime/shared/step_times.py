@@ -22,6 +22,8 @@ from .beat_page import (
     W_SPENT_THEN,
     W_STAGE,
     W_STEP,
+    W_STEP_SECTION_END,
+    W_STEP_SECTIONS,
     W_WAITED,
 )
 
@@ -30,12 +32,20 @@ SPENT_THEN = slice(W_SPENT_THEN, W_SPENT_THEN + SPENT_WORDS)
 """Each ping copies SPENT to SPENT_THEN, so that the agent sees totals of whole steps."""
 
 
+def note_step_section(words: "memoryview[int]", now: int) -> None:
+    """Count the end of a section named "step" as the end of a step, in a trainer that does not ping."""
+    if not words[W_PING]:
+        words[W_STEP_SECTIONS] += 1
+        words[W_STEP_SECTION_END] = now
+        words[SPENT_THEN] = words[SPENT]
+
+
 def step_times(words: "memoryview[int]", index: int = 0) -> StepTimes | None:
-    """Return how the rank in slot `index` spent its time up to its last ping; None before the round's first ping.
+    """Return how the rank in slot `index` spent its time up to its last step; None before the round's first step.
 
     If the rank writes concurrently, some values are from the previous ping. The next reading corrects them.
     """
-    at = words[W_PING]
+    at = words[W_PING] or words[W_STEP_SECTION_END]
     if not at:
         return None
     then = words[SPENT_THEN].tolist()
@@ -46,7 +56,7 @@ def step_times(words: "memoryview[int]", index: int = 0) -> StepTimes | None:
     return StepTimes(
         index,
         words[W_ROUND],
-        words[W_STEP],
+        words[W_STEP] if words[W_PING] else words[W_STEP_SECTIONS],
         at=at // 1000,
         waited=then[W_WAITED - W_SPENT] // 1000,
         loading=then[W_LOADING - W_SPENT] // 1000,

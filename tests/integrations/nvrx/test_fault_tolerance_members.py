@@ -18,6 +18,45 @@ def test_no_public_member_is_missing(name):
     assert public - set(dir(getattr(ours, name)())) == set()
 
 
+SECTIONS_ONLY = """
+import torch
+from perdure.integrations.nvrx.fault_tolerance import RankMonitorClient
+
+@perdure.resilient
+def train(round):
+    torch.distributed.init_process_group("gloo")
+    client = RankMonitorClient()
+    client.init_workload_monitoring()
+
+    def step():
+        time.sleep(0.2 if round.rank == 1 else 0.02)
+        done = torch.tensor([has_flag("done")], dtype=torch.int)
+        torch.distributed.all_reduce(done)
+        return done.item()
+
+    done = False
+    while not done:
+        if os.environ["USES"] == "client":
+            client.start_section("step")
+            done = step()
+            client.end_section("step")
+        else:
+            with round.section("step"):
+                done = step()
+
+train()
+"""
+
+
+@pytest.mark.fault
+@pytest.mark.parametrize("uses", ["client", "round"])
+def test_the_step_section_is_enough_to_name_a_straggler(launch, uses):  # noqa: F811
+    job = launch(SECTIONS_ONLY, nproc=2, env={"USES": uses}, heartbeat_interval=0.5, respawn=False)
+    assert job.wait_log("straggler", "takes")["ranks"] == [1]
+    job.set_flag("done")
+    assert job.wait_end() == 0
+
+
 REQUESTS = """
 from perdure.integrations.nvrx.fault_tolerance import RankMonitorClient, WorkloadAction, WorkloadControlRequest
 
