@@ -17,7 +17,7 @@ from ..protocol.host.process_id import this_process
 from ..protocol.host.text import lasting
 from ..protocol.log_events.job import StillWaitingEvent
 from ..protocol.log_events.processes import HistoryEvent
-from ..protocol.names import AgentName
+from ..protocol.names import NO_ROUND, AgentName
 from ..protocol.reports.round_progress import RoundProgress
 from .core.job import Job
 from .core.policies.stragglers import is_severe
@@ -41,6 +41,11 @@ RANK_TIMES_INTERVAL_S = 600.0
 LONG_WAIT_S = 15.0
 """A wait is logged after this time, and again whenever its duration has doubled."""
 
+RESTORE_S = 600.0
+"""How long a trainer that has never pinged is taken to be restoring its checkpoint."""
+ACTIVITY_S = 10.0
+"""A pause or section counts only if an agent has confirmed it within this time, because the node may be frozen."""
+
 FLUSH_TIMEOUT_S, READ_TIMEOUT_S = 1.0, 4.0
 
 SLOWEST = 3
@@ -61,6 +66,8 @@ class JobMonitor:
         self._long_wait_s = LONG_WAIT_S
         self._slowest: tuple[SlowRank, ...] = ()
         self._sample = 0
+        self._round_seen = (NO_ROUND, 0.0)
+        self._reported_at = 0.0
         self._has_failed = False
         process = this_process()
         self._process = process.boot, process.pid, process.start
@@ -79,7 +86,7 @@ class JobMonitor:
     def progressed(self, agent: AgentName, report: RoundProgress) -> None:
         if 0 <= report.round <= self._job.state.round.index:
             with self._contained():
-                lost_s = self.stragglers.lost_s(report.round)
+                lost_s, self._reported_at = self.stragglers.lost_s(report.round), self.now()
                 self._writer.append(self._progress.report(agent, report, lost_s, self.now()))
 
     async def run(self) -> None:
@@ -149,9 +156,7 @@ class JobMonitor:
         progress = latest if latest is not None and latest.round == job.round.index else None
         if progress is None:
             self._slowest = ()
-        # A trainer that never pings has no first step to wait for.
-        expects_pings = latest is not None or job.budget.furthest_step >= 0 or job.round.resumes_from is not None
-        waiting = waiting_for(job, awaits_first_step=progress is None and expects_pings and not job.round.is_plain)
+        waiting = waiting_for(job, awaits_first_step=progress is None and self._expects_a_ping(at))
         self._note_wait(waiting, at)
         found = job.round.stragglers.found
         return LiveStatus(
@@ -166,10 +171,20 @@ class JobMonitor:
             waiting_since=self._waiting_since,
             progress=progress,
             step_s=self._progress.step_s,
-            activity=self._progress.activity if progress is not None else "",
+            activity=self._progress.activity if progress is not None and at - self._reported_at < ACTIVITY_S else "",
             slowest=self._slowest,
             stragglers=tuple(sorted(rank for rank, each in found.items() if is_severe(job, each))[:NAMED]),
         )
+
+    def _expects_a_ping(self, at: float) -> bool:
+        """Whether a round without a ping is still setting up, rather than running a trainer that never pings."""
+        job, latest = self._job.state, self._progress.latest
+        if self._round_seen[0] != job.round.index:
+            self._round_seen = job.round.index, at
+        if job.budget.furthest_step >= 0 or (latest is not None and latest.round >= job.budget.first_round):
+            return not job.round.is_plain
+        is_restoring = job.round.resumes_from is not None and job.round.checkpoints.saved_step < 0
+        return is_restoring and at - self._round_seen[1] < RESTORE_S and not job.round.is_plain
 
     def _note_wait(self, waiting: str, at: float) -> None:
         job = self._job.state

@@ -51,7 +51,7 @@ def _after_the_end(end: AttemptEnded) -> Health:
 def _while_waiting(attempt: AttemptHistory, live: LiveStatus) -> Health:
     waited_s = live.at - live.waiting_since
     reason = f"waiting for {live.waiting_for} ({lasting(waited_s)} so far)"
-    if waited_s > LONG_WAIT_S:
+    if waited_s > LONG_WAIT_S and live.phase != "completing":  # a rank may declare long work after its last step
         return Health(HealthState.STALLED, (reason,))
     if any(round.failure is not None for round in attempt.rounds[-2:]) and live.progress is None:
         return Health(HealthState.RECOVERING, (reason,))

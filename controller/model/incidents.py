@@ -6,6 +6,7 @@ from collections.abc import Sequence
 import msgspec
 
 from ...protocol.config.timeout_advice import advice_for
+from ...protocol.exit_codes import ExitCode
 from ...protocol.faults import DYING, Fault, FaultKind
 from ...protocol.host.text import signal_name
 from ..core.state import wording
@@ -58,6 +59,8 @@ def describe_incidents(setbacks: Sequence[Setback]) -> tuple[tuple[Incident, ...
     def action(setback: Setback, cause: RankFailure) -> str:
         if _is_injected(setback):
             return "none: the fault was injected"
+        if cause.kind == FaultKind.EXIT and cause.code == ExitCode.REQUEUE:
+            return "none: the rank asked for a requeue"
         kind, times = FaultKind(cause.kind), places[cause.kind, cause.error, cause.place]
         is_bug = times > 1 and kind not in _NODE_KINDS and (len(nodes_at[cause.place]) > 1 or not has_peers)
         if cause.peer_error:
@@ -66,8 +69,7 @@ def describe_incidents(setbacks: Sequence[Setback]) -> tuple[tuple[Incident, ...
             return f"fix the program, which failed {times} times at this place"
         if cause.node in repeated and not cause.of_job:
             return f"drain the node, which failed {repeated[cause.node]} times: perdure drain {cause.node}"
-        advice = advice_for(cause.message)
-        return f"{_ACTIONS[kind]}; {advice}" if advice else _ACTIONS[kind]
+        return f"{_ACTIONS[kind]}, or raise the timeout" if advice_for(cause.message) else _ACTIONS[kind]
 
     incidents = tuple(
         _incident(each, action(each, cause) if cause else "find out why the scheduler ended all processes")

@@ -21,6 +21,7 @@ from perdure.controller.views.status import status_record, status_screen
 from perdure.controller.views.summary import summary
 from perdure.controller.views.terminal import console_for, render
 from perdure.protocol.checkpoints import SaveEvent, SaveId, SaveReport, Tier
+from perdure.protocol.reports.round_progress import RoundProgress
 from perdure.protocol.reports.step_times import StepTimes
 
 from .past import START, Past, running
@@ -103,6 +104,8 @@ def test_health_follows_the_job_and_names_what_it_waits_for(watch):
     assert job.health() == ("stalled", "no progress for 2 min after step 10")
     job.trained(0, range(11, 12), activity="evaluation")
     job.wait(105.0)
+    assert job.health()[0] == "stalled", "no agent confirms the section"
+    job.ping(RoundProgress(0, 11, 1, job.wall - 105.0 - job._first_pings[0][0], 105.0, 1, activity="evaluation"))
     assert job.health() == ("healthy", "no progress for 2 min after step 11, in a declared `evaluation`")
     job.trained(0, range(12, 21))
     failed = SaveReport(SaveId(20, int(START), 0), SaveEvent.FAILED, Tier.DURABLE, 1, "", 3, why="disk full")
@@ -147,6 +150,19 @@ def test_ten_thousand_ranks_and_a_straggler_fit_on_one_screen(watch):
     column = model.heat_map[-1]
     assert len(column.work_s) <= 128
     assert (column.work_s[0], column.work_s[7777 // column.width]) == (5.0, 10.0)
+
+
+def test_a_trainer_that_restores_and_never_pings_is_not_stalled(watch):
+    job = watch(save="/saves")
+    job.opened()
+    job.attached()
+    job.write(Stocked("n0", "tcp://n0", ()))
+    job.entered(0, 0, 1, 2)
+    job.saved(10, 0)
+    job.recover(step=-1)
+    assert job.health()[1].startswith("waiting for the first step: the ranks restore step 10")
+    job.wait(1000.0)
+    assert job.health() == ("healthy", "the ranks have reported no step, so their progress is unknown")
 
 
 def test_a_lost_attempt_counts_until_its_last_live_status(watch):
