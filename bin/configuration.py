@@ -266,6 +266,10 @@ METAVARS = {
     KnobKind.LIMITS: "NAME=TIME,...",
     KnobKind.SHARE: "X",
     KnobKind.FACTOR: "X",
+    KnobKind.ADDRESS: "ADDRESS",
+    KnobKind.WEBHOOK: "{FILE,env:NAME}",
+    KnobKind.COMMAND: "COMMAND",
+    KnobKind.EVENTS: "EVENTS",
 }
 
 

@@ -27,6 +27,7 @@ COMMANDS = {
     "selftest": "inject real faults into a small job on this node, or under srun on several, and check the recovery",
     "status": "show whether a job is healthy, with its step, checkpoints, incidents and goodput",
     "inspect": "show a job's incidents and goodput, and the history of its rounds",
+    "report": "write one self-contained HTML file with a job's progress, goodput and incidents",
     "stop": "save a checkpoint and stop a running job",
     "drain": "remove a node or rank from a running job without losing a step",
     "reload": "restart a running job in new processes, to pick up changes to the script",
@@ -37,6 +38,7 @@ COMMANDS = {
 MODULES = {
     "inspect": "inspect_command",
     "status": "status_command",
+    "report": "report_command",
     **{name: f"{name}.{name}_command" for name in ("checkpoints", "doctor", "selftest")},
     **{name: f"launch.{name}_command" for name in ("run", "controller", "slurm", "keys")},
     **{name: f"control.{name}_command" for name in ("stop", "drain", "reload", "grow", "chaos")},

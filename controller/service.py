@@ -10,6 +10,7 @@ Only the abort after a rank's failure does not wait for the disk (`need_sync`). 
          ├─ enforce_time_limits             the time at which the job must save and exit -> inbox
          ├─ _maintain                 checks the leadership and repairs the run directory, once per second
          ├─ JobMonitor.run            publishes the live status, once per second
+         ├─ ExporterKeeper.run        the process that serves metrics and sends notifications
          └─ _main_loop
 
 `receiver.py` turns frames into events, and `sender.py` delivers messages. All decisions about the job are in `core/`.
@@ -58,6 +59,7 @@ from .core.state.events import (
     Tick,
 )
 from .core.state.phase import ENDING, JobPhase
+from .exporter.keeper import ExporterKeeper
 from .journal.leadership import BEAT_S, Superseded
 from .journal.limits_file import LimitsFile
 from .journal.replay import ReplayedJob
@@ -140,6 +142,7 @@ class Controller:
         self._incarnation = memory.incarnation
         self._refusals = Refusals(logbook)
         self._monitor = JobMonitor(memory.job, directory.path, logbook)
+        self._exporter = ExporterKeeper(options, directory.path, self._incarnation, logbook)
         self._wire = AuthenticatedRouter(
             keys,
             host=options.host,
@@ -182,6 +185,7 @@ class Controller:
             await self._store_learned_timeouts()
             self._refusals.log_totals()
             assert self._finished is not None
+            await self._exporter.finish()
             await self._log_end(self._finished)
             nursery.cancel_scope.cancel()
         assert self._finished is not None
@@ -288,6 +292,7 @@ class Controller:
         began = time.time() - (self._clock.now() - state.began)
         nursery.start_soon(self._maintain)
         nursery.start_soon(self._monitor.run)
+        nursery.start_soon(self._exporter.run)
         nursery.start_soon(enforce_time_limits, state.settings, began, self._inbox.put, self._warn_of_time_limit)
         self._woke_at = self._clock.now()
         while self._finished is None:

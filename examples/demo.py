@@ -17,8 +17,8 @@ RANKS = 4
 STEPS = 160
 PLAN = HERE / "chaos.toml"
 SETTINGS = ["--granularity=rank", "--soft-timeout=3", "--hard-timeout=6"]
-SETTINGS += ["--rank-section-timeouts=step=3", "--rank-out-of-section-timeout=3"]
-"""Detect a hang after 3 s, both inside a step and between steps."""
+SETTINGS += ["--rank-section-timeouts=step=3", "--rank-out-of-section-timeout=3", "--heartbeat-interval=0.25"]
+"""Detect a hang after 3 s, both inside a step and between steps. Heartbeats carry the ranks' step times."""
 
 
 def title(text: str) -> None:
@@ -40,7 +40,7 @@ def run(folder: Path, plan: Path | None = None) -> tuple[str, str]:
     """
     (folder / "run").mkdir(parents=True)  # `perdure chaos` waits for a job in this directory
     trainer = [str(HERE / "train_gpt.py"), f"--steps={STEPS}"]
-    perdure = [*PERDURE, "run", f"--nproc={RANKS}", f"--run-dir={folder / 'run'}", *SETTINGS]
+    perdure = [*PERDURE, "run", f"--nproc={RANKS}", f"--run-dir={folder / 'run'}", "--job=demo", *SETTINGS]
     perdure += [f"--save={folder / 'checkpoints'}", "--save-interval=20", "--most-recent-k=2"]
     command = [*perdure, "--", sys.executable, *trainer]
     environment = {**os.environ, **QUIET}
@@ -81,16 +81,15 @@ def main() -> None:
     title(f"2. Train again, injecting the faults in {PLAN.name}")
     broken, report = run(folder / "broken", PLAN)
 
-    title("3. The incidents and their cost: perdure inspect")
-    subprocess.run([*PERDURE, "inspect", str(folder / "broken" / "run")], check=True)
-
-    title("4. The outcome of each fault: perdure chaos")
-    print(report)
-
-    title("5. Final results")
+    title("3. Summary")
+    run_dir, page = str(folder / "broken" / "run"), folder / "report.html"
+    subprocess.run([*PERDURE, "inspect", run_dir], check=True)
+    subprocess.run([*PERDURE, "report", run_dir, f"--output={page}", "--trace"], stdout=subprocess.DEVNULL, check=True)
+    outcome = next((line.strip() for line in report.splitlines() if " injected, " in line), report)
+    print(f"\n  faults:          {outcome}")
     print(f"  without faults:  {undisturbed}")
     print(f"  with faults:     {broken}")
-    print(f"  files:           {folder}\n")
+    print(f"  report:          {page.absolute().as_uri()}\n")
     if undisturbed != broken:
         sys.exit("DIFFERENT: the faults changed the result of training.")
     print("  The final weights are bitwise identical.\n")

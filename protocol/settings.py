@@ -13,6 +13,7 @@ import msgspec
 
 from .config.knobs import OFF as OFF
 from .config.knobs import Knob, KnobKind, knobs_of
+from .config.monitoring import EVENTS
 
 SAVE, LOCAL = "save", "non_persistent_local_ckpt_dir"
 """Names of the settings for the durable and the local checkpoint directory."""
@@ -22,6 +23,7 @@ SIMULATED = {"simulate_fault": "no fault is injected otherwise"}
 DURABLE = {SAVE: "durable checkpoints are disabled without a directory"}
 LEARNING = "the setting applies only to learned timeouts"
 DETECTION = {"straggler_detection": "rank speeds are not compared otherwise"}
+NOTIFYING = {"notify_webhook or notify_command": "notifications need a destination"}
 
 LEAVE_SHARE = 0.9
 """The fraction of `preempt_time` that ranks may use. The rest is for stopping processes and writing verdict.json,
@@ -368,6 +370,48 @@ class Settings(msgspec.Struct, frozen=True):
             "Copy the stdout and stderr of each rank to files in this directory.", kind=KnobKind.FOLDER, off="no copies"
         ),
     ] = None
+
+    metrics_port: Annotated[
+        int | None,
+        Knob(
+            "Serve Prometheus metrics and /status.json on this port of the controller's host. 0 picks a free port.",
+            group="metrics and notifications",
+            off="no metrics",
+            zero=True,
+        ),
+    ] = None
+    metrics_host: Annotated[
+        str,
+        Knob(
+            "Serve the metrics on this address, without authentication. 0.0.0.0 means all interfaces.",
+            kind=KnobKind.ADDRESS,
+            needs={"metrics_port": "no metrics are served without a port"},
+            aliases={"localhost": "127.0.0.1", "*": "0.0.0.0"},
+        ),
+    ] = "127.0.0.1"
+    notify_webhook: Annotated[
+        str | None,
+        Knob(
+            "Post notifications as Slack-compatible JSON to the URL in this file, or with env:NAME in that variable.",
+            kind=KnobKind.WEBHOOK,
+            off="no webhook",
+        ),
+    ] = None
+    notify_command: Annotated[
+        str | None,
+        Knob(
+            "Run this shell command for each notification, with its JSON on stdin and its text in NOTIFY_TEXT.",
+            kind=KnobKind.COMMAND,
+            off="no command",
+        ),
+    ] = None
+    notify_on: Annotated[
+        str,
+        Knob(f"Notify of these events only: {', '.join(EVENTS)}.", kind=KnobKind.EVENTS, needs=NOTIFYING),
+    ] = "all"
+    notify_interval: Annotated[
+        float, Knob("Send at most one notification in this time, with all events since the last one.", needs=NOTIFYING)
+    ] = 60.0
 
     simulate_fault: Annotated[bool, Knob("Inject one fault into one rank, once per job.", group="fault injection")] = (
         False

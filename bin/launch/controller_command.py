@@ -18,6 +18,7 @@ import msgspec
 import trio
 
 from ...controller.core.state.retries import Past
+from ...controller.exporter.task import check_webhook
 from ...controller.journal.counts import past_of
 from ...controller.journal.format import JournalError
 from ...controller.journal.identity import job_identity
@@ -110,6 +111,7 @@ def main(args: argparse.Namespace) -> int:
         if not directory.is_unfinished:
             # Agents test the checkpoint directories themselves, because the controller's host may not mount them.
             configuration.try_folders(chosen, ("ft_state_dir", *((SAVE, LOCAL) if args.agents == 1 else ())))
+            check_webhook(chosen.settings, os.environ)
         lease = _await_turn(directory, job, chosen.settings, replaced_in)
         if isinstance(lease, int):
             return lease

@@ -15,6 +15,7 @@ from typing import Any, cast, get_args
 
 import msgspec
 
+from .monitoring import address_of, command_of, events_of, webhook_source_of
 from .values import PathContext, directory_of, number_of, refuse_ambiguous_duration, whole_number_of
 from .values import Unusable as Unusable
 from .values import seconds_of as seconds_of
@@ -38,6 +39,10 @@ class KnobKind(Enum):
     LIMITS = "a duration for each section name, such as step=90s,setup=10m"
     SHARE = "a number between 0 and 1"
     FACTOR = "a number, 1 or more"
+    ADDRESS = "an IPv4 or IPv6 address"
+    WEBHOOK = "the path of a file, or env:NAME for a variable"
+    COMMAND = "a shell command of one line"
+    EVENTS = "all, or a comma-separated list of events"
 
 
 class Knob(msgspec.Struct, frozen=True):
@@ -87,7 +92,7 @@ class Knob(msgspec.Struct, frozen=True):
         """Return the text for a variable or an option that is parsed to exactly `value`."""
         if isinstance(value, float) and value != OFF:
             return repr(value).removesuffix(".0") + ("s" if self.kind is KnobKind.DURATION else "")
-        return show(value).replace("$", "$$") if self.kind is KnobKind.FOLDER else show(value)
+        return show(value).replace("$", "$$") if self.kind in (KnobKind.FOLDER, KnobKind.WEBHOOK) else show(value)
 
 
 def knobs_of(settings: type[msgspec.Struct]) -> dict[str, Knob]:
@@ -118,6 +123,8 @@ EXAMPLES: dict[KnobKind, Value] = {
     KnobKind.DURATION: "30m",
     KnobKind.COUNT: 1,
     KnobKind.FACTOR: 10,
+    KnobKind.WEBHOOK: "env:SLACK_WEBHOOK_URL",
+    KnobKind.COMMAND: "./notify.sh",
     KnobKind.FOLDER: "./directory",
     KnobKind.MODULES: "transformers,datasets",
     KnobKind.INTERFACES: "eth0",
@@ -200,6 +207,14 @@ def value_of(knob: Knob, given: object, word: str, context: PathContext) -> Valu
             return "auto" if word == "auto" else modules_of(knob, given)
         case KnobKind.INTERFACES:
             return interfaces_of(given)
+        case KnobKind.ADDRESS:
+            return address_of(given)
+        case KnobKind.WEBHOOK:
+            return webhook_source_of(knob.name, given, context)
+        case KnobKind.COMMAND:
+            return command_of(knob.name, given)
+        case KnobKind.EVENTS:
+            return events_of(knob.name, given)
         case KnobKind.LIMITS:
             return changed_limits(knob, given)
         case KnobKind.SHARE:  # kept as text, because `show` takes a float for a duration

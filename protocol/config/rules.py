@@ -105,12 +105,16 @@ def need_violations(settings: Settings, sources: Mapping[str, str]) -> Iterator[
             continue
         for needed, why in knob.needs.items():
             others = needed.split(" or ")
-            if not any(getattr(settings, other) for other in others):
-                fix = f"{SET[KNOBS[others[0]].kind].format(needed)}, or leave out {name}"
+            if not any(_is_on(other, getattr(settings, other)) for other in others):
+                fix = f"{SET.get(KNOBS[others[0]].kind, 'set {}').format(needed)}, or leave out {name}"
                 yield Violation((name, *others), f"{name} needs {needed}: {why}", fix)
 
 
-SET = {KnobKind.FOLDER: "set {} to a directory", KnobKind.FLAG: "set {} to true", KnobKind.COUNT: "set {}"}
+def _is_on(name: str, value: object) -> bool:
+    return value is not None if KNOBS[name].off else bool(value)  # port 0 is on
+
+
+SET = {KnobKind.FOLDER: "set {} to a directory", KnobKind.FLAG: "set {} to true"}
 """The fix for a missing prerequisite, by its kind."""
 
 
@@ -131,6 +135,8 @@ def world_violations(settings: Settings) -> Iterator[Violation]:
 
 
 def other_violations(settings: Settings) -> Iterator[Violation]:
+    if (settings.metrics_port or 0) > 65_535:
+        yield Violation(("metrics_port",), "metrics_port must be at most 65535", "choose a port such as 9464, or 0")
     if settings.save is not None and settings.non_persistent_local_ckpt_dir is not None:
         save, local = PurePosixPath(settings.save), PurePosixPath(settings.non_persistent_local_ckpt_dir)
         if save.is_relative_to(local):

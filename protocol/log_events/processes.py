@@ -144,3 +144,11 @@ class HistoryEvent(LogEvent, tag="history", frozen=True):
 
     Action: Check the space and health of the run directory's file system.
     """
+
+
+class ExporterEvent(LogEvent, tag="exporter", frozen=True):
+    """The address of the [metrics](alerts.md), a delivered notification, or a failure of either. Training is not
+    affected.
+
+    Action: After a warning, check `metrics_port`, `notify_webhook` or `notify_command`, as the message advises.
+    """

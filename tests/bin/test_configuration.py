@@ -54,6 +54,11 @@ def test_later_sources_win_and_each_value_records_its_source(tmp_path: Path) -> 
 
 
 TEXTS = {
+    "metrics_host": "::1",
+    "network_interface": "eth0",
+    "notify_webhook": "env:HOOK",
+    "notify_command": "./notify.sh",
+    "notify_on": "incident,failed",
     "monitor_process_logdir": "/tmp",
     "preload": "transformers,my.data",
     "ft_state_dir": "/state",
@@ -66,6 +71,8 @@ TEXTS = {
 DURABLE = 'save = "/ckpt"\n'
 LOCAL = 'non_persistent_local_ckpt_dir = "/local"\n'
 BESIDE = {
+    "metrics_host": "metrics_port = 0\n",
+    **dict.fromkeys(("notify_on", "notify_interval"), 'notify_command = "./notify.sh"\n'),
     "heartbeat_interval": "heartbeat_timeout = 100\n",
     "barrier_timeout": "hard_timeout = 61\nheartbeat_timeout = 61\n",
     **dict.fromkeys(("safety_factor", "ft_state_dir"), "calc_ft_timeouts = true\n"),

@@ -91,6 +91,12 @@ SET: dict[str, Any] = {
     "restart_mode": "auto",
     "recovery_timeout": 33.0,
     "gpu_health_check": False,
+    "metrics_port": 0,
+    "metrics_host": "127.0.0.2",
+    "notify_webhook": "env:HOOK",
+    "notify_command": "cat >notified",
+    "notify_on": "failed",
+    "notify_interval": 59.0,
 }
 """Every setting with a non-default value, except LEFT_AT_DEFAULT: this job cannot change them, or other settings
 depend on them.
@@ -143,7 +149,7 @@ def test_every_setting_reaches_agents_and_ranks(launch: Callable[..., Job], tmp_
     """A rank receives the same settings object that its agent uses. The test also checks some of the effects."""
     folders = {name: str(tmp_path / str(SET[name])) for name, knob in KNOBS.items() if knob.kind is KnobKind.FOLDER}
     wanted = {**SET, **folders}
-    given = {**wanted, "preload": "off", "restart_mode": None}
+    given = {**wanted, "preload": "off", "restart_mode": None, "env": {"HOOK": "http://127.0.0.1/never-used"}}
     job = launch(TRAINER, nproc=1, nodes=("n0", "n1"), agent_options=["--soft-timeout", "17"], **given)
     for rank in (0, 1):
         assert job.wait_event("has", 60, rank=rank).more["settings"] == wanted

@@ -1,0 +1,1 @@
+"""The exporter: a child process of the controller that serves metrics and sends notifications. See `process.py`."""

@@ -1,0 +1,150 @@
+"""Decides which notifications a job calls for, and words them. Pure: it compares successive models of the job."""
+
+from collections import deque
+from collections.abc import Iterable, Iterator
+from math import inf
+from typing import Any
+
+import msgspec
+
+from ...protocol.host.text import counted, shortened
+from ..log.lines import one_line
+from ..model.incidents import ATTEMPT_LOST
+from ..model.types import HealthState, Incident, JobModel
+from ..views.words import describe_goodput, duration
+
+SETTLE_S = 10.0
+"""An incident is reported once the ranks have restarted, when its root cause is final, or else after this time."""
+
+DEGRADED_S = 10.0
+"""A job must stay degraded for this long, so that an agent's reconnection is not reported."""
+
+MAX_EVENTS, MAX_TEXT = 10, 300
+"""A message lists at most this many events, and quotes at most this many characters of a cause."""
+
+_PROBLEMS = (HealthState.DEGRADED, HealthState.STALLED, HealthState.UNRESPONSIVE)
+
+
+class JobEvent(msgspec.Struct, frozen=True):
+    """One entry of a notification. `event` is one of the values of the setting `notify_on`."""
+
+    event: str
+    time: float
+    text: str
+
+
+class NewsFinder:
+    """Returns each event after the Unix time `since` once. `is_first` adds the start of the attempt."""
+
+    def __init__(self, since: float, *, is_first: bool) -> None:
+        self._incidents_after = self._failovers_after = since
+        self._awaits_start = self._awaits_lost_attempt = is_first
+        self._problem: HealthState | None = None
+        """The problem that was reported last, until the job is healthy again."""
+        self._degraded_since = inf
+        self._has_ended = False
+
+    def news(self, model: JobModel) -> list[JobEvent]:
+        found = [*self._start(model), *self._failovers(model), *self._incidents(model, model.end is not None, inf)]
+        return [*found, *self._health(model)]
+
+    def last_news(self, model: JobModel, until: float) -> list[JobEvent]:
+        """Return the incidents before `until` that are still unreported. A later exporter reports everything else."""
+        return list(self._incidents(model, True, until))
+
+    def _start(self, model: JobModel) -> Iterator[JobEvent]:
+        if self._awaits_lost_attempt:  # the exporter of that attempt was lost with it
+            self._awaits_lost_attempt = False
+            lost = (each for each in model.incidents if each.kind == ATTEMPT_LOST and each.attempt == model.attempt - 1)
+            yield from map(_incident_event, lost)
+        if self._awaits_start and model.health.state in (HealthState.HEALTHY, HealthState.DEGRADED):
+            self._awaits_start = False
+            yield JobEvent("started", model.now, f"attempt {model.attempt} has {counted(model.world_size, 'rank')}")
+
+    def _failovers(self, model: JobModel) -> Iterator[JobEvent]:
+        for at in model.failovers:
+            if at > self._failovers_after:
+                self._failovers_after = at
+                yield JobEvent("failover", at, "a new controller has taken over")
+
+    def _incidents(self, model: JobModel, is_last: bool, until: float) -> Iterator[JobEvent]:
+        for each in model.incidents:
+            is_settled = each.restart_s is not None or each is not model.incidents[-1]
+            is_due = is_last or is_settled or model.now - each.detected >= SETTLE_S
+            if is_due and self._incidents_after < each.detected < until and each.attempt == model.attempt:
+                self._incidents_after = each.detected
+                yield _incident_event(each)
+
+    def _health(self, model: JobModel) -> Iterator[JobEvent]:
+        state, why = model.health.state, "; ".join(shortened(each, MAX_TEXT) for each in model.health.reasons[:3])
+        self._degraded_since = min(self._degraded_since, model.now) if state is HealthState.DEGRADED else inf
+        is_brief = state is HealthState.DEGRADED and model.now - self._degraded_since < DEGRADED_S
+        if model.end is not None:
+            if not self._has_ended:
+                self._has_ended = True
+                yield JobEvent(state.value, model.until, f"{why}; goodput {describe_goodput(model.goodput)}")
+        elif state in _PROBLEMS and state is not self._problem and not is_brief:
+            self._problem = state
+            yield JobEvent(state.value, model.now, why)
+        elif state is HealthState.HEALTHY and self._problem is not None:
+            was, self._problem = self._problem, None
+            yield JobEvent(state.value, model.now, f"the job is no longer {was.value}")
+
+
+def _incident_event(incident: Incident) -> JobEvent:
+    text = shortened(incident.summary, MAX_TEXT)
+    if incident.rank is not None:
+        text = f"rank {incident.rank} on {shortened(incident.node, MAX_TEXT)}: {text}"
+    if incident.step is not None:
+        text += f", after step {incident.step}"
+    if incident.restart_s is not None:
+        text += f"; the restart took {duration(incident.restart_s)}"
+    return JobEvent("incident", incident.detected, f"{text}. Action: {shortened(incident.action, MAX_TEXT)}")
+
+
+class UnsentEvents:
+    """The events that one destination has not received yet. Of more than MAX_EVENTS, the older ones are counted."""
+
+    def __init__(self, interval_s: float) -> None:
+        self._interval_s = interval_s
+        self._events: deque[JobEvent] = deque(maxlen=MAX_EVENTS)
+        self._added = self._delivered = self._taken = 0
+        self._next_at = -inf
+
+    def add(self, events: Iterable[JobEvent]) -> None:
+        for event in events:
+            self._events.append(event)
+            self._added += 1
+
+    @property
+    def due_at(self) -> float:
+        """The time at which the next message may be sent; infinite if there is nothing to send."""
+        return self._next_at if self._added > self._delivered else inf
+
+    def take(self, now: float) -> tuple[list[JobEvent], int]:
+        """Return the next message's events and the number of omitted ones. They are kept until `delivered`."""
+        self._next_at, self._taken = now + self._interval_s, self._added
+        waiting = self._added - self._delivered
+        events = list(self._events)[-waiting:]
+        return events, waiting - len(events)
+
+    def delivered(self) -> None:
+        self._delivered = self._taken
+
+
+def message(model: JobModel, events: list[JobEvent], omitted: int) -> dict[str, Any]:
+    """Return the JSON object of a notification. Its keys are a released interface. `text` is plain text."""
+    step = "" if model.step is None else f" at step {model.step}"
+    lines = [f"perdure job {model.job}: {model.health.state.value}{step}"]
+    lines += [f"- {counted(omitted, 'earlier event')}; see perdure inspect"] if omitted else []
+    lines += (f"- {each.event}: {each.text}" for each in events)
+    return {
+        "text": "\n".join(map(one_line, lines)),
+        "job": model.job,
+        "attempt": model.attempt,
+        "health": model.health.state.value,
+        "step": model.step,
+        "exit_code": model.end and model.end.code,
+        "events": msgspec.to_builtins(events),
+        "omitted": omitted,
+    }

@@ -1,0 +1,114 @@
+"""Renders a job's model as one HTML page that loads nothing and is complete without scripts.
+
+The template escapes every value. As a second barrier, the page's content security policy allows only its own script.
+"""
+
+import base64
+import hashlib
+import time
+from collections import defaultdict
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+
+import jinja2
+from markupsafe import Markup
+
+from ...protocol.host.text import clip, counted, shortened
+from ..core.state import wording
+from ..log.lines import one_line
+from ..model.types import PART_LABELS, SEVERITY, Incident, JobModel, Part
+from ..views import words
+from ..views.frames import without_own_frames
+from ..views.terminal import incident_cost
+from . import charts
+
+FILES = Path(__file__).parent
+
+MAX_STACKS, MAX_GROUPS = 4, 6
+"""The most distinct stacks of one incident, and the most rows in the tables of causes and nodes."""
+
+STACK_BUDGET, STACK_LIMITS = 3_000_000, (1200, 20_000)
+"""The characters that all stacks share, and the least and most that one stack gets."""
+
+
+@dataclass(frozen=True, slots=True)
+class IncidentGroup:
+    """The incidents that share a cause or a node. `cost_s` is the sum of the known costs; None if none is known."""
+
+    name: str
+    count: int
+    cost_s: float | None
+
+
+def render_page(model: JobModel, version: str, *, all_frames: bool = False) -> str:
+    """Return the report on `model`. `version` is perdure's, and `all_frames` keeps its own frames in stacks."""
+    environment = jinja2.Environment(
+        autoescape=True, undefined=jinja2.StrictUndefined, trim_blocks=True, lstrip_blocks=True, finalize=_visible
+    )
+    script, axis = (FILES / "page.js").read_text(), charts.TimeAxis(model.began, model.until)
+    has_heat = any(any(column.work_s) for column in model.heat_map)
+    stack_count = sum(bool(each.detail) + min(len(set(each.stacks.values())), MAX_STACKS) for each in model.incidents)
+    limit = min(max(STACK_BUDGET // max(stack_count, 1), STACK_LIMITS[0]), STACK_LIMITS[1])
+    return environment.from_string((FILES / "page.html").read_text()).render(
+        model=model,
+        version=version,
+        zone=time.strftime("%Z (%z)", time.localtime(model.until)),
+        severity=SEVERITY[model.health.state],
+        style=Markup((FILES / "page.css").read_text()),
+        script=Markup(script),
+        script_hash=base64.b64encode(hashlib.sha256(script.encode()).digest()).decode(),
+        charts=charts,
+        progress=charts.ProgressChart(model, axis),
+        recent=charts.ProgressChart(model, recent) if (recent := charts.recent_axis(model)) else None,
+        heat=charts.HeatMap(model, axis) if has_heat else None,
+        parts=[(part, PART_LABELS[part], model.goodput.seconds[part]) for part in Part],
+        total=_group("", model.incidents),
+        causes=_groups(model.incidents, lambda each: shortened(each.summary, 200)),
+        nodes=_groups(model.incidents, lambda each: each.node),
+        max_groups=MAX_GROUPS,
+        stacks=[list(_stacks(each, limit, all_frames=all_frames)) for each in model.incidents],
+        incident_cost=incident_cost,
+        counted=counted,
+        shortened=shortened,
+        words=words,
+    )
+
+
+def _visible(value: object) -> object:
+    """Escape what would be invisible or would reorder the text around it, such as NUL or a direction mark."""
+    if type(value) is not str or value.isprintable():
+        return value
+    return "\n".join(one_line(line.expandtabs()) for line in value.split("\n"))
+
+
+def _group(name: str, incidents: Sequence[Incident]) -> IncidentGroup:
+    costs = [each.cost_s for each in incidents if each.cost_s is not None]
+    return IncidentGroup(name, len(incidents), sum(costs) if costs else None)
+
+
+def _groups(incidents: Sequence[Incident], key: Callable[[Incident], str]) -> list[IncidentGroup]:
+    """Group the incidents that have a `key`, with the largest group first."""
+    by_key: dict[str, list[Incident]] = defaultdict(list)
+    for each in incidents:
+        by_key[key(each)].append(each)
+    groups = (_group(name, members) for name, members in by_key.items() if name)
+    return sorted(groups, key=lambda group: (-group.count, -(group.cost_s or 0.0)))
+
+
+def _stacks(incident: Incident, limit: int, *, all_frames: bool) -> Iterator[tuple[str, str]]:
+    """Yield the title and text of each stack. Ranks with the same stack share one, and the root cause's is first."""
+
+    def shown(stack: str) -> str:
+        return clip(stack if all_frames else without_own_frames(stack), limit).strip("\n")
+
+    ranks_at: dict[str, list[int]] = defaultdict(list)
+    for rank in sorted(incident.stacks, key=lambda rank: (rank != incident.rank, rank)):
+        ranks_at[incident.stacks[rank]].append(rank)
+    if incident.detail and incident.detail not in ranks_at:
+        yield "Traceback or last output of the root cause", shown(incident.detail)
+    for stack, ranks in list(ranks_at.items())[:MAX_STACKS]:
+        yield f"Stack of {wording.ranks(sorted(ranks))}", shown(stack)
+    if len(ranks_at) > MAX_STACKS:
+        command = f"perdure inspect --attempt {incident.attempt} --round {incident.round}"
+        yield f"{counted(len(ranks_at) - MAX_STACKS, 'more stack')}; to see all, run", command
