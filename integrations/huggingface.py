@@ -17,7 +17,7 @@ from torch.distributed.fsdp import FullyShardedDataParallel
 
 from .common import files
 from .common.patches import FrameworkPatches, ignored, require
-from .common.training import FrameworkRound, SavedValue, resilient_main
+from .common.training import FrameworkRound, SavedProgress, resilient_main
 from .pytorch.loader import ResumableLoader
 from .pytorch.random_state import RandomSnapshot, get_random, set_random
 from .pytorch.seeking import is_plain_loader
@@ -137,7 +137,7 @@ class _TrainerAdapter:
             # A training that has reached max_steps may be extended.
             "stopped_early": self._is_finished and trainer.state.global_step < trainer.state.max_steps,
         }
-        return {**self._objects(), "trainer": SavedValue((progress,))}
+        return {**self._objects(), "trainer": SavedProgress(progress)}
 
     def save_natively(self) -> None:
         if not getattr(self._trainer, "is_distributed_loading_by_transformers", False):  # the trainer cannot save these
@@ -195,9 +195,9 @@ class _TrainerAdapter:
         return prepared
 
     def _restore(self, max_steps: int) -> tuple[int, int]:
-        trainer, saved = self._trainer, SavedValue()
+        trainer, saved = self._trainer, SavedProgress()
         self._training.round.checkpointer.restore({**self._objects(), "trainer": saved})
-        (progress,) = saved.value
+        progress = saved.value
         for name in self._buckets.keys() & progress["buckets"].keys():
             self._buckets[name].load_state_dict(progress["buckets"][name])
         fresh, trainer.state = trainer.state, type(trainer.state)(**json.loads(progress["state"]))

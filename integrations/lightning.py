@@ -14,12 +14,13 @@ from collections.abc import Callable, Mapping
 from functools import partial
 from importlib import import_module
 from importlib.util import find_spec
+from itertools import compress
 from pathlib import Path
 from typing import Any, TypeVar
 
 from .common import files
 from .common.patches import FrameworkPatches, ignored
-from .common.training import FrameworkRound, SavedValue, resilient_main
+from .common.training import FrameworkRound, SavedProgress, SavedValue, resilient_main
 from .pytorch.loader import ResumableLoader
 from .pytorch.random_state import get_random, set_random
 from .pytorch.state import bucket_layouts
@@ -115,6 +116,8 @@ class _FitAdapter:
         patches.wrap(loop, "on_advance_end", self._end_epoch)
         patches.before(loop, "on_run_end", self._finish)
         if training.resumes:
+            patches.wrap(trainer.strategy, "setup", self._keep_buffers)
+            patches.replace(trainer, "_run_sanity_check", ignored)  # as after Lightning's own resume
             patches.before(trainer, "_run_stage", self._forget_restart)
             patches.wrap(loop.epoch_loop._results, "update_metrics", self._update_metric)
 
@@ -148,7 +151,7 @@ class _FitAdapter:
             **self._sharded_objects(),
             "tensors": SavedValue(tensors),
             "trainer": SavedValue(checkpoint),
-            "progress": SavedValue((progress,)),
+            "progress": SavedProgress(progress),
         }
 
     def save_natively(self) -> None:
@@ -179,10 +182,28 @@ class _FitAdapter:
         original(*args, **kwargs)
         if not self._training.resumes or self._trainer.state.fn != "fit":
             return
-        saved = {name: SavedValue() for name in ("tensors", "trainer", "progress")}
+        saved = {"tensors": SavedValue(), "trainer": SavedValue(), "progress": SavedProgress()}
         self._training.round.checkpointer.restore({**self._sharded_objects(), **saved})
         self._trainer._checkpoint_connector._loaded_checkpoint = saved["trainer"].value | saved["tensors"].value
-        self._restored = saved["progress"].value[0]
+        self._restored = saved["progress"].value
+
+    def _keep_buffers(self, original: Any, trainer: Any) -> None:
+        """Keep this rank's restored buffers, which the construction of DDP overwrites with those of rank 0."""
+        module = trainer.lightning_module
+        kept = {} if self._is_sharded else {name: each.clone() for name, each in module.named_buffers()}
+        original(trainer)
+        for name, each in module.named_buffers():
+            if name in kept:
+                each.detach().copy_(kept[name])
+
+    def _start_validation_workers(self, started: list[bool]) -> None:
+        """Start persistent workers before the generators are restored, because only their start draws a seed."""
+        if any(started):
+            self._trainer.validating = True
+            self._trainer.fit_loop.epoch_loop.val_loop.setup_data()
+            self._trainer.training = True
+            for loader in compress(self._validation_loaders(), started):
+                iter(loader)
 
     def _forget_restart(self) -> None:
         loop = self._trainer.fit_loop
@@ -278,9 +299,7 @@ class _FitAdapter:
             original()
             return
         loop._last_train_dl_reload_epoch = saved["reloaded"]
-        for loader, had_workers in zip(self._validation_loaders(), saved["persistent"], strict=False):
-            if had_workers:  # persistent workers draw their seed from the global generator at their first use only
-                iter(loader)
+        self._start_validation_workers(saved["persistent"])
         if not saved["in_epoch"]:
             self._restore_position(saved)
             original()

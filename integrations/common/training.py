@@ -143,6 +143,20 @@ class SavedValue:
         self.value = state["value"]
 
 
+class SavedProgress(SavedValue):
+    """An adapter's own record of where the training stands. A checkpoint stores it as one value, with its version."""
+
+    FORMAT = 1
+
+    def state_dict(self) -> dict[str, Any]:
+        return {} if self.value is None else {"value": (self.FORMAT, self.value)}
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        version, self.value = state["value"]
+        if version != self.FORMAT:
+            raise ValueError(f"the training's progress has format {version}, not {self.FORMAT}: upgrade perdure")
+
+
 def resilient_main(
     function: Callable[..., Any] | None,
     hooks: Mapping[str, Any],

@@ -23,7 +23,15 @@ pytestmark = [pytest.mark.fault, pytest.mark.xdist_group("integrations")]
 SCRIPTS = Path(__file__).with_name("frameworks")
 EXAMPLES = Path(__file__).parents[2] / "examples"
 MODULES = {"huggingface": "accelerate", "lightning": "lightning", "torchtitan": "torchtitan"}
-PRELOADED = ("transformers.trainer", "transformers.models.gpt2.modeling_gpt2", "lightning.pytorch", "tyro")
+PRELOADED = (
+    "transformers.trainer",
+    "transformers.models.gpt2.modeling_gpt2",
+    "lightning.pytorch",
+    "tyro",
+    "torch.utils.tensorboard",
+    "torch.distributed.pipelining",
+    "torchdata.stateful_dataloader",
+)
 DEADLINE_S = 400.0
 OFFLINE = {"HF_HUB_OFFLINE": "1", "OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": "lo"}
 
@@ -128,7 +136,7 @@ def test_the_frameworks_own_checkpoints_are_resumed_and_never_half_written(scrip
     assert run.digests() == run.run_alone("resumed")
 
 
-EPOCHS = {"max_steps": -1, "max_epochs": 3, "num_sanity_val_steps": 0}
+EPOCHS = {"max_steps": -1, "max_epochs": 3}
 BEST = {"load_best_model_at_end": True, "save_strategy": "epoch", "metric_for_best_model": "loss"}
 CASES = [
     pytest.param("lightning", {"fsdp": True}, id="lightning-fsdp"),
@@ -206,3 +214,18 @@ def test_a_slow_rank_is_named(script, framework):
     steady = {"args": {"eval_strategy": "no", "save_strategy": "no"}} if framework == "huggingface" else {}
     job = script(framework, straggler=1, **steady).run_job({}, save=False, heartbeat_interval=0.5)
     assert {rank for line in job.log("straggler") for rank in line["ranks"]} == {1}
+
+
+@wider
+def test_torchtitans_unfinished_checkpoints_mislead_no_later_load(script):
+    run = script("torchtitan")
+    run.run_alone()
+    saved = run.folder / "alone" / "out"
+    run.env["SCRIPT_OPTIONS"] = json.dumps({"args": [f"--checkpoint.initial_load_path={saved / 'step-10'}"]})
+    run.run_job({"save 10": "kill 0"}, save=False)
+    assert run.digests() == run.run_alone("initialized"), "the second round has loaded the initial weights too"
+
+    run.env["SCRIPT_OPTIONS"] = json.dumps({"args": ["--checkpoint.load_step=10"]})
+    assert (run.work / "out" / "step-20" / ".metadata").exists()
+    run.run_job({"save 20": "kill 0"}, ExitCode.BUDGET_SPENT, save=False, num_in_job_restarts=0)
+    assert not (run.work / "out" / "step-20" / ".metadata").exists(), "a half-overwritten checkpoint is incomplete"

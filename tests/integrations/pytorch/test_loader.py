@@ -3,6 +3,7 @@
 import pickle
 import random
 from itertools import islice
+from pathlib import Path
 
 import numpy as np
 import pytest
@@ -140,6 +141,16 @@ def test_cycle_sets_the_epoch_and_another_world_continues_at_the_same_sample():
     list(islice(loader.cycle(), 8))
     alone.load_state_dict(loader.state_dict())
     assert [int(each) for each in islice(alone.cycle(), 8)] == whole[16:]
+
+
+def test_a_stored_position_still_resumes():
+    """The sample has a position and generators after three batches, and the indices of the next seven."""
+    sample = Path(__file__).parents[2] / "stored" / "loader-position-1.pickle"
+    position, generators, expected = pickle.loads(sample.read_bytes())
+    loader = perdure.ResumableLoader(LOADERS["shuffled"]())
+    loader.load_state_dict(position)
+    perdure.RandomState().load_state_dict(generators)
+    assert [batch[:, 0].tolist() for batch in islice(loader.cycle(), 7)] == expected
 
 
 def test_an_empty_loader_and_an_unwrapped_one_are_refused():
