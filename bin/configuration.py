@@ -59,6 +59,11 @@ RESERVED = frozenset(
 """Environment variables of perdure that are not settings."""
 
 NAMES = (*KNOBS, *sorted(FIELDS))
+LAUNCH_OPTIONS = frozenset(
+    """nnodes nproc nproc_per_node node_rank master_addr master_port rdzv_endpoint rdzv_id max_restarts log_dir
+    nodes reserves agents job run_dir keys""".split()  # noqa: SIM905
+)
+"""Options of `perdure run` and `perdure slurm` that users may expect in the file."""
 MAX_KEYS = 1000
 """The maximum number of keys in the file, and of PERDURE_* variables."""
 MAX_VALUE = 4096
@@ -177,6 +182,9 @@ class ConfigurationBuilder:
         name = plain_key(field.name)
         if isinstance(field.given, dict):
             self.wrong.append(unknown_table(source.file, str(field), field.given))  # pyright: ignore[reportUnknownMemberType, reportUnknownArgumentType]
+        elif source.file and name in LAUNCH_OPTIONS:
+            fix = f"delete it, and pass {COMMAND_LINE.key(name)} to the command"
+            self.wrong.append(Violation((), f"{name} is an option, not a setting", fix, source.cite(field)))
         elif source.file or nearest(name, NAMES, TYPO):
             meant = nearest(name, NAMES) if len(self.wrong) < 100 else None  # the search takes milliseconds
             fix = (

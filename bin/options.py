@@ -98,6 +98,8 @@ def nearest(name: str, known: Iterable[str], similarity: float = 0.6) -> str | N
 
 def unknown_option_message(word: str, words: Sequence[str], known: Sequence[str]) -> str:
     """Return the error message for the unknown option `word`, given the command line and the valid options."""
+    if not word.startswith("-"):
+        return f"unexpected argument {word}; see --help"
     flag, given, value = word.partition("=")
     after = words[words.index(word) + 1 :] if word in words else ()
     if not given and after and not after[0].startswith("-"):

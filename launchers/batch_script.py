@@ -66,8 +66,7 @@ def _directive_value(value: str) -> str:
 SETTINGS = """
 # These are the settings that `perdure slurm` validated. The job ignores perdure.toml and the settings in the
 # environment of sbatch. To change a setting, run `perdure slurm` again.
-for name in {names}; do
-    name=PERDURE_$name
+for name in {names} "${{!PET_@}}" RANKS_PER_TASK; do
     case ${{!name+$name=${{!name}}}} in
         {unchanged}) ;;
         *) echo "job.sbatch: ignoring $name, because this script has its own settings" >&2 ;;
@@ -81,13 +80,14 @@ export PERDURE_CONFIG=/dev/null
 
 def _settings(request: JobRequest) -> str:
     """Return the shell commands that make the settings of `request` the job's only ones."""
-    names = sorted(name.upper() for name in ("config", *KNOBS, *FIELDS))
-    variables = (f"PERDURE_{name}" for name in names)
-    unchanged = ["", *(f"{name}={request.environ[name]}" for name in variables if name in request.environ)]
+    names = sorted(name.upper() for name in ("agents", "config", "controller", *KNOBS, *FIELDS))
+    read = (f"PERDURE_{name}" for name in names if name not in ("AGENTS", "CONTROLLER"))
+    unchanged = ["", f"RANKS_PER_TASK={request.nproc}"]
+    unchanged += [f"{name}={request.environ[name]}" for name in read if name in request.environ]
     exports = "".join(f"export {name}={shlex.quote(value)}\n" for name, value in request.knobs.items())
     if run_dir := request.environ.get("PERDURE_RUN_DIR"):
         exports += f'[ -n "${{PERDURE_RUN_DIR:-}}" ] || PERDURE_RUN_DIR={shlex.quote(str(Path(run_dir).absolute()))}\n'
-    listed = " \\\n    ".join(textwrap.wrap(" ".join(names), 104))
+    listed = " \\\n    ".join(textwrap.wrap(" ".join(f"PERDURE_{name}" for name in names), 104))
     return SETTINGS.format(names=listed, unchanged=" | ".join(map(shlex.quote, unchanged)), exports=exports)
 
 

@@ -55,6 +55,15 @@ class Settings(msgspec.Struct, frozen=True):
             zero=True,
         ),
     ] = "auto"
+    grow_wait: Annotated[
+        float,
+        Knob(
+            "When a node joins a job that is below its full size, wait this long for more, then save and restart with "
+            "them. Applies with --nnodes, or if set explicitly.",
+            off="new nodes are hot spares until the next round",
+            zero=True,
+        ),
+    ] = 10.0
     world_size_multiple_of: Annotated[int, Knob("Keep the world size a multiple of N.")] = 1
     relay_min_agents: Annotated[
         int | None,

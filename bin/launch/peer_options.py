@@ -5,6 +5,7 @@ number other than 0. An option either has an effect or is ignored with one line 
 """
 
 import argparse
+import shlex
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 
@@ -104,7 +105,8 @@ def set_setting(args: argparse.Namespace, name: str, value: object, source: str)
     try:
         parse(KNOBS[name], str(value), text=True)
     except Unusable as error:
-        raise ConfigurationError([Violation((name,), error.rule, error.fix, f"{source} = {value}")]) from None
+        example = "" if error.example is None else f" {KNOBS[name].flag}={shlex.quote(str(error.example))} instead"
+        raise ConfigurationError([Violation((name,), error.rule, error.fix + example, f"{source} = {value}")]) from None
     setattr(args, name, str(value))
 
 

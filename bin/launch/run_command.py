@@ -59,6 +59,7 @@ def main(args: argparse.Namespace) -> int:
         place = find_place(os.environ, args.job, args.agents)
         way = joining.plan(args, os.environ, alone=place.alone)
         place = replace(place, job=args.job or place.job, alone=place.alone and not way.is_external)
+        torchrun_options.check_node_rank(args, alone=place.alone)
         stack = observe(os.environ)
         run_dir = find_run_dir(os.environ, args.run_dir, place.job)
         # A controller on another host has its own settings; the agent checks these rules once it receives them.

@@ -35,6 +35,11 @@ UNAVAILABLE = (signal.SIGKILL, signal.SIGSTOP, signal.SIGCHLD)
 
 NO_RENDEZVOUS = "the controller assigns the ranks, without a rendezvous store"
 
+WITHOUT_KEYS = (
+    "without keys, the nodes must share the run directory. If they do not, run `perdure keys FILE` once, copy FILE to "
+    "every node, and add --keys FILE"
+)
+
 # ---- values ---------------------------------------------------------------------------------------------------
 
 
@@ -169,6 +174,10 @@ def apply(args: argparse.Namespace, environ: Mapping[str, str]) -> list[str]:
     lines = read_variables(args, environ, (*OPTIONS, *ft_options.OPTIONS))
     if args.nproc is None:
         args.nproc = 1 if args.nproc_per_node is None else args.nproc_per_node
+    if args.nnodes and args.nnodes[0] > 1 and (args.standalone or args.agents == 1):
+        alone = "--standalone" if args.standalone else "--agents 1"
+        rule = f"the job needs {args.nnodes[0]} nodes, but with {alone} each node would train alone"
+        raise refusal(f"--nnodes={args.nnodes[0]} {alone}", rule, f"leave out {alone}, or write --nnodes=1")
     if args.standalone:
         args.nnodes, args.node_rank = args.nnodes and (1, 1), None
         args.rdzv_backend = args.rdzv_endpoint = args.master_addr = None
@@ -215,7 +224,10 @@ def _apply_rendezvous(args: argparse.Namespace, environ: Mapping[str, str]) -> l
         lines.append(ignoring(f"{given} and its endpoint", NO_RENDEZVOUS))
         args.rdzv_endpoint = None
     args.endpoint = args.rdzv_endpoint or args.master_addr or None
-    if args.master_port is not None and not (args.plain_text or given_source(environ)):  # see joining.py
+    has_no_keys = not (args.plain_text or given_source(environ))  # see joining.py
+    if has_no_keys and args.endpoint and (args.agents or 1) > 1 and "SLURM_JOB_ID" not in environ:
+        lines.append(WITHOUT_KEYS)
+    if has_no_keys and args.master_port is not None:
         lines.append(ignoring(f"--master-port {args.master_port}", "each round picks its own free MASTER_PORT"))
     return lines
 
@@ -241,6 +253,13 @@ def check_virtual_local_rank(args: argparse.Namespace, environ: Mapping[str, str
     if args.virtual_local_rank and visible is not None and len(visible.split(",")) < args.nproc:
         given = f"--virtual-local-rank with {args.nproc} ranks and CUDA_VISIBLE_DEVICES={visible}"
         raise refusal(given, "each rank needs a GPU of its own", "start fewer ranks, or list more GPUs")
+
+
+def check_node_rank(args: argparse.Namespace, *, alone: bool) -> None:
+    """Raise ConfigurationError if a later node of a job would train alone. The c10d backend disregards the index."""
+    if alone and args.node_rank and args.rdzv_backend != "c10d":
+        rule = "a job of one node has only node 0, so this node would train alone"
+        raise refusal(f"--node-rank={args.node_rank}", rule, "give the number of nodes with --nnodes")
 
 
 def min_agents(args: argparse.Namespace) -> int:

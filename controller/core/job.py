@@ -22,6 +22,7 @@ from .phases import (
     evictions,
     failover,
     forming,
+    growing,
     operator_requests,
     planning,
     reconfiguring,
@@ -151,7 +152,7 @@ RULES: dict[JobPhase, tuple[tuple[Timer | None, Rule], ...]] = {
 NEW_ROUNDS_KEPT = 8
 """More than the rounds that can begin between two iterations of the controller's loop."""
 
-_SAVES = Timer.SAVES  # enum member lookup is slow in Python 3.11
+_SAVES, _GROW = Timer.SAVES, Timer.GROW  # enum member lookup is slow in Python 3.11
 
 
 class Job:
@@ -175,6 +176,7 @@ class Job:
                 or (job.evictions and evictions.decide(job))
                 or (job.links and links.shorten_grace(job))
                 or ((job.round.checkpoints.awaited or _SAVES in job.timers) and passing.expire(job))
+                or (_GROW in job.timers and growing.decide(job))
                 or (job.settings.replication and copies.order_missing_replicas(job))
                 or ((job.stop.request or job.stop.planned) and stopping.agree(job))
             )

@@ -18,6 +18,7 @@
 
 set -u
 ranks_per_task=${RANKS_PER_TASK:-2} # the number of GPUs per node
+export SLURM_EXPORT_ENV=ALL # the agents need this script's variables, even after sbatch --export=NONE
 export SLURM_OOM_KILL_STEP=0 # one rank that runs out of memory must not end the step on all nodes
 export PERDURE_RUN_DIR=${PERDURE_RUN_DIR:-$PWD/perdure-runs/$SLURM_JOB_ID}
 [ $# -gt 0 ] || set -- python examples/train_gpt.py

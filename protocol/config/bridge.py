@@ -4,6 +4,7 @@ A field with an equivalent is mapped, a harmless one is ignored with a reason, a
 The same rules serve perdure.toml and the configuration objects of a Bridge script.
 """
 
+import difflib
 from collections.abc import Mapping
 from typing import cast
 
@@ -284,7 +285,9 @@ def _refuse_settings_as_sections(table: object) -> None:
     for key, given in cast("dict[str, object]", table).items():
         if key in ("save", "load") and seconds_of(given) is not None:
             continue  # natural names for sections, and a duration is no directory
-        if plain_key(key) in KNOBS or plain_key(key) in FIELDS:
+        name = plain_key(key)
+        is_misspelled = "_" in name and difflib.get_close_matches(name[:100], KNOBS, n=1, cutoff=0.9)
+        if name in KNOBS or name in FIELDS or is_misspelled:
             names.append(key)
     if names:
         rule = "a section must not have the name of a setting: TOML puts every line below a header into that table"

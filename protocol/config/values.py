@@ -126,7 +126,7 @@ def directory_of(name: str, given: object, context: PathContext) -> str | None:
 
     def expand(found: re.Match[str]) -> str:
         variable = found[2] or found[3]
-        if value := found[1] or context.variables.get(variable) or _of_account(variable):
+        if value := found[1] or (variable and (context.variables.get(variable) or _of_account(variable))):
             return value
         if variable:
             raise Unusable(f"{name} uses ${variable}, which is unset or empty", f"export {variable}, or spell it out")
@@ -145,7 +145,7 @@ def directory_of(name: str, given: object, context: PathContext) -> str | None:
     return path if path.startswith("/") else None
 
 
-def _of_account(variable: str | None) -> str:
+def _of_account(variable: str) -> str:
     """Return the value of a variable that a login sets, because containers and cron jobs often lack it."""
     if variable not in ("USER", "LOGNAME", "HOME"):
         return ""

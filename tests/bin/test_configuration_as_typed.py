@@ -127,6 +127,18 @@ def test_settings_below_the_header_of_the_section_timeouts_are_refused(tmp_path)
     assert read(tmp_path, header).settings.rank_section_timeouts.endswith("step=20,checkpointing=420,save=300")
     (found,) = refusal(tmp_path, f"{header}soft-timeout = 30\nreport_time_interval = 9").violations
     assert found.fix == "move soft-timeout, report_time_interval above [rank_section_timeouts]"
+    assert refusal(tmp_path, f"{header}save_intervall = 100").violations[0].fix.startswith("move save_intervall above")
+
+
+@pytest.mark.parametrize("path", ["${SCRATCH:-/tmp}/ck", "$(pwd)/ck", "/ck$"])
+def test_shell_syntax_in_a_path_is_refused_with_the_real_environment(tmp_path, path):
+    with pytest.raises(ConfigurationError, match="may use only"):
+        load(PARSER.parse_args([f"--save={path}"]), os.environ, tmp_path)
+
+
+def test_an_option_in_the_file_is_not_just_to_be_deleted(tmp_path):
+    (found,) = refusal(tmp_path, "max-restarts = 3").violations
+    assert found.fix == "delete it, and pass --max-restarts to the command"
 
 
 def test_an_unrelated_variable_is_a_warning(tmp_path):

@@ -60,8 +60,42 @@ def test_two_nodes_with_only_a_master_address_and_a_range_continue_after_sigterm
     evicted.terminate()
     assert len(job.wait_round(1)) == 1
     assert (evicted.wait(60), len(job.events("saved"))) == (ExitCode.TERMINATED, 2)
+    job.start_agent("n2", 1)
+    assert (len(job.wait_round(2)), len(job.events("saved"))) == (2, 3), "the job grows again"
     assert job.finish() == 0
     assert (job.folder / "perdure-runs" / "127.0.0.1-29500" / "verdict.json").exists()
+
+
+def test_a_job_that_started_small_grows_without_losing_a_step(launch, tmp_path, port):
+    place = ["--nnodes=1:2", f"--rdzv-endpoint=127.0.0.1:{port}", "--run-dir=run"]
+    options = launcher(*place, elastic_wait=0.1, save=tmp_path / "checkpoints")
+    source = """
+    import torch
+
+    @perdure.resilient
+    def train(round):
+        state = {"steps": torch.zeros(1)}
+        start = round.checkpointer.restore(state) or 0
+        emit("entered", round, resumed=start, counted=int(state["steps"]))
+        for step in range(start + 1, 100_000 if round.world_size == 1 else 0):
+            state["steps"] += 1
+            round.ping(step)
+            if round.checkpointer.due(step):
+                round.checkpointer.save(step, state)
+            if round.should_stop(step):
+                return emit("stopped", round, last=step)
+            time.sleep(0.01)
+
+    train()
+    """
+    job = launch(source, nodes=("n0",), launcher=options, env=UNNAMED)
+    before = job.wait_round(0)
+    job.start_agent("n1", 1)
+    after = job.wait_round(1)
+    last = job.events("stopped")[0].more["last"]
+    assert [(after[rank].more["resumed"], after[rank].more["counted"]) for rank in (0, 1)] == [(last, last)] * 2
+    assert after[0].key == before[0].key
+    assert job.wait_end() == 0
 
 
 def test_with_a_shared_run_directory_the_survivors_outlast_the_first_node(launch, port):

@@ -50,7 +50,7 @@ OF_HANGS = {
 }
 """The timeouts of hang detection."""
 
-CAN_BE_OFF = OF_HANGS | {"takeover_timeout", "straggler_report_time_interval"}
+CAN_BE_OFF = OF_HANGS | {"takeover_timeout", "straggler_report_time_interval", "grow_wait"}
 
 
 def test_off_is_documented_wherever_the_type_allows_it() -> None:

@@ -284,11 +284,9 @@ class ControllerLink:
             if time.monotonic() >= patient_until:
                 patient_until = float("inf")
                 self._finder.warn(
-                    f"waiting for a controller: {self._run_dir} has no endpoint.json for this attempt. Start "
-                    "`perdure controller` with this run directory, which all machines must share. On a single "
-                    "machine, pass --agents 1 to start the controller automatically. Machines without a shared "
-                    "directory join by address: make keys with `perdure keys`, and give all of them PERDURE_KEYS and "
-                    "--rdzv-endpoint"
+                    "waiting for a controller. If the nodes share no run directory, run `perdure keys FILE` once, "
+                    "copy FILE to every node, and pass --keys FILE beside --master-addr or --rdzv-endpoint. Otherwise "
+                    f"start node 0 or `perdure controller`: {self._run_dir} has no endpoint.json for this attempt"
                 )
             await trio.sleep(pause)
             pause = min(pause * 2, longest)

@@ -1,8 +1,9 @@
-"""Derives the smallest allowed world from `--nnodes`, and reports every world that is smaller than the full one.
+"""Derives the allowed world sizes from `--nnodes`, and reports every world that is smaller than the full one.
 
 Rules:
 1. `--nnodes=N` means N, as in torchrun: the ranks of all N nodes train, or `active_world_size` of them. With
    `--nnodes=MIN:MAX`, the ranks of any MIN nodes are enough. An explicit `min_world_size` takes precedence.
+   Nodes beyond N or MAX are hot spares.
 2. The controller derives this from the agents' Hellos, because it may have been started without the option, and
    because nodes may have different numbers of ranks.
 3. A smaller world has a smaller global batch. It is therefore a warning, and the job's last line mentions it.
@@ -12,11 +13,12 @@ from collections.abc import Mapping
 
 import msgspec
 
+from ....protocol.config.knobs import OFF
 from ....protocol.log_events.job import SmallerWorldEvent
 from ....protocol.messages.controller_agent import Hello
 from ....protocol.settings import Settings
 from ..state.job_state import JobState
-from ..state.phase import JobPhase
+from ..state.phase import JobPhase, Timer
 
 SOURCE = "--nnodes"
 """The source of derived settings."""
@@ -26,12 +28,16 @@ LAST_CALL_S = 30.0
 
 
 def agent_joined(job: JobState, hello: Hello) -> None:
-    """Update the job's full size and minimum size, which are fixed once the first round is planned."""
+    """Update the job's sizes. The full and the minimum size are fixed once the first round is planned."""
+    if hello.min_agents:  # nodes may differ, so every node counts as the largest one
+        job.max_size = max(job.max_size, hello.expected * len(hello.slots))
     if job.phase is not JobPhase.FORMING:
+        expect_growth(job)
         return
     settings, ranks, present = job.settings, job.roster.not_lost(), job.roster.agents_not_lost()
     agents = max(job.expected, hello.expected, present)
     job.full_size = _allowed(settings, ranks * agents // present)  # missing agents count as average
+    job.full_size = min(job.full_size, largest(job) or job.full_size)
     if not hello.min_agents:
         return
     if hello.min_agents >= hello.expected:
@@ -41,6 +47,23 @@ def agent_joined(job: JobState, hello: Hello) -> None:
         least = min(least, settings.min_world_size) if "min_world_size" in job.sources else least
         _derive(job, "elastic_wait", LAST_CALL_S)
     _derive(job, "min_world_size", max(_allowed(settings, least), 1))
+
+
+def largest(job: JobState) -> int | None:
+    """Return the world size beyond which processes are hot spares, or None if all train."""
+    settings = job.settings
+    return settings.active_world_size or (max(job.max_size, settings.min_world_size) if job.max_size else None)
+
+
+def expect_growth(job: JobState) -> None:
+    """Set the timer of `phases/growing.py` if the job has more slots than ranks, and may use them."""
+    wait_s, slots = job.settings.grow_wait, job.roster.not_lost()
+    most = largest(job)
+    if wait_s == OFF or not (job.max_size or "grow_wait" in job.sources):
+        return
+    if job.phase is JobPhase.RUNNING and job.round.size < min(slots, most or slots):
+        at = job.now if most is not None and slots >= most else job.now + wait_s
+        job.timers[Timer.GROW] = min(at, job.timers.get(Timer.GROW, at))
 
 
 def _allowed(settings: Settings, ranks: int) -> int:

@@ -63,13 +63,21 @@ def _slots_of_target(job: JobState, target: str) -> list[SlotRecord]:
     return [] if record is None else [record]
 
 
+def _plan_growth(job: JobState, why: str) -> str:
+    """Plan a restart with all nodes. An operator may add nodes beyond the maximum of `--nnodes`."""
+    refusal = reconfiguring.plan_restart(job, why)
+    if job.max_size and not refusal:
+        job.max_size = max(job.max_size, sum(not (r.agent.lost or r.suspect) for r in job.roster.slots()))
+    return refusal
+
+
 def _grow(job: JobState, why: str) -> str:
     if job.phase not in IN_THE_FUNCTION:
-        return reconfiguring.plan_restart(job, why)
+        return _plan_growth(job, why)
     coming = [record for record in job.roster.slots() if record.standing in COMING]
     try:
         if reconfiguring.size_without(job, coming) > job.round.size:
-            return reconfiguring.plan_restart(job, why)
+            return _plan_growth(job, why)
         if reconfiguring.size_without(job) > job.round.size:  # a restart now would make all ranks wait
             slots = wording.listing(sorted(record.slot for record in coming))
             return f"these processes are still starting: {slots}; try again when they have finished their imports"

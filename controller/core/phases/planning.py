@@ -26,7 +26,7 @@ def start_next_round(job: JobState) -> bool:
     """Start the next round once no more ranks are expected and the backoff has passed."""
     is_held_back = Timer.BACKOFF in job.timers and not job.is_due(Timer.BACKOFF)
     roster, function, respawn = job.roster, job.completed, job.settings.respawn
-    target = job.settings.active_world_size or roster.size
+    target = sizing.largest(job) or roster.size
     may_wait = Timer.RESPAWN in job.timers and not job.is_due(Timer.RESPAWN)
     if Timer.ATTACH in job.timers or resume_wait.continues(job):
         return False
@@ -166,6 +166,7 @@ def _open_round(job: JobState, index: int, seats: dict[int, SlotRecord], plan: R
     job.budget.resumes_from(plan.resume.step if plan else -1)
     job.arm(Timer.ENTRY, job.settings.barrier_timeout)
     job.move(JobPhase.RUNNING)
+    sizing.expect_growth(job)
 
 
 def _assign_ranks(before: RoundState, seats: dict[int, SlotRecord]) -> tuple[list[int], dict[int, int]]:

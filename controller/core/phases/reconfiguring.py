@@ -7,7 +7,7 @@ Rules:
 3. If no rank ever checks whether to stop, the round ends right after its next complete checkpoint instead.
 4. A training function that completes first is not run again.
 5. A fault in the meantime ends the round as usual, and the next round includes the planned changes.
-6. An unmodified script restarts only for an eviction. All its ranks get SIGTERM, on which the script may save.
+6. An unmodified script restarts only if nodes are evicted or join. All its ranks get SIGTERM, on which it may save.
 """
 
 from collections.abc import Collection
@@ -64,6 +64,13 @@ def plan_eviction(job: JobState, why: str, out: Collection[SlotRecord]) -> str:
     if has_ranks:
         _begin(job, why)
     return ""
+
+
+def plan_growth(job: JobState, why: str) -> str:
+    """Plan a restart with more ranks, also of an unmodified script. Return an empty string, or why it is refused."""
+    if not (refusal := _refusal(job)):
+        _begin(job, why)
+    return refusal
 
 
 def _with_nodes(job: JobState, out: Collection[SlotRecord]) -> Collection[SlotRecord]:
@@ -140,7 +147,7 @@ def end_round(job: JobState) -> bool:
         job.timers.pop(timer, None)
     for record in round.seats.values():
         record.rank = None  # a later death of the process is not a fault of this round
-    text = f"round {round.index} is over" + (f": its ranks stopped after step {stop.step}" if stop.step else "")
+    text = f"round {round.index} is over" + (f": its ranks stopped after step {stop.step}" if stop.step > 0 else "")
     job.log(LeftEvent(text, step=stop.step))
     stragglers.conclude(job)
     planning.await_ranks(job)

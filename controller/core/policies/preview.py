@@ -18,6 +18,7 @@ from ....protocol.host.text import counted
 from ....protocol.log_events.job import FormingLateEvent, ProgramEvent
 from ....protocol.messages.controller_agent import Stage
 from ....protocol.names import NO_ROUND
+from ..agents import sizing
 from ..saves import orders
 from ..state.job_state import JobState
 from ..state.phase import Timer
@@ -60,7 +61,7 @@ def _announce(job: JobState) -> bool:
     slots = [record for record in job.roster.slots() if not record.agent.lost]
     size = len(slots)
     with suppress(CannotPlace):  # planning ends the job for that, unless more agents come
-        size = world_size(size, settings.active_world_size, settings.min_world_size, settings.world_size_multiple_of)
+        size = world_size(size, sizing.largest(job), settings.min_world_size, settings.world_size_multiple_of)
     seats = place(slots, {}, size)
     generations = {rank: record.state.generation for rank, record in seats.items()}
     job.preview = RoundState(NO_ROUND, seats, generations, Times(job.now), master_port=seats[0].agent.port)

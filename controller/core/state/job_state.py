@@ -130,6 +130,8 @@ class JobState:
     """The number of agents that the launcher has started; 0 while unknown."""
     full_size: int = 0
     """The world size with all of the job's agents; see `agents/sizing.py`."""
+    max_size: int = 0
+    """The largest world size that `--nnodes` allows; 0 without that option."""
     smallest: tuple[int, int] | None = None
     """The smallest world size below `full_size` that a round has had, and `full_size` at that time."""
     roster: Roster = field(default_factory=Roster)

@@ -69,6 +69,8 @@ class Timer(str, Enum):
     """Deadline for a node to join a job that is too small."""
     EVICTION = "eviction"
     """End of the interval in which the evictions of agents are collected."""
+    GROW = "grow"
+    """End of `grow_wait`, in which the nodes that join a running job are collected."""
     RESUME = "resume"
     """Deadline for the commit or the inventories on which the choice of the next round's checkpoint depends."""
     BACKOFF = "backoff"

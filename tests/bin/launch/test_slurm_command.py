@@ -40,6 +40,7 @@ def settings_of_job(script, folder, **environ):
         [BASH, "-c", f"{head}{ENV} -0"], cwd=folder, env=environ, capture_output=True, text=True, check=True
     )
     exported = dict(entry.split("=", 1) for entry in done.stdout.split("\0")[:-1])
+    assert not {"PET_NNODES", "PERDURE_AGENTS"} & exported.keys()
     return load(argparse.Namespace(), exported, folder).settings, done.stderr
 
 
@@ -52,11 +53,12 @@ def test_the_job_has_exactly_the_validated_settings(tmp_path, monkeypatch, capsy
     save = f"{os.path.realpath(tmp_path)}/it's $5/a $b"
     given = {"save_interval": 1000, "safety_factor": 2.5, "exit_timeout": 1234567.5, "calc_ft_timeouts": True}
     expected = Settings(save=save, min_world_size=2, **given)
-    assert settings_of_job(script, tmp_path, PERDURE_EXIT_TIMEOUT="1234567.5") == (expected, "")
+    assert settings_of_job(script, tmp_path, PERDURE_EXIT_TIMEOUT="1234567.5", RANKS_PER_TASK="1") == (expected, "")
 
     (other := tmp_path / "other").mkdir()
     (other / "perdure.toml").write_text("soft_timeout = 5\n")
     later = {"PERDURE_SAVE": "/x", "PERDURE_STOP_IF_DETECTED": "1", "PERDURE_CONFIG": "perdure.toml"}
+    later |= {"PET_NNODES": "1", "PERDURE_AGENTS": "1", "RANKS_PER_TASK": "8"}
     settings, said = settings_of_job(script, other, WHO="c", **later)
     assert settings == expected
     assert [name for name in later if f"ignoring {name}," not in said] == []

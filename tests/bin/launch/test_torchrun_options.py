@@ -9,9 +9,11 @@ import pytest
 
 from perdure.bin import configuration
 from perdure.bin.launch import run_command, torchrun_options
+from perdure.bin.main import main
 from perdure.bin.options import Parser
 from perdure.protocol.config.knobs import OFF
 from perdure.protocol.config.rules import ConfigurationError
+from perdure.protocol.exit_codes import ExitCode
 from perdure.protocol.settings import Settings
 
 
@@ -75,7 +77,29 @@ def test_pet_variables_are_the_defaults_of_the_options() -> None:
     assert (args.agents, args.nproc, args.node_rank) == (3, 2, 0)
     assert parse("t", PET_MODULE="1").module
     assert not parse("t", PET_MODULE="0").module
-    assert parse("t.py", PET_STANDALONE="1", **KUBEFLOW).agents == 1
+    assert parse("--nnodes=1 t.py", PET_STANDALONE="1", **KUBEFLOW).agents == 1
+
+
+@pytest.mark.parametrize("line", ["--standalone", "--agents=1", "--nnodes=1"])
+def test_a_node_of_a_larger_job_never_trains_alone(line, monkeypatch, tmp_path, capsys):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(run_command, "run_agent", pytest.fail)
+    for name, value in KUBEFLOW.items():
+        monkeypatch.setenv(name, value)
+    assert main(["run", line, "t.py"]) == ExitCode.USAGE
+    assert "would train alone" in capsys.readouterr().err
+
+
+def test_an_address_without_keys_is_explained_at_once():
+    line = "--nnodes=2 --master-addr=node0 --master-port=6000 t.py"
+    assert parse(line).notes[0] == torchrun_options.WITHOUT_KEYS
+    assert parse(line, PERDURE_KEYS="set").notes == parse("--master-addr=node0 t.py").notes == []
+
+
+def test_the_fix_for_a_mapped_option_can_be_pasted(tmp_path):
+    with pytest.raises(ConfigurationError, match="write --num-in-job-restarts=off instead"):
+        parse("--max-restarts=-1 t.py")
+    assert settings_of("--num-in-job-restarts=off t.py", tmp_path).num_in_job_restarts is None
 
 
 def test_a_bad_pet_variable_is_named_unless_the_command_line_overrides_it() -> None:
