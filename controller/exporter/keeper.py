@@ -75,6 +75,10 @@ class ExporterKeeper:
                 nursery.cancel_scope.cancel()
                 return f"exited with code {code}\n{other_output}".strip() if code else ""
         finally:
+            # If this controller was replaced, its exporter sees that, and still has events to send.
+            with trio.move_on_after(0.0 if self._job_ended.is_set() else 1.0) as scope:
+                scope.shield = True
+                await process.wait()
             process.kill()
             with trio.move_on_after(1.0) as scope:
                 scope.shield = True

@@ -37,7 +37,7 @@ class _NoRedirects(urllib.request.HTTPRedirectHandler):
 
 
 def post_to_webhook(source: str, content: dict[str, Any]) -> None:
-    """Post `content` to the URL that `source` names, which is read anew each time. Raises NotDelivered."""
+    """Post `content` to the URL that `source` names, which is read for each message. Raises NotDelivered."""
     parts = urlsplit(webhook_url(source, os.environ))
     account, _, host = parts.netloc.rpartition("@")
     headers = {"Content-Type": "application/json", "User-Agent": "perdure"}
