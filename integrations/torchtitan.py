@@ -77,7 +77,7 @@ class _TitanAdapter:
     """Connects one call of `Trainer.train` to the round."""
 
     def __init__(self, training: FrameworkRound, trainer: Any) -> None:
-        self._training, self._trainer, self._manager = training, trainer, trainer.checkpointer
+        self._training, self._trainer, self._manager = training, trainer, require(trainer, "checkpointer")
         self._loader: ResumableLoader[Any] = ResumableLoader(trainer.dataloader)
         self.has_stopped = False
         patches, phases = training.patches, training.phases
