@@ -5,6 +5,8 @@ A *slot* is a place for one rank process on an agent. Its *generation* counts th
 *round* is one run of the training function on one set of ranks, counted from 0.
 """
 
+import re
+import secrets
 from typing import NewType
 
 AgentName = NewType("AgentName", str)
@@ -28,3 +30,13 @@ STORE_SECRET = "PERDURE_STORE_SECRET"
 
 def slot_name(agent: AgentName, index: int) -> Slot:
     return Slot(f"{agent}/{index}")
+
+
+def random_job_id() -> str:
+    """Return an ID for a single-node job that has none."""
+    return f"local-{secrets.token_hex(4)}"
+
+
+def are_random_ids(*jobs: str) -> bool:
+    """Whether all IDs come from `random_job_id`. They may then stand for several starts of the same job."""
+    return all(re.fullmatch("local-[0-9a-f]{8}", job) for job in jobs)

@@ -1,4 +1,4 @@
-"""Gives `on_sigterm = auto` and `replacement_timeout = auto` their meaning, which depends on what runs the job.
+"""Chooses the defaults that depend on what runs the job, such as `on_sigterm = auto` and `replacement_timeout = auto`.
 
 Slurm takes precedence, because it may itself run on Kubernetes. It signals a whole job, and adds no node to one.
 """
@@ -27,6 +27,12 @@ def with_replacement_timeout(settings: Settings, environ: Mapping[str, str], *, 
         return settings
     wait_s = KUBERNETES_WAIT_S if _in_kubernetes(environ) else OTHER_WAIT_S
     return msgspec.structs.replace(settings, replacement_timeout=wait_s)
+
+
+def is_only_slurm_node(environ: Mapping[str, str]) -> bool:
+    """Whether this process runs on the only node of a Slurm job."""
+    is_on_a_node = "SLURMD_NODENAME" in environ  # salloc's shell on a login node has only the job's variables
+    return is_on_a_node and environ.get("SLURM_JOB_NUM_NODES") == "1" and environ.get("SLURM_HET_SIZE", "1") == "1"
 
 
 def _in_kubernetes(environ: Mapping[str, str]) -> bool:

@@ -20,8 +20,9 @@ import trio
 from ...controller.core.state.retries import Past
 from ...controller.exporter.task import check_webhook
 from ...controller.journal.counts import past_of
-from ...controller.journal.format import JournalError
+from ...controller.journal.format import JournalDamaged, JournalError
 from ...controller.journal.identity import job_identity
+from ...controller.journal.journal import OtherJob
 from ...controller.journal.leadership import STALE_S, Superseded, live_leader
 from ...controller.journal.lease import Lease, LeaseError, LeaseHeld, local_locks
 from ...controller.journal.limits_file import LimitsFile
@@ -35,14 +36,15 @@ from ...protocol.host.folder_trial import let_trials_finish
 from ...protocol.host.interfaces import NoSuchInterface, address_of_interface
 from ...protocol.log_events.job import LimitsEvent, SettingEvent, SettingsEvent
 from ...protocol.log_events.processes import DeputyEvent, LeaseEvent, ReplacedEvent
+from ...protocol.names import are_random_ids
 from ...protocol.run_files.endpoint import Endpoint, EndpointError
 from ...protocol.run_files.keys import KeysError, create_keys, keys_from_environment
-from ...protocol.run_files.verdict import RESTARTED, JobEnd
+from ...protocol.run_files.verdict import AFTER_JOINING, RESTARTED, JobEnd
 from ...protocol.settings import LOCAL, SAVE, Settings
 from ...protocol.transport.wire import WireError
 from .. import configuration, early_signals
 from . import joining
-from .cluster_defaults import with_replacement_timeout
+from .cluster_defaults import is_only_slurm_node, with_replacement_timeout
 from .launcher import add_job_arguments, find_job, find_node, find_run_dir
 
 USER_ERRORS = (
@@ -74,7 +76,11 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         metavar="N",
         help="Wait for N agents to join the job. (default: the number that the agents report)",
     )
-    parser.add_argument("--host", default="*", help="Listen for agents on this address. (default: all addresses)")
+    parser.add_argument(
+        "--host",
+        help="Listen for agents on this address. "
+        "(default: 127.0.0.1 in a Slurm job with one node, otherwise all addresses)",
+    )
     parser.add_argument("--port", type=int, default=0, help="TCP port that agents connect to. (default: any free one)")
     parser.add_argument(
         "--advertise",
@@ -173,7 +179,7 @@ def _await_turn(directory: RunDirectory, job: str, settings: Settings, replaced_
         while directory.unfinished_attempt() <= attempt and live_leader(directory.path, attempt, watch_s):
             pass
     directory.await_lookups()
-    end = JobEnd.read(directory.verdict) if has_waited else None
+    end = JobEnd.read(directory.verdict) if has_waited or os.environ.get(RESTARTED) == AFTER_JOINING else None
     if end is None and not (has_waited and directory.unfinished_attempt() > (replaced_in or attempt)):
         return lease
     lease.release()
@@ -250,13 +256,21 @@ def _lead(
         chosen: None to keep the settings from the journal.
         is_running: The attempt's agents are known to be alive.
     """
-    run = functools.partial(_run_controller, args, chosen, job, directory, lease, early_signals.hold())
+    run = functools.partial(_run_controller, args, chosen, job, directory, lease, early_signals.hold(), is_running)
     attempt = attempt_number(directory, os.environ.get)
     try:
         try:
             return run(attempt)
         except OtherRules as error:
             reason = str(error)
+        except JournalDamaged as error:
+            if not is_running:  # the user has started this controller, and may have a backup
+                raise
+            reason = str(error).partition(";")[0]
+        except OtherJob as error:
+            if is_running or not are_random_ids(job, error.job):
+                raise
+            reason = f"job {error.job} left attempt {directory.unfinished_attempt()} unfinished"
         if is_running:  # the agents belong to the attempt that ends here, and exit when they find its status
             print(f"perdure controller: {reason}; requesting a requeue", file=sys.stderr)
             return directory.write_exit_status(int(ExitCode.REQUEUE), reason, reason, unfinished=True).code
@@ -277,6 +291,7 @@ def _run_controller(
     directory: RunDirectory,
     lease: Lease,
     signalled: Sequence[int],
+    is_running: bool,
     attempt: int,
 ) -> int:
     """Run the controller while holding the job's lock. Raises OtherRules and Superseded."""
@@ -285,10 +300,11 @@ def _run_controller(
     try:
         if chosen is not None:
             _log_settings(chosen, logbook)
+            listen_address(args, chosen.settings, os.environ)  # so that a wrong interface leaves no unfinished attempt
         if args.agents != 1 and (unsafe := local_locks(directory.path)):
             logbook.line(LeaseEvent(unsafe, level="warning"))
         keys = None if args.plain_text else keys_from_environment(os.environ) or create_keys(directory.keys)
-        memory = ReplayedJob(directory, job, attempt, logbook)
+        memory = ReplayedJob(directory, job, attempt, logbook, is_successor=is_running)
         if chosen is None:
             known = memory.job.state
             chosen = configuration.Configuration(known.settings, dict(known.sources))
@@ -299,7 +315,7 @@ def _run_controller(
                     "if srun was lost too, that agent will cancel the Slurm job when training ends, to free the nodes"
                 )
                 logbook.line(DeputyEvent(text))
-        where = (_host(args.host, chosen.settings), args.port, args.advertise, args.owner)
+        where = (listen_address(args, chosen.settings, os.environ), args.port, args.advertise, args.owner)
         is_first = not memory.job.state.incarnation
         past = past_of(directory, logbook) if is_first else Past()
         file = None
@@ -338,18 +354,21 @@ def _run_controller(
     finally:
         logbook.close()
     if not is_closed:
+        text = f"the run directory {directory.path} does not respond, so it may lack the job's exit status"
+        print(f"perdure controller: {text}", file=sys.stderr, flush=True)
         os._exit(code)  # releasing the lease would block on the frozen file system
     return code
 
 
-def _host(given: str, settings: Settings) -> str:
-    """Return the address to listen on: that of --host, or else of network_interface. Raises WireError."""
-    if given != "*" or not settings.network_interface:
-        return given
-    try:
-        return address_of_interface(settings.network_interface)
-    except NoSuchInterface as error:
-        raise WireError(str(error)) from None
+def listen_address(args: argparse.Namespace, settings: Settings, environ: Mapping[str, str]) -> str:
+    """Return the address of --host, or else of network_interface, or else the default. Raises WireError."""
+    if settings.network_interface and args.host in (None, "*"):
+        try:
+            return address_of_interface(settings.network_interface)
+        except NoSuchInterface as error:
+            raise WireError(str(error)) from None
+    expects_other_hosts = args.agents > 1 or args.port or args.advertise
+    return args.host or ("127.0.0.1" if is_only_slurm_node(environ) and not expects_other_hosts else "*")
 
 
 def _log_settings(chosen: configuration.Configuration, logbook: Logbook) -> None:

@@ -5,7 +5,6 @@ A Slurm step is recognized by SLURM_STEP_ID, because the batch shell also has SL
 
 import argparse
 import os
-import secrets
 import socket
 from collections.abc import Mapping
 from dataclasses import dataclass
@@ -13,7 +12,7 @@ from pathlib import Path
 
 from ...protocol.config.rules import ConfigurationError, Violation
 from ...protocol.host.urls import URL_RULE, url_fix
-from ...protocol.names import AgentName
+from ...protocol.names import AgentName, random_job_id
 
 
 @dataclass(frozen=True, slots=True)
@@ -75,7 +74,7 @@ def find_node(environ: Mapping[str, str]) -> str:
 
 def find_job(environ: Mapping[str, str], job: str | None) -> str:
     """Return the job ID from the command line, PERDURE_JOB or Slurm, or else a random ID for a single-node job."""
-    return named_job(environ, job) or f"local-{secrets.token_hex(4)}"
+    return named_job(environ, job) or random_job_id()
 
 
 def named_job(environ: Mapping[str, str], job: str | None) -> str:

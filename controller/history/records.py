@@ -15,7 +15,9 @@ from typing import Any
 
 import msgspec
 
-VERSION = 1
+from ...protocol.run_files.versions import HISTORY_VERSION
+
+VERSION = HISTORY_VERSION
 SEGMENT_SUFFIX, LIVE_SUFFIX = ".jsonl", ".live.json"
 
 ALIVE_INTERVAL_S = 60.0

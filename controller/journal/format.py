@@ -45,6 +45,10 @@ class JournalError(Exception):
     """The journal cannot be used. The message names the file, the reason and the fix."""
 
 
+class JournalDamaged(JournalError):
+    """A part of the journal that was completely written is corrupt."""
+
+
 class JournalHeader(msgspec.Struct, frozen=True, array_like=True):
     """The payload of the journal's first record, after MAGIC."""
 
@@ -127,7 +131,7 @@ class RecordReader:
     def _read_header(self) -> JournalHeader:
         payload = self._read_record()
         if payload is None or not payload.startswith(MAGIC):
-            raise JournalError(
+            raise JournalDamaged(
                 f"{self._path} is not a perdure journal, or its header at offset 0 is damaged ({self._size} bytes); "
                 "the file was not changed; move it away, or use another run directory"
             )
@@ -150,10 +154,10 @@ class RecordReader:
                 return
         raise self._damaged(offset, "the record there fails its checksum and is not the last one")
 
-    def _damaged(self, offset: int, why: str) -> JournalError:
-        return JournalError(
+    def _damaged(self, offset: int, why: str) -> JournalDamaged:
+        return JournalDamaged(
             f"{self._path} is damaged at offset {offset} of {self._size}: {why}; the file was not changed. "
-            "Restore it from a backup, or move it away to start the job without its history"
+            "Restore it from a backup, or move it away to start the job again from its newest checkpoint"
         )
 
 

@@ -24,7 +24,16 @@ from ...protocol.host.files import FULL, describe_space, reserve, sync_directory
 from .format import FORMAT, RECORD_LIMIT, JournalError, JournalHeader, RecordReader, encode_header, frame
 from .snapshot import RULES
 
-__all__ = ["MEMORY_LIMIT", "Journal", "JournalError", "JournalHeader", "read_header", "read_records", "reading"]
+__all__ = [
+    "MEMORY_LIMIT",
+    "Journal",
+    "JournalError",
+    "JournalHeader",
+    "OtherJob",
+    "read_header",
+    "read_records",
+    "reading",
+]
 
 MEMORY_LIMIT = 64 << 20
 """Maximum bytes of unsynced records buffered in memory."""
@@ -35,6 +44,14 @@ _RESERVE_MINIMUM = 64 << 10
 """Free bytes required to open a journal."""
 
 _WRITE_CHUNK = 1 << 20
+
+
+class OtherJob(JournalError):
+    """The journal belongs to the job with the ID `job`."""
+
+    def __init__(self, text: str, job: str) -> None:
+        super().__init__(text)
+        self.job = job
 
 
 class Journal:
@@ -221,9 +238,10 @@ def new_header(job: str, attempt: int) -> JournalHeader:
 def require_job(path: Path, header: JournalHeader, job: str) -> None:
     """Raise JournalError unless the journal at `path`, which has `header`, belongs to `job`."""
     if header.job != job:
-        raise JournalError(
+        raise OtherJob(
             f"{path} is the journal of job {header.job!r}, and this is job {job!r}; "
-            "give each job its own run directory, or move the existing one away"
+            "give each job its own run directory, or move the existing one away",
+            header.job,
         )
 
 

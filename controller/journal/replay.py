@@ -106,14 +106,18 @@ class ReplayedJob:
     and the async methods raise Superseded once a newer controller has taken over.
     """
 
-    def __init__(self, directory: RunDirectory, job_id: str, attempt: int, logbook: Logbook) -> None:
+    def __init__(
+        self, directory: RunDirectory, job_id: str, attempt: int, logbook: Logbook, *, is_successor: bool = False
+    ) -> None:
+        """`is_successor` states that the attempt has had a controller, even if no file shows that."""
         self.job = Job()
         self._directory, self._log = directory, logbook
         self._failing = False
         self._counts = b""
         self._checking: Future[None] | None = None
         header = require_own_journal(directory.journal, job_id)
-        leadership = self._claim(attempt, _published_incarnation(directory, attempt), is_first=header is None)
+        above = max(_published_incarnation(directory, attempt), int(is_successor))
+        leadership = self._claim(attempt, above, is_first=header is None)
         if header is not None:
             with suppress(OSError):
                 directory.journal.chmod(directory.journal.stat().st_mode)  # discards a cached, outdated size

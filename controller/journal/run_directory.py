@@ -22,7 +22,7 @@ from ...protocol.exit_codes import ExitCode
 from ...protocol.host.files import delete_tree, remove_file, rename_durably, sync_directory, write_atomic
 from ...protocol.host.folder_trial import TRIAL, TRIAL_S, check_writable, within
 from ...protocol.run_files.verdict import JobEnd
-from ...protocol.run_files.versions import NewerFormat, decode_versioned, encode_readable
+from ...protocol.run_files.versions import HISTORY_VERSION, NewerFormat, decode_versioned, encode_readable
 from ..log.logbook import READABLE_NAME, STRUCTURED_NAME
 from ..log.rotation import HISTORY_NAME
 from .format import FORMAT
@@ -73,9 +73,13 @@ class RunDirectory:
 
     def _check_versions(self) -> None:
         """Refuse a directory that a newer perdure has used, before anything in it is replaced or archived."""
-        for path in (self.endpoint, self.keys, self.lock, self.verdict, self.counts, self.identity):
+        histories = list((self.path / HISTORY_NAME).glob("*.jsonl"))
+        for path in (self.endpoint, self.keys, self.lock, self.verdict, self.counts, self.identity, *histories):
             try:
-                if path.is_file():
+                if path in histories:
+                    with path.open("rb") as file:
+                        decode_versioned(file.readline(), msgspec.Raw, path, HISTORY_VERSION)
+                elif path.is_file():
                     decode_versioned(path.read_bytes(), msgspec.Raw, path)
             except NewerFormat as error:
                 raise RunDirectoryError(str(error)) from None

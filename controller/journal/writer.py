@@ -5,6 +5,7 @@ after the first event that cannot be stored, nothing is appended until a snapsho
 mechanism therefore shortens a long journal, replaces one that was removed, and closes a gap after a full disk.
 """
 
+import errno
 import math
 import os
 import queue
@@ -97,7 +98,7 @@ class JournalWriter:
         return self._call(self._sync)
 
     def keep(self, name: str, content: bytes, mode: int = 0o644, *, is_written: bool = False) -> Future[None]:
-        """Write a small file, retrying at each `check` after a failure, and restore it whenever it is removed."""
+        """Write a small file, retrying at each `check` after a failure, and restore it when it is lost or changed."""
         return self._call(partial(self._keep, name, content, mode, is_written))
 
     def check(self, renew_lease: Callable[[], bool] | None) -> Future[None]:
@@ -264,14 +265,22 @@ class JournalWriter:
             if self._file is not None and not self._file.is_in_place():
                 missing.append(self._directory.journal.name)
                 self._abandon_file("the file was removed, replaced or truncated")
-            gone = [name for name in self._files if name not in self._unwritten and not (path / name).exists()]
+            gone = [name for name in self._files if name not in self._unwritten and not self._is_intact(name)]
             self._unwritten.update(gone)
             missing += gone
             self._check_space()
         if missing:
-            text = f"files were removed from the run directory {path}; restoring {', '.join(missing)}"
+            text = f"files were removed from the run directory {path}, or changed; restoring {', '.join(missing)}"
             self.notices.put(JournalEvent(text, level="warning"))
         self._write_files()
+
+    def _is_intact(self, name: str) -> bool:
+        try:  # a file that was overwritten on a full disk is padded
+            return (self._directory.path / name).read_bytes().strip() == self._files[name][0].strip()
+        except OSError as error:
+            if error.errno in (errno.ENOENT, errno.ESTALE):
+                return False
+            raise
 
     def _check_space(self) -> None:
         path = self._directory.path

@@ -100,6 +100,8 @@ class Timeline:
 
     def _walk_attempt(self, attempt: AttemptHistory, last: float) -> None:
         joined = [line.at for line in attempt.forming.lines if line.event in ("agent", "agents")]
+        if attempt.rounds:  # agents join again if a controller has lost the journal
+            joined = [at for at in joined if at <= attempt.rounds[0].began]
         self._book(max(joined, default=attempt.began if attempt.rounds else last), Part.WAITING)
         between, index = Part.SETUP, -1
         for round, following in zip(attempt.rounds, [*attempt.rounds[1:], None], strict=False):

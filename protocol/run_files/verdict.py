@@ -11,6 +11,8 @@ from .versions import decode_versioned
 
 RESTARTED = "_PERDURE_CONTROLLER_RESTARTED"
 """The environment variable that is not empty for a controller whose job is known to be running."""
+AFTER_JOINING = "joined"
+"""The value of RESTARTED if a predecessor has accepted an agent, so that an existing exit status is this attempt's."""
 
 
 class JobEnd(msgspec.Struct, frozen=True):
@@ -18,7 +20,7 @@ class JobEnd(msgspec.Struct, frozen=True):
 
     ended: The wall-clock time of the end.
     safe_step: The last committed step, from which the next attempt resumes; -1 if there is none.
-    unfinished: An upgrade ended the attempt, so the next one also continues its fault and restart counts.
+    unfinished: The journal could not be continued, so the next attempt also inherits the fault and restart counts.
     """
 
     code: int

@@ -11,6 +11,9 @@ import msgspec
 
 T = TypeVar("T")
 
+HISTORY_VERSION = 1
+"""The version in the first line of each history file."""
+
 
 class NewerFormat(msgspec.DecodeError):
     """A newer perdure wrote the file. The message names the file, both versions and the fix."""

@@ -144,3 +144,10 @@ def test_newer_learned_timeouts_are_left_unchanged(tmp_path: Path) -> None:
     file.keep(LimitsFile(HERE / "journal-2", pytest.fail).read())
     assert NEWER in warnings[0]
     assert file.path.read_text() == '{"version": 2}'
+
+
+def test_a_newer_history_is_refused(tmp_path: Path) -> None:
+    (tmp_path / "history").mkdir()
+    (tmp_path / "history" / "1.jsonl").write_text('{"type": "header", "version": 2}\n{"type": "new"}\n')
+    with pytest.raises(RunDirectoryError, match=f"1.jsonl {NEWER}"):
+        RunDirectory(tmp_path)

@@ -69,7 +69,15 @@ class ControllerHost:
             await self._allocation.end(code, delay_s)
 
     async def _keep(self, command: Sequence[str], on_exit: Callable[[int], None]) -> None:
-        await keep_controller(command, self._context.warn, on_exit, lambda: self.job_ended, self._stop_signal)
+        context = self._context
+        await keep_controller(
+            command,
+            context.warn,
+            on_exit,
+            lambda: self.job_ended,
+            self._stop_signal,
+            lambda: bool(context.machine.incarnation),
+        )
 
     def _controller_exited(self, code: int) -> None:
         context, self._exit_code = self._context, code

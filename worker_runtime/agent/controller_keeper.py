@@ -16,11 +16,14 @@ import trio
 from ...protocol.exit_codes import ExitCode
 from ...protocol.host.children import RestartLimiter, exit_code, start
 from ...protocol.host.line_state import VARIABLE, state_path
-from ...protocol.run_files.verdict import RESTARTED
+from ...protocol.run_files.verdict import AFTER_JOINING, RESTARTED
 from .processes.reaper import claim_child, reap
 
 RESTARTS = 5
-"""The maximum number of restarts after a signal within RESTART_WINDOW_S, or after a crash within FAILURE_WINDOW_S."""
+"""The number of immediate restarts after a signal within RESTART_WINDOW_S, and of all restarts after a crash within
+FAILURE_WINDOW_S."""
+PAUSE_S = (1.0, 16.0)
+"""The first and the longest delay before further restarts after a signal."""
 
 RESTART_WINDOW_S = 60.0
 FAILURE_WINDOW_S = 6 * 3600.0
@@ -29,6 +32,8 @@ RETRY_S = 1.0
 """The delay before retrying when the system refuses a new process or descriptor."""
 EXIT_WAIT_S = 5.0
 """How long the controller may take to write `verdict.json` after the agent has finished."""
+CLOSE_WAIT_S = 35.0
+"""The same for a controller that has ended the job, and may wait 30 s for a frozen run directory."""
 
 
 async def keep_controller(
@@ -37,8 +42,9 @@ async def keep_controller(
     on_exit: Callable[[int], None],
     is_over: Callable[[], bool],
     stop_signal: Callable[[], int | None],
+    has_joined: Callable[[], bool] = lambda: False,
 ) -> None:
-    """Run the controller, restarting it as needed, until it exits normally or has died too often.
+    """Run the controller, restarting it as needed, until it exits normally or has crashed too often.
 
     Args:
         command: The command that starts the controller.
@@ -46,12 +52,13 @@ async def keep_controller(
         on_exit: Called with the exit code after a normal exit or too many crashes.
         is_over: Returns whether the controller has ended the job. If so, no exit code counts as a crash.
         stop_signal: Returns the signal to send to the controller when this task is cancelled, or None.
+        has_joined: Returns whether a controller has accepted this agent.
     """
-    deaths, failures = RestartLimiter(RESTARTS, RESTART_WINDOW_S), RestartLimiter(RESTARTS, FAILURE_WINDOW_S)
+    deaths, failures = RestartLimiter(RESTARTS, RESTART_WINDOW_S, *PAUSE_S), RestartLimiter(RESTARTS, FAILURE_WINDOW_S)
     logged, has_run = "", False
     while True:
         try:
-            pid = claim_child(_start(command, is_restart=has_run))
+            pid = claim_child(_start(command, AFTER_JOINING if has_joined() else "1" if has_run else ""))
         except OSError as error:  # for example out of memory; the ranks keep training
             why = f"the controller cannot be started ({error.strerror})"
             if why != logged:
@@ -60,26 +67,28 @@ async def keep_controller(
             await trio.sleep(RETRY_S)
             continue
         logged, has_run = "", True
-        code = await _wait(pid, stop_signal)
+        code = await _wait(pid, stop_signal, is_over)
         failed = code == ExitCode.INTERNAL and not is_over()
         if code >= 0 and not failed:
             on_exit(code)
             return
         now = trio.current_time()
-        restarts, window_s = (failures, FAILURE_WINDOW_S) if failed else (deaths, RESTART_WINDOW_S)
+        restarts = failures if failed else deaths
         restarts.died(now)
-        if restarts.pause_s(now):
-            log(f"the controller died {restarts.deaths} times within {window_s:g} s; not restarting it again")
-            if failed:
-                on_exit(code)
+        pause_s = restarts.pause_s(now)
+        if failed and pause_s:
+            log(f"the controller died {restarts.deaths} times within {FAILURE_WINDOW_S:g} s; not restarting it again")
+            on_exit(code)
             return
         how = "failed with the traceback above" if failed else f"was killed by signal {-code}"
-        log(f"the controller (pid {pid}) {how}; restarting it")
+        log(f"the controller (pid {pid}) {how}; restarting it" + (f" in {pause_s:.0f} s" if pause_s else ""))
+        if pause_s:
+            await trio.sleep(pause_s)
 
 
-def _start(command: Sequence[str], *, is_restart: bool = False) -> int:
+def _start(command: Sequence[str], restarted: str = "") -> int:
     """Start the controller with SIGINT blocked, because a starting Python would print a traceback for it or lose it."""
-    env = {**os.environ, VARIABLE: state_path(), RESTARTED: "1" if is_restart else ""}
+    env = {**os.environ, VARIABLE: state_path(), RESTARTED: restarted}
     return start(command, env=env, own_session=True, blocking={signal.SIGINT})
 
 
@@ -92,8 +101,8 @@ async def _open(pid: int) -> int:
             await trio.sleep(RETRY_S)
 
 
-async def _wait(pid: int, stop_signal: Callable[[], int | None]) -> int:
-    """Return the controller's exit code or negated signal number. On cancellation, give it EXIT_WAIT_S to exit."""
+async def _wait(pid: int, stop_signal: Callable[[], int | None], is_over: Callable[[], bool]) -> int:
+    """Return the controller's exit code or negated signal number. On cancellation, give it time to exit."""
     pidfd = await _open(pid)
     try:
         await trio.lowlevel.wait_readable(pidfd)
@@ -103,7 +112,7 @@ async def _wait(pid: int, stop_signal: Callable[[], int | None]) -> int:
         if number is not None:
             with suppress(OSError):
                 signal.pidfd_send_signal(pidfd, number)
-        with trio.move_on_after(EXIT_WAIT_S, shield=True):
+        with trio.move_on_after(CLOSE_WAIT_S if is_over() else EXIT_WAIT_S, shield=True):
             await trio.lowlevel.wait_readable(pidfd)
         raise
     finally:

@@ -12,6 +12,7 @@ from pathlib import Path
 
 import trio
 
+from ...protocol.names import are_random_ids
 from ...protocol.run_files.endpoint import Endpoint, EndpointError
 from ...protocol.run_files.keys import JobKeys, KeysError, given_source, keys_from_environment, load_keys
 from ...protocol.run_files.verdict import JobEnd
@@ -44,7 +45,7 @@ class ControllerFinder:
         self._job, self._given = job, given
         self._is_connected, self._refused, self._ended, self._warn = is_connected, refused, ended, warn
         self._waits_until = float("inf") if expects_attempt else time.monotonic() + ANOTHER_ATTEMPT_S
-        self._run_dir = run_dir
+        self._run_dir, self._expects_attempt = run_dir, expects_attempt
         self._environ = environ
         # Each Slurm requeue starts a new attempt.
         restarts = environ.get("SLURM_RESTART_COUNT", "")
@@ -189,6 +190,8 @@ class ControllerFinder:
         Otherwise the controller cannot start there either, and the agent gives up. It does so only at the second poll,
         because a controller may be about to archive the files.
         """
+        if unfinished and self._expects_attempt and are_random_ids(self._job, endpoint.job):
+            return  # this agent's own controller archives that job if it is dead, and otherwise exits
         mismatch = f"{self._run_dir} belongs to job {endpoint.job!r}, but this agent belongs to {self._job!r}"
         if not unfinished:
             self.warn(f"{mismatch}; the other job has ended, so waiting for a new controller to archive its files")

@@ -85,7 +85,7 @@ def on_attached(job: JobState, event: Attached) -> None:
         if job.incarnation == 1:
             job.commands.append(Refuse(hello.agent, f"{text}: it belongs to an earlier start of the job"))
             return
-        why = "the previous controller died while it could not write to the run directory"
+        why = "the previous controller died while the run directory was frozen or full, or its files were missing"
         job.end(ExitCode.CONTROLLER_LOST, f"{text}: {why}", retry=True)
     links.attached(job, event)
 

@@ -1,8 +1,10 @@
-"""Job retries are enabled by default only if a scheduler can requeue the job."""
+"""The controller's defaults that depend on the scheduler: job retries, and the address to listen on."""
+
+import argparse
 
 import pytest
 
-from perdure.bin.launch.controller_command import retries_of
+from perdure.bin.launch.controller_command import add_arguments, listen_address, retries_of
 from perdure.protocol.settings import Settings
 
 KNOB = "num_job_retries_on_failure"
@@ -22,3 +24,22 @@ def test_job_retries_need_slurm_or_an_explicit_setting(
     sources: dict[str, str], environ: dict[str, str], retries: int
 ) -> None:
     assert retries_of(Settings(), sources, environ).num_job_retries_on_failure == retries
+
+
+ONE_NODE = {"SLURM_JOB_NUM_NODES": "1", "SLURMD_NODENAME": "n0"}
+
+
+@pytest.mark.parametrize(
+    ("words", "environ", "address"),
+    [
+        ("", ONE_NODE, "127.0.0.1"),
+        ("", {}, "*"),
+        ("", {"SLURM_JOB_NUM_NODES": "1"}, "*"),
+        ("", {**ONE_NODE, "SLURM_JOB_NUM_NODES": "2"}, "*"),
+        ("", {**ONE_NODE, "SLURM_HET_SIZE": "2"}, "*"),
+        *((words, ONE_NODE, "*") for words in ("--host *", "--agents 2", "--port 29400", "--advertise n0")),
+    ],
+)
+def test_the_only_node_of_a_slurm_job_listens_on_loopback(words, environ, address) -> None:
+    add_arguments(parser := argparse.ArgumentParser())
+    assert listen_address(parser.parse_args(words.split()), Settings(), environ) == address

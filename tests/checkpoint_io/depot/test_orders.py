@@ -1,4 +1,4 @@
-"""Orders that fail with transient errors: what is reported during the retries, and how the retries end."""
+"""Orders that fail with transient errors and are retried, and the inventory of the durable tier."""
 
 import errno
 import os
@@ -7,12 +7,25 @@ from pathlib import Path
 
 import pytest
 import trio
+from msgspec.structs import replace
 
 from perdure.checkpoint_io.depot import orders
-from perdure.checkpoint_io.depot.orders import Work
+from perdure.checkpoint_io.depot.orders import Work, durable_inventory
+from perdure.checkpoint_io.folder.publish import publish
 from perdure.checkpoint_io.format.names import saving_name
-from perdure.protocol.checkpoints import DepotOrders, Publish, SaveEvent, SaveId, SaveReport, Sweep, Tier
+from perdure.protocol.checkpoints import (
+    RESUME_CANDIDATES,
+    DepotOrders,
+    Publish,
+    SaveEvent,
+    SaveId,
+    SaveReport,
+    Sweep,
+    Tier,
+)
 from perdure.protocol.messages.agent_depot import Begin
+
+from ..made_saves import written_save
 
 ORDER = Publish(SaveId(200, 0xAB, 2), 1, b"")
 WITHIN_S = 20.0
@@ -88,3 +101,17 @@ def test_finish_reports_failures_and_sweeps(monkeypatch: pytest.MonkeyPatch, tmp
 
     trio.run(main)
     assert not left.exists()
+
+
+def test_old_checkpoints_are_listed_only_for_retention_or_ckpt_step(tmp_path):
+    steps = list(range(1, RESUME_CANDIDATES + 4))
+    for step in steps:
+        publish(tmp_path, written_save(tmp_path, SaveId(step, 7, 0), 1), created=0.0)
+    begin = Begin("n0", "", str(tmp_path), None, 20.0, None, True)
+
+    def listed(**changes):
+        return sorted(report.save.step for report in durable_inventory(replace(begin, **changes)).reports)
+
+    assert listed() == steps[3:]
+    assert listed(ckpt_step=2) == [2, *steps[3:]]
+    assert listed(lists_all=True) == steps

@@ -10,6 +10,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from perdure.controller.core.job import Job
 from perdure.controller.core.state.events import StopAsked
 from perdure.controller.history.attempt import AttemptHistory
 from perdure.controller.history.records import HistoryRecord
@@ -204,3 +205,12 @@ def test_the_parts_match_a_stopwatch_and_always_add_up_to_the_wall_time(rounds, 
     assert min(goodput.seconds.values()) >= 0
     assert all(one.until == other.began for one, other in pairwise(goodput.spans))
     assert sum(span.until - span.began for span in goodput.spans) == pytest.approx(goodput.wall_s)
+
+
+def test_training_before_a_lost_journal_is_not_counted_as_waiting(past):
+    past.trained(0, range(1, 21))
+    past.store(past.progress.flush())
+    past.job = Job()
+    past.opened(past.wall + 2.0)
+    past.attached()
+    assert (seconds(past.model())["productive"], seconds(past.model())["waiting"]) == (20.0, 0.5)
