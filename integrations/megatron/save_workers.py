@@ -51,7 +51,24 @@ def schedule_async_save(original: Callable[..., Any], *args: Any) -> None:
         for finalize in request.finalize_fns:
             finalize()
     else:
+        _copy_cpu_tensors(getattr(getattr(request, "preload_fn", None), "args", ()))
         original(*args)
+
+
+def _copy_cpu_tensors(node: Any) -> None:
+    """Copy the CPU tensors in the lists of `(item, tensor)` pairs that a request will write.
+
+    Megatron takes its snapshot by moving tensors to the CPU. One that is already there, such as offloaded optimizer
+    state, would be shared with the worker, and training would change it during the write.
+    """
+    kind = type(node).__name__
+    entries: Any = node if kind in ("list", "tuple") else ()
+    for at, entry in enumerate(entries):
+        match entry:
+            case (item, tensor) if kind == "list" and getattr(tensor, "is_cpu", False):
+                entries[at] = item, tensor.clone()
+            case _:
+                _copy_cpu_tensors(entry)
 
 
 def kill_workers(queue: Any) -> None:

@@ -157,11 +157,12 @@ def test_a_simulated_fault_happens_once_and_timeouts_are_learned(pretrain, undis
         "enable_ft_package": True, "calc_ft_timeouts": True, "simulate_fault": True, "simulated_fault_rank": 1,
         "simulated_fault_type": "rank_killed", "simulated_fault_base_delay": 1,
     }  # fmt: skip
-    given = {**options("dp", ft=ft, train={"exit_interval": 16}), "step_s": 0.1}
+    # Without periodic checkpoints, the round after the fault has enough steps to learn from.
+    given = {**options("dp", ft=ft, train={"exit_interval": 19}, checkpoint={"save_interval": 20}), "step_s": 0.1}
     job = pretrain(given)
     assert job.wait_end(DEADLINE_S) == 0
     assert [(line["rank"], line["kind"]) for line in job.log("fault") if line["level"] == "error"] == [(1, "signal")]
-    assert tracked_step(job) == 16
+    assert tracked_step(job) == 19
     assert any("step" in text for text in logged(job, "learned"))
 
     job = pretrain(given)
