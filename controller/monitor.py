@@ -7,7 +7,7 @@ import contextlib
 import time
 import traceback
 from collections.abc import Generator, Sequence
-from heapq import nlargest
+from heapq import nlargest, nsmallest
 from pathlib import Path
 from statistics import median
 
@@ -18,7 +18,7 @@ from ..protocol.host.text import lasting
 from ..protocol.log_events.job import StillWaitingEvent
 from ..protocol.log_events.processes import HistoryEvent
 from ..protocol.names import NO_ROUND, AgentName
-from ..protocol.reports.round_progress import RoundProgress
+from ..protocol.reports.round_progress import RanksStopped, RoundProgress
 from .core.job import Job
 from .core.policies.stragglers import is_severe
 from .core.state.commands import Command, Log
@@ -44,7 +44,7 @@ LONG_WAIT_S = 15.0
 RESTORE_S = 600.0
 """How long a trainer that has never pinged is taken to be restoring its checkpoint."""
 ACTIVITY_S = 10.0
-"""A pause or section counts only if an agent has confirmed it within this time, because the node may be frozen."""
+"""A pause, section or stopped rank counts only if an agent has confirmed it within this time."""
 
 FLUSH_TIMEOUT_S, READ_TIMEOUT_S = 1.0, 4.0
 
@@ -67,7 +67,10 @@ class JobMonitor:
         self._slowest: tuple[SlowRank, ...] = ()
         self._sample = 0
         self._round_seen = (NO_ROUND, 0.0)
-        self._reported_at = 0.0
+        self._counts = ProgressTracker()
+        """Follows a trainer without pings. Its samples have no step numbers, so they are not recorded."""
+        self._activity, self._activity_at = "", 0.0
+        self._stopped: dict[AgentName, tuple[float, tuple[str, ...]]] = {}
         self._has_failed = False
         process = this_process()
         self._process = process.boot, process.pid, process.start
@@ -83,11 +86,18 @@ class JobMonitor:
         with self._contained():
             self._writer.append(self._recorder.decided(events, commands, at))
 
-    def progressed(self, agent: AgentName, report: RoundProgress) -> None:
-        if 0 <= report.round <= self._job.state.round.index:
+    def progressed(self, agent: AgentName, report: RoundProgress | RanksStopped) -> None:
+        at = self.now()
+        if isinstance(report, RanksStopped):
+            self._stopped[agent] = at, report.slots
+        elif 0 <= report.round <= self._job.state.round.index:
             with self._contained():
-                lost_s, self._reported_at = self.stragglers.lost_s(report.round), self.now()
-                self._writer.append(self._progress.report(agent, report, lost_s, self.now()))
+                if report.activity:
+                    self._activity, self._activity_at = report.activity, at
+                if report.is_count:
+                    self._counts.report(agent, report, 0.0, at)
+                else:
+                    self._writer.append(self._progress.report(agent, report, self.stragglers.lost_s(report.round), at))
 
     async def run(self) -> None:
         while True:
@@ -156,9 +166,16 @@ class JobMonitor:
         progress = latest if latest is not None and latest.round == job.round.index else None
         if progress is None:
             self._slowest = ()
+        if self._round_seen[0] != job.round.index:
+            self._round_seen = job.round.index, at
         waiting = waiting_for(job, awaits_first_step=progress is None and self._expects_a_ping(at))
         self._note_wait(waiting, at)
         found = job.round.stragglers.found
+        count = self._counts.latest if progress is None else None
+        if count is not None and (count.round != job.round.index or count.step == count.first_step):
+            count = None  # a single heartbeat may be part of the setup
+        self._stopped = {agent: each for agent, each in self._stopped.items() if at - each[0] < ACTIVITY_S}
+        worked_s = at - self._round_seen[1] if job.phase in IN_THE_FUNCTION and not waiting else 0.0
         return LiveStatus(
             at=at,
             controller=self._process,
@@ -166,21 +183,25 @@ class JobMonitor:
             spares=job.roster.census.ready if job.phase in IN_THE_FUNCTION and not job.round.to_enter else None,
             agents=job.roster.agents_not_lost(),
             disconnected_agents=len(job.links),
-            restarts=job.budget.restarts,
+            restarts=job.budget.restarts_at(progress.step if progress else -1, worked_s),
             waiting_for=waiting,
             waiting_since=self._waiting_since,
             progress=progress,
             step_s=self._progress.step_s,
-            activity=self._progress.activity if progress is not None and at - self._reported_at < ACTIVITY_S else "",
+            activity=self._activity if at - self._activity_at < ACTIVITY_S else "",
             slowest=self._slowest,
             stragglers=tuple(sorted(rank for rank, each in found.items() if is_severe(job, each))[:NAMED]),
+            counted_at=count and count.at,
+            counted_interval_s=count and self._counts.step_s,
+            activity_at=self._activity_at,
+            stopped=tuple(nsmallest(NAMED + 1, (slot for _, slots in self._stopped.values() for slot in slots))),
         )
 
     def _expects_a_ping(self, at: float) -> bool:
         """Whether a round without a ping is still setting up, rather than running a trainer that never pings."""
         job, latest = self._job.state, self._progress.latest
-        if self._round_seen[0] != job.round.index:
-            self._round_seen = job.round.index, at
+        if (count := self._counts.latest) and count.round == job.round.index and count.step > count.first_step:
+            return False
         if job.budget.furthest_step >= 0 or (latest is not None and latest.round >= job.budget.first_round):
             return not job.round.is_plain
         is_restoring = job.round.resumes_from is not None and job.round.checkpoints.saved_step < 0

@@ -28,7 +28,7 @@ from ..protocol.messages.controller_agent import (
 from ..protocol.messages.log_line import LogLine
 from ..protocol.names import AgentName, Slot
 from ..protocol.reports.model_hash import HashedParameters, ModelHash
-from ..protocol.reports.round_progress import RoundProgress
+from ..protocol.reports.round_progress import RanksStopped, RoundProgress
 from ..protocol.transport.wire import Disconnected, Received
 from .clock import Clock
 from .core.replicas.comparison import ReplicaComparison
@@ -185,7 +185,7 @@ class MessageReceiver:
             case RelayOpen():
                 self._sender.announce_relay(peer, message.address)
                 return []
-            case RoundProgress():
+            case RoundProgress() | RanksStopped():
                 self._monitor.progressed(agent, message)
                 return []
             case LogLine():

@@ -22,6 +22,7 @@ DEGRADED_S = 10.0
 MAX_EVENTS, MAX_TEXT = 10, 300
 """A message lists at most this many events, and quotes at most this many characters of a cause."""
 
+_FINE = (HealthState.HEALTHY, HealthState.RUNNING)
 _PROBLEMS = (HealthState.DEGRADED, HealthState.STALLED, HealthState.UNRESPONSIVE)
 
 
@@ -57,7 +58,7 @@ class NewsFinder:
             self._awaits_lost_attempt = False
             lost = (each for each in model.incidents if each.kind == ATTEMPT_LOST and each.attempt == model.attempt - 1)
             yield from map(_incident_event, lost)
-        if self._awaits_start and model.health.state in (HealthState.HEALTHY, HealthState.DEGRADED):
+        if self._awaits_start and model.health.state in (*_FINE, HealthState.DEGRADED):
             self._awaits_start = False
             yield JobEvent("started", model.now, f"attempt {model.attempt} has {counted(model.world_size, 'rank')}")
 
@@ -86,9 +87,9 @@ class NewsFinder:
         elif state in _PROBLEMS and state is not self._problem and not is_brief:
             self._problem = state
             yield JobEvent(state.value, model.now, why)
-        elif state is HealthState.HEALTHY and self._problem is not None:
+        elif state in _FINE and self._problem is not None:
             was, self._problem = self._problem, None
-            yield JobEvent(state.value, model.now, f"the job is no longer {was.value}")
+            yield JobEvent("healthy", model.now, f"the job is no longer {was.value}")
 
 
 def _incident_event(incident: Incident) -> JobEvent:

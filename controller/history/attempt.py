@@ -176,6 +176,13 @@ class AttemptHistory:
                 return
         self.last = max(self.last, record.at)
 
+    def add_last_status(self, live: LiveStatus) -> None:
+        """Keep what a lost controller's last live status knew, which can be a minute newer than its last record."""
+        self.last = max(self.last, live.at)
+        round = self._by_index.get(live.progress.round) if live.progress else None
+        if round and live.progress and (not round.progress or live.progress.at > round.progress[-1].at):
+            round.progress.append(live.progress)
+
     def _add_counters(self, record: JobCounters) -> None:
         self.phase, self.rank_faults = record.phase, record.rank_faults
         if record.step >= 0:

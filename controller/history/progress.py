@@ -33,7 +33,6 @@ class ProgressTracker:
 
     def __init__(self) -> None:
         self.latest: ProgressSample | None = None
-        self.activity = ""
         self._recorded: ProgressSample | None = None
         self._first_at: dict[AgentName, float] = {}
         """The time of each reporting agent's first ping. Later pings are timed from it, on that agent's clock."""
@@ -70,7 +69,7 @@ class ProgressTracker:
             sample = self._following(before, sample)
             if sample.idle_s > before.idle_s or sample.step < before.step:
                 samples += self.flush()
-        self.latest, self.activity = sample, report.activity
+        self.latest = sample
         self._was_declared = self._was_declared or bool(report.activity)
         interval_s = min((sample.at - sample.first_at) * AGE_SHARE, ALIVE_INTERVAL_S)
         if self._recorded is None or report.is_last or samples or sample.at - self._recorded.at > interval_s:

@@ -154,7 +154,10 @@ class _AttemptReader:
                         self._history.add(record)
                 self._offset += len(whole)
                 if len(whole) < len(data):
-                    return
+                    break
+        live = _read_live(path.with_suffix(LIVE_SUFFIX)) if following else None
+        if following and live and live.at <= _header(following, _first_line(following)).at:
+            self._history.add_last_status(live)
 
     def _decode(self, history: AttemptHistory, data: bytes, offset: int) -> list[HistoryRecord]:
         with contextlib.suppress(msgspec.DecodeError, UnicodeError):

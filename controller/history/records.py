@@ -299,3 +299,11 @@ class LiveStatus(msgspec.Struct, frozen=True, kw_only=True):
     slowest: tuple[SlowRank, ...] = ()
     stragglers: tuple[int, ...] = ()
     """The ranks that are slow enough for a warning."""
+    counted_at: float | None = None
+    """For a trainer without pings, the time of the round's latest `step` section or heartbeat."""
+    counted_interval_s: float | None = None
+    """The usual time between two of those."""
+    activity_at: float = 0.0
+    """When the ranks were last seen in a pause or section other than `step`."""
+    stopped: tuple[str, ...] = ()
+    """The first few slots whose ranks a signal has stopped."""

@@ -36,7 +36,7 @@ def build_model(attempts: Sequence[AttemptHistory], now: float) -> JobModel:
         health=health_of(current, now),
         waiting_for=live.waiting_for if live is not None else "",
         step=max(pings[-1].step, round.step) if round and pings else steps[-1] if steps else None,
-        progress_at=ping and ping.at,
+        progress_at=(live and live.counted_at) or (ping and ping.at),
         step_s=(live and live.step_s) or timeline.step_s,
         world_size=round.world_size if round else 0,
         spares=live.spares if live is not None and live.spares is not None else round.spares if round else 0,

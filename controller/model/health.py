@@ -8,6 +8,7 @@ from ..core.state import wording
 from ..history.attempt import AttemptHistory
 from ..history.progress import stall_limit_s
 from ..history.records import AttemptEnded, LiveStatus
+from ..history.waits import NAMED
 from .types import Health, HealthState
 
 SILENCE_LIMIT_S = 20.0
@@ -15,6 +16,9 @@ SILENCE_LIMIT_S = 20.0
 
 LONG_WAIT_S = 900.0
 """A start or a recovery that has waited this long for one thing counts as stalled."""
+
+STOPPED_QUIET_S = 4.0
+"""Stopped ranks stall a job only after this long without progress, because they may be stopped intermittently."""
 
 _ON_REQUEST = frozenset({ExitCode.REQUEUE, ExitCode.HANGUP, ExitCode.INTERRUPTED, ExitCode.TERMINATED})
 _CHECKPOINT_FAILURES = {"save_failed": "", "unpublished": "durable"}
@@ -28,7 +32,9 @@ def health_of(attempt: AttemptHistory, now: float) -> Health:
     live = attempt.live
     silent_s = now - attempt.alive_at
     if attempt.is_controller_gone:
-        return Health(HealthState.UNRESPONSIVE, (f"the controller died {lasting(max(silent_s, 0.0))} ago",))
+        return Health(
+            HealthState.UNRESPONSIVE, (f"the controller has died; its last status is {lasting(silent_s)} old",)
+        )
     if silent_s > SILENCE_LIMIT_S:
         why = "it is dead or suspended, or cannot write the run directory"
         return Health(HealthState.UNRESPONSIVE, (f"the controller has been silent for {lasting(silent_s)}: {why}",))
@@ -39,6 +45,12 @@ def health_of(attempt: AttemptHistory, now: float) -> Health:
         return Health(
             HealthState.RECOVERING if attempt.rounds else HealthState.STARTING, ("the controller is starting",)
         )
+    failure = attempt.rounds[-1].failure if attempt.rounds else None
+    if live.stopped and failure is None and live.at - (_progress_at(live) or 0.0) > STOPPED_QUIET_S:
+        slots = ", ".join(live.stopped[:NAMED]) + (" and more" if len(live.stopped) > NAMED else "")
+        return Health(HealthState.STALLED, (f"stopped by a signal such as SIGSTOP: {slots}",))
+    if not live.waiting_for and any((round.fault or 0.0) > live.at for round in attempt.rounds[-2:]):
+        return Health(HealthState.RECOVERING, ("a fault has just ended the round",))  # newer than the live status
     return _while_waiting(attempt, live) if live.waiting_for else _while_training(attempt, live)
 
 
@@ -62,22 +74,28 @@ def _while_waiting(attempt: AttemptHistory, live: LiveStatus) -> Health:
 
 def _while_training(attempt: AttemptHistory, live: LiveStatus) -> Health:
     problems, notes = list(_problems(attempt, live)), list[str]()
-    progress = live.progress
+    state = HealthState.HEALTHY
     if live.phase == "released":
         notes.append("the training function has returned, and the script continues")
-    elif progress is None:
+    elif (progress_at := _progress_at(live)) is None:
+        state = HealthState.RUNNING
         notes.append("the ranks have reported no step, so their progress is unknown")
-    elif (quiet_s := live.at - progress.at) > stall_limit_s(_ping_interval_s(attempt, live)):
-        quiet = f"no progress for {lasting(quiet_s)} after step {progress.step}"
-        if not live.activity:
+    elif (quiet_s := live.at - progress_at) > (limit_s := stall_limit_s(_ping_interval_s(attempt, live))):
+        quiet = f"no progress for {lasting(quiet_s)}" + (f" after step {live.progress.step}" if live.progress else "")
+        if live.at - live.activity_at > limit_s:  # the step after a long evaluation gets the usual time too
             return Health(HealthState.STALLED, (quiet, *problems))
-        notes.append(f"{quiet}, in a declared `{live.activity}`")
-    return Health(HealthState.DEGRADED if problems else HealthState.HEALTHY, (*problems, *notes))
+        notes.append(f"{quiet}, in a declared `{live.activity}`" if live.activity else f"{quiet} and declared work")
+    return Health(HealthState.DEGRADED if problems else state, (*problems, *notes))
+
+
+def _progress_at(live: LiveStatus) -> float | None:
+    return live.counted_at if live.progress is None else live.progress.at
 
 
 def _ping_interval_s(attempt: AttemptHistory, live: LiveStatus) -> float:
     """Return the usual time between pings. Until it is known, the time until the first ping is an upper bound."""
-    assert live.progress is not None
+    if live.progress is None:
+        return live.counted_interval_s or 0.0
     if live.step_s is not None:
         return live.step_s * max(live.progress.stride, 1)
     entered = attempt.rounds[-1].entered if attempt.rounds else None

@@ -1,5 +1,6 @@
 """Describes a job's incidents, each with the action that its root cause calls for."""
 
+import shlex
 from collections import Counter
 from collections.abc import Sequence
 
@@ -9,9 +10,10 @@ from ...protocol.config.timeout_advice import advice_for
 from ...protocol.exit_codes import ExitCode
 from ...protocol.faults import DYING, Fault, FaultKind
 from ...protocol.host.text import signal_name
+from ...protocol.reports.position import STOPPED
 from ..core.state import wording
 from ..history.records import RankFailure
-from .timeline import Setback
+from .timeline import Setback, started_again_at
 from .types import Incident
 
 ATTEMPT_LOST = "attempt_lost"
@@ -46,7 +48,7 @@ def describe_incidents(setbacks: Sequence[Setback]) -> tuple[tuple[Incident, ...
     Faults that were injected on purpose do not count against a node. Neither does anything in a single-node job, where
     one node has all faults.
     """
-    causes = [each.round.failure.cause if each.round and each.round.failure else None for each in setbacks]
+    causes = [_cause(each) for each in setbacks]
     real = [cause for cause, each in zip(causes, setbacks, strict=True) if cause and not _is_injected(each)]
     by_node = Counter(cause.node for cause in real if not cause.peer_error and not cause.of_job)
     places = Counter((cause.kind, cause.error, cause.place) for cause in real if cause.place)
@@ -65,10 +67,12 @@ def describe_incidents(setbacks: Sequence[Setback]) -> tuple[tuple[Incident, ...
         is_bug = times > 1 and kind not in _NODE_KINDS and (len(nodes_at[cause.place]) > 1 or not has_peers)
         if cause.peer_error:
             return "check the network, because no rank failed by itself"
+        if setback.round and setback.round.failure and STOPPED in setback.round.failure.hang:
+            return "find out who stopped the rank"
         if is_bug:
             return f"fix the program, which failed {times} times at this place"
         if cause.node in repeated and not cause.of_job:
-            return f"drain the node, which failed {repeated[cause.node]} times: perdure drain {cause.node}"
+            return f"drain the node, which failed {repeated[cause.node]} times: perdure drain {shlex.quote(cause.node)}"
         return f"{_ACTIONS[kind]}, or raise the timeout" if advice_for(cause.message) else _ACTIONS[kind]
 
     incidents = tuple(
@@ -76,6 +80,14 @@ def describe_incidents(setbacks: Sequence[Setback]) -> tuple[tuple[Incident, ...
         for each, cause in zip(setbacks, causes, strict=True)
     )
     return incidents, repeated
+
+
+def _cause(setback: Setback) -> RankFailure | None:
+    """Return the root cause; None if all processes were lost together, which is no fault of one rank or node."""
+    round = setback.round
+    if round is None or round.failure is None or started_again_at(setback.attempt, round):
+        return None
+    return round.failure.cause
 
 
 def _is_injected(setback: Setback) -> bool:
@@ -111,6 +123,9 @@ def _incident(setback: Setback, action: str) -> Incident:
     )
     if round is None or round.failure is None:
         return incident
+    if started_again_at(setback.attempt, round):
+        summary = "all processes were lost, and the job was started again"
+        return msgspec.structs.replace(incident, kind=FaultKind.AGENT_LOST.value, summary=summary)
     failure, cause = round.failure, round.failure.cause
     exit = setback.attempt.exit_of(cause)
     if cause.message == DYING and exit is not None:  # the restart was over before the kernel reported the signal

@@ -17,9 +17,9 @@ import msgspec
 
 from ...protocol.exit_codes import ExitCode
 from ...protocol.faults import FaultKind
-from ..history.attempt import AttemptHistory, RoundHistory
+from ..history.attempt import AttemptHistory, RoundHistory, failures_of
 from ..history.progress import stall_limit_s
-from ..history.records import ALIVE_INTERVAL_S, STATUS_INTERVAL_S, ProgressSample, RoundFailed
+from ..history.records import ALIVE_INTERVAL_S, STATUS_INTERVAL_S, ProgressSample
 from .types import Goodput, Part, Rollback, Span, StepPoint
 
 _SILENT = frozenset(
@@ -29,6 +29,9 @@ _SILENT = frozenset(
     )
 )  # fmt: skip
 """The faults that are detected only some time after they have stopped the training."""
+
+REPORT_DELAY_S = 3.0
+"""The age that the latest known ping of a healthy job can have, beyond the time between two pings."""
 
 
 @dataclass(slots=True)
@@ -46,7 +49,7 @@ class Setback:
 
 
 class Timeline:
-    """The goodput, progress, rollbacks and setbacks of `attempts`,."""
+    """The goodput, progress, rollbacks and setbacks of `attempts`."""
 
     def __init__(self, attempts: Sequence[AttemptHistory]) -> None:
         self.points: list[list[StepPoint]] = []
@@ -134,12 +137,13 @@ class Timeline:
         failure = round.failure
         if samples:
             self._walk_training(attempt, round, samples)
-            began = self._walk_after_last_ping(samples[-1], failure, end)
+            began = self._walk_after_last_ping(samples[-1], round, end)
         else:
             began = max(end - failure.cause.stale_s, self._cursor) if failure else end
             self._book(began, Part.SETUP if self._has_pings and round.step < 0 else Part.UNKNOWN)
-            self._book(end, Part.DETECTION)
             self._resume(attempt, round, round.resume.step if round.resume else None, began, is_certain=False)
+        self._book(started_again_at(attempt, round) or began, Part.WAITING)
+        self._book(end, Part.DETECTION)
         if (reached := max(round.step, samples[-1].step if samples else -1)) >= 0:
             self._position, self._unresumed = (round.function, reached), None
             self._highest[round.function] = max(self._highest.get(round.function, -1), reached)
@@ -188,8 +192,9 @@ class Timeline:
             self._end_setback(self._cursor)
         self._book(new.at, Part.PRODUCTIVE, shares)
 
-    def _walk_after_last_ping(self, last: ProgressSample, failure: RoundFailed | None, end: float) -> float:
-        """Book the time from a round's last ping to its end. Return when the round's fault occurred."""
+    def _walk_after_last_ping(self, last: ProgressSample, round: RoundHistory, end: float) -> float:
+        """Book the time from a round's last ping until its fault occurred, or else its end. Return that time."""
+        failure = round.failure
         ping_interval_s = (self.step_s or 0.0) * max(last.stride, 1)
         is_silent = failure is not None and failure.cause.kind in _SILENT
         stale_s = failure.cause.stale_s if failure is not None else 0.0
@@ -197,10 +202,12 @@ class Timeline:
         self._book(min(self._cursor + last.late_checkpoint_s, began), Part.CHECKPOINT)
         if failure is not None:  # the unfinished step is lost
             self._book(min(self._cursor + ping_interval_s, began), Part.RECOMPUTED)
-        is_stalled = began - self._cursor > stall_limit_s(ping_interval_s)
+        # In a running round, only the next ping shows whether an overdue step was productive.
+        is_running = failure is None and round.left is None
+        limit_s = 2 * ping_interval_s + REPORT_DELAY_S if is_running else stall_limit_s(ping_interval_s)
+        is_stalled = began - self._cursor > limit_s
         is_behind = bool(self.setbacks) and self.setbacks[-1].until is None
         self._book(began, Part.UNKNOWN if is_stalled else Part.RECOMPUTED if is_behind else Part.PRODUCTIVE)
-        self._book(end, Part.DETECTION)
         return began
 
     # ---- setbacks ---------------------------------------------------------------------------------------------
@@ -230,6 +237,17 @@ class Timeline:
             self._unresumed.lost_steps = lost
         if lost and (is_certain or round.step >= 0):
             self.rollbacks.append(Rollback(at, attempt.header.attempt, round.index, reached, step))
+
+
+def started_again_at(attempt: AttemptHistory, round: RoundHistory) -> float | None:
+    """Return when the job was started again, if `round` lost its controller and all of its agents."""
+    failure = round.failure
+    if failure is None or len(failures_of(failure)) < round.world_size:
+        return None
+    if any(each.kind != FaultKind.AGENT_LOST.value for each in failures_of(failure)):
+        return None
+    since = round.progress[-1].at if round.progress else round.began
+    return max((at for at in attempt.failovers if since <= at <= failure.at), default=None)
 
 
 def _step_before(round: RoundHistory, first_step: int, stride: int) -> int:

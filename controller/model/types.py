@@ -156,6 +156,8 @@ class HealthState(str, Enum):
     """The job's state in one word. The values are JSON values."""
 
     STARTING = "starting"
+    RUNNING = "running"
+    """The ranks run, but report no progress, so a hang would not show."""
     HEALTHY = "healthy"
     COMPLETED = "completed"
     DEGRADED = "degraded"
@@ -170,7 +172,7 @@ class HealthState(str, Enum):
 
 
 SEVERITY = {
-    **dict.fromkeys((HealthState.STARTING, HealthState.HEALTHY, HealthState.COMPLETED), 0),
+    **dict.fromkeys((HealthState.STARTING, HealthState.RUNNING, HealthState.HEALTHY, HealthState.COMPLETED), 0),
     **dict.fromkeys((HealthState.DEGRADED, HealthState.RECOVERING, HealthState.STOPPED), 1),
     **dict.fromkeys((HealthState.STALLED, HealthState.UNRESPONSIVE, HealthState.FAILED), 2),
 }
@@ -207,7 +209,7 @@ class JobModel(msgspec.Struct, frozen=True, kw_only=True):
     waiting_for: str
     step: int | None
     progress_at: float | None
-    """The time of the latest ping."""
+    """The time of the latest ping, or without pings of the latest `step` section or heartbeat."""
     step_s: float | None
     """The recent time per step."""
     world_size: int

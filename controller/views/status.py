@@ -8,7 +8,7 @@ from rich.console import Group, RenderableType
 from rich.text import Text
 
 from ...protocol.host.text import counted, shortened
-from ..model.types import PART_LABELS, SEVERITY, JobModel, Part, SavedStep
+from ..model.types import PART_LABELS, SEVERITY, HealthState, JobModel, Part, SavedStep
 from .terminal import incident_cause, incident_cost, incident_time, labelled, plain, state_style, table
 from .words import duration
 
@@ -56,14 +56,17 @@ def _rows(model: JobModel) -> Iterator[tuple[str, str]]:
 
 
 def _step(model: JobModel) -> str:
-    if model.step is None:
-        return "none reported"
-    parts = [str(model.step)]
-    if model.step_s:
+    parts = ["none reported" if model.step is None else str(model.step)]
+    if model.step_s and _has_rate(model):
         parts.append(f"{1 / model.step_s:.1f} steps/s" if model.step_s < 1 else f"{model.step_s:.1f} s per step")
     if model.progress_at is not None:
         parts.append(f"last progress {duration(model.now - model.progress_at)} ago")
     return ", ".join(parts)
+
+
+def _has_rate(model: JobModel) -> bool:
+    """Whether the recent time per step describes the job: it trains, or it has ended."""
+    return model.health.state not in (HealthState.STALLED, HealthState.UNRESPONSIVE, HealthState.RECOVERING)
 
 
 def _checkpoint(saved: SavedStep, now: float) -> str:
@@ -97,7 +100,7 @@ def status_record(model: JobModel) -> dict[str, Any]:
         "waiting_for": model.waiting_for,
         "exit_code": model.end and model.end.code,
         "step": model.step,
-        "steps_per_s": 1 / model.step_s if model.step_s else None,
+        "steps_per_s": 1 / model.step_s if model.step_s and _has_rate(model) else None,
         "since_progress_s": None if model.progress_at is None else max(now - model.progress_at, 0.0),
         "world_size": model.world_size,
         "spares": model.spares,

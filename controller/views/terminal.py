@@ -93,5 +93,7 @@ def incident_cost(incident: Incident) -> str:
     """Return a phrase such as `14.2 s, 5 steps`."""
     if incident.cost_s is None:
         return "unknown" if incident.restart_s is None else f"over {duration(incident.restart_s)}"
+    if incident.is_open and incident.cost_s < 0.05:
+        return "unknown"
     cost = f"{'over ' if incident.is_open else ''}{duration(incident.cost_s)}"
     return cost if incident.lost_steps is None else f"{cost}, {counted(incident.lost_steps, 'step')}"

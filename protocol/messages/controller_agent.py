@@ -37,7 +37,7 @@ from ..names import NO_ROUND, AgentName, Slot
 from ..reports.checked_step import CheckedStep
 from ..reports.model_hash import HashedParameters, ModelHash, RequestParameterHashes
 from ..reports.position import Position
-from ..reports.round_progress import RoundProgress
+from ..reports.round_progress import RanksStopped, RoundProgress
 from ..reports.step_times import StepTimes
 from ..settings import Settings
 from .log_line import LogLine
@@ -528,6 +528,7 @@ FromAgent = (
     | Relayable
     | LogLine
     | RoundProgress
+    | RanksStopped
     | ModelHash
     | HashedParameters
     | RelayOpen

@@ -12,6 +12,7 @@ class RoundProgress(msgspec.Struct, frozen=True, tag="progress", omit_defaults=T
     checkpoint_s, late_checkpoint_s: The time that a rank was blocked by checkpoints before and after the latest ping.
     activity: The pause or section other than `step` that a rank is in; empty if none.
     is_last: A rank has left the round, so this may be the round's last report.
+    is_count: The ranks do not ping, so `step` is only a count of their `step` sections and heartbeats.
     """
 
     round: int
@@ -24,3 +25,10 @@ class RoundProgress(msgspec.Struct, frozen=True, tag="progress", omit_defaults=T
     late_checkpoint_s: float = 0.0
     activity: str = ""
     is_last: bool = False
+    is_count: bool = False
+
+
+class RanksStopped(msgspec.Struct, frozen=True, tag="ranks_stopped"):
+    """The slots whose running ranks have been stopped by a signal for a while. Repeated until there are none."""
+
+    slots: tuple[str, ...]

@@ -21,7 +21,7 @@ from perdure.controller.views.status import status_record, status_screen
 from perdure.controller.views.summary import summary
 from perdure.controller.views.terminal import console_for, render
 from perdure.protocol.checkpoints import SaveEvent, SaveId, SaveReport, Tier
-from perdure.protocol.reports.round_progress import RoundProgress
+from perdure.protocol.reports.round_progress import RanksStopped, RoundProgress
 from perdure.protocol.reports.step_times import StepTimes
 
 from .past import START, Past, running
@@ -93,7 +93,7 @@ def test_health_follows_the_job_and_names_what_it_waits_for(watch):
     job.entered(0, 0, 2)
     assert job.health()[1].startswith("waiting for rank 1 to enter the training function")
     job.entered(0, 1)
-    assert job.health() == ("healthy", "the ranks have reported no step, so their progress is unknown")
+    assert job.health() == ("running", "the ranks have reported no step, so their progress is unknown")
     job.trained(0, range(1, 11), 0.5)
     job.saved(10, 0)
     record = status_record(job.model())
@@ -162,7 +162,7 @@ def test_a_trainer_that_restores_and_never_pings_is_not_stalled(watch):
     job.recover(step=-1)
     assert job.health()[1].startswith("waiting for the first step: the ranks restore step 10")
     job.wait(1000.0)
-    assert job.health() == ("healthy", "the ranks have reported no step, so their progress is unknown")
+    assert job.health() == ("running", "the ranks have reported no step, so their progress is unknown")
 
 
 def test_a_lost_attempt_counts_until_its_last_live_status(watch):
@@ -180,6 +180,99 @@ def test_a_lost_attempt_counts_until_its_last_live_status(watch):
     second.trained(0, range(901, 1100))
     record = status_record(second.model())
     assert (record["incidents"][0]["lost_steps"], record["goodput"]["seconds"]["unknown"]) == (100, pytest.approx(1.0))
+
+
+@pytest.fixture
+def job(watch):
+    job = watch()
+    job.opened()
+    job.attached()
+    job.entered(0, 0, 1, 2)
+    return job
+
+
+def test_the_step_after_a_long_evaluation_is_no_stall(job):
+    job.trained(0, range(1, 11), 20.0)
+    job.wait(600.0)
+    job.ping(RoundProgress(0, 10, 1, 180.0, 600.0, 1, activity="evaluation"))
+    job.wait(19.0)
+    job.ping(RoundProgress(0, 10, 1, 180.0, 619.0, 1))
+    assert job.health()[0] == "healthy"
+    job.wait(90.0)
+    assert job.health()[0] == "stalled"
+
+
+def test_sections_and_heartbeats_show_progress_but_no_step(job):
+    job.ping(RoundProgress(0, 1, 1, 5000.0, 0.0, is_count=True))
+    job.wait(200.0)
+    assert job.health()[0] == "running", "one heartbeat during the setup"
+    for count in range(2, 6):
+        job.ping(RoundProgress(0, count, count, 5198.0 + count, 0.0, is_count=True))
+        job.wait(1.0)
+    record = status_record(job.model())
+    assert (record["health"], record["step"], record["goodput"]["ratio"]) == ("healthy", None, None)
+    assert record["since_progress_s"] == pytest.approx(1.0, abs=0.01)
+    job.wait(40.0)
+    assert job.health() == ("stalled", "no progress for 41 s")
+
+
+def test_stopped_ranks_stall_a_job_that_makes_no_progress(job):
+    job.ping(RanksStopped(("n0/1",)))
+    assert job.health() == ("stalled", "stopped by a signal such as SIGSTOP: n0/1")
+    job.trained(0, range(1, 3))
+    assert job.health()[0] == "healthy"
+    job.wait(5.0)
+    assert job.health()[0] == "stalled"
+    job.ping(RanksStopped(()))
+    assert job.health()[0] == "healthy"
+
+
+def test_a_frozen_job_gains_no_productive_time_and_has_no_step_rate(job):
+    job.trained(0, range(1, 11))
+    job.wait(20.0)
+    seconds = status_record(job.model())["goodput"]["seconds"]
+    assert (seconds["productive"], seconds["unknown"]) == pytest.approx((10.0, 20.0))
+    job.wait(20.0)
+    model = job.model()
+    assert status_record(model)["steps_per_s"] is None
+    assert "steps/s" not in "".join(screen(status_screen(model)))
+
+
+def test_progress_clears_the_used_restart_budget(job):
+    job.trained(0, range(1, 11))
+    job.recover(step=10)
+    job.trained(1, range(6, 11))
+    assert status_record(job.model())["budget"]["num_in_job_restarts"]["used"] == 1
+    job.trained(1, range(11, 12))
+    assert status_record(job.model())["budget"]["num_in_job_restarts"]["used"] == 0
+
+
+def test_a_fault_that_is_newer_than_the_live_status_is_shown(job):
+    job.trained(0, range(1, 11))
+    job.model()
+    job.failed(0, 1, step=10, after=0.2)
+    job.monitor.close(is_replaced=False)
+    assert build_model(HistoryReader(job.path).read(), job.wall).health.state.value == "recovering"
+
+
+def test_a_job_that_is_killed_and_started_again_counts_from_its_last_live_status(job):
+    job.trained(0, range(1, 1001))
+    job.model()
+    job.monitor.close(is_replaced=False)
+    killed_at = job.wall
+    job.wait(100.0)
+    job.monitor = JobMonitor(job.job, job.path, job.logbook)
+    job.monitor.now = lambda: job.wall
+    job.opened()
+    job.attached(pid=500, after=0.0)
+    job.tick(1.0)
+    job.entered(1, 0, 1, 2)
+    job.trained(1, range(901, 1100))
+    record = status_record(job.model())
+    (incident,) = record["incidents"]
+    assert (incident["summary"], incident["node"]) == ("all processes were lost, and the job was started again", "")
+    assert (incident["lost_steps"], incident["began"]) == (100, pytest.approx(killed_at, abs=0.01))
+    assert record["goodput"]["seconds"]["waiting"] == pytest.approx(0.5 + 100.0, abs=0.01)
 
 
 def test_a_bug_in_the_monitor_does_not_end_the_job(watch, monkeypatch):
@@ -207,7 +300,7 @@ def test_many_incidents_with_markup_and_control_characters_stay_text_on_one_scre
     lines = screen(status_screen(model), 80)
     assert len(lines) <= 24
     assert all(len(line) <= 80 and line.isprintable() for line in lines)
-    assert sum(" 1 step" in line or " 0 steps" in line or "over " in line for line in lines) == 3
+    assert sum(" 1 step" in line or " 0 steps" in line or " unknown  " in line for line in lines) == 3
     text = "\n".join(screen(summary(model)))
     assert text.count(r"rank 1: [bold red]:smile: \x1b[2J") == 40
     assert "50 incidents, the last 40 shown" in text

@@ -92,5 +92,41 @@ def test_goodput_and_costs_match_the_trainers_stopwatch_across_a_failover(launch
     assert (rounds[2]["controller_restarted"], len(rounds[2]["gaps"])) == (True, 1)
 
 
+UNMODIFIED = """
+import os, time
+from perdure.integrations.nvrx.fault_tolerance import RankMonitorClient
+
+client = RankMonitorClient()
+client.init_workload_monitoring()
+with open("pid", "w") as file:
+    file.write(str(os.getpid()))
+while not os.path.exists("said-finish"):
+    client.start_section("step")
+    time.sleep(0.05)
+    client.end_section("step")
+"""
+
+
+def test_status_follows_a_script_with_only_sections_and_shows_that_it_is_stopped(launch, capsys):
+    def status_when(health):
+        def status():
+            main(["status", str(job.run_dir), "--json"])
+            return next(
+                (s for s in map(json.loads, capsys.readouterr().out.splitlines()) if s["health"] == health), None
+            )
+
+        return job.wait_for(status, f"the state {health}")
+
+    job = launch(UNMODIFIED, nproc=1, head="")
+    assert status_when("healthy")["since_progress_s"] is not None
+    pid = int((job.folder / "pid").read_text())
+    os.kill(pid, signal.SIGSTOP)
+    assert status_when("stalled")["reasons"][0].startswith("stopped by a signal")
+    os.kill(pid, signal.SIGCONT)
+    status_when("healthy")
+    job.set_flag("finish")
+    assert job.finish() == 0
+
+
 def logged_at(job, event):
     return datetime.fromisoformat(job.log(event)[0]["time"]).timestamp()

@@ -48,7 +48,7 @@ from ...protocol.messages.controller_agent import (
 )
 from ...protocol.messages.log_line import LogLine
 from ...protocol.reports.model_hash import HashedParameters, ModelHash, RequestParameterHashes
-from ...protocol.reports.round_progress import RoundProgress
+from ...protocol.reports.round_progress import RanksStopped, RoundProgress
 from ...protocol.run_files.endpoint import Endpoint
 from ...protocol.run_files.keys import JobKeys
 from ...protocol.transport.dealer import AgentEvent, AgentSocket
@@ -202,7 +202,15 @@ class ControllerLink:
         return self.up and self._send(0, encode_body(line))
 
     def send_unreliable(
-        self, message: Heartbeat | ModelHash | HashedParameters | Relayed | RelayOpen | LogLine | RoundProgress
+        self,
+        message: Heartbeat
+        | ModelHash
+        | HashedParameters
+        | Relayed
+        | RelayOpen
+        | LogLine
+        | RoundProgress
+        | RanksStopped,
     ) -> None:
         """Send `message` without retransmission; it may be lost."""
         if self.up:

@@ -1,7 +1,8 @@
 """Reports the training's progress to the controller, for goodput and `perdure status`.
 
 Ranks train in lockstep, so only the agents on a round's first and last node report, and the cost does not grow with the
-job. The times come from the heartbeat pages, so they are exact however late a report is sent.
+job. The times come from the heartbeat pages, so they are exact however late a report is sent. Any agent reports
+ranks that a signal has stopped, because that is the only sign of a frozen script that reports nothing itself.
 """
 
 import time
@@ -9,15 +10,31 @@ from collections.abc import Mapping
 
 import trio
 
+from ...protocol.config.knobs import MAX_SECTIONS
+from ...protocol.host.process_id import is_stopped
 from ...protocol.messages.controller_agent import Phase, Report, Stage
 from ...protocol.names import NO_ROUND, Slot
-from ...protocol.reports.round_progress import RoundProgress
-from ..shared.beat_page import W_FIRST_PING, W_FIRST_STEP, W_PING, W_ROUND, W_STEP, W_STRIDE, BeatPage
+from ...protocol.reports.round_progress import RanksStopped, RoundProgress
+from ..shared.beat_page import (
+    W_ENTRIES,
+    W_FIRST_PING,
+    W_FIRST_STEP,
+    W_HEARTBEATS,
+    W_PING,
+    W_ROUND,
+    W_STEP,
+    W_STEP_SECTIONS,
+    W_STRIDE,
+    BeatPage,
+    BeatReading,
+)
 from ..shared.step_times import section_seconds
 from .context import AgentContext
 from .processes.rank_process import RankProcess
 
 INTERVAL_S = 1.0
+STOPPED_CHECKS = 5
+"""A rank is reported after it was found stopped in this many consecutive checks, and again after as many more."""
 
 
 class ProgressReporter:
@@ -28,12 +45,17 @@ class ProgressReporter:
         self._reports = False
         self._last = (NO_ROUND, -1)
         """The round and step of the latest report that a rank's fault or exit from the round has caused."""
+        self._stopped: dict[Slot, int] = {}
+        """The number of consecutive checks that have found each rank stopped."""
 
     async def run(self) -> None:
         while True:
             await trio.sleep(INTERVAL_S)
+            self._report_stopped()
             if self._is_reporter() and (pages := self._pages()):
                 self._context.link.send_unreliable(_progress(pages, is_last=False))
+            elif count := self._count():
+                self._context.link.send_unreliable(count)
 
     def slots_changed(self, report: Report) -> None:
         """Report at once if a rank has failed or left the round, because the next round resets the pages."""
@@ -53,6 +75,37 @@ class ProgressReporter:
             self._reports = bool(directive.seats) and directive.group_rank in (0, directive.group_world_size - 1)
         return self._reports
 
+    def _running(self) -> dict[Slot, RankProcess]:
+        slots = self._context.machine.slots
+        alive = ((slot, process) for slot, process in self._processes.items() if not process.finished)
+        return {slot: process for slot, process in alive if slot in slots and slots[slot].stage is Stage.RUNNING}
+
+    def _report_stopped(self) -> None:
+        before = self._stopped
+        self._stopped = {
+            slot: before.get(slot, 0) + 1 for slot, each in self._running().items() if is_stopped(each.pid)
+        }
+        old, new = ([slot for slot, n in each.items() if n >= STOPPED_CHECKS] for each in (before, self._stopped))
+        if old != new or (new and max(self._stopped.values()) % STOPPED_CHECKS == 0):
+            self._context.link.send_unreliable(RanksStopped(tuple(new)))
+
+    def _count(self) -> RoundProgress | None:
+        """Return the `step` sections and heartbeats of the first rank, for a trainer that does not ping."""
+        directive = self._context.machine.job.directive
+        is_first = directive.phase is Phase.RUN and directive.group_rank == 0
+        if not is_first or (process := next(iter(self._running().values()), None)) is None:
+            return None
+        page, beat, now = process.beats, process.beats.read(), time.monotonic_ns()
+        if beat.entered_ns:
+            steps = page.words[W_STEP_SECTIONS] if beat.round == directive.round else 0
+        else:  # an unmodified script, whose process has only one round
+            steps = sum(page.words[W_ENTRIES + n] for n in range(MAX_SECTIONS) if page.section_name(n) == "step")
+        if not steps and not beat.heartbeat_ns:
+            return None
+        count, at = steps + page.words[W_HEARTBEATS], max(beat.left_ns, beat.heartbeat_ns)
+        age_s, activity = max(now - at, 0) / 1e9, _activity(beat, now)
+        return RoundProgress(directive.round, count, count, at / 1e9, age_s, activity=activity, is_count=True)
+
     def _pages(self) -> list[BeatPage]:
         """Return the pages of the ranks that have pinged in the current round."""
         directive = self._context.machine.job.directive
@@ -66,8 +119,6 @@ def _progress(pages: list[BeatPage], *, is_last: bool) -> RoundProgress:
     # A rank's checkpoint delays all others, so the longest counts.
     spent = [section_seconds(each.words, each.checkpoint_section(), now) for each in pages]
     before_s = max(before for before, _ in spent)
-    sections = [section.name for section in beat.sections if section.name != "step"]
-    activity = sections[-1] if sections else "pause" if beat.pause_until_ns > now else ""
     return RoundProgress(
         beat.round,
         beat.step,
@@ -77,6 +128,11 @@ def _progress(pages: list[BeatPage], *, is_last: bool) -> RoundProgress:
         words[W_STRIDE],
         before_s,
         max(max(total for _, total in spent) - before_s, 0.0),
-        activity,
+        _activity(beat, now),
         is_last,
     )
+
+
+def _activity(beat: BeatReading, now: int) -> str:
+    sections = [section.name for section in beat.sections if section.name != "step"]
+    return sections[-1] if sections else "pause" if beat.pause_until_ns > now else ""

@@ -171,6 +171,14 @@ class Budget:
                 self._count_without_progress(finding)
         return self.spend_more(culprits, settings)
 
+    def restarts_at(self, step: int, worked_s: float) -> int:
+        """Return the restarts that still count in a round that has reached `step` and trained for `worked_s`.
+
+        `restarts` itself is reset only by the next failure.
+        """
+        further = step > self._furthest_at_last_failure
+        return 0 if further or self.saves > self._saves_at_last_failure or worked_s >= LONG_ROUND_S else self.restarts
+
     def _progressed(self) -> None:
         self.restarts = self.rounds_without_progress = 0
         self._causes.clear()
