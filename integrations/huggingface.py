@@ -7,6 +7,7 @@ boundary is the call of `get_batch_samples`.
 
 import dataclasses
 import json
+import time
 from collections.abc import Callable, Mapping
 from functools import partial
 from importlib import import_module
@@ -31,6 +32,9 @@ _module: Any = import_module("transformers.trainer")
 
 RESUMED = "perdure"
 """Passed as the checkpoint's path, so that the trainer takes its branches for a resume."""
+
+TOTALS = ("_total_loss_scalar", "_globalstep_last_logged", "_initial_global_step")
+"""The attributes from which the trainer computes the logged losses and the result of `train`."""
 
 
 def resilient(function: Main | None = None, /, **hooks: Any) -> Main:
@@ -88,6 +92,9 @@ class _TrainerAdapter:
         """What remains to be restored when the first epoch begins."""
         self._random: RandomSnapshot | None = None
         self._is_finished = False
+        self._began = time.monotonic()
+        self._earlier_s = 0.0
+        """How long the restored steps took."""
         patches = training.patches
         patches.wrap(trainer, "get_train_dataloader", self._get_loader)
         patches.wrap(trainer, "_init_training_state", self._initialize)
@@ -96,7 +103,8 @@ class _TrainerAdapter:
         patches.wrap(trainer, "get_batch_samples", self._get_batches)
         patches.wrap(trainer, "_load_rng_state", self._load_random)
         patches.wrap(trainer, "_save_checkpoint", partial(_save_atomically, training, trainer))
-        patches.before(trainer, "_finalize_training", self._finish)
+        patches.wrap(trainer, "_evaluate", self._evaluate)
+        patches.wrap(trainer, "_finalize_training", self._finish)
         patches.wrap(_module, "skip_first_batches", self._skip_batches)
 
     def choose_checkpoint(self, requested: Any) -> Any:
@@ -107,7 +115,7 @@ class _TrainerAdapter:
         if training.saves and (trainer.is_deepspeed_enabled or is_fsdp1):
             training.use_native_checkpoints("perdure cannot save the state of DeepSpeed or FSDP1")
         if not training.saves:
-            return files.recorded_latest(trainer.args.output_dir) or requested
+            return training.record(trainer.args.output_dir).latest() or requested
         if training.resumes and requested:
             training.note_ignored(f"resume_from_checkpoint={requested!r}")
         return None if training.resumes else requested
@@ -127,6 +135,9 @@ class _TrainerAdapter:
             "callbacks": [each.get("attributes", {}) for each in callbacks],
             "persistent": list(getattr(trainer, "_eval_dataloaders", ())),
             "flos": trainer.current_flos,
+            "totals": {name: getattr(trainer, name) for name in TOTALS},
+            "loss": trainer._tr_loss.item(),
+            "seconds": self._earlier_s + time.monotonic() - self._began,
             "epoch": self._epoch,
             "batches": self._batches,
             "batches_per_epoch": self._batches_per_epoch,
@@ -184,7 +195,7 @@ class _TrainerAdapter:
             self._prepared = trainer._prepare_for_training(max_steps, self._loader, None)
             start = self._restore(max_steps)
             trainer.state.init_training_references(trainer, max_steps, epochs, trial)
-        training.begin_steps(trainer.state.global_step)
+        training.begin_steps(trainer.state.global_step, trainer.model)
         return start
 
     def _prepare(self, original: Any, *args: Any, **kwargs: Any) -> Any:
@@ -192,6 +203,7 @@ class _TrainerAdapter:
         if prepared is None:
             prepared = original(*args, **kwargs)
             self._buckets = bucket_layouts("model", self._trainer.model_wrapped)
+        self._began = time.monotonic()
         return prepared
 
     def _restore(self, max_steps: int) -> tuple[int, int]:
@@ -210,11 +222,21 @@ class _TrainerAdapter:
         self._restored, self._random = progress, progress["random"]
         return progress["epoch"], progress["batches"]
 
-    def _resume_epoch(self, progress: dict[str, Any]) -> int:
-        """Restore what `on_train_begin` would have reset, and the loader. Return the number of batches to skip."""
-        args, batches = self._trainer.args, progress["batches"]
+    def _undo_beginning(self, progress: dict[str, Any]) -> None:
+        """Restore what the beginning of the trainer's loop and `on_train_begin` have reset."""
         for callback, attributes in zip(self._stateful_callbacks(), progress["callbacks"], strict=False):
             callback.__dict__.update(attributes)
+        self._trainer.__dict__.update(progress["totals"])
+        self._trainer._tr_loss.fill_(progress["loss"])
+        self._earlier_s = progress["seconds"]
+
+    def _evaluate(self, original: Any, *args: Any, **kwargs: Any) -> Any:
+        """Skip `eval_on_start` in a resume, because callbacks would act on it, for example by stopping early."""
+        return original(*args, **kwargs) if self._restored is None else None
+
+    def _resume_epoch(self, progress: dict[str, Any]) -> int:
+        """Restore the loader, and return the number of batches to skip."""
+        args, batches = self._trainer.args, progress["batches"]
         for name in progress["persistent"]:
             # Persistent workers draw their seed from the global generator at the first evaluation only.
             is_named = hasattr(self._trainer.eval_dataset, "keys") and name in self._trainer.eval_dataset
@@ -250,6 +272,7 @@ class _TrainerAdapter:
         self._batches_per_epoch = options["steps_in_epoch"]
         restored, self._restored = self._restored, None
         if restored is not None:
+            self._undo_beginning(restored)
             options |= {
                 "resume_from_checkpoint": RESUMED,
                 "steps_trained_in_current_epoch": self._resume_epoch(restored),
@@ -265,10 +288,14 @@ class _TrainerAdapter:
         self._batches += len(result[0])
         return result
 
-    def _finish(self) -> None:
-        self._load_random(None, RESUMED)  # in case the restored training was already finished
+    def _finish(self, original: Any, trial: Any, samples: int, start_time: float) -> Any:
+        restored, self._restored = self._restored, None
+        if restored is not None:  # the restored training was already finished
+            self._undo_beginning(restored)
+            self._load_random(None, RESUMED)
         self._is_finished = True
         self._training.end_last_step(self._trainer.state.global_step, self)
+        return original(trial, samples, start_time - self._earlier_s)
 
 
 def _trained_tensors(model: Any) -> dict[str, Any]:
@@ -302,7 +329,7 @@ def _save_atomically(
         if args.process_index == 0:
             files.publish(hidden / name, directory / name)
             if not training.saves and not args.save_only_model:
-                files.record_latest(args.output_dir, str(directory / name))
+                training.record(args.output_dir).add(str(directory / name), state.global_step, is_latest=True)
         wait()
         if args.local_process_index == 0:
             files.publish_on_node(hidden / name, directory / name)

@@ -9,8 +9,10 @@ guesses the interrupted hook from the counters and starts the epoch's data from 
 """
 
 import copy
+import os
 import sys
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Generator, Mapping
+from contextlib import contextmanager, suppress
 from functools import partial
 from importlib import import_module
 from importlib.util import find_spec
@@ -22,7 +24,7 @@ from .common import files
 from .common.patches import FrameworkPatches, ignored
 from .common.training import FrameworkRound, SavedProgress, SavedValue, resilient_main
 from .pytorch.loader import ResumableLoader
-from .pytorch.random_state import get_random, set_random
+from .pytorch.random_state import RandomSnapshot, get_random, preserved_random, set_random
 from .pytorch.state import bucket_layouts
 
 __all__ = ["resilient"]
@@ -100,6 +102,12 @@ class _FitAdapter:
         self._partial_metrics: dict[str, Any] = {}
         """The restored sums of the epoch's logged values, until each is logged again."""
         self._has_ended = False
+        self._loaders_created: tuple[int, RandomSnapshot] | None = None
+        """The epoch and the generators with which `train_dataloader` was last called."""
+        self._reload_callbacks: Callable[[], None] = ignored
+        self._package = package
+        self._abandoned: set[str] = set()
+        """Lightning's files from the steps that this round repeats."""
         known = (package.strategies.SingleDeviceStrategy, package.strategies.DDPStrategy)
         is_known = self._is_sharded or isinstance(trainer.strategy, known)
         if training.saves and (not is_known or isinstance(trainer.strategy, package.strategies.DeepSpeedStrategy)):
@@ -109,7 +117,9 @@ class _FitAdapter:
         patches.wrap(connector, "resume_start", self._restore)
         patches.wrap(package.loops.fetchers._DataFetcher, "setup", self._track_loaders)
         patches.wrap(package.loops.fetchers._DataFetcher, "__iter__", self._iterate)
+        patches.wrap(loop._data_source, "dataloader", self._create_loaders)
         patches.callback(self._close_loaders)
+        patches.wrap(package.callbacks.ModelCheckpoint, "file_exists", self._is_taken)
         patches.wrap(loop, "run", self._run)
         patches.wrap(loop, "on_advance_start", self._begin_epoch)
         patches.wrap(loop.epoch_loop, "on_advance_end", self._end_batch)
@@ -140,6 +150,7 @@ class _FitAdapter:
             "persistent": [getattr(each, "_iterator", None) is not None for each in self._validation_loaders()],
             "should_stop": trainer.should_stop,
             "accumulation": trainer.accumulate_grad_batches,
+            "created": self._loaders_created,
             "reloaded": loop._last_train_dl_reload_epoch,
             "metrics": {
                 name: each.detach().cpu() for name, each in trainer._logger_connector._callback_metrics.items()
@@ -156,6 +167,22 @@ class _FitAdapter:
 
     def save_natively(self) -> None:
         self._trainer.save_checkpoint(str(Path(self._trainer.default_root_dir, "stopped.ckpt")))
+
+    def _find_abandoned(self) -> None:
+        trainer = self._trainer
+        steps = self._training.record(trainer.default_root_dir).steps() if trainer.is_global_zero else {}
+        abandoned = {path for path, step in steps.items() if step >= trainer.global_step}
+        for each in trainer.checkpoint_callbacks:
+            known = (*getattr(each, "best_k_models", ()), getattr(each, "best_model_path", ""))
+            abandoned -= set(map(os.path.abspath, known))
+        self._abandoned = trainer.strategy.broadcast(abandoned)
+
+    def _is_taken(self, original: Any, callback: Any, path: Any, trainer: Any) -> bool:
+        """Let a repeated step overwrite its file. Lightning would write `last-v1.ckpt`, and leave `last.ckpt` stale."""
+        if os.path.abspath(path) in self._abandoned:
+            self._abandoned.remove(os.path.abspath(path))
+            return False
+        return original(callback, path, trainer)
 
     def _validation_loaders(self) -> list[Any]:
         return getattr(self._trainer.fit_loop.epoch_loop.val_loop._combined_loader, "flattened", [])
@@ -175,7 +202,7 @@ class _FitAdapter:
             if requested:
                 training.note_ignored(f"ckpt_path={str(requested)!r}")
             return None
-        latest = None if training.round.resume else files.recorded_latest(self._trainer.default_root_dir)
+        latest = None if training.round.resume else training.record(self._trainer.default_root_dir).latest()
         return original(function, latest or requested, **more)
 
     def _restore(self, original: Any, *args: Any, **kwargs: Any) -> None:
@@ -186,6 +213,28 @@ class _FitAdapter:
         self._training.round.checkpointer.restore({**self._sharded_objects(), **saved})
         self._trainer._checkpoint_connector._loaded_checkpoint = saved["trainer"].value | saved["tensors"].value
         self._restored = saved["progress"].value
+        self._loaders_created = saved["progress"].value["created"]
+        load = self._package.trainer.call._call_callbacks_load_state_dict
+        self._reload_callbacks = partial(load, self._trainer, saved["trainer"].value)
+        for callback in self._trainer.callbacks:
+            # Its first hook creates the scheduler again, which changes the learning rate.
+            if isinstance(callback, self._package.callbacks.StochasticWeightAveraging):
+                self._training.patches.wrap(callback, "on_train_epoch_start", partial(self._resume_averaging, callback))
+
+    def _resume_averaging(self, callback: Any, original: Any, *args: Any) -> None:
+        with _kept_hyperparameters(self._trainer.optimizers if callback._scheduler_state is not None else []):
+            original(*args)
+
+    def _create_loaders(self, original: Any) -> Any:
+        """Call `train_dataloader`, in a resume with the epoch and the random numbers of the saved run's last call."""
+        if self._restored is None or self._loaders_created is None:
+            self._loaders_created = self._trainer.current_epoch, get_random()
+            return original()
+        epoch, random = self._loaders_created
+        with FrameworkPatches() as patches, preserved_random():
+            patches.replace(self._trainer.fit_loop.epoch_progress.current, "completed", epoch)
+            set_random(random)
+            return original()
 
     def _keep_buffers(self, original: Any, trainer: Any) -> None:
         """Keep this rank's restored buffers, which the construction of DDP overwrites with those of rank 0."""
@@ -266,7 +315,8 @@ class _FitAdapter:
         if training.saves and any(hasattr(each, "consolidate_state_dict") for each in trainer.optimizers):
             training.use_native_checkpoints("perdure cannot save the state of a ZeroRedundancyOptimizer")
         self._buckets = bucket_layouts("model", trainer.strategy.model)
-        training.begin_steps(trainer.global_step)
+        training.begin_steps(trainer.global_step, trainer.lightning_module)
+        self._find_abandoned()
         if saved is not None:
             for name in self._buckets.keys() & saved["buckets"].keys():
                 self._buckets[name].load_state_dict(saved["buckets"][name])
@@ -294,6 +344,7 @@ class _FitAdapter:
 
     def _begin_epoch(self, original: Any) -> None:
         saved, self._restored = self._restored, None
+        reload_callbacks, self._reload_callbacks = self._reload_callbacks, ignored
         loop = self._trainer.fit_loop
         if saved is None:
             original()
@@ -307,7 +358,9 @@ class _FitAdapter:
         # Run the epoch's start hooks again, because they often set attributes that no checkpoint holds.
         for counters in (loop.epoch_progress.total, loop.epoch_progress.current):
             counters.ready, counters.started = counters.ready - 1, counters.started - 1
-        original()
+        with _kept_hyperparameters(self._trainer.optimizers):
+            original()
+        reload_callbacks()
         once = self._training.patches.enter_context(FrameworkPatches())
         once.replace(loop.epoch_loop, "reset", ignored)
         once.wrap(loop.epoch_loop, "on_run_start", partial(self._continue_epoch, saved, once))
@@ -335,6 +388,16 @@ class _FitAdapter:
     def _finish(self) -> None:
         self._has_ended = True
         self._training.end_last_step(self._trainer.global_step, self)
+
+
+@contextmanager
+def _kept_hyperparameters(optimizers: list[Any]) -> Generator[None]:
+    """Undo a block's changes to the learning rates and the other options of existing parameter groups."""
+    groups = [group for optimizer in optimizers for group in optimizer.param_groups]
+    kept = [{name: copy.deepcopy(each) for name, each in group.items() if name != "params"} for group in groups]
+    yield
+    for group, options in zip(groups, kept, strict=True):
+        group.update(options)
 
 
 def _sums(metric: Any) -> dict[str, Any]:
@@ -367,13 +430,14 @@ def _save_checkpoint(
         return
     with training.phases.saving():
         original(trainer, filepath, weights_only, *args, **more)
-    if weights_only or trainer.state.fn != "fit":
+    if trainer.state.fn != "fit":
         return
-    training.framework_saved = True
-    if training.saves or trainer.fit_loop._should_accumulate():  # a checkpoint lacks the pending gradients
-        return
+    training.framework_saved |= not weights_only
+    # A checkpoint lacks the pending gradients.
+    is_latest = not (weights_only or training.saves or trainer.fit_loop._should_accumulate())
     if trainer.is_global_zero and _is_local(filepath) and _is_local(trainer.default_root_dir):
-        files.record_latest(trainer.default_root_dir, str(filepath))
+        with suppress(*([] if is_latest else [OSError])):  # the script may never write to that directory
+            training.record(trainer.default_root_dir).add(str(filepath), trainer.global_step, is_latest=is_latest)
 
 
 def _save_file(original: Any, plugin: Any, checkpoint: Any, path: Any, *args: Any, **kwargs: Any) -> None:

@@ -9,6 +9,7 @@ import os
 import shutil
 from contextlib import suppress
 from pathlib import Path
+from typing import Any
 
 PARTIAL = ".perdure-partial"
 LATEST = ".perdure-latest.json"
@@ -50,19 +51,36 @@ def publish_on_node(partial: Path, final: Path) -> None:
             entry.replace(final / entry.name)
 
 
-def record_latest(directory: str, checkpoint: str) -> None:
-    """Record that `checkpoint` is the newest complete one of this job."""
-    record = {"format": 1, "job": os.environ["TORCHELASTIC_RUN_ID"], "checkpoint": os.path.abspath(checkpoint)}
-    os.makedirs(directory, exist_ok=True)
-    partial = Path(directory, LATEST + PARTIAL)
-    partial.write_text(json.dumps(record))
-    partial.replace(Path(directory, LATEST))
+class FrameworkSaves:
+    """A file in `directory` that lists the checkpoints which the framework has written in one training.
 
+    The record of another job, or of an earlier training in this job, does not count: the script wants to start over.
+    """
 
-def recorded_latest(directory: str) -> str | None:
-    """Return the checkpoint from `record_latest`. Another job's does not count: the script may want to start over."""
-    try:
-        record = json.loads(Path(directory, LATEST).read_text())
-    except FileNotFoundError:
-        return None
-    return record["checkpoint"] if record["job"] == os.environ["TORCHELASTIC_RUN_ID"] else None
+    def __init__(self, directory: str, training: int) -> None:
+        self._path = Path(directory, LATEST)
+        self._owner = {"format": 1, "job": os.environ["TORCHELASTIC_RUN_ID"], "training": training}
+
+    def latest(self) -> str | None:
+        """Return the newest checkpoint from which the training can resume."""
+        return self._read().get("checkpoint")
+
+    def steps(self) -> dict[str, int]:
+        """Return the step of each checkpoint, by its absolute path."""
+        return self._read().get("steps", {})
+
+    def add(self, checkpoint: str, step: int, *, is_latest: bool) -> None:
+        record, path = self._read(), os.path.abspath(checkpoint)
+        steps = {name: each for name, each in record.get("steps", {}).items() if os.path.exists(name)}
+        record |= self._owner | {"steps": steps | {path: step}} | ({"checkpoint": path} if is_latest else {})
+        self._path.parent.mkdir(parents=True, exist_ok=True)
+        partial = self._path.with_name(LATEST + PARTIAL)
+        partial.write_text(json.dumps(record))
+        partial.replace(self._path)
+
+    def _read(self) -> dict[str, Any]:
+        try:
+            record = json.loads(self._path.read_text())
+        except FileNotFoundError:
+            return {}
+        return record if self._owner.items() <= record.items() else {}

@@ -10,6 +10,7 @@ perdure. Without a directory, a restart uses the framework's own checkpoints.
 
 import functools
 import inspect
+import itertools
 from collections.abc import Callable, Mapping
 from typing import Any, Protocol
 
@@ -17,8 +18,13 @@ import torch
 
 from ... import Round, resilient
 from ..pytorch.random_state import get_random, set_random
+from .files import FrameworkSaves
 from .patches import FrameworkPatches
 from .phases import TrainingPhases
+from .reuse import InitialWeights
+
+_calls = itertools.count()
+"""Numbers the calls of decorated functions, which all processes make in the same order."""
 
 
 class StepSource(Protocol):
@@ -43,7 +49,7 @@ class FrameworkRound:
         step: The step of the latest boundary, or at which training began.
     """
 
-    def __init__(self, round: Round, framework: str) -> None:
+    def __init__(self, round: Round, framework: str, call: int, initial: InitialWeights) -> None:
         settings = round.settings
         self.round = round
         self.patches = FrameworkPatches()
@@ -51,7 +57,7 @@ class FrameworkRound:
         self.saves = settings.save is not None or settings.non_persistent_local_ckpt_dir is not None
         self.framework_saved = False
         self.step = self._saved_step = 0
-        self._framework = framework
+        self._framework, self._call, self._initial = framework, call, initial
         self._has_interval = bool(settings.save_interval or settings.non_persistent_save_interval)
         self.has_trained = False
 
@@ -59,6 +65,10 @@ class FrameworkRound:
     def resumes(self) -> bool:
         """Whether this round resumes from one of perdure's checkpoints."""
         return self.saves and self.round.resume is not None
+
+    def record(self, directory: str) -> FrameworkSaves:
+        """Return the record of the framework's own checkpoints."""
+        return FrameworkSaves(directory, self._call)
 
     def begin_training(self) -> None:
         """Note that the script has asked the framework to train."""
@@ -87,8 +97,10 @@ class FrameworkRound:
         """Log that the script's choice of a checkpoint is replaced by perdure's."""
         self.log(f"resuming from perdure's checkpoint instead of {option}; to use that, set another save directory")
 
-    def begin_steps(self, step: int) -> None:
-        """Note the step from which training continues."""
+    def begin_steps(self, step: int, model: torch.nn.Module | None = None) -> None:
+        """Note the step from which training continues. Pass the `model` if the script has created it."""
+        if model is not None and not step:
+            self._initial.check(model)
         self.step = self._saved_step = step
 
     def end_step(self, step: int, source: StepSource) -> None:
@@ -172,6 +184,7 @@ def resilient_main(
     def main(*args: Any, **kwargs: Any) -> Any:
         # The script may build its model and data with unseeded or earlier seeded generators.
         seed, random, rounds = torch.initial_seed(), get_random(), 0
+        number, initial = next(_calls), InitialWeights()
 
         def attempt(round: Round) -> Any:
             nonlocal rounds
@@ -183,7 +196,7 @@ def resilient_main(
             call = functools.partial(function, *args, **kwargs)
             if takes_round:
                 call = functools.partial(_call_with_round, function, round, args, kwargs)
-            return _run(FrameworkRound(round, framework), attach, call) if round.supervised else call()
+            return _run(FrameworkRound(round, framework, number, initial), attach, call) if round.supervised else call()
 
         attempt.__qualname__ = getattr(function, "__qualname__", "main")
         return resilient(**hooks)(attempt)()

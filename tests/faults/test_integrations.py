@@ -22,6 +22,7 @@ pytestmark = [pytest.mark.fault, pytest.mark.xdist_group("integrations")]
 
 SCRIPTS = Path(__file__).with_name("frameworks")
 EXAMPLES = Path(__file__).parents[2] / "examples"
+STORED = Path(__file__).parents[1] / "stored"
 MODULES = {"huggingface": "accelerate", "lightning": "lightning", "torchtitan": "torchtitan"}
 PRELOADED = (
     "transformers.trainer",
@@ -229,3 +230,24 @@ def test_torchtitans_unfinished_checkpoints_mislead_no_later_load(script):
     assert (run.work / "out" / "step-20" / ".metadata").exists()
     run.run_job({"save 20": "kill 0"}, ExitCode.BUDGET_SPENT, save=False, num_in_job_restarts=0)
     assert not (run.work / "out" / "step-20" / ".metadata").exists(), "a half-overwritten checkpoint is incomplete"
+
+
+def test_lightning_repeats_averaging_reloads_and_its_own_saves_exactly(script):
+    """The first fault follows Lightning's save of step 6, and precedes perdure's."""
+    reloads = {"reload_dataloaders_every_n_epochs": 2, "max_steps": -1, "max_epochs": 4}
+    run = script("lightning", 1, swa=True, resampled=True, last=True, args=reloads)
+    run.run_job({"evaluation 6": "raise 0", "step 11": "raise 0", "step 19": "raise 0", "step 23": "raise 0"})
+    assert run.first_steps() == [1, 4, 10, 19, 22]
+    assert run.digests() == run.run_alone()
+    assert sorted(os.listdir(run.work / "last")) == ["epoch=3-step=24.ckpt", "last.ckpt"]
+
+
+@pytest.mark.parametrize("framework", ["huggingface", "lightning"])
+def test_a_stored_progress_still_resumes(script, framework):
+    """The sample is the checkpoint of step 9, in the middle of the second epoch."""
+    run = script(framework, 1)
+    shutil.unpack_archive(STORED / f"progress-1-{framework}.tar.xz", run.folder / "saved", filter="data")
+    run.run_job({})
+    assert [int(line.split()[1]) for line in (run.work / "steps").read_text().splitlines()] == list(range(10, 21))
+    # The generators and so the data order are the same on all machines, but the weights are not.
+    assert run.digests()[0].split()[-1] == (run.folder / "saved" / "noise").read_text()

@@ -67,6 +67,8 @@ def main():
         "gradient_accumulation_steps": 2,
         "learning_rate": 0.01,
         "eval_strategy": "epoch",
+        "eval_on_start": True,
+        "logging_steps": 7,
         "save_steps": SAVE_EVERY,
         "save_total_limit": 2,
         "ddp_find_unused_parameters": False,
@@ -84,10 +86,11 @@ def main():
         callbacks=[Faults(), *([transformers.EarlyStoppingCallback(patience, 10.0)] if patience else [])],
     )
     last = get_last_checkpoint("out") if OPTIONS.get("resumes", True) and os.path.isdir("out") else None
-    trainer.train(resume_from_checkpoint=last)
+    result = trainer.train(resume_from_checkpoint=last)
     reach("end", 0)
     losses = [each["eval_loss"] for each in trainer.state.log_history if "eval_loss" in each]
-    finish(trainer.model, trainer.state.global_step, losses, trainer.state.best_model_checkpoint)
+    logged = {each["step"]: each["loss"] for each in trainer.state.log_history if "loss" in each}
+    finish(trainer.model, result.global_step, losses, trainer.state.best_model_checkpoint, logged, result.training_loss)
 
 
 transformers.set_seed(0)

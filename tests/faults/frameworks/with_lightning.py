@@ -43,6 +43,7 @@ class Network(pl.LightningModule):
 
     def on_train_epoch_start(self):
         self.weight = 1 + self.current_epoch
+        self.trainer.optimizers[0].param_groups[0]["weight_decay"] *= 2  # a resume must not do this twice
 
     def training_step(self, batch, index):
         rows = sum(each for each in batch if each is not None) if isinstance(batch, list) else batch
@@ -60,6 +61,8 @@ class Network(pl.LightningModule):
     def configure_optimizers(self):
         optimizer = torch.optim.AdamW(self.parameters(), 0.01)
         schedulers = torch.optim.lr_scheduler
+        if OPTIONS.get("swa"):  # allows only one scheduler
+            return optimizer
         plateau = schedulers.ReduceLROnPlateau(optimizer, "max", patience=0, factor=0.9)
         return [optimizer], [
             {"scheduler": schedulers.ExponentialLR(optimizer, 0.99), "interval": "step"},
@@ -94,8 +97,12 @@ def main():
             [loader, DataLoader(Augmented(6 * world_size), shuffle=True, **options)], mode
         )
     callbacks = [pl.callbacks.ModelCheckpoint("out", "{step:02}", every_n_train_steps=SAVE_EVERY, save_top_k=-1)]
+    if OPTIONS.get("last"):
+        callbacks = [pl.callbacks.ModelCheckpoint("last", every_n_train_steps=6, save_last=True)]
     if OPTIONS.get("average"):
         callbacks.append(pl.callbacks.WeightAveraging())
+    if OPTIONS.get("swa"):
+        callbacks.append(pl.callbacks.StochasticWeightAveraging(0.002, swa_epoch_start=1, annealing_epochs=5))
     if OPTIONS.get("patience"):
         callbacks.append(pl.callbacks.EarlyStopping("validation", min_delta=10, patience=OPTIONS["patience"]))
     sharded = OPTIONS.get("fsdp") and pl.strategies.ModelParallelStrategy(world_size, 1)
@@ -111,9 +118,12 @@ def main():
         **options | OPTIONS.get("args", {}),
     )
     model, found = Network(), sorted(Path("out").glob("*.ckpt")) if OPTIONS.get("resumes", True) else []
+    if OPTIONS.get("resampled"):
+        loader = None
+        model.train_dataloader = lambda: DataLoader(Augmented(22 * world_size).rows + trainer.current_epoch, 2)
     trainer.fit(model, loader, validation, ckpt_path=found[-1] if found else None)
     reach("end", 0)
-    best = trainer.lr_scheduler_configs[1].scheduler.best
+    best = getattr(trainer.lr_scheduler_configs[-1].scheduler, "best", None)
     finish(model, trainer.global_step, trainer.current_epoch, best, scaler and scaler.get_scale())
 
 

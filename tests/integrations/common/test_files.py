@@ -29,10 +29,15 @@ def test_a_node_with_its_own_disk_publishes_its_files(tmp_path):
         assert read(tmp_path / "final") == {"random": text}
 
 
-def test_only_this_jobs_checkpoint_is_resumed_unasked(tmp_path, monkeypatch):
+def test_only_this_trainings_checkpoint_is_resumed_unasked(tmp_path, monkeypatch):
     monkeypatch.setenv("TORCHELASTIC_RUN_ID", "one")
-    assert files.recorded_latest(str(tmp_path)) is None
-    files.record_latest(str(tmp_path), str(tmp_path / "checkpoint-5"))
-    assert files.recorded_latest(str(tmp_path)) == str(tmp_path / "checkpoint-5")
+    record, (deleted, kept, weights) = files.FrameworkSaves(tmp_path, 0), (str(tmp_path / name) for name in "abc")
+    assert record.latest() is None
+    fill(tmp_path, b="")
+    record.add(deleted, 4, is_latest=True)
+    record.add(kept, 5, is_latest=True)
+    record.add(weights, 6, is_latest=False)
+    assert (record.latest(), record.steps()) == (kept, {kept: 5, weights: 6})
+    assert files.FrameworkSaves(tmp_path, 1).latest() is None
     monkeypatch.setenv("TORCHELASTIC_RUN_ID", "two")
-    assert files.recorded_latest(str(tmp_path)) is None
+    assert files.FrameworkSaves(tmp_path, 0).latest() is None

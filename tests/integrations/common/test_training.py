@@ -1,7 +1,9 @@
 """The decorator that the adapters share, with a framework that is only a class."""
 
 import pytest
+import torch
 
+from perdure.integrations.common.reuse import InitialWeights
 from perdure.protocol.messages.agent_rank import Raised, Returned
 
 from ...worker_runtime.harness import trainer
@@ -42,3 +44,15 @@ def test_rounds_start_alike_and_what_cannot_be_resumed_is_refused():
     number = out.split()[-1]
     assert out.splitlines() == ["True", f"round 1 {number}", "True", f"round 2 {number}"]
     assert "the job has no checkpoint directory" in rank.notes[0].text
+
+
+def test_only_a_model_with_an_earlier_rounds_updates_is_refused():
+    initial, model = InitialWeights(), torch.nn.Linear(2, 2)
+    weights = {name: each.clone() for name, each in model.state_dict().items()}
+    for each in (model, model, torch.nn.Linear(2, 2), torch.nn.LazyLinear(2)):
+        initial.check(each)
+    model.bias.data += 0.01
+    with pytest.raises(ValueError, match=r"'bias' still has the updates.*inside the decorated function"):
+        initial.check(model)
+    model.load_state_dict(weights)
+    initial.check(model)
