@@ -159,7 +159,7 @@ def all_ranks_die(agents: int) -> Storm:
 
 def switch_fails_and_comes_back(agents: int) -> Storm:
     """A switch with a tenth of the nodes fails during replication, and recovers while the job is stopping."""
-    crowd = running(agents, **SAVING)
+    crowd = running(agents, **SAVING, on_partial_checkpoint="start_over")
     crowd.take([*shards(crowd, 1, Tier.LOCAL)])
     behind = crowd.agents[::10]
     crowd.lost, crowd.directed = set(behind), []

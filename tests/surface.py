@@ -31,8 +31,6 @@ DOCUMENTED = (
     "perdure.checkpoint_io.nvrx_local.LocalCheckpointManager",
     "perdure.launchers.batch_script.LAST",
     "perdure.launchers.batch_script.srun_function",
-    "perdure.launchers.nemo_run.FaultTolerancePlugin",
-    "perdure.launchers.nemo_run.PreemptionPlugin",
     "perdure.worker_runtime.trainers.nvrx.RankMonitorClient",
     "perdure.worker_runtime.trainers.rerun_state_machine.RerunDataIterator",
     "perdure.worker_runtime.trainers.rerun_state_machine.RerunStateMachine",

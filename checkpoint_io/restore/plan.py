@@ -208,7 +208,7 @@ class Plan:
                 continue
             digest = item.digest or sidecar.checks.get(fqn, b"")
             if digest and self._digests.setdefault((fqn, None if item.is_per_rank else item.offsets), digest) != digest:
-                self.differing.update(need.fqn if need else fqn for need in needs if _wanted_bytes(_placed(item), need))
+                self.differing.update(need.fqn if need else fqn for need in needs)
             if sidecar.rank != self._kin and item.is_per_rank and not self._is_own(fqn, digest, sidecar.rank):
                 continue
             item = _placed(item)

@@ -164,7 +164,8 @@ def test_a_checkpoint_of_10240_ranks_costs_a_few_microseconds_per_rank() -> None
     crowd.take(events)
     spent_s = time.process_time() - began
     assert len(crowd.job.state.saves.publications) == 1
-    assert len(crowd.directed) <= size + 1, "one for each copy, and one to publish"
+    confirmations = len(crowd.agents)  # only for a job's first local checkpoint
+    assert len(crowd.directed) <= size + confirmations, "one for each copy; the order to commit shares a directive"
     assert spent_s < 2 * GENEROUS_S
     began = time.process_time()
     crowd.take(crowd.fault(3))

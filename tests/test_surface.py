@@ -1,0 +1,24 @@
+"""Nothing that a release offered has been removed: imports, parameters, flags, settings, exit codes and JSON keys."""
+
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+import perdure
+
+HERE = Path(__file__).parent
+PINNED = HERE / "stored" / "surface"
+
+WITHDRAWN = {"exit 2 USAGE", "event begins_anew"}
+"""Where the first two releases contradict each other, the second one holds. CHANGELOG.md lists these."""
+
+
+@pytest.mark.slow
+def test_every_released_interface_still_exists():
+    printed = subprocess.run([sys.executable, "-P", HERE / "surface.py"], stdout=subprocess.PIPE, text=True, check=True)
+    today = set(printed.stdout.splitlines())
+    releases = {path.stem: set(path.read_text().splitlines()) for path in PINNED.glob("*.txt")}
+    assert {"dce0f70", "782fc1d", perdure.__version__} <= releases.keys()
+    assert sorted(set().union(*releases.values()) - today - WITHDRAWN) == []
