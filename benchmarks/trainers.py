@@ -23,8 +23,9 @@ SCRIPTS = {
 SAVE_EVERY = 20
 WARM_UP_STEPS = 5
 TIMEOUT_S = 300.0
-IMPORTS_AGAIN = 1.5
-"""How long to wait before the first kill, as a multiple of the start-up time, so that the fork server is ready."""
+IMPORTS_AGAIN = 4
+"""How long to wait before measuring, as a multiple of the start-up time. Until then the fork server may be importing,
+which takes a core from the ranks, and it starts again for each library that it cannot preload."""
 
 
 def launch(job: Job, launcher: str, script: Path) -> None:

@@ -1,5 +1,6 @@
 """Bad settings, invalid peers, and full or unwritable directories cause a clear error and kill no healthy rank."""
 
+import contextlib
 import json
 import os
 import pickle
@@ -449,8 +450,9 @@ def knock(address: str, **options: str) -> None:
             peer.setsockopt(zmq.CURVE_SERVERKEY, options["server_public"].encode())
         events = peer.get_monitor_socket(REJECTED_EVENTS)
         peer.connect(address)
-        for _ in range(20):
-            peer.send(pickle.dumps({"stop": True}))
+        with contextlib.suppress(zmq.Again):  # once the peer is rejected, a blocking send would wait forever
+            for _ in range(20):
+                peer.send(pickle.dumps({"stop": True}), zmq.NOBLOCK)
         assert events.poll(60_000), "the peer was not rejected"
     finally:
         context.destroy(linger=0)

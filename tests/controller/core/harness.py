@@ -218,7 +218,7 @@ class CoreHarness:
         """The slot of each rank, from rank 0 on."""
         return [self.state.round.seats[rank].slot for rank in range(self.state.round.size)]
 
-    def told(self, event: str) -> list[str]:
+    def logged(self, event: str) -> list[str]:
         return [said.text for said in self.commands if isinstance(said, Log) and said.event == event]
 
     def order(self, agent: str) -> Directive:

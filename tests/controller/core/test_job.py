@@ -162,7 +162,7 @@ def test_without_its_only_agent_a_job_ends_in_every_phase(phase: JobPhase) -> No
     core.do(Orphaned(4711), 0.0)
     assert core.phase is JobPhase.ENDED
     assert core.ending == told if phase in (JobPhase.STOPPING, JobPhase.ENDED) else core.ending[0] == 91
-    assert phase is JobPhase.ENDED or "4711" in " ".join(core.told("node_lost"))
+    assert phase is JobPhase.ENDED or "4711" in " ".join(core.logged("node_lost"))
 
 
 def reachable(start: JobPhase, end: JobPhase) -> bool:

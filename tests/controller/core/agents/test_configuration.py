@@ -17,23 +17,23 @@ def test_an_overridden_agent_setting_is_logged_once() -> None:
     given = (Given("soft_timeout", 30.0, "--soft-timeout"), Given("granularity", "rank", "perdure.toml"))
     for agent in ("n0", "n1", "n0"):
         core.do(Attached(core.hello(agent, given=given)))
-    assert core.told("settings") == [
+    assert core.logged("settings") == [
         "agent n0 was given soft_timeout = 30 s (--soft-timeout); using the controller's 60 s (default)"
     ]
     core.do(Attached(core.hello("n1", given=(Given("soft_timeout", OFF, "PERDURE_SOFT_TIMEOUT"),))))
-    assert len(core.told("settings")) == 2
-    assert "off (PERDURE_SOFT_TIMEOUT)" in core.told("settings")[1]
+    assert len(core.logged("settings")) == 2
+    assert "off (PERDURE_SOFT_TIMEOUT)" in core.logged("settings")[1]
 
 
 def test_every_setting_is_compared() -> None:
     core = CoreHarness((1,))
     other = {name: f"other than {name}" for name in KNOBS if name not in ("save", "non_persistent_local_ckpt_dir")}
     core.do(Attached(core.hello("n0", given=tuple(Given(name, value, "x") for name, value in other.items()))))
-    assert len(core.told("settings")) == len(other)
+    assert len(core.logged("settings")) == len(other)
     same = tuple(Given(name, getattr(RANK, name), "x") for name in KNOBS)
     again = CoreHarness((1,))
     again.do(Attached(again.hello("n0", given=same)))
-    assert again.told("settings") == []
+    assert again.logged("settings") == []
 
 
 def test_an_agent_with_a_checkpoint_directory_that_the_controller_lacks_ends_the_job() -> None:
@@ -52,14 +52,14 @@ def test_a_different_checkpoint_directory_is_logged() -> None:
     core = CoreHarness((1,), msgspec.structs.replace(RANK, save="/a"))
     core.do(Attached(core.hello("n0", given=(Given("save", "/b", "--save"),))))
     assert core.refused == []
-    assert core.told("settings") == ["agent n0 was given save = /b (--save); using the controller's /a (default)"]
+    assert core.logged("settings") == ["agent n0 was given save = /b (--save); using the controller's /a (default)"]
 
 
 def test_a_failover_logs_changed_settings_and_keeps_the_checkpoint_directories() -> None:
     core = SavingHarness((1,), msgspec.structs.replace(RANK, save="/a", save_interval=20)).open()
     now: Settings = msgspec.structs.replace(RANK, save="/b", soft_timeout=30.0)
     core.do(Opened("job", 1, 2, 1, now, sources={"save": "--save", "soft_timeout": "perdure.toml"}))
-    assert core.told("settings") == [
+    assert core.logged("settings") == [
         "soft_timeout was 60 s, and this controller has 30 s (perdure.toml): 30 s applies from the next round",
         "save was /a, and this controller has /b (--save): keeping /a, "
         "because a running job cannot change where or how it saves",

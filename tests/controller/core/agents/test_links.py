@@ -21,12 +21,12 @@ def test_losing_both_agents_of_a_node_causes_one_restart() -> None:
     core.link_lost("n0")
     core.link_lost("n1")
     core.wait()
-    assert "agent n0 is lost with 2 slots" in core.told("node_lost")[0]
+    assert "agent n0 is lost with 2 slots" in core.logged("node_lost")[0]
     core.wait()
     assert core.index == 1
     assert core.seats == ["n2/0", "n2/1", "n3/0", "n3/1"]
     core.enter(*core.seats)
-    [story] = core.told("recovered")
+    [story] = core.logged("recovered")
     assert "rank 0 (n0/0): agent n0 is lost" in story
 
 
@@ -51,7 +51,7 @@ def test_a_controller_that_reaches_no_agent_waits_before_declaring_them_lost() -
     core.link_lost("n1")
     core.wait()
     assert core.phase is JobPhase.RUNNING, "it may be this controller that is cut off"
-    assert len(core.told("isolated")) == 1
+    assert len(core.logged("isolated")) == 1
     core.now += 10.0
     core.attach()
     assert (core.phase, core.index) == (JobPhase.RUNNING, 0)
@@ -68,7 +68,7 @@ def test_a_job_without_agents_stops_promptly_on_request() -> None:
     core.link_lost("n0")
     core.link_lost("n1")
     core.wait()
-    assert len(core.told("isolated")) == 1
+    assert len(core.logged("isolated")) == 1
     asked = core.now
     core.do(StopAsked(143, "SIGTERM to the controller"))
     while core.phase is not JobPhase.ENDED:
@@ -99,7 +99,7 @@ def test_a_new_agent_process_replaces_one_that_is_gone() -> None:
     core.gate("n0/0", "n0/1")
     core.enter(*core.seats)
     assert core.seats == ["n0/0", "n0/1", "n1/0", "n1/1"]
-    assert "agent n0 was replaced by another process" in core.told("recovered")[0]
+    assert "agent n0 was replaced by another process" in core.logged("recovered")[0]
 
 
 def test_another_protocol_is_refused() -> None:
@@ -135,7 +135,7 @@ def test_agents_that_do_not_reconnect_after_a_failover_are_declared_lost() -> No
     began = core.now
     core.wait()
     assert core.now - began == pytest.approx(60.0, abs=1.0)
-    assert "did not reconnect to the controller within 60 s" in core.told("node_lost")[0]
+    assert "did not reconnect to the controller within 60 s" in core.logged("node_lost")[0]
     core.settle()
     assert core.seats == ["n0/0", "n0/1"]
 
@@ -150,7 +150,7 @@ def test_agents_on_the_failed_controllers_node_get_a_shorter_timeout() -> None:
     core.fault("n1/0", peer_error=True)
     core.wait()
     assert core.now - began == pytest.approx(RETURN_S, abs=0.1)
-    assert "agent n0 is lost" in core.told("node_lost")[0]
+    assert "agent n0 is lost" in core.logged("node_lost")[0]
     core.gate("n1/0", "n1/1")
     assert core.phase is JobPhase.PLANNING, "n2 may still come back"
     core.attach("n2")
@@ -210,7 +210,7 @@ def test_a_disconnected_agent_has_time_to_reconnect() -> None:
     assert core.job.deadline() == pytest.approx(core.now + core.settings.last_call_wait)
     core.attach("n1")
     assert core.job.deadline() is None
-    assert core.told("node_lost") == []
+    assert core.logged("node_lost") == []
 
 
 @pytest.mark.parametrize("errors_come_first", [True, False])
@@ -227,7 +227,7 @@ def test_peer_errors_shorten_the_time_to_reconnect(errors_come_first: bool) -> N
     core.gate("n0/0", "n0/1")
     core.wait()
     assert core.now == pytest.approx(lost_at + LINK_GRACE_WITH_PEER_ERRORS_S)
-    assert len(core.told("node_lost")) == 1
+    assert len(core.logged("node_lost")) == 1
     assert core.seats == ["n0/0", "n0/1"]
 
 
@@ -238,16 +238,18 @@ def test_joining_agents_of_a_large_job_are_all_logged_in_batches() -> None:
     for name in names[:3]:
         core.do(Attached(core.hello(name)), after_s=0.0)
     core.wait()
-    assert core.told("agents") == ["3 agents joined, 3 of 70 present (the others have forming_timeout=600): n0, n1, n2"]
+    assert core.logged("agents") == [
+        "3 agents joined, 3 of 70 present (the others have forming_timeout=600): n0, n1, n2"
+    ]
     for name in names[3:]:
         core.do(Attached(core.hello(name)), after_s=0.0)
     assert core.phase is JobPhase.RUNNING
-    assert core.told("agents")[1].startswith("67 agents joined, 70 of 70 present: n3, n4")
-    assert not core.told("agent")
+    assert core.logged("agents")[1].startswith("67 agents joined, 70 of 70 present: n3, n4")
+    assert not core.logged("agent")
 
 
 def test_joined_agents_are_logged_even_if_the_job_ends_at_once() -> None:
     core = CoreHarness((1,) * 70, RANK)
     core.attach("n0")
     core.stop(after_s=0.0)
-    assert core.told("agents") == ["1 agent joined, 1 of 70 present (the others have forming_timeout=600): n0"]
+    assert core.logged("agents") == ["1 agent joined, 1 of 70 present (the others have forming_timeout=600): n0"]

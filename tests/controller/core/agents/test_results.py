@@ -48,7 +48,7 @@ def test_a_transient_fault_costs_no_round() -> None:
     check(core, "n1/0", msgspec.structs.replace(NAN, again=""))
     core.report("n1/0", step=STEP)  # the same state, reported again
     assert (core.phase, core.index, verdicts(core)) == (JobPhase.RUNNING, 0, ["transient"])
-    assert len(core.told("result")) == 1
+    assert len(core.logged("result")) == 1
 
 
 def test_a_faulty_device_is_excluded() -> None:
@@ -219,7 +219,7 @@ def test_the_checkpoint_is_suspected_first_if_all_ranks_fail_right_after_it() ->
     for slot in seats:
         check(core, slot)
     assert verdicts(core) == ["correct", "correct"]
-    assert "because of the previous checkpoint" in core.told("result")[-1]
+    assert "because of the previous checkpoint" in core.logged("result")[-1]
     assert not any(record.suspect for record in core.state.roster.slots())
 
 
@@ -241,7 +241,7 @@ def test_a_faulty_device_that_rejoins_is_excluded_at_once() -> None:
     assert verdicts(core) == ["persistent"]
     again = job(past=core.state.past)
     reject(again, "n1/0")
-    assert (again.seats, again.told("result")) == (["n0/0", "n2/0"], [])
+    assert (again.seats, again.logged("result")) == (["n0/0", "n2/0"], [])
     without_reserve = job((1, 1), past=core.state.past)
     reject(without_reserve, "n1/0")
     assert (without_reserve.ending[0], without_reserve.index) == (17, 0)

@@ -51,7 +51,7 @@ def lose_last_node(core):
 def test_the_minimum_follows_from_the_nodes(layout, min_agents, given, least):
     core = joined(layout, min_agents, **given)
     assert (core.phase, core.state.settings.min_world_size) == (JobPhase.RUNNING, least)
-    assert not core.told("smaller_world")
+    assert not core.logged("smaller_world")
 
 
 def test_a_fixed_number_of_nodes_never_shrinks():
@@ -61,7 +61,7 @@ def test_a_fixed_number_of_nodes_never_shrinks():
     lose_last_node(core)
     run_until(core, JobPhase.STOPPING, JobPhase.ENDED)
     assert core.ending[0] == ExitCode.WORLD_TOO_SMALL
-    assert not core.told("settings")
+    assert not core.logged("settings")
 
 
 def test_a_fixed_number_of_nodes_does_not_start_without_one():
@@ -75,7 +75,7 @@ def test_a_range_starts_smaller_after_the_last_call(given, wait_s):
     core = joined((2, 2), 1, absent=("n1",), **given)
     run_until(core, JobPhase.RUNNING)
     assert core.now == pytest.approx(wait_s, abs=0.1)
-    assert core.told("smaller_world")[0].startswith("training on 2 of 4 ranks")
+    assert core.logged("smaller_world")[0].startswith("training on 2 of 4 ranks")
 
 
 @pytest.mark.parametrize("min_agents", [0, 1])
@@ -84,7 +84,7 @@ def test_a_smaller_world_is_a_warning_and_is_in_the_last_line(min_agents):
     lose_last_node(core)
     core.fault(core.seats[0])
     core.settle()
-    assert len(core.told("smaller_world")) == 1
+    assert len(core.logged("smaller_world")) == 1
     core.returns(*core.seats)
     for slot in core.seats:
         core.gone(slot, 0)
@@ -100,4 +100,4 @@ def test_a_node_that_is_replaced_before_the_start_does_not_count():
         if agent == "n1":
             core.silent(agent)
     core.gate("n0/0", "n0/1", "n2/0", "n2/1")
-    assert (len(core.seats), core.told("smaller_world")) == (4, [])
+    assert (len(core.seats), core.logged("smaller_world")) == (4, [])

@@ -46,7 +46,7 @@ def test_an_exception_restarts_all_ranks_with_the_same_assignment() -> None:
     assert core.index == 1
     assert core.seats == ["n0/0", "n0/1", "n1/0", "n1/1"]
     core.enter(*core.seats)
-    [story] = core.told("recovered")
+    [story] = core.logged("recovered")
     assert "rank 1 (n0/1): exception in n0/1" in story
     assert "world 4, 0 hot spares" in story
 
@@ -58,7 +58,7 @@ def test_a_spare_takes_the_dead_rank() -> None:
     core.settle()
     assert core.seats == ["n1/1", "n0/1", "n0/2", "n1/0"]
     assert core.order("n1").master_addr == "10.0.0.2", "rank 0 moved, and the store with it"
-    assert "n1/1 takes rank 0" in core.told("recovered")[0]
+    assert "n1/1 takes rank 0" in core.logged("recovered")[0]
 
 
 def test_without_spares_the_world_shrinks() -> None:
@@ -66,7 +66,7 @@ def test_without_spares_the_world_shrinks() -> None:
     core.gone("n1/0")
     core.settle()
     assert core.seats == ["n0/0", "n0/1"]
-    assert "world 4 -> 2, 1 hot spare;" in core.told("recovered")[0]
+    assert "world 4 -> 2, 1 hot spare;" in core.logged("recovered")[0]
 
 
 def test_a_dead_rank_takes_its_node_out_under_granularity_node() -> None:
@@ -94,7 +94,7 @@ def test_four_reports_of_one_fault_cause_one_restart() -> None:
     core.gone("n0/1")
     core.settle()
     assert core.index == 1
-    [story] = core.told("recovered")
+    [story] = core.logged("recovered")
     assert "rank 1 (n0/1): killed by SIGKILL" in story
     assert "victims: ranks 0, 2-3" in story
     assert core.state.budget.rank_faults == 1, "victims cost nothing"
@@ -204,7 +204,7 @@ def test_a_slot_whose_processes_never_become_ready_stays_empty() -> None:
         )
         core.report("n0/0")
         core.gone("n0/0")
-    assert "3 processes in a row died" in core.told("slot_empty")[0]
+    assert "3 processes in a row died" in core.logged("slot_empty")[0]
     assert core.seats == ["n0/1"]
 
 
@@ -223,7 +223,7 @@ def test_a_rank_that_does_not_leave_is_logged_killed_and_excluded() -> None:
     core.fault("n0/0")
     core.gate("n0/0", "n1/0")
     core.wait()
-    assert "rank 1 (n0/1): did not leave the training function within 20 s (barrier_timeout)" in core.told("fault")[1]
+    assert "rank 1 (n0/1): did not leave the training function within 20 s (barrier_timeout)" in core.logged("fault")[1]
     assert [(kill.slot, kill.generation) for kill in core.order("n0").kill] == [("n0/1", 1)]
     assert core.order("n0").generations == {"n0/1": 2}
     assert core.seats == ["n0/0", "n1/1", "n1/0"]
@@ -236,7 +236,7 @@ def test_a_rank_that_does_not_enter_is_logged() -> None:
     core.enter("n0/0", "n0/1", "n1/0")
     core.wait()
     core.locate()
-    assert core.told("hang") == [
+    assert core.logged("hang") == [
         "rank 3 (n1/1) hangs: did not enter the round within 20 s (barrier_timeout); "
         "it did not report where it is blocked"
     ]
@@ -252,7 +252,7 @@ def test_a_rank_that_does_not_return_is_logged_and_not_killed() -> None:
     core.wait()
     core.locate()
     limit = "did not return within 10 s of the first rank (completion_timeout)"
-    assert core.told("hang") == [f"ranks 2-3 hang: {limit}; rank 2 is blocked at train.py:1"]
+    assert core.logged("hang") == [f"ranks 2-3 hang: {limit}; rank 2 is blocked at train.py:1"]
     assert core.order("n0").kill == ()
     core.settle()
     assert core.index == 1
@@ -274,7 +274,7 @@ def test_only_groups_with_the_jobs_rank_numbers_identify_a_culprit(members: tupl
         core.report(slot, fault=fault)
     inside = Position("train.py:1", begun=(Operation("0", "all", "all_reduce", 7, runs_of(members)),))
     core.locate({0: inside if 1 in members else Position(), 1: inside, 2: Position()})
-    assert core.told("hang")[0].startswith(said)
+    assert core.logged("hang")[0].startswith(said)
     assert core.phase is JobPhase.ABORTING
 
 
@@ -294,7 +294,7 @@ def test_a_round_that_fails_before_all_entered_leaves_no_gap_in_the_log() -> Non
     core.gone("n0/1")  # in round 1, before it entered
     core.settle()
     assert core.index == 2
-    first, second = core.told("recovered")
+    first, second = core.logged("recovered")
     assert "rank 0 (n0/0): exception" in first
     assert "ended before all ranks had entered" in first
     assert "rank 1 (n0/1): killed by SIGKILL" in second

@@ -122,7 +122,7 @@ def test_a_suspect_slot_is_excluded_before_the_job_ends() -> None:
         core.fault("n0/0")
         core.settle()
     assert core.seats == ["n0/2", "n0/1"]
-    assert "3 identical failures in n0/0 without progress: excluding n0/0" in core.told("suspect")[0]
+    assert "3 identical failures in n0/0 without progress: excluding n0/0" in core.logged("suspect")[0]
 
 
 @pytest.mark.parametrize("error", ["ImportError", "ModuleNotFoundError", "TypeError", "SyntaxError"])
@@ -149,7 +149,7 @@ def test_a_state_that_does_not_match_the_checkpoint_ends_the_job(error: str, ste
     assert code == ExitCode.STATE_MISMATCH
     assert "no checkpoint was changed" in reason
     assert "'w' has shape" in reason
-    assert core.told("struck") == []
+    assert core.logged("struck") == []
 
 
 def test_the_same_error_after_progress_is_retried() -> None:
@@ -200,11 +200,11 @@ def test_a_slot_whose_spares_keep_dying_at_once_stays_empty() -> None:
         core.respawn("n0/1")
     core.now += STARTED_AFTER_S
     for _ in range(START_FAILURES_LIMIT + 1):
-        assert core.told("slot_empty") == []
+        assert core.logged("slot_empty") == []
         core.gone("n0/1", 1)
         core.respawn("n0/1")
     core.gone("n0/1", 1)
-    assert core.told("slot_empty") == ["n0/1 stays empty: 3 processes in a row died before they joined a round"]
+    assert core.logged("slot_empty") == ["n0/1 stays empty: 3 processes in a row died before they joined a round"]
     assert core.phase is JobPhase.RUNNING
 
 
@@ -217,7 +217,7 @@ def test_a_rank_replaced_before_its_exit_is_reported_is_not_a_failed_start() -> 
         core.settle()
         assert core.seats != [slot]
         core.gone(slot)
-        assert core.told("slot_empty") == []
+        assert core.logged("slot_empty") == []
         core.respawn(slot)
 
 
@@ -227,7 +227,7 @@ def test_a_dead_spare_does_not_exclude_its_node(respawn: bool) -> None:
     core = CoreHarness((3,), with_(respawn=respawn, active_world_size=2, granularity="node")).form()
     for _ in range(START_FAILURES_LIMIT + 1 if respawn else 1):
         core.gone("n0/2", 1)
-        if respawn and not core.told("slot_empty"):
+        if respawn and not core.logged("slot_empty"):
             core.respawn("n0/2")
     core.fault("n0/1")
     core.settle()
@@ -267,7 +267,7 @@ def test_an_early_exit_with_code_0_is_a_fault() -> None:
     core.gone("n0/1", 0)
     core.settle()
     assert core.seats == ["n0/0", "n1/1", "n1/0"]
-    assert "exited with code 0 inside the training function" in core.told("fault")[0]
+    assert "exited with code 0 inside the training function" in core.logged("fault")[0]
 
 
 def complete(core: CoreHarness) -> None:
@@ -433,7 +433,7 @@ def test_forming_with_enough_ranks_starts_without_the_missing() -> None:
     core.gate("n0/0", "n0/1", "n1/0")
     core.wait()
     assert core.seats == ["n0/0", "n0/1", "n1/0"]
-    [said] = core.told("forming_late")
+    [said] = core.logged("forming_late")
     assert "starting with 3 ranks; missing after 30 s (forming_timeout): ranks n1/1 (starting)" in said
 
 
@@ -480,7 +480,7 @@ def test_agents_that_do_not_end_are_named() -> None:
     core.stop_at_once(143, "SIGTERM")
     core.gone("n0/0", 143)
     core.wait()
-    assert core.told("stop_late") == ["agents did not stop their ranks in time: n1"]
+    assert core.logged("stop_late") == ["agents did not stop their ranks in time: n1"]
     assert core.finished is not None
 
 
@@ -516,4 +516,4 @@ def test_a_completed_job_names_the_spares_that_it_waits_for() -> None:
     core.gone("n0/1")
     core.report("n0/1", generation=2, stage=Stage.STARTING, exit=None)
     core.returns("n0/0")
-    assert core.told("waiting") == ["waiting for hot spares that are still starting (startup_timeout): n0/1"]
+    assert core.logged("waiting") == ["waiting for hot spares that are still starting (startup_timeout): n0/1"]

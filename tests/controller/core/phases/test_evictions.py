@@ -62,7 +62,7 @@ def test_sigterm_to_all_agents_stops_the_job(is_slow):
     evict(core, "n0")
     assert core.order("n0").ends
     assert core.order("n1").ends
-    assert bool(core.told("planned")) == is_slow
+    assert bool(core.logged("planned")) == is_slow
     for slot in core.seats:
         core.passed(slot, 7)
     core.returns(*core.seats, left=True)
@@ -81,7 +81,7 @@ def test_the_survivors_wait_for_the_replacement_of_an_evicted_node():
     leave(core, "n0")
     assert core.phase is JobPhase.PLANNING
     assert not core.order("n1").kill
-    (waiting,) = core.told("replacement")
+    (waiting,) = core.logged("replacement")
     assert "300 s (replacement_timeout) for 1 node to replace n0" in waiting
     replace(core, "n0")
     core.gate("n0/0")
@@ -116,7 +116,7 @@ def test_a_replacement_may_still_be_starting_at_the_deadline_and_each_loss_gets_
     core.gate("n1/0")
     core.enter(*core.seats)
     lose(core, "n1")
-    assert (core.index, core.phase, len(core.told("replacement"))) == (1, JobPhase.PLANNING, 2)
+    assert (core.index, core.phase, len(core.logged("replacement"))) == (1, JobPhase.PLANNING, 2)
 
 
 def test_the_wait_and_an_eviction_outlast_a_failover():
@@ -129,7 +129,7 @@ def test_the_wait_and_an_eviction_outlast_a_failover():
     leave(core, "n1")
     core.do(Opened("job", 1, 3, 2, FIXED))
     core.attach("n0")
-    assert len(core.told("planned")) == 1
+    assert len(core.logged("planned")) == 1
     while core.phase is JobPhase.PLANNING:
         core.wait()
     assert "no replacement node joined" in core.ending[1]
@@ -147,7 +147,7 @@ def test_a_job_that_can_neither_shrink_nor_wait_saves_and_stops():
     evict(core, "n1")
     core.wait()
     assert core.order("n0").ends
-    assert "cannot be drained: 1 healthy rank is left" in core.told("stopping")[0]
+    assert "cannot be drained: 1 healthy rank is left" in core.logged("stopping")[0]
 
 
 def test_evicting_hot_spares_restarts_nothing():
@@ -183,4 +183,4 @@ def test_an_unmodified_script_that_exits_with_0_on_sigterm_is_not_complete():
     core.wait()
     core.returns("n0/0")
     core.report("n1/0", stage=Stage.RETURNED, exit_code=-15)
-    assert (core.phase, core.told("fault"), core.told("complete")) == (JobPhase.PLANNING, [], [])
+    assert (core.phase, core.logged("fault"), core.logged("complete")) == (JobPhase.PLANNING, [], [])

@@ -88,7 +88,7 @@ def test_a_job_that_does_not_grow(given):
     core = Elastic(**given)
     core.join("n3")
     assert not core.after(100)
-    assert (core.told("planned"), core.job.deadline()) == ([], None)
+    assert (core.logged("planned"), core.job.deadline()) == ([], None)
 
 
 def test_an_explicit_setting_applies_without_nnodes():
@@ -102,7 +102,7 @@ def test_a_job_that_cannot_restart_safely_logs_why(given, why):
     core = Elastic(**given)
     core.join("n1")
     assert not core.after(100)
-    (line,) = core.told("planned")
+    (line,) = core.logged("planned")
     assert line.startswith("not growing from 2 to 4 ranks")
     assert why in line
 
@@ -143,7 +143,7 @@ def test_a_node_beyond_a_fixed_number_trains_only_as_a_replacement_or_on_request
     assert len(core.seats) == 4
     core.silent("n1")
     core.settle()
-    assert (core.seats, core.told("smaller_world")) == (["n0/0", "n0/1", "n2/0", "n2/1"], [])
+    assert (core.seats, core.logged("smaller_world")) == (["n0/0", "n0/1", "n2/0", "n2/1"], [])
     core.do(OperatorAsked(OperatorRequest("1", Action.GROW, "ada")))
     core.restart()
     assert len(core.seats) == 6

@@ -58,7 +58,7 @@ def test_a_drained_node_is_replaced_and_no_step_is_lost() -> None:
     assert core.phase is JobPhase.RUNNING
     assert not core.order("n0").hold
     assert core.state.budget.rank_faults == 0
-    (running_again,) = core.told("running")[1:]
+    (running_again,) = core.logged("running")[1:]
     assert "perdure drain host1 by ada" in running_again
 
 
@@ -126,7 +126,7 @@ def test_a_fault_cancels_the_timer_of_the_planned_restart(later_s: float) -> Non
     core.settle()
     core.do(Tick(), SAVING.save_timeout)
     assert core.phase is JobPhase.RUNNING
-    assert len(core.told("planned")) == 1
+    assert len(core.logged("planned")) == 1
 
 
 def test_the_wait_for_the_commit_times_out() -> None:
@@ -198,7 +198,7 @@ def test_ranks_that_never_stop_are_not_interrupted() -> None:
     core.wait()
     assert core.now - began <= SAVING.save_timeout
     assert core.phase is JobPhase.RUNNING
-    assert core.told("planned")[-1].startswith("no rank stopped within 600 s")
+    assert core.logged("planned")[-1].startswith("no rank stopped within 600 s")
 
 
 def test_a_rank_that_does_not_stop_with_the_others_is_a_fault() -> None:
@@ -237,8 +237,8 @@ def test_a_drained_node_may_be_shut_down() -> None:
     core.gone("n1/0", killed_by="drained")
     core.silent("n1")
     assert core.phase is JobPhase.RUNNING
-    assert core.told("node_lost") == []
-    assert "was drained" in core.told("agent")[-1]
+    assert core.logged("node_lost") == []
+    assert "was drained" in core.logged("agent")[-1]
 
 
 @pytest.mark.parametrize(("step", "reason"), [(10, "completed after step 10 (exit_interval=5)"), (12, "completed")])
@@ -308,7 +308,7 @@ def test_each_request_is_carried_out_once_and_answered_twice() -> None:
     core = running()
     assert [ask(core, Action.DRAIN, "host1", "a") for _ in range(2)] == ["", ""]
     assert ask(core, Action.DRAIN, "host1") == "host1 is already drained"
-    assert len(core.told("planned")) == 1
+    assert len(core.logged("planned")) == 1
 
 
 @pytest.mark.parametrize(

@@ -42,7 +42,7 @@ def test_a_death_restarts_all_ranks_and_only_the_dead_one_is_logged() -> None:
     renew(core, "n0/1")
     assert (core.phase, core.index, core.seats) == (JobPhase.RUNNING, 1, ["n0/0", "n0/1", "n1/0", "n1/1"])
     core.enter(*core.seats)
-    (said,) = core.told("recovered")
+    (said,) = core.logged("recovered")
     assert "takes rank" not in said
     assert "after rank 1 (n0/1): killed by SIGKILL" in said
 
@@ -65,7 +65,7 @@ def test_ranks_that_were_stopped_are_not_logged_as_complete() -> None:
     core.enter(*core.seats)
     core.stop()
     core.returns("n0/0", "n0/1")
-    assert core.told("complete") == ["round 0 is over: ranks 0-1 stopped on request"]
+    assert core.logged("complete") == ["round 0 is over: ranks 0-1 stopped on request"]
 
 
 @pytest.mark.parametrize("code", [2, 126, 127])
@@ -86,7 +86,7 @@ def test_the_exception_in_stderr_is_the_fault_and_a_victim_is_not_the_cause() ->
     core.gone("n0/1", -signal.SIGKILL)
     renew(core, "n0/0", "n0/1")
     core.enter(*core.seats)
-    (said,) = core.told("recovered")
+    (said,) = core.logged("recovered")
     assert "after rank 1 (n0/1): killed by SIGKILL; victims: rank 0" in said
 
 
@@ -96,7 +96,7 @@ def test_an_oom_kill_outranks_an_earlier_hang() -> None:
     core.gone("n0/0", -signal.SIGKILL, oom=True)
     renew(core, "n0/0", "n0/1")
     core.enter(*core.seats)
-    assert "out of memory (OOM)" in core.told("recovered")[0]
+    assert "out of memory (OOM)" in core.logged("recovered")[0]
 
 
 def test_an_import_error_ends_the_job_with_code_1() -> None:

@@ -49,7 +49,7 @@ def test_a_spare_replaces_a_straggler_that_cost_more_than_a_restart() -> None:
     leave(core)
     assert (core.index, core.seats, core.resumed) == (1, ["n0/0", "n2/0"], (8, "durable"))
     assert core.state.budget.rank_faults == 0
-    assert core.told("planned") == [
+    assert core.logged("planned") == [
         "rank 1 (n1/0) is a straggler and cost 21 s (on_straggler=swap): "
         "restarting after all ranks have stopped at the same step"
     ]
@@ -72,10 +72,10 @@ def test_a_rank_that_is_slow_in_every_slot_is_not_moved_again() -> None:
     for _ in range(3):
         find(core)
     assert not core.order("n0").hold
-    assert core.told("straggler")[-1] == (
+    assert core.logged("straggler")[-1] == (
         "not replaced: the rank was also slow on n1/0, so the cause is its workload, not the hardware"
     )
-    assert len([text for text in core.told("straggler") if "not replaced" in text]) == 1
+    assert len([text for text in core.logged("straggler") if "not replaced" in text]) == 1
 
 
 @pytest.mark.parametrize(("slower", "knobs"), [(1.2, {}), (2.0, {"on_straggler": "log"}), (2.0, {"save": None})])
@@ -92,7 +92,7 @@ def test_a_straggler_stays_without_a_spare() -> None:
     find(core)
     find(core)
     assert not core.order("n0").hold
-    assert core.told("straggler")[1:] == ["not replaced: no hot spare is available"]
+    assert core.logged("straggler")[1:] == ["not replaced: no hot spare is available"]
 
 
 def test_a_straggler_is_excluded_when_the_round_ends_anyway() -> None:

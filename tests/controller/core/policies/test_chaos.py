@@ -54,7 +54,7 @@ def test_a_fault_is_injected_once_at_its_step() -> None:
     get_over(core, "n1/0")
     reach(core, 33)
     assert len(struck(core)) == 1
-    assert core.told("chaos_over") == ["all faults of the plan have been injected"]
+    assert core.logged("chaos_over") == ["all faults of the plan have been injected"]
 
 
 def test_time_counts_only_while_all_ranks_run() -> None:
@@ -134,7 +134,7 @@ def test_a_plan_sent_before_the_ranks_joined_is_checked_at_injection() -> None:
     core.states["n0/0"] = msgspec.structs.replace(core.states["n0/0"], plain=True)
     core.form()
     assert struck(core) == []
-    assert core.told("chaos") == ["fault injection: exception did not strike: rank 0 has no resilient function"]
+    assert core.logged("chaos") == ["fault injection: exception did not strike: rank 0 has no resilient function"]
 
 
 def test_a_node_loss_is_injected_into_all_agents_of_the_node() -> None:
@@ -148,7 +148,7 @@ def test_a_missed_fault_is_logged_and_does_not_block_the_plan() -> None:
     core = CoreHarness().form()
     plan(core, fault(1), fault(2))
     core.do(Missed(1, "it is another process by now"))
-    assert "did not strike: it is another process by now" in core.told("chaos")[1]
+    assert "did not strike: it is another process by now" in core.logged("chaos")[1]
     assert [number for number, _ in struck(core)] == [1, 2]
 
 
@@ -170,7 +170,7 @@ def test_ranks_receive_a_step_fault_before_they_reach_the_step() -> None:
     plan(late, wrong)
     reach(late, 29)
     assert struck(late) == [(1, "n1/0")]
-    assert late.told("chaos") == [], "nothing is wrong yet"
+    assert late.logged("chaos") == [], "nothing is wrong yet"
 
 
 def test_a_step_fault_recurs_only_as_planned() -> None:
@@ -180,16 +180,16 @@ def test_a_step_fault_recurs_only_as_planned() -> None:
     core.form()
     for number in (1, 2, 3, 3):
         core.do(StepFaultInjected(number, "gpu-a"))
-    assert len(core.told("chaos")) == 3
+    assert len(core.logged("chaos")) == 3
     get_over(core, "n0/0")
     assert told_with_the_round(core) == [(2, "gpu-a"), (3, "gpu-a")]
     replayed = Job()
     for now, event in core.journal:
         replayed.on(event, now)
     assert replayed.state.chaos == core.state.chaos, "the next controller sends the same"
-    assert core.told("chaos_over") == [], "what the last one is found to be is not known yet"
+    assert core.logged("chaos_over") == [], "what the last one is found to be is not known yet"
     reach(core, 6)
-    assert len(core.told("chaos_over")) == 1
+    assert len(core.logged("chaos_over")) == 1
 
 
 def test_a_missed_step_fault_does_not_block_the_plan() -> None:
@@ -197,7 +197,7 @@ def test_a_missed_step_fault_does_not_block_the_plan() -> None:
     plan(core, fault(1, ChaosKind.WRONG_VALUE, step=5), fault(2, step=1))
     core.do(Missed(1, "step 5 is past"))
     reach(core, 6)
-    assert "did not strike: step 5 is past" in core.told("chaos")[0]
+    assert "did not strike: step 5 is past" in core.logged("chaos")[0]
     assert [number for number, _ in struck(core)] == [1, 2]
 
 

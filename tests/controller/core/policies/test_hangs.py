@@ -57,7 +57,7 @@ def test_the_abort_waits_no_longer_than_the_limit() -> None:
     core.wait()
     assert core.now - began == LOCATE_S
     assert core.phase is JobPhase.ABORTING
-    assert core.told("hang") == [
+    assert core.logged("hang") == [
         "ranks 2-3 never entered all_reduce 9 of group dp; rank 2 did not report where it is blocked; ranks 0-1 wait"
     ]
 
@@ -67,7 +67,7 @@ def test_a_death_meanwhile_ends_the_round_at_once() -> None:
     hang(core, "n0/0")
     core.gone("n1/0")
     assert core.phase is JobPhase.ABORTING
-    assert core.told("hang") == []
+    assert core.logged("hang") == []
     assert core.state.round.faults.attribute().cause.rank == 2
 
 
@@ -78,7 +78,7 @@ def test_a_rank_that_has_returned_can_hold_up_the_others() -> None:
         hang(core, slot)
     core.locate({0: WAITS, 1: WAITS, 2: WAITS})
     assert core.states["n0/3"].stage is Stage.RETURNED
-    assert core.told("hang") == [
+    assert core.logged("hang") == [
         "rank 3 (n0/3) never entered all_reduce 9 of group dp; it has returned from the function; ranks 0-2 wait"
     ]
 

@@ -50,17 +50,17 @@ def test_the_next_run_uses_the_learned_timeouts() -> None:
     finish(core)
     (limits,) = kept(core)
     assert (limits.world_size, limits.limits["step"]) == (4, 100)
-    assert core.told("learned") == [
+    assert core.logged("learned") == [
         "timeout for the next run with 4 ranks: step: 180 s -> 100 s, because it took up to 20 s"
     ]
     following = next_run((limits,))
     ordered = following.order("n1").limits
     assert ordered is not None
     assert ordered.applied_to(LEARNS).rank_section_timeouts == "setup=600,step=100,checkpointing=420"
-    assert following.told("limits") == ["timeouts learned by earlier runs with 4 ranks: step 100 s"]
+    assert following.logged("limits") == ["timeouts learned by earlier runs with 4 ranks: step 100 s"]
     following.fault("n0/0")
     following.settle()
-    assert len(following.told("limits")) == 1, "they are the same in the next round"
+    assert len(following.logged("limits")) == 1, "they are the same in the next round"
     unasked = next_run((limits,), RANK)
     assert unasked.order("n1").limits is None
 
@@ -102,4 +102,4 @@ def test_a_hang_restores_the_configured_timeouts() -> None:
     core.fault("n0/0", FaultKind.SOFT_HANG)
     core.settle()
     assert (core.phase, core.index, core.order("n0").limits) == (JobPhase.RUNNING, 1, None)
-    assert "switching to the configured timeouts" in core.told("limits")[-1]
+    assert "switching to the configured timeouts" in core.logged("limits")[-1]

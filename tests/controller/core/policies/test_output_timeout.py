@@ -34,7 +34,7 @@ def test_the_round_ends_when_no_rank_of_any_agent_prints() -> None:
     core.do(ProgressReported(N0, (), 132.0))
     core.wait()  # ranks may report their positions
     assert core.phase is JobPhase.ABORTING
-    assert "no rank has printed anything for 65 s (output_timeout=60)" in core.told("hang")[0]
+    assert "no rank has printed anything for 65 s (output_timeout=60)" in core.logged("hang")[0]
 
 
 @pytest.mark.parametrize("plain", [True, False])
@@ -80,6 +80,6 @@ def test_silence_names_the_stopped_rank_or_none(stopped: int | None) -> None:
 
 
 def test_the_start_of_an_unmodified_script_logs_whether_hangs_are_watched() -> None:
-    assert "hangs are watched" in started().told("watch")[0]
-    assert "hangs are not watched" in started(limit=OFF).told("watch")[0]
-    assert not started(plain=False).told("watch")
+    assert "hangs are watched" in started().logged("watch")[0]
+    assert "hangs are not watched" in started(limit=OFF).logged("watch")[0]
+    assert not started(plain=False).logged("watch")

@@ -42,7 +42,7 @@ def test_a_missing_agent_is_waited_for_once():
         assert core.order("n0").world_size == 2
         core.gate("n0/0", "n0/1")
         assert core.phase is JobPhase.RUNNING
-        assert len(core.told("forming_late")) == 1
+        assert len(core.logged("forming_late")) == 1
 
 
 def test_too_few_agents_end_the_job_without_a_preview():
@@ -67,7 +67,7 @@ def test_a_script_that_ends_before_its_agent_knows_of_the_adoption_is_complete()
     core.report("n0/1", stage=Stage.DYING)
     core.gone("n0/1", 0)
     core.report("n0/0", stage=Stage.RETURNED, round=0, plain=True)
-    assert core.told("fault") == []
+    assert core.logged("fault") == []
     assert core.phase is JobPhase.RELEASED
 
 

@@ -35,7 +35,7 @@ def test_only_failures_in_a_row_lead_to_the_fallback_which_lasts():
     assert [recover(core, blocks=blocks) for blocks in (True, False, True)] == [[], [], []]
     assert recover(core, blocks=True) == ["n0/0"]
     assert recover(core, blocks=False) == ["n0/0", "n0/1"]
-    assert len(core.told("restart_mode")) == 1
+    assert len(core.logged("restart_mode")) == 1
     assert core.state.budget.rank_faults == 5
 
 

@@ -28,7 +28,7 @@ def test_the_scripts_settings_shape_the_first_round_and_reach_every_agent():
         core.do(ScriptConfigured({"active_world_size": 2, "soft_timeout": 5.0, "hard_timeout": 90.0}))
     start(core)
     assert len(core.seats) == 2
-    assert core.told("settings") == ["settings from the script: active_world_size = 2, soft_timeout = 5 s"]
+    assert core.logged("settings") == ["settings from the script: active_world_size = 2, soft_timeout = 5 s"]
     assert core.order("n0").from_script == core.order("n1").from_script == {"active_world_size": 2, "soft_timeout": 5}
 
 
@@ -36,7 +36,7 @@ def test_the_launcher_wins_with_one_line_even_if_it_sets_the_default():
     core = forming(soft_timeout=60.0, granularity="rank")
     core.do(ScriptConfigured({"soft_timeout": 5.0, "granularity": "rank"}))
     assert core.state.settings.soft_timeout == 60
-    assert core.told("settings") == [
+    assert core.logged("settings") == [
         "the script has soft_timeout = 5 s, and the launcher has soft_timeout = 60 s (perdure.toml): the launcher wins"
     ]
 
@@ -46,7 +46,7 @@ def test_a_value_that_conflicts_with_another_of_the_launcher_is_dropped():
     core.do(ScriptConfigured({"active_world_size": 4, "min_world_size": 4}))
     start(core)
     assert (len(core.seats), core.state.settings.min_world_size) == (2, 1)
-    assert "min_world_size = 4, and the launcher has active_world_size = 2" in core.told("settings")[1]
+    assert "min_world_size = 4, and the launcher has active_world_size = 2" in core.logged("settings")[1]
 
 
 @pytest.mark.parametrize(

@@ -45,7 +45,7 @@ def test_answers_in_any_order_give_the_step_after_the_furthest(order: tuple[int,
     core = held()
     assert all(core.order(agent).hold for agent in core.nodes)
     for rank in order:
-        assert core.told("stop_step") == []
+        assert core.logged("stop_step") == []
         assert core.order("n0").stop_step == -1
         core.passed(core.seats[rank], (7, 9, 8)[rank])
     assert [core.order(agent).stop_step for agent in core.nodes] == [10, 10, 10]
@@ -55,7 +55,7 @@ def test_answers_in_any_order_give_the_step_after_the_furthest(order: tuple[int,
 def test_ranks_that_have_passed_no_step_leave_after_their_first() -> None:
     core = held(-1, -1, -1)
     assert core.order("n0").stop_step == 0
-    assert core.told("stop_step") == [
+    assert core.logged("stop_step") == [
         "no rank has called `round.should_stop` or `checkpointer.due` yet; each rank stops when it does, within 5 s "
         "(termination_grace_time)"
     ]
@@ -171,7 +171,7 @@ def test_when_the_grace_has_passed_the_job_ends(answers: tuple[int, ...]) -> Non
     assert core.now - began == pytest.approx(LEAD_S, abs=0.01)
     assert core.ending == (143, "SIGTERM")
     late = "0-2" if len(answers) < 3 else "1-2"
-    assert core.told("stop_late") == [
+    assert core.logged("stop_late") == [
         f"did not leave the training function within 18 s (preempt_time=20): ranks {late}"
     ]
 
@@ -190,7 +190,7 @@ def test_the_grace_also_covers_the_code_after_the_function() -> None:
     core.gone("n0/0", 0)
     core.wait()
     assert core.ending == (143, "SIGTERM")
-    assert core.told("stop_late")[0].endswith(": n1/0 (outside), n2/0 (outside)")
+    assert core.logged("stop_late")[0].endswith(": n1/0 (outside), n2/0 (outside)")
 
 
 def test_without_grace_the_job_ends_at_once() -> None:
@@ -289,7 +289,7 @@ def test_a_step_from_an_earlier_round_is_not_a_reply() -> None:
     assert core.index == 1
     core.stop()
     core.passed("n1/0", 3)
-    assert core.told("stop_step") == []
+    assert core.logged("stop_step") == []
     core.passed("n0/0", 2)
     assert core.order("n0").stop_step == 4
 
@@ -328,7 +328,7 @@ def test_without_should_stop_the_checkpoint_in_progress_is_the_last_one() -> Non
     assert core.ending == (75, "SIGUSR1")
     for slot in core.states:
         core.gone(slot, 75)
-    assert core.told("stopped") == ["step 20 is committed: a later attempt resumes from it"]
+    assert core.logged("stopped") == ["step 20 is committed: a later attempt resumes from it"]
     assert core.finished is not None
     assert core.finished.safe_step == 20
 
@@ -337,7 +337,7 @@ def test_a_checkpoint_that_starts_later_is_not_waited_for() -> None:
     core = saving()
     core.written(20, Tier.DURABLE, ranks=[0])
     core.wait()
-    assert len(core.told("stop_waits")) == 1
+    assert len(core.logged("stop_waits")) == 1
     core.written(30, Tier.DURABLE, ranks=[0])
     core.written(20, Tier.DURABLE, ranks=[1])
     core.report_saves("n0", core.save_report(core.save(20), SaveEvent.PUBLISHED, Tier.DURABLE))
@@ -354,7 +354,9 @@ def test_a_late_checkpoint_does_not_delay_the_end() -> None:
     for slot in core.states:
         core.report(slot, step=27)
         core.gone(slot, 75)
-    assert core.told("stopped") == ["step 10 is committed: a later attempt resumes from it; ranks had reached step 27"]
+    assert core.logged("stopped") == [
+        "step 10 is committed: a later attempt resumes from it; ranks had reached step 27"
+    ]
 
 
 def test_a_stop_before_the_inventory_does_not_claim_that_no_checkpoint_exists() -> None:
@@ -362,4 +364,4 @@ def test_a_stop_before_the_inventory_does_not_claim_that_no_checkpoint_exists() 
     core.stop(75, "SIGUSR1")
     while core.finished is None:
         core.wait()
-    assert core.told("stopped") == ["stopped before any rank had run: the checkpoints are unchanged"]
+    assert core.logged("stopped") == ["stopped before any rank had run: the checkpoints are unchanged"]

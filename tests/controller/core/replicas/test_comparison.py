@@ -55,7 +55,7 @@ class HashedRanks:
 
     @property
     def logged(self) -> list[str]:
-        return self.core.told("replicas")
+        return self.core.logged("replicas")
 
 
 def ranks(count: int, settings: Settings = RANK) -> HashedRanks:

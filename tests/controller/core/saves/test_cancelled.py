@@ -58,7 +58,7 @@ def test_a_skip_by_one_rank_cancels_the_checkpoint_with_one_broadcast() -> None:
         failed(core, 100, rank, (DURABLE,) if rank == 0 else BOTH_TIERS, why=GIVEN_UP)
     assert core.pruned("n0", DURABLE) == [100]
     assert core.pruned("n0", LOCAL) == [100], "rank 0 had written it there"
-    assert [line.partition(" tier")[0] for line in core.told("save_failed")] == [
+    assert [line.partition(" tier")[0] for line in core.logged("save_failed")] == [
         "step 100 (round 0), local",
         "step 100 (round 0), durable",
     ], "cancellations by the other ranks are not logged"

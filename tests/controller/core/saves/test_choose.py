@@ -28,7 +28,7 @@ def test_a_newer_local_checkpoint_beats_an_older_durable_one() -> None:
     core.written(175, LOCAL, ranks=(0, 1, 2))
     core.restart()
     assert core.resumed == (150, "local")
-    assert "resumes from step 150 (local tier)" in core.told("recovered")[-1]
+    assert "resumes from step 150 (local tier)" in core.logged("recovered")[-1]
     resume = core.resume("n1")
     assert resume is not None
     assert not resume.durable
@@ -124,7 +124,7 @@ def test_a_job_resumes_from_the_previous_job() -> None:
     resume = core.resume()
     assert resume is not None
     assert resume.digest == b"", "the checkpoint is from an earlier job"
-    assert core.told("running")[0].endswith("; resumes from step 70 (local tier)")
+    assert core.logged("running")[0].endswith("; resumes from step 70 (local tier)")
 
 
 def test_a_bad_shard_falls_back_to_its_replica_then_the_other_tier_then_an_older_step() -> None:
@@ -144,7 +144,7 @@ def test_a_bad_shard_falls_back_to_its_replica_then_the_other_tier_then_an_older
     core.bad(save, DURABLE, 2)
     core.restart("n0/0")
     assert core.resumed == (50, "durable")
-    assert len(core.told("bad_save")) == 3
+    assert len(core.logged("bad_save")) == 3
 
 
 def test_in_a_large_job_a_node_receives_only_the_locations_for_its_own_ranks() -> None:
@@ -231,7 +231,7 @@ def test_the_next_job_continues_the_branch_started_with_ckpt_step() -> None:
     ]
     core.open()
     assert core.resumed == (40, "durable")
-    (said,) = core.told("older_branch")
+    (said,) = core.logged("older_branch")
     assert "resuming from step 40, not step 60, because a more recent job wrote it" in said
     assert "ckpt_step=60 resumes from the older job's" in said
     for step in (40, 30, 20, 60):
@@ -247,7 +247,7 @@ def test_resuming_from_an_earlier_job_abandons_no_checkpoint() -> None:
     core.stock["n0"] = [core.found(20), core.found(40), core.found(60, epoch=2)]
     core.open()
     assert core.resumed == (60, "durable")
-    assert core.told("older_branch") == []
+    assert core.logged("older_branch") == []
 
 
 def test_a_job_whose_clock_was_set_back_still_counts_as_newer() -> None:
@@ -323,7 +323,7 @@ def test_a_later_function_resumes_only_from_its_own_checkpoints(tier: object) ->
     assert core.resumed is None
     core.restart()
     assert core.resumed is None
-    assert "perdure has no complete checkpoint of this function" in core.told("recovered")[-1]
+    assert "perdure has no complete checkpoint of this function" in core.logged("recovered")[-1]
     save(500)
     core.restart()
     assert core.resumed == (500, "local" if tier is LOCAL else "durable")

@@ -124,7 +124,7 @@ def test_replication_that_keeps_up_needs_no_extra_space() -> None:
         copy(core)
         save(core, step)
         assert kept(core) == [step - 1, step]
-    assert core.told("copies_lag") == []
+    assert core.logged("copies_lag") == []
 
 
 def test_the_last_replicated_checkpoint_is_kept_until_the_next_is_replicated() -> None:
@@ -133,7 +133,7 @@ def test_the_last_replicated_checkpoint_is_kept_until_the_next_is_replicated() -
     assert kept(core) == [1, 2, 4]
     copy(core, "n2")
     assert kept(core) == [2, 4]
-    (told,) = core.told("copies_lag")
+    (told,) = core.logged("copies_lag")
     assert "step 3" in told
 
 
@@ -217,7 +217,7 @@ def test_the_job_end_does_not_wait_for_replicas_of_a_committed_checkpoint(step: 
     core.published(step)
     save(core, 1, 2)
     exit_after(core, 3)
-    assert core.told("copies_lag") == []
+    assert core.logged("copies_lag") == []
     assert core.ending == (0, "completed")
 
 
@@ -227,7 +227,7 @@ def test_the_job_end_names_the_nodes_that_did_not_replicate_in_time() -> None:
     copy(core, "n0", "n1")
     core.wait()
     assert core.ending == (0, "completed")
-    assert core.told("publish_late") == [
+    assert core.logged("publish_late") == [
         "checkpoint written but not replicated within 7 s (save_timeout): step 1, to host2"
     ]
 
@@ -245,7 +245,7 @@ def test_a_stop_waits_for_replicas_until_its_deadline(passed: int | None) -> Non
     while core.phase is JobPhase.RELEASED:
         core.wait()
     assert core.ending[0] == 143
-    assert "(preempt_time=60): step 1, to host0" in core.told("stop_late")[0]
+    assert "(preempt_time=60): step 1, to host0" in core.logged("stop_late")[0]
 
 
 def test_a_stop_waits_for_replicas_even_if_the_script_calls_another_function() -> None:
@@ -273,7 +273,7 @@ def test_a_drain_waits_until_the_last_shard_is_replicated(in_time: bool) -> None
     else:
         core.wait()
     assert core.phase is JobPhase.PLANNING
-    assert len(core.told("publish_late")) == (not in_time)
+    assert len(core.logged("publish_late")) == (not in_time)
 
 
 def test_ranks_that_keep_training_are_drained_once_any_new_checkpoint_is_replicated() -> None:
@@ -293,17 +293,17 @@ def test_steps_lost_with_a_node_are_logged() -> None:
     core.state.settings = msgspec.structs.replace(core.state.settings, on_partial_checkpoint="start_over")
     lose(core, "n1")
     lose(core, "n2")
-    assert core.told("save_lost") == [
+    assert core.logged("save_lost") == [
         "step 4 of the local tier is lost: no reachable node has the data of rank 1; falling back to step 1",
         "step 4 of the local tier is lost: no reachable node has the data of ranks 1-2; no other checkpoint is left",
     ]
-    assert core.told("uncopied") == ["replication=1 needs 2 nodes, and the job has 1: shards get fewer replicas"]
+    assert core.logged("uncopied") == ["replication=1 needs 2 nodes, and the job has 1: shards get fewer replicas"]
 
 
 def test_a_partial_checkpoint_found_at_startup_is_logged() -> None:
     core = SavingHarness((1, 1))
     core.stock["n0"] = [core.found(80), core.found(90, event=SaveEvent.WRITTEN, tier=LOCAL, rank=0, node="host0")]
-    assert core.open().told("save_lost")[0].startswith("step 90 of the local tier is lost")
+    assert core.open().logged("save_lost")[0].startswith("step 90 of the local tier is lost")
 
 
 def test_a_stopped_job_logs_its_last_local_checkpoint_and_missing_replicas() -> None:
@@ -312,10 +312,10 @@ def test_a_stopped_job_logs_its_last_local_checkpoint_and_missing_replicas() -> 
     copy(core, "n0", "n1")
     core.stop_at_once()
     core.wait()
-    assert core.told("uncopied") == [
+    assert core.logged("uncopied") == [
         "the job is ending before step 1 is replicated to host2: losing a node may lose that checkpoint"
     ]
-    assert core.told("stopped")[0].startswith("step 1 is on the local tier")
+    assert core.logged("stopped")[0].startswith("step 1 is on the local tier")
 
 
 def test_checkpoints_written_without_a_controller_cause_no_lag_warning() -> None:
@@ -323,7 +323,7 @@ def test_checkpoints_written_without_a_controller_cause_no_lag_warning() -> None
     core.do(Opened("job", 1, 2, 3, core.state.settings))
     core.attach("n0", "n1")
     save(core, 1, 2, 3, 4)
-    assert core.told("copies_lag") == []
+    assert core.logged("copies_lag") == []
 
 
 def test_a_stop_during_failover_names_only_the_lost_node() -> None:
@@ -338,6 +338,6 @@ def test_a_stop_during_failover_names_only_the_lost_node() -> None:
         core.link_lost(agent)
     core.wait()
     assert core.phase is JobPhase.ENDED
-    (told,) = core.told("node_lost")
+    (told,) = core.logged("node_lost")
     assert told == "agent n1 is lost with 1 slot: did not reconnect to the controller before the job had to end"
-    assert core.told("save_passed") == []
+    assert core.logged("save_passed") == []

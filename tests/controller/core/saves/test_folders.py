@@ -38,8 +38,8 @@ def test_an_unwritable_local_tier_warns_for_one_node_and_fails_for_all() -> None
         for agent in ("n0", "n1"):
             core.take_stock(agent)
         core.gate(*core.states)
-        assert len(core.told("unwritable")) == len(nodes)
-        assert "non_persistent_local_ckpt_dir on node host1: cannot make /x" in core.told("unwritable")[-1]
+        assert len(core.logged("unwritable")) == len(nodes)
+        assert "non_persistent_local_ckpt_dir on node host1: cannot make /x" in core.logged("unwritable")[-1]
         assert (core.phase is JobPhase.STOPPING) is ends
         assert ends is False or core.ending[0] == ExitCode.USAGE
 
@@ -55,6 +55,6 @@ def test_an_unwritable_directory_on_a_late_node_does_not_end_the_job() -> None:
     core = SavingHarness().open()
     bad(core, "n1", DURABLE)
     assert core.phase is JobPhase.RUNNING
-    assert core.told("unwritable") == [
+    assert core.logged("unwritable") == [
         f"save on node host1: {WHY}; while this node runs ranks, no checkpoint can complete on the durable tier"
     ]

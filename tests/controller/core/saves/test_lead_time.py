@@ -12,7 +12,7 @@ def saved(*seconds_between: float, **settings: object) -> list[str]:
     for number, seconds in enumerate(seconds_between, 2):
         core.now += seconds
         core.published(number * 10)
-    return core.told("preempt_time")
+    return core.logged("preempt_time")
 
 
 def test_a_short_preempt_time_is_logged_once_with_advice() -> None:

@@ -34,7 +34,7 @@ def test_the_last_shard_triggers_a_commit_by_the_agent_of_rank_0() -> None:
     assert core.orders("n1") == NO_ORDERS
     core.report_saves("n1", core.save_report(save, SaveEvent.PUBLISHED, DURABLE))
     assert core.orders("n0") == NO_ORDERS
-    assert core.told("checkpoint") == ["step 100 (round 0) is committed: 4 ranks, 4.0 kB; durable after 0.50 s"]
+    assert core.logged("checkpoint") == ["step 100 (round 0) is committed: 4 ranks, 4.0 kB; durable after 0.50 s"]
 
 
 def test_reports_may_arrive_twice_and_in_any_order() -> None:
@@ -47,7 +47,7 @@ def test_reports_may_arrive_twice_and_in_any_order() -> None:
         core.report_saves("n0", core.save_report(save, SaveEvent.PUBLISHED, DURABLE))
     core.written(100, DURABLE)
     assert core.orders("n0") == NO_ORDERS
-    assert len(core.told("checkpoint")) == 1
+    assert len(core.logged("checkpoint")) == 1
 
 
 @pytest.mark.parametrize("missing", ["rank", "world", "epoch"])
@@ -72,7 +72,7 @@ def test_a_report_from_a_finished_round_never_triggers_a_commit() -> None:
     assert core.pruned("n0", DURABLE) == [100], "a late writer recreated the directory"
     core.report_saves("n0", core.save_report(late, SaveEvent.PRUNED, DURABLE))
     core.published(100)
-    assert core.told("checkpoint")[0].startswith("step 100 (round 1) is committed")
+    assert core.logged("checkpoint")[0].startswith("step 100 (round 1) is committed")
 
 
 def test_a_checkpoint_complete_before_the_next_plan_is_committed_after_its_round() -> None:
@@ -99,7 +99,7 @@ def test_the_commit_is_reassigned_when_its_agent_is_lost() -> None:
     core.settle()
     core.report_saves("n1", core.save_report(save, SaveEvent.PUBLISHED, DURABLE))
     assert core.orders("n1") == NO_ORDERS
-    assert core.told("checkpoint")
+    assert core.logged("checkpoint")
 
 
 def test_a_failed_commit_is_retried_on_two_other_agents_then_abandoned() -> None:
@@ -108,7 +108,7 @@ def test_a_failed_commit_is_retried_on_two_other_agents_then_abandoned() -> None
     for agent in ("n0", "n0", "n1", "n2"):
         core.report_saves(agent, core.save_report(save, SaveEvent.UNPUBLISHED, DURABLE, why="EIO"))
     assert all(core.orders(agent).publish == () for agent in core.nodes)
-    told = core.told("unpublished")
+    told = core.logged("unpublished")
     assert [line.rpartition("; ")[2] for line in told[:2]] == ["retrying on agent n1", "retrying on agent n2"]
     assert len(told) == 3
     assert "giving up" in told[2]
@@ -123,7 +123,7 @@ def test_a_job_does_not_commit_a_step_twice() -> None:
     again = core.written(100, DURABLE)
     assert core.orders("n0").publish == ()
     assert [order.save for order in core.orders("n0").prune] == [again]
-    assert core.told("superfluous") == [
+    assert core.logged("superfluous") == [
         "deleting the duplicate checkpoint of step 100 (round 1): step 100 (round 0) is already committed and usable"
     ]
 
@@ -152,9 +152,9 @@ def test_replacing_the_last_checkpoint_of_another_function_logs_a_warning() -> N
     core.published(200)
     core.next_function()
     core.published(100)
-    assert core.told("name_taken") == []
+    assert core.logged("name_taken") == []
     core.published(200)
-    [said] = core.told("name_taken")
+    [said] = core.logged("name_taken")
     assert "step 200 (round 1) of function 1 replaces the last checkpoint of function 0" in said
 
 
@@ -195,7 +195,7 @@ def test_a_checkpoint_is_dropped_if_one_of_an_earlier_job_has_its_name() -> None
     assert [order.save for order in core.orders("n0").publish] == [ours]
     core.report_saves("n0", core.found(100))
     assert core.orders("n0").publish == ()
-    assert core.told("checkpoint") == []
+    assert core.logged("checkpoint") == []
 
 
 # ---- delayed commits --------------------------------------------------------------------------------------------
@@ -213,13 +213,13 @@ def test_delayed_commits_rotate_among_agents_until_save_timeout() -> None:
         assert [name for name in core.nodes if core.orders(name).publish] == [agent]
         delayed(core, save, agent)
         delayed(core, save, agent)  # a late report: another agent has the order now
-    assert [line.rpartition("; ")[2] for line in core.told("unpublished")] == [
+    assert [line.rpartition("; ")[2] for line in core.logged("unpublished")] == [
         f"retrying on agent {name}" for name in (*turns[1:], "n2")
     ]
     core.now += 60.0
     delayed(core, save, "n2")
     assert all(core.orders(agent).publish == () for agent in core.nodes)
-    assert "giving up" in core.told("unpublished")[-1]
+    assert "giving up" in core.logged("unpublished")[-1]
 
 
 def test_a_single_agent_keeps_retrying_a_delayed_commit() -> None:
@@ -227,7 +227,7 @@ def test_a_single_agent_keeps_retrying_a_delayed_commit() -> None:
     save = core.written(100, DURABLE)
     delayed(core, save, "n0")
     assert [order.save for order in core.orders("n0").publish] == [save]
-    assert core.told("unpublished") == []
+    assert core.logged("unpublished") == []
 
 
 def test_each_distinct_error_is_logged_once() -> None:
@@ -235,11 +235,11 @@ def test_each_distinct_error_is_logged_once() -> None:
     save = core.save(100)
     for rank in range(4):
         core.report_saves("n0", core.save_report(save, SaveEvent.FAILED, DURABLE, rank, why="ENOSPC"))
-    assert len(core.told("save_failed")) == 1
-    assert "rank 0 could not write its shard: ENOSPC" in core.told("save_failed")[0]
+    assert len(core.logged("save_failed")) == 1
+    assert "rank 0 could not write its shard: ENOSPC" in core.logged("save_failed")[0]
     for rank in range(40):
         core.report_saves("n0", core.save_report(save, SaveEvent.FAILED, DURABLE, rank % 4, why=f"EIO in file {rank}"))
-    assert len(core.told("save_failed")) == 4
+    assert len(core.logged("save_failed")) == 4
 
 
 @pytest.mark.parametrize("last", ["written", "failed"])
@@ -351,7 +351,7 @@ def test_the_wait_for_the_commit_of_an_earlier_job_times_out() -> None:
     core.wait()
     assert core.phase is JobPhase.RUNNING
     assert core.resumed == (100, "durable")
-    assert core.told("stock_late") == [
+    assert core.logged("stock_late") == [
         "an earlier job's step 200 (round 2) could not be committed within 30 s; starting anyway"
     ]
 
@@ -427,7 +427,7 @@ def test_the_first_round_waits_for_all_inventories() -> None:
     assert core.phase is JobPhase.FORMING
     core.take_stock("n1")
     assert core.phase is JobPhase.RUNNING
-    assert core.told("no_resume")[0].startswith("perdure has no complete checkpoint; the trainer may still load")
+    assert core.logged("no_resume")[0].startswith("perdure has no complete checkpoint; the trainer may still load")
 
 
 def test_the_wait_for_inventories_times_out() -> None:
@@ -439,7 +439,7 @@ def test_the_wait_for_inventories_times_out() -> None:
     core.wait()
     assert core.phase is JobPhase.RUNNING
     assert core.now - began == pytest.approx(INVENTORY_TIMEOUT_S, abs=0.1)
-    assert "starting without the checkpoints of n1" in core.told("stock_late")[0]
+    assert "starting without the checkpoints of n1" in core.logged("stock_late")[0]
 
 
 def test_an_agent_lost_during_the_inventory_wait_causes_no_timer_loop() -> None:
@@ -483,7 +483,7 @@ def test_the_wait_for_the_last_commit_ends_after_save_timeout() -> None:
     core.wait()
     assert core.now - began == pytest.approx(7.0, abs=0.1)
     assert core.ending[0] == 0
-    assert "steps 100" in core.told("publish_late")[0]
+    assert "steps 100" in core.logged("publish_late")[0]
 
 
 # ---- replicas -------------------------------------------------------------------------------------------------
@@ -517,7 +517,7 @@ def test_a_failed_replication_is_logged_and_not_retried_forever() -> None:
             "n1", core.save_report(save, SaveEvent.FAILED, LOCAL, 0, "host1", world_size=0, why="refused")
         )
     assert core.orders("n1") == DepotOrders(confirmed=True)
-    assert len(core.told("save_failed")) == 1
+    assert len(core.logged("save_failed")) == 1
 
 
 def test_an_obsolete_replication_failure_does_not_count_against_the_rank() -> None:
@@ -525,7 +525,7 @@ def test_an_obsolete_replication_failure_does_not_count_against_the_rank() -> No
     _, save, _ = (core.written(step, LOCAL) for step in (10, 20, 30))
     assert save not in [order.save for order in core.orders("n1").replicate], "it is being deleted"
     core.report_saves("n1", core.save_report(save, SaveEvent.FAILED, LOCAL, 0, "host1", world_size=0, why="it is gone"))
-    assert core.told("save_failed") == []
+    assert core.logged("save_failed") == []
 
 
 def test_a_shard_fetched_during_restore_is_tracked_and_deleted_as_a_replica() -> None:
@@ -574,7 +574,7 @@ def test_the_step_of_a_lost_rank_is_taken_from_its_last_shard() -> None:
     core.link_lost("n1")
     core.wait()
     core.settle()
-    assert "agent n1 is lost: its connection closed and it did not reconnect, step 180" in core.told("recovered")[0]
+    assert "agent n1 is lost: its connection closed and it did not reconnect, step 180" in core.logged("recovered")[0]
 
 
 def test_a_commit_during_a_controller_outage_is_logged_whichever_report_comes_first() -> None:
@@ -586,8 +586,8 @@ def test_a_commit_during_a_controller_outage_is_logged_whichever_report_comes_fi
     core.take_stock("n1")
     core.attach("n0")
     core.report_saves("n0", core.save_report(save, SaveEvent.PUBLISHED, DURABLE))
-    assert len(core.told("checkpoint")) == 1
-    assert "step 100 (round 0) is committed: 4 ranks" in core.told("checkpoint")[0]
+    assert len(core.logged("checkpoint")) == 1
+    assert "step 100 (round 0) is committed: 4 ranks" in core.logged("checkpoint")[0]
 
 
 def test_per_rank_data_is_freed_once_a_checkpoint_is_committed_and_locally_deleted() -> None:

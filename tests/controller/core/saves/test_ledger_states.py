@@ -72,7 +72,7 @@ def test_commit_order_may_outlive_its_deleted_checkpoint(outcome: str) -> None:
     if outcome == "fails":
         for agent in ("n0", "n1"):
             core.report_saves(agent, core.save_report(save, SaveEvent.UNPUBLISHED, DURABLE))
-        assert "giving up" in core.told("unpublished")[-1]
+        assert "giving up" in core.logged("unpublished")[-1]
     else:
         core.report_saves("n0", core.found(10), core.found(10))
         assert core.state.saves.records[core.found(10).save].durable_is_good

@@ -40,8 +40,8 @@ def test_a_first_checkpoint_that_was_never_finished_blocks_nothing():
     core = SavingHarness((1, 1))
     core.stock["n0"] = [shard(core, 5, unconfirmed=True), shard(core, 10, unconfirmed=True)]
     assert core.open().resumed is None
-    assert core.told("save_lost") == []
-    assert "step 10 of the local tier was never finished" in core.told("save_unfinished")[0]
+    assert core.logged("save_lost") == []
+    assert "step 10 of the local tier was never finished" in core.logged("save_unfinished")[0]
     core.written(5, LOCAL, [0])
     core.restart()
     assert (core.index, core.resumed) == (1, None)
@@ -68,14 +68,14 @@ def assert_deletion_is_logged(core):
     assert core.pruned("n0", LOCAL) == []
     core.written(22, LOCAL)
     assert core.pruned("n0", LOCAL) == [30]
-    assert "incomplete local checkpoint of step 30" in core.told("partial_deleted")[0]
+    assert "incomplete local checkpoint of step 30" in core.logged("partial_deleted")[0]
 
 
 def test_the_job_falls_back_to_an_older_complete_checkpoint():
     core = SavingHarness((1, 1))
     core.stock["n0"] = [core.found(20), shard(core, 30)]
     assert core.open().resumed == (20, "durable")
-    assert "falling back to step 20" in core.told("save_lost")[0]
+    assert "falling back to step 20" in core.logged("save_lost")[0]
     assert_deletion_is_logged(core)
 
 

@@ -36,9 +36,9 @@ def test_ranks_that_pass_two_checkpoints_are_logged_once_and_the_checkpoints_del
     assert core.job.wants_beats
     for rank in (3, 1):
         beat(core, rank, 201)
-        assert core.told("save_passed") == [], "rank 2 may still come"
+        assert core.logged("save_passed") == [], "rank 2 may still come"
     beat(core, 2, 201)
-    assert core.told("save_passed") == [
+    assert core.logged("save_passed") == [
         "step 100 (round 0): ranks 1-3 went past this step without saving; "
         "every rank must call save(); deleting the checkpoint"
     ]
@@ -69,7 +69,7 @@ def test_a_slow_rank_a_slow_disk_and_a_stale_heartbeat_cancel_nothing() -> None:
     beat(core, 3, 900, *((step, step) for step in range(200, 1000, 100)))  # step 100 is no longer in the heartbeat
     beat(core, 1, 10_000, round=7)  # of another round
     beat(core, 1, -1)  # it never pings
-    assert core.told("save_passed") == []
+    assert core.logged("save_passed") == []
     assert core.pruned("n0", DURABLE) == []
 
 
@@ -81,9 +81,9 @@ def test_pings_in_other_units_or_that_restart_cancel_nothing() -> None:
     beat(core, 0, 2048, (1, 1024), (2, 2048))
     beat(core, 3, 1030)
     beat(core, 3, 2048)
-    assert core.told("save_passed") == []
+    assert core.logged("save_passed") == []
     beat(core, 3, 2049)
-    assert len(core.told("save_passed")) == 1
+    assert len(core.logged("save_passed")) == 1
 
 
 def test_without_pings_a_checkpoint_is_abandoned_after_save_timeout() -> None:
@@ -92,7 +92,7 @@ def test_without_pings_a_checkpoint_is_abandoned_after_save_timeout() -> None:
     core.written(100, DURABLE, [0, 2])
     core.wait()
     assert 6.9 < core.now - began < 7.5
-    assert core.told("save_passed") == [
+    assert core.logged("save_passed") == [
         "step 100 (round 0): ranks 1, 3 did not save within 7 s (save_timeout); "
         "every rank must call save(); deleting the checkpoint"
     ]
@@ -107,7 +107,7 @@ def test_pending_checkpoints_are_logged_counted_and_deleted_at_the_end() -> None
     core.written(100, DURABLE, [0])
     complete(core)
     leave(core)
-    assert core.told("save_passed")[0].startswith(
+    assert core.logged("save_passed")[0].startswith(
         "step 100 (round 0): ranks 1-3 exited without saving; every rank must call"
     )
     assert core.pruned("n0", DURABLE) == [100]
@@ -138,7 +138,7 @@ def test_a_job_that_ends_before_detection_names_the_ranks_that_never_save(saves:
     core.stop_at_once()
     leave(core)
     assert core.finished is not None
-    assert [text.partition(" or later")[0] for text in core.told("save_passed")] == [
+    assert [text.partition(" or later")[0] for text in core.logged("save_passed")] == [
         "step 100 (round 0): ranks 1-3 did not save this step"
     ] * told
 
@@ -151,7 +151,7 @@ def test_a_rank_that_died_while_saving_is_not_reported_as_passing() -> None:
     core.settle()
     leave(core)
     assert core.finished is not None
-    assert core.told("save_passed") == []
+    assert core.logged("save_passed") == []
 
 
 def test_a_job_without_checkpoints_logs_nothing_about_them() -> None:

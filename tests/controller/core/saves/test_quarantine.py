@@ -38,7 +38,7 @@ def test_two_equal_failures_fall_back_to_the_other_tier_then_to_an_older_step() 
     assert core.resumed == (100, "durable")
     assert (
         "step 100 (round 0), local tier, is quarantined, not deleted: two rounds that resumed from it failed"
-        in core.told("struck")[0]
+        in core.logged("struck")[0]
     )
     fail(core, 2)
     assert core.resumed == (50, "durable")
@@ -77,7 +77,7 @@ def test_the_same_failure_after_new_checkpoints_is_attributed_to_the_script() ->
         core.written(step, LOCAL)
         fail(core, 1)
     assert core.ending[0] == ExitCode.NO_PROGRESS
-    assert len(core.told("struck")) == 2
+    assert len(core.logged("struck")) == 2
 
 
 @pytest.mark.parametrize(
@@ -88,7 +88,7 @@ def test_two_different_failures_quarantine_nothing(changes: dict[str, object]) -
     fail(core, 1)
     core.again("n0/1", **{"error": "NaN", **changes})
     fail(core, 1)
-    assert core.told("struck") == []
+    assert core.logged("struck") == []
 
 
 def test_progress_clears_the_checkpoint_of_suspicion() -> None:
@@ -97,7 +97,7 @@ def test_progress_clears_the_checkpoint_of_suspicion() -> None:
         core.report("n0/0", step=step)
         fail(core, 1)
     assert core.resumed == (100, "local")
-    assert core.told("struck") == []
+    assert core.logged("struck") == []
 
 
 @pytest.mark.parametrize(("code", "struck"), [(-9, False), (-11, True)])
@@ -107,9 +107,9 @@ def test_a_crash_counts_against_a_checkpoint_but_a_sigkill_does_not(code: int, s
     for slot in ("n3/0", "n2/0", "n1/0"):
         core.gone(slot, code)
         core.settle()
-        if core.told("struck"):
+        if core.logged("struck"):
             break
-    assert bool(core.told("struck")) is struck
+    assert bool(core.logged("struck")) is struck
 
 
 def test_a_restore_error_immediately_quarantines_every_tier_tried() -> None:
@@ -125,7 +125,7 @@ def test_a_restore_error_together_with_a_lost_node_quarantines_nothing() -> None
     core.fault("n0/1", error="RestoreError")
     core.silent("n1")
     core.settle()
-    assert core.told("struck") == []
+    assert core.logged("struck") == []
     assert core.resumed == (100, "durable"), "the local shards of n1 are gone with it"
 
 
@@ -138,8 +138,8 @@ def test_a_replaceable_slot_is_suspected_before_the_last_tier_of_a_checkpoint(dr
     core.published(100)
     core.report("n0/0", step=103)
     fail(core, 3)
-    assert len(core.told("suspect")) == 1
-    assert core.told("struck") == []
+    assert len(core.logged("suspect")) == 1
+    assert core.logged("struck") == []
     assert core.resumed == (100, "durable")
     fail(core, 1, slot="n0/0")
     assert core.resumed == (50, "durable"), "another slot fails in the same way"
@@ -183,11 +183,11 @@ def test_a_node_that_reads_no_checkpoint_is_excluded_and_the_quarantine_lifted()
     unreadable(core, "n1/1")
     assert core.resumed == (150, "durable")
     assert core.seats == ["n0/0", "n0/1", "n2/0", "n2/1"]
-    assert core.told("suspect") == [
+    assert core.logged("suspect") == [
         "host1 cannot read step 150 (round 0) and step 100 (round 0), and no other node has reported a problem: "
         "excluding n1/0, n1/1"
     ]
-    assert len(core.told("struck")) == 1
+    assert len(core.logged("struck")) == 1
 
 
 def test_a_node_that_cannot_read_the_only_checkpoint_is_excluded_immediately() -> None:
@@ -213,7 +213,7 @@ def test_nodes_that_lose_their_mount_in_turn_are_each_excluded() -> None:
         resume = core.resume("n2")
         assert resume is not None
         assert resume.step == 100
-    assert len(core.told("suspect")) == 2
+    assert len(core.logged("suspect")) == 2
     assert sorted(core.seats) == ["n2/0", "n3/0", "n4/0"]
 
 
@@ -222,7 +222,7 @@ def test_checkpoints_that_no_node_can_read_do_not_use_up_the_spares() -> None:
     for _ in range(2 * MAX_EXCLUSIONS + 2):
         unreadable(core, core.seats[1])
     assert core.resumed == (50, "durable")
-    assert len(core.told("suspect")) == MAX_EXCLUSIONS
+    assert len(core.logged("suspect")) == MAX_EXCLUSIONS
 
 
 def test_a_checkpoint_that_the_spare_cannot_read_either_is_quarantined() -> None:
@@ -233,7 +233,7 @@ def test_a_checkpoint_that_the_spare_cannot_read_either_is_quarantined() -> None
         assert core.resumed == (step, "durable")
         unreadable(core, "n2/0")
     assert core.resumed == (50, "durable")
-    assert len(core.told("suspect")) == 1
+    assert len(core.logged("suspect")) == 1
 
 
 def test_a_damaged_checkpoint_is_quarantined_regardless_of_its_reader() -> None:
@@ -242,7 +242,7 @@ def test_a_damaged_checkpoint_is_quarantined_regardless_of_its_reader() -> None:
         core.bad(core.save(step, 0), DURABLE, 2)
         unreadable(core, "n1/0")
     assert core.resumed == (50, "durable")
-    assert core.told("suspect") == []
+    assert core.logged("suspect") == []
 
 
 def test_progress_resets_the_read_failures_of_a_node() -> None:
@@ -252,7 +252,7 @@ def test_progress_resets_the_read_failures_of_a_node() -> None:
     core.restart()
     unreadable(core, "n1/0")
     assert core.resumed == (50, "durable")
-    assert core.told("suspect") == []
+    assert core.logged("suspect") == []
 
 
 @pytest.mark.parametrize("who", ["nobody is left", "all nodes fail"])

@@ -31,7 +31,7 @@ def test_the_round_resumes_from_a_checkpoint_that_is_being_committed(last_report
     core.written(200, DURABLE, [3])
     core.settle()
     assert core.phase is JobPhase.PLANNING
-    assert core.told("commit_wait") == [
+    assert core.logged("commit_wait") == [
         "waiting up to 120 s (barrier_timeout) for the commit of step 200 (round 0), which all ranks have written"
     ]
     core.now += 3
@@ -51,7 +51,7 @@ def test_no_wait_for_an_unfinished_checkpoint_or_one_that_the_local_tier_has(wri
     core.written(200, DURABLE, range(written))
     core.restart()
     assert core.resumed == (200 if tier == "local" else 100, tier)
-    assert core.told("commit_wait") == []
+    assert core.logged("commit_wait") == []
 
 
 @pytest.mark.parametrize(("save_timeout", "limit"), [(600, "120 s (barrier_timeout)"), (7, "7 s (save_timeout)")])
@@ -62,9 +62,9 @@ def test_a_stuck_commit_delays_one_round_until_the_limit(save_timeout, limit):
     assert core.now - since == pytest.approx(min(save_timeout, 120))
     core.enter(*core.seats)
     assert core.resumed == (100, "durable")
-    assert f"agent n0 did not commit step 200 (round 0) within {limit}" in core.told("commit_late")[0]
+    assert f"agent n0 did not commit step 200 (round 0) within {limit}" in core.logged("commit_late")[0]
     core.restart()
-    assert (core.index, len(core.told("commit_wait"))) == (2, 1)
+    assert (core.index, len(core.logged("commit_wait"))) == (2, 1)
 
 
 def test_the_wait_ends_when_no_agent_can_commit():
@@ -132,5 +132,5 @@ def test_a_job_that_is_restarted_from_its_journal_waits_until_it_owns_its_direct
     restart_agents(core, "n0")
     assert core.phase is JobPhase.PLANNING
     core.wait()
-    assert core.told("stock_late") == ["starting without the checkpoints of n0: not reported within 30 s"]
+    assert core.logged("stock_late") == ["starting without the checkpoints of n0: not reported within 30 s"]
     assert core.resumed == (100, "durable")

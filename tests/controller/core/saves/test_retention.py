@@ -143,4 +143,4 @@ def test_a_stale_inventory_does_not_revive_a_deleted_checkpoint() -> None:
     core.take_stock("n1")
     core.bad(core.save(200), DURABLE)
     core.restart()
-    assert core.told("ending"), "step 100 is gone, and step 200 is bad"
+    assert core.logged("ending"), "step 100 is gone, and step 200 is bad"

@@ -256,7 +256,7 @@ def test_the_backoff_grows_without_progress() -> None:
         fail(core, place)
         waits.append(round(core.now - before, 1))
     assert waits == [0.0, 0.3, 0.5, 1.0, 2.0, 4.0, 8.0, 10.0, 10.0]
-    assert ", backoff 9999.0, enter 2.0)" in core.told("recovered")[-1]
+    assert ", backoff 9999.0, enter 2.0)" in core.logged("recovered")[-1]
 
 
 def test_a_round_with_progress_is_followed_at_once() -> None:
@@ -267,7 +267,7 @@ def test_a_round_with_progress_is_followed_at_once() -> None:
     before = core.now
     fail(core, "a")
     assert core.now - before < 0.1
-    assert "backoff" not in core.told("recovered")[-1]
+    assert "backoff" not in core.logged("recovered")[-1]
 
 
 def test_a_backoff_is_never_longer_than_the_wait_for_processes() -> None:

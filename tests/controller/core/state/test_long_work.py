@@ -60,7 +60,7 @@ def test_a_rank_that_loops_in_setup_is_blamed_with_the_timeout_and_the_wait_is_n
     cause = core.state.round.faults.attribute().cause
     assert (cause.rank, cause.fault.stale_s) == (0, 600.0)
     assert cause.fault.message.endswith(f"rank 1 timed out: {message}")
-    assert core.told("hang")[0].endswith(f"rank 1 timed out: {message}")
+    assert core.logged("hang")[0].endswith(f"rank 1 timed out: {message}")
 
 
 def test_a_hang_that_ends_the_job_stays_the_cause_when_the_ranks_exit():
