@@ -17,7 +17,7 @@ from collections.abc import Callable, Iterator
 import torch
 import torch.distributed as dist
 from torch.utils.data import DataLoader, Dataset
-from trainer_kit import FOLDER, emit, has_flag, wait_flag
+from trainer_kit import FOLDER, emit, has_flag, own_multiprocessing_directory, wait_flag
 
 import perdure
 
@@ -108,6 +108,7 @@ class Slow(Dataset[int]):
 
 
 def waits_for_a_worker(round: perdure.Round, groups: State) -> None:
+    own_multiprocessing_directory()
     for _ in DataLoader(Slow(), num_workers=1):  # HANGS
         pass
 

@@ -52,21 +52,21 @@ def test_the_rank_and_its_line_are_named_in_each_hang(launch: Callable[..., Job]
         section_warmup_timeout=1,
         rank_section_timeouts="setup=1,step=1",
     )
-    expected, told = dict[str, tuple[int, str]](), dict[str, tuple[int, str]]()
+    expected, reported = dict[str, tuple[int, str]](), dict[str, tuple[int, str]]()
     lines = lines_of_hangs()
     for index, (way, line) in enumerate(lines.items()):
-        said: dict[str, Any] = job.wait_for(
+        record: dict[str, Any] = job.wait_for(
             lambda index=index: next((each for each in job.log("hang") if each["round"] == index), None), f"hang {way}"
         )
         rank = index % 3
         [who] = job.events("entered", round=index, rank=rank)
         assert who.more["way"] == way
         release(job, way, who)
-        told[way], expected[way] = (said["rank"], said["place"]), (rank, f"{TRAINER}:{line}")
-        assert " wait" in said["text"]
+        reported[way], expected[way] = (record["rank"], record["place"]), (rank, f"{TRAINER}:{line}")
+        assert " wait" in record["text"]
     if find_spy() is None:  # a stopped process cannot report its own stack
         expected["is_stopped"] = (expected["is_stopped"][0], "")
-    assert told == expected
+    assert reported == expected
     assert job.finish() == 0
     assert [line["event"] for line in job.log() if line["level"] == "error"] == ["hang"] * len(expected), (
         "waiting ranks must not be logged as errors"

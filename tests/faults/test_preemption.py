@@ -15,7 +15,7 @@ LOADING = """
 import torch
 from torch.utils.data import DataLoader, Dataset
 from saving_kit import state_at
-from trainer_kit import step_together
+from trainer_kit import own_multiprocessing_directory, step_together
 
 class Data(Dataset):
     def __len__(self):
@@ -27,6 +27,7 @@ class Data(Dataset):
 def train(round):
     state = state_at(0)
     start = round.checkpointer.restore(state) or 0
+    own_multiprocessing_directory()
     loader = iter(DataLoader(Data(), num_workers=1, persistent_workers=True))
     next(loader)
     emit("entered", round, worker=loader._workers[0].pid)

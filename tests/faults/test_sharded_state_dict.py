@@ -18,10 +18,12 @@ from megatron.core.models.gpt.gpt_layer_specs import get_gpt_layer_local_spec
 from megatron.core.optimizer import OptimizerConfig, get_megatron_optimizer
 from megatron.core.transformer import TransformerConfig
 from perdure import checkpoint_io
+from trainer_kit import own_multiprocessing_directory
 
 from megatron.core.dist_checkpointing.strategies import filesystem_async
 
 HERE = os.environ["HERE"]
+own_multiprocessing_directory()  # the manager below is terminated if it takes more than a second to exit
 # Megatron's writer would spawn a process that imports this script again.
 filesystem_async._get_write_results_queue = lambda: torch.multiprocessing.get_context("fork").Manager().Queue()
 

@@ -38,6 +38,15 @@ def emit(event: str, round: perdure.Round | None = None, **more: Any) -> None:
     append(event, **about, **more)
 
 
+def own_multiprocessing_directory() -> None:
+    """Create multiprocessing's temporary directory, so that children share it and this process removes it at exit.
+
+    A DataLoader worker otherwise creates its own when it first sends a tensor. PyTorch does not wait for the sending
+    thread when it shuts a worker down, so a directory created at that moment is left behind, also without perdure.
+    """
+    importlib.import_module("multiprocessing.util").get_temp_dir()
+
+
 def wait_flag(name: str, round: perdure.Round | None = None) -> None:
     """Wait for the flag `name`. If `round` is given, keep pinging so that the wait is not taken for a hang."""
     end = time.monotonic() + LIMIT_S

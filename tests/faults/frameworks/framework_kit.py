@@ -2,6 +2,7 @@
 
 import hashlib
 import json
+import multiprocessing.util
 import os
 import random
 import signal
@@ -24,6 +25,8 @@ SLOW_S = 6.0
 def enter_directory():
     """Call this after the imports, which the fork server could otherwise not repeat."""
     os.chdir(os.environ.get("SCRIPT_DIRECTORY", "."))
+    if "num_workers" in str(OPTIONS):  # see trainer_kit.own_multiprocessing_directory
+        multiprocessing.util.get_temp_dir()
 
 
 def rank():
