@@ -195,7 +195,7 @@ class _TrainerAdapter:
             self._prepared = trainer._prepare_for_training(max_steps, self._loader, None)
             start = self._restore(max_steps)
             trainer.state.init_training_references(trainer, max_steps, epochs, trial)
-        training.begin_steps(trainer.state.global_step, trainer.model)
+        training.begin_steps(lambda: trainer.state.global_step, trainer.model)
         return start
 
     def _prepare(self, original: Any, *args: Any, **kwargs: Any) -> Any:

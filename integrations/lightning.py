@@ -315,7 +315,7 @@ class _FitAdapter:
         if training.saves and any(hasattr(each, "consolidate_state_dict") for each in trainer.optimizers):
             training.use_native_checkpoints("perdure cannot save the state of a ZeroRedundancyOptimizer")
         self._buckets = bucket_layouts("model", trainer.strategy.model)
-        training.begin_steps(trainer.global_step, trainer.lightning_module)
+        training.begin_steps(lambda: trainer.global_step, trainer.lightning_module)
         self._find_abandoned()
         if saved is not None:
             for name in self._buckets.keys() & saved["buckets"].keys():

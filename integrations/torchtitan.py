@@ -118,7 +118,7 @@ class _TitanAdapter:
                 if manager.enable and step == -1 and manager._find_load_step() == -1:
                     patches.replace(manager, "folder", os.path.join(manager.folder, "none"))
                 loaded = original(step=step)
-        training.begin_steps(self._trainer.step)
+        training.begin_steps(lambda: self._trainer.step)
         return loaded
 
     def _save(self, original: Any, curr_step: int, last_step: bool = False) -> Any:

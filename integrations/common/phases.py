@@ -43,6 +43,8 @@ class TrainingPhases:
         self._long_work: Phase = lambda: round.pause(max=timeouts["setup"])
         self._phase: Phase = nullcontext
         self._entered = ExitStack()
+        self.before_long_work: Callable[[], None] = lambda: None
+        """Called before each evaluation and save."""
 
     def begin_step(self) -> None:
         self._enter(self._step)
@@ -75,6 +77,7 @@ class TrainingPhases:
     @contextmanager
     def _during(self, phase: Phase) -> Generator[None]:
         before = self._phase
+        self.before_long_work()
         self._enter(phase)
         try:
             yield

@@ -97,11 +97,21 @@ class FrameworkRound:
         """Log that the script's choice of a checkpoint is replaced by perdure's."""
         self.log(f"resuming from perdure's checkpoint instead of {option}; to use that, set another save directory")
 
-    def begin_steps(self, step: int, model: torch.nn.Module | None = None) -> None:
-        """Note the step from which training continues. Pass the `model` if the script has created it."""
-        if model is not None and not step:
+    def begin_steps(self, finished_steps: Callable[[], int], model: torch.nn.Module | None = None) -> None:
+        """Note that training begins or continues.
+
+        finished_steps: returns the framework's count of optimizer updates.
+        model: the model, if the script has created it.
+        """
+        self.step = self._saved_step = finished_steps()
+        if model is not None and not self.step:
             self._initial.check(model)
-        self.step = self._saved_step = step
+        self.patches.replace(self.phases, "before_long_work", lambda: self._report_early(finished_steps()))
+
+    def _report_early(self, step: int) -> None:
+        """Report a step before its boundary, so that a fault in its evaluation or save does not hide the progress."""
+        if step > self.step:
+            self.round.ping(step)
 
     def end_step(self, step: int, source: StepSource) -> None:
         """Report progress, and save or stop if that is due. Does nothing if no step has finished since the last call.

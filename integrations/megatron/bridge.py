@@ -98,7 +98,8 @@ def _run_resiliently(
         finalize_config(config)
         latest = type(state)()
         latest.cfg, latest.start_time = config, state.start_time
-        with LoopProgress(round, uses_sections=is_enabled(blocks, "ft")), BridgeSaves(round):
+        progress = LoopProgress(round, lambda: latest.train_state.step, uses_sections=is_enabled(blocks, "ft"))
+        with progress, BridgeSaves(round):
             original(latest, *args, **kwargs)
 
     try:

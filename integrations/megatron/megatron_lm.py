@@ -72,6 +72,10 @@ def _arguments() -> Any:
     return _module("global_vars")._GLOBAL_ARGS
 
 
+def _finished_steps() -> int:
+    return _arguments().curr_iteration + 1  # set before each step
+
+
 def _decide_exit(original: Callable[..., bool], *args: Any, **kwargs: Any) -> bool:
     step = argument(original, "iteration", args, kwargs)
     return decide_exit(step, _arguments(), lambda: original(*args, **kwargs))
@@ -134,7 +138,7 @@ def _run_resiliently(original: Callable[..., None], *args: Any, **kwargs: Any) -
     def pretrain(round: Round) -> None:
         if parsed is not None:
             _adopt_rank(parsed, round)
-        with LoopProgress(round, uses_sections=arguments.enable_ft_package):
+        with LoopProgress(round, _finished_steps, uses_sections=arguments.enable_ft_package):
             original(*args, **kwargs)
 
     try:

@@ -26,20 +26,22 @@ class LoopProgress:
 
     Args:
         round: The current round.
+        finished_steps: Returns Megatron's count of steps. Called only between a training step and its evaluation.
         uses_sections: Put setup and steps into sections. Otherwise `soft_timeout` applies to each step.
     """
 
     current: "ClassVar[LoopProgress | None]" = None
 
-    def __init__(self, round: Round, *, uses_sections: bool) -> None:
+    def __init__(self, round: Round, finished_steps: Callable[[], int], *, uses_sections: bool) -> None:
         settings = round.settings
         self.stops = False
         """Whether all ranks stop after the latest step."""
-        self._round = round
+        self._round, self._finished_steps = round, finished_steps
         is_asked_for = settings.calc_ft_timeouts or settings.rank_section_timeouts != DEFAULT_SECTIONS
         self._uses_sections = uses_sections or is_asked_for
         self._open: dict[str, AbstractContextManager[None]] = {}
         self._step: int | None = None
+        self._has_unreported_step = False
         self._is_evaluating = False
 
     def __enter__(self) -> None:
@@ -59,8 +61,11 @@ class LoopProgress:
 
     def on_training_step_end(self) -> None:
         self._leave("step", "setup")
+        self._has_unreported_step = True
 
     def on_eval_step_start(self) -> None:
+        if self._has_unreported_step:  # a fault in the evaluation must not hide the progress
+            self._report_step(self._finished_steps())
         if not self._is_evaluating:  # the first step of an evaluation may start data loaders and compile
             self._pause(self._round.settings.section_warmup_timeout)
         elif self._uses_sections:
@@ -87,12 +92,15 @@ class LoopProgress:
 
     def finish_step(self, step: int) -> bool:
         """Report that `step` is complete, and return whether all ranks stop after it."""
-        if self._step is None:
-            self._round.resumed_after(step - 1)
-        self._step = step
-        self._round.ping(step)
+        self._report_step(step)
         self.stops = self._round.should_stop(step)
         return self.stops
+
+    def _report_step(self, step: int) -> None:
+        if self._step is None:
+            self._round.resumed_after(step - 1)
+        self._step, self._has_unreported_step = step, False
+        self._round.ping(step)
 
     def _restart_setup(self) -> None:
         if "setup" in self._open:

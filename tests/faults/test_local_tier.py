@@ -329,12 +329,12 @@ def test_checkpoints_that_repeatedly_crash_training_are_quarantined_by_tier(
             in job.reason()
         )
     else:
-        last = job.wait_round(5)
-        assert_resumed(job, 5, DURABLE_EVERY, local=False)
+        last = job.wait_round(6)
+        assert_resumed(job, 6, DURABLE_EVERY, local=False)
         assert job.survivors(first, last) == 1, "the rank must keep its process"
         assert job.finish() == 0
     told = [(each.more["step"], each.more["local"]) for each in job.events("resumed")][1:]
-    spent = [(FIRST, True)] * 2 + [(DURABLE_EVERY, True)] * 2
+    spent = [(FIRST, True)] * 3 + [(DURABLE_EVERY, True)] * 2  # round 1 reaches a new step
     assert told == spent + [(DURABLE_EVERY, False)] * (2 if always else 1)
     assert len(job.log("struck")) == (3 if always else 2)
     assert (tmp_path / "saves" / f"iter_{DURABLE_EVERY:07d}").exists(), "quarantine must not delete a checkpoint"

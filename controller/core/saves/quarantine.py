@@ -64,8 +64,8 @@ def check_failed_resume(job: JobState, round: RoundState, cause: Fault) -> bool:
         if any(known.signature == signature for known in suspicions.known):
             suspicions.excused.add(signature)
         return False
-    here = suspicions.last = (plan.resume.save, plan.tier, signature)
-    if last != here or progressed or _has_other_cause(job, round, plan, cause):
+    suspicions.last = None if progressed else (plan.resume.save, plan.tier, signature)
+    if progressed or last != suspicions.last or _has_other_cause(job, round, plan, cause):
         return False
     suspicions.last = None
     quarantine_checkpoint(job, plan, (plan.tier,), "two rounds that resumed from it failed in the same way", cause)

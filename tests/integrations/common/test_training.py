@@ -46,6 +46,31 @@ def test_rounds_start_alike_and_what_cannot_be_resumed_is_refused():
     assert "the job has no checkpoint directory" in rank.notes[0].text
 
 
+EVALUATES = """
+from perdure.integrations.common.training import resilient_main
+
+trainings = []
+
+@resilient_main(None, {}, "Toy", trainings.append)
+def main(round):
+    training, counts = trainings[-1], [3]
+    training.begin_steps(lambda: counts[-1])
+    counts.append([3, 4, 5][round.index])
+    with training.phases.saving() if round.index == 2 else training.phases.evaluating():
+        raise ValueError("injected")
+
+main()
+"""
+
+
+@pytest.mark.slow
+def test_a_step_is_reported_before_its_evaluation_and_save():
+    with trainer(EVALUATES, torch=True) as rank:
+        for index, reported in enumerate([-1, 4, 5]):  # an evaluation before the first step belongs to the setup
+            rank.start(index)
+            assert rank.expect(Raised).fault.step == reported
+
+
 def test_only_a_model_with_an_earlier_rounds_updates_is_refused():
     initial, model = InitialWeights(), torch.nn.Linear(2, 2)
     weights = {name: each.clone() for name, each in model.state_dict().items()}

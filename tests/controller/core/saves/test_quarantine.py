@@ -100,6 +100,15 @@ def test_progress_clears_the_checkpoint_of_suspicion() -> None:
     assert core.logged("struck") == []
 
 
+def test_a_round_that_reaches_a_new_step_is_not_one_of_the_two_failures() -> None:
+    core = saved()
+    core.report("n0/0", step=104)
+    fail(core, 2, step=104)
+    assert core.logged("struck") == []
+    fail(core, 1, step=104)
+    assert core.resumed == (100, "durable")
+
+
 @pytest.mark.parametrize(("code", "struck"), [(-9, False), (-11, True)])
 def test_a_crash_counts_against_a_checkpoint_but_a_sigkill_does_not(code: int, struck: bool) -> None:
     core = SavingHarness((1, 1, 1, 1)).open()
@@ -153,7 +162,7 @@ def test_a_spare_on_the_failing_node_does_not_prevent_the_quarantine() -> None:
     core = SavingHarness((3,), msgspec.structs.replace(BOTH, granularity="node", active_world_size=2))
     core.stock["n0"] = [core.found(50), core.found(100)]
     core.open()
-    for _ in range(2):
+    for _ in range(3):  # the first round reaches a new step
         core.report("n0/1", step=101)
         core.again("n0/1", "NaN")
     assert core.resumed == (50, "durable")
