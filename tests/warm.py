@@ -2,8 +2,8 @@
 
 `WarmPopen` is a `subprocess.Popen` that forks from a *template* process instead of calling exec, like perdure's fork
 server. The result is a real child with its own environment, arguments, file descriptors and exit status. An agent
-started this way starts its ranks, controller, checkpoint daemon and fork server in the same way. `LightPopen` uses a
-template without torch.
+started this way starts its ranks, controller, checkpoint daemon and fork server in the same way, and a self-test its
+agents. `LightPopen` uses a template without torch.
 
 Do not use these to test how a program starts or what it imports. With `--cold`, everything is started by exec.
 """
@@ -25,6 +25,7 @@ import tempfile
 import threading
 import types
 import warnings
+import weakref
 from collections.abc import Mapping, Sequence
 from contextlib import ExitStack, suppress
 from typing import Any
@@ -78,7 +79,6 @@ class WarmPopen(Popen):
     def _execute_child(self, command: Sequence[Any], *more: Any) -> None:
         _, before_exec, _, kept, cwd, given, _, _, _, *pipes, _, _, _, _, _, own_session, _ = more
         command, env = [*map(str, command)], dict(os.environ if given is None else given)
-        is_agent = os.path.basename(command[0]) == "perdure" and command[1] == "run"
         if os.path.basename(command[0]) == "perdure":
             command.insert(0, sys.executable)
         differs = self.imports is WITH_TORCH and _at_import(env) != _at_import(_first_environ)
@@ -87,7 +87,7 @@ class WarmPopen(Popen):
         streams = enumerate((pipes[0], pipes[3], pipes[5]))
         descriptors = {number: number if fd == -1 else fd for number, fd in streams} | {fd: fd for fd in kept}
         request = {"command": command, "env": env, "cwd": str(cwd or os.getcwd()), "own_session": own_session}
-        request |= {"numbers": [*descriptors], "is_agent": is_agent}
+        request |= {"numbers": [*descriptors], "is_parent": _is_parent(command)}
         with _asking:
             self.pid = _ask(self.template(), request, [*descriptors.values()])
         self._child_created = True
@@ -133,6 +133,12 @@ def _is_understood(command: list[str]) -> bool:
         return False
     first = _program_of(command)[0]
     return first in ("-c", "-m") or os.path.isfile(first)
+
+
+def _is_parent(command: list[str]) -> bool:
+    """Return whether `command` is an agent or a self-test, whose child processes also get a warm start."""
+    program, *words = itertools.dropwhile("-m".__eq__, _program_of(command))
+    return os.path.basename(program) in ("perdure", "perdure.bin.main") and words[:1] in (["run"], ["selftest"])
 
 
 @functools.cache
@@ -193,7 +199,7 @@ def _serve(asked: socket.socket) -> list[str]:
 def _become(request: dict[str, Any], descriptors: list[int], said: int) -> list[str]:
     """Emulate exec and return the command. Write the pid to `said` once /proc shows the new program."""
     command, env = request["command"], request["env"]
-    if request["is_agent"]:  # an agent needs its own template, because it can adopt only descendants
+    if request["is_parent"]:  # it needs its own template, because it can adopt only descendants
         ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         if not (template := os.fork()):
             for descriptor in (ours.detach(), said, *descriptors):
@@ -202,13 +208,13 @@ def _become(request: dict[str, Any], descriptors: list[int], said: int) -> list[
         theirs.close()
         reaper.claim_child(template)  # keeps the agent from treating it as a rank's orphan
 
-        class OfAgent(WarmPopen):
+        class OfParent(WarmPopen):
             imports = WITH_TORCH if "torch" in sys.modules else LIGHT
 
             def template(self) -> socket.socket:
                 return ours
 
-        subprocess.Popen = OfAgent
+        subprocess.Popen = OfParent
     if request["own_session"]:
         os.setsid()
     os.chdir(request["cwd"])
@@ -272,6 +278,8 @@ def _keep_at_exit() -> None:
     """Keep the imported modules alive at interpreter exit, because tearing down torch costs 0.3 s."""
     kept = [dict(vars(module)) for module in [*sys.modules.values()] if type(module) is types.ModuleType]
     ctypes.pythonapi.Py_IncRef(ctypes.py_object(kept))
+    for finalizer in [*weakref.finalize._registry]:  # torch would unregister each of its operators
+        finalizer.atexit = False
     libc = ctypes.CDLL(None)
     libc.on_exit(libc._exit, None)  # runs before the destructors of the libraries loaded so far
 

@@ -12,6 +12,7 @@ import pytest
 from perdure.worker_runtime.agent.processes import tree
 
 from ...simgpu import Machine
+from ...warm import LightPopen, WarmPopen
 
 PERDURE = Path(sys.executable).with_name("perdure")
 DEADLINE_S = 600
@@ -28,10 +29,10 @@ def start(work):
     """Starts the command in `work`. No process of it may be left when the test ends."""
     started, marks = [], (f"SELFTEST_OF={work}".encode(),)
 
-    def start(*words, env=()):
+    def start(*words, env=(), popen=WarmPopen):
         environment = {**os.environ, "CUDA_VISIBLE_DEVICES": "", "SELFTEST_OF": str(work), **dict(env)}
         pipes = {"stdout": subprocess.PIPE, "stderr": subprocess.PIPE, "text": True, "start_new_session": True}
-        started.append(subprocess.Popen([PERDURE, "selftest", *words], cwd=work, env=environment, **pipes))
+        started.append(popen([PERDURE, "selftest", *words], cwd=work, env=environment, **pipes))
         return started[-1]
 
     yield start
@@ -176,6 +177,6 @@ def test_a_node_that_is_interrupted_fails_the_test(start, work):
     ],
 )
 def test_wrong_options_are_refused_before_anything_starts(start, work, words, message):
-    process = start(*words)
+    process = start(*words, popen=LightPopen)
     assert message in process.communicate(timeout=DEADLINE_S)[1]
     assert (process.returncode, os.listdir(work)) == (78, [])
