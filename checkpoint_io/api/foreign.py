@@ -5,16 +5,19 @@ digests, so corruption is not detected.
 """
 
 import warnings
-from collections.abc import MutableMapping
+from collections.abc import Mapping, MutableMapping
 from pathlib import Path
 from typing import Any, cast
 
+import torch
 import torch.distributed as dist
-from torch.distributed.checkpoint import default_planner, filesystem, state_dict_loader
+from torch.distributed.checkpoint import api, default_planner, filesystem, state_dict_loader
+from torch.distributed.checkpoint.planner import ReadItem
 
 from ...protocol.errors import PerdureError
 from ..format.names import DCP_METADATA
 from ..format.structure import Node, Sharding, TensorNode, ValueNode, from_paths
+from ..restore.plan import Misfit, convert_into, loses
 from ..restore.saved_state import SavedState, prefixes
 from ..restore.target import Target
 from ..state.sharded import ShardedState
@@ -43,6 +46,30 @@ def _require_trust(folder: Path, trust: bool) -> None:
         )
 
 
+class _ConvertingPlanner(default_planner.DefaultLoadPlanner):
+    """Converts dtypes by the rules of perdure's own restore. torch would truncate and overflow silently."""
+
+    def __init__(self, saved: Mapping[str, Any], tensors: Mapping[str, torch.Tensor], *, partial: bool) -> None:
+        """saved: the checkpoint's `state_dict_metadata`. Raises Misfit if a conversion loses more than precision."""
+        super().__init__(allow_partial_load=partial)
+        dtypes = {name: saved[name].properties.dtype for name in tensors if hasattr(saved.get(name), "size")}
+        self._converted = {name: dtype for name, dtype in dtypes.items() if dtype != tensors[name].dtype}
+        if problems := [
+            f"{name!r} is {tensors[name].dtype} in the state, and was saved as {dtype}: converting would lose data"
+            for name, dtype in self._converted.items()
+            if loses(dtype, tensors[name].dtype)
+        ]:
+            raise Misfit(problems)
+
+    def resolve_tensor(self, read_item: ReadItem) -> torch.Tensor:
+        dtype = self._converted.get(read_item.dest_index.fqn)
+        return super().resolve_tensor(read_item) if dtype is None else torch.empty(read_item.lengths, dtype=dtype)
+
+    def commit_tensor(self, read_item: ReadItem, tensor: torch.Tensor) -> None:
+        if (name := read_item.dest_index.fqn) in self._converted:
+            convert_into(name, super().resolve_tensor(read_item).detach(), tensor)
+
+
 def load_foreign(folder: Path, state: MutableMapping[str, Any], *, trust: bool, partial: bool = False) -> list[str]:
     """Fill `state` in place, on this rank alone, whether or not a process group exists.
 
@@ -60,11 +87,14 @@ def load_foreign(folder: Path, state: MutableMapping[str, Any], *, trust: bool, 
     alone = not dist.is_initialized() or dist.get_world_size() == 1
     target = Target(state, SavedState(root, False, names.__contains__, lambda name: alone), partial=partial)
     flat: dict[str, Any] = {**target.flat.tensors, **dict.fromkeys(target.flat.values)}
-    with warnings.catch_warnings():
-        # torch warns that it reads in this process alone, which is what was asked for.
-        warnings.simplefilter("ignore", UserWarning)
-        planner = default_planner.DefaultLoadPlanner(allow_partial_load=partial)
-        _load(flat, checkpoint_id=folder, no_dist=True, planner=planner)
+    planner = _ConvertingPlanner(metadata.state_dict_metadata, target.flat.tensors, partial=partial)
+    try:
+        with warnings.catch_warnings():
+            # torch warns that it reads in this process alone, which is what was asked for.
+            warnings.simplefilter("ignore", UserWarning)
+            _load(flat, checkpoint_id=folder, no_dist=True, planner=planner)
+    except api.CheckpointException as error:
+        raise next((cause for cause, _ in error.failures.values() if isinstance(cause, Misfit)), error) from None
     target.deliver({name: flat[name] for name in target.flat.values if name in metadata.state_dict_metadata})
     return [] if partial else target.left_out
 

@@ -11,6 +11,7 @@ import torch
 from torch.distributed.checkpoint import filesystem, metadata, planner, planner_helpers
 
 from ...protocol.checkpoints import SaveId
+from ..format.names import named
 from ..format.pieces import COMMON, parse_piece
 from ..restore.plan import Misfit, Need, convert_into, loses, needs_of
 from ..restore.saved_state import SavedState, prefixes
@@ -19,6 +20,7 @@ from ..state.boxes import Box, intersection
 from ..state.describe import describe
 from ..state.flatten import flatten
 from ..state.sharded import ShardedState
+from .foreign_leftovers import unasked_keys
 
 
 class _Reads:
@@ -66,7 +68,10 @@ class _Reads:
 
 
 def load_sharded(folder: Path, state: ShardedState, *, partial: bool) -> None:
-    """Fill `state` in place. partial: keep entries that were not saved. Raises Misfit."""
+    """Fill `state` in place. Raises Misfit.
+
+    partial: keep entries that were not saved, and leave out saved tensors that the state lacks.
+    """
     reader: Any = filesystem.FileSystemReader(folder)
     described = reader.read_metadata()
     saved, targets, padded = described.state_dict_metadata, state.targets(), state.padded()
@@ -77,6 +82,12 @@ def load_sharded(folder: Path, state: ShardedState, *, partial: bool) -> None:
     for name in state.objects.keys() & saved.keys():
         reads.add_value(name)
     unsaved = () if partial else sorted({*keys.values(), *state.objects}.difference(saved))
+    if not partial and (lost := unasked_keys(saved, state)):
+        problems.append(
+            f"{named(lost)}: in the checkpoint but in no rank's state, and would be lost; build the state with"
+            " sharded_state_dict() as it was saved, for an optimizer with is_loading=True, or leave out the whole"
+            " top-level entry"
+        )
     if problems := [*filter(None, problems), *(f"{name!r} is in the state, and was not saved" for name in unsaved)]:
         raise Misfit(problems)
     _load_common(folder / COMMON, state.rest, partial=partial)

@@ -122,6 +122,13 @@ def train(round):
     lazy["optimizer"]["state"] = {}
     wide = ShardedTensor.from_rank_offsets("decoder.final_layernorm.weight", torch.zeros(7))
     wrapper = SimpleNamespace(state_dict=training.model.sharded_state_dict, load_state_dict=print)
+    without_norm = training.state()
+    del without_norm["model"]["decoder.final_layernorm.bias"], without_norm["optimizer"]
+    for state in (without_norm, lazy, {"model": training.model.sharded_state_dict()}):
+        emit("lost", round, why=refusal(lambda: checkpoint_io.load(theirs, state, trust=True)))
+        dist.barrier()
+    lazy = training.state()
+    lazy["optimizer"]["state"] = {}
     emit("refused", round, why=[
         refusal(lambda: round.checkpointer.restore(lazy)),
         refusal(lambda: round.checkpointer.restore({"w": wide})),
@@ -155,6 +162,10 @@ def test_layouts_and_both_directions(launch, tmp_path):
         assert "has shape [7] in the state, and [128] in the checkpoint" in wide_in_theirs
         assert "put the sharded state dict into the state directly" in wrapped
     assert len(job.events("refused")) == 2
+    # The rank that arrives last refuses. A state may leave out the whole optimizer.
+    bias, moments = sorted(why for each in job.events("lost") if (why := each.more["why"]) != "not refused")
+    assert '"decoder.final_layernorm.bias": in the checkpoint but in no rank\'s state' in bias
+    assert '"optimizer.state.exp_avg.' in moments
 
     def perdure(*words):
         return subprocess.run([sys.executable, "-m", "perdure", *words], cwd=tmp_path, capture_output=True, text=True)

@@ -127,6 +127,37 @@ def test_a_dcp_checkpoint_needs_trust(tmp_path: Path) -> None:
     assert whole_state["mine"] == Mine(2)
 
 
+@pytest.mark.parametrize(
+    ("saved", "dtype", "refusal"),
+    [
+        (torch.tensor([1.0, 1e6]), torch.float16, r"magnitude 1e\+06, which overflows"),
+        (torch.tensor([1.0, 1.5]), torch.int64, "would lose data"),
+        (torch.tensor([1, 2**40]), torch.int32, "would lose data"),
+        (torch.tensor([1.5, torch.inf]), torch.float16, None),
+    ],
+)
+def test_a_conversion_may_lose_only_precision(tmp_path: Path, saved: Any, dtype: Any, refusal: str | None) -> None:
+    with warnings.catch_warnings(action="ignore"):
+        dcp.save({"m": {"w": saved}}, checkpoint_id=tmp_path, no_dist=True)
+    state = {"m": {"w": torch.zeros(2, dtype=dtype, requires_grad=dtype.is_floating_point)}}
+    if refusal is None:
+        load(tmp_path, state, trust=True)
+        assert state["m"]["w"].tolist() == saved.tolist()
+    else:
+        with pytest.raises(StateMismatch, match=f"'m.w' .*{refusal}"):
+            load(tmp_path, state, trust=True)
+
+
+def test_a_shard_is_converted(tmp_path: Path, seat: Any) -> None:
+    with warnings.catch_warnings(action="ignore"):
+        dcp.save({"w": FULL}, checkpoint_id=tmp_path, no_dist=True)
+    placements = [Shard(0), Shard(1)]
+    expected = local_part(3, placements, (2, 2), FULL).half()
+    state = {"w": placed(torch.zeros_like(expected), seat(3), placements, FULL)}
+    load(tmp_path, state, trust=True)
+    assert torch.equal(state["w"].to_local(), expected)
+
+
 def test_names_that_are_numbers(tmp_path: Path) -> None:
     with warnings.catch_warnings():
         warnings.simplefilter("ignore")

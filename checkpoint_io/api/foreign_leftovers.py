@@ -1,0 +1,65 @@
+"""Finds the tensors of a checkpoint written by Megatron that a load would lose, because no rank asks for them.
+
+Such a checkpoint records neither which rank saved a key nor which entry of the state held it. A key thus counts as
+part of the restored state if its first word, such as `optimizer`, is a top-level entry of a rank's state or the first
+word of a key that a rank asks for.
+
+Pipeline stages ask for different keys, so no rank can decide alone, and a load runs no collective. Each rank therefore
+leaves its keys in the process group's store, and the last rank to arrive compares them. No rank waits.
+"""
+
+import hashlib
+import re
+from collections.abc import Iterable, Mapping
+from typing import Any
+
+import torch.distributed as dist
+from torch.distributed import distributed_c10d
+
+from ..format.pieces import parse_piece
+from ..state.sharded import ShardedState
+
+MODEL_PARTS = frozenset({"embedding", "encoder", "decoder", "output_layer", "mtp"})
+"""The first words of the keys of Megatron's language models, which have no common prefix."""
+_CHAINED = re.compile(r"^chained_\d+\.")
+"""The prefix of the keys of a `ChainedOptimizer`."""
+
+_UNRELATED, _INSIDE, _ASKED = range(3)
+"""One rank's relation to a saved key. The greatest value of all ranks counts."""
+
+_default_store: Any = vars(distributed_c10d)["_get_default_store"]
+
+
+def unasked_keys(saved: Mapping[str, Any], state: ShardedState) -> list[str]:
+    """Return the saved tensors inside the restored entries that no rank asks for. Only the last rank finds any.
+
+    saved: the checkpoint's `state_dict_metadata`.
+    """
+    keys = sorted(key for key, each in saved.items() if hasattr(each, "size"))
+    asked = {piece[0] for name in state.pieces if (piece := parse_piece(name))}
+    # A state may leave out top-level entries, so sharded entries at the top level imply nothing about other keys.
+    parts = {_part_of(key) for key in asked} if state.containers else set[str]()
+    parts.update(map(str, state.rest), state.containers)  # an optimizer has no sharded entry before its first step
+    own = bytes(_ASKED if key in asked else _INSIDE if _part_of(key) in parts else _UNRELATED for key in keys)
+    world_size = dist.get_world_size() if dist.is_initialized() else 1
+    of_all = _exchange(own, keys, dist.get_rank(), world_size) if world_size > 1 else [own]
+    return [key for key, *each in zip(keys, *of_all, strict=True) if max(each, default=_ASKED) == _INSIDE]
+
+
+def _part_of(key: str) -> str:
+    word = _CHAINED.sub("", key).partition(".")[0]
+    return "model" if word in MODEL_PARTS else word
+
+
+def _exchange(own: bytes, keys: Iterable[str], rank: int, world_size: int) -> set[bytes]:
+    """Store this rank's relations. Return those of all ranks if this rank is the last, and otherwise none."""
+    prefix = "perdure-asked/" + hashlib.sha256("\n".join(keys).encode()).hexdigest()
+    try:
+        store = _default_store()
+        prefix += f"/{store.add(f'{prefix}/loads/{rank}', 1)}"
+        store.set(f"{prefix}/{rank}", own)
+        if store.add(f"{prefix}/arrived", 1) < world_size:
+            return set()
+        return set(store.multi_get([f"{prefix}/{each}" for each in range(world_size)]))
+    except RuntimeError:  # the rank that hosts the store has exited, so this is not a load by all ranks
+        return set()
