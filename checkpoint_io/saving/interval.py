@@ -15,8 +15,16 @@ from ...protocol.host.text import lasting
 
 DAY_S = 86_400.0
 RANK_FAULT_S = 1000 * DAY_S
-"""The assumed time between failures of one rank until the job has seen a fault: about half of the published figures for
-GPU clusters."""
+"""The assumed time between failures of one rank on reliable hardware: about half of the published figures for GPU
+clusters."""
+EXTRAPOLATION = 10
+"""Until its first fault, a job expects to run at most this many times as long as it has run so far.
+
+Preemption and bugs end a small job far sooner than its hardware does. With the hardware's rate alone, the interval
+would double at every checkpoint, and the first fault would cost up to half of all work. With this limit the interval
+grows with the square root of the run time. If the true time between faults is 10 times shorter or longer than assumed,
+the job loses 1.7 times as much as at the best interval.
+"""
 FIRST_STEPS = 10
 """Steps until the first checkpoint of a round. Fixed, because the ranks have not agreed on an interval yet."""
 GROWTH = 2
@@ -41,8 +49,10 @@ class Cost:
 
 def between_faults_s(rate: FaultRate, ranks: int) -> float:
     """Return the job's mean time between failures. Before the first fault, use the typical value for this many ranks,
-    or the job's run time if that is longer."""
-    return rate.worked_s / rate.faults if rate.faults else max(RANK_FAULT_S / ranks, rate.worked_s)
+    but at least the job's run time and at most EXTRAPOLATION times that."""
+    if rate.faults:
+        return rate.worked_s / rate.faults
+    return min(max(RANK_FAULT_S / ranks, rate.worked_s), EXTRAPOLATION * rate.worked_s)
 
 
 def best_interval_s(cost: Cost, between_s: float, recovery_s: float) -> float:

@@ -24,14 +24,21 @@ def saved(job: Job, round: int) -> list[list[int]]:
     return [[each.more["step"] for each in told if each.rank == rank] for rank in range(2)]
 
 
+def changes(job: Job) -> list[tuple[str, str]]:
+    """Return the old and the new interval of each logged change."""
+    logged = "\n".join(line["text"] for line in job.log())
+    return re.findall(r"save_interval: (\d+) -> (\d+) steps, because a checkpoint is durable after", logged)
+
+
 def wait_saved(job: Job, round: int, count: int) -> None:
     job.wait_for(lambda: min(map(len, saved(job, round))) >= count, f"{count} saves of round {round}")
 
 
-def test_ranks_save_the_same_steps_at_growing_intervals(launch: Callable[..., Job], tmp_path: Path) -> None:
+def test_ranks_save_the_same_steps_at_measured_intervals(launch: Callable[..., Job], tmp_path: Path) -> None:
     knobs = {"save": tmp_path / "saves", "save_interval": "auto", "most_recent_k": 3, "respawn": False}
     job = launch(SOURCE, nproc=2, env=QUIET, **knobs)
     wait_saved(job, 0, 4)
+    job.wait_for(lambda: bool(changes(job)), "a change of the interval")
     job.set_flag("fault")
     wait_saved(job, 1, 2)
     assert job.finish() == 0
@@ -39,8 +46,5 @@ def test_ranks_save_the_same_steps_at_growing_intervals(launch: Callable[..., Jo
         first, second = saved(job, round)
         both = min(len(first), len(second))
         assert first[:both] == second[:both]
-    told = "\n".join(line["text"] for line in job.log() if line["text"].startswith("save_interval: "))
-    changes = re.findall(r"save_interval: (\d+) -> (\d+) steps, because a checkpoint is durable after", told)
-    assert changes[0][0] == "10"
-    assert int(changes[0][1]) >= 20
+    assert changes(job)[0][0] == "10"
     verified(tmp_path / "saves")

@@ -4,7 +4,7 @@ from itertools import pairwise
 
 from perdure.checkpoint_io.saving.cadence import Cadence, DueStep
 from perdure.checkpoint_io.saving.interval import FIRST_STEPS
-from perdure.protocol.checkpoints import NO_FAULTS, SaveId
+from perdure.protocol.checkpoints import NO_FAULTS, FaultRate, SaveId
 
 
 class Training:
@@ -100,7 +100,7 @@ def test_slower_steps_count_as_checkpoint_cost() -> None:
         cadence.settled(save, now, written=True)
         while True:
             before = cadence.steps
-            cadence.after(DueStep(41), now, NO_FAULTS, 10_000)
+            cadence.after(DueStep(41), now, FaultRate(0, 3600.0), 10_000)
             if cadence.steps == before:
                 break
         found.append(cadence.steps)

@@ -32,15 +32,16 @@ def test_hardly_more_is_lost_than_at_the_best_interval(held_s: float, between_s:
     assert lost(chosen_s, held_s, between_s, 5.0) < 1.05 * best
 
 
-def test_without_a_fault_the_typical_rate_or_a_better_one_is_assumed() -> None:
-    assert between_faults_s(NO_FAULTS, 1000) == RANK_FAULT_S / 1000 == DAY_S
+def test_without_a_fault_the_assumed_rate_follows_the_run_time() -> None:
+    assert between_faults_s(FaultRate(0, 60.0), 1000) == 600.0
+    assert between_faults_s(FaultRate(0, DAY_S / 2), 1000) == RANK_FAULT_S / 1000 == DAY_S
     assert between_faults_s(FaultRate(0, 9 * DAY_S), 1000) == 9 * DAY_S
     assert between_faults_s(FaultRate(3, 9 * DAY_S), 1000) == 3 * DAY_S
 
 
 def test_the_interval_grows_gradually_and_shrinks_at_once() -> None:
     cost, steps, seen = Cost(1.0, 0.5, 3.0), FIRST_STEPS, list[int]()
-    while (found := next_interval(steps, cost, NO_FAULTS, 1000, continuous=False))[1]:
+    while (found := next_interval(steps, cost, FaultRate(0, DAY_S), 1000, continuous=False))[1]:
         assert found[0] <= GROWTH * steps
         seen.append(steps := found[0])
     assert seen == [20, 40, 80, 160, 295]
