@@ -27,12 +27,11 @@ MODULES = {"huggingface": "accelerate", "lightning": "lightning", "torchtitan": 
 PRELOADED = (
     "transformers.trainer",
     "transformers.models.gpt2.modeling_gpt2",
+    "transformers.models.llama.modeling_llama",
     "lightning.pytorch",
-    "tyro",
-    "torch.utils.tensorboard",
-    "torch.distributed.pipelining",
-    "torchdata.stateful_dataloader",
 )
+PRELOADED_FOR_TORCHTITAN = ("perdure.tests.faults.frameworks.torchtitan_on_cpu", "torchtitan.train")
+"""torchtitan has a template of its own, because it can be imported only after torch has been patched."""
 DEADLINE_S = 400.0
 OFFLINE = {"HF_HUB_OFFLINE": "1", "OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": "lo"}
 
@@ -101,8 +100,13 @@ class Script:
 
 
 @pytest.fixture
-def script(launch, tmp_path):
-    return lambda framework, ranks=2, **options: Script(launch, tmp_path, framework, ranks, options)
+def script(launch, tmp_path, monkeypatch):
+    def make(framework, ranks=2, **options):
+        if framework == "torchtitan":
+            monkeypatch.setattr(WarmPopen, "imports", (*WITH_TORCH, *PRELOADED_FOR_TORCHTITAN))
+        return Script(launch, tmp_path, framework, ranks, options)
+
+    return make
 
 
 @pytest.mark.parametrize(("framework", "ranks"), [("huggingface", 3), ("lightning", 3), ("torchtitan", 2)])

@@ -3,7 +3,7 @@
 import os
 import random
 
-import torchtitan_on_cpu
+from perdure.tests.faults.frameworks import torchtitan_on_cpu
 
 # isort: split
 import numpy as np
